@@ -20,11 +20,14 @@ use crate::spec::schema::{
     ContainerSpec, Driver, Mount, STACK_LABEL, StringMap, SubmittedSpec, TaskTemplate,
 };
 use crate::spec::volumes::COPIES;
-use crate::spec::{endpoints, lifecycle, volume_policy};
+use crate::spec::{endpoints, lifecycle, routes, volume_policy};
 use crate::terminal::escape_line;
 
 /// How many violations an error message lists.
 const MAX_LISTED: usize = 5;
+/// The placeholders whose values a deployer cannot choose.
+const TRUSTED_PLACEHOLDERS: [&str; 6] =
+    [".Task.Slot", ".Task.Index", ".Task.ID", ".Service.ID", ".Node.ID", ".Node.Hostname"];
 
 /// A setting that the policy refuses.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,6 +117,10 @@ impl<'a> Checker<'a> {
         }
         for attachment in spec.all_networks() {
             self.attachment(&attachment.target, &spec, names);
+        }
+        let has_mesh_port = spec.endpoint_spec.ports.iter().any(|port| port.publish_mode != "host");
+        if has_mesh_port || !routes::of_spec(&spec).0.is_empty() {
+            self.shared_hostname(&spec, "of published ports and HTTP routes");
         }
         for port in &spec.endpoint_spec.ports {
             match port.published_port {
@@ -312,7 +319,6 @@ impl<'a> Checker<'a> {
     }
 
     fn attachment(&mut self, target: &str, spec: &SubmittedSpec, names: &impl Names) {
-        let hostname = &spec.container().hostname;
         let known = target.parse().ok().and_then(|id| names.network(id));
         // The id of a predefined network is its name, padded with zeros.
         let name = known.unwrap_or(target.trim_end_matches('0'));
@@ -324,10 +330,7 @@ impl<'a> Checker<'a> {
         if name == "host" {
             return;
         }
-        // An engine resolves the hostnames of its containers for all their neighbours.
-        if !hostname.is_empty() && (!self.owns_template(hostname) || has_literal_dot(hostname)) {
-            self.refuse_name(format!("the hostname {hostname} on the shared network {name}"));
-        }
+        self.shared_hostname(spec, name);
         let defined = spec
             .labels
             .keys()
@@ -336,6 +339,21 @@ impl<'a> Checker<'a> {
             if !self.owns(&endpoint.to_ascii_lowercase()) {
                 self.refuse_name(format!("the endpoint {endpoint} on the shared network {name}"));
             }
+        }
+    }
+
+    /// An engine resolves the hostnames of its containers for all their neighbours, before shoal is asked.
+    fn shared_hostname(&mut self, spec: &SubmittedSpec, network: &str) {
+        let hostname = &spec.container().hostname;
+        let example = hostname.replace(' ', "").replace("{{.Service.Name}}", &spec.name);
+        let example = TRUSTED_PLACEHOLDERS
+            .iter()
+            .fold(example, |text, name| text.replace(&format!("{{{{{name}}}}}"), "?"));
+        let setting = format!("the hostname {hostname} on the shared network {network}");
+        if !hostname.is_empty() && !self.owns(&example) {
+            self.refuse_name(setting);
+        } else if example.contains(['.', '{']) {
+            self.refuse(setting, "remove the dots, and placeholders that could expand to dots");
         }
     }
 
@@ -411,11 +429,6 @@ fn has_control_characters(value: &Value, is_multiline: bool) -> bool {
         }),
         _ => false,
     }
-}
-
-/// Whether a template has a dot outside its placeholders.
-fn has_literal_dot(template: &str) -> bool {
-    template.split("}}").any(|part| part.split("{{").next().is_some_and(|text| text.contains('.')))
 }
 
 /// Drops `NET_RAW` from a task template, unless the namespace allows it. With it a task could forge packets on a shared

@@ -150,6 +150,30 @@ fn no_allowance_covers_foreign_names_or_unknown_fields() {
 }
 
 #[test]
+fn a_hostname_on_the_ingress_network_must_belong_to_the_namespace() {
+    let port = |mode| json!({ "EndpointSpec": { "Ports": [{ "PublishedPort": 80, "PublishMode": mode }] } });
+    let mut routed = router("rule", "Host(`a.shop.example`)");
+    routed["Labels"]["traefik.enable"] = json!("true");
+    routed["Labels"]["traefik.http.services.shop.loadbalancer.server.port"] = json!("80");
+    let hostnames = [
+        ("db", false),
+        ("shop-api.bank.example", false),
+        ("shop-{{.Service.Labels.a}}", false),
+        ("shop{{.Task.Slot}}", false),
+        ("{{.Node.Hostname}}", false),
+        ("shop-{{.Node.Hostname}}", true),
+        ("{{.Service.Name}}-{{ .Task.Slot }}", true),
+    ];
+    for (mut spec, is_shared) in [(port(""), true), (routed, true), (port("host"), false)] {
+        for (hostname, is_own) in hostnames {
+            spec["TaskTemplate"]["ContainerSpec"]["Hostname"] = json!(hostname);
+            let found = missing(spec.clone(), &["ports=80", "domain=*.shop.example"]);
+            assert_eq!(found.len(), usize::from(is_shared && !is_own), "{spec}");
+        }
+    }
+}
+
+#[test]
 fn an_ordinary_stack_needs_no_allowance() {
     let specs = [
         secret(1),
