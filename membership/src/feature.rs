@@ -91,6 +91,8 @@ pub enum Feature {
     ExtendedIngress,
     /// Durations such as `1m30s`, `1.5s` and `7d` in every label. Older members cannot parse them.
     DurationSyntax,
+    /// Packet rules that confine the tasks of a namespace. Older members load none, and drop the allowances for them.
+    Confinement,
 }
 
 impl Feature {
@@ -133,7 +135,10 @@ impl Feature {
             | Self::Sharing
             | Self::Documents
             | Self::ExtendedSpecs => 16,
-            Self::VolumeProtection | Self::ExtendedIngress | Self::DurationSyntax => 17,
+            Self::VolumeProtection
+            | Self::ExtendedIngress
+            | Self::DurationSyntax
+            | Self::Confinement => 17,
         }
     }
 }

@@ -13,7 +13,7 @@ use shoal_core::{Node, NodeInit};
 use shoal_handle::CoreHandle;
 use shoal_metrics::Gauges;
 use shoal_network::http::{AcmeCertificates, HttpIngress};
-use shoal_runtime::docker::DockerRuntime;
+use shoal_runtime::docker::{DockerRuntime, NetworkWatch};
 use shoal_runtime::process::ProcessRuntime;
 use shoal_runtime::{HostError, Layout, MemoryFiles, Report, Runtime};
 use shoal_settings::{RuntimeKind, Settings};
@@ -122,6 +122,10 @@ impl RunningNode {
             &problems,
             stop,
         );
+        runtime.watch_network(NetworkWatch {
+            desired: desired.network.subscribe(),
+            status: networks.clone(),
+        });
         runtime.set_advertised_address(gossip.advertised().ip());
         let (core, requests) = CoreHandle::new(desired.revision.subscribe());
         let (restart_sender, restarts) = mpsc::channel(1);

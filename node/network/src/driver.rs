@@ -17,6 +17,7 @@ use shoal_core::network::kernel::repair::{KernelState, repair};
 use shoal_core::network::kernel::wireguard::OverlayTransport;
 use shoal_engine::DockerClient;
 use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::network::confinement::Confinement;
 use shoal_model::io::network::devices::DEFAULT_MTU;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -62,6 +63,8 @@ pub struct DriverStatus {
     pub transports: BTreeMap<NetworkId, OverlayTransport>,
     /// The number of connections forwarded to each service's replicas, by service ID.
     pub connections: BTreeMap<String, u64>,
+    /// The confinement that the loaded packet rules enforce.
+    pub confinement: Arc<Confinement>,
 }
 
 impl DriverStatus {
@@ -123,7 +126,7 @@ pub async fn drive(
     let mut driver = NetworkDriver::new(options.engine, host, kernel, gossip, encrypted, missing);
     let mut ticker = interval(RECONCILE_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // The kernel is left alone until the core has a network or a route.
+    // The kernel is left alone until the core has a network, a route or a confined namespace.
     let mut has_config = false;
     loop {
         let mut all = tokio::select! {
@@ -142,7 +145,7 @@ pub async fn drive(
             }
         };
         let (config, new) = latest(&mut configs);
-        has_config |= !config.networks.is_empty() || !config.routes.is_empty();
+        has_config |= config.needs_rules() || !config.routes.is_empty();
         // A config that arrived during the debounce may also change the packet rules.
         all |= new;
         if has_config {

@@ -9,6 +9,7 @@ use shoal_core::network::kernel::repair::{KernelState, Step, repair};
 use shoal_core::network::kernel::wireguard::{ObservedDevice, transports};
 use shoal_engine::DockerClient;
 use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::network::confinement::Confinement;
 use shoal_model::io::network::devices::{DEFAULT_MTU, ENCRYPTED};
 use tracing::{debug, info, warn};
 
@@ -32,6 +33,8 @@ pub(super) struct NetworkDriver {
     gossip: Option<GossipHandle>,
     encrypted: Option<EncryptedDevice>,
     tables: Tables,
+    /// The confinement that the tables enforce. Empty after they could not be loaded.
+    confinement: Arc<Confinement>,
     socket_owners: SocketOwners,
     /// Warnings about missing kernel features, tools or privileges.
     missing: Vec<String>,
@@ -67,6 +70,7 @@ impl NetworkDriver {
             gossip,
             encrypted,
             tables: Tables::default(),
+            confinement: Arc::default(),
             socket_owners: SocketOwners::default(),
             missing,
             config_warnings: Vec::new(),
@@ -92,6 +96,7 @@ impl NetworkDriver {
             warnings,
             transports: transports(config, &self.host, &self.wireguard),
             connections: self.tables.connections().clone(),
+            confinement: Arc::clone(&self.confinement),
         }
     }
 
@@ -120,7 +125,7 @@ impl NetworkDriver {
 
     /// Reconciles the devices, and also the packet rules if `all` is set.
     pub(super) async fn reconcile(&mut self, config: &Arc<DesiredNetworkConfig>, all: bool) {
-        if self.idle && config.networks.is_empty() {
+        if self.idle && !config.needs_rules() {
             return;
         }
         let mut before = std::mem::take(&mut self.failed);
@@ -134,6 +139,11 @@ impl NetworkDriver {
         if all {
             self.failed_rules.clear();
             self.reconcile_rules(&desired, !new).await;
+            self.confinement = if self.tables.is_loaded() {
+                Arc::clone(&config.confinement)
+            } else {
+                Arc::default()
+            };
             self.delete_stale_connections(config).await;
         }
         for failure in self.failed.union(&self.failed_rules).filter(|one| !before.contains(*one)) {
@@ -143,7 +153,7 @@ impl NetworkDriver {
         if succeeded && all {
             self.applied = Some(Arc::clone(config));
         }
-        self.idle = succeeded && all && config.networks.is_empty();
+        self.idle = succeeded && all && !config.needs_rules();
     }
 
     async fn reconcile_encryption(&mut self, config: &DesiredNetworkConfig) {
@@ -279,10 +289,10 @@ impl NetworkDriver {
                 warn!("packet rules repaired after an external change or deletion")
             }
             // Without networks there was probably nothing to remove.
-            Err(error) if desired.overlays.is_empty() => debug!(%error, "packet rules not removed"),
+            Err(error) if desired.rules.is_none() => debug!(%error, "packet rules not removed"),
             Err(error) => {
                 self.failed_rules.insert(format!(
-                    "virtual IPs and published ports may not work on this host: {error}"
+                    "virtual IPs and published ports may not work on this host, and tasks of confined namespaces cannot start: {error}"
                 ));
             }
         }

@@ -75,6 +75,11 @@ impl Tables {
         Ok(done)
     }
 
+    /// Whether the kernel had the desired rules at the end of the last [`Self::ensure`].
+    pub(super) fn is_loaded(&self) -> bool {
+        self.loaded.is_some()
+    }
+
     pub(super) fn connections(&self) -> &Connections {
         &self.connections
     }

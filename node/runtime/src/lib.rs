@@ -90,6 +90,9 @@ pub trait Runtime: fmt::Debug + Send + Sync {
     /// Sets this host's advertised address, once it is known.
     fn set_advertised_address(&self, _address: IpAddr) {}
 
+    /// Provides the network driver's state, which the tasks of confined namespaces wait for.
+    fn watch_network(&self, _network: docker::NetworkWatch) {}
+
     /// Enables fetching missing images from members.
     fn share_images(&self, _images: Arc<Images>) {}
 

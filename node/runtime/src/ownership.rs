@@ -158,6 +158,7 @@ mod tests {
             networks: Vec::new(),
             local_networks: Vec::new(),
             name_servers: Vec::new(),
+            confined_in: None,
             priority: 0,
         }
     }

@@ -92,6 +92,7 @@ invariants! {
         "no task runs without its secrets and configs, and their contents are never exposed";
     Networks: "networks", floor(500, 100),
         "no task runs without its addresses, addresses are unique, and every host learns of running endpoints";
+    LostTasks: "lost tasks", floor(10, 30), "a task that died with its host gets no traffic when the host returns";
     WriterTerm: "writer term", floor(200, 100),
         "no container writes to a replicated volume before its writer term is stored on two disks";
     NewestData: "newest data", floor(100, 20), "a replica resumes from the newest reachable data";

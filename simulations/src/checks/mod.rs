@@ -22,6 +22,7 @@ mod invariant;
 mod jobs;
 mod limits;
 mod load;
+mod lost_tasks;
 mod make_before_break;
 mod minority;
 mod monotonic;
@@ -160,6 +161,7 @@ impl Default for Checks {
                 Box::new(jobs::Jobs::default()),
                 Box::new(files::Files::default()),
                 Box::new(networks::Networks),
+                Box::new(lost_tasks::LostTasks::default()),
                 Box::new(images::Images),
                 Box::new(load::Load::default()),
                 Box::new(hosts::Hosts),

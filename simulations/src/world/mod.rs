@@ -22,6 +22,7 @@ mod observe;
 pub mod process;
 mod provisioning;
 pub mod requests;
+mod routing;
 pub mod sharing;
 mod tokens;
 mod traffic;

@@ -466,6 +466,17 @@ pub enum Observation {
     Removed {
         service: ServiceId,
     },
+    /// A node with networks no longer considers a member down, and knows this incarnation of it.
+    Returned {
+        host: HostIx,
+        member: NodeId,
+        incarnation: Incarnation,
+    },
+    /// The tasks to which a node's new network config sends connections.
+    Routed {
+        host: HostIx,
+        tasks: BTreeSet<TaskId>,
+    },
     /// A node's view of a member has changed.
     Verdict {
         host: HostIx,
@@ -525,6 +536,8 @@ impl Observation {
             | Self::VolumesLost { host }
             | Self::HostDeleted { host, .. }
             | Self::SentToOutsider { host, .. }
+            | Self::Returned { host, .. }
+            | Self::Routed { host, .. }
             | Self::Verdict { host, .. } => Some(*host),
             Self::Partitions(_)
             | Self::Autoscaling(_)

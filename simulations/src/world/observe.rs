@@ -50,6 +50,7 @@ impl World {
             }
         }
         for effect in effects {
+            self.observe_routing(host, effect);
             match effect {
                 Effect::Send { message: Message::Records { records, confirm }, .. } => {
                     for pending in self

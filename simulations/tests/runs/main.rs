@@ -22,6 +22,7 @@ mod large_volumes;
 mod maintenance;
 mod membership;
 mod mutants;
+mod network_paths;
 mod networks;
 mod once_runs;
 mod operations;

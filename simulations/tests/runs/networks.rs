@@ -14,7 +14,12 @@ use simulations::workloads::script::{Script, h};
 
 use crate::harness::{NONE, check_names, force_update, heal_and_check, mutated, real};
 
-fn network(script: &mut Script, on: HostIx, name: &str, subnet: Option<&str>) -> NetworkId {
+pub(crate) fn network(
+    script: &mut Script,
+    on: HostIx,
+    name: &str,
+    subnet: Option<&str>,
+) -> NetworkId {
     let config: Vec<Value> = subnet.iter().map(|subnet| json!({ "Subnet": subnet })).collect();
     let spec = json!({ "Name": name, "Driver": "overlay", "IPAM": { "Config": config } });
     match script.command(on, Command::CreateNetwork { spec }) {
@@ -23,7 +28,7 @@ fn network(script: &mut Script, on: HostIx, name: &str, subnet: Option<&str>) ->
     }
 }
 
-fn on(mut spec: Value, networks: &[NetworkId]) -> Value {
+pub(crate) fn on(mut spec: Value, networks: &[NetworkId]) -> Value {
     let targets = networks.iter().map(|id| json!({ "Target": id.to_string() }));
     spec["TaskTemplate"]["Networks"] = json!(targets.collect::<Vec<_>>());
     spec

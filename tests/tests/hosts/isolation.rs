@@ -10,18 +10,18 @@ const SERVER: &str =
     "hostname > /www/index.html; httpd -p 5432 -h /www; exec httpd -f -p 80 -h /www";
 
 /// The only container of a service.
-struct Task<'b> {
+pub(crate) struct Task<'b> {
     bed: &'b Testbed,
     host: usize,
     id: String,
 }
 
 impl Task<'_> {
-    fn run(&self, line: &str) -> Result<String> {
+    pub(crate) fn run(&self, line: &str) -> Result<String> {
         self.bed.host(self.host).exec(&self.id, line)
     }
 
-    fn fetch(&self, address: &str, port: u16) -> Result<String> {
+    pub(crate) fn fetch(&self, address: &str, port: u16) -> Result<String> {
         self.run(&format!("timeout 2 wget -qO- http://{address}:{port}/"))
     }
 
@@ -30,20 +30,25 @@ impl Task<'_> {
         self.run(&format!("nslookup -type=a {arguments} 2>&1; true"))
     }
 
-    fn inspect(&self, format: &str) -> Result<String> {
+    pub(crate) fn inspect(&self, format: &str) -> Result<String> {
         Ok(self.bed.host(self.host).docker(["inspect", "-f", format, &self.id])?.trim().to_owned())
     }
 
-    fn address(&self, network: &str) -> Result<String> {
+    pub(crate) fn address(&self, network: &str) -> Result<String> {
         self.inspect(&format!("{{{{.NetworkSettings.Networks.{network}.IPAddress}}}}"))
     }
 }
 
-fn start<'b>(bed: &'b Testbed, name: &str, host: usize, flags: &str) -> Result<Task<'b>> {
+pub(crate) fn start<'b>(
+    bed: &'b Testbed,
+    name: &str,
+    host: usize,
+    flags: &str,
+) -> Result<Task<'b>> {
     let create = format!(
         "service create --detach --no-resolve-image --stop-signal SIGKILL --name {name} --constraint node.hostname==h{host} {flags}"
     );
-    let args: Vec<&str> = create.split(' ').chain([BUSYBOX, "sh", "-c", SERVER]).collect();
+    let args: Vec<&str> = create.split_whitespace().chain([BUSYBOX, "sh", "-c", SERVER]).collect();
     bed.host(0).docker_by_shoal_with(&args)?;
     bed.wait_running(name, 1, secs(90))?;
     let id = bed.running(name).ids().pop_first().context("no container")?;

@@ -53,7 +53,7 @@ pub(crate) struct AllowFlags {
     /// Allow attaching to a network outside the namespace; repeatable
     #[arg(long, value_name = "NAME")]
     network: Vec<String>,
-    /// Allow something else, such as bind=/srv/shop or cap=NET_ADMIN. A refusal names the allowance; repeatable
+    /// Allow something else, such as bind=/srv/shop, host-ports=9100 or metadata. A refusal names the allowance; repeatable
     #[arg(long, value_name = "KIND[=VALUE]")]
     allow: Vec<String>,
 }

@@ -19,6 +19,7 @@ use shoal_model::spec::sharing::PRIORITIES;
 
 use crate::commands::drafter::Drafter;
 use crate::commands::require_feature;
+use crate::network::confinement::unconfined_warning;
 use crate::records::json_body;
 use crate::view::View;
 
@@ -124,12 +125,15 @@ impl Drafter<'_> {
     pub(super) fn add_namespace(
         &mut self,
         name: String,
-        allow: BTreeSet<Allowance>,
+        mut allow: BTreeSet<Allowance>,
         now: Now,
     ) -> Outcome {
         namespace::check_name(&name).map_err(invalid)?;
         if name == SHARED_NETWORK {
             return Err(invalid(format!("the name {name} is reserved")));
+        }
+        if !self.env.view.members().lacking(Feature::Confinement).is_empty() {
+            allow.insert(Allowance::new(AllowanceKind::Unconfined, ""));
         }
         let (existing, added) = (
             &self.env.view.access().namespaces,
@@ -161,6 +165,9 @@ impl Drafter<'_> {
                 "namespace {name} has no allowance {missing}: `shoal namespace ls` lists them"
             );
             return Err(not_found(text));
+        }
+        if deny.iter().any(|allowance| allowance.kind == AllowanceKind::Unconfined) {
+            require_feature(&self.env.view, Feature::Confinement, "confining a namespace")?;
         }
         let is_replaced = |old: &Allowance| allow.iter().any(|new| set_same_limit(old, new));
         namespace.allow.retain(|allowance| !deny.contains(allowance) && !is_replaced(allowance));
@@ -216,6 +223,11 @@ impl Drafter<'_> {
     ) -> Outcome {
         let (view, name) = (&self.env.view, &namespace.name);
         require_feature(view, Feature::Users, "a namespace")?;
+        for allowance in added {
+            if matches!(allowance.kind, AllowanceKind::HostPorts | AllowanceKind::Metadata) {
+                require_feature(view, Feature::Confinement, &format!("the allowance {allowance}"))?;
+            }
+        }
         if namespace.allow.len() > MAX_ALLOWANCES {
             let text = format!("a namespace has at most {MAX_ALLOWANCES} allowances");
             return Err(invalid(text));
@@ -249,6 +261,7 @@ impl Drafter<'_> {
                 format!("with {allowance}, deployers of {name} may become root on the hosts")
             })
             .chain(overlap_warnings(&namespaces, name, added))
+            .chain((!namespace.is_confined()).then(|| unconfined_warning(name)))
             .collect();
         let key = Namespace::key(name);
         let record = self.draft(key.kind, key.id, json_body(&namespace.body())?, now)?;

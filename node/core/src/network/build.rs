@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use membership::fact::FactKey;
 use membership::feature::Feature;
 use membership::id::{NetworkId, NodeId, ServiceId};
 use membership::member::MemberState;
@@ -22,9 +23,11 @@ use crate::desired::derived::Derived;
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::network::canaries::add_canaries;
+use crate::network::confinement;
 use crate::network::documents::add_documents;
 use crate::network::networking::Networking;
 use crate::network::routed::config_for_routes;
+use crate::tasks::Tasks;
 use crate::tasks::placeholders::template_context;
 use crate::tasks::start::NodeContext;
 use crate::view::View;
@@ -35,7 +38,7 @@ const MIN_REBUILD_INTERVAL: Millis = Millis(20);
 
 impl Networking {
     /// Rebuilds the config if it is stale, and emits it if it changed.
-    pub(crate) fn emit_config(&mut self, env: &mut Env, now: Now) {
+    pub(crate) fn emit_config(&mut self, env: &mut Env, tasks: &Tasks, now: Now) {
         if !self.stale || !self.is_synced {
             return;
         }
@@ -47,7 +50,7 @@ impl Networking {
         }
         self.stale = false;
         self.built_at = now.at;
-        let config = self.build_network_config(env);
+        let config = self.build_network_config(env, tasks);
         if config != *self.config {
             let config = Arc::new(config);
             self.config = Arc::clone(&config);
@@ -60,7 +63,7 @@ impl Networking {
         Arc::clone(&self.config)
     }
 
-    fn build_network_config(&self, env: &Env) -> DesiredNetworkConfig {
+    fn build_network_config(&self, env: &Env, tasks: &Tasks) -> DesiredNetworkConfig {
         let here = self.own_blocks.keys();
         let networks: BTreeMap<NetworkId, Network> =
             here.filter_map(|id| Some((*id, self.config_for_network(env, *id)?))).collect();
@@ -72,6 +75,7 @@ impl Networking {
             ingress: ingress.map(|id| config_for_ports(env, id)).unwrap_or_default(),
             routes: config_for_routes(env, ingress),
             standalone: self.config_for_containers(env, &networks),
+            confinement: Arc::new(confinement::build(env, tasks, &networks)),
             networks,
         };
         add_documents(&env.view, &mut config);
@@ -141,6 +145,7 @@ fn config_for_service(env: &Env, id: NetworkId, service: &Service) -> Option<Att
         env.view.networks().name_of(id).and_then(|name| env.view.access().namespaces.owner(name));
     let guest_of = service.namespace.as_ref().filter(|own| owner != Some(own));
     Some(AttachedService {
+        namespace: service.namespace.as_ref().map(|namespace| namespace.name.clone()),
         guest_of: guest_of.map(|namespace| namespace.name.clone()),
         name: service.name().to_owned(),
         aliases: attachment.aliases.clone(),
@@ -216,8 +221,7 @@ fn own_backends(env: &Env, network: NetworkId, id: ServiceId, service: &Service)
     } else {
         Derived::Canary.name(service.name())
     };
-    let mut backends: Vec<(Slot, Backend)> = endpoints_of(&env.view, id)
-        .filter(|(node, _)| may_serve(env, *node))
+    let mut backends: Vec<(Slot, Backend)> = live_endpoints(env, id)
         .filter_map(|(node, endpoint)| {
             let on = endpoint.addresses.iter().find(|(id, _)| *id == network)?;
             let backend = Backend {
@@ -288,12 +292,28 @@ fn hostname_of(env: &Env, service: &Service, endpoint: &Endpoint, node: NodeId) 
     expand(text, &context).ok()
 }
 
-/// Whether the endpoints that `node` publishes can be assumed to be running.
-pub(crate) fn may_serve(env: &Env, node: NodeId) -> bool {
+/// Whether the containers in one of the facts of `node` can be assumed to be running.
+pub(super) fn may_serve(env: &Env, node: NodeId, key: FactKey) -> bool {
     node == env.me
         || env.view.members().get(node).is_some_and(|member| {
-            member.belongs() && !matches!(member.state, MemberState::Down | MemberState::Left)
+            member.belongs()
+                && !matches!(member.state, MemberState::Down | MemberState::Left)
+                && !env.view.predates_outage(node, key)
         })
+}
+
+/// The endpoints of a service's tasks that can be assumed to be running.
+pub(crate) fn live_endpoints(
+    env: &Env,
+    service: ServiceId,
+) -> impl Iterator<Item = (NodeId, &Endpoint)> {
+    let all = (service, NodeId(0), 0)..=(service, NodeId(u128::MAX), u16::MAX);
+    let parts = env.view.endpoints().range(all).filter(move |((_, node, part), _)| {
+        may_serve(env, *node, FactKey::Endpoints { service, part: *part })
+    });
+    parts.flat_map(|((_, node, _), endpoints)| {
+        endpoints.iter().map(move |endpoint| (*node, endpoint))
+    })
 }
 
 /// The endpoints of a service's tasks on all nodes.

@@ -21,6 +21,7 @@ pub(crate) mod addresses;
 mod blocks;
 pub(crate) mod build;
 mod canaries;
+pub(crate) mod confinement;
 mod documents;
 pub mod eligible;
 pub mod kernel;

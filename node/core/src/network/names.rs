@@ -155,10 +155,20 @@ pub fn name_of(
 /// The upstream resolvers for the container at `from` on `network`. Empty means the host's resolvers.
 #[must_use]
 pub fn resolvers(config: &DesiredNetworkConfig, network: NetworkId, from: Ipv4Addr) -> &[IpAddr] {
-    let services = config.networks.get(&network).into_iter().flat_map(|one| one.services.values());
-    let mut clients =
-        services.filter(|service| service.backends.iter().any(|backend| backend.address == from));
-    clients.next().map(|service| service.resolvers.as_slice()).unwrap_or_default()
+    service_at(config, network, from)
+        .map(|service| service.resolvers.as_slice())
+        .unwrap_or_default()
+}
+
+/// The service of the container at `from` on `network`.
+#[must_use]
+pub fn service_at(
+    config: &DesiredNetworkConfig,
+    network: NetworkId,
+    from: Ipv4Addr,
+) -> Option<&AttachedService> {
+    let mut services = config.networks.get(&network)?.services.values();
+    services.find(|service| service.backends.iter().any(|backend| backend.address == from))
 }
 
 /// Whether the name server of `network` answers `from` at all.

@@ -100,6 +100,8 @@ impl Networking {
             && (left
                 || !view.attached().is_empty()
                 || view.networks().iter().nth(1).is_some()
+                || view.access().namespaces.confined().next().is_some()
+                || !self.config.confinement.namespaces.is_empty()
                 || !self.own_blocks.is_empty())
     }
 

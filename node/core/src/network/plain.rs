@@ -94,8 +94,9 @@ impl Networking {
             all.extend(self.local_standalone_containers(network));
             let published =
                 env.view.containers().range((network, NodeId(0))..=(network, NodeId(u128::MAX)));
-            let others =
-                published.filter(|((_, node), _)| *node != env.me && may_serve(env, *node));
+            let others = published.filter(|((_, node), _)| {
+                *node != env.me && may_serve(env, *node, FactKey::Containers { network })
+            });
             all.extend(others.flat_map(|(_, containers)| containers).map(|container| {
                 StandaloneEndpoint {
                     network,

@@ -9,7 +9,7 @@ mod endpoints;
 mod impostor;
 mod initial_sync;
 mod probing;
-mod publish;
+pub(crate) mod publish;
 mod restricted;
 pub(crate) mod state;
 mod watching;

@@ -13,7 +13,7 @@ use shoal_model::spec::registry_auth::RegistryAuth;
 use super::tasks::{TaskList, is_scaled_away};
 use crate::desired::attached::endpoint_id;
 use crate::desired::documents::Document;
-use crate::network::build::{endpoints_of, may_serve};
+use crate::network::build::live_endpoints;
 use crate::node::Node;
 use crate::view::networks::Endpoint;
 
@@ -105,7 +105,7 @@ impl Node {
         };
         if with_tasks {
             found.tasks = self.tasks_of(id);
-            let live = endpoints_of(view, id).filter(|(node, _)| may_serve(&self.env, *node));
+            let live = live_endpoints(&self.env, id);
             found.endpoints = live.map(|(node, endpoint)| (node, endpoint.clone())).collect();
             // A slot that was scaled away has no listed tasks, but keeps its history here while its last task stops.
             let stopping =

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
+use membership::id::{Incarnation, NetworkId, NodeId, ServiceId, TaskId};
 use membership::time::Wall;
 use shoal_model::io::network::config::Subnet;
 use shoal_model::spec::json::LazySpec;
@@ -73,6 +73,11 @@ impl NetworkInfo {
 }
 
 impl Node {
+    /// The latest incarnation of a member that this node has learned of.
+    pub fn incarnation_of(&self, member: NodeId) -> Incarnation {
+        self.env.view.incarnation_of(member)
+    }
+
     /// All networks of the cluster.
     pub fn networks(&self) -> Vec<NetworkInfo> {
         let ours = self.env.view.networks().iter().map(|network| self.network_view(network));

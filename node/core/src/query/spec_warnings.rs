@@ -14,6 +14,7 @@ use crate::commands::namespaces::violation_warnings;
 use crate::desired::services::{Service, Services};
 use crate::desired::start_order::Dependencies;
 use crate::desired::volumes;
+use crate::network::confinement;
 use crate::network::routed::route_errors;
 use crate::node::Node;
 use crate::slots::gates::describe_gate;
@@ -49,6 +50,7 @@ impl Node {
         }
         warnings.extend(violation_warnings(&self.env.view));
         warnings.extend(limit_warnings(&self.env.view));
+        warnings.extend(confinement::warnings(&self.env.view));
         warnings.extend(self.drain_turn_warnings(wall));
         let exposed: Vec<String> =
             services.iter().filter_map(|service| self.local_data(service)).collect();

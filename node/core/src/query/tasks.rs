@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
+use membership::fact::FactKey;
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::record::Digest;
 use shoal_model::io::answers::{DesiredState, TaskInfo};
@@ -16,6 +17,7 @@ use shoal_model::spec::Mode;
 
 use crate::desired::services::Service;
 use crate::node::Node;
+use crate::peers::publish::part_of;
 use crate::slots::pending::pending_reasons;
 use crate::view::occupancy::is_desired;
 
@@ -142,8 +144,10 @@ impl Node {
         let claims =
             slots.iter().flat_map(|slot| view.claims().on(SlotId { service: id, slot: *slot }));
         for (node, claim) in claims.filter(|(_, claim)| !claim.is_lingering()) {
+            let key = FactKey::Claims { service: id, part: part_of(claim.slot) };
+            let is_live = view.members().holds_claims(*node) && !view.predates_outage(*node, key);
             let desired = match service {
-                Some(service) if view.members().holds_claims(*node) => desired_of(service, claim),
+                Some(service) if is_live => desired_of(service, claim),
                 _ => DesiredState::Shutdown,
             };
             tasks.push(self.task_view(id, service, Some(*node), claim.task.clone(), desired));

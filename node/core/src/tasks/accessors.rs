@@ -13,6 +13,11 @@ use crate::tasks::own_slot::{LingeringClaim, OwnSlot, RetainedContainer, Stoppin
 use crate::view::View;
 
 impl Tasks {
+    /// The name of a service with tasks here. It is still known while the tasks of a removed service stop.
+    pub(crate) fn service_name(&self, service: ServiceId) -> Option<&str> {
+        self.names.get(&service).map(String::as_str)
+    }
+
     /// The highest epoch with which an earlier process ran the slot, as far as its containers showed.
     pub(crate) fn inherited_epoch(&self, slot_id: SlotId) -> u64 {
         self.inherited_epochs.get(&slot_id).map_or(0, |epoch| epoch.0)

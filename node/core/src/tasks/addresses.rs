@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv4Addr;
 
 use membership::id::NetworkId;
+use shoal_model::access::namespace::Namespace;
+use shoal_model::io::network::confinement::namespace_network;
 use shoal_model::io::network::engine::{EngineLocalNetwork, EngineNetwork, TaskNetwork};
 
 use crate::tasks::start::TaskSpec;
@@ -16,6 +18,7 @@ pub(crate) struct TaskNetworking {
     pub engine_local: Vec<EngineLocalNetwork>,
     /// The task's name servers, in order. Empty means the engine's default.
     pub name_servers: Vec<Ipv4Addr>,
+    pub confined_in: Option<String>,
 }
 
 /// The addresses available to one pass.
@@ -45,6 +48,25 @@ impl AddressAllocator {
     /// # Errors
     /// Returns the reason if an address is unavailable. Nothing is allocated in that case.
     pub(crate) fn allocate(
+        &mut self,
+        task_spec: &TaskSpec,
+        namespace: Option<&Namespace>,
+        previous: &[(NetworkId, Ipv4Addr)],
+    ) -> Result<TaskNetworking, String> {
+        let mut networking = self.allocate_addresses(task_spec, previous)?;
+        if let Some(namespace) = namespace
+            && namespace.is_confined()
+            && self.unsupported.is_none()
+        {
+            networking.confined_in = Some(namespace.name.clone());
+            if task_spec.has_no_network() {
+                networking.engine_local.push(namespace_network(&namespace.name));
+            }
+        }
+        Ok(networking)
+    }
+
+    fn allocate_addresses(
         &mut self,
         task_spec: &TaskSpec,
         previous: &[(NetworkId, Ipv4Addr)],

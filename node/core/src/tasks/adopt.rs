@@ -300,6 +300,7 @@ impl Tasks {
         services: &Services,
         now: Now,
     ) {
+        self.names.entry(found.service).or_insert_with(|| found.service_name.clone());
         let status = status_of(found, TaskState::Shutdown, "left over", now);
         let grace = found.stop_grace.unwrap_or_else(|| grace_of(services, slot_id));
         let stopping = StoppingTask::new(slot_id, status, grace, now.at);

@@ -123,7 +123,8 @@ impl Tasks {
                 return self.wait_for(slot_id, task, "waiting for its resources", &reason, now);
             }
         };
-        let networking = match allocator.allocate(&run.task_spec, &run.addresses) {
+        let namespace = service.namespace.as_deref();
+        let networking = match allocator.allocate(&run.task_spec, namespace, &run.addresses) {
             Ok(networking) => networking,
             Err(reason) => {
                 let message = "waiting for an address";

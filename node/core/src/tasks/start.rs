@@ -59,6 +59,11 @@ impl TaskSpec {
             drains: !spec.mode.is_job(),
         })
     }
+
+    /// Whether the task names no network, so that an engine would attach it to its default bridge.
+    pub(crate) fn has_no_network(&self) -> bool {
+        self.networks.is_empty() && !self.published && self.task_template.networks.is_empty()
+    }
 }
 
 /// An expanded task template, with the context for templates in the contents of its files.
@@ -180,6 +185,7 @@ pub(crate) fn start_task(
         networks: networking.networks,
         local_networks: networking.engine_local,
         name_servers: networking.name_servers,
+        confined_in: networking.confined_in,
     })
 }
 

@@ -151,7 +151,7 @@ impl View {
     }
 
     pub(crate) fn next_fact_expiry(&self) -> Option<Instant> {
-        self.fact_expiries.values().map(|(_, at)| *at).min()
+        self.fact_expiries.values().map(|(_, at)| *at).chain(self.returns.next_wake()).min()
     }
 
     /// Returns whether any network state has changed since the last call.

@@ -140,6 +140,7 @@ impl View {
     /// health fact that ends the initial sync overtakes the larger claims, and a member whose claims are briefly
     /// missing appears to have lost all its tasks.
     pub(crate) fn expire_earlier_facts(&mut self, at: Instant) {
+        self.settle_returns(at);
         let due: Vec<NodeId> = self
             .fact_expiries
             .iter()
@@ -201,6 +202,7 @@ impl View {
         self.minority_since = minority.then(|| self.minority_since.unwrap_or(now.at));
         for change in &changes {
             self.host_changed(change.id);
+            self.track_return(change, now.at);
             if self.is_foreign(change.id) {
                 continue;
             }
@@ -320,7 +322,9 @@ impl View {
 
     /// Reloads users and namespaces, and the services whose namespace has changed.
     pub(crate) fn read_access(&mut self) {
-        self.access = Arc::new(Access::read(&self.registers, self.access.is_removed));
+        let access = Access::read(&self.registers, self.access.is_removed);
+        self.network_changed |= access.namespaces != self.access.namespaces;
+        self.access = Arc::new(access);
         let affected = self.services.set_namespaces(self.access.namespaces.clone());
         self.network_changed |=
             !affected.is_empty() || self.documents().defining().next().is_some();

@@ -28,6 +28,7 @@ pub mod quorum;
 pub mod ranks;
 pub(crate) mod removals;
 pub(crate) mod removed;
+mod returns;
 mod sharing;
 pub(crate) mod to_placement;
 pub(crate) mod volume_placement;
@@ -101,6 +102,7 @@ pub(crate) struct View {
     facts: Facts,
     /// Members that completed an initial sync in a new incarnation, and when their earlier facts expire.
     fact_expiries: BTreeMap<NodeId, (Incarnation, Instant)>,
+    returns: returns::Returns,
     claims: ClaimTable,
     /// Recently removed services and networks, with the number of housekeeping rounds until their facts are dropped.
     removed: BTreeMap<Key, u32>,
@@ -216,6 +218,7 @@ impl View {
             verdicts_version: 0,
             facts: Facts::new(cell),
             fact_expiries: BTreeMap::new(),
+            returns: returns::Returns::default(),
             claims: ClaimTable::default(),
             removed: BTreeMap::new(),
             histories: BTreeMap::new(),
@@ -270,6 +273,8 @@ impl View {
                 IndexUpdate::NeedsRebuild => self.attached_changed = true,
             }
         }
+        // The confinement also depends on services without networks.
+        self.network_changed |= self.access.namespaces.confined().next().is_some();
         // An owner is placed by the constraints of its companions.
         let groups =
             ids.iter().filter_map(|id| self.services.get(*id)).map(|service| &service.groups);

@@ -5,6 +5,7 @@ mod autoscaling;
 mod capacity;
 mod certificate_core;
 mod claim_convergence;
+mod confinement;
 mod confirmed;
 mod conflict_copies;
 mod finished_work;

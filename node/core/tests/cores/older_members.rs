@@ -11,7 +11,7 @@ use shoal_model::io::command::Command;
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 
 /// Runs a command on a node whose peer has this protocol version. Returns the error, or `None` if it is accepted.
-fn refusal(protocol_version: u16, command: Command) -> Option<String> {
+pub(crate) fn refusal(protocol_version: u16, command: Command) -> Option<String> {
     let (mut node, _) = core(0, 1, records(2, 0), &Settings::lan(), 0);
     let peer = Profile { protocol_version, ..profile(1) };
     let facts = Message::Facts(vec![fact(1, FactKey::Profile, &peer)]);

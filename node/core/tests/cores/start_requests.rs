@@ -8,7 +8,7 @@ use shoal_model::io::runtime::{RuntimeAction, StartTask};
 use crate::host::Host;
 
 /// The request that starts the second replica, in a cluster with the namespace `shop`.
-fn second_start(name: &str, template: &Value) -> Box<StartTask> {
+pub(crate) fn second_start(name: &str, template: &Value) -> Box<StartTask> {
     let mut host = Host::new(&json!({ "Name": name, "TaskTemplate": template }));
     host.command(Command::Access(AccessChange::AddNamespace {
         name: "shop".into(),

@@ -30,10 +30,14 @@ pub enum AllowanceKind {
     NetworkOptions,
     Privileged,
     Process,
+    HostPorts,
+    Metadata,
+    /// Turns off the [confinement](crate::io::network::confinement) of the namespace's tasks.
+    Unconfined,
 }
 
 /// Each kind with its name, and an example of its value if it takes one.
-const KINDS: [(AllowanceKind, &str, &str); 22] = [
+const KINDS: [(AllowanceKind, &str, &str); 25] = [
     (AllowanceKind::Domain, "domain", "*.shop.example"),
     (AllowanceKind::Ports, "ports", "8000-8099"),
     (AllowanceKind::Network, "network", "proxy"),
@@ -56,6 +60,9 @@ const KINDS: [(AllowanceKind, &str, &str); 22] = [
     (AllowanceKind::NetworkOptions, "network-options", ""),
     (AllowanceKind::Privileged, "privileged", ""),
     (AllowanceKind::Process, "process", ""),
+    (AllowanceKind::HostPorts, "host-ports", "9100-9110"),
+    (AllowanceKind::Metadata, "metadata", ""),
+    (AllowanceKind::Unconfined, "unconfined", ""),
 ];
 
 /// The capabilities that a container gets by default, and those that affect only its own processes and network.
@@ -139,6 +146,8 @@ impl Allowance {
             | AllowanceKind::VolumeDriver
             | AllowanceKind::NetworkOptions
             | AllowanceKind::Privileged
+            // A host's user data can contain the join token.
+            | AllowanceKind::Metadata
             | AllowanceKind::Process => true,
             _ => false,
         }
@@ -162,7 +171,7 @@ fn bind_path(text: &str) -> (&str, bool) {
     (path.unwrap_or(text).trim_end_matches('/'), path.is_some())
 }
 
-fn port_range(text: &str) -> Option<RangeInclusive<u16>> {
+pub(super) fn port_range(text: &str) -> Option<RangeInclusive<u16>> {
     let (first, last) = text.split_once('-').unwrap_or((text, text));
     Some(first.parse().ok()?..=last.parse().ok()?)
         .filter(|range| *range.start() > 0 && !range.is_empty())
@@ -197,7 +206,7 @@ impl FromStr for Allowance {
             // A tenant controls the values of placeholders.
             _ if value.contains("{{") => false,
             AllowanceKind::Domain => is_host_name(value.strip_prefix("*.").unwrap_or(&value)),
-            AllowanceKind::Ports => port_range(&value).is_some(),
+            AllowanceKind::Ports | AllowanceKind::HostPorts => port_range(&value).is_some(),
             AllowanceKind::Bind => value.starts_with('/'),
             AllowanceKind::Max(limit) => limit.parse(&value).is_some(),
             _ => !value.is_empty() && !value.contains(char::is_whitespace),

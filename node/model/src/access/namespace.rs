@@ -4,6 +4,7 @@
 //! namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use membership::record::{Digest, Key, Kind};
@@ -11,7 +12,7 @@ use membership::registers::Registers;
 use placement::Constraint;
 use serde::{Deserialize, Serialize};
 
-use super::allowance::{Allowance, AllowanceKind};
+use super::allowance::{Allowance, AllowanceKind, port_range};
 
 /// Leaves room for a service's own name within Docker's 63 characters.
 const MAX_NAME_BYTES: usize = 40;
@@ -21,6 +22,8 @@ const RESERVED: [&str; 6] = ["shoal", "docker", "ingress", "host", "bridge", "no
 pub const RUNTIME_LABEL: &str = "shoal.runtime";
 pub const PROCESS_RUNTIME: &str = "process";
 const SEPARATORS: [char; 2] = ['_', '-'];
+/// The first version of a record whose writer knew about confinement. Earlier records imply the allowance `unconfined`.
+const CONFINED_VERSION: u16 = 2;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Namespace {
@@ -96,11 +99,22 @@ impl Namespace {
 
     pub fn body(&self) -> NamespaceBody {
         let allow = self.allow.iter().map(ToString::to_string).collect();
-        NamespaceBody { v: 1, name: self.name.clone(), allow, share: self.share }
+        NamespaceBody { v: CONFINED_VERSION, name: self.name.clone(), allow, share: self.share }
     }
 
     pub fn allows(&self, kind: AllowanceKind, value: &str) -> bool {
         self.allow.iter().any(|allowance| allowance.kind == kind && allowance.covers(value))
+    }
+
+    /// Whether packet rules keep its tasks away from the hosts and from other namespaces.
+    pub fn is_confined(&self) -> bool {
+        !self.allows(AllowanceKind::Unconfined, "")
+    }
+
+    /// The ports of the hosts that its tasks may connect to.
+    pub fn host_ports(&self) -> Vec<RangeInclusive<u16>> {
+        let all = self.allow.iter().filter(|allowance| allowance.kind == AllowanceKind::HostPorts);
+        all.filter_map(|allowance| port_range(&allowance.value)).collect()
     }
 
     /// The placement constraint of the namespace's services.
@@ -144,7 +158,11 @@ impl Namespaces {
     pub fn read(registers: &Registers) -> Self {
         let decoded = registers.live(Kind::Cluster).filter_map(|(_, record)| {
             let body: NamespaceBody = serde_json::from_slice(record.body.as_deref()?).ok()?;
-            let allow = body.allow.iter().filter_map(|text| text.parse().ok()).collect();
+            let mut allow =
+                BTreeSet::from_iter(body.allow.iter().filter_map(|text| text.parse().ok()));
+            if body.v < CONFINED_VERSION {
+                allow.insert(Allowance::new(AllowanceKind::Unconfined, ""));
+            }
             (record.key == Namespace::key(&body.name)).then_some(Namespace {
                 name: body.name,
                 allow,
@@ -160,6 +178,10 @@ impl Namespaces {
 
     pub fn iter(&self) -> impl Iterator<Item = &Namespace> {
         self.0.values().map(Arc::as_ref)
+    }
+
+    pub fn confined(&self) -> impl Iterator<Item = &Namespace> {
+        self.iter().filter(|namespace| namespace.is_confined())
     }
 
     /// The namespace of the object with this name. Both sides of a partition may have added overlapping namespaces; the

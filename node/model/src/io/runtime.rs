@@ -97,6 +97,8 @@ pub struct StartTask {
     pub local_networks: Vec<EngineLocalNetwork>,
     /// DNS servers to query, in order, before those in the spec. If empty, the engine's default applies.
     pub name_servers: Vec<Ipv4Addr>,
+    /// The task's namespace, if that is confined. No container may start before the host's packet rules cover the task.
+    pub confined_in: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq)]

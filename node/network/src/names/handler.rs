@@ -105,7 +105,9 @@ impl DnsHandler {
             return LookupResult::non_authoritative(ResponseCode::NXDomain, Vec::new());
         }
         let own = names::resolvers(&config, self.network, from);
-        self.upstream.resolve(name.clone(), kind, own).await
+        let service = names::service_at(&config, self.network, from);
+        let namespace = service.and_then(|service| service.namespace.as_deref());
+        self.upstream.resolve(name.clone(), kind, own, namespace).await
     }
 }
 
@@ -152,7 +154,9 @@ impl RequestHandler for DnsHandler {
         };
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.response_code = found.code;
-        metadata.authoritative = found.authoritative;
+        // After an NXDOMAIN without this flag, Docker's resolver asks the container's second name server. That one would
+        // give the same answer, or none if its host is down.
+        metadata.authoritative = found.authoritative || found.code == ResponseCode::NXDomain;
         metadata.recursion_available = true;
         let mut edns = Edns::new();
         edns.set_max_payload(request.max_payload().clamp(512, MAX_UDP_PAYLOAD));

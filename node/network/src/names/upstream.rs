@@ -17,12 +17,13 @@ use hickory_resolver::net::{DnsError, NetError};
 use hickory_server::proto::op::ResponseCode;
 use hickory_server::proto::rr::{Name, RecordType};
 use shoal_system::lock::locked;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use super::handler::LookupResult;
 
-/// Maximum number of concurrent upstream queries. Further queries get SERVFAIL.
+/// Maximum number of concurrent upstream queries of each namespace, and of all other containers together. Further
+/// queries get SERVFAIL.
 const MAX_CONCURRENT: usize = 256;
 
 /// Maximum number of cached per-service resolver lists. The cache is cleared when it is full.
@@ -37,7 +38,8 @@ const DEMOTION_PERIOD: Duration = Duration::from_secs(30);
 pub struct Upstream {
     path: PathBuf,
     port: u16,
-    permits: Semaphore,
+    /// By namespace, so that one team's slow queries do not fail those of another.
+    permits: Mutex<BTreeMap<Option<String>, Arc<Semaphore>>>,
     known: Mutex<Option<HostResolvers>>,
     named: Mutex<BTreeMap<Vec<IpAddr>, Arc<Servers>>>,
 }
@@ -118,7 +120,7 @@ impl Upstream {
     /// Reads resolvers from a file in `resolv.conf` format. The format has no ports, so all resolvers use `port`.
     #[must_use]
     pub fn from_file(path: PathBuf, port: u16) -> Self {
-        let permits = Semaphore::new(MAX_CONCURRENT);
+        let permits = Mutex::default();
         Self { path, port, permits, known: Mutex::new(None), named: Mutex::default() }
     }
 
@@ -128,10 +130,11 @@ impl Upstream {
         mut name: Name,
         kind: RecordType,
         named: &[IpAddr],
+        namespace: Option<&str>,
     ) -> LookupResult {
         // Containers append their own search domains. The host's must not apply.
         name.set_fqdn(true);
-        let Ok(_permit) = self.permits.try_acquire() else {
+        let Some(_permit) = self.try_acquire(namespace) else {
             return LookupResult::non_authoritative(ResponseCode::ServFail, Vec::new());
         };
         // Without resolvers, return SERVFAIL. After NXDOMAIN the client would not try its other server.
@@ -140,6 +143,15 @@ impl Upstream {
             Some(servers) => servers.resolve(&name, kind).await,
             None => LookupResult::non_authoritative(ResponseCode::ServFail, Vec::new()),
         }
+    }
+
+    fn try_acquire(&self, namespace: Option<&str>) -> Option<OwnedSemaphorePermit> {
+        let mut permits = locked(&self.permits);
+        permits.retain(|_, semaphore| semaphore.available_permits() < MAX_CONCURRENT);
+        let semaphore = permits
+            .entry(namespace.map(str::to_owned))
+            .or_insert_with(|| Arc::new(Semaphore::new(MAX_CONCURRENT)));
+        Arc::clone(semaphore).try_acquire_owned().ok()
     }
 
     fn named(&self, servers: &[IpAddr]) -> Option<Arc<Servers>> {
@@ -219,5 +231,21 @@ impl Upstream {
         };
         let all = servers.into_iter().map(build_server).collect::<Result<Vec<_>, NetError>>()?;
         Ok(Arc::new(Servers { all, per_server_timeout }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_namespace_exhausts_only_its_own_queries() {
+        let upstream = Upstream::from_file("/nonexistent".into(), 0);
+        let attempts = (0..=MAX_CONCURRENT).filter_map(|_| upstream.try_acquire(Some("shop")));
+        let held = Vec::from_iter(attempts);
+        assert_eq!(held.len(), MAX_CONCURRENT);
+        assert!(
+            upstream.try_acquire(Some("bank")).is_some() && upstream.try_acquire(None).is_some()
+        );
     }
 }

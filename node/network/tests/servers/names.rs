@@ -314,6 +314,32 @@ async fn outsiders_are_refused_and_queries_of_internal_networks_stay_on_the_host
     assert!(forwarded.load(Ordering::Relaxed) > 0);
 }
 
+/// Without the flag, Docker's resolver waits for the container's second name server, whose host may be down.
+#[tokio::test]
+async fn local_and_forwarded_nxdomain_responses_are_authoritative() {
+    let [here, upstream] = [13, 14].map(gateway);
+    let port = free_port(&[here, upstream]);
+    fake_resolver(upstream, port, true);
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, format!("nameserver {upstream}\n")).unwrap();
+    let mut config = config(here, vec![replicas("web", 2)]);
+    let networks = Arc::make_mut(&mut config).networks.values_mut();
+    networks.for_each(|network| network.domain = Some("own".to_owned()));
+    let _server = start_server(config, port, file.path());
+    wait_for_addresses(&client(here, port, vec![ConnectionConfig::udp()]), "web.", 2).await;
+    let socket = tokio::net::UdpSocket::bind((here, 0)).await.unwrap();
+    for domain in ["own", "org"] {
+        // A header with one question, which asks for the A records of `a.DOMAIN`.
+        let query = format!("id\x01\0\0\x01\0\0\0\0\0\0\x01a\x03{domain}\0\0\x01\0\x01");
+        socket.send_to(query.as_bytes(), (here, port)).await.unwrap();
+        let mut response = [0; 512];
+        let received = tokio::time::timeout(Duration::from_secs(30), socket.recv(&mut response));
+        received.await.unwrap().unwrap();
+        let (is_authoritative, code) = (response[2] & 4 != 0, response[3] & 15);
+        assert_eq!((is_authoritative, code), (true, 3), "{domain}");
+    }
+}
+
 #[tokio::test]
 async fn a_port_in_use_is_reported_until_it_is_free() {
     let here = gateway(40);

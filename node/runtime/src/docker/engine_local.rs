@@ -10,12 +10,13 @@ use std::collections::HashMap;
 use bollard::models::{EndpointSettings, NetworkCreateRequest, NetworkInspect, NetworkingConfig};
 use serde_json::Value;
 use shoal_engine::{CallError, WRITE_TIMEOUT};
+use shoal_model::io::network::confinement::namespace_network_id;
 use shoal_model::io::network::engine::EngineLocalNetwork;
 use shoal_model::io::runtime::{StartTask, label};
 
-use super::RuntimeState;
 use super::networks::{EngineNetworkError, connect, inspect, remove};
 use super::observe::owner_filter;
+use super::{RuntimeState, confinement};
 use crate::Owner;
 
 /// The label that marks an engine network as engine-local, for operators.
@@ -59,8 +60,11 @@ pub(super) async fn ensure(
                 }
             },
         };
-        let request = request(shared.owner, desired, config)
+        let mut request = request(shared.owner, desired, config)
             .map_err(|error| CallError::BadResponse(error.to_string()))?;
+        if task.confined_in.as_deref().map(namespace_network_id) == Some(desired.id) {
+            confinement::inherit_options(shared, &mut request).await?;
+        }
         shared
             .engine
             .call("create a network", WRITE_TIMEOUT, |docker| async move {
@@ -145,10 +149,17 @@ pub(super) async fn remove_unused(shared: &RuntimeState) {
     let filters = HashMap::from([("label", labels)]);
     let listed = shared.engine.list_networks(&filters).await;
     for name in listed.into_iter().flatten().filter_map(|network| network.name) {
+        // Nothing is attached between the end of an init container and the start of the next container.
+        let filters = HashMap::from([
+            ("network", vec![name.clone()]),
+            ("status", vec!["created".to_owned()]),
+        ]);
+        let created = shared.engine.list_containers("list created containers", &filters).await;
+        let is_awaited = !created.is_ok_and(|all| all.is_empty());
         let existing = inspect(shared, &name).await.ok().flatten();
         let unused =
             existing.is_some_and(|existing| existing.containers.is_none_or(|all| all.is_empty()));
-        if !unused {
+        if is_awaited || !unused {
             names.insert(name);
             continue;
         }

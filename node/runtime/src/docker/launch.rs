@@ -11,7 +11,8 @@ use super::composition::{Composer, is_root};
 use super::recreate::CreateRequests;
 use super::start::{self, StartError, bad_spec};
 use super::{
-    RuntimeState, create, engine_local, networks, observe, priority, subpaths, volume_setup,
+    RuntimeState, confinement, create, engine_local, networks, observe, priority, subpaths,
+    volume_setup,
 };
 
 /// The first minor API version with sub-paths. An older engine would mount the whole volume.
@@ -74,6 +75,7 @@ pub(super) async fn launch(
             .unwrap_or_else(|error| Err(error.to_string()))
             .map_err(|text| StartError::new(StartFailure::DidNotStart, text))?;
     }
+    confinement::wait_for_rules(shared, task).await?;
     complete(shared, task, main.0, None).await?;
     if lifecycle.has_auxiliaries() {
         let mut requests = CreateRequests::new(task, main.1, &mounted);

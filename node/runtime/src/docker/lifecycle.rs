@@ -307,6 +307,9 @@ async fn execute(
     if found.pid.is_some_and(shoal_volume_sync::is_frozen) {
         return Err(CallError::Unavailable("the task is frozen".to_owned()));
     }
+    if shared.network_watch.get().is_some_and(|network| network.lacks_rules_for(found)) {
+        return Err(CallError::Unavailable("the packet rules are not loaded yet".to_owned()));
+    }
     // A report that raced with the previous step can repeat it, and the engine would run an exited container again.
     let is_repeated = !matches!(step, Step::RestartSidecar(_))
         && auxiliary::has_started(shared, &container).await?;

@@ -21,6 +21,7 @@ use shoal_system::lock::locked;
 use shoal_volumes::Fence;
 use tokio::sync::mpsc;
 
+pub use self::confinement::NetworkWatch;
 use self::engine::Engine;
 use self::image::Pulls;
 use self::observe::{ContainerCache, ReportOrder};
@@ -31,6 +32,7 @@ use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
 
 mod auxiliary;
 mod composition;
+mod confinement;
 mod create;
 mod engine;
 pub mod engine_local;
@@ -81,6 +83,7 @@ struct RuntimeState {
     /// The socket that replaces the engine's socket in services' mounts, if any.
     api_socket: OnceLock<PathBuf>,
     networks: networks::Networks,
+    network_watch: OnceLock<NetworkWatch>,
     standalone: standalone::StandaloneWatcher,
     /// Peer-to-peer image distribution, set once the node is in a cluster.
     images: OnceLock<Arc<Images>>,
@@ -128,6 +131,7 @@ impl DockerRuntime {
             starting: Mutex::default(),
             api_socket: OnceLock::new(),
             networks: networks::Networks::default(),
+            network_watch: OnceLock::new(),
             standalone: standalone::StandaloneWatcher::default(),
             images: OnceLock::new(),
             fence: OnceLock::new(),
@@ -189,7 +193,10 @@ impl Runtime for DockerRuntime {
                 }
                 RuntimeAction::List => observe::list(&shared, id).await,
                 RuntimeAction::Networks { desired } => {
-                    let result = networks::reconcile(&shared, desired.as_deref()).await;
+                    let mut result = networks::reconcile(&shared, desired.as_deref()).await;
+                    if let ActionResult::Networks { failed, .. } = &mut result {
+                        failed.extend(confinement::default_network_warnings(&shared).await);
+                    }
                     engine_local::remove_unused(&shared).await;
                     shared.reports.done(id, result).await;
                     shared.standalone.request_rescan();
@@ -210,6 +217,11 @@ impl Runtime for DockerRuntime {
     fn set_advertised_address(&self, address: IpAddr) {
         // The address does not change while the process runs.
         let _ = self.shared.networks.address.set(address);
+    }
+
+    fn watch_network(&self, network: NetworkWatch) {
+        // A runtime and its network driver are started together.
+        let _ = self.shared.network_watch.set(network);
     }
 
     fn share_images(&self, images: Arc<Images>) {

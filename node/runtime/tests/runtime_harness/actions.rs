@@ -40,6 +40,7 @@ pub(crate) fn task_of(template: Value) -> StartTask {
         networks: Vec::new(),
         local_networks: Vec::new(),
         name_servers: Vec::new(),
+        confined_in: None,
         priority: 0,
     }
 }

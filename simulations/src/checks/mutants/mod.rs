@@ -6,6 +6,7 @@ mod deployments;
 mod kubernetes;
 mod members;
 mod mutation;
+mod routing;
 mod sharing;
 mod spurious;
 mod volumes;
@@ -60,6 +61,7 @@ struct Mutant {
     /// The first network config that it computed.
     first_network_config: RefCell<Option<Arc<DesiredNetworkConfig>>>,
     ran: BTreeSet<SlotId>,
+    backends: routing::KnownBackends,
 }
 
 /// Returns a factory for nodes that all have the given bug.
@@ -99,6 +101,7 @@ pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
             last_facts: None,
             starts: BTreeMap::new(),
             ran: BTreeSet::new(),
+            backends: routing::KnownBackends::default(),
             first_network_config: RefCell::new(None),
         };
         let effects = mutant.mutate_effects(now, effects);
@@ -204,6 +207,9 @@ impl Mutant {
                 }
             }
             (Mutation::SharesAllSecrets, effect) => members::add_secrets(&*self.core, effect),
+            (Mutation::RevivesLostTasks, Effect::Network(config)) => {
+                self.backends.revive(&*self.core, Arc::make_mut(config))
+            }
             (Mutation::NeverResponds, Effect::Reply { .. })
             | (Mutation::SkipsRecheck, Effect::Reply { id: volumes::FAKE_REPORT, .. })
             | (Mutation::IgnoresTokenRotation, Effect::JoinPolicy(_)) => return None,

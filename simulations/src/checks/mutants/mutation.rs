@@ -57,6 +57,8 @@ pub enum Mutation {
     SharesAllSecrets,
     /// Keeps its first network config forever.
     KeepsStaleNetworkConfig,
+    /// Sends connections to the old tasks of a member again as soon as it is no longer down.
+    RevivesLostTasks,
     /// Starts tasks without their addresses.
     OmitsAddresses,
     /// Drops other nodes' address blocks.

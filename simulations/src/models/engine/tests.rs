@@ -67,6 +67,7 @@ impl Bench {
             networks: Vec::new(),
             local_networks: Vec::new(),
             name_servers: Vec::new(),
+            confined_in: None,
             priority: 0,
         };
         let action = RuntimeAction::Start(Box::new(task));

@@ -45,7 +45,7 @@ pub struct DesiredKernelState {
     pub wireguard: Option<wireguard::Device>,
     /// Keyed by bridge name.
     pub overlays: BTreeMap<String, Overlay>,
-    /// The script for `nft`. `None` if there are no networks.
+    /// The script for `nft`. `None` if there are no networks and no confined namespaces.
     pub rules: Option<String>,
     /// Bridges that packets from outside may be forwarded to if their destination was a published port.
     pub published: BTreeSet<String>,
@@ -105,7 +105,7 @@ pub fn desired_state(config: &DesiredNetworkConfig, host: &Host) -> DesiredKerne
         .map(|(id, network)| overlay(*id, network, host, &mut warnings))
         .map(|overlay| (overlay.bridge.clone(), overlay))
         .collect();
-    if overlays.is_empty() {
+    if !config.needs_rules() {
         return DesiredKernelState::default();
     }
     let backends = || config.ingress.iter().flat_map(|ingress| &ingress.backends);

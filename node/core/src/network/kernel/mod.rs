@@ -1,5 +1,6 @@
 //! The desired kernel network state of this host, and the steps that reconcile the actual state with it.
 
+mod confinement;
 pub mod desired;
 mod isolation;
 pub mod reload;

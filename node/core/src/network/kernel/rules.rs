@@ -14,7 +14,7 @@
 //! - A new connection that misses its translation during a [reload](super::reload) is dropped, so that the client
 //!   retransmits, instead of being refused.
 //!
-//! The isolation rules are in `isolation`.
+//! The isolation rules are in `isolation` and `confinement`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -27,8 +27,8 @@ use shoal_model::slot::Protocol;
 
 use crate::network::eligible::eligible;
 use crate::network::kernel::desired::{Host, Overlay, within};
-use crate::network::kernel::isolation;
 use crate::network::kernel::withheld::WithheldPorts;
+use crate::network::kernel::{confinement, isolation};
 
 /// The name of shoal's tables. There is one table for each of [`FAMILIES`].
 pub const TABLE: &str = "shoal";
@@ -83,6 +83,7 @@ pub(crate) fn script(
     ));
     script.sets.push_str(&set("kept", "ipv4_addr . inet_proto . inet_service", per_address));
     script.chains.push_str(&isolation::ipv4(config, overlays, host));
+    script.chains.push_str(&confinement::rules(config, withheld));
     script.finish(overlays, host)
 }
 
@@ -303,9 +304,12 @@ fn guards(overlays: &BTreeMap<String, Overlay>) -> String {
         let _ = writeln!(redirects, "\t\ticmp type redirect oifname \"{bridge}\" drop");
     }
     // A packet that still has a virtual address after translation has no replica. Without these rules it would reach
-    // whichever process listens on the host.
-    let unserved = "\t\tip daddr @ranges meta l4proto tcp reject with tcp reset\n\
-                    \t\tip daddr @ranges reject with icmp port-unreachable\n";
+    // whichever process listens on the host. Broadcasts and multicasts are confined here, where the host's copy has been
+    // separated from those for containers.
+    let unserved = "\t\tmeta pkttype != host jump host_ports\n\
+                    \t\tip daddr != @ranges return\n\
+                    \t\tmeta l4proto tcp reject with tcp reset\n\
+                    \t\treject with icmp port-unreachable\n";
     chain("unserved", "filter hook input priority -5", unserved)
         + &chain("redirects", "filter hook output priority -5", &redirects)
 }

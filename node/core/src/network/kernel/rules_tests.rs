@@ -120,7 +120,9 @@ fn draining_replica_is_used_only_if_no_other_is_ready() {
 fn a_service_without_a_ready_replica_is_refused() {
     let script = script_of(vec![backend(3, true, false, false)]);
     assert!(!script.contains("dnat to 10.1.9."), "{script}");
-    assert!(script.contains("ip daddr @ranges meta l4proto tcp reject with tcp reset"));
+    assert!(
+        script.contains("ip daddr != @ranges return\n\t\tmeta l4proto tcp reject with tcp reset")
+    );
 }
 
 #[test]

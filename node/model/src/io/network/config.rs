@@ -8,9 +8,11 @@ use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 
+use crate::io::network::confinement::Confinement;
 use crate::spec::proxy_protocol::ProxyProtocol;
 use crate::spec::routes::Route;
 use crate::spec::routes::middleware::Middleware;
@@ -37,6 +39,14 @@ pub struct DesiredNetworkConfig {
     pub routes: Vec<ServiceRoute>,
     /// Standalone containers on this host's networks, with one entry per container and network.
     pub standalone: Vec<StandaloneEndpoint>,
+    pub confinement: Arc<Confinement>,
+}
+
+impl DesiredNetworkConfig {
+    /// Whether the host needs any packet rules.
+    pub fn needs_rules(&self) -> bool {
+        !self.networks.is_empty() || !self.confinement.namespaces.is_empty()
+    }
 }
 
 /// One network, as this host sees it.
@@ -99,6 +109,7 @@ pub struct AttachedService {
     pub resolvers: Vec<IpAddr>,
     /// Its containers are on at least one network that is not internal.
     pub has_egress: bool,
+    pub namespace: Option<String>,
     /// The service's namespace, if the network is outside it. Its aliases then resolve only within that namespace.
     pub guest_of: Option<String>,
 }

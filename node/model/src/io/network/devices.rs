@@ -18,6 +18,8 @@ const SHORT_ID_LEN: usize = 12;
 pub const BRIDGE: &str = "sh";
 /// Name prefix of tunnels.
 pub const TUNNEL: &str = "sv";
+/// Name prefix of the bridges of namespaces.
+pub const NAMESPACE_BRIDGE: &str = "sn";
 
 /// The device whose packets the daemon encrypts and forwards to other hosts.
 pub const ENCRYPTED: &str = "shoal0";
@@ -50,7 +52,7 @@ pub fn tunnel_name(network: NetworkId) -> String {
 }
 
 // Shortens the id as Docker does, so that a device can be matched to the output of `docker network ls`.
-fn device_name(prefix: &str, network: NetworkId) -> String {
+pub(super) fn device_name(prefix: &str, network: NetworkId) -> String {
     let id = network.to_string();
     format!("{prefix}{}", id.get(..SHORT_ID_LEN).unwrap_or(&id))
 }
@@ -60,7 +62,8 @@ fn device_name(prefix: &str, network: NetworkId) -> String {
 pub fn is_ours(device: &str) -> bool {
     let short =
         |id: &str| id.len() == SHORT_ID_LEN && id.bytes().all(|b| b.is_ascii_alphanumeric());
-    let of_network = device.strip_prefix(BRIDGE).or_else(|| device.strip_prefix(TUNNEL));
+    let of_network =
+        [BRIDGE, TUNNEL, NAMESPACE_BRIDGE].iter().find_map(|prefix| device.strip_prefix(prefix));
     device == ENCRYPTED || device == WIREGUARD || of_network.is_some_and(short)
 }
 

@@ -1,5 +1,6 @@
 //! The interface between the core and the network drivers.
 
 pub mod config;
+pub mod confinement;
 pub mod devices;
 pub mod engine;

@@ -29,6 +29,7 @@ fn task(template: Value, ports: Vec<PortStatus>) -> StartTask {
         networks: Vec::new(),
         local_networks: Vec::new(),
         name_servers: Vec::new(),
+        confined_in: None,
         priority: 0,
     }
 }

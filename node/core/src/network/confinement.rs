@@ -1,0 +1,127 @@
+//! Builds the [confinement](shoal_model::io::network::confinement) of namespaces for this host, and reports its gaps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+use membership::feature::Feature;
+use membership::id::NetworkId;
+use membership::member::Profile;
+use shoal_model::access::allowance::AllowanceKind;
+use shoal_model::io::network::config::Network;
+use shoal_model::io::network::confinement::{ConfinedNamespace, Confinement};
+use shoal_model::spec::routes::PORTS_LABEL;
+
+use crate::env::Env;
+use crate::network::build::live_endpoints;
+use crate::tasks::Tasks;
+use crate::tasks::start::TaskSpec;
+use crate::view::View;
+
+pub(super) fn build(
+    env: &Env,
+    tasks: &Tasks,
+    networks: &BTreeMap<NetworkId, Network>,
+) -> Confinement {
+    let mut confinement = Confinement::default();
+    for namespace in env.view.access().namespaces.confined() {
+        let confined = confinement.namespaces.entry(namespace.name.clone()).or_default();
+        confined.host_ports = namespace.host_ports();
+        confined.allows_metadata = namespace.allows(AllowanceKind::Metadata, "");
+    }
+    if confinement.namespaces.is_empty() {
+        return confinement;
+    }
+    for (id, member) in env.view.members().iter().filter(|(_, member)| member.belongs()) {
+        let ports = member.profile.as_ref().map(http_ports).unwrap_or_default();
+        if let Some(IpAddr::V4(address)) = member.addr().map(|addr| addr.ip().to_canonical()) {
+            confinement.hosts.entry(address).or_default().extend(&ports);
+        }
+        if id == env.me {
+            confinement.http_ports = ports;
+        }
+    }
+    for service in env.view.services().iter() {
+        let ports = service.active().into_iter().flat_map(|spec| &spec.host_ports);
+        confinement.host_mode_ports.extend(ports.map(|port| (port.protocol, port.published)));
+        let Some(confined) = owner(&mut confinement, &env.view, service.name()) else { continue };
+        let all = live_endpoints(env, service.id).flat_map(|(_, endpoint)| &endpoint.addresses);
+        let here = all.filter(|(network, _)| networks.contains_key(network));
+        confined.addresses.extend(here.map(|(_, address)| address));
+        if TaskSpec::of(service).is_some_and(|task_spec| task_spec.has_no_network()) {
+            confinement.bridged_services.insert(service.name().to_owned());
+        }
+    }
+    // A local task stays confined for as long as it has its addresses, even if its service has been removed.
+    let running = tasks
+        .slots()
+        .iter()
+        .flat_map(|(slot_id, own)| own.runs().map(move |run| (slot_id.service, &run.addresses)));
+    let stopping = tasks.stopping().values().map(|task| (task.slot_id.service, &task.addresses));
+    for (service, addresses) in running.chain(stopping) {
+        if let Some(name) = tasks.service_name(service)
+            && let Some(confined) = owner(&mut confinement, &env.view, name)
+        {
+            confined.addresses.extend(addresses.iter().map(|(_, address)| address));
+        }
+    }
+    confinement
+}
+
+fn owner<'a>(
+    confinement: &'a mut Confinement,
+    view: &View,
+    service: &str,
+) -> Option<&'a mut ConfinedNamespace> {
+    confinement.namespaces.get_mut(&view.access().namespaces.owner(service)?.name)
+}
+
+fn http_ports(profile: &Profile) -> Vec<u16> {
+    let ports = profile.labels.get(PORTS_LABEL).into_iter().flat_map(|ports| ports.split(','));
+    ports.filter_map(|port| port.parse().ok()).collect()
+}
+
+pub(crate) fn unconfined_warning(name: &str) -> String {
+    format!(
+        "namespace {name} is unconfined: its tasks can reach the hosts' own ports, a cloud's metadata service, and other teams' tasks on the default bridge and the ingress network. Once all members are upgraded, run `shoal namespace update {name} --deny unconfined`, with `--allow host-ports=PORT` or `--allow metadata` for what they need"
+    )
+}
+
+/// Describes where the networks of namespaces are not isolated.
+pub(crate) fn warnings(view: &View) -> Vec<String> {
+    let namespaces = &view.access().namespaces;
+    let unconfined = namespaces.iter().filter(|namespace| !namespace.is_confined());
+    let mut warnings =
+        Vec::from_iter(unconfined.map(|namespace| unconfined_warning(&namespace.name)));
+    let is_old = |profile: &Profile| !profile.supports(Feature::Confinement);
+    let hosts = view.members().iter().map(|(_, member)| member).filter(|member| member.belongs());
+    let old = hosts.filter(|member| member.profile.as_ref().is_some_and(is_old));
+    let old = Vec::from_iter(old.map(|member| member.name()));
+    if !old.is_empty() && namespaces.confined().next().is_some() {
+        warnings.push(format!(
+            "an older shoal does not confine the tasks of namespaces: upgrade or drain {}",
+            old.join(", ")
+        ));
+    }
+    warnings.extend(shadowed_alias_warnings(view));
+    warnings
+}
+
+/// No policy limits the hostnames of an admin's services, and an engine resolves them for the whole ingress network.
+fn shadowed_alias_warnings(view: &View) -> Vec<String> {
+    let services = view.services().iter().filter(|service| service.origin.is_none());
+    let (of_teams, of_admins): (Vec<_>, Vec<_>) =
+        services.partition(|service| service.namespace.is_some());
+    let attachments =
+        of_teams.iter().filter_map(|service| service.active()).flat_map(|spec| &spec.networks);
+    let aliases = BTreeSet::from_iter(attachments.flat_map(|attachment| &attachment.aliases));
+    let shadowing = of_admins.iter().filter_map(|service| {
+        let hostname = &service.task_template.container().hostname;
+        (service.active()?.uses_routing_mesh() && aliases.contains(hostname)).then(|| {
+            format!(
+                "service {}: its hostname {hostname} is also an alias in a namespace, whose tasks on the ingress network may get this service's address for it. Choose another hostname",
+                service.name()
+            )
+        })
+    });
+    shadowing.collect()
+}

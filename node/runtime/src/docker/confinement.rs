@@ -1,0 +1,100 @@
+//! The runtime's part in the [confinement](shoal_model::io::network::confinement) of namespaces.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bollard::models::NetworkCreateRequest;
+use shoal_engine::CallError;
+use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::runtime::{ObservedContainer, StartFailure, StartTask};
+use shoal_network::DriverStatus;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::RuntimeState;
+use super::networks::inspect;
+use super::start::StartError;
+
+/// Long enough for the network driver to retry several times.
+const RULES_TIMEOUT: Duration = Duration::from_secs(30);
+const DEFAULT_NETWORK: &str = "bridge";
+/// The engine applies its settings `mtu` and `ip` to its default network only.
+const INHERITED_OPTIONS: [&str; 2] =
+    ["com.docker.network.driver.mtu", "com.docker.network.bridge.host_binding_ipv4"];
+
+/// The input and the output of this host's network driver.
+#[derive(Debug)]
+pub struct NetworkWatch {
+    pub desired: watch::Receiver<Arc<DesiredNetworkConfig>>,
+    pub status: watch::Receiver<DriverStatus>,
+}
+
+impl NetworkWatch {
+    /// Whether the next container of a task must wait. After a reboot, a task that was between two containers is found
+    /// before any rules are loaded.
+    pub(super) fn lacks_rules_for(&self, task: &ObservedContainer) -> bool {
+        let desired = self.desired.borrow().clone();
+        !desired.is_synced
+            || desired.confinement.applies_to(task)
+                && !self.status.borrow().confinement.applies_to(task)
+    }
+}
+
+/// Waits until the kernel has the rules that confine the task, so that they apply to its first packet.
+pub(super) async fn wait_for_rules(
+    shared: &RuntimeState,
+    task: &StartTask,
+) -> Result<(), StartError> {
+    let Some(namespace) = &task.confined_in else { return Ok(()) };
+    let is_covered = |status: &DriverStatus| status.confinement.covers(namespace, &task.networks);
+    if let Some(mut status) = shared.network_watch.get().map(|network| network.status.clone())
+        && matches!(timeout(RULES_TIMEOUT, status.wait_for(is_covered)).await, Ok(Ok(_)))
+    {
+        return Ok(());
+    }
+    let message = format!(
+        "this host has not loaded the packet rules that confine namespace {namespace}: an admin's `shoal status` names the cause"
+    );
+    Err(StartError::new(StartFailure::DidNotStart, message))
+}
+
+/// Gives the network of a namespace the settings of the default network, which it replaces.
+pub(super) async fn inherit_options(
+    shared: &RuntimeState,
+    request: &mut NetworkCreateRequest,
+) -> Result<(), CallError> {
+    let options = inspect(shared, DEFAULT_NETWORK).await?.and_then(|network| network.options);
+    let inherited = options
+        .into_iter()
+        .flatten()
+        .filter(|(name, _)| INHERITED_OPTIONS.contains(&name.as_str()));
+    request.options.get_or_insert_default().extend(inherited);
+    Ok(())
+}
+
+/// Warns about tasks that were started on the default network before their namespace was confined.
+pub(super) async fn default_network_warnings(shared: &RuntimeState) -> Vec<String> {
+    let loaded =
+        shared.network_watch.get().map(|network| network.status.borrow().confinement.clone());
+    let services = &loaded.unwrap_or_default().bridged_services;
+    if services.is_empty() {
+        return Vec::new();
+    }
+    let containers = match inspect(shared, DEFAULT_NETWORK).await {
+        Ok(network) => network.and_then(|network| network.containers).unwrap_or_default(),
+        Err(error) => {
+            return vec![format!(
+                "cannot check the default bridge for tasks of namespaces: {error}"
+            )];
+        }
+    };
+    let names = containers.values().filter_map(|container| container.name.as_ref());
+    let found = BTreeSet::from_iter(names.filter_map(|name| services.get(name.split_once('.')?.0)));
+    let describe = |service| {
+        format!(
+            "service {service} has a task on the engine's default bridge, where it is not confined. Replace it with `shoal service update --force {service}`"
+        )
+    };
+    found.into_iter().map(describe).collect()
+}

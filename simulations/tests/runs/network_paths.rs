@@ -1,0 +1,94 @@
+//! The tasks that a host sends traffic to after a member returns, and the tasks that it confines.
+
+use std::collections::BTreeSet;
+
+use membership::id::{ServiceId, TaskId};
+use shoal_model::access::AccessChange;
+use shoal_model::io::answers::DesiredState;
+use shoal_model::io::command::Command;
+use simulations::checks::mutants::Mutation;
+use simulations::kernel::time::Span;
+use simulations::models::node_core::CoreFactory;
+use simulations::run::operators::service;
+use simulations::run::{Run, RunSpec};
+use simulations::workloads::script::{Script, h};
+
+use crate::harness::{NONE, heal_and_check, mutated, real};
+use crate::networks::{network, on};
+
+/// Three hosts, each with one replica on a network.
+fn deployed(maker: CoreFactory) -> (Script, ServiceId) {
+    let mut script = Script { run: Run::new(&RunSpec::plain(4_701, 3), maker) };
+    script.pass(15);
+    let back = network(&mut script, h(0), "shop_back", None);
+    let web = script.create(h(0), on(service("shop_web", "sim/web", 3), &[back]));
+    script.wait_converged(60);
+    script.pass(5);
+    assert_eq!(script.counts(web), [1, 1, 1]);
+    (script, web)
+}
+
+/// The tasks in the first host's network config.
+fn backends(script: &Script) -> BTreeSet<TaskId> {
+    let config = script.run.core(h(0)).network_config();
+    let services = config.networks.values().flat_map(|network| network.services.values());
+    services.flat_map(|service| &service.backends).map(|backend| backend.task).collect()
+}
+
+fn reboot(maker: CoreFactory) -> Vec<&'static str> {
+    let (mut script, _) = deployed(maker);
+    let lost = script.running(h(1));
+    script.crash(h(1));
+    script.pass(20);
+    script.boot(h(1));
+    for _ in 0..2_000 {
+        script.run.pass(Span::ms(5));
+        assert!(backends(&script).is_disjoint(&lost), "at {}", script.now());
+        let mut listed = script.tasks(h(0));
+        listed.retain(|task| lost.contains(&task.id()) && !task.state().is_terminal());
+        assert!(listed.iter().all(|task| task.desired == DesiredState::Shutdown), "{listed:?}");
+    }
+    heal_and_check(script.run)
+}
+
+#[test]
+fn the_dead_tasks_of_a_returned_host_get_no_traffic() {
+    assert_eq!(reboot(real()), NONE);
+    assert!(reboot(mutated(Mutation::RevivesLostTasks)).contains(&"lost tasks"));
+}
+
+#[test]
+fn tasks_that_survived_a_partition_keep_their_traffic_through_a_restart_of_shoal() {
+    let (mut script, _) = deployed(real());
+    let partition = script.isolate(&[h(1)]);
+    script.pass(20);
+    script.heal_partition(partition);
+    script.wait_converged(120);
+    script.pass(120);
+    let kept = script.running(h(1));
+    assert!(!kept.is_empty());
+    script.restart_shoal(h(1));
+    for _ in 0..1_000 {
+        script.run.pass(Span::ms(10));
+        assert!(backends(&script).is_superset(&kept), "at {}", script.now());
+    }
+    script.done();
+}
+
+#[test]
+fn a_task_is_confined_until_it_has_stopped() {
+    let (mut script, web) = deployed(real());
+    let add = AccessChange::AddNamespace { name: "shop".into(), allow: [].into() };
+    script.command(h(0), Command::Access(add)).expect("the namespace is added");
+    script.pass(1);
+    let confined = |script: &Script| {
+        script.run.core(h(0)).network_config().confinement.namespaces["shop"].addresses.len()
+    };
+    assert_eq!(confined(&script), 3, "the tasks of other hosts are confined here too");
+    script.remove(h(0), web).expect("the service is removed");
+    for _ in 0..2_000 {
+        assert!(confined(&script) >= script.running(h(0)).len(), "at {}", script.now());
+        script.run.pass(Span::ms(10));
+    }
+    assert_eq!(confined(&script), 0);
+}
