@@ -21,7 +21,61 @@ find_nextest() {
     PATH="$cache/nextest/bin:$PATH"
 }
 
+debian_codename() {
+    sed -n 's/^VERSION_CODENAME=//p' /etc/os-release
+}
+
+# Prints the Debian mirror in this machine's apt configuration. That needs no package lists.
+debian_mirror() {
+    # shellcheck disable=SC2016
+    apt-get indextargets --no-release-info --format '$(RELEASE) $(COMPONENT) $(REPO_URI)' |
+        awk -v suites="^($(debian_codename)|(old|un)?stable|testing|sid)\$" '$1 ~ suites && $2 == "main" && !found++ { print $3 }'
+}
+
+# unpack DIRECTORY SUITE PACKAGE...: unpacks packages into DIRECTORY/root, without changing the machine's apt state.
+unpack() (
+    mkdir -p "$1/lists/partial" && cd "$1" || exit
+    echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg target=Packages] $(debian_mirror) $2 main" >sources.list
+    shift 2
+    cat >apt.conf <<END
+#clear APT::Update;
+Dir::Etc { SourceList "$PWD/sources.list"; SourceParts "-"; Preferences "-"; PreferencesParts "$PWD/lists/partial"; };
+Dir::State { Lists "$PWD/lists"; status "/dev/null"; };
+Dir::Cache "$PWD";
+APT { Default-Release ""; Sandbox::User "root"; };
+Acquire { Retries "3"; Check-Valid-Until "false"; };
+END
+    apt-get -qq -c apt.conf update && apt-get -qq -c apt.conf download "$@" || exit
+    for package in *.deb; do
+        dpkg -x "$package" root || exit
+    done
+)
+
+# Unpacks ufw, and the newest of Debian's engines that runs with this machine's libraries. See tests/src/platform.rs.
+unpack_host_software() (
+    mkdir -p "$cache"
+    exec 9>"$cache/unpack.lock"
+    flock 9
+    work="$(mktemp -d -p "$cache")"
+    trap 'rm -rf "$work"' EXIT
+    for suite in sid testing stable; do
+        [ ! -d "$cache/engine" ] || break
+        root="$work/$suite/root" engine="$work/$suite/engine"
+        unpack "$work/$suite" "$suite" docker.io containerd && mkdir "$engine" &&
+            mv "$root"/usr/*bin/{dockerd,docker-proxy,containerd,containerd-shim-runc-v2} "$engine" &&
+            "$engine/containerd" --version && "$engine/dockerd" --version && mv "$engine" "$cache/engine" ||
+            echo "tests/run: cannot use the engine of Debian $suite" >&2
+    done
+    if [ ! -d "$cache/ufw" ]; then
+        unpack "$work/ufw" "$(debian_codename)" ufw
+        [ ! -d "$work/ufw/root/lib" ] || cp -a "$work/ufw/root/lib" "$work/ufw/root/usr"
+        mv "$work/ufw/root" "$cache/ufw"
+    fi
+    [ -d "$cache/engine" ]
+)
+
 install_missing() {
+    unpack_host_software
     packages=
     need() { command -v "$1" >/dev/null 2>&1 || packages="$packages $2"; }
     need dockerd docker.io
@@ -34,6 +88,8 @@ install_missing() {
     need mount mount
     need mkfs.ext4 e2fsprogs
     need tar tar
+    # For ufw.
+    need sysctl procps
     need curl curl
     need openssl openssl
     need promtool prometheus

@@ -18,6 +18,7 @@ use crate::disk::Disk;
 use crate::engine::Engine;
 use crate::namespace::Namespaces;
 use crate::options::Options;
+use crate::platform;
 use crate::process::Process;
 use crate::removal;
 use crate::run::{self, Output};
@@ -52,6 +53,9 @@ pub struct Host {
     group: Cgroup,
     power: Power,
     namespaces: Option<Namespaces>,
+    /// See [`Options::current_hosts`].
+    #[serde(default)]
+    is_current: bool,
     live_restore: bool,
     dockerd: Option<Process>,
     disk: Option<Disk>,
@@ -86,6 +90,7 @@ impl Host {
             address,
             power: Power::Off,
             namespaces: None,
+            is_current: index < options.current_hosts && !options.systemd,
             live_restore: options.live_restore,
             dockerd: None,
             disk,
@@ -267,12 +272,16 @@ impl Host {
         group.make()?;
         let etc = self.directory.join("etc-docker");
         // /run is a tmpfs and so is empty after a boot; /etc/docker holds the engine's identity.
-        let setup = format!(
+        let mut setup = format!(
             "hostname {}; mount -t tmpfs -o mode=755 tmpfs /run; mkdir -p /run/lock /etc/docker; \
              mount --bind '{}' /etc/docker",
             self.name(),
             etc.display()
         );
+        if self.is_current {
+            setup.push_str(platform::MOUNT_CGROUP_V2);
+            fs::write(etc.join("daemon.json"), platform::CONTAINERD_STORE)?;
+        }
         let inside = Namespaces::make(&group, "host", &self.directory, &setup)?;
         self.namespaces = Some(inside.clone());
         self.power = Power::On;
@@ -314,7 +323,11 @@ impl Host {
         if let Some((network, _)) = self.address.rsplit_once('.') {
             argv.extend(["--insecure-registry".into(), format!("{network}.0/24")]);
         }
-        let dockerd = self.spawn("dockerd", &argv, &[])?;
+        let mut env = Vec::new();
+        if self.is_current {
+            env.push(("PATH".to_owned(), platform::current_engine_path()?));
+        }
+        let dockerd = self.spawn("dockerd", &argv, &env)?;
         self.dockerd = Some(dockerd);
         let (engine, log) = (self.engine(), self.log("dockerd"));
         let description = format!("the engine of {}", self.name());

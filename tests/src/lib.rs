@@ -43,6 +43,7 @@ mod logs;
 pub mod loopback;
 pub mod namespace;
 mod options;
+mod platform;
 pub mod postgres;
 pub mod prerequisites;
 pub mod process;

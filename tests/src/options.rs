@@ -7,6 +7,9 @@ use std::path::PathBuf;
 pub struct Options {
     /// Number of hosts.
     pub hosts: usize,
+    /// The number of hosts, starting with the first, that have cgroup v2 and a current engine with the containerd image
+    /// store. The others, and hosts with systemd, have the machine's cgroups and engine.
+    pub current_hosts: usize,
     /// The name of a persistent testbed, which runs until it is removed manually. An unnamed testbed is removed when
     /// its process exits or is killed.
     pub name: Option<String>,
@@ -34,6 +37,7 @@ impl Default for Options {
     fn default() -> Options {
         Options {
             hosts: 3,
+            current_hosts: 0,
             name: None,
             disk_mib: None,
             live_restore: false,
@@ -52,5 +56,10 @@ impl Options {
     /// The default for so many hosts.
     pub fn hosts(hosts: usize) -> Options {
         Options { hosts, ..Options::default() }
+    }
+
+    /// Like [`Options::hosts`], with cgroup v2 and a current engine on all of them.
+    pub fn current(hosts: usize) -> Options {
+        Options { current_hosts: hosts, ..Options::hosts(hosts) }
     }
 }

@@ -62,7 +62,9 @@ impl Registry {
         user: &str,
         password: &str,
     ) -> Result<Registry> {
-        let layer = std::fs::read(bed.directory().join("image.tar"))?;
+        let mut layer = std::fs::read(bed.directory().join("image.tar"))?;
+        // The padding gives it another digest than the layer that the engines have, which they might not fetch again.
+        layer.extend([0; 512]);
         let address = SocketAddr::new(bed.host(host).address().parse()?, PORT);
         let listener = listen(bed.host(host).namespaces()?.pid(), address)?;
         let shared = Arc::new(Shared::new(layer, names, user, password));
@@ -153,6 +155,7 @@ impl Shared {
         let config = json!({
             "architecture": architecture,
             "os": "linux",
+            "created": format!("{}-01-01T00:00:00Z", 2020 + version),
             "config": { "Cmd": ["sh"], "Env": [format!("VERSION={version}")] },
             "rootfs": { "type": "layers", "diff_ids": [digest(&self.layer)] },
         });

@@ -46,6 +46,9 @@ enum Action {
         /// Keep containers running when dockerd exits.
         #[arg(long)]
         live_restore: bool,
+        /// Use cgroup v2, and a current engine with the containerd image store.
+        #[arg(long)]
+        current: bool,
     },
     /// Start engines only, in a uniquely named testbed that is removed when this process exits or is killed.
     Hold { hosts: usize },
@@ -112,7 +115,7 @@ enum Action {
 fn main() -> Result<()> {
     let Arguments { bed, action } = Arguments::parse();
     match action {
-        Action::Up { hosts, shoal, no_shoal, profile, zones, disk, live_restore } => {
+        Action::Up { hosts, shoal, no_shoal, profile, zones, disk, live_restore, current } => {
             let options = Options {
                 hosts,
                 name: Some(bed),
@@ -121,6 +124,7 @@ fn main() -> Result<()> {
                 zones,
                 disk_mib: disk,
                 live_restore,
+                current_hosts: if current { hosts } else { 0 },
                 ..Options::default()
             };
             up(options, no_shoal)

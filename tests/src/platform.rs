@@ -1,0 +1,55 @@
+//! Gives a host software that the machine does not run: cgroup v2, a current engine and ufw.
+//!
+//! tests/run unpacks the packages into its cache, and only the host's own processes see them.
+
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+
+use crate::host::Host;
+use crate::wait::secs;
+
+/// Hides cgroup v1 in a host's mount namespace. An existing mount is preferred, because a new one would reset the
+/// hierarchy's options. Controllers that the machine has bound to v1 are unavailable, but freezing needs none.
+pub(crate) const MOUNT_CGROUP_V2: &str = "
+    if [ -d /sys/fs/cgroup/unified ]; then mount --bind /sys/fs/cgroup/unified /sys/fs/cgroup
+    elif [ ! -e /sys/fs/cgroup/cgroup.controllers ]; then mount -t cgroup2 cgroup2 /sys/fs/cgroup; fi";
+
+/// The `daemon.json` of a current engine.
+pub(crate) const CONTAINERD_STORE: &str = r#"{ "features": { "containerd-snapshotter": true } }"#;
+
+/// Runs ufw from the package in `$0`. Its configuration is kept in the host's /run.
+const UFW: &str = r#"
+    if mkdir /run/ufw-etc /run/ufw-work 2>/dev/null; then
+        cp -a "$0"/etc/. /run/ufw-etc
+        cp "$0"/usr/share/ufw/iptables/*.rules "$0"/usr/share/ufw/ufw.conf /run/ufw-etc/ufw
+    fi
+    mount -t overlay -o "lowerdir=$0/usr:/usr" overlay /usr
+    mount -t overlay -o lowerdir=/etc,upperdir=/run/ufw-etc,workdir=/run/ufw-work overlay /etc
+    exec /usr/sbin/ufw "$@""#;
+
+fn unpacked(name: &str) -> Result<String> {
+    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+    let cache =
+        cache.or_else(|| Some(std::env::home_dir()?.join(".cache"))).context("HOME is not set")?;
+    let directory = cache.join("shoal").join(name);
+    ensure!(directory.exists(), "{} is missing: run `tests/run --packages`", directory.display());
+    Ok(directory.display().to_string())
+}
+
+/// Returns a `PATH` that begins with the current engine.
+pub(crate) fn current_engine_path() -> Result<String> {
+    Ok(format!("{}:{}", unpacked("engine")?, std::env::var("PATH")?))
+}
+
+impl Host {
+    /// Runs ufw on this host, with arguments that are separated by spaces. It must succeed.
+    pub fn ufw(&self, arguments: &str) -> Result<()> {
+        let package = unpacked("ufw")?;
+        let mut argv = vec!["unshare", "--mount", "sh", "-ec", UFW, &package];
+        argv.extend(arguments.split(' '));
+        let output = self.run(&argv, secs(120))?;
+        ensure!(output.status.success(), "ufw {arguments}: {}", output.error_text());
+        Ok(())
+    }
+}
