@@ -8,7 +8,7 @@ use membership::wire::PROTOCOL_VERSION;
 use placement::PLACEMENT_VERSION;
 use shoal_api::v1::TLS_API_LABEL;
 use shoal_network::resolvers;
-use shoal_runtime::{HostInfo, Runtime, process};
+use shoal_runtime::{HostError, HostInfo, Runtime, process};
 use shoal_settings::{Profile, Settings};
 use shoal_system::clock::wall_now;
 use tracing::warn;
@@ -17,12 +17,15 @@ use super::SHOAL_VERSION;
 
 /// Gets the host's details from the engine, or from the OS if the engine does not respond. The runtime reports the
 /// engine's state to the core, so a node can start without an engine and use it once it appears.
-pub(super) async fn host_info(settings: &Settings, runtime: &dyn Runtime) -> HostInfo {
+pub(super) async fn host_info(
+    settings: &Settings,
+    runtime: &dyn Runtime,
+) -> Result<HostInfo, HostError> {
     match runtime.host().await {
-        Ok(info) => info,
+        result @ (Ok(_) | Err(HostError::Unsupported(_))) => result,
         Err(error) => {
             warn!(%error, "starting without a container engine");
-            process::this_host().unwrap_or_else(|error| {
+            Ok(process::this_host().unwrap_or_else(|error| {
                 warn!(%error, "this host's capacity is unknown: no limit is applied");
                 HostInfo {
                     capacity: Resources::default(),
@@ -32,7 +35,7 @@ pub(super) async fn host_info(settings: &Settings, runtime: &dyn Runtime) -> Hos
                     engine_version: String::new(),
                     labels: std::collections::BTreeMap::new(),
                 }
-            })
+            }))
         }
     }
 }

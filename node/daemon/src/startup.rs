@@ -79,8 +79,8 @@ impl RunningNode {
         );
         let http = HttpIngress::start(&settings.http, desired.network.subscribe(), acme).await?;
         let fence = Fence::new(desired.leases.subscribe());
-        let (runtime, runtime_reports) = start_runtime(daemon, &identity, &fence)?;
-        let host = host_info(settings, runtime.as_ref()).await;
+        let (runtime, runtime_reports) = start_runtime(daemon, &identity, &fence, &problems)?;
+        let host = host_info(settings, runtime.as_ref()).await?;
         let wireguard = networking::wireguard(settings, &identity.key).await;
         let core_thread = CoreThread::start().map_err(RunError::Thread)?;
         let (gossip, from_gossip) = identity.connect(daemon, &core_thread, is_restart).await?;
@@ -280,6 +280,7 @@ fn start_runtime(
     daemon: &Daemon,
     identity: &Identity,
     fence: &Fence,
+    problems: &Problems,
 ) -> Result<(Arc<dyn Runtime>, mpsc::Receiver<Report>), HostError> {
     let Daemon { settings, docker, .. } = daemon;
     let (owner, vault) = (identity.owner(), Arc::clone(&identity.vault));
@@ -289,6 +290,7 @@ fn start_runtime(
             let (runtime, reports) =
                 DockerRuntime::start(docker.clone(), owner, settings.allow_privileged, files);
             runtime.set_fence(fence.clone());
+            runtime.set_problems(problems.clone());
             if let Some(socket) = &settings.offered_api {
                 runtime.set_api_socket(socket.clone());
             }

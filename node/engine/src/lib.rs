@@ -5,6 +5,7 @@
 //! stream has a timeout.
 
 mod error;
+pub mod features;
 pub mod generic;
 pub mod http;
 pub mod logs;

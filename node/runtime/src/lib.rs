@@ -69,6 +69,8 @@ pub enum HostError {
         "the Docker engine at {engine} is not responding: {reason}. Nothing was changed; shoal keeps retrying. Is dockerd running, and may this user open its socket?"
     )]
     EngineUnavailable { engine: String, reason: String },
+    #[error("{0}")]
+    Unsupported(&'static str),
     #[error("cannot read {subject} of this host: {reason}")]
     Host { subject: &'static str, reason: String },
 }

@@ -337,13 +337,14 @@ impl Tasks {
         }
     }
 
-    /// Marks the engine as unavailable. Returns whether it was available before.
+    /// Marks the engine as unavailable, or updates the reason. Returns whether that is a change.
     pub(crate) fn engine_lost(&mut self, reason: &str, now: Now) -> bool {
-        let changed = self.engine_ok();
-        if changed {
-            self.engine = EngineState::Unavailable { since: now.wall, reason: reason.to_owned() };
-        }
-        changed
+        let since = match self.engine {
+            EngineState::Ok => now.wall,
+            EngineState::Unavailable { since, .. } => since,
+        };
+        let lost = EngineState::Unavailable { since, reason: reason.to_owned() };
+        std::mem::replace(&mut self.engine, lost) != self.engine
     }
 }
 

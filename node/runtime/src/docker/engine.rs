@@ -4,13 +4,17 @@
 //! would hold all the permits that new calls need after the engine recovers.
 
 use std::collections::HashMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bollard::Docker;
 use bollard::errors::Error as BollardError;
 use bollard::models::{ContainerSummary, Network};
 use bollard::query_parameters::{ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
+use shoal_engine::features::EngineFeatures;
 use shoal_engine::{CallError, DockerClient, READ_TIMEOUT, with_timeout};
+use shoal_system::lock::locked;
 use tokio::sync::watch;
 
 type Filters = HashMap<&'static str, Vec<String>>;
@@ -28,11 +32,40 @@ pub(super) enum Liveness {
 pub(super) struct Engine {
     pub(super) client: DockerClient,
     liveness: watch::Sender<Liveness>,
+    features: Mutex<EngineFeatures>,
+    refresh_failed: AtomicBool,
 }
 
 impl Engine {
     pub(super) fn new(client: DockerClient) -> Self {
-        Self { client, liveness: watch::Sender::new(Liveness::Unknown) }
+        Self {
+            client,
+            liveness: watch::Sender::new(Liveness::Unknown),
+            features: Mutex::default(),
+            refresh_failed: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn features(&self) -> EngineFeatures {
+        locked(&self.features).clone()
+    }
+
+    /// Keeps the previous features on failure, because an engine that is too busy to describe itself still works.
+    pub(super) async fn refresh_features(&self) {
+        let result = self.client.features().await;
+        self.refresh_failed.store(result.is_err(), Ordering::Relaxed);
+        match result {
+            Ok(features) => *locked(&self.features) = features,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the engine's configuration; retrying")
+            }
+        }
+    }
+
+    /// Whether the last refresh failed, or the OCI runtime has been replaced since.
+    pub(super) fn has_stale_features(&self, runtime_commit: Option<String>) -> bool {
+        let known = self.features().runtime_commit;
+        self.refresh_failed.load(Ordering::Relaxed) || known.is_some() && known != runtime_commit
     }
 
     /// Records the heartbeat result. Returns whether the liveness changed.

@@ -3,19 +3,27 @@
 use std::collections::BTreeMap;
 
 use membership::member::Resources;
-use shoal_engine::{READ_TIMEOUT, generic, plugins};
+use shoal_engine::{CallError, READ_TIMEOUT, features, generic, plugins};
 
 use super::engine::Engine;
 use crate::{HostError, HostInfo};
 
 pub(super) async fn host(engine: &Engine) -> Result<HostInfo, HostError> {
+    let unavailable = |error: CallError| HostError::EngineUnavailable {
+        engine: engine.client.socket().display().to_string(),
+        reason: error.to_string(),
+    };
     let info = engine
         .call("describe its host", READ_TIMEOUT, |docker| async move { docker.info().await })
-        .await
-        .map_err(|error| HostError::EngineUnavailable {
-            engine: engine.client.socket().display().to_string(),
-            reason: error.to_string(),
-        })?;
+        .await;
+    if info.as_ref().is_ok_and(|info| engine.has_stale_features(features::runtime_commit(info))) {
+        engine.refresh_features().await;
+    }
+    // An unsupported engine counts as lost, which aborts the call.
+    if let Some(reason) = info.as_ref().map_or(engine.features().refusal, features::refusal) {
+        return Err(HostError::Unsupported(reason));
+    }
+    let info = info.map_err(unavailable)?;
     let positive = |n: Option<i64>| n.and_then(|n| u64::try_from(n).ok()).unwrap_or(0);
     let label = |text: String| match text.split_once('=') {
         Some((key, value)) => (key.to_owned(), value.to_owned()),

@@ -14,6 +14,7 @@ use super::{
     RuntimeState, confinement, create, engine_local, networks, observe, priority, subpaths,
     volume_setup,
 };
+use crate::spec::Template;
 
 /// The first minor API version with sub-paths. An older engine would mount the whole volume.
 const SUBPATHS: u32 = 45;
@@ -29,7 +30,24 @@ pub(super) fn adapt_to_host(
     body: &mut ContainerCreateBody,
 ) -> Result<(), StartError> {
     create::check_hardware(body, shared.allow_privileged).map_err(bad_spec)?;
-    priority::apply(body.host_config.get_or_insert_default(), task.priority);
+    let features = shared.engine.features();
+    if let Some(reason) = features.refusal {
+        return Err(StartError::new(StartFailure::DidNotStart, reason.to_owned()));
+    }
+    let config = body.host_config.get_or_insert_default();
+    let mut cpu_request = None;
+    // As in Kubernetes, a pod's CPU request sets its weight, and its memory limit allows no swap.
+    if task.files.composition.is_some() {
+        cpu_request = Some(
+            Template::check(&task.task_template)
+                .map_err(bad_spec)?
+                .resources
+                .reservations
+                .nano_cpus,
+        );
+        config.memory_swap = config.memory_swap.or(config.memory);
+    }
+    priority::apply(config, task.priority, cpu_request, features.share_conversion);
     if let Some(api) = shared.api_socket.get() {
         create::redirect_socket(body, shared.engine.client.socket(), api);
     }

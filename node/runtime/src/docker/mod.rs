@@ -18,6 +18,7 @@ use shoal_engine::{CallError, DockerClient};
 use shoal_images::Images;
 use shoal_model::io::runtime::{ActionId, ActionResult, RuntimeAction};
 use shoal_system::lock::locked;
+use shoal_system::problems::Problems;
 use shoal_volumes::Fence;
 use tokio::sync::mpsc;
 
@@ -148,6 +149,11 @@ impl DockerRuntime {
         let _ = self.shared.fence.set(fence);
     }
 
+    /// Sets where the problems of standalone containers are reported.
+    pub fn set_problems(&self, problems: Problems) {
+        let _ = self.shared.standalone.problems.set(problems);
+    }
+
     /// Makes services that mount the engine's socket get the socket at `api` instead.
     pub fn set_api_socket(&self, api: PathBuf) {
         // The path does not change while the process runs.
@@ -196,6 +202,7 @@ impl Runtime for DockerRuntime {
                     let mut result = networks::reconcile(&shared, desired.as_deref()).await;
                     if let ActionResult::Networks { failed, .. } = &mut result {
                         failed.extend(confinement::default_network_warnings(&shared).await);
+                        failed.extend(networks::closed_port_warnings(&shared).await);
                     }
                     engine_local::remove_unused(&shared).await;
                     shared.reports.done(id, result).await;

@@ -72,8 +72,12 @@ pub(super) fn read(owner: Owner, existing: &NetworkInspect) -> Option<ObservedNe
     })
 }
 
-/// Disables the engine's filtering for a network. shoal's own packet rules protect it.
+/// Disables the engine's filtering for a network. shoal's own packet rules protect it. This is not only for the ingress
+/// network, because the node ports of Kubernetes Services lead to the pods' own network.
 pub(super) fn set_unprotected(request: &mut NetworkCreateRequest) {
+    if request.internal == Some(true) {
+        return;
+    }
     let option = (GATEWAY_OPTION.to_owned(), UNPROTECTED.to_owned());
     request.options.get_or_insert_default().extend([option]);
 }

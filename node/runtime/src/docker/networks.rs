@@ -7,7 +7,6 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
@@ -31,9 +30,6 @@ use super::network_spec::{
 };
 use super::observe::owner_filter;
 
-/// The first engine version that can use nftables for its firewall.
-const NFTABLES_SINCE: u32 = 28;
-
 /// How long a start waits for containers to leave an old network with the same name or subnet. This is mostly their
 /// stop grace period.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -51,8 +47,6 @@ pub(super) struct Networks {
     pinned: Mutex<Vec<(NetworkId, Ipv4Addr)>>,
     /// This host's advertised address.
     pub(super) address: OnceLock<IpAddr>,
-    /// Whether the engine's firewall uses nftables.
-    nftables: AtomicBool,
     /// Names of the engine-local networks. Locked while such a network is created or removed.
     pub(super) engine_local: tokio::sync::Mutex<BTreeSet<String>>,
 }
@@ -140,11 +134,6 @@ impl Networks {
         self.known.lock().await.clear();
     }
 
-    /// Returns whether the engine should leave the network's filtering to shoal's packet rules.
-    fn unprotected(&self, network: &EngineNetwork) -> bool {
-        network.ingress && self.nftables.load(Ordering::Relaxed)
-    }
-
     /// Returns whether attach and detach events for this network matter. Also returns true while networks are being
     /// changed and the answer is unknown.
     pub(super) fn is_watched(&self, name: &str) -> bool {
@@ -164,21 +153,29 @@ impl Networks {
     }
 }
 
-/// Detects the engine's firewall backend after a reconnect.
-pub(super) async fn detect_firewall(shared: &RuntimeState, version: &str) {
-    let major = version.split('.').next().and_then(|number| number.parse::<u32>().ok());
-    let mut nftables = false;
-    if major.is_some_and(|major| major >= NFTABLES_SINCE) {
-        let result = shared
-            .engine
-            .call("report its firewall backend", READ_TIMEOUT, |docker| async move {
-                docker.info().await
-            })
-            .await;
-        let driver = result.ok().and_then(|info| info.firewall_backend?.driver);
-        nftables = driver.is_some_and(|driver| driver.starts_with("nftables"));
+/// Warns about networks whose node ports the engine's nftables backend drops. Unlike with the ingress network, this
+/// does not keep tasks from starting.
+pub(super) async fn closed_port_warnings(shared: &RuntimeState) -> Vec<String> {
+    let config = match shared.network_watch.get() {
+        Some(watch) if shared.engine.features().has_nftables => watch.desired.borrow().clone(),
+        _ => return Vec::new(),
+    };
+    let mut warnings = Vec::new();
+    for (id, network) in &config.networks {
+        let is_published = config
+            .ingress
+            .iter()
+            .flat_map(|port| &port.backends)
+            .any(|backend| network.subnet.contains(backend.address));
+        if is_published
+            && config.ingress_network != Some(*id)
+            && let Ok(Some(existing)) = inspect(shared, &network.name).await
+            && !is_unprotected(&existing)
+        {
+            warnings.push(EngineNetworkError::Closed(network.name.clone()).to_string());
+        }
     }
-    shared.networks.nftables.store(nftables, Ordering::Relaxed);
+    warnings
 }
 
 /// Ensures that a network exists before a container is attached to it.
@@ -290,13 +287,14 @@ async fn create_if_missing(
     desired: &EngineNetwork,
     known: &mut BTreeMap<NetworkId, EngineNetwork>,
 ) -> Result<(), EngineNetworkError> {
+    let has_nftables = shared.engine.features().has_nftables;
     if let Some(existing) = inspect(shared, &desired.name).await? {
         let Some(found) = read(shared.owner, &existing) else {
             return Err(EngineNetworkError::NameTaken(desired.name.clone()));
         };
         // A network that was removed and recreated has the same name but a new ID.
         if found.id == desired.id && matches_spec(desired, &existing) {
-            let closed = shared.networks.unprotected(desired) && !is_unprotected(&existing);
+            let closed = has_nftables && desired.ingress && !is_unprotected(&existing);
             if !closed {
                 return Ok(());
             }
@@ -309,7 +307,7 @@ async fn create_if_missing(
         }
     }
     let mut request = request(shared.owner, desired, network_mtu(shared, desired).await);
-    if shared.networks.unprotected(desired) {
+    if has_nftables {
         set_unprotected(&mut request);
     }
     let create = |request: NetworkCreateRequest| {
@@ -488,23 +486,17 @@ mod tests {
     }
 
     #[test]
-    fn ingress_network_is_unprotected_with_nftables() {
-        let networks = Networks::default();
-        let ingress = EngineNetwork { ingress: true, ..desired() };
-        assert!(
-            !networks.unprotected(&ingress),
-            "the option is only for engines that use nftables"
-        );
-        networks.nftables.store(true, Ordering::Relaxed);
-        assert!(networks.unprotected(&ingress) && !networks.unprotected(&desired()));
-        let mut request = request(OWNER, &ingress, 1450);
+    fn every_network_but_an_internal_one_can_be_unprotected() {
+        let mut internal = request(OWNER, &EngineNetwork { internal: true, ..desired() }, 1450);
+        let mut request = request(OWNER, &EngineNetwork { internal: false, ..desired() }, 1450);
         let made = |request: &NetworkCreateRequest| NetworkInspect {
             options: request.options.clone(),
             ..NetworkInspect::default()
         };
         assert!(!is_unprotected(&made(&request)));
         set_unprotected(&mut request);
-        assert!(is_unprotected(&made(&request)));
+        set_unprotected(&mut internal);
+        assert!(is_unprotected(&made(&request)) && !is_unprotected(&made(&internal)));
     }
 
     #[test]

@@ -2,11 +2,12 @@
 //!
 //! All of them are listed again whenever the engine reports an attach or detach on such a network. A container without
 //! `--dns` queries its engine, which forwards to the resolvers that the container started with. Those resolvers are
-//! reported too, so that queries to them can be answered with the network's names.
+//! reported too, so that queries to them can be answered with the network's names. That is impossible if the engine
+//! sends them from the host, as it does since version 28, so such a container gets a warning.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bollard::models::{ContainerInspectResponse, EndpointSettings};
@@ -15,6 +16,7 @@ use membership::id::NetworkId;
 use shoal_engine::{CallError, READ_TIMEOUT};
 use shoal_model::io::runtime::{RuntimeEvent, StandaloneContainer, label};
 use shoal_network::resolvers;
+use shoal_system::problems::Problems;
 use tokio::sync::Notify;
 
 use super::{RuntimeState, engine_local};
@@ -33,6 +35,7 @@ const EXT_SERVERS_MARKER: &str = "ExtServers: [";
 #[derive(Debug, Default)]
 pub(super) struct StandaloneWatcher {
     changed: Notify,
+    pub(super) problems: OnceLock<Problems>,
     last_reported: Mutex<Vec<StandaloneContainer>>,
 }
 
@@ -51,7 +54,10 @@ pub(super) async fn run(shared: &RuntimeState) {
             engine_local::remove_unused(shared).await;
         }
         match scan(shared).await {
-            Ok(containers) => {
+            Ok(Scan { containers, without_names }) => {
+                if let Some(problems) = shared.standalone.problems.get() {
+                    problems.set("standalone containers", names_warning(&without_names));
+                }
                 let changed = {
                     let last_reported = shared.standalone.last_reported.lock();
                     let mut last_reported = last_reported.unwrap_or_else(PoisonError::into_inner);
@@ -72,16 +78,36 @@ pub(super) async fn run(shared: &RuntimeState) {
     }
 }
 
-async fn scan(shared: &RuntimeState) -> Result<Vec<StandaloneContainer>, CallError> {
+#[derive(Default)]
+struct Scan {
+    containers: Vec<StandaloneContainer>,
+    /// The containers whose DNS queries cannot be redirected.
+    without_names: Vec<String>,
+}
+
+fn names_warning(containers: &[String]) -> Option<String> {
+    let others = if containers.len() > 1 {
+        format!(" and {} more", containers.len() - 1)
+    } else {
+        String::new()
+    };
+    Some(format!(
+        "container {}{others} cannot resolve service names, because the engine forwards DNS queries from the host. Create \
+         such containers through shoal's socket with --network, or set \"dns\" in the engine's daemon.json",
+        containers.iter().min()?
+    ))
+}
+
+async fn scan(shared: &RuntimeState) -> Result<Scan, CallError> {
     let networks: BTreeMap<String, NetworkId> = shared.networks.attachable().await;
     if networks.is_empty() {
-        return Ok(Vec::new());
+        return Ok(Scan::default());
     }
     let filters = HashMap::from([("network", networks.keys().cloned().collect::<Vec<_>>())]);
     // Include stopped containers: a container attaches before it counts as running, and no event follows. Exited
     // containers have no address.
     let listed = shared.engine.list_containers("list containers of networks", &filters).await?;
-    let mut found = Vec::new();
+    let mut found = Scan::default();
     for container in listed {
         let of_task =
             container.labels.is_some_and(|labels| labels.contains_key(label::SWARM_TASK_ID));
@@ -93,7 +119,13 @@ async fn scan(shared: &RuntimeState) -> Result<Vec<StandaloneContainer>, CallErr
             })
             .await;
         match inspected {
-            Ok(container) => found.extend(read(&container, &networks)),
+            Ok(container) => {
+                let Some(standalone) = read(&container, &networks) else { continue };
+                if standalone.dns_servers.is_empty() && !has_own_resolvers(&container) {
+                    found.without_names.extend(standalone.names.first().cloned());
+                }
+                found.containers.push(standalone);
+            }
             Err(error) if error.is_missing() => {}
             Err(error) => return Err(error),
         }
@@ -120,10 +152,10 @@ fn read(
     let name = container.name.as_ref().map(|name| name.trim_start_matches('/').to_owned());
     let hostname = container.config.as_ref().and_then(|config| config.hostname.clone());
     let names = name.into_iter().chain(hostname).filter(|name| !name.is_empty()).collect();
-    let dns = container.host_config.as_ref().and_then(|host| host.dns.as_ref());
-    let upstreams = match dns {
-        Some(dns) if !dns.is_empty() => Vec::new(),
-        _ => upstream_resolvers(container.resolv_conf_path.as_deref()),
+    let upstreams = if has_own_resolvers(container) {
+        Vec::new()
+    } else {
+        upstream_resolvers(container.resolv_conf_path.as_deref())
     };
     (!on.is_empty()).then_some(StandaloneContainer {
         names,
@@ -131,6 +163,14 @@ fn read(
         addresses,
         dns_servers: upstreams,
     })
+}
+
+fn has_own_resolvers(container: &ContainerInspectResponse) -> bool {
+    container
+        .host_config
+        .as_ref()
+        .and_then(|host| host.dns.as_ref())
+        .is_some_and(|dns| !dns.is_empty())
 }
 
 /// Returns the upstream resolvers that the engine chose for a container.

@@ -27,7 +27,7 @@ use shoal_system::clock::wall_now;
 use tokio::time::MissedTickBehavior;
 
 use super::engine::Liveness;
-use super::{RuntimeState, auxiliary, networks, observe};
+use super::{RuntimeState, auxiliary, observe};
 
 /// Interval between heartbeats.
 const HEARTBEAT: Duration = Duration::from_secs(2);
@@ -52,7 +52,6 @@ pub(super) async fn run(shared: &RuntimeState) {
         match probe(shared).await {
             Ok(version) => {
                 retry = MIN_BACKOFF;
-                networks::detect_firewall(shared, &version).await;
                 let subscribed = wall_now();
                 match subscribe(shared, since) {
                     Ok(events) => {
@@ -79,7 +78,15 @@ pub(super) async fn run(shared: &RuntimeState) {
 
 async fn probe(shared: &RuntimeState) -> Result<String, CallError> {
     shared.engine.client.ping().await?;
-    shared.engine.client.negotiate().await
+    let version = shared.engine.client.negotiate().await?;
+    let was_refused = shared.engine.features().refusal.is_some();
+    shared.engine.refresh_features().await;
+    let Some(reason) = shared.engine.features().refusal else { return Ok(version) };
+    if !was_refused {
+        // The engine was reported as lost when it restarted. This has it reported again, with the new reason.
+        shared.engine.set_liveness(Liveness::Unknown);
+    }
+    Err(CallError::Unavailable(reason.to_owned()))
 }
 
 async fn report_lost(shared: &RuntimeState, error: CallError) {
