@@ -28,6 +28,7 @@ use shoal_volumes::{HostVolumes, ReplicationState as VolumeState};
 use tokio::sync::{broadcast, mpsc, watch};
 
 use crate::audit::AuditLog;
+use crate::v1::Check;
 pub use shoal_engine::logs::{LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable};
 pub use shoal_handle::status::{FailoverSuspension, HostReport, StatusInfo, UnprotectedImage};
 
@@ -130,6 +131,9 @@ pub trait Backend: Send + Sync + 'static {
 
     /// `None` if the node does not respond.
     async fn host_report(&self, node: NodeId) -> Option<HostReport>;
+
+    /// Checks this host's prerequisites and its data path.
+    async fn diagnose(&self) -> Vec<Check>;
 
     /// The state of a node's replicated volumes; `None` if it does not respond.
     async fn host_volumes(&self, node: NodeId) -> Option<HostVolumes>;

@@ -198,6 +198,7 @@ fn own_routes() -> Vec<Route> {
         post("/shoal/v1/shutdown", ADMIN, own::maintenance::shutdown).audit(Audit::Polled, "node handover"),
         post("/shoal/v1/restart", ADMIN, own::maintenance::restart).audit(Audit::Polled, "node restart"),
         get("/shoal/v1/members/{id}/drain", ADMIN, own::maintenance::drain),
+        get("/shoal/v1/doctor", ADMIN, own::doctor),
         get("/shoal/v1/hosts", ADMIN, own::hosts),
         get("/shoal/v1/volumes", VIEWER, own::volumes::list),
         post("/shoal/v1/volumes/{name}/force-promote", ADMIN, backup::force_promote).change("volume force-promote"),

@@ -12,8 +12,8 @@ use crate::exit::{Failure, Outcome};
 use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
 use crate::{
-    configs, conflicts, dashboard, demo, exec, explain, host, hosts, import, join, leave, networks,
-    nodes, plan, sharing, simulate, status, token, top, trust, up, volumes,
+    configs, conflicts, dashboard, demo, doctor, exec, explain, host, hosts, import, join, leave,
+    networks, nodes, plan, sharing, simulate, status, token, top, trust, up, volumes,
 };
 
 /// `host add` and the packaging scripts read the version number as the second word of `shoal --version`.
@@ -27,7 +27,7 @@ Exit codes:
   1  rejected or failed; the message gives the cause and the resulting state
   2  invalid usage; no request was sent
   3  the change is stored but has not converged (yet); for `plan`: replicas would stay pending;
-     for `status --check`: there are only warnings
+     for `status --check` and `doctor`: there are only warnings
   4  no shoal node could be reached
 
 The node's address comes from --host, SHOAL_HOST, --context or DOCKER_HOST, in that order, and defaults to unix:///run/shoal/docker.sock.
@@ -65,6 +65,8 @@ enum Command {
     Leave(leave::LeaveFlags),
     /// Show this node, the members, and the outages and warnings of the whole cluster
     Status(status::StatusFlags),
+    /// Check this host's kernel, engine, firewall, disks, clock, DNS and overlay networks; also works without a node
+    Doctor(doctor::DoctorFlags),
     /// Show live resource usage of hosts and services
     Top(top::TopFlags),
     /// Open a web dashboard with hosts, replicas, load and what-if plans for host failures
@@ -157,6 +159,7 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Demo(flags) => demo::run(flags).await,
         Command::Leave(flags) => leave::run(&client()?, &flags).await,
         Command::Status(flags) => status::run(&client()?, flags).await,
+        Command::Doctor(flags) => doctor::run(&client()?, &flags).await,
         Command::Top(flags) => top::run(&client()?, &flags).await,
         Command::Dashboard(flags) => dashboard::run(&client()?, &flags).await,
         Command::Token(flags) => token::run(&client()?, &flags).await,

@@ -1,7 +1,7 @@
 //! The `shoal` binary: both the node and its command-line client.
 //!
-//! `up` and `demo` run nodes. Every other command is a client of a node, and uses only its HTTP API. Exit codes
-//! are documented in [`exit`] and in `shoal --help`.
+//! `up` and `demo` run nodes, and `doctor` also works without one. Every other command is a client of a node, and uses
+//! only its HTTP API. Exit codes are documented in [`exit`] and in `shoal --help`.
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -18,6 +18,7 @@ mod configs;
 mod conflicts;
 mod dashboard;
 mod demo;
+mod doctor;
 mod escape;
 mod exec;
 mod exit;

@@ -1,6 +1,6 @@
 //! `shoal up`: runs a node on this machine.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::slice;
 
 use clap::Args;
@@ -32,14 +32,15 @@ pub(crate) struct UpFlags {
     config: Option<PathBuf>,
 }
 
-impl UpFlags {
-    fn settings(self) -> Result<Settings, Failure> {
-        let env = |name: &str| std::env::var(name).ok();
-        let file = SettingsFile::find(self.config.as_deref(), env)
-            .map_err(|error| Failure::new(exit_code(slice::from_ref(&error)), error.to_string()))?;
-        Settings::layered(self.flags, env, file)
-            .map_err(|errors| Failure::new(exit_code(&errors.0), errors.to_string()))
-    }
+pub(crate) fn load_settings(
+    flags: PartialSettings,
+    config: Option<&Path>,
+) -> Result<Settings, Failure> {
+    let env = |name: &str| std::env::var(name).ok();
+    let file = SettingsFile::find(config, env)
+        .map_err(|error| Failure::new(exit_code(slice::from_ref(&error)), error.to_string()))?;
+    Settings::layered(flags, env, file)
+        .map_err(|errors| Failure::new(exit_code(&errors.0), errors.to_string()))
 }
 
 /// The systemd unit does not restart shoal after a usage error.
@@ -48,7 +49,7 @@ fn exit_code(errors: &[SettingsError]) -> Code {
 }
 
 pub(crate) async fn run(flags: UpFlags) -> Outcome {
-    let settings = flags.settings()?;
+    let settings = load_settings(flags.flags, flags.config.as_deref())?;
     log_to_stderr(&settings.log)?;
     let stop = CancellationToken::new();
     let client = Client::new(settings.api.clone());

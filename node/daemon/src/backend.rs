@@ -13,6 +13,7 @@ use shoal_api::audit::AuditLog;
 use shoal_api::backend::{
     Backend, Handles, HostReport, LogOptions, LogStream, LogsUnavailable, ProcessStatus,
 };
+use shoal_api::v1::Check;
 use shoal_core::Node;
 use shoal_core::network::kernel::wireguard::OverlayTransport;
 use shoal_engine::DockerClient;
@@ -38,6 +39,7 @@ use tokio::time::{Instant, sleep};
 use super::core_loop::Restart;
 use super::host_report::Reporter;
 use super::local_status::LocalStatus;
+use super::path_checks::PathChecks;
 use super::switch::{ClusterJoiner, Destination};
 
 /// How long a node that is about to join another cluster may take to become idle: to persist pending changes and stop
@@ -63,6 +65,7 @@ pub struct LocalNode {
     pub(super) vault: Arc<Vault>,
     /// The network driver's latest report.
     pub(super) networks: watch::Receiver<DriverStatus>,
+    pub(super) path_checks: Option<PathChecks>,
     pub(super) joiner: Arc<ClusterJoiner>,
     pub(super) images: Option<Arc<Images>>,
     pub(super) gauges: Gauges,
@@ -225,6 +228,10 @@ impl Backend for LocalNode {
             return Some(self.reporter().report(frozen).await);
         }
         super::peer_rpc::report(&self.gossip, node).await
+    }
+
+    async fn diagnose(&self) -> Vec<Check> {
+        super::doctor::check_node(self).await
     }
 
     async fn host_volumes(&self, node: NodeId) -> Option<HostVolumes> {

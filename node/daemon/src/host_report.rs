@@ -108,7 +108,7 @@ impl Reporter {
 }
 
 /// A directory that this process cannot see, as from inside a container, is not reported.
-fn low_disk(directory: &Path) -> Option<String> {
+pub(super) fn low_disk(directory: &Path) -> Option<String> {
     let disk = statvfs(directory).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
     let space = (bytes(disk.blocks_available()), bytes(disk.blocks()));

@@ -17,6 +17,7 @@ mod backend;
 mod blob_calls;
 mod core_loop;
 mod core_thread;
+mod doctor;
 mod engine_disk;
 mod engine_labels;
 mod enrol;
@@ -27,6 +28,7 @@ mod join_secrets;
 mod key_lock;
 mod local_status;
 mod networking;
+mod path_checks;
 mod peer_rpc;
 mod pools;
 mod profile;
@@ -55,6 +57,7 @@ use tracing::warn;
 use zeroize::Zeroizing;
 
 pub use backend::LocalNode;
+pub use doctor::check_host;
 pub use enrol::EnrolError;
 
 use key_lock::{LOCKED_FILE, LockedKey};
@@ -115,7 +118,11 @@ impl RunError {
     /// Whether a setting caused the error, so that restarting without changing it is pointless.
     pub fn is_setting(&self) -> bool {
         use EnrolError::{NoMember, NoToken, OtherCluster, Token};
-        matches!(self, Self::Enrol(Token(_) | NoMember | NoToken | OtherCluster { .. }))
+        matches!(
+            self,
+            Self::Enrol(Token(_) | NoMember | NoToken | OtherCluster { .. })
+                | Self::Runtime(HostError::Unsupported(_))
+        )
     }
 }
 

@@ -149,6 +149,7 @@ impl RunningNode {
             vault,
             networks,
             joiner: Arc::new(joiner),
+            path_checks: None,
             images: None,
             volume_status: SharedStatus::default(),
             volume_admin: None,

@@ -8,12 +8,14 @@ use membership::id::Incarnation;
 use shoal_api::{audit, prometheus};
 use shoal_engine::generic;
 use shoal_images::Images;
+use shoal_network::paths::PathChecker;
 use shoal_volumes::admin::VolumeAdmin;
 use shoal_volumes::{Anchor, Fence, JobContext, SharedFreezer};
 use tokio::sync::mpsc;
 
 use super::core_loop::DesiredState;
 use super::key_lock::KeyLock;
+use super::path_checks::PathChecks;
 use super::supervisor::Supervisor;
 use super::{
     Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels, pools, store_watch,
@@ -68,6 +70,7 @@ pub(super) fn spawn(
     let calls = blob_calls::dispatch(&gossip, &mut tasks);
     if local.engine.is_some() {
         tasks.spawn("disk space", engine_disk::watch_disk(local.reporter(), core.clone()));
+        local.path_checks = Some(check_paths(daemon, local, desired, &mut tasks));
         local.images = share_images(daemon, local, calls.images, &mut tasks);
         let freezer = SharedFreezer::new(&settings.data_dir);
         let admin = VolumeAdmin::new(
@@ -120,6 +123,20 @@ pub(super) fn spawn(
         tasks.spawn("host provisioning", hosts::run(hook, api, desired.hosts.subscribe(), core));
     }
     tasks
+}
+
+fn check_paths(
+    daemon: &Daemon,
+    local: &LocalNode,
+    desired: &DesiredState,
+    tasks: &mut Supervisor,
+) -> PathChecks {
+    let (me, address) = (local.gossip.node(), local.gossip.advertised().ip());
+    let (configs, driver) = (desired.network.subscribe(), local.networks.clone());
+    let checker = PathChecker::new(me, address, daemon.docker.clone(), configs, driver);
+    let (handle, worker) = PathChecks::new(checker, local.core.clone(), local.problems());
+    tasks.spawn("path check", worker);
+    handle
 }
 
 /// Starts exchanging images between this host's engine and other members.

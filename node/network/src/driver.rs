@@ -1,6 +1,6 @@
 //! The loop that reconciles the kernel with the desired network config.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
@@ -65,6 +65,8 @@ pub struct DriverStatus {
     pub connections: BTreeMap<String, u64>,
     /// The confinement that the loaded packet rules enforce.
     pub confinement: Arc<Confinement>,
+    /// The MTU in bytes of each network whose bridge exists.
+    pub mtus: BTreeMap<NetworkId, u32>,
 }
 
 impl DriverStatus {
@@ -111,19 +113,21 @@ pub async fn drive(
         wireguard: wireguard.as_ref().ok().map(|(_, advertised)| *advertised),
         listening: Vec::new(),
     };
-    let missing = preflight::missing(&kernel, &host, wireguard.as_ref().err()).await;
+    let missing = preflight::missing(&kernel, host.port, wireguard.as_ref().err()).await;
     kernel.wireguard = wireguard.ok().map(|(control, _)| control);
     let warnings: Vec<String> =
         missing.iter().filter(|text| preflight::is_relevant(text, false)).cloned().collect();
     warnings.iter().for_each(|text| warn!("{text}"));
     status.send_replace(DriverStatus { warnings, ..DriverStatus::default() });
     let (port_errors_tx, port_errors) = watch::channel(Vec::new());
-    let mut proxy_task = JoinSet::new();
-    proxy_task.spawn(proxied::serve(configs.clone(), port_errors_tx));
+    let mut tasks = JoinSet::new();
+    tasks.spawn(proxied::serve(configs.clone(), port_errors_tx));
     let gossip = options.gossip.clone();
     let encrypted =
         options.gossip.map(|gossip| EncryptedDevice::new(options.me, gossip, configs.clone()));
     let mut driver = NetworkDriver::new(options.engine, host, kernel, gossip, encrypted, missing);
+    let (firewall_error_tx, firewall_error) = watch::channel(None);
+    tasks.spawn(firewall::maintain(driver.openings.subscribe(), firewall_error_tx));
     let mut ticker = interval(RECONCILE_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The kernel is left alone until the core has a network, a route or a confined namespace.
@@ -153,6 +157,7 @@ pub async fn drive(
             status.send_if_modified(|status| {
                 let mut new = driver.status(&config);
                 new.warnings.extend(port_errors.borrow().iter().cloned());
+                new.warnings.extend(firewall_error.borrow().clone());
                 let changed = *status != new;
                 *status = new;
                 changed
@@ -183,7 +188,7 @@ pub async fn clear() -> Result<(), NetworkError> {
         first = first.and(kernel.apply(&step, &scan).await);
     }
     let tables = Tables::default().ensure(None).await.map(drop);
-    first.and(tables).and(firewall::ensure(&BTreeSet::new()).await.map(drop))
+    first.and(tables).and(firewall::clear().await)
 }
 
 /// Link change events. Their content is ignored because all devices are rescanned.

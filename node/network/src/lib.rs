@@ -21,6 +21,7 @@ mod limits;
 mod links;
 mod listening;
 pub mod names;
+pub mod paths;
 mod preflight;
 mod proxied;
 mod reconcile;
@@ -34,7 +35,9 @@ mod wireguard;
 use std::path::PathBuf;
 
 pub use driver::{DriverOptions, DriverStatus, clear, drive};
+pub use firewall::{FirewallKind, HostFirewall};
 pub use links::underlay_mtu;
+pub use preflight::missing_prerequisites;
 pub use wireguard::WireguardIdentity;
 
 /// An error while reading or changing the kernel's network state.

@@ -3,7 +3,8 @@
 
 use std::path::Path;
 
-use shoal_core::network::kernel::desired::Host;
+use shoal_model::io::network::devices::TUNNEL_PORT;
+use tokio::sync::Mutex;
 
 use super::links::Kernel;
 use super::tool::run;
@@ -24,12 +25,24 @@ pub(super) async fn has_bridge_netfilter() -> bool {
     Path::new(BRIDGE_NF_SYSCTL).exists()
 }
 
+/// Returns one message for each privilege, kernel feature or tool that overlay networks need and this host lacks.
+pub async fn missing_prerequisites() -> Vec<String> {
+    has_bridge_netfilter().await;
+    match Kernel::open() {
+        Ok(kernel) => missing(&kernel, TUNNEL_PORT, None).await,
+        Err(error) => vec![error.to_string()],
+    }
+}
+
 /// Returns one warning per missing prerequisite.
 pub(super) async fn missing(
     kernel: &Kernel,
-    host: &Host,
+    port: u16,
     no_wireguard: Option<&String>,
 ) -> Vec<String> {
+    // The device that probes for VXLAN has a fixed name.
+    static PROBING: Mutex<()> = Mutex::const_new(());
+    let _probing = PROBING.lock().await;
     let mut missing = Vec::new();
     if !has_net_admin() {
         missing.push(
@@ -39,7 +52,7 @@ pub(super) async fn missing(
         );
         return missing;
     }
-    if let Err(error) = kernel.probe_vxlan(host.port).await {
+    if let Err(error) = kernel.probe_vxlan(port).await {
         missing.push(format!(
             "cannot create a VXLAN device ({error}): overlay networks connect only containers on this \
              host. Load the module 'vxlan'"
@@ -58,7 +71,7 @@ pub(super) async fn missing(
              only. Install the package 'iptables'"
         ));
     }
-    if !host.br_netfilter {
+    if !Path::new(BRIDGE_NF_SYSCTL).exists() {
         missing.push(
             "this kernel does not filter bridged packets (br_netfilter): replicas see this host's address \
              instead of the client's on connections to a virtual IP, and services on the ingress \

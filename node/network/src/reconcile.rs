@@ -1,9 +1,10 @@
 //! One reconciliation of the kernel's network state with the desired state.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use gossip::GossipHandle;
+use membership::id::NetworkId;
 use shoal_core::network::kernel::desired::{DesiredKernelState, Host, desired_state};
 use shoal_core::network::kernel::repair::{KernelState, Step, repair};
 use shoal_core::network::kernel::wireguard::{ObservedDevice, transports};
@@ -11,15 +12,17 @@ use shoal_engine::DockerClient;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::network::confinement::Confinement;
 use shoal_model::io::network::devices::{DEFAULT_MTU, ENCRYPTED};
+use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
 use super::conntrack::{LiveReplicas, delete_stale};
 use super::driver::DriverStatus;
 use super::encrypted::EncryptedDevice;
+use super::firewall::Openings;
 use super::links::{Kernel, read_sysctls};
 use super::listening::SocketOwners;
 use super::tables::{LoadOutcome, Tables};
-use super::{NetworkError, engines, firewall, resolvers};
+use super::{NetworkError, engines, resolvers};
 
 /// Maximum passes per reconciliation. A newly created device needs another pass to be configured.
 const MAX_PASSES: usize = 4;
@@ -35,6 +38,10 @@ pub(super) struct NetworkDriver {
     tables: Tables,
     /// The confinement that the tables enforce. Empty after they could not be loaded.
     confinement: Arc<Confinement>,
+    /// The input of the task that maintains the firewall rules.
+    pub(super) openings: watch::Sender<Option<Openings>>,
+    /// The MTU of each network whose bridge was in the last scan.
+    mtus: BTreeMap<NetworkId, u32>,
     socket_owners: SocketOwners,
     /// Warnings about missing kernel features, tools or privileges.
     missing: Vec<String>,
@@ -71,6 +78,8 @@ impl NetworkDriver {
             encrypted,
             tables: Tables::default(),
             confinement: Arc::default(),
+            openings: watch::Sender::new(None),
+            mtus: BTreeMap::new(),
             socket_owners: SocketOwners::default(),
             missing,
             config_warnings: Vec::new(),
@@ -97,6 +106,7 @@ impl NetworkDriver {
             transports: transports(config, &self.host, &self.wireguard),
             connections: self.tables.connections().clone(),
             confinement: Arc::clone(&self.confinement),
+            mtus: self.mtus.clone(),
         }
     }
 
@@ -138,7 +148,7 @@ impl NetworkDriver {
         self.set_config_warnings([desired.warnings.clone(), hidden].concat());
         if all {
             self.failed_rules.clear();
-            self.reconcile_rules(&desired, !new).await;
+            self.reconcile_rules(&desired).await;
             self.confinement = if self.tables.is_loaded() {
                 Arc::clone(&config.confinement)
             } else {
@@ -232,8 +242,10 @@ impl NetworkDriver {
                 self.host.address
             ));
         }
-        let present = desired.overlays.keys().filter(|name| scan.links.contains_key(*name));
-        self.bridges.extend(present.cloned());
+        let present =
+            desired.overlays.values().filter(|overlay| scan.links.contains_key(&overlay.bridge));
+        self.mtus = present.clone().map(|overlay| (overlay.network, overlay.mtu)).collect();
+        self.bridges.extend(present.map(|overlay| overlay.bridge.clone()));
         self.bridges.retain(|name| desired.overlays.contains_key(name));
         let lost = self.lost_bridges(&desired, |name| scan.links.contains_key(name)).await;
         let switches = read_sysctls(desired.sysctls.keys());
@@ -281,7 +293,7 @@ impl NetworkDriver {
         }
     }
 
-    async fn reconcile_rules(&mut self, desired: &DesiredKernelState, repairing: bool) {
+    async fn reconcile_rules(&mut self, desired: &DesiredKernelState) {
         match self.tables.ensure(desired.rules.as_deref()).await {
             Ok(LoadOutcome::Unchanged) => {}
             Ok(LoadOutcome::New) => debug!("packet rules loaded"),
@@ -296,18 +308,8 @@ impl NetworkDriver {
                 ));
             }
         }
-        match firewall::ensure(&desired.published).await {
-            Ok(true) if repairing => {
-                warn!("repaired the rules for published ports in the engine's firewall")
-            }
-            Ok(_) => {}
-            Err(error) if desired.published.is_empty() => debug!(%error, "firewall not checked"),
-            Err(error) => {
-                self.failed_rules.insert(format!(
-                    "published ports may be unreachable from outside this host: {error}"
-                ));
-            }
-        }
+        let openings = Openings::of(desired);
+        self.openings.send_if_modified(|known| known.replace(openings) != *known);
     }
 
     async fn delete_stale_connections(&mut self, config: &DesiredNetworkConfig) {

@@ -11,6 +11,7 @@ mod certificates;
 mod confinement;
 mod conformance;
 mod database;
+mod doctor;
 mod durability;
 mod encrypted;
 mod engine_faults;

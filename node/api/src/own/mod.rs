@@ -272,6 +272,11 @@ async fn issue_ticket(api: &Api, pool: Option<String>) -> Result<Json<v1::JoinTo
     Ok(Json(v1::JoinToken { token, join: api.backend.cluster().await.my_addr, minutes }))
 }
 
+/// Runs the checks of `shoal doctor` on this host.
+pub(crate) async fn doctor(api: Api) -> Result<Json<Vec<v1::Check>>, ApiError> {
+    Ok(Json(api.backend.as_admin()?.diagnose().await))
+}
+
 /// The automatically provisioned hosts.
 pub(crate) async fn hosts(api: Api) -> Json<v1::Provisioning> {
     let (info, members) = tokio::join!(api.backend.provisioned_hosts(), api.backend.members());

@@ -15,11 +15,13 @@ macro_rules! responses {
 mod access;
 mod aliases;
 mod cluster;
+mod doctor;
 mod placement;
 mod sharing;
 
 pub use access::*;
 pub use aliases::{add_aliases, has_aliases};
 pub use cluster::*;
+pub use doctor::*;
 pub use placement::*;
 pub use sharing::*;

@@ -104,6 +104,12 @@ impl Peers {
         if is_wrong { time.map_or(now.wall, Wall) } else { now.wall }
     }
 
+    /// The distance between this host's clock and the median, if it is too large in either direction.
+    pub(crate) fn clock_skew(&self, env: &Env, now: Now) -> Option<Millis> {
+        let skew = self.schedule_time(env, now).0.abs_diff(now.wall.0);
+        (skew > 0).then_some(Millis(skew))
+    }
+
     /// Detects a jump of this host's clock and sends the new time to the connected peers.
     pub(crate) fn check_clock_jump(&mut self, env: &mut Env, now: Now) {
         if self.clocks.detect_jump(now) {

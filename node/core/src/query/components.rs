@@ -1,8 +1,11 @@
 //! Queries that a single component answers.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use membership::time::Wall;
+use membership::id::NodeId;
+use membership::member::{EngineState, MemberState};
+use membership::time::{Millis, Now, Wall};
 use serde_json::Value;
 use shoal_model::io::answers::{AssetInfo, VolumeInfo, WriterTermInfo};
 use shoal_model::io::certificates::CertificateInfo;
@@ -23,6 +26,25 @@ use crate::slots::gates::describe_gate;
 use crate::what_if::{Snapshot, snapshot};
 
 impl Node {
+    /// The names of the hosts that respond, have finished their initial sync and have a working engine.
+    pub fn healthy_hosts(&self) -> BTreeMap<NodeId, String> {
+        let healthy = self.env.view.members().iter().filter(|(_, member)| {
+            matches!(member.state, MemberState::Alive | MemberState::Draining)
+                && member
+                    .health
+                    .as_ref()
+                    .is_some_and(|health| health.engine == EngineState::Ok && !health.settling)
+        });
+        healthy
+            .map(|(id, member)| (id, member.settings.name.clone().unwrap_or_else(|| member.name())))
+            .collect()
+    }
+
+    /// The distance between this host's clock and the cluster's median, if it exceeds the tolerance.
+    pub fn clock_skew(&self, now: Now) -> Option<Millis> {
+        self.peers.clock_skew(&self.env, now)
+    }
+
     /// Lists all secrets or all configs.
     pub fn assets(&self, kind: AssetKind) -> Vec<AssetInfo> {
         self.env.view.assets().of_kind(kind).map(Asset::view).collect()

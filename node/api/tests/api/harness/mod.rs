@@ -210,6 +210,10 @@ impl Backend for TestNode {
         self.responds(node).then(HostReport::default)
     }
 
+    async fn diagnose(&self) -> Vec<shoal_api::v1::Check> {
+        Vec::new()
+    }
+
     async fn host_volumes(&self, node: NodeId) -> Option<HostVolumes> {
         self.responds(node).then(|| self.calls().volumes.entry(node).or_default().clone())
     }

@@ -1,0 +1,73 @@
+//! `shoal doctor`: checks a host's prerequisites and its data path, and says what to change.
+
+use std::path::{Path, PathBuf};
+
+use serde_json::json;
+use shoal_api::v1::Check;
+use shoal_settings::PartialSettings;
+
+use crate::client::{Client, ClientError};
+use crate::exit::{Code, Failure, Outcome};
+use crate::output::{self, Colour, Format, Palette, print_line};
+use crate::up;
+
+#[derive(clap::Args, Clone, Debug)]
+pub(crate) struct DoctorFlags {
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
+    /// Settings file to use if no node is running [default: /etc/shoal/shoal.toml, if it exists]
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+}
+
+pub(crate) async fn run(client: &Client, flags: &DoctorFlags) -> Outcome {
+    let checks = match client.get_as("/shoal/v1/doctor").await {
+        Ok(checks) => checks,
+        Err(ClientError::Unreachable { socket, .. }) => check_without_node(&socket, flags).await,
+        Err(error) if error.is_not_found() => {
+            return Err(Failure::failed(
+                "this address belongs to an older shoal or to a Docker engine: upgrade the node, or name another with --host",
+            ));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    // The verdict comes first, because a closed pipe counts as success.
+    verdict(&checks).and(output::show(flags.format, json!(checks), print))
+}
+
+async fn check_without_node(socket: &Path, flags: &DoctorFlags) -> Vec<Check> {
+    let mut checks = match up::load_settings(PartialSettings::default(), flags.config.as_deref()) {
+        Ok(settings) => shoal_daemon::check_host(&settings).await,
+        Err(failure) => vec![Check::failed("settings", failure.message)],
+    };
+    let text =
+        format!("none is running at {}, so DNS and the overlay were not checked", socket.display());
+    checks.push(Check::warning("node", text));
+    checks
+}
+
+fn verdict(checks: &[Check]) -> Outcome {
+    let count = |result| checks.iter().filter(|check| check.result == result).count();
+    let (failed, warnings) = (count(Check::FAILED), count(Check::WARNING));
+    let code = match (failed, warnings) {
+        (0, 0) => return Ok(()),
+        (0, _) => Code::NotConverged,
+        _ => Code::Failed,
+    };
+    Err(Failure::new(code, format!("failed checks: {failed}, warnings: {warnings}")))
+}
+
+fn print(checks: Vec<Check>) -> Outcome {
+    checks.into_iter().try_for_each(|Check { subject, result, text }| {
+        let colour = match result.as_str() {
+            Check::OK => Colour::Green,
+            Check::FAILED => Colour::Red,
+            _ => Colour::Yellow,
+        };
+        print_line(format!(
+            "{} {subject:<9} {text}",
+            Palette::stdout().paint(colour, &format!("{result:<8}"))
+        ))
+    })
+}

@@ -1,0 +1,126 @@
+//! The checks of `shoal doctor`: the host's prerequisites and, on a running node, its data path.
+
+mod host;
+
+use std::net::{SocketAddr, TcpListener, UdpSocket};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use membership::member::MemberState;
+use shoal_api::v1::Check;
+use shoal_core::Node;
+use shoal_network::paths::{Outcome, PathKind, Round};
+use shoal_settings::Settings;
+
+use crate::LocalNode;
+
+/// Shorter than the client's timeout, so that the other results still reach it.
+const PATH_TIMEOUT: Duration = Duration::from_secs(40);
+
+/// Checks a host on which no node is running.
+pub fn check_host(settings: &Settings) -> BoxFuture<'_, Vec<Check>> {
+    Box::pin(async {
+        let mut checks = host::check(settings, false).await;
+        checks.push(check_port(settings.listen));
+        checks
+    })
+}
+
+pub(super) async fn check_node(node: &LocalNode) -> Vec<Check> {
+    let round = match &node.path_checks {
+        Some(paths) => tokio::time::timeout(PATH_TIMEOUT, paths.run_now()).await.ok().flatten(),
+        None => Some(Round::default()),
+    };
+    let mut probed = round.iter().flat_map(|round| &round.probed);
+    let is_reachable = probed
+        .any(|(target, outcome)| target.kind() != PathKind::Dns && *outcome == Outcome::Answered);
+    let mut checks = host::check(&node.joiner.settings, is_reachable).await;
+    let clocks = node.joiner.clocks;
+    if let Some(Some(skew)) = node.core.read(move |core| core.clock_skew(clocks.now())).await {
+        checks.push(Check::failed(
+            "clock",
+            format!("it differs from the cluster's median by {skew}: check NTP on all hosts"),
+        ));
+    }
+    let warnings = node.networks.borrow().warnings.clone();
+    for text in warnings {
+        if checks.iter().all(|check| check.text != text) {
+            checks.push(Check::warning("network", text));
+        }
+    }
+    let absent = node.core.read(absent_members).await.unwrap_or_default();
+    if !absent.is_empty() {
+        let text = format!(
+            "not checked, because they are not healthy: {}. See `shoal status`",
+            absent.join(", ")
+        );
+        checks.push(Check::warning("members", text));
+    }
+    match round {
+        Some(round) => checks.extend(describe_paths(&round)),
+        None => checks.push(Check::failed(
+            "network",
+            "the checks of DNS and the overlay did not finish: run them again",
+        )),
+    }
+    checks
+}
+
+fn absent_members(node: &Node) -> Vec<String> {
+    let healthy = node.healthy_hosts();
+    let mut members = node.members();
+    members.retain(|member| member.state != MemberState::Left && !healthy.contains_key(&member.id));
+    members.into_iter().map(|member| member.name).collect()
+}
+
+fn check_port(address: SocketAddr) -> Check {
+    match UdpSocket::bind(address).and_then(|_| TcpListener::bind(address)) {
+        Ok(_) => Check::ok("port", format!("{address} is free")),
+        Err(error) => Check::failed(
+            "port",
+            format!(
+                "cannot listen at {address}: {error}. If a node is running, name its socket with --host. If the host is in a Docker Swarm, leave it, or change the setting `listen`"
+            ),
+        ),
+    }
+}
+
+fn describe_paths(round: &Round) -> Vec<Check> {
+    let mut checks = Vec::new();
+    for (kind, subject, success) in [
+        (PathKind::Dns, "dns", "containers get responses on"),
+        (PathKind::Plain, "overlay", "full-size packets of unencrypted networks reach"),
+        (PathKind::Encrypted, "overlay", "full-size packets of encrypted networks reach"),
+    ] {
+        let mut answered = Vec::new();
+        for (target, outcome) in round.probed.iter().filter(|(target, _)| target.kind() == kind) {
+            match (outcome, target.problem(outcome)) {
+                (Outcome::Answered, _) => answered.push(target.name.as_str()),
+                (Outcome::Unknown(_), Some(text)) => checks.push(Check::warning(subject, text)),
+                (_, text) => checks.extend(text.map(|text| Check::failed(subject, text))),
+            }
+        }
+        if !answered.is_empty() {
+            answered.sort_unstable();
+            checks.push(Check::ok(subject, format!("{success} {}", answered.join(", "))));
+        }
+    }
+    for (subject, reason) in [
+        ("dns", "no unprivileged container on this host uses an overlay network"),
+        ("overlay", "no healthy peer has a replica on one of this host's networks"),
+    ] {
+        if checks.iter().all(|check| check.subject != subject) {
+            checks.push(Check::ok(subject, format!("nothing to check: {reason}")));
+        }
+    }
+    if round.remaining > 0 {
+        checks.push(Check::ok(
+            "network",
+            format!(
+                "{} more paths were not checked; the next run continues with them",
+                round.remaining
+            ),
+        ));
+    }
+    checks
+}
