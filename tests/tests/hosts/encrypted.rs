@@ -16,7 +16,7 @@ const SERVER: &str = "mkdir -p /www; yes THIS-IS-FOR-NOBODY-ELSE | dd of=/www/in
 
 #[test]
 fn encrypted_network_hides_payload_on_the_wire() -> Result<()> {
-    let bed = Testbed::cluster_with(Options { public: true, ..Options::hosts(2) })?;
+    let bed = Testbed::cluster_with(Options { public: true, ..Options::current(2) })?;
     let here = bed.host(0);
     here.docker_by_shoal(["network", "create", "-d", "overlay", "--attachable", "secret"])?;
     wait_options(&bed, "secret", true)?;

@@ -27,7 +27,7 @@ fn create_writer(bed: &Testbed, name: &str, container_label: &str) -> Result<()>
 
 #[test]
 fn all_containers_of_a_task_are_fenced_although_the_engine_is_slow() -> Result<()> {
-    let mut bed = Testbed::up(2)?;
+    let mut bed = Testbed::with(Options::current(2))?;
     let proxy = EngineProxy::install(bed.host_mut(0))?;
     bed.shoal_up_all()?;
     proxy.set_faults(&[("/json HTTP", EngineFault::Delay(Duration::from_millis(700)))]);
@@ -104,7 +104,7 @@ fn engine_errors_are_reported_and_the_calls_are_repeated() -> Result<()> {
 #[test]
 fn a_minority_ends_its_fenced_replicas_although_its_engine_hangs() -> Result<()> {
     let mut bed =
-        Testbed::cluster_with(Options { profile: Some("local".into()), ..Options::hosts(2) })?;
+        Testbed::cluster_with(Options { profile: Some("local".into()), ..Options::current(2) })?;
     bed.create(
         0,
         "worker",

@@ -201,7 +201,7 @@ fn engine_hang_or_restart_is_distinguished_from_host_loss() -> Result<()> {
     let mut bed = Testbed::cluster_with(tests::Options {
         live_restore: true,
         profile: Some("local".into()),
-        ..tests::Options::hosts(2)
+        ..tests::Options::current(2)
     })?;
     bed.create(0, "web", 8, &[])?;
     bed.wait_running("web", 8, TIMEOUT)?;

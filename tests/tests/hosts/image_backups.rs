@@ -15,7 +15,7 @@ const TIMEOUT: Duration = secs(60);
 #[test]
 fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result<()> {
     let flags = ["--backup-images", "false"].map(str::to_owned).to_vec();
-    let mut bed = Testbed::cluster_with(Options { flags, ..Options::hosts(3) })?;
+    let mut bed = Testbed::cluster_with(Options { flags, ..Options::current(3) })?;
     build(&bed, 1, "app:dev", "old")?;
     build(&bed, 0, "app:dev", "new")?;
     let create = "service create --detach --stop-signal SIGKILL --name app";
@@ -43,9 +43,11 @@ fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result
     wait_for_backups(&bed, 1)?;
     bed.wait_output(2, &["plan", "--kill", "h0"], "nothing would be left waiting", TIMEOUT)?;
 
+    // The containerd store may not know that the older image is a build, so it is deployed by its digest.
+    let old = bed.host(1).docker(["image", "inspect", "--format", "app:dev@{{.Id}}", "app:dev"])?;
     let mut update = Command::new("docker");
     update.args(["-H", &bed.host(1).shoal_api().url()]);
-    update.args("service update --detach --replicas 0 --image app:dev app".split(' '));
+    update.args(["service", "update", "--detach", "--replicas", "0", "--image", old.trim(), "app"]);
     let output = run::run(&mut update, b"", TIMEOUT)?;
     ensure!(output.stderr.contains("app:dev resolves to an older image"), "{output:?}");
     bed.wait_running("app", 0, TIMEOUT)?;

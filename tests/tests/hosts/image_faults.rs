@@ -17,7 +17,7 @@ const TRANSFER_TIMEOUT: std::time::Duration = secs(90);
 fn bed(hosts: usize) -> Result<Testbed> {
     // Backups would copy images to more hosts than the tests intend.
     let flags = ["--image-rate", RATE, "--backup-images", "false"].map(str::to_owned).to_vec();
-    Testbed::cluster_with(Options { flags, disk_mib: Some(400), ..Options::hosts(hosts) })
+    Testbed::cluster_with(Options { flags, disk_mib: Some(400), ..Options::current(hosts) })
 }
 
 /// Builds an image with an incompressible layer.

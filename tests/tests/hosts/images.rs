@@ -6,13 +6,14 @@ use std::process::Command;
 use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
 use tests::run::{self, TOOL_TIMEOUT};
-use tests::{Testbed, require, secs, wait_for, wait_for_text};
+use tests::{Options, Testbed, require, secs, wait_for, wait_for_text};
 
 const TRANSFER_TIMEOUT: std::time::Duration = secs(60);
 
 #[test]
 fn locally_built_image_runs_on_all_hosts() -> Result<()> {
-    let mut bed = Testbed::cluster(3)?;
+    // Images travel between two containerd stores, and from there to a classic one.
+    let mut bed = Testbed::cluster_with(Options { current_hosts: 2, ..Options::hosts(3) })?;
     build(&bed, 0, "app:dev", "first")?;
     docker(
         &bed,

@@ -3,7 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, wait_for};
+use tests::{Options, Testbed, secs, wait_for};
 
 /// Serves a published and an unpublished port.
 const SERVER: &str =
@@ -57,7 +57,7 @@ pub(crate) fn start<'b>(
 
 #[test]
 fn services_on_different_networks_are_isolated() -> Result<()> {
-    let bed = Testbed::cluster(2)?;
+    let bed = Testbed::cluster_with(Options::current(2))?;
     for network in ["shop", "blog"] {
         bed.host(0).shoal(["network", "create", network])?;
     }

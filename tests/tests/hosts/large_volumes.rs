@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, secs, words};
+use tests::{Options, Testbed, secs, words};
 
 const TIMEOUT: Duration = secs(120);
 
@@ -16,7 +16,7 @@ const WRITE: &str = "cd /d; put() { echo $n | dd of=table bs=4k seek=$1 conv=not
 
 #[test]
 fn the_last_copy_stays_usable_and_its_lag_becomes_an_outage() -> Result<()> {
-    let mut bed = Testbed::cluster(3)?;
+    let mut bed = Testbed::cluster_with(Options::current(3))?;
     let mut create = words(
         "service create --detach --name db --stop-signal KILL --mount {} --label shoal.copies.max-freeze=20s",
         &["type=volume,source=big,target=/d,volume-label=shoal.copies=1"],

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{Testbed, require, secs, wait_for, words};
+use tests::{Options, Testbed, require, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(90);
 /// A web server that responds with its container's host name.
@@ -15,7 +15,12 @@ const SERVER: &str = "hostname > /www/index.html; exec httpd -f -p 80 -h /www";
 
 #[test]
 fn overlay_connects_containers_across_hosts() -> Result<()> {
-    let mut bed = Testbed::cluster(3)?;
+    let mut bed = Testbed::with(Options::current(3))?;
+    // Containers that join a network later need this setting. Nothing listens at the address.
+    let resolver = bed.host(1).address().to_owned();
+    bed.host_mut(2).stop_engine()?;
+    bed.host_mut(2).start_engine_with(&["--dns", &resolver])?;
+    bed.shoal_up_all()?;
     networks_are_visible_on_all_nodes(&bed)?;
     // Create one service with each CLI; they accept the same arguments.
     let web = "service create --detach --name web --network back";
@@ -199,7 +204,7 @@ fn plain_containers_are_attached(bed: &Testbed) -> Result<()> {
         }
         Ok(())
     })?;
-    // A container that is connected later also resolves services, although it started with its host's resolvers.
+    // A container that is connected later also resolves services, although it started with its engine's resolvers.
     bed.host(2).docker_by_shoal(["run", "-d", "--name", "later", BUSYBOX, "sleep", "1d"])?;
     bed.host(2).docker_by_shoal(["network", "connect", "front", "later"])?;
     for restarted in [false, true] {
@@ -214,6 +219,10 @@ fn plain_containers_are_attached(bed: &Testbed) -> Result<()> {
         })?;
     }
     bed.host(2).docker_by_shoal(["rm", "-f", "plain", "later"])?;
+    bed.host(0).docker_by_shoal(["run", "-d", "--name", "blind", BUSYBOX, "sleep", "1d"])?;
+    bed.host(0).docker_by_shoal(["network", "connect", "front", "blind"])?;
+    bed.wait_output(0, &["status"], "container blind cannot resolve service names", TIMEOUT)?;
+    bed.host(0).docker_by_shoal(["rm", "-f", "blind"])?;
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::load::{Load, LoadReport, UdpResponder, datagram, requests};
-use tests::{Host, Testbed, require, secs, wait_for, words};
+use tests::{Host, Options, Testbed, require, secs, wait_for, words};
 
 /// Covers container starts on two busy cores and the network driver's next reconciliation.
 const TIMEOUT: Duration = secs(60);
@@ -19,7 +19,7 @@ const SERVER: &str = "mkdir -p /www; hostname > /www/index.html; exec httpd -f -
 /// Starts a cluster with a network, a service with a published port, and a client container on the first host. Returns
 /// the testbed and the client's pid.
 fn up(hosts: usize, replicas: usize) -> Result<(Testbed, i32)> {
-    let bed = Testbed::cluster(hosts)?;
+    let bed = Testbed::cluster_with(Options::current(hosts))?;
     bed.host(0).docker_by_shoal(["network", "create", "-d", "overlay", "--attachable", "app"])?;
     let replicas_text = replicas.to_string();
     bed.host(0).docker_by_shoal_with(&words(

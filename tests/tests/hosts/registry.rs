@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tests::registry::Registry;
 use tests::run::{self, TOOL_TIMEOUT};
-use tests::{Testbed, require, secs, wait_for};
+use tests::{Options, Testbed, require, secs, wait_for};
 
 const USER: &str = "reader";
 /// At any alignment, encodes to a character that differs between the standard and URL-safe base64 alphabets.
@@ -18,7 +18,7 @@ const PULL_TIMEOUT: std::time::Duration = secs(60);
 
 #[test]
 fn images_are_pulled_once_with_service_credentials() -> Result<()> {
-    let bed = Testbed::cluster(3)?;
+    let bed = Testbed::cluster_with(Options::current(3))?;
     let registry =
         Registry::start(&bed, 0, &["team/app", "team/other", "team/multi"], USER, PASSWORD)?;
     log_in(&bed, &registry)?;
@@ -160,7 +160,7 @@ fn missing_credentials_are_reported_until_provided(
 fn missing_image_is_reported(bed: &Testbed, registry: &Registry) -> Result<()> {
     let image = format!("{}/team/none:1", registry.address());
     create(bed, "none", &image, &["--no-resolve-image", "--with-registry-auth"])?;
-    wait_for("the reason", PULL_TIMEOUT, || rejected_everywhere(bed, "none", "manifest unknown"))?;
+    wait_for("the reason", PULL_TIMEOUT, || rejected_everywhere(bed, "none", "not found"))?;
     bed.host(2).docker_by_shoal(["service", "rm", "none"])?;
     Ok(())
 }

@@ -63,7 +63,7 @@ fn last_number(bed: &Testbed, host: usize, volume: &str) -> Result<u64> {
 
 #[test]
 fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
-    let mut bed = Testbed::cluster(3)?;
+    let mut bed = Testbed::cluster_with(Options::current(3))?;
     create(&bed, 1, &["shoal.partition=available"])?;
     let first = writer(&bed)?;
     let copies = bed.wait_copied("numbers", 1, TIMEOUT)?;
@@ -149,7 +149,7 @@ fn pruned_volume_is_restored(bed: &Testbed, host: usize) -> Result<()> {
 /// `fenced` is the default with three or more hosts.
 #[test]
 fn fenced_volume_has_one_writer_and_fails_over_quickly() -> Result<()> {
-    let mut bed = Testbed::cluster(3)?;
+    let mut bed = Testbed::cluster_with(Options::current(3))?;
     create(&bed, 1, &[])?;
     let first = writer(&bed)?;
     bed.wait_copied("numbers", 1, TIMEOUT)?;
@@ -273,7 +273,7 @@ fn import_shoal(bed: &Testbed, program: &str) -> Result<()> {
 /// survive that.
 #[test]
 fn fencing_works_when_shoal_runs_in_a_container() -> Result<()> {
-    let bed = Testbed::up(1)?;
+    let bed = Testbed::with(Options::current(1))?;
     let host = bed.host(0);
     let up = host.shoal_up_argv()?;
     import_shoal(&bed, &up[0])?;
