@@ -74,12 +74,23 @@ fn judge_builds(
             ))
         }
         Some((running, requested)) if requested > running => None,
+        // No host may have pulled the service's image yet. Under other names, this is how a lost build is replaced.
+        None if is_doubtful && names_registry(name) => {
+            restore_image(spec, current);
+            Some(format!(
+                "the image was not updated: the registry lookup of {name} failed, and the hosts' copy may be outdated. Repeat the command when the registry responds, or name a digest"
+            ))
+        }
         _ => is_doubtful.then(|| {
             format!(
                 "the registry lookup of {name} failed, so the service gets a host's copy, which may be outdated. `docker service rollback` undoes this update"
             )
         }),
     }
+}
+
+fn names_registry(image: &str) -> bool {
+    image.split_once('/').is_some_and(|(host, _)| host.contains(['.', ':']))
 }
 
 #[cfg(test)]
@@ -120,5 +131,7 @@ mod tests {
         assert_eq!(update(Some(6), true), (true, false));
         assert_eq!([update(Some(5), true), update(None, true)], [(true, true); 2]);
         assert_eq!(update(None, false), (true, false));
+        let (mut new, current) = (spec("r:5000/app@sha256:cd"), spec("r:5000/app@sha256:ab"));
+        assert!(judge_builds(&mut new, &current, None, true).is_some() && new == current);
     }
 }
