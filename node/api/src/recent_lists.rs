@@ -1,6 +1,6 @@
 //! The states behind the lists that Kubernetes clients have read lately. Further pages and watches continue from them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, Once};
 use std::time::Duration;
 
@@ -11,11 +11,12 @@ use tokio::time::Instant;
 /// Since the last use.
 const MAX_AGE: Duration = Duration::from_secs(60);
 const MAX_BYTES: usize = 32 * 1024 * 1024;
-/// This many earlier lists stay whatever their size, so that the clients of a large cluster can still start their watches.
-const MIN_LISTS: usize = 2;
+/// This many of the latest lists do not count, so that the clients of a large cluster can still start their watches.
+const EXEMPT_LISTS: usize = 3;
 
 #[derive(Debug)]
 struct List {
+    user: String,
     version: String,
     query: String,
     used: Instant,
@@ -38,25 +39,22 @@ impl Default for RecentLists {
 
 impl RecentLists {
     /// Returns the list's version, which no record and no other process has.
-    pub(crate) fn add(&self, query: String, state: Arc<State>) -> String {
+    pub(crate) fn add(&self, user: &str, query: String, state: Arc<State>) -> String {
         self.expiry.call_once(|| self.start_expiry());
         let version = rand::random_range(1_u64 << 62..1 << 63).to_string();
         let bytes = query.len() + state.estimate_bytes();
         let mut lists = locked(&self.lists);
-        let mut total = bytes;
-        let fits = |list: &&List| {
-            total += list.bytes;
-            total <= MAX_BYTES
-        };
-        let kept = lists.iter().take_while(fits).count();
-        lists.truncate(kept.max(MIN_LISTS));
         lists.push_front(List {
+            user: user.to_owned(),
             version: version.clone(),
             query,
             used: Instant::now(),
             bytes,
             state,
         });
+        while let Some(at) = find_excess(&lists) {
+            lists.remove(at);
+        }
         version
     }
 
@@ -79,5 +77,35 @@ impl RecentLists {
                 locked(&lists).retain(|list| list.used.elapsed() < MAX_AGE);
             }
         });
+    }
+}
+
+/// If the lists take too much memory, returns the oldest one of the user who takes the most.
+fn find_excess(lists: &VecDeque<List>) -> Option<usize> {
+    let mut by_user = BTreeMap::<&str, (usize, usize)>::new();
+    let mut total = 0;
+    for (at, list) in lists.iter().enumerate().skip(EXEMPT_LISTS) {
+        let (bytes, oldest) = by_user.entry(&list.user).or_default();
+        *bytes += list.bytes;
+        *oldest = at;
+        total += list.bytes;
+    }
+    let (_, oldest) = by_user.into_values().max()?;
+    (total > MAX_BYTES).then_some(oldest)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn large_lists_evict_those_of_their_own_user() {
+        let lists = RecentLists::default();
+        let small = lists.add("ann", String::new(), Arc::default());
+        let state = Arc::new(State { namespaces: vec![String::new(); 20_000], ..State::default() });
+        let large =
+            Vec::from_iter((0..6).map(|_| lists.add("bob", String::new(), Arc::clone(&state))));
+        assert!(lists.find("", &small).is_some());
+        assert!(lists.find("", &large[0]).is_none() && lists.find("", &large[5]).is_some());
     }
 }

@@ -112,13 +112,20 @@ pub struct Findings {
 impl Findings {
     /// Findings in which the refusals of the `stored` object are no problems.
     pub(crate) fn tolerating(stored: Self) -> Self {
-        Self { stored_refusals: stored.refusals, ..Self::default() }
+        Self {
+            stored_refusals: stored.refusals.iter().map(without_indexes).collect(),
+            ..Self::default()
+        }
     }
 
     /// A warning for each refusal that was waived.
     pub(crate) fn tolerated(&self, resource: &Resource, name: &str) -> Vec<String> {
         let kind = resource.kind.to_lowercase();
-        let waived = self.refusals.intersection(&self.stored_refusals).take(MAX_LISTED);
+        let waived = self
+            .refusals
+            .iter()
+            .filter(|refusal| self.stored_refusals.contains(&without_indexes(refusal)))
+            .take(MAX_LISTED);
         waived
             .map(|[path, reason]| {
                 format!("{kind}/{name}: {path}: refused in new objects: {reason}")
@@ -136,7 +143,7 @@ impl Findings {
 
     pub(crate) fn refuse(&mut self, path: &str, reason: &str) {
         let refusal = [path, reason].map(str::to_owned);
-        if !self.stored_refusals.contains(&refusal) {
+        if !self.stored_refusals.contains(&without_indexes(&refusal)) {
             self.add(path, "FieldValueForbidden", format!("Forbidden: {reason}"));
         }
         self.refusals.insert(refusal);
@@ -209,4 +216,10 @@ impl Findings {
             ..Failure::new(422, format!("{kind}{group} {name:?} is invalid: {list}"))
         }
     }
+}
+
+/// Identifies a refusal even if its item moves within a list.
+fn without_indexes([path, reason]: &[String; 2]) -> [String; 2] {
+    let parts = path.split(['[', ']']).filter(|part| part.parse::<usize>().is_err());
+    [parts.collect(), reason.clone()]
 }

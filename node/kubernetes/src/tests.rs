@@ -221,6 +221,17 @@ fn variables_are_replaced_in_probes_but_not_in_hooks() {
 }
 
 #[test]
+fn the_released_constraint_for_an_empty_label_is_recognised() {
+    let (admitted, _) = create(deployment(&json!({ "nodeSelector": { "edge": "" } }))).unwrap();
+    let pod = admitted.manifest.unwrap().template.spec;
+    let misreads = |stored: &str, label: &str| {
+        crate::translate::misreads_empty_label(&pod, &[stored.to_owned()], label)
+    };
+    assert!(misreads("node.labels.edge in ()", "edge"));
+    assert!(!misreads("node.labels.edge==-", "edge") && !misreads("node.labels.gpu in ()", "gpu"));
+}
+
+#[test]
 fn pods_that_share_a_claim_are_replaced_stop_first_and_the_claim_is_replicated() {
     let container = json!({ "name": "a", "image": "a:1", "volumeMounts": [{ "name": "v", "mountPath": "/v" }] });
     let pod = json!({ "containers": [container], "volumes": [{ "name": "v", "persistentVolumeClaim": { "claimName": "data" } }] });

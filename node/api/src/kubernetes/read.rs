@@ -114,11 +114,12 @@ pub(super) fn selection(call: &Call) -> Result<Selection, Failure> {
     Selection::parse(&call.target, call.param("labelSelector"), call.param("fieldSelector"))
 }
 
-/// The state for the selected objects, without the workloads that the caller may not read.
+/// The state for the selected objects, without those that the caller may not read.
 pub(super) async fn load(call: &Call, selection: &Selection) -> Result<Arc<State>, Failure> {
     let target = Target { name: selection.name().to_owned(), ..call.target.clone() };
     let mut state = store::load(&call.api, &target).await?;
     state.workloads.retain(|workload| access::may_read(call, workload.stored.object.namespace()));
+    state.documents.retain(|document| access::may_read(call, document.stored.object.namespace()));
     Ok(Arc::new(state))
 }
 
@@ -130,7 +131,7 @@ fn query(call: &Call) -> String {
 
 /// Returns a version for [`recall`].
 pub(super) fn remember(call: &Call, state: &Arc<State>) -> String {
-    call.api.recent_lists.add(query(call), Arc::clone(state))
+    call.api.recent_lists.add(call.api.caller.name(), query(call), Arc::clone(state))
 }
 
 pub(super) fn recall(call: &Call, version: &str) -> Option<Arc<State>> {

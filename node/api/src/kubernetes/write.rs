@@ -146,7 +146,8 @@ async fn command(
         .iter()
         .find(|member| resource.storage == Storage::Members && member.name == *name)
     {
-        let spec = view::node_spec(member, &admitted.stored.object)?;
+        let workloads = store::workloads(api, "", |_| true, false).await?;
+        let spec = view::node_spec(member, &admitted.stored.object, &workloads)?;
         return Ok((!call.is_dry_run()).then_some(Command::UpdateNode {
             id: member.id,
             version: member.version,

@@ -194,3 +194,13 @@ fn a_strategy_that_shoal_lacks_blocks_only_changes_of_the_template() {
         }
     }
 }
+
+#[test]
+fn a_stored_item_that_would_be_refused_may_move_in_its_list() {
+    let volume = json!({ "name": "v", "hostPath": { "path": "/a", "type": "FileOrCreate" } });
+    let shown = deployment(&json!({ "volumes": [volume] }));
+    let change = Change::Replace(deployment(&json!({ "volumes": [{ "name": "new" }, volume] })));
+    let target = Target::new(Resource::known("Deployment"), "shop", "web");
+    let current = Current { stored: Stored::default(), shown };
+    admit(&target, &change, Some(&current), Validation::Strict).unwrap();
+}

@@ -24,6 +24,7 @@ use serde_json::Value;
 use shoal_model::spec::document::Definition;
 
 pub(crate) use container::key as container_key;
+pub(crate) use placement::misreads_empty_label;
 pub(crate) use pod::hostname_stem;
 pub use registry::registry_credentials;
 pub use volumes::{claims_in_use, template_claims};

@@ -6,6 +6,7 @@ use super::each;
 use super::pod::Pod;
 use crate::failure::Findings;
 use crate::json::Json;
+use crate::manifest::PodSpec;
 use crate::names;
 use crate::selector::Selector;
 
@@ -62,6 +63,20 @@ pub(super) fn placement(pod: &Pod, findings: &mut Findings) -> Value {
         }
     }
     json!({ "Constraints": constraints, "MaxReplicas": max_per_node })
+}
+
+/// Whether a pod selects the empty value of a label, and an earlier version stored that as the absence of the label.
+pub(crate) fn misreads_empty_label(pod: &PodSpec, constraints: &[String], label: &str) -> bool {
+    let terms = pod.affinity.node_affinity.required.node_selector_terms.iter();
+    let expressions = terms.flat_map(|term| &term.match_expressions).filter(|expression| {
+        expression.key == label
+            && expression.operator == "In"
+            && expression.values.iter().any(String::is_empty)
+    });
+    let selected = (pod.node_selector[label] == "").then(|| on_nodes(label, true, &[""]));
+    let mut expected =
+        expressions.map(|expression| on_nodes(label, true, &expression.values)).chain(selected);
+    expected.any(|constraint| !constraints.contains(&constraint))
 }
 
 fn on_nodes(label: &str, is_wanted: bool, values: &[impl AsRef<str>]) -> String {

@@ -6,10 +6,11 @@ use membership::member::{EngineState, MemberState};
 use serde_json::{Value, json};
 use shoal_model::io::answers::{Availability, MemberInfo};
 
-use super::{State, computed, condition};
+use super::{State, Workload, computed, condition};
 use crate::failure::Failure;
 use crate::json::Json;
 use crate::resources::Resource;
+use crate::translate::misreads_empty_label;
 use crate::{names, time};
 
 /// The CPU and the memory that a node or a task uses.
@@ -106,9 +107,14 @@ pub(super) fn metrics(member: &MemberInfo, state: &State) -> Option<Value> {
 /// Returns Docker's `NodeSpec` for a changed Node.
 ///
 /// # Errors
-/// The change concerns a label that follows from the node's own settings, or an annotation.
-pub fn node_spec(member: &MemberInfo, changed: &Value) -> Result<Value, Failure> {
-    let refuse = |path: &str, reason| {
+/// The change concerns a label that follows from the node's own settings, or an annotation, or it would drive away
+/// the pods that select a new label.
+pub fn node_spec(
+    member: &MemberInfo,
+    changed: &Value,
+    workloads: &[Workload],
+) -> Result<Value, Failure> {
+    let refuse = |path: &str, reason: &str| {
         Err(Failure::invalid(
             Resource::known("Node"),
             &member.name,
@@ -133,6 +139,22 @@ pub fn node_spec(member: &MemberInfo, changed: &Value) -> Result<Value, Failure>
     }
     if changed["metadata"]["annotations"].is_set() {
         return refuse("metadata.annotations", "a node has only labels and unschedulable");
+    }
+    let is_new = |key: &str| member.labels.get(key).is_none_or(|old| old != names::EMPTY_VALUE);
+    for (key, _) in labels.entries().filter(|(key, value)| **value == "" && is_new(key)) {
+        let would_leave = |workload: &&Workload| {
+            let placement = &workload.service.info.spec.fields().task_template.placement;
+            misreads_empty_label(&workload.manifest.template.spec, &placement.constraints, key)
+        };
+        if let Some(workload) = workloads.iter().find(would_leave) {
+            let reason = format!(
+                "an earlier version stored {} {}/{} with a selector that would move its pods away from this label. First run `kubectl rollout restart` on it, or create it again",
+                workload.stored.kind(),
+                workload.namespace(),
+                workload.name()
+            );
+            return refuse(&format!("metadata.labels[{key}]"), &reason);
+        }
     }
     let labels = labels.object_at(&[]);
     labels
