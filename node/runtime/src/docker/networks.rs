@@ -206,6 +206,21 @@ pub(super) async fn ensure(
     }
 }
 
+/// Creates a removed network again if it is still desired. A prune removes every network without a running container, but the
+/// ingress and published ports need its bridge to reach other hosts.
+pub(super) async fn restore(shared: &RuntimeState, name: &str) {
+    let mut known = shared.networks.known.lock().await;
+    let Some(desired) = known.values().find(|network| network.name == name).cloned() else {
+        return;
+    };
+    if matches!(inspect(shared, name).await, Ok(None))
+        && let Err(error) = create_if_missing(shared, &desired, &mut known).await
+    {
+        tracing::warn!(network = name, %error, "cannot create a removed network again; the next resync retries");
+        known.remove(&desired.id);
+    }
+}
+
 /// Handles [`shoal_model::io::runtime::RuntimeAction::Networks`].
 pub(super) async fn reconcile(
     shared: &RuntimeState,

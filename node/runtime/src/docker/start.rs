@@ -236,11 +236,8 @@ async fn run(
         if error.reason != StartFailure::EngineUnavailable {
             discard(shared, task.task, &container).await;
         }
-        // A prune between the creation and the start is not the task's fault, so the core repeats the request.
-        if ["No such container", "marked for removal"]
-            .iter()
-            .any(|text| error.message.contains(text))
-        {
+        // A prune is not the task's fault, so the core repeats the request.
+        if is_pruned(task, &error.message) {
             error.reason = StartFailure::EngineUnavailable;
         }
         return Err(error);
@@ -328,6 +325,17 @@ pub(super) async fn ensure_networks(
         networks::ensure(shared, &on.network).await.map_err(failed)?;
     }
     engine_local::ensure(shared, task).await.map_err(failed)
+}
+
+/// Whether the engine's message says that one of the task's containers or cluster networks was removed.
+fn is_pruned(task: &StartTask, message: &str) -> bool {
+    let mut networks = task.networks.iter().map(|on| &on.network.name);
+    // Other errors quote the task's command or paths, so the position of the text matters.
+    let cause = message.split_once(": ").map_or(message, |(_step, cause)| cause);
+    ["No such container", "container is marked for removal"]
+        .iter()
+        .any(|text| cause.starts_with(text))
+        || networks.any(|name| cause.ends_with(&format!("network {name} not found")))
 }
 
 fn is_network_missing(error: &CallError) -> bool {

@@ -27,7 +27,7 @@ use shoal_system::clock::wall_now;
 use tokio::time::MissedTickBehavior;
 
 use super::engine::Liveness;
-use super::{RuntimeState, auxiliary, observe};
+use super::{RuntimeState, auxiliary, networks, observe};
 
 /// Interval between heartbeats.
 const HEARTBEAT: Duration = Duration::from_secs(2);
@@ -118,7 +118,7 @@ fn subscribe(shared: &RuntimeState, since: Wall) -> Result<Events, CallError> {
     let images = open_stream(HashMap::from([("type", vec!["image".to_owned()])]))?;
     let attached = open_stream(HashMap::from([
         ("type", vec!["network".to_owned()]),
-        ("event", ["connect", "disconnect"].map(str::to_owned).to_vec()),
+        ("event", ["connect", "disconnect", "destroy"].map(str::to_owned).to_vec()),
     ]))?;
     let others = futures_util::stream::select(images, attached);
     Ok(Box::pin(futures_util::stream::select(containers, others)))
@@ -180,9 +180,13 @@ fn handle_event(shared: &RuntimeState, pending: &mut InspectQueue, event: EventM
     }
     let (Some(action), Some(actor)) = (event.action, event.actor) else { return };
     if event.typ == Some(EventMessageTypeEnum::NETWORK) {
-        // A container was attached to or detached from a network.
         let name = actor.attributes.as_ref().and_then(|attributes| attributes.get("name"));
-        if name.is_some_and(|name| shared.networks.is_watched(name)) {
+        if action == "destroy"
+            && let Some((shared, name)) = shared.this.upgrade().zip(name.cloned())
+        {
+            tokio::spawn(async move { networks::restore(&shared, &name).await });
+        } else if name.is_some_and(|name| shared.networks.is_watched(name)) {
+            // A container was attached or detached.
             shared.standalone.request_rescan();
         }
         return;

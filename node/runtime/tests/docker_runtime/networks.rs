@@ -1,6 +1,7 @@
 //! Engine networks under concurrent start and network actions. No packets are sent.
 
 use std::net::Ipv4Addr;
+use std::time::Duration;
 
 use membership::id::NetworkId;
 use shoal_model::io::network::engine::{EngineNetwork, TaskNetwork};
@@ -33,7 +34,7 @@ fn on_a_new_network(third: u8) -> StartTask {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn start_pins_its_network_and_waits_for_its_subnet() {
+async fn a_network_is_pinned_by_a_start_waits_for_its_subnet_and_survives_a_prune() {
     let (mut harness, third) = (Harness::new(), rand::random::<u8>() & !1);
     let first = on_a_new_network(third);
     let start = harness.act(RuntimeAction::Start(Box::new(first.clone())));
@@ -50,6 +51,16 @@ async fn start_pins_its_network_and_waits_for_its_subnet() {
     harness.stop(first.task, "", 1_000).await;
     let next = harness.done(start).await;
     harness.stop(second.task, "", 0).await;
+
+    // A prune removes the unused network. No action follows, so only the engine's event can bring it back.
+    let name = &second.networks[0].network.name;
+    docker(&["network", "rm", name]);
+    let restored = tokio::time::timeout(Duration::from_secs(60), async {
+        while !docker(&["network", "ls"]).contains(name) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    });
+    restored.await.expect("the network is created again");
     assert_eq!(harness.runtime.leave_networks().await, Vec::<String>::new());
     assert!(matches!(started, ActionResult::Started(_)) && running.len() == 1, "{started:?}");
     assert!(matches!(next, ActionResult::Started(_)), "{next:?}");
