@@ -10,6 +10,8 @@ use crate::tasks::{ExitCause, TaskExit};
 
 /// A clean exit after a shorter run adds to the backoff. A worker that exits after each batch of work usually runs longer.
 const MIN_UPTIME: Millis = Millis(10_000);
+/// From this restart delay on, a program that exits with 0 keeps the interval that its spec asks for.
+const MIN_INTERVAL: Millis = Millis(1_000);
 
 /// Returns whether another attempt follows, sets its earliest start and counts the failure. An interruption does not
 /// count as an attempt.
@@ -24,8 +26,7 @@ pub(crate) fn decide_restart(
     if uptime >= settings.stable_after {
         own.failures = 0;
     }
-    // With a delay of its own, a program that exits with 0 is a periodic task, and keeps its interval.
-    if uptime >= MIN_UPTIME || restart.delay.is_some() {
+    if uptime >= MIN_UPTIME || restart.delay.is_some_and(|delay| delay >= MIN_INTERVAL) {
         own.early_exits = 0;
     } else if end.cause == ExitCause::Completed {
         own.early_exits = own.early_exits.saturating_add(1);
@@ -52,8 +53,9 @@ pub(crate) fn decide_restart(
     if own.failed_at.len() > MAX_COUNTED {
         own.failed_at.remove(0);
     }
+    let configured = if own.early_exits > 0 { None } else { restart.delay };
     own.not_before =
-        now.at + delay(own.failures.saturating_add(own.early_exits), restart.delay, settings);
+        now.at + delay(own.failures.saturating_add(own.early_exits), configured, settings);
     should_restart && (restart.max_attempts == 0 || restarts <= restart.max_attempts)
 }
 

@@ -42,9 +42,12 @@ fn two_inits_and_a_sidecar() -> Lifecycle {
 
 #[test]
 fn only_early_clean_exits_without_a_delay_back_off() {
-    for (delay, uptime, starts) in
-        [(None, 0, 7..=9), (Some(5_000_000_000_u64), 0, 22..=26), (None, 10_000, 10..=12)]
-    {
+    for (delay, uptime, starts) in [
+        (None, 0, 7..=9),
+        (Some(0), 0, 7..=9),
+        (Some(5_000_000_000_u64), 0, 22..=26),
+        (None, 10_000, 10..=12),
+    ] {
         let mut spec = spec(json!({}));
         spec["TaskTemplate"]["RestartPolicy"] = json!({ "Delay": delay });
         let mut host = Host::new(&spec);
