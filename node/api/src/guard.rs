@@ -141,8 +141,13 @@ async fn open_log(
         // The query may hold secrets, such as build arguments.
         log.set_subject(head.uri.path());
     } else if let Ok(params) = RawPathParams::from_request_parts(head, &()).await {
+        let collection = head.uri.path().trim_start_matches("/shoal/v1").split('/').nth(1);
+        let has_namespaces = matches!(
+            collection,
+            Some("services" | "secrets" | "configs" | "networks" | "containers")
+        );
         match params.iter().next() {
-            Some(("name", name)) => log.set_object(name),
+            Some((key, name)) if key == "name" || has_namespaces => log.set_object(name),
             Some((_, subject)) => log.set_subject(subject),
             None => {}
         }

@@ -3,6 +3,7 @@
 use std::sync::Mutex;
 
 use axum::http::StatusCode;
+use shoal_model::access::namespace::check_name;
 use shoal_model::access::role::{Permissions, Role};
 use shoal_system::lock::locked;
 
@@ -81,6 +82,14 @@ impl RequestLog {
         let entry = &mut locked(&self.state).entry;
         name.clone_into(&mut entry.object);
         entry.namespace = self.namespace_of(name);
+    }
+
+    /// Names a namespace that does not exist yet.
+    pub(crate) fn set_new_namespace(&self, name: &str) {
+        self.set_subject(name);
+        if check_name(name).is_ok() {
+            name.clone_into(&mut locked(&self.state).entry.namespace);
+        }
     }
 
     fn namespace_of(&self, object: &str) -> String {

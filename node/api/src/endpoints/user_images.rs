@@ -9,6 +9,7 @@ use std::time::Duration;
 use axum::extract::Request;
 use axum::http::{HeaderMap, Method};
 use http_body_util::BodyExt;
+use membership::member::MemberState;
 use shoal_core::images::ImageDigest;
 use shoal_images::is_valid_name;
 use shoal_model::access::allowance::AllowanceKind;
@@ -133,9 +134,12 @@ async fn verify_digest(api: &Api, image: &str, headers: &HeaderMap) -> Result<bo
     let services = api.node.services().await;
     let mut pinning = Vec::from_iter(services.iter().flat_map(images_of));
     pinning.retain(|other| ImageDigest::pinned(other) == Some(digest));
+    // A host that is down cannot say whether it has the image.
+    let are_all_up =
+        api.node.members().await.iter().all(|member| member.state != MemberState::Down);
     let pinned = format!("{name}@{digest}");
     if pinning.iter().any(|other| repository(other) == name)
-        || pinning.is_empty() && api.node.image_holders(digest).await.is_empty()
+        || pinning.is_empty() && are_all_up && api.node.image_holders(digest).await.is_empty()
         || !ids_on_hosts(api, &pinned).await.is_empty()
     {
         return Ok(true);
@@ -151,7 +155,7 @@ async fn verify_digest(api: &Api, image: &str, headers: &HeaderMap) -> Result<bo
     };
     tokio::time::timeout(PULL_TIMEOUT, pull).await.map_err(|_| {
         ApiError::unavailable(format!(
-            "the hosts have {image} under another name, and the pull that verifies it took more than {PULL_TIMEOUT:?}. Try again, or ask an admin to pull it. Nothing was changed"
+            "a host may have {image} under another name, and the pull that verifies it took more than {PULL_TIMEOUT:?}. Try again, or ask an admin to pull it. Nothing was changed"
         ))
     })?;
     Ok(!ids_on_hosts(api, &pinned).await.is_empty())

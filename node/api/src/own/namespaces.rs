@@ -36,7 +36,7 @@ fn parse(texts: &[String]) -> Result<BTreeSet<Allowance>, ApiError> {
 pub(crate) async fn add(api: Api, body: Bytes) -> Result<Json<v1::Warnings>, ApiError> {
     let v1::NewNamespace { name, allow } = read_typed(&body)?;
     if let Some(log) = &api.log {
-        log.set_subject(&name);
+        log.set_new_namespace(&name);
         log.set_fields(allow.clone());
     }
     change(&api, AccessChange::AddNamespace { name, allow: parse(&allow)? }).await

@@ -1,7 +1,10 @@
 //! The limits of namespaces, and the requests that their allowances cover.
 
 use serde_json::{Value, json};
+use shoal_model::access::AccessChange;
+use shoal_model::io::command::Command;
 
+use crate::harness::{ALPHA, BETA};
 use crate::server::{HttpResponse, Server, service_spec};
 
 async fn allow(server: &Server, allowance: &str) -> HttpResponse {
@@ -163,4 +166,23 @@ async fn an_oversized_object_is_refused_with_its_limit() {
     let mut spec = service_spec("web", "a", 0);
     spec["Labels"] = json!({"a": "a".repeat(3_000_000)});
     server.post("/services/create", &spec).await.expect_error(400, "the object is too large");
+}
+
+#[tokio::test]
+async fn a_stored_service_that_breaks_a_recent_rule_is_scaled_and_rolled_back() {
+    let server = Server::start().await;
+    let mut spec = service_spec("shop_web", "a", 1);
+    spec["Labels"] = json!({"a": "\u{1b}"});
+    // Like an older member, this one does not apply the rule: it has not heard of the namespace yet.
+    server.cluster().submit(BETA, Command::CreateService { spec, auth: None });
+    let add = AccessChange::AddNamespace { name: "shop".into(), allow: [].into() };
+    server.cluster().execute(ALPHA, Command::Access(add)).unwrap();
+    assert!(server.get("/shoal/v1/status").await.text().contains("violates the policy"));
+    let path = "/services/shop_web";
+    server.update(path, |spec| spec["Mode"]["Replicated"]["Replicas"] = json!(2)).await.expect(200);
+    server.update(path, |spec| spec["Labels"] = json!({})).await.expect(200);
+    server.update(path, |spec| spec["Labels"] = json!({"a": "\u{1b}"})).await.expect(403);
+    let rollback =
+        format!("{path}/update?version={}&rollback=previous", server.version(path).await);
+    server.send("POST", &rollback, "").await.expect(200);
 }

@@ -209,9 +209,11 @@ fn the_audit_log_has_the_effects_of_kubernetes_requests() {
             "kubernetes secret remove shop_secrets/ 200 [(unchanged)]",
             "kubernetes secret remove shop_secrets/a 200",
             "kubernetes secret remove shop_secrets/b 200",
+            "secret remove shop_none 404",
         ]
     );
     assert!(node.audit("--denied").is_empty());
+    assert_eq!(node.audit("--namespace shop")[0]["action"], "namespace add");
     for _ in 0..40 {
         send("GET", "namespaces/shop/secrets/none", "");
     }

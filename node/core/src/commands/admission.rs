@@ -17,14 +17,16 @@ use crate::commands::durations::check_durations;
 use crate::commands::groups::accept_volumes;
 use crate::commands::lifecycle::check_lifecycle;
 use crate::commands::limits::{check_replicas, peak_replicas};
-use crate::commands::namespaces::{ObjectKind, enforce_policy};
+use crate::commands::namespaces::enforce_service_policy;
 use crate::commands::networks::allocate_endpoint;
 use crate::commands::pools::accept_pool;
 use crate::commands::predeploy::{check_predeploy_volumes, job_spec, runs_predeploy};
 use crate::commands::releases::check_deployment;
 use crate::commands::require_feature;
 use crate::commands::routes::check_routes;
-use crate::commands::sharing::{check_raised_reservation, check_share, check_sharing};
+use crate::commands::sharing::{
+    check_global, check_raised_reservation, check_share, check_sharing,
+};
 use crate::commands::start_conditions::check_start_conditions;
 use crate::desired::derived::Derived;
 use crate::desired::edits::canary_spec;
@@ -70,7 +72,11 @@ pub(super) fn admit(
         }
     };
     let mut parsed = parse(spec)?;
-    enforce_policy(view, ObjectKind::Service, spec)?;
+    enforce_service_policy(view, spec, || match operation {
+        Operation::Create(_) => None,
+        Operation::Update(service) => Some(service.api_spec.parse()),
+        Operation::Rollback { .. } => Some(spec.clone()),
+    })?;
     check_identity(view, old, &parsed)?;
     check_references(view, &parsed, wall)?;
     check_routes(view, old.map(|old| &old.submitted.labels), &parsed.submitted.labels)?;
@@ -85,10 +91,14 @@ pub(super) fn admit(
     } else {
         warnings.extend(check_deployment(view, old, &parsed)?);
         warnings.extend(accept_count(view, &mut parsed, old)?);
+        check_global(view, old.and_then(Service::active), &parsed)?;
     }
     parsed.check_single_writer()?;
     check_share(view, old.and_then(Service::active), &parsed)?;
-    check_replicas(view, &parsed.name, peak_replicas(view, &parsed))?;
+    let peak = peak_replicas(view, &parsed);
+    if peak > old.and_then(Service::active).map_or(0, |old| peak_replicas(view, old)) {
+        check_replicas(view, &parsed.name, peak)?;
+    }
     if let Some(old) = old {
         check_raised_reservation(view, old, &parsed)?;
         warnings.extend(unsatisfiable_constraints_warning(

@@ -79,6 +79,25 @@ pub(super) fn enforce_policy(
     })
 }
 
+/// Like [`enforce_policy`], but a service may go on breaking the recent rules that its `stored` spec breaks.
+pub(super) fn enforce_service_policy(
+    view: &View,
+    spec: &Value,
+    stored: impl FnOnce() -> Option<Value>,
+) -> Result<(), CommandError> {
+    let namespaces = &view.access().namespaces;
+    let Some((namespace, object, mut all)) = check(view, namespaces, ObjectKind::Service, spec)
+    else {
+        return Ok(());
+    };
+    if let Some((.., known)) =
+        stored().and_then(|stored| check(view, namespaces, ObjectKind::Service, &stored))
+    {
+        all.retain(|violation| !(violation.is_recent_rule && known.contains(violation)));
+    }
+    if all.is_empty() { Ok(()) } else { Err(forbidden(policy::refusal(namespace, &object, &all))) }
+}
+
 /// Like [`check`], for the definition of a document.
 fn check_definition<'n>(
     view: &View,

@@ -66,18 +66,18 @@ pub(super) fn check_share(
     } else if share.max_memory_bytes > 0 && spec.reservation.memory_bytes == 0 {
         format!("namespace {name} has a memory quota, so service {} must reserve memory", spec.name)
     } else {
-        return check_global(view, namespace, old, spec);
+        return Ok(());
     };
     Err(forbidden(text))
 }
 
 /// Refuses a global service that the quota would keep off some of its hosts, unless it needs no more than before.
-fn check_global(
+pub(super) fn check_global(
     view: &View,
-    namespace: &Namespace,
     old: Option<&ServiceSpec>,
     new: &ServiceSpec,
 ) -> Result<(), CommandError> {
+    let Some(namespace) = view.access().namespaces.owner(&new.name) else { return Ok(()) };
     if new.mode != Mode::Global || !namespace.share.has_quota() {
         return Ok(());
     }

@@ -88,6 +88,7 @@ pub(crate) fn pending_reasons(
             service.describe_hold().unwrap_or_else(|| quota_reason(service.namespace.as_deref()));
         reasons.numbered.retain(|index, _| *index < first);
         reasons.numbered.insert(first, Some(reason));
+        reasons.numbered.extend(occupancy.excess().next_back().map(|last| (last + 1, None)));
     }
     reasons
 }

@@ -398,7 +398,7 @@ impl Occupancy {
     }
 
     /// The slots that would be open without the quota.
-    pub(crate) fn excess(&self) -> impl Iterator<Item = u32> + '_ {
+    pub(crate) fn excess(&self) -> impl DoubleEndedIterator<Item = u32> + '_ {
         self.open.range(self.desired.first_excess..).map(|(index, _)| *index)
     }
 

@@ -34,6 +34,8 @@ const TRUSTED_PLACEHOLDERS: [&str; 6] =
 pub struct Violation {
     pub setting: String,
     pub remedy: Remedy,
+    /// Protocol 16 lacked the rule, so a stored service may break it.
+    pub is_recent_rule: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -120,7 +122,9 @@ impl<'a> Checker<'a> {
         }
         let has_mesh_port = spec.endpoint_spec.ports.iter().any(|port| port.publish_mode != "host");
         if has_mesh_port || !routes::of_spec(&spec).0.is_empty() {
-            self.shared_hostname(&spec, "of published ports and HTTP routes");
+            self.recent_rule(|checker| {
+                checker.shared_hostname(&spec, "of published ports and HTTP routes")
+            });
         }
         for port in &spec.endpoint_spec.ports {
             match port.published_port {
@@ -230,7 +234,7 @@ impl<'a> Checker<'a> {
             Some(Class::Open | Class::Checked)
                 if has_control_characters(value, path.ends_with("Labels")) =>
             {
-                self.refuse(format!("the field {path}"), "remove its control characters");
+                self.refuse_control_characters(&format!("the field {path}"));
             }
             Some(_) => {}
         });
@@ -372,7 +376,7 @@ impl<'a> Checker<'a> {
         if let Some(stack) = stack.filter(|stack| !self.owns(stack)) {
             self.refuse_name(format!("the stack {stack}"));
         } else if stack.is_some_and(|stack| stack.contains(['\n', '\t'])) {
-            self.refuse("the stack's name", "remove its control characters");
+            self.refuse_control_characters("the stack's name");
         }
     }
 
@@ -407,8 +411,18 @@ impl<'a> Checker<'a> {
         self.add(setting, Remedy::Change(advice));
     }
 
+    fn refuse_control_characters(&mut self, setting: &str) {
+        self.recent_rule(|checker| checker.refuse(setting, "remove its control characters"));
+    }
+
+    fn recent_rule(&mut self, check: impl FnOnce(&mut Self)) {
+        let known = self.violations.len();
+        check(self);
+        self.violations[known..].iter_mut().for_each(|violation| violation.is_recent_rule = true);
+    }
+
     fn add(&mut self, setting: String, remedy: Remedy) {
-        let violation = Violation { setting, remedy };
+        let violation = Violation { setting, remedy, is_recent_rule: false };
         if !self.violations.iter().take(MAX_LISTED).any(|known| *known == violation) {
             self.violations.push(violation);
         }

@@ -166,7 +166,7 @@ impl Cluster {
         self.replies.remove(&id).unwrap()
     }
 
-    pub(super) fn submit(&mut self, member: NodeId, command: Command) -> CommandId {
+    pub(crate) fn submit(&mut self, member: NodeId, command: Command) -> CommandId {
         self.last_command.0 += 1;
         self.send(member, Input::Command { id: self.last_command, command });
         self.last_command
