@@ -124,6 +124,7 @@ impl RunningNode {
         );
         runtime.watch_network(NetworkWatch {
             desired: desired.network.subscribe(),
+            access: desired.access.subscribe(),
             status: networks.clone(),
         });
         runtime.set_advertised_address(gossip.advertised().ip());

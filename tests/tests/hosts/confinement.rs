@@ -26,11 +26,17 @@ fn tasks_of_a_namespace_reach_only_what_it_allows() -> Result<()> {
     start_mocks(&bed)?;
     let admin = |line: &str| bed.host(0).shoal_with(&words(line, &[]));
     let (here, there) = (bed.host(0).address(), bed.host(1).address());
-    admin("namespace add blog --ports 9000-9099 --domain blog.example")?;
+    admin("namespace add blog --ports 9000-9999 --domain blog.example")?;
     no_task_starts_before_its_rules(&bed)?;
     admin("namespace add shop --ports 8001-8099 --allow unconfined")?;
     admin("network create shop_net")?;
     let blog_plain = start(&bed, "blog_plain", 0, "--publish mode=host,published=9001,target=80")?;
+    // A port that no task holds stays closed.
+    let unused = format!("mode=host,published={METRICS},target=80");
+    bed.host(0).docker_by_shoal_with(&words(
+        "service create --detach --no-resolve-image --name blog_none --replicas 0 --publish {} {}",
+        &[&unused, BUSYBOX],
+    ))?;
     let routed = start(&bed, "blog_routed", 1, ROUTE)?.address("ingress")?;
     let far = start(&bed, "shop_far", 1, "--network shop_net --publish 8002:80")?;
     let web = start(&bed, "shop_web", 0, "--network shop_net --publish 8001:80")?;

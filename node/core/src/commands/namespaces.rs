@@ -180,9 +180,17 @@ impl Drafter<'_> {
     ) -> Outcome {
         let mut namespace = self.namespace(name)?.clone();
         if let Some(missing) = deny.iter().find(|allowance| !namespace.allow.contains(allowance)) {
-            let text = format!(
-                "namespace {name} has no allowance {missing}: `shoal namespace ls` lists them"
-            );
+            let similar = namespace.allow.iter().filter(|allowance| allowance.kind == missing.kind);
+            let similar = Vec::from_iter(similar.take(MAX_LISTED).map(ToString::to_string));
+            let advice = if similar.is_empty() {
+                "`shoal namespace ls` lists them".to_owned()
+            } else {
+                format!(
+                    "it still has {}, and each can only be removed as a whole",
+                    similar.join(", ")
+                )
+            };
+            let text = format!("namespace {name} has no allowance {missing}: {advice}");
             return Err(not_found(text));
         }
         if deny.iter().any(|allowance| allowance.kind == AllowanceKind::Unconfined) {

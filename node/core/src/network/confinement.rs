@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use membership::feature::Feature;
-use membership::id::NetworkId;
+use membership::id::{NetworkId, NodeId};
 use membership::member::Profile;
 use shoal_model::access::allowance::AllowanceKind;
 use shoal_model::io::network::config::Network;
 use shoal_model::io::network::confinement::{ConfinedNamespace, Confinement};
+use shoal_model::slot::{Protocol, TaskState};
 use shoal_model::spec::routes::PORTS_LABEL;
 
 use crate::env::Env;
@@ -31,18 +32,18 @@ pub(super) fn build(
     if confinement.namespaces.is_empty() {
         return confinement;
     }
+    let mut host_mode = host_mode_ports(&env.view);
     for (id, member) in env.view.members().iter().filter(|(_, member)| member.belongs()) {
-        let ports = member.profile.as_ref().map(http_ports).unwrap_or_default();
+        let mut ports = host_mode.remove(&id).unwrap_or_default();
+        ports.extend(member.profile.iter().flat_map(http_ports).map(|port| (Protocol::Tcp, port)));
         if let Some(IpAddr::V4(address)) = member.addr().map(|addr| addr.ip().to_canonical()) {
             confinement.hosts.entry(address).or_default().extend(&ports);
         }
         if id == env.me {
-            confinement.http_ports = ports;
+            confinement.own_ports = ports;
         }
     }
     for service in env.view.services().iter() {
-        let ports = service.active().into_iter().flat_map(|spec| &spec.host_ports);
-        confinement.host_mode_ports.extend(ports.map(|port| (port.protocol, port.published)));
         let Some(confined) = owner(&mut confinement, &env.view, service.name()) else { continue };
         let all = live_endpoints(env, service.id).flat_map(|(_, endpoint)| &endpoint.addresses);
         let here = all.filter(|(network, _)| networks.contains_key(network));
@@ -73,6 +74,20 @@ fn owner<'a>(
     service: &str,
 ) -> Option<&'a mut ConfinedNamespace> {
     confinement.namespaces.get_mut(&view.access().namespaces.owner(service)?.name)
+}
+
+/// The ports that the engines have bound for running tasks. On other hosts, the same number may be a host process's.
+fn host_mode_ports(view: &View) -> BTreeMap<NodeId, BTreeSet<(Protocol, u16)>> {
+    let mut by_node: BTreeMap<NodeId, BTreeSet<(Protocol, u16)>> = BTreeMap::new();
+    for service in view.services().ids().filter(|id| view.has_host_ports(*id)) {
+        for (node, claim) in view.claims().slots(service).flat_map(|(_, holders)| holders) {
+            if matches!(claim.task.state, TaskState::Starting | TaskState::Running) {
+                let ports = claim.task.ports.iter().map(|port| (port.protocol, port.published));
+                by_node.entry(*node).or_default().extend(ports);
+            }
+        }
+    }
+    by_node
 }
 
 fn http_ports(profile: &Profile) -> Vec<u16> {

@@ -261,6 +261,7 @@ impl View {
     /// Reloads services whose registers changed.
     pub(crate) fn services_changed(&mut self, ids: &[ServiceId]) {
         ids.iter().for_each(|id| self.note_removal(Key { kind: Kind::Service, id: id.0 }));
+        self.network_changed |= ids.iter().any(|id| self.affects_confinement(*id));
         // This includes the services that gain or lose a name, and with it their attachments.
         let mut changed = self.services.refresh(ids, &self.registers);
         for id in &changed {
@@ -273,8 +274,7 @@ impl View {
                 IndexUpdate::NeedsRebuild => self.attached_changed = true,
             }
         }
-        // The confinement also depends on services without networks.
-        self.network_changed |= self.access.namespaces.confined().next().is_some();
+        self.network_changed |= changed.iter().any(|id| self.affects_confinement(*id));
         // An owner is placed by the constraints of its companions.
         let groups =
             ids.iter().filter_map(|id| self.services.get(*id)).map(|service| &service.groups);
@@ -283,8 +283,21 @@ impl View {
         self.changed_services.extend(changed);
     }
 
+    pub(crate) fn has_host_ports(&self, id: ServiceId) -> bool {
+        self.services.active_spec(id).is_some_and(|spec| !spec.host_ports.is_empty())
+    }
+
+    /// Whether the confinement depends on the service, even if it has no network.
+    fn affects_confinement(&self, id: ServiceId) -> bool {
+        let has_namespace =
+            self.services.get(id).is_some_and(|service| service.namespace.is_some());
+        (has_namespace || self.has_host_ports(id))
+            && self.access.namespaces.confined().next().is_some()
+    }
+
     /// Marks a service as changed.
     pub(crate) fn mark_updated(&mut self, id: ServiceId) {
+        self.network_changed |= self.has_host_ports(id) && self.affects_confinement(id);
         self.updated_services.insert(id);
     }
 

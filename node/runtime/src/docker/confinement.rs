@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bollard::models::NetworkCreateRequest;
 use shoal_engine::CallError;
+use shoal_model::access::Access;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::runtime::{ObservedContainer, StartFailure, StartTask};
 use shoal_network::DriverStatus;
@@ -23,9 +24,10 @@ const DEFAULT_NETWORK: &str = "bridge";
 const INHERITED_OPTIONS: [&str; 2] =
     ["com.docker.network.driver.mtu", "com.docker.network.bridge.host_binding_ipv4"];
 
-/// The input and the output of this host's network driver.
+/// The namespaces, and the input and the output of this host's network driver.
 #[derive(Debug)]
 pub struct NetworkWatch {
+    pub access: watch::Receiver<Arc<Access>>,
     pub desired: watch::Receiver<Arc<DesiredNetworkConfig>>,
     pub status: watch::Receiver<DriverStatus>,
 }
@@ -34,10 +36,11 @@ impl NetworkWatch {
     /// Whether the next container of a task must wait. After a reboot, a task that was between two containers is found
     /// before any rules are loaded.
     pub(super) fn lacks_rules_for(&self, task: &ObservedContainer) -> bool {
-        let desired = self.desired.borrow().clone();
-        !desired.is_synced
-            || desired.confinement.applies_to(task)
-                && !self.status.borrow().confinement.applies_to(task)
+        let namespace = self.access.borrow().namespaces.owner(&task.service_name).cloned();
+        namespace.is_some_and(|namespace| {
+            namespace.is_confined()
+                && !self.status.borrow().confinement.namespaces.contains_key(&namespace.name)
+        })
     }
 }
 

@@ -21,7 +21,7 @@ const METADATA: &str = "169.254.0.0/16, 100.100.100.200, 168.63.129.16, 192.0.0.
 /// For connections to any host. `kept` has the published ports that a host process holds on one address.
 const TO_HOSTS: &str = "\
 \t\tmeta l4proto icmp return
-\t\tip daddr . tcp dport @http_ports return
+\t\tip daddr . meta l4proto . th dport @ports_by_host return
 \t\tip daddr . meta l4proto . th dport @kept goto host_ports
 \t\tmeta l4proto . th dport @open_ports return
 \t\tgoto host_ports
@@ -56,7 +56,7 @@ pub(super) fn rules(config: &DesiredNetworkConfig, withheld: &WithheldPorts) -> 
         "\t\tip daddr @ranges return\n\
          \t\tip daddr . tcp dport @proxied goto to_proxied\n\
          \t\tmeta l4proto {{ tcp, udp }} th dport {DNS_PORT} return\n\
-         \t\ttcp dport @own_http_ports fib daddr type local return\n\
+         \t\tmeta l4proto . th dport @own_ports fib daddr type local return\n\
          \t\tip daddr @hosts goto to_hosts\n\
          \t\tfib daddr type local goto to_hosts\n\
          \t\tip daddr {{ {METADATA} }} goto to_metadata\n"
@@ -77,20 +77,22 @@ fn destination_sets(config: &DesiredNetworkConfig, withheld: &WithheldPorts) -> 
     let confinement = &config.confinement;
     let peers = config.networks.values().flat_map(|network| network.peers.values());
     let hosts = peers.filter_map(|peer| peer.gateway).chain(confinement.hosts.keys().copied());
-    let http_ports = confinement
-        .hosts
-        .iter()
-        .flat_map(|(host, ports)| ports.iter().map(move |port| format!("{host} . {port}")));
+    let element =
+        |(protocol, port): (Protocol, u16)| format!("{} . {port}", protocol_name(protocol));
+    let by_host = confinement.hosts.iter().flat_map(|(host, ports)| {
+        ports.iter().map(move |port| format!("{host} . {}", element(*port)))
+    });
     let published = config.ingress.iter().map(|port| (port.protocol, port.published));
-    let open_ports = published
-        .chain(confinement.host_mode_ports.iter().copied())
-        .filter(|(protocol, port)| !withheld.has(*protocol, *port))
-        .map(|(protocol, port)| format!("{} . {port}", protocol_name(protocol)));
+    let open_ports = published.filter(|(protocol, port)| !withheld.has(*protocol, *port));
     [
         set("hosts", "ipv4_addr", hosts.map(|host| host.to_string())),
-        set("http_ports", "ipv4_addr . inet_service", http_ports),
-        set("own_http_ports", "inet_service", confinement.http_ports.iter().map(u16::to_string)),
-        set("open_ports", "inet_proto . inet_service", open_ports),
+        set("ports_by_host", "ipv4_addr . inet_proto . inet_service", by_host),
+        set(
+            "own_ports",
+            "inet_proto . inet_service",
+            confinement.own_ports.iter().copied().map(element),
+        ),
+        set("open_ports", "inet_proto . inet_service", open_ports.map(element)),
         set("proxied", "ipv4_addr . inet_service", proxied_targets(config).into_iter()),
     ]
     .concat()

@@ -12,6 +12,7 @@ use std::fmt::Write;
 use std::net::IpAddr;
 
 use shoal_model::io::network::config::{Backend, DesiredNetworkConfig};
+use shoal_model::io::network::confinement::namespace_bridge;
 use shoal_model::io::network::devices::{DNS_PORT, ENCRYPTED, WIREGUARD};
 use shoal_model::slot::Protocol;
 
@@ -27,7 +28,9 @@ pub(super) fn ipv4(
     overlays: &BTreeMap<String, Overlay>,
     host: &Host,
 ) -> String {
-    let tunnel = TunnelRules::new(overlays, host, Family::V4);
+    let of_namespaces =
+        Vec::from_iter(config.confinement.namespaces.keys().map(|name| namespace_bridge(name)));
+    let tunnel = TunnelRules::new(overlays, &of_namespaces, host, Family::V4);
     let gateways = overlays.values().map(|overlay| overlay.gateway.to_string());
     let mut prerouting = format!(
         "\t\tmeta l4proto {{ tcp, udp }} th dport {DNS_PORT} ip daddr @gateways fib saddr . iif oif missing drop\n{}",
@@ -60,7 +63,7 @@ pub(super) fn ipv4(
 
 /// The complete IPv6 table. Containers have no IPv6 on overlay networks, so it only protects the tunnels.
 pub(super) fn ipv6(overlays: &BTreeMap<String, Overlay>, host: &Host) -> String {
-    let tunnel = TunnelRules::new(overlays, host, Family::V6);
+    let tunnel = TunnelRules::new(overlays, &[], host, Family::V6);
     // The receiver trusts every packet that comes out of an encrypted link.
     let forward = format!("\t\toifname {} drop\n", encrypted_devices());
     format!(
@@ -113,7 +116,12 @@ struct TunnelRules {
 }
 
 impl TunnelRules {
-    fn new(overlays: &BTreeMap<String, Overlay>, host: &Host, family: Family) -> Self {
+    fn new(
+        overlays: &BTreeMap<String, Overlay>,
+        other_bridges: &[String],
+        host: &Host,
+        family: Family,
+    ) -> Self {
         let (ip, kind) =
             if family == Family::V4 { ("ip", "ipv4_addr") } else { ("ip6", "ipv6_addr") };
         let tunnels = || overlays.values().filter_map(|overlay| overlay.tunnel.as_ref());
@@ -136,7 +144,11 @@ impl TunnelRules {
                 let _ = writeln!(input, "{port} {ip} daddr != {own} drop");
                 // A container can forge a member's address, or get its host's by masquerading. Packets that this host
                 // merely routes between two other members pass.
-                let bridges = overlays.keys().map(String::as_str).chain([DEFAULT_BRIDGE]);
+                let bridges = overlays
+                    .keys()
+                    .chain(other_bridges)
+                    .map(String::as_str)
+                    .chain([DEFAULT_BRIDGE]);
                 let bridges: Vec<String> = bridges.map(|name| format!("\"{name}\"")).collect();
                 for destination in ["@senders".to_owned(), own.to_string()] {
                     let from = bridges.join(", ");

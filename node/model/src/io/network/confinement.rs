@@ -15,19 +15,16 @@ use serde_json::json;
 
 use crate::io::network::devices::{NAMESPACE_BRIDGE, device_name};
 use crate::io::network::engine::{EngineLocalNetwork, TaskNetwork};
-use crate::io::runtime::ObservedContainer;
 use crate::slot::Protocol;
 
 /// The input of one host's packet rules. Empty if no namespace is confined.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Confinement {
     pub namespaces: BTreeMap<String, ConfinedNamespace>,
-    /// The advertised addresses of all hosts, each with the ports of its HTTP ingress.
-    pub hosts: BTreeMap<Ipv4Addr, Vec<u16>>,
-    /// The ports of this host's HTTP ingress.
-    pub http_ports: Vec<u16>,
-    /// The ports that services publish in host mode.
-    pub host_mode_ports: BTreeSet<(Protocol, u16)>,
+    /// The advertised addresses of all hosts, each with the ports of its HTTP ingress and the host-mode ports of its tasks.
+    pub hosts: BTreeMap<Ipv4Addr, BTreeSet<(Protocol, u16)>>,
+    /// Those ports of this host, which are open on all its addresses.
+    pub own_ports: BTreeSet<(Protocol, u16)>,
     /// The names of the services whose tasks belong on the bridge of their namespace.
     pub bridged_services: BTreeSet<String>,
 }
@@ -43,13 +40,6 @@ pub struct ConfinedNamespace {
 }
 
 impl Confinement {
-    pub fn applies_to(&self, container: &ObservedContainer) -> bool {
-        let is_confined =
-            |address| self.namespaces.values().any(|confined| confined.addresses.contains(address));
-        self.bridged_services.contains(&container.service_name)
-            || container.addresses.iter().any(|(_, address)| is_confined(address))
-    }
-
     /// Whether the rules recognise a task of the namespace that has these overlay networks.
     pub fn covers(&self, namespace: &str, networks: &[TaskNetwork]) -> bool {
         self.namespaces.get(namespace).is_some_and(|confined| {
