@@ -17,9 +17,10 @@ use super::{Context, Owner, QUICK_RETRY, RETRY};
 
 /// A stream that is idle for this long is considered broken.
 const IDLE_TIMEOUT: Millis = Millis(20_000);
-/// A copy that ran out of space is retried after this time even if no space was freed, because the volume may have
-/// shrunk.
-const NO_SPACE_RETRY: Millis = Millis(3_600_000);
+/// A copy that ran out of space is retried even if no more space appears to be free: the volume may have shrunk, or the
+/// space was freed before it was first measured. These are the delays of consecutive attempts; the last one repeats.
+const NO_SPACE_BACKOFF: [Millis; 4] =
+    [Millis(60_000), Millis(240_000), Millis(900_000), Millis(3_600_000)];
 
 const IN_USE: &str = "a container on this host is writing to the standby copy; when it has stopped, its changes become a conflict copy";
 const MODIFIED: &str = "the copy was changed on this host; the changes become a conflict copy, and the copy is rebuilt";
@@ -80,6 +81,8 @@ pub(super) struct Standby {
     retry_at: Instant,
     /// When the disk ran out of space, and how much was free after the partial copy was removed.
     no_space: Option<(Instant, Option<u64>)>,
+    /// The index of the next delay in [`NO_SPACE_BACKOFF`].
+    no_space_step: usize,
     freshness: Option<Freshness>,
     /// The position of the local copy when the last stream ended, unless it was damaged.
     last_position: Option<Position>,
@@ -177,6 +180,7 @@ impl Group {
             _ => {
                 // When this host is a standby again, the volume may be another one, and the disk emptier.
                 self.standby.no_space = None;
+                self.standby.no_space_step = 0;
                 None
             }
         };
@@ -272,9 +276,16 @@ impl Group {
             inspection.free / 1_000_000
         ));
         // A valid copy needs little space to catch up.
-        let retry_delay = if inspection.position().is_some() { RETRY * 10 } else { NO_SPACE_RETRY };
+        let step = self.standby.no_space_step;
+        let retry_delay =
+            if inspection.position().is_some() { RETRY * 10 } else { NO_SPACE_BACKOFF[step] };
         let may_retry = inspection.free > free + free / 10 || context.is_due(since + retry_delay);
-        self.standby.no_space = (!may_retry).then_some((since, Some(free)));
+        if may_retry {
+            self.standby.no_space = None;
+            self.standby.no_space_step = (step + 1).min(NO_SPACE_BACKOFF.len() - 1);
+        } else {
+            self.standby.no_space = Some((since, Some(free)));
+        }
         !may_retry
     }
 
@@ -433,6 +444,7 @@ impl Group {
             promotion.retry_now(at);
         }
         (link.position, link.complete, self.standby.problem) = (Some(position), last, None);
+        self.standby.no_space_step = 0;
         // A copy fetched from another standby is as old as that one, whenever it arrives.
         if self.assignment.as_ref().and_then(VolumeAssignment::writer) == Some(source) {
             let freshness = Freshness {
