@@ -301,6 +301,7 @@ impl Records {
         for waiting in &mut self.writes.unconfirmed {
             if waiting.resend_at <= now.at {
                 waiting.resend_at = now.at + RESEND_INTERVAL;
+                waiting.follow_successors(env.view.registers());
                 offers.push(waiting.records.clone());
             }
         }

@@ -10,7 +10,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
-use membership::clock::Stamp;
+use membership::clock::{MAX_AHEAD, Stamp};
 use membership::id::NodeId;
 use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
@@ -65,6 +65,25 @@ pub(crate) struct Unconfirmed {
     pub missing: BTreeSet<RecordName>,
     pub deadline: Instant,
     pub resend_at: Instant,
+}
+
+impl Unconfirmed {
+    /// Waits for the successors of the records that have been overwritten meanwhile. A peer does not confirm a record
+    /// whose successor is much newer, as happens with an old record that the command left unchanged. A writer term must
+    /// be confirmed itself, because its task starts on the reply.
+    pub(crate) fn follow_successors(&mut self, registers: &Registers) {
+        for record in &mut self.records {
+            if record.key.kind != Kind::Volume
+                && let Some(current) = registers.get(&record.key)
+                && current.stamp.ms.saturating_sub(record.stamp.ms) > MAX_AHEAD.0
+                && current.ancestors.contains(&record.digest())
+                && self.missing.remove(&name_of(record))
+            {
+                self.missing.insert(name_of(current));
+                *record = current.clone();
+            }
+        }
+    }
 }
 
 /// A disk operation.
