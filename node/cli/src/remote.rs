@@ -132,8 +132,8 @@ fn client_config(files: &TlsFiles) -> Result<ClientConfig, Box<dyn std::error::E
         return Err("ca.pem has no certificate".into());
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let builder =
-        ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
+    let builder = ClientConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])?;
     let builder = builder.with_root_certificates(roots);
     let Some((certificate, key)) = &files.client else { return Ok(builder.with_no_client_auth()) };
     let certificate = CertificateDer::from_pem_slice(certificate.as_bytes())

@@ -315,3 +315,17 @@ pub(crate) fn encoded(text: &str) -> String {
         })
         .collect()
 }
+
+#[tokio::test]
+async fn the_api_refuses_tls_1_2() {
+    let server = Server::alone().await;
+    // The listener has no certificate before the first credential is issued.
+    server.add_user("ann", "admin").await.get("/services").await.expect(200);
+    let config = ClientConfig::builder_with_protocol_versions(&[&rustls::version::TLS12])
+        .with_root_certificates(RootCertStore::empty())
+        .with_no_client_auth();
+    let stream = TcpStream::connect(server.tls_address).await.unwrap();
+    let connector = TlsConnector::from(Arc::new(config));
+    let error = connector.connect("localhost".try_into().unwrap(), stream).await.unwrap_err();
+    assert!(error.to_string().contains("ProtocolVersion"), "{error}");
+}

@@ -46,11 +46,20 @@ async fn tls_connect(
     name: &'static str,
     trusted: &[u8],
 ) -> std::io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
+    tls_connect_with(rustls::DEFAULT_VERSIONS, addr, name, trusted).await
+}
+
+async fn tls_connect_with(
+    versions: &[&'static rustls::SupportedProtocolVersion],
+    addr: SocketAddr,
+    name: &'static str,
+    trusted: &[u8],
+) -> std::io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(trusted.to_vec().into()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
+        .with_protocol_versions(versions)
         .unwrap()
         .with_root_certificates(roots)
         .with_no_client_auth();
@@ -89,6 +98,12 @@ async fn https_supports_http2_and_reloads_certificates() {
     let body = String::from_utf8(body.to_vec()).unwrap();
     assert!(body.contains("\"x-forwarded-proto\": \"https\""), "{body}");
     assert!(body.contains("\"host\": \"b.example\""), "{body}");
+    for version in [&rustls::version::TLS12, &rustls::version::TLS13] {
+        timeout(TIMEOUT, tls_connect_with(&[version], addr, "b.example", &b))
+            .await
+            .unwrap()
+            .unwrap();
+    }
     // A renewed certificate replaces the old certificate without a restart.
     let renewed = certificate(dir.path(), "b", "b.example");
     let reloaded = async {
