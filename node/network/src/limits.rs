@@ -16,7 +16,7 @@ const MAX_CONNECTIONS: usize = 10_000;
 const RESERVED_FILES: usize = 512;
 /// One address may hold `1 / SHARE_DIVISOR` of the permits. With less than that share free, idle clients time out
 /// sooner.
-const SHARE_DIVISOR: usize = 4;
+pub(super) const SHARE_DIVISOR: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct ConnectionLimiter {
@@ -108,7 +108,7 @@ impl Drop for ConnectionPermit {
 }
 
 /// Groups IPv6 clients by /64 prefix, since one client usually controls the entire prefix.
-fn client_key(client: IpAddr) -> IpAddr {
+pub(super) fn client_key(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
         IpAddr::V6(address) => {
             Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX)).into()

@@ -4,7 +4,7 @@
 //! retryable request (idempotent and without a body) is retried on another replica, or on the same one if there is no
 //! other. Other requests are not retried, because they may already have taken effect.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ use super::relay::relay_response;
 use super::replicas::{Failure, ReplicaClient, UpstreamError, build_request};
 use super::routing::{self, LoadBalancer, ReplicaGuard, RequestView};
 use super::sticky::Session;
-use crate::limits::ConnectionPermit;
+use crate::limits::{ConnectionPermit, SHARE_DIVISOR, client_key};
 
 /// Maximum number of attempts per request.
 const MAX_ATTEMPTS: usize = 3;
@@ -146,7 +146,11 @@ impl Forwarder {
         self.requests.record_request(&routed.name);
         let mut response_edits = ResponseEdits::default();
         let passed = match &routed.middlewares {
-            _ if !self.charge_namespace(routed, &mut response_edits) => {
+            _ if !self.charge(routed, Some(client_key(address)), &mut response_edits) => {
+                let text = "this client address has too many open requests".to_owned();
+                Err(error_response(StatusCode::TOO_MANY_REQUESTS, text))
+            }
+            _ if !self.charge(routed, None, &mut response_edits) => {
                 let text =
                     "this site's namespace has too many open requests on this node".to_owned();
                 Err(error_response(StatusCode::SERVICE_UNAVAILABLE, text))
@@ -174,10 +178,17 @@ impl Forwarder {
         response
     }
 
-    /// Counts a request against its namespace. Returns whether it is within the limit.
-    fn charge_namespace(&self, routed: &ServiceRoute, edits: &mut ResponseEdits) -> bool {
+    /// Counts a request against its namespace, or against a client's share of it. Returns whether it is within the limit.
+    fn charge(
+        &self,
+        routed: &ServiceRoute,
+        client: Option<IpAddr>,
+        edits: &mut ResponseEdits,
+    ) -> bool {
         let Some(namespace) = &routed.namespace else { return true };
-        let Some(guard) = self.middlewares.charge(namespace, self.namespace_limit) else {
+        let shares = if client.is_some() { SHARE_DIVISOR as u64 } else { 1 };
+        let Some(guard) = self.middlewares.charge(namespace, client, self.namespace_limit / shares)
+        else {
             return false;
         };
         edits.in_flight.push(guard);

@@ -84,9 +84,14 @@ impl ResponseEdits {
 }
 
 impl MiddlewareState {
-    /// Counts an open request of a namespace. Returns `None` if it has reached the limit.
-    pub(super) fn charge(&self, namespace: &str, limit: u64) -> Option<InFlightGuard> {
-        self.rates.begin(self.rates.key(namespace, ()), limit)
+    /// Counts an open request of a namespace, or of one of its clients. Returns `None` if it has reached the limit.
+    pub(super) fn charge(
+        &self,
+        namespace: &str,
+        client: Option<IpAddr>,
+        limit: u64,
+    ) -> Option<InFlightGuard> {
+        self.rates.begin(self.rates.key(namespace, client), limit)
     }
 
     /// Runs the middlewares, rewriting the request head for the replica.

@@ -65,25 +65,16 @@ pub(super) fn route<'a>(
         })
 }
 
-/// Selects the route for a request whose TLS a trusted proxy has terminated. The routes of both entry points apply, but one
-/// that only redirects must not take the request past the middlewares of its HTTPS counterpart.
+/// Selects the route for a request whose TLS a trusted proxy has terminated: the better of the routes of the two entry points.
+/// An HTTP route with a redirect does not count, because it could now forward what its HTTPS counterpart rejects.
 pub(super) fn route_offloaded<'a>(
     config: &'a DesiredNetworkConfig,
     view: &RequestView<'_>,
 ) -> Option<&'a ServiceRoute> {
-    let only_redirects =
-        |chain: &Vec<Middleware>| !chain.is_empty() && chain.iter().all(Middleware::is_redirect);
-    config.routes.iter().filter(|routed| routed.route.rule.matches(view)).min_by_key(|routed| {
-        let is_plain = !routed.route.https;
-        let is_redirect = is_plain && routed.middlewares.as_ref().is_ok_and(only_redirects);
-        (
-            is_redirect,
-            std::cmp::Reverse(routed.route.priority),
-            is_plain,
-            &routed.name,
-            &routed.route.name,
-        )
-    })
+    let plain = route(config, view, false)
+        .filter(|routed| !routed.middlewares.iter().flatten().any(Middleware::is_redirect));
+    // Of equal priorities, the last one wins.
+    plain.into_iter().chain(route(config, view, true)).max_by_key(|routed| routed.route.priority)
 }
 
 /// A least-requests load balancer that tracks this node's in-flight requests per replica.

@@ -20,7 +20,7 @@ fn get(host: &str, header: &str) -> String {
     format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{header}\r\n\r\n")
 }
 
-async fn start_behind(
+pub(crate) async fn start_behind(
     proxies: &str,
     balancers: &str,
     routes: &[ServiceRoute],
@@ -31,9 +31,10 @@ async fn start_behind(
         proxy_protocol_from: parse_ranges(balancers).unwrap(),
         ..HttpSettings::default()
     };
-    let http = HttpIngress::start(&settings, watch::channel(config(routes.to_vec())).1, no_acme())
-        .await
-        .unwrap();
+    let (sender, configs) = watch::channel(config(routes.to_vec()));
+    // The ingress holds requests only while a new config can arrive.
+    tokio::spawn(async move { sender.closed().await });
+    let http = HttpIngress::start(&settings, configs, no_acme()).await.unwrap();
     let addr = http.plain().unwrap();
     (http, addr)
 }
@@ -83,6 +84,31 @@ async fn only_listed_proxies_name_the_client() {
     ] {
         let response = exchange(addr, &request).await;
         assert!(response.contains(expected), "{expected} for {request}: {response}");
+    }
+}
+
+#[tokio::test]
+async fn a_redirecting_route_admits_nothing_behind_a_tls_proxy() {
+    let route = |rule: &str, priority, is_secure: bool, labels: &[(&str, &str)]| {
+        let mut found = with_middlewares(routed("web", rule, 80, &[]), labels);
+        (found.route.priority, found.route.http, found.route.https) =
+            (priority, !is_secure, is_secure);
+        found
+    };
+    let redirect = ("a.redirectscheme.scheme", "https");
+    let routes = [
+        route("Host(`a`)", 9, false, &[redirect]),
+        route("Host(`a`) && PathPrefix(`/public`)", 5, true, &[]),
+        route("Host(`b`)", 9, false, &[redirect, ("b.addprefix.prefix", "/b")]),
+        route("Host(`b`)", 5, true, &[("a.ipallowlist.sourcerange", "192.0.2.1")]),
+        route("PathPrefix(`/`)", 1, false, &[]),
+    ];
+    let (_http, addr) = start_behind("127.0.0.1", "", &routes).await;
+    for (host, expected) in
+        [("a", "404 Not Found"), ("b", "403 Forbidden"), ("c", "no ready replica")]
+    {
+        let response = exchange(addr, &get(host, "X-Forwarded-Proto: https")).await;
+        assert!(response.contains(expected), "{host}: {response}");
     }
 }
 

@@ -16,6 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
+use crate::http_clients::start_behind;
 use crate::http_routes::{
     Replica, TIMEOUT, at, config, free_port, request, routed, send, start, with_middlewares,
 };
@@ -54,13 +55,13 @@ async fn http2_cookies_are_joined_and_head_gets_no_body() {
 }
 
 #[tokio::test]
-async fn https_replicas_may_have_any_certificate() {
+async fn https_replicas_may_have_any_certificate_and_only_tls_1_2() {
     let port = free_port(33).await;
     let plain = Replica::start(at(33, 1), port).await;
     let listener = TcpListener::bind((at(33, 2), port)).await.unwrap();
     let issued = rcgen::generate_simple_self_signed(["other".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(issued.signing_key.serialize_der().into());
-    let tls = rustls::ServerConfig::builder()
+    let tls = rustls::ServerConfig::builder_with_protocol_versions(&[&rustls::version::TLS12])
         .with_no_client_auth()
         .with_single_cert(vec![issued.cert.der().clone()], key)
         .unwrap();
@@ -138,26 +139,37 @@ async fn a_download_keeps_a_replica_busy_but_an_endless_stream_does_not() {
 
 #[tokio::test]
 async fn a_namespace_cannot_hold_all_requests() {
-    // Six sleeping services, each of which holds up to 1,000 requests, and another team's service.
-    let routes = (0..7).map(|number| {
+    exhaust_requests(51, 51, "namespace has too many open requests", "s6").await;
+}
+
+#[tokio::test]
+async fn a_client_cannot_hold_all_requests_of_a_namespace() {
+    exhaust_requests(13, 1, "client address has too many open requests", "s7").await;
+}
+
+/// Opens 100 requests on each connection. Expects the `refusal`, and that another client still reaches the host `spared`.
+async fn exhaust_requests(connections: u8, clients: u8, refusal: &str, spared: &'static str) {
+    // Six sleeping services, each of which holds up to 1,000 requests, another team's service, and one that is awake.
+    let routes = (0..8).map(|number| {
         let mut route = routed("web", &format!("Host(`s{number}`)"), 80, &[]);
         (route.service.0, route.holds_requests) = (number, number < 6);
-        route.namespace = Some(if number < 6 { "shop" } else { "blog" }.to_owned());
+        route.namespace = Some(if number == 6 { "blog" } else { "shop" }.to_owned());
         route
     });
-    let (_http, _config, addr) = start(config(routes.collect())).await;
+    let (_http, addr) = start_behind("127.0.0.1", "", &Vec::from_iter(routes)).await;
     let (mut senders, mut pending) = (Vec::new(), tokio::task::JoinSet::new());
-    for connection in 0..51 {
+    for connection in 0..connections {
         let mut sender = connect_http2(addr).await;
-        for _ in 0..100 {
-            let get = Request::get(format!("http://s{}/", connection % 6));
+        for number in 0..100 {
+            let get = Request::get(format!("http://s{}/", connection % 6))
+                .header("x-forwarded-for", format!("192.0.2.{}", number % clients));
             pending.spawn(sender.send_request(get.body(Empty::new()).unwrap()));
         }
         senders.push(sender);
     }
     let first = pending.join_next().await.unwrap().unwrap().unwrap();
     let text = first.collect().await.unwrap().to_bytes();
-    assert!(text.ends_with(b"too many open requests on this node\n"), "{text:?}");
-    let (_, text) = send(addr, request("GET", "s6", "/", "")).await;
+    assert!(String::from_utf8_lossy(&text).contains(refusal), "{text:?}");
+    let (_, text) = send(addr, request("GET", spared, "/", "")).await;
     assert!(text.contains("has no ready replica"), "{text}");
 }
