@@ -79,7 +79,6 @@ pub(super) fn admit(
     })?;
     check_identity(view, old, &parsed)?;
     check_references(view, &parsed, wall)?;
-    check_routes(view, old.map(|old| &old.submitted.labels), &parsed.submitted.labels)?;
     let allocated = old.map(|old| old.body.chosen.clone()).unwrap_or_default();
     let chosen = allocate_endpoint(view, id, &mut parsed, &allocated)?;
 
@@ -111,6 +110,7 @@ pub(super) fn admit(
     warnings.extend(accept_pool(view, old, &parsed)?);
     let volumes = accept_volumes(view, id, &parsed, spec)?;
     if !matches!(operation, Operation::Rollback { .. }) {
+        check_routes(view, old.map(|old| &old.submitted.labels), &parsed.submitted.labels)?;
         labels::refuse_ineffective(&parsed.submitted, old.map(|old| &*old.submitted))?;
         if runs_predeploy(old, &parsed) {
             check_predeploy_volumes(view, old, &parsed, &volumes.replicated)?;

@@ -20,7 +20,7 @@ use crate::commands::drafter::Drafter;
 use crate::commands::limits::check_replicas;
 use crate::commands::namespaces::enforce_definition;
 use crate::commands::require_feature;
-use crate::commands::routes::check_routes;
+use crate::commands::routes::check_document_routes;
 use crate::commands::services::service_at;
 use crate::desired::attached::endpoint_id;
 use crate::desired::documents::{self, Document, DocumentBody, parse_routes};
@@ -68,7 +68,8 @@ impl Drafter<'_> {
                 choose_ports(view, &name, endpoint)?;
             }
             Some(Definition::Routes(routes)) => {
-                check_routes(view, None, &routes.labels)?;
+                let old = view.documents().get(&name).and_then(Document::routing);
+                check_document_routes(view, old, routes)?;
                 parse_routes(routes)
                     .1
                     .first()

@@ -1,7 +1,8 @@
 //! Admits the labels of HTTP routes. Only what a change adds is judged, so that a stored service can still be updated.
 
 use membership::feature::Feature;
-use shoal_model::io::command::{CommandError, invalid};
+use shoal_model::io::command::{CommandError, invalid, refused};
+use shoal_model::spec::document::Routes;
 use shoal_model::spec::routes::admission::{extended_labels, objections};
 use shoal_model::spec::schema::StringMap;
 
@@ -33,4 +34,27 @@ pub(super) fn check_routes(
         ),
         None => Ok(()),
     }
+}
+
+/// Like [`check_routes`] for an Ingress, whose author wrote annotations and has never seen the labels.
+pub(super) fn check_document_routes(
+    view: &View,
+    old: Option<&Routes>,
+    routes: &Routes,
+) -> Result<(), CommandError> {
+    check_routes(view, old.map(|old| &old.labels), &routes.labels).map_err(|error| {
+        let origin = [
+            (".buffering.", "proxy-body-size"),
+            (".sticky.", "affinity"),
+            (".server.scheme", "backend-protocol"),
+        ]
+        .into_iter()
+        .find(|(label, _)| error.message.contains(label));
+        match origin {
+            Some((_, annotation)) => {
+                refused(error.kind, format!("annotation {annotation}: {error}"))
+            }
+            None => error,
+        }
+    })
 }

@@ -120,6 +120,11 @@ impl Networking {
             if !self.is_synced && !peers.in_initial_sync() {
                 (self.is_synced, self.stale) = (true, true);
             }
+            // The ingress applies routes and their middlewares even without a network.
+            let has_routes = !self.config.routes.is_empty()
+                || !env.view.attached().routed.is_empty()
+                || env.view.documents().routing().next().is_some();
+            self.stale |= has_routes && env.view.take_network_changed();
             return;
         }
         let due = self.wake.is_some_and(|at| at <= now.at);

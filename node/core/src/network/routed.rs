@@ -7,11 +7,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NetworkId, ServiceId};
 use shoal_model::io::network::config::ServiceRoute;
+use shoal_model::slot::Protocol;
 use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::document::RouteTarget;
 use shoal_model::spec::routes::middleware::{Middleware, MiddlewareMap};
 use shoal_model::spec::routes::{self, PORTS_LABEL, Route};
 use shoal_model::spec::schema::{StringMap, SubmittedSpec};
 
+use crate::desired::documents::Document;
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::network::build::backends;
@@ -202,6 +205,7 @@ pub(crate) fn closed_routes(view: &View) -> Vec<String> {
         spec.routes.iter().filter_map(|route| route_closed_reason(view, service.id, spec, route))
     })
     .chain(ambiguous_routes(view))
+    .chain(missing_targets(view))
     .chain(missing_certificates(view))
     .collect()
 }
@@ -222,6 +226,30 @@ fn ambiguous_routes(view: &View) -> BTreeSet<String> {
                     route.rule
                 ));
             }
+        }
+    }
+    found
+}
+
+fn missing_targets(view: &View) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    for (document, routes) in view.documents().routing() {
+        for RouteTarget { endpoint: name, port: wanted } in routes.targets.values() {
+            let endpoint = view.documents().get(name).and_then(Document::endpoint);
+            let has_port = endpoint.iter().flat_map(|endpoint| &endpoint.ports).any(|port| {
+                port.protocol == Protocol::Tcp
+                    && (port.name == *wanted || port.port.to_string() == *wanted)
+            });
+            let cause = match endpoint {
+                Some(_) if has_port => continue,
+                Some(_) => format!("has no TCP port {}", wanted.escape_debug()),
+                None => "does not exist".to_owned(),
+            };
+            found.insert(format!(
+                "{} responds with 503 because {} {cause}: add it, or correct the Ingress's backend",
+                document.name,
+                name.escape_debug()
+            ));
         }
     }
     found

@@ -109,7 +109,7 @@ impl Host {
         }
     }
 
-    fn run_effects(&mut self, effects: Vec<Effect>) {
+    pub(crate) fn run_effects(&mut self, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Persist { id, records } => {

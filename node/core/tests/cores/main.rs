@@ -21,6 +21,7 @@ mod ranges;
 mod removal;
 mod restore;
 mod retained;
+mod routes;
 mod single_node;
 mod start_requests;
 mod stop_grace;

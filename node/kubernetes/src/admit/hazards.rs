@@ -9,9 +9,10 @@ use crate::json::{Json, hash};
 use crate::manifest::{Manifest, PodSpec};
 use crate::names::{HASH_LABELS, POD_INDEX};
 use crate::stored::template_of;
-use crate::translate::{claims_in_use, each, template_field};
+use crate::translate::{check_ingress_annotations, claims_in_use, each, template_field};
 
 pub(super) fn check(object: &Value, findings: &mut Findings) {
+    check_ingress_annotations(object, findings);
     let spec = &object["spec"];
     match object["kind"].text() {
         "Service" => check_service(object, findings),

@@ -204,3 +204,19 @@ fn a_stored_item_that_would_be_refused_may_move_in_its_list() {
     let current = Current { stored: Stored::default(), shown };
     admit(&target, &change, Some(&current), Validation::Strict).unwrap();
 }
+
+#[test]
+fn a_stored_ingress_keeps_a_refused_annotation_with_a_warning() {
+    let annotated = |name: &str| {
+        let key = format!("nginx.ingress.kubernetes.io/{name}");
+        json!({ "metadata": { "annotations": { key: "true" } } })
+    };
+    let backend = json!({ "service": { "name": "web", "port": { "number": 80 } } });
+    let ingress = json!({ "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "spec": { "defaultBackend": backend } });
+    let (mut current, _) = create(ingress).unwrap();
+    assert_eq!(edit(&current, annotated("enable-cors")).unwrap_err().code, 422);
+    json_patch::merge(&mut current.stored.object, &annotated("enable-cors"));
+    let warnings = edit(&current, annotated("ssl-redirect")).unwrap().warnings;
+    assert!(warnings.concat().contains("enable-cors]: refused in new objects"), "{warnings:?}");
+    assert_eq!(edit(&current, annotated("ssl-passthrough")).unwrap_err().code, 422);
+}

@@ -38,7 +38,8 @@ impl PathMatcher<'_> {
 }
 
 pub(super) fn routes(object: &Value, findings: &mut Findings) -> Routes {
-    let annotations = Annotations::read(object, findings);
+    // Admission has reported on the annotations.
+    let annotations = Annotations::read(object, &mut Findings::default());
     let spec = &object["spec"];
     let default_backend = ("spec.defaultBackend", &spec["defaultBackend"]);
     let mut builder = Builder {

@@ -113,6 +113,7 @@ impl<'a> Annotations<'a> {
                 }
             }
             "affinity" if value == "cookie" => self.is_sticky = true,
+            "affinity" => return Err("it must be cookie"),
             "session-cookie-max-age" => _ = self.cookie.insert("maxage", value),
             "session-cookie-expires" => _ = self.cookie.entry("maxage").or_insert(value),
             "canary" | "use-regex" | "enable-cors" | "ssl-passthrough" if !parse_switch(value)? => {
@@ -198,8 +199,17 @@ impl<'a> Annotations<'a> {
     }
 }
 
+/// Reports the annotations that are refused or ignored.
+pub(crate) fn check(object: &Value, findings: &mut Findings) {
+    match object["kind"].text() {
+        "Ingress" => _ = Annotations::read(object, findings),
+        "Service" => check_service(object, findings),
+        _ => {}
+    }
+}
+
 /// Traefik reads sticky sessions and the pods' protocol from the Service, but an Ingress is translated on its own.
-pub(super) fn check_service(object: &Value, findings: &mut Findings) {
+fn check_service(object: &Value, findings: &mut Findings) {
     for (key, value) in object["metadata"]["annotations"].entries() {
         let replacement = match key.strip_prefix("traefik.ingress.kubernetes.io/service.") {
             Some("sticky.cookie") if value != "false" => "affinity",
@@ -240,6 +250,7 @@ mod tests {
                 value.into();
         }
         let mut findings = Findings::default();
+        Annotations::read(&object, &mut findings);
         let labels = ingress::routes(&object, &mut findings).labels;
         findings.finish(Resource::known("Ingress"), "shop").ok()?;
         let (mut found, errors) =

@@ -24,6 +24,7 @@ use serde_json::Value;
 use shoal_model::spec::document::Definition;
 
 pub(crate) use container::key as container_key;
+pub(crate) use ingress_annotations::check as check_ingress_annotations;
 pub(crate) use placement::misreads_empty_label;
 pub(crate) use pod::hostname_stem;
 pub use registry::registry_credentials;
@@ -77,7 +78,6 @@ pub fn translate(
     let definition = |definition| Translation::Document(Some(definition));
     let translation = match resource.kind {
         "Service" => {
-            ingress_annotations::check_service(object, &mut findings);
             definition(Definition::Endpoint(service::endpoint(object, context, &mut findings)))
         }
         "Ingress" => definition(Definition::Routes(ingress::routes(object, &mut findings))),

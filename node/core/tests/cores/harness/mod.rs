@@ -147,12 +147,23 @@ pub(crate) fn core(
     settings: &Settings,
     at: u64,
 ) -> (Node, Vec<Effect>) {
+    core_with_profile(host, profile(host), incarnation, records, settings, at)
+}
+
+pub(crate) fn core_with_profile(
+    host: usize,
+    profile: Profile,
+    incarnation: u64,
+    records: Vec<Record>,
+    settings: &Settings,
+    at: u64,
+) -> (Node, Vec<Effect>) {
     let start = NodeInit {
         me: id(host),
         cluster: ClusterId(7),
         cell: CellId(0),
         incarnation: Incarnation(incarnation),
-        profile: profile(host),
+        profile,
         wireguard: None,
         settings: settings.clone(),
         records,

@@ -3,11 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::middleware::{bcrypt_cost, is_true, list};
+use super::middleware::{bcrypt_cost, is_false, is_true, list};
 use super::pattern::{self, Pattern};
 use super::rule::Rule;
 use super::{
-    HTTP_ENTRY_POINTS, HTTPS_ENTRY_POINTS, TraefikLabels, is_internal, pairs, service_of, sticky,
+    ENABLE, HTTP_ENTRY_POINTS, HTTPS_ENTRY_POINTS, TraefikLabels, is_internal, pairs, service_of,
+    sticky,
 };
 use crate::spec::schema::StringMap;
 
@@ -21,8 +22,16 @@ pub fn objections(labels: &StringMap) -> BTreeSet<String> {
     let grouped = TraefikLabels::of(pairs(labels));
     let mut found = BTreeSet::new();
     if !grouped.enabled {
+        if pairs(labels)
+            .any(|(label, value)| label == ENABLE && !value.is_empty() && !is_false(value))
+        {
+            found.insert(format!("label {ENABLE}: it must be true or false"));
+        }
         return found;
     }
+    found.extend(labels.keys().filter(|label| is_misspelt(label)).map(|label| {
+        format!("label {}: it must have the form traefik.http.KIND.NAME.OPTION, where KIND is routers, services or middlewares", label.escape_debug())
+    }));
     for (kind, objects) in [
         ("routers", &grouped.routers),
         ("services", &grouped.services),
@@ -75,6 +84,17 @@ pub(super) fn is_harmless(setting: &str) -> bool {
     matches!(option, "serverstransport" | "strategy" | "responseforwarding.flushinterval")
 }
 
+/// Whether a label is meant for an HTTP route, but would not be read.
+fn is_misspelt(label: &str) -> bool {
+    let is_kind = |kind: &str| matches!(kind, "routers" | "services" | "middlewares");
+    match label.to_ascii_lowercase().splitn(5, '.').collect::<Vec<_>>()[..] {
+        ["traefik", "tcp" | "udp", ..] | ["traefik", "http", "serverstransports", ..] => false,
+        ["traefik", "http", kind, _, _] => !is_kind(kind),
+        ["traefik", section, kind, ..] => section == "http" || is_kind(section) || is_kind(kind),
+        _ => false,
+    }
+}
+
 fn is_entry_point(name: &str) -> bool {
     HTTP_ENTRY_POINTS.contains(&name) || HTTPS_ENTRY_POINTS.contains(&name)
 }
@@ -90,6 +110,7 @@ fn check_router(
         "rule" if Rule::parse(value).ok()?.patterns().into_iter().any(Pattern::is_expensive) => {
             Some(EXPENSIVE_PATTERN)
         }
+        "tls" if !is_true(value) && !is_false(value) => Some("it must be true or false"),
         "entrypoints" if !list(value).iter().any(|name| is_entry_point(name)) => Some(
             "shoal has only the public entry points web and websecure: name those, and restrict access with ipallowlist",
         ),
@@ -115,8 +136,11 @@ fn check_service(setting: &str, value: &str) -> Option<&'static str> {
         _ if setting.starts_with("loadbalancer.healthcheck") => Some(
             "the ingress does not check replicas itself: use the container label shoal.probe.ready",
         ),
-        _ => Some(
+        _ if ["weight", "mirroring", "failover"].iter().any(|word| setting.contains(word)) => Some(
             "shoal does not support it, and divides requests evenly among this service's replicas: remove it, or use shoal.canary",
+        ),
+        _ => Some(
+            "shoal does not support it: the options of loadbalancer are server.port, server.scheme and sticky.cookie",
         ),
     }
 }
@@ -147,6 +171,9 @@ mod tests {
     fn labels_that_misdirect_or_slow_requests_are_refused() {
         for (label, accepted, refused) in [
             ("routers.a.entrypoints", "https,vpn", "vpn"),
+            ("routers.a.tls", "False", "ture"),
+            ("services.a.loadbalancer.sticky.cookie", "true", "yes"),
+            ("services.a.loadbalancer.sticky.cookie.secure", "false", "ture"),
             ("routers.a.service", "noop@internal", "elsewhere@file"),
             ("routers.a.rule", "HostRegexp(`[a-z0-9-]{1,63}`)", "!PathRegexp(`(a{200}){200}`)"),
             ("services.a.loadBalancer.passHostHeader", "true", "false"),
@@ -168,6 +195,24 @@ mod tests {
                 1,
                 "{setting}"
             );
+        }
+    }
+
+    #[test]
+    fn typos_are_refused_with_the_valid_forms() {
+        for (label, value, expected) in [
+            ("enable", "ture", "true or false"),
+            ("http.router.a.middlewares", "ip", "KIND is routers"),
+            ("http.routers.middlewares", "ip", "KIND is routers"),
+            ("https.routers.a.middlewares", "ip", "KIND is routers"),
+            ("http.services.a.loadbalancer.server.schema", "https", "server.scheme"),
+            ("http.services.a.loadbalancer.sticky.cookie.maxage", "1h", "seconds"),
+        ] {
+            let mut all = labels("routers.a.rule", "Path(`/`)");
+            all.insert("traefik.tcp.routers.a.tls".to_owned(), "true".to_owned());
+            all.insert(format!("traefik.{label}"), value.to_owned());
+            let found = Vec::from_iter(objections(&all));
+            assert!(found.len() == 1 && found[0].contains(expected), "{label}: {found:?}");
         }
     }
 

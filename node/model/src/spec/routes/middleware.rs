@@ -158,6 +158,10 @@ pub(super) fn is_true(value: &str) -> bool {
     matches!(value.to_ascii_lowercase().as_str(), "1" | "t" | "true")
 }
 
+pub(super) fn is_false(value: &str) -> bool {
+    matches!(value.to_ascii_lowercase().as_str(), "0" | "f" | "false")
+}
+
 pub(super) fn list(value: &str) -> Vec<String> {
     value.split(',').map(|one| one.trim().to_owned()).filter(|one| !one.is_empty()).collect()
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::middleware::is_true;
+use super::middleware::{is_false, is_true};
 
 pub(super) const PREFIX: &str = "loadbalancer.sticky";
 const MAX_VALUE_BYTES: usize = 1_024;
@@ -26,10 +26,11 @@ pub(super) fn read(settings: &BTreeMap<String, &str>) -> Result<Option<StickyCoo
         };
         let is_same_site = ["none", "lax", "strict"].contains(&value.to_ascii_lowercase().as_str());
         match option {
-            "" | ".cookie" if value.eq_ignore_ascii_case("false") => return Ok(None),
+            "" | ".cookie" if is_false(value) => return Ok(None),
             ".cookie.secure" if is_true(value) => attributes += "; Secure",
             ".cookie.httponly" if is_true(value) => attributes += "; HttpOnly",
-            "" | ".cookie" | ".cookie.secure" | ".cookie.httponly" => {}
+            "" | ".cookie" if is_true(value) || matches!(value, "" | "{}") => {}
+            ".cookie.secure" | ".cookie.httponly" if is_false(value) => {}
             ".cookie.name" if consists_of("!#$%&'*+-.^_`|~") => name = Some(value.to_owned()),
             ".cookie.path" if value.starts_with('/') && consists_of("/-._~%:@+") => path = value,
             ".cookie.domain" if consists_of("-.") => attributes += &format!("; Domain={value}"),
@@ -38,9 +39,21 @@ pub(super) fn read(settings: &BTreeMap<String, &str>) -> Result<Option<StickyCoo
             ".cookie.maxage" if value.parse::<i64>().is_ok() => {
                 attributes += &format!("; Max-Age={value}")
             }
-            _ => return Err(format!("{label}={value:?} is not a valid option of a sticky cookie")),
+            _ => return Err(format!("{label}={value:?}: expected {}", expected(option))),
         }
         is_enabled = true;
     }
     Ok(is_enabled.then(|| StickyCookie { name, attributes: format!("; Path={path}{attributes}") }))
+}
+
+fn expected(option: &str) -> &'static str {
+    match option {
+        "" | ".cookie" | ".cookie.secure" | ".cookie.httponly" => "true or false",
+        ".cookie.name" => "a cookie name without spaces or separators",
+        ".cookie.path" => "a plain path that begins with /",
+        ".cookie.domain" => "a DNS name",
+        ".cookie.samesite" => "none, lax or strict",
+        ".cookie.maxage" => "a number of seconds",
+        _ => "one of the cookie options name, path, domain, maxage, secure, httponly and samesite",
+    }
 }
