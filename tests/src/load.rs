@@ -132,13 +132,14 @@ pub fn requests(pid: i32, target: SocketAddr, count: usize) -> Result<LoadReport
 }
 
 /// Requests `path` of virtual host `host` from the network namespace of process `pid`. Returns the status and body.
+/// Waits long enough for a sleeping service to start on a busy machine.
 pub fn get(pid: i32, target: SocketAddr, host: &str, path: &str) -> Result<(String, String)> {
-    let (host, path) = (host.to_owned(), path.to_owned());
-    let thread = in_netns(pid, move || get_from_here(target, &host, &path))?;
+    let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n");
+    let thread = in_netns(pid, move || exchange(target, &request, Duration::from_secs(30)))?;
     thread.join().map_err(|_| anyhow!("a request failed"))?
 }
 
-/// Like [`get`], from the calling thread's network namespace.
+/// Like [`get`], from the calling thread's network namespace and with a short timeout.
 pub fn get_from_here(target: SocketAddr, host: &str, path: &str) -> Result<(String, String)> {
     exchange(target, &format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n"), REQUEST_TIMEOUT)
 }
