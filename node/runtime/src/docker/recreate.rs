@@ -133,13 +133,13 @@ async fn create_missing(
         Some(main) => main,
         None => {
             prepare_new_main(shared, &requests).await?;
-            create(shared, task, None, requests.main.clone()).await?
+            Box::pin(create(shared, task, None, requests.main.clone())).await?
         }
     };
     for (role, other, body) in requests.others.iter().skip(finished) {
         let mut body = body.clone();
         auxiliary::attach(&mut body, task.task, &main, *role, task.files.composition.as_ref());
-        create(shared, task, Some((*role, other)), body).await?;
+        Box::pin(create(shared, task, Some((*role, other)), body)).await?;
     }
     Ok(())
 }

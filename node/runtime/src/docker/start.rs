@@ -230,7 +230,7 @@ async fn run(
     };
     let launched =
         launch::launch(shared, task, (&container, &body), lifecycle.as_deref(), composer.as_ref());
-    if let Err(mut error) = launched.await {
+    if let Err(mut error) = Box::pin(launched).await {
         // After an error response the task will never start, so remove it. Without a response it may still be starting, and the
         // next listing finds it.
         if error.reason != StartFailure::EngineUnavailable {
