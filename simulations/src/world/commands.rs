@@ -46,6 +46,10 @@ pub(super) fn subject_of(command: &Command) -> u128 {
         Command::UpdateAsset { id, .. }
         | Command::RemoveAsset { id, .. }
         | Command::ReplaceConfig { id, .. } => id.0,
+        Command::Document { change, is_dry_run: false } => match &**change {
+            DocumentChange::PutService { current: Some((id, _)), .. } => id.0,
+            _ => 0,
+        },
         Command::CreateService { .. }
         | Command::CreateAsset { .. }
         | Command::Document { .. }
