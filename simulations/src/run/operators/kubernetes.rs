@@ -135,11 +135,16 @@ fn put(
     ))
 }
 
-/// Creates the network instead, if the node has none.
+/// Creates the network instead, if the node has none that is usable.
 fn apply(node: &Node, kind: Kind, object: Value) -> Option<Vec<Command>> {
     let Some(network) = node.find_network(&names::network(None)) else {
         return Some(vec![commands::create_network(&names::network(None))]);
     };
+    // Two nodes have chosen the same range at the same moment. The operator does what the refusal advises.
+    if node.networks().iter().any(|info| info.id == network && info.unusable.is_some()) {
+        let create = commands::create_network(&names::network(None));
+        return Some(vec![Command::RemoveNetwork { id: network }, create]);
+    }
     let target = kind.target();
     let state = state(node, target.resource);
     let (current, service) = (
