@@ -43,6 +43,12 @@ pub(super) fn read(settings: &BTreeMap<String, &str>) -> Result<Option<StickyCoo
         }
         is_enabled = true;
     }
+    // Browsers reject such a cookie unless it is secure.
+    if attributes.to_ascii_lowercase().contains("; samesite=none")
+        && !attributes.contains("; Secure")
+    {
+        attributes += "; Secure";
+    }
     Ok(is_enabled.then(|| StickyCookie { name, attributes: format!("; Path={path}{attributes}") }))
 }
 
