@@ -174,7 +174,7 @@ fn expected_labels(name: &str) -> &'static str {
         }
         Some("hook") => "expected shoal.hook.started or shoal.hook.stop",
         Some("init" | "sidecar") => {
-            "expected a container's name, then .image, .command, .user or .env.NAME"
+            "expected a container's name, then .image, .command, .user, .env.NAME, or the .probe or .hook of a sidecar"
         }
         Some("env") => "expected shoal.env.NAME",
         _ => "this version of shoal does not know it",
