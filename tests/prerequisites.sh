@@ -91,6 +91,7 @@ install_missing() {
     # For ufw.
     need sysctl procps
     need curl curl
+    need git git
     need openssl openssl
     need promtool prometheus
     need pebble pebble
@@ -115,6 +116,7 @@ install_missing() {
     need dropbear dropbear-bin
     # Test hosts boot with it, in namespaces of their own. This package does not change the machine's init.
     [ -x /lib/systemd/systemd ] || packages="$packages systemd"
+    need mkfs.btrfs btrfs-progs
     need cpio cpio
     need strip binutils
     need dpkg-shlibdeps dpkg-dev
@@ -173,6 +175,27 @@ find_kubernetes() {
     [ -n "$SHOAL_HELM" ] || lacks helm kubernetes::helm_
     { command -v kube-apiserver && command -v etcd; } >/dev/null 2>&1 ||
         lacks "kube-apiserver or etcd" kubernetes::responses_
+}
+
+# Finds an rclone that has an S3 server (1.65 or later), or installs one. Otherwise adds its test to `left_out`.
+find_rclone() {
+    [[ "$(rclone serve s3 --help 2>/dev/null)" != *--auth-key* ]] || return 0
+    if found="$(provide rclone rclone 'rclone>=1.65')"; then
+        PATH="${found%/*}:$PATH"
+    else
+        lacks rclone backup_restore::
+    fi
+}
+
+# Finds Docker Compose 2 or later, or installs it. Otherwise adds its tests to `left_out`.
+find_compose() {
+    [[ "$(docker compose version --short 2>/dev/null || docker-compose version --short 2>/dev/null)" =~ ^(1\.|$) ]] || return 0
+    if found="$(provide docker-compose compose 'docker-compose>=2')"; then
+        PATH="${found%/*}:$PATH"
+    else
+        lacks "Docker Compose" deploy::
+        lacks "Docker Compose" tutorial::
+    fi
 }
 
 # Starts a local engine for the tests that need one.

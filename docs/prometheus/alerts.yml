@@ -36,6 +36,20 @@ groups:
         annotations:
           summary: "{{ $labels.service }} cannot fail over, because no other host could get its image"
           description: "`shoal status` shows the reason."
+      - alert: ShoalBackupFailing
+        expr: max(shoal_backup_outages) > 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: A scheduled backup has failed, was missed or is paused
+          description: "`shoal status` shows the reason."
+      - alert: ShoalNotificationsFailing
+        expr: max by (target) (shoal_notification_problem) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "The notification target {{ $labels.target }} is failing or paused"
+          description: "`shoal status` shows the reason."
       - alert: ShoalVolumeUnprotected
         expr: |
           max by (volume) (shoal_volume_copies_desired) > 0 and (
@@ -61,6 +75,14 @@ groups:
         annotations:
           summary: The update of {{ $labels.service }} is paused
           description: "`docker service ps {{ $labels.service }}` shows which task failed."
+      - alert: ShoalJobFailed
+        # A predeploy job stays failed after its update has been rolled back.
+        expr: max by (service) (shoal_job_failed{service!~".*[.]predeploy"}) == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The latest run of {{ $labels.service }} has failed
+          description: "`shoal service logs --failed {{ $labels.service }}` shows its output."
       - alert: ShoalServiceErrors
         expr: |
           sum by (service) (rate(shoal_http_requests_total{code="5xx"}[5m]))

@@ -4,6 +4,45 @@ evaluation_interval: 1m
 tests:
   - interval: 1m
     input_series:
+      - {series: 'shoal_notification_problem{target="ops"}', values: "1x20"}
+      - {series: 'shoal_notification_problem{target="alive"}', values: "1x10 0x10"}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: ShoalNotificationsFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, target: ops}
+            exp_annotations:
+              summary: The notification target ops is failing or paused
+              description: "`shoal status` shows the reason."
+  - interval: 1m
+    input_series:
+      - {series: 'shoal_job_failed{instance="a", service="report"}', values: "0 0 1x10"}
+      - {series: 'shoal_job_failed{instance="a", service="web.predeploy"}', values: "1x12"}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: ShoalJobFailed
+      - eval_time: 8m
+        alertname: ShoalJobFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, service: report}
+            exp_annotations:
+              summary: The latest run of report has failed
+              description: "`shoal service logs --failed report` shows its output."
+  - interval: 1m
+    input_series:
+      - {series: 'shoal_backup_outages{instance="a"}', values: "1x10 0 1x20"}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: ShoalBackupFailing
+      - eval_time: 30m
+        alertname: ShoalBackupFailing
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: A scheduled backup has failed, was missed or is paused
+              description: "`shoal status` shows the reason."
+  - interval: 1m
+    input_series:
       - {series: 'shoal_volume_copies_desired{volume="none"}', values: "1x20"}
       - {series: 'shoal_volume_copies_usable{volume="none"}', values: "0x20"}
       - {series: 'shoal_volume_copies_desired{volume="stale"}', values: "1x20"}

@@ -93,6 +93,14 @@ pub enum Feature {
     DurationSyntax,
     /// Packet rules that confine the tasks of a namespace. Older members load none, and drop the allowances for them.
     Confinement,
+    /// The list of voters, which tells a new member whether it has all their admissions.
+    VoterList,
+    /// The event history and the logs of ended tasks. Older members keep neither, and take no copies.
+    History,
+    /// Scheduled backups. Older members store and forward the records, but take no backup.
+    Backups,
+    /// Notifications. Older members store and forward the records, but send no message.
+    Notifications,
 }
 
 impl Feature {
@@ -138,7 +146,11 @@ impl Feature {
             Self::VolumeProtection
             | Self::ExtendedIngress
             | Self::DurationSyntax
-            | Self::Confinement => 17,
+            | Self::History
+            | Self::Confinement
+            | Self::Backups
+            | Self::Notifications
+            | Self::VoterList => 17,
         }
     }
 }

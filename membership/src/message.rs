@@ -112,6 +112,10 @@ pub enum Message {
     Canary(CanaryReport),
     /// All draining tasks of the receiver to which the sender's ingress has open requests. Since protocol 17.
     OpenRequests(Vec<TaskId>),
+    /// A learner's request for `Voters`. Since protocol 17.
+    ListVoters,
+    /// All members that the sender knows as voters. Since protocol 17.
+    Voters(Vec<NodeId>),
 }
 
 impl Message {

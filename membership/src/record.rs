@@ -55,6 +55,7 @@ pub enum Kind {
     /// An ACME account, an order or a certificate.
     Certificate,
     /// The hosts that the operator's provisioning hook should provide or may deprovision. Since protocol 8.
+    /// Since protocol 17 also the progress of backups, notification logs and silences, under ids other than 0.
     Hosts,
     /// Access control: the join token after a rotation (since protocol 8), and
     /// [immutable](Key::is_immutable) rotations, approvals and users (since protocol 16).

@@ -57,8 +57,11 @@ impl Shortage {
 }
 
 impl Pending {
-    /// Counts the refusal of one host.
+    /// Counts the refusal of one host. Former members are left out, because they accumulate as hosts are replaced.
     pub fn add(&mut self, host: &str, refusal: Refusal) {
+        if matches!(refusal, Refusal::Closed(Closed::Left)) {
+            return;
+        }
         *self.counts.entry(refusal.kind()).or_insert(0) += 1;
         match refusal {
             Refusal::Closed(closed) => {
@@ -147,7 +150,7 @@ impl Pending {
         }
         if !self.data.is_empty() {
             details.push(list(&self.data, |volume, hosts| {
-                format!("there is no in-sync copy of volume {volume} on {hosts}")
+                format!("volume {volume} is missing or out of date on {hosts}")
             }));
         }
         if !self.passed_over.is_empty() {
@@ -307,12 +310,20 @@ mod tests {
         );
         assert_eq!(
             summarise([("a", Refusal::Data("db".to_owned()))]),
-            "no suitable node (volume data not available on 1 node): there is no in-sync copy of volume db on 1 node"
+            "no suitable node (volume data not available on 1 node): volume db is missing or out of date on 1 node"
         );
         let port = HostPort { protocol: crate::request::Protocol::Tcp, port: 80 };
         assert_eq!(
             summarise([("a", Refusal::HostPort(port))]),
             "no suitable node (host-mode port already in use on 1 node): 80/tcp is in use on 1 node"
+        );
+    }
+
+    #[test]
+    fn former_members_are_not_counted() {
+        assert_eq!(
+            summarise([("a", Refusal::Closed(Closed::Left)), ("b", Refusal::Closed(Closed::Down))]),
+            summarise([("b", Refusal::Closed(Closed::Down))])
         );
     }
 

@@ -79,7 +79,8 @@ impl Node {
     }
 }
 
-fn free_addr() -> Result<SocketAddr> {
+/// Returns a loopback address whose port was free a moment ago.
+pub fn free_addr() -> Result<SocketAddr> {
     for _ in 0..50 {
         let addr = UdpSocket::bind("127.0.0.1:0")?.local_addr()?;
         if TcpListener::bind(addr).is_ok() {

@@ -77,6 +77,11 @@ impl Process {
         self.status_bytes("VmRSS:")
     }
 
+    /// The most memory that was ever resident.
+    pub fn peak_bytes(&self) -> u64 {
+        self.status_bytes("VmHWM:")
+    }
+
     /// The resident memory that no file backs, such as the heap.
     pub fn anonymous_bytes(&self) -> u64 {
         self.status_bytes("RssAnon:")

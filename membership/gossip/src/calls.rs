@@ -29,15 +29,15 @@ const ABANDONED: VarInt = VarInt::from_u32(1);
 /// The reason a call could not be started or ended early.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
-    #[error("this node is not currently connected to it")]
+    #[error("there is no connection to the host")]
     NotConnected,
     #[error("the request is {0} bytes, which exceeds the limit of {MAX_REQUEST_BYTES}")]
     TooLarge(usize),
-    #[error("it did not accept the request within {REQUEST_DEADLINE:?}")]
+    #[error("the host did not accept the request within {REQUEST_DEADLINE:?}")]
     Timeout,
-    #[error("the connection to it was lost")]
+    #[error("the connection to the host was lost")]
     Lost,
-    #[error("it sent a frame of {0} bytes, which exceeds the limit of {MAX_FRAME_BYTES}")]
+    #[error("the host sent a frame of {0} bytes, which exceeds the limit of {MAX_FRAME_BYTES}")]
     FrameTooLarge(usize),
 }
 

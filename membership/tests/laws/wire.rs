@@ -228,6 +228,8 @@ fn messages() {
         (Message::Watch { target: NodeId(1) }, "0101001401"),
         (Message::Silent { target: NodeId(1), is_silent: true }, "010100150101"),
         (Message::OpenRequests(vec![membership::id::TaskId(2)]), "010100180102"),
+        (Message::ListVoters, "01010019"),
+        (Message::Voters(vec![NodeId(2)]), "0101001a0102"),
     ];
     for (message, expected) in messages {
         golden(&Envelope { cell: CellId(0), message }, expected);

@@ -1,13 +1,16 @@
-// The side panel with the details of one host or service.
+// The side panel with the details of one host, service or volume, or with the search of events.
 
+import { actionButtons } from "./actions.js";
 import { chart } from "./chart.js";
 import { badge, bounded, button, byId, empty, html, render, row, table } from "./dom.js";
 import { eventList } from "./events.js";
-import { percent, port, resources, time } from "./format.js";
-import { hostState, replicasByHost } from "./hosts.js";
+import { bytes, percent, port, resources, time } from "./format.js";
+import { diskShare, disksOf, hostState, meter, replicasByHost } from "./hosts.js";
+import { fullName, groupName, message, shortName, volumeName } from "./names.js";
+import { backupTable, moment } from "./schedules.js";
 import { replicaCount, rolloutProgress, serviceState } from "./services.js";
 import { hostHistory } from "./usage.js";
-import { volumeTable } from "./volumes.js";
+import { volumeState, volumeTable } from "./volumes.js";
 
 const TASK_COLUMNS = [["Replica", "name"], ["State", "state"], ["Host"], ["Since"]];
 const TASK_LEVELS = { running: "ok", failed: "error", rejected: "error", complete: "idle", shutdown: "idle" };
@@ -20,16 +23,40 @@ const section = (title, ...content) =>
 
 const card = (...content) => html("div", "card", content);
 
-function volumesAndEvents(details, name, usesVolume) {
-  const volumes = details?.volumes.filter(usesVolume) ?? [];
-  const events = details?.timeline.events.filter((event) => event.subject === name) ?? [];
+// The selected outages, and the warnings that begin with `prefix`.
+function notices(state, isOwn, prefix) {
+  const notice = (className, text) => html("p", className, message(state, text.startsWith(prefix) ? text.slice(prefix.length) : text));
+  return html("div", "",
+    state.details?.outages.filter(isOwn).map((outage) => notice("notice error", outage.text)),
+    state.details?.warnings.filter((text) => text.startsWith(prefix)).map((text) => notice("notice", text)));
+}
+
+// The stored events that were requested for the panel.
+function storedEvents(state, limit, search = "") {
+  const { events, unresponsive = [], error } = state.panel.history ?? {};
+  if (!events) return card(empty(error ?? "Loading…"));
+  const found = events.filter((event) => `${event.text} ${event.author ?? ""}`.toLowerCase().includes(search)).reverse();
   return [
-    volumes.length > 0 && section("Volumes", card(volumeTable(volumes))),
-    events.length > 0 && section("Events", card(eventList("panel-events", events, 5))),
+    error && html("p", "notice", `Newer events are missing: ${error}`),
+    unresponsive.length > 0 && html("p", "notice", `Events may be missing, because these hosts did not respond: ${unresponsive.join(", ")}`),
+    card(eventList(state, "panel-events", found, limit)),
   ];
 }
 
-function hostPanel(host, { overview, details, usage }) {
+function volumesAndEvents(state, usesVolume) {
+  const volumes = state.details?.volumes.filter(usesVolume) ?? [];
+  return [volumes.length > 0 && section("Volumes", card(volumeTable(state, volumes))), section("Events of the last 7 days", storedEvents(state, 8))];
+}
+
+function drainProgress({ panel: { pending } }) {
+  if (!pending) return null;
+  return html("p", `notice ${pending.length ? "info" : "ok"}`, pending.length ? `Not yet safe to reboot: ${pending.join("; ")}` : "Safe to reboot.");
+}
+
+function hostPanel(host, state) {
+  const { overview, details, usage } = state;
+  const disks = disksOf(host, details).map((disk) => html("figure", "",
+    html("figcaption", "", disk.path), meter(`${bytes(disk.used_bytes)} used, ${bytes(disk.free_bytes)} free`, diskShare(disk))));
   const member = details?.members.find((it) => it.id === host.id) ?? {};
   const labels = Object.entries({ ...member.host_labels, ...member.labels }).map((pair) => pair.join("="));
   const history = hostHistory(usage?.hosts.get(host.name)?.load);
@@ -38,9 +65,13 @@ function hostPanel(host, { overview, details, usage }) {
     button("button", "showService", service.id, html("i", `dot ${level}`), level === "ok" ? name : `${name}: ${state}`);
   const axis = { max: 1, label: percent };
   return {
+    title: host.name,
     badge: badge(...hostState(host)),
+    actions: actionButtons(host, state),
     summary: [
       host.reason && html("p", "notice", `Since ${time(member.since)}: ${host.reason}`),
+      notices(state, (outage) => outage.kind === "disk" && outage.subject === host.name, `on ${host.name}: `),
+      host.availability === "drain" && drainProgress(state),
       facts({
         Address: member.addr,
         Zone: host.zone,
@@ -56,26 +87,30 @@ function hostPanel(host, { overview, details, usage }) {
     ],
     more: [
       section("Usage", html("div", "charts", chart("CPU", history.cpu, axis), chart("Memory", history.memory, axis))),
+      disks.length > 0 && section("Disks", html("div", "charts", disks)),
       section("Replicas", replicas.length ? html("div", "chips", replicas.map(replica)) : empty("No replicas."), more),
-      volumesAndEvents(details, host.name, (it) => [it, ...it.copies].some((copy) => copy.host === host.name)),
+      volumesAndEvents(state, (it) => [it, ...it.copies].some((copy) => copy.host === host.name)),
     ],
   };
 }
 
-function taskTable(name, tasks, limit) {
+function taskTable(service, name, tasks, limit) {
   const taskRow = (task) => {
     // The last report of a lost host still shows its tasks as active.
     const isLost = task.desired === "shutdown" && (task.state === "running" || !TASK_LEVELS[task.state]);
     const state = isLost ? badge("idle", "stopping or lost") : badge(TASK_LEVELS[task.state] ?? "warning", task.state);
     const outdated = !task.up_to_date && task.desired !== "shutdown" && html("span", "dim", " outdated");
     const error = task.error && html("div", "reason", task.error);
-    return row(TASK_COLUMNS, task.id, [task.replica, [state, outdated, error], task.host, time(task.since)]);
+    const hasEnded = ["failed", "complete", "shutdown"].includes(task.state);
+    const output = hasEnded && [" ", button("button small", "showOutput", `${task.id} ${service.name}`, "Output")];
+    return row(TASK_COLUMNS, task.id, [task.pod ?? task.replica, [state, outdated, output, error], task.host, time(task.since)]);
   };
   const [shown, more] = bounded(name, tasks, limit);
   return card(tasks.length ? table(TASK_COLUMNS, html("tbody", "", shown.map(taskRow))) : empty("No replicas."), more);
 }
 
-function servicePanel(service, { details, panel: { tasks, minutes = [], scaling } }) {
+function servicePanel(service, state) {
+  const { overview, details, panel: { tasks, objects, minutes = [], scaling } } = state;
   const [level, label] = serviceState(service, details);
   const isSettled = (task) => task.state === "running";
   const current = tasks?.filter((task) => task.desired !== "shutdown")
@@ -83,41 +118,76 @@ function servicePanel(service, { details, panel: { tasks, minutes = [], scaling 
   const past = tasks?.filter((task) => task.desired === "shutdown").sort((a, b) => b.since.localeCompare(a.since));
   const series = (value) => minutes.map((minute, at) => [minutes.length - 1 - at, value(minute)]);
   const previous = service.rollout?.previous_image;
-  const outages = details?.outages.filter((outage) => outage.subject === service.name && outage.kind !== "host") ?? [];
+  const { job } = service;
+  const relatives = overview.services.filter((it) => it.parent === service.id || it.id === service.parent).map((it) => {
+    const [level, label] = serviceState(it, details);
+    return button("button", "showService", it.id, html("i", `dot ${level}`), `${shortName(it)}: ${label}, ${replicaCount(it)}`);
+  });
+  const isOwn = ({ kind, subject }) =>
+    kind === "frozen" ? subject.startsWith(`${service.name}.`) : subject === service.name && !["host", "disk"].includes(kind);
   return {
+    title: fullName(service),
     badge: badge(level, label),
+    actions: actionButtons(service, state),
     summary: [
-      html("div", "", outages.map((outage) => html("p", "notice", outage.text))),
+      notices(state, isOwn, `service ${service.name}: `),
       facts({
         Image: [service.image, previous && previous !== service.image && html("div", "reason", `replacing ${previous}`)],
-        Stack: service.stack,
+        [service.object ? "Namespace" : "Stack"]: groupName(service),
         Replicas: [`${replicaCount(service)}, ${service.mode}`, rolloutProgress(service, level)],
         Ports: service.ports.map(port).join(", "),
         Limits: resources(service.limits),
         Reservations: resources(service.reservations),
+        ...(service.object && { "Name in shoal": service.name, "Related objects": objects?.join(", ") }),
+        ...(job && { Schedule: job.schedule, "Last success": moment(job.last_success) ?? "never", "Next run": moment(job.next_run) }),
       }),
       html("p", "dim", scaling),
-      section("Replicas", current ? taskTable("panel-tasks", current, 5) : empty("Loading…")),
+      relatives.length > 0 && section("Release", html("div", "chips", relatives)),
+      section(service.object ? "Pods" : "Replicas", current ? taskTable(service, "panel-tasks", current, 5) : empty("Loading…")),
     ],
     more: [
       section("Usage", html("div", "charts",
         chart("CPU (cores)", series((minute) => minute.cpu_us / 60e6)),
         minutes.some((minute) => minute.requests) && chart("Requests/s", series((minute) => minute.requests / 60)))),
-      past?.length > 0 && section("Task history", taskTable("panel-history", past, 3)),
-      volumesAndEvents(details, service.name, (volume) => volume.services.includes(service.name)),
+      past?.length > 0 && section("Task history", taskTable(service, "panel-history", past, 3)),
+      volumesAndEvents(state, (volume) => volume.services.includes(service.name)),
     ],
   };
 }
 
+function volumePanel(volume, state) {
+  const backups = state.details.backups.filter(({ series }) => /^volume\/(.*)/.exec(series)?.[1].split(",").includes(volume.name));
+  return {
+    title: volumeName(volume.name),
+    badge: badge(...volumeState(volume)),
+    summary: [notices(state, (outage) => outage.subject === volume.name, `volume ${volume.name}: `), card(volumeTable(state, [volume]))],
+    more: section("Backups", card(backups.length ? backupTable(state, backups) : empty("No scheduled backup copies this volume's files."))),
+  };
+}
+
+const historyPanel = (_, state) => ({ title: "Events", more: storedEvents(state, 100, byId("event-search").value.trim().toLowerCase()) });
+
+const PANELS = { host: hostPanel, service: servicePanel, volume: volumePanel, history: historyPanel };
+
+// The host, service or volume of the open panel, unless it was removed.
+export function panelSubject({ overview, details, panel: { kind, id } }) {
+  const all = { host: overview.hosts, service: overview.services, volume: details?.volumes }[kind];
+  return all?.find((it) => (it.id ?? it.name) === id);
+}
+
 export function renderPanel(state) {
   if (!state.panel) return;
-  const { kind, id } = state.panel;
-  const [all, build] = kind === "host" ? [state.overview.hosts, hostPanel] : [state.overview.services, servicePanel];
-  const subject = all.find((it) => it.id === id);
-  const parts = subject ? build(subject, state) : { summary: empty(`This ${kind} was removed.`) };
-  if (subject) render(byId("panel-title"), subject.name);
+  const { kind, logs, result } = state.panel;
+  const subject = panelSubject(state);
+  const parts = subject || kind === "history" ? PANELS[kind](subject, state) : { summary: empty(`This ${kind} was removed.`) };
+  if (parts.title) render(byId("panel-title"), parts.title);
   render(byId("panel-state"), parts.badge);
+  render(byId("panel-actions"), parts.actions);
+  render(byId("panel-result"), result && message(state, result));
   render(byId("panel-summary"), parts.summary);
   render(byId("panel-more"), parts.more);
-  byId("logs").hidden = kind !== "service";
+  render(byId("logs-title"), logs?.task ? `Output of task ${logs.task.slice(0, 12)}` : "Logs");
+  render(byId("log-source"), logs?.task && kind === "service" && button("button", "showLiveLogs", "", "All replicas"));
+  byId("logs").hidden = !logs;
+  byId("event-search").hidden = kind !== "history";
 }

@@ -17,6 +17,17 @@ export const plural = (count, noun, nouns = `${noun}s`) => `${count} ${count ===
 const CLOCK = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
 const DAY = new Intl.DateTimeFormat(undefined, { month: "short", day: "numeric" });
 
+export const clock = (text) => CLOCK.format(new Date(text));
+export const day = (text) => DAY.format(new Date(text));
+
+// Such as "in 5 min" or "3 h ago".
+export function relative(text) {
+  const seconds = (new Date(text) - Date.now()) / 1000;
+  const [size, unit] = [[86_400, "days"], [3600, "h"], [60, "min"]].find(([size]) => Math.abs(seconds) >= 2 * size) ?? [1, "s"];
+  const span = `${Math.round(Math.abs(seconds) / size)} ${unit}`;
+  return seconds > 0 ? `in ${span}` : `${span} ago`;
+}
+
 // The local time, with the date unless that is today.
 export function time(text) {
   const date = new Date(text ?? NaN);

@@ -43,8 +43,9 @@ function addLine(text, isFramed) {
   if (lines.length > MAX_LINES) lines.shift();
 }
 
-async function read(service, signal) {
-  const query = `stdout=1&stderr=1&follow=1&timestamps=1&details=1&tail=${TAIL}`;
+async function read(service, task, signal) {
+  const selection = task ? `ended=1&task=${encodeURIComponent(task)}&tail=${MAX_LINES}` : `follow=1&tail=${TAIL}`;
+  const query = `stdout=1&stderr=1&timestamps=1&details=1&${selection}`;
   const response = await request(`services/${encodeURIComponent(service)}/logs?${query}`, { signal });
   const isFramed = response.headers.get("Content-Type").includes("multiplexed");
   const [reader, decoder] = [response.body.getReader(), new TextDecoder()];
@@ -60,18 +61,21 @@ async function read(service, signal) {
     }
     scheduleRender();
   }
-  throw new Error("the node closed the stream");
+  if (!task) throw new Error("the node closed the stream");
+  if (!isFramed && buffer.length) addLine(decoder.decode(buffer), false);
+  if (lines.length === 0) throw new Error("The task printed nothing, or its output is no longer kept");
 }
 
-// Follows a service's logs until `signal` aborts, and reconnects after errors.
-export async function followLogs(service, signal) {
+// Follows a service's logs until `signal` aborts, and reconnects after errors. The output of an ended `task` is read once.
+export async function followLogs(service, task, signal) {
   [lines, error, search.value, follow.checked] = [[], null, "", true];
   renderLogs();
   while (!signal.aborted) {
-    await read(service, signal).catch((failure) => {
-      if (!signal.aborted) error = failure.message;
+    await read(service, task, signal).catch((failure) => {
+      if (!signal.aborted) error = task ? failure.message : `Reconnecting: ${failure.message}`;
     });
     scheduleRender();
+    if (task) return;
     await sleep(RETRY_MS);
   }
 }
@@ -80,7 +84,7 @@ export async function followLogs(service, signal) {
 export function nameReplicas(tasks) {
   if (tasks.every((task) => replicas.has(task.id))) return;
   const earlier = lines.filter((line) => replicas.has(line.task)).map((line) => [line.task, replicas.get(line.task)]);
-  replicas = new Map([...earlier, ...tasks.map((task) => [task.id, task.replica])]);
+  replicas = new Map([...earlier, ...tasks.map((task) => [task.id, task.pod ?? task.replica])]);
   scheduleRender();
 }
 
@@ -99,7 +103,7 @@ function renderLogs() {
   render(view, shown.map((line) => html("div", { "data-key": line.key },
     line.at && html("span", "source", `${(line.time ??= time(line.at))} `, mark(replica(line)), " "), mark(line.text))));
   const count = `${pattern ? `${shown.length} of ` : ""}${plural(lines.length, "line")}`;
-  render(byId("log-status"), error ? `Reconnecting: ${error}` : count);
+  render(byId("log-status"), error ?? count);
   if (follow.checked) view.scrollTop = view.scrollHeight;
 }
 

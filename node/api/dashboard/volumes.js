@@ -1,14 +1,15 @@
 // Replicated volumes with their writer and standby copies, and the conflict copies.
 
-import { badge, bounded, byId, empty, html, render, row, table } from "./dom.js";
+import { badge, bounded, button, byId, empty, html, render, row, table } from "./dom.js";
 import { bytes, time } from "./format.js";
+import { message, volumeName } from "./names.js";
 
 const COLUMNS = [["Volume", "name"], ["State", "state"], ["Writer"], ["Size", "number"], ["Standby copies", "wide"]];
 const CONFLICT_COLUMNS = [["Conflict copy", "name"], ["Host"], ["Size", "number"], ["Created"], ["Expires"]];
 
 const copyLevel = (copy) => (!copy.healthy ? "warning" : copy.behind_ms === null ? "info" : "ok");
 
-function volumeState({ problem, unprotected, copies }) {
+export function volumeState({ problem, unprotected, copies }) {
   const levels = copies.map(copyLevel);
   if (unprotected) return ["error", "unprotected"];
   if (problem) return ["error", "writer problem"];
@@ -19,10 +20,11 @@ function volumeState({ problem, unprotected, copies }) {
 
 const hasProblem = (volume) => volumeState(volume)[0] !== "ok";
 
-export function volumeTable(volumes) {
+export function volumeTable(state, volumes) {
   const copy = (it) => html("div", "", html("i", `dot ${copyLevel(it)}`), it.host, " ", html("span", "dim", it.status));
   const volumeRow = (volume) => row(COLUMNS, volume.name, [
-    [html("strong", "", volume.name), html("div", "reason", `used by ${volume.services.join(", ") || "no service"}`)],
+    [button("link", "showVolume", volume.name, volumeName(volume.name)),
+      html("div", "reason", message(state, `used by ${volume.services.join(", ") || "no service"}`, { subject: volume.services[0] }))],
     [badge(...volumeState(volume)), volume.problem && html("div", "reason", volume.problem)],
     volume.host,
     bytes(volume.bytes),
@@ -31,7 +33,8 @@ export function volumeTable(volumes) {
   return table(COLUMNS, html("tbody", "", volumes.map(volumeRow)));
 }
 
-export function renderVolumes({ details }) {
+export function renderVolumes(state) {
+  const { details } = state;
   if (!details) return render(byId("volumes"), empty("Loading…"));
   const sorted = [...details.volumes].sort((a, b) => hasProblem(b) - hasProblem(a));
   const [volumes, moreVolumes] = bounded("volumes", sorted, 8);
@@ -39,7 +42,7 @@ export function renderVolumes({ details }) {
   const copyRow = (it) =>
     row(CONFLICT_COLUMNS, it.id, [it.name, it.host, bytes(it.bytes), time(it.created), time(it.expires)]);
   render(byId("volumes"),
-    volumes.length ? volumeTable(volumes) : empty("No replicated volumes. The volume label shoal.copies=1 makes one."),
+    volumes.length ? volumeTable(state, volumes) : empty("No replicated volumes. The volume label shoal.copies=1 makes one."),
     moreVolumes,
     copies.length > 0 && table(CONFLICT_COLUMNS, html("tbody", "", copies.map(copyRow))),
     moreCopies);

@@ -2,6 +2,7 @@
 
 import { bounded, button, byId, html, render, svg } from "./dom.js";
 import { plural } from "./format.js";
+import { message } from "./names.js";
 
 // Number of moves that a card names.
 const NAMED_MOVES = 6;
@@ -12,18 +13,21 @@ const moves = (plan) => plan.services.flatMap((service) => service.moves);
 const stranded = (plan) => plan.services.flatMap((service) => service.pending).filter((it) => !it.already);
 
 // The list items for one card: the replicas that would leave this host or arrive on it.
-export function movesOn(host, { host: lost, plan }) {
+export function movesOn(host, state) {
+  const { host: lost, plan } = state.whatIf;
+  const name = ({ replica }) => message(state, replica, { hasLinks: false }).join("");
   const item = (className, ...text) => html("li", className, text);
   const leaving = () => [
-    ...stranded(plan).map((it) => item("error", html("s", "", it.replica), " has no host")),
-    ...moves(plan).map((it) => item("leaving", html("s", "", it.replica), ` → ${it.to.name}`)),
+    ...stranded(plan).map((it) => item("error", html("s", "", name(it)), " has no host")),
+    ...moves(plan).map((it) => item("leaving", html("s", "", name(it)), ` → ${it.to.name}`)),
   ];
-  const arriving = () => moves(plan).filter((it) => it.to.id === host.id).map((it) => item("info", `+ ${it.replica}`));
+  const arriving = () => moves(plan).filter((it) => it.to.id === host.id).map((it) => item("info", `+ ${name(it)}`));
   const [items, more] = bounded(`moves-${host.id}`, host.id === lost.id ? leaving() : arriving(), NAMED_MOVES);
   return [items, more && item("toggle", more)];
 }
 
-export function renderWhatIf({ whatIf }) {
+export function renderWhatIf(state) {
+  const { whatIf } = state;
   byId("what-if").hidden = !whatIf;
   byId("map").classList.toggle("simulating", Boolean(whatIf));
   render(byId("arrows"), whatIf?.plan && arrows(whatIf));
@@ -34,7 +38,7 @@ export function renderWhatIf({ whatIf }) {
   render(byId("what-if"),
     html("div", "heading", html("h3", "", `If ${host.name} died now`), button("button", "whatIf", host.id, "Close")),
     html("p", error || plan?.fully_placed === false ? "error-text" : "", error ?? plan?.summary ?? "Planning…"),
-    html("ul", "dim", shown.map((note) => html("li", "", note))),
+    html("ul", "dim", shown.map((note) => html("li", "", message(state, note)))),
     more);
 }
 

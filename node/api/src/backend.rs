@@ -28,9 +28,11 @@ use shoal_volumes::{HostVolumes, ReplicationState as VolumeState};
 use tokio::sync::{broadcast, mpsc, watch};
 
 use crate::audit::AuditLog;
+use crate::history::EventHistory;
 use crate::v1::Check;
 pub use shoal_engine::logs::{LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable};
 pub use shoal_handle::status::{FailoverSuspension, HostReport, StatusInfo, UnprotectedImage};
+pub use shoal_runtime::archive::{EndedTask, SavedLog};
 
 /// Key in the cluster spec that marks the ingress network as removed. The network returns as soon as a service needs
 /// it, and is hidden until then, because clients wait for it to disappear.
@@ -48,6 +50,7 @@ pub struct Handles {
     /// Encrypts and decrypts secrets.
     pub vault: Arc<Vault>,
     pub audit: Option<AuditLog>,
+    pub history: EventHistory,
     pub gauges: Gauges,
     /// The local engine, to which all non-Swarm requests are proxied; `None` with the process runtime, like the next two.
     pub engine: Option<DockerClient>,
@@ -120,6 +123,12 @@ pub trait Backend: Send + Sync + 'static {
         options: LogOptions,
     ) -> Result<LogStream, LogsUnavailable>;
 
+    /// The tasks of a service whose logs a node has saved or holds copies of; `None` if it does not respond.
+    async fn ended_tasks(&self, node: NodeId, service: &str) -> Option<Vec<EndedTask>>;
+
+    /// `None` if the node lacks the log or does not respond.
+    async fn saved_log(&self, node: NodeId, task: TaskId) -> Option<SavedLog>;
+
     /// Opens a connection to another node's API, for one container request.
     ///
     /// # Errors
@@ -174,6 +183,8 @@ pub struct ProcessStatus {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicatedVolume {
     pub term: WriterTermInfo,
+    /// The configured size of a sized volume, in bytes.
+    pub size: Option<u64>,
     pub writer: Option<VolumeState>,
     /// The standby copies, by host name.
     pub copies: Vec<(String, Option<VolumeState>)>,

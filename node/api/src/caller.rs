@@ -1,8 +1,10 @@
 //! The client that sent a request, and its permissions.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 
-use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
 use membership::record::Digest;
 use membership::time::Wall;
 use shoal_model::access::Access;
@@ -10,6 +12,8 @@ use shoal_model::access::role::{Permissions, Role};
 use shoal_model::access::users::{Credential, CredentialKind, SecretHash};
 
 use crate::error::ApiError;
+use crate::sessions::{Session, SessionKind, Sessions};
+use crate::v1::DashboardRequest;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
@@ -31,13 +35,11 @@ pub(crate) enum Identity {
         name: String,
         id: Digest,
         credential: Credential,
+        /// Set for a browser, which presents a session in place of the credential.
+        session: Option<Arc<Session>>,
     },
     /// A TLS client with a valid invitation, which may only register its certificate.
-    Invited {
-        name: String,
-        invitation: SecretHash,
-        certificate: Option<SecretHash>,
-    },
+    Invited { name: String, invitation: SecretHash, certificate: Option<SecretHash> },
     /// A TLS client without a valid credential.
     Anonymous,
 }
@@ -56,13 +58,16 @@ impl Caller {
         certificate: Option<&SecretHash>,
         address: SocketAddr,
         access: &Access,
+        sessions: &Sessions,
         now: Wall,
     ) -> Self {
         let source = address.ip().to_canonical().to_string();
+        let session = token.and_then(|token| sessions.resume(token, now));
+        let hash = session.as_ref().map(|session| &session.credential).or(token).or(certificate);
         // A certificate is not a secret, so it must not be accepted as a token.
-        let found = token.or(certificate).and_then(|hash| access.authenticate(hash, now));
-        let found =
-            found.filter(|login| (login.credential.kind == CredentialKind::Key) == token.is_none());
+        let found = hash.and_then(|hash| access.authenticate(hash, now)).filter(|login| {
+            session.is_some() || (login.credential.kind == CredentialKind::Key) == token.is_none()
+        });
         let Some(found) = found else {
             return Self {
                 identity: Identity::Anonymous,
@@ -76,7 +81,7 @@ impl Caller {
             let identity = Identity::Invited { name, invitation, certificate };
             return Self { identity, source, permissions: Permissions::default() };
         }
-        let identity = Identity::User { name, id: found.id, credential };
+        let identity = Identity::User { name, id: found.id, credential, session };
         Self { identity, source, permissions: found.permissions }
     }
 
@@ -85,6 +90,32 @@ impl Caller {
         let Identity::User { credential, .. } = &self.identity else { return true };
         let current = access.authenticate(&credential.hash, now);
         current.is_some_and(|current| current.permissions.include(&self.permissions))
+    }
+
+    pub(crate) fn session(&self) -> Option<&Arc<Session>> {
+        match &self.identity {
+            Identity::User { session, .. } => session.as_ref(),
+            _ => None,
+        }
+    }
+
+    /// Confines a session to the dashboard's requests, and refuses the dashboard's changes if another site has caused them.
+    pub(crate) fn check_browser(&self, head: &Parts) -> Result<(), ApiError> {
+        use DashboardRequest::{Action, Read, SignIn, SignOut};
+        let request = DashboardRequest::classify(head.method.as_str(), head.uri.path());
+        if matches!(request, Some(Action | SignIn | SignOut)) && is_cross_origin(head) {
+            return Err(ApiError::forbidden(
+                "a page of another site has sent this request. Nothing was changed",
+            ));
+        }
+        match (self.session().map(|session| session.kind), request) {
+            (None, _)
+            | (Some(SessionKind::Link), Some(SignIn))
+            | (Some(SessionKind::Browser), Some(Read | Action | SignOut)) => Ok(()),
+            _ => Err(ApiError::forbidden(
+                "a dashboard session cannot make this request: use a key or a token",
+            )),
+        }
     }
 
     /// The name in the audit log. A user's name cannot begin with a parenthesis.
@@ -157,4 +188,15 @@ impl Caller {
         };
         ApiError::forbidden(text)
     }
+}
+
+/// `Sec-Fetch-Site` takes precedence, because a reverse proxy may rewrite `Host`. Only browsers send either header.
+fn is_cross_origin(head: &Parts) -> bool {
+    if let Some(site) = head.headers.get("sec-fetch-site") {
+        return site != "same-origin";
+    }
+    head.headers.get(header::ORIGIN).is_some_and(|origin| {
+        let host = head.headers.get(header::HOST);
+        host.is_none_or(|host| origin.as_bytes().strip_prefix(b"https://") != Some(host.as_bytes()))
+    })
 }

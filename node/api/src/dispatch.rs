@@ -16,6 +16,7 @@ use crate::endpoints::passthrough::OriginalRequestUri;
 use crate::engine::EngineApiInfo;
 use crate::error::ApiError;
 use crate::kubernetes;
+use crate::own::dashboard::files;
 use crate::read::version;
 use crate::routes;
 use crate::state::{Api, ApiState};
@@ -35,6 +36,9 @@ impl Dispatcher {
     pub(crate) async fn handle(self, caller: Arc<Caller>, request: Request) -> Response {
         if let Some(user) = caller.limited_user() {
             self.state.user_limits.pace(user, request.method()).await;
+        }
+        if let Some(response) = files::serve_public(&caller, &request) {
+            return response;
         }
         let info = self.state.engine.info();
         let api = Api::new(self.state, caller);

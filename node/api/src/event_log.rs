@@ -180,6 +180,7 @@ fn event_of(notice: &Notice, at: i64) -> Option<Event> {
         Notice::Task { .. }
         | Notice::Conflict { .. }
         | Notice::Warning { .. }
+        | Notice::WarningWithdrawn { .. }
         | Notice::Problems { .. }
         | Notice::FailoverSuspended { .. } => return None,
     };

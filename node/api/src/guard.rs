@@ -75,7 +75,8 @@ pub(super) async fn guard(
         "" => format!("{} {}", head.method, head.uri.path()),
         action => action.to_owned(),
     };
-    let allowed = rule.need.check(&api.caller, &operation);
+    let allowed =
+        rule.need.check(&api.caller, &operation).and_then(|()| api.caller.check_browser(&head));
     if let Need::Role(role) | Need::ClusterRole(role) = rule.need {
         // A viewer who tries a change learns which role it needs, instead of a 404.
         api.scope(role.min(Role::Viewer));

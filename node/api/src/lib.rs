@@ -8,6 +8,9 @@
 
 pub mod audit;
 pub mod backend;
+pub mod backup_repository;
+pub mod history;
+pub mod journal;
 pub mod listen;
 pub mod v1;
 
@@ -25,18 +28,22 @@ mod json_stream;
 mod kubernetes;
 pub mod locked;
 mod node_view;
+pub mod notifier;
 mod own;
+pub mod problem_events;
 pub mod prometheus;
 mod read;
 mod recent_lists;
 mod request_log;
 mod routes;
 mod scope;
+mod sessions;
 mod show;
 mod state;
 mod timeline;
 pub mod tls;
 mod user_limits;
+mod webhook;
 
 pub use guard::Need;
 pub use read::service_spec;

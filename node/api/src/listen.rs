@@ -31,7 +31,7 @@ use crate::failed_lookups::FailedLookups;
 use crate::node_view::NodeView;
 use crate::own::audit::record_joins;
 use crate::state::{ApiState, ConnectionClosed, ConnectionPermit};
-use crate::timeline::Timeline;
+use crate::timeline::record_incidents;
 use crate::tls::TlsListener;
 
 /// Maximum number of concurrent connections, including hijacked ones (`exec`, `attach`). A further connection waits
@@ -198,7 +198,7 @@ impl Listeners {
         stop: CancellationToken,
         keep_sockets: Arc<AtomicBool>,
     ) -> Self {
-        let Handles { engine, access, .. } = backend.handles();
+        let Handles { engine, access, history, .. } = backend.handles();
         let engine = Engine::new(engine);
         engine.refresh().await;
         let dispatcher = Dispatcher::new(ApiState {
@@ -206,8 +206,9 @@ impl Listeners {
             node: NodeView::unrestricted(Arc::clone(&backend)),
             engine,
             events: EventLog::new(),
-            timeline: Timeline::new(),
+            history,
             user_limits: Default::default(),
+            sessions: Default::default(),
             network_ids: NetworkIds::default(),
             failed_lookups: FailedLookups::default(),
             doubtful_lookups: FailedLookups::default(),
@@ -217,7 +218,7 @@ impl Listeners {
         let listen = async {
             tokio::select! {
                 () = state.events.listen(&state.node) => {}
-                () = state.timeline.record(&state.node) => {}
+                () = record_incidents(backend.handles()) => {}
                 () = record_joins(&state.node) => {}
             }
         };

@@ -85,7 +85,7 @@ async fn record_attempt(log: &AuditLog, source: String, status: StatusCode) {
     };
     let line = entry.to_line();
     tracing::info!(target: "audit", "{line}");
-    log.store(vec![line], true).await;
+    log.journal.store(vec![line], true).await;
 }
 
 const API_VERSION: axum::http::HeaderName = axum::http::HeaderName::from_static("api-version");

@@ -7,9 +7,10 @@ use shoal_model::access::namespace::check_name;
 use shoal_model::access::role::{Permissions, Role};
 use shoal_system::lock::locked;
 
-use crate::audit::{AuditEntry, AuditLog, MAX_FIELDS, Receipt};
+use crate::audit::{AuditEntry, AuditLog, MAX_FIELDS};
 use crate::caller::{Caller, Identity};
 use crate::error::ApiError;
+use crate::journal::Receipt;
 
 /// Per user and minute. All anonymous clients count as one user.
 const MAX_REFUSALS: u32 = 120;
@@ -55,8 +56,9 @@ struct State {
 impl RequestLog {
     pub(crate) fn new(log: AuditLog, caller: &Caller, audit: Audit, action: &str) -> Self {
         let credential = match &caller.identity {
-            Identity::User { id, credential, .. } => {
-                format!("{} {}", credential.kind.name(), &format!("{:032x}", id.0)[..12])
+            Identity::User { id, credential, session, .. } => {
+                let via = if session.is_some() { " (dashboard)" } else { "" };
+                format!("{} {}{via}", credential.kind.name(), &format!("{:032x}", id.0)[..12])
             }
             _ => String::new(),
         };

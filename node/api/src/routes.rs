@@ -19,7 +19,9 @@ use crate::endpoints::{
 use crate::error::ApiError;
 use crate::guard::{Need, Rule, guard};
 use crate::own;
-use crate::own::{audit, backup, cluster_backup, dashboard, namespaces, users, what_if};
+use crate::own::{
+    audit, backup, backup_targets, cluster_backup, dashboard, namespaces, users, what_if,
+};
 use crate::request_log::Audit;
 use crate::state::MAX_BODY_BYTES;
 
@@ -180,12 +182,15 @@ fn own_routes() -> Vec<Route> {
     vec![
         get("/metrics", Need::ClusterRole(Role::Discovery), own::metrics),
         get("/shoal/v1/status", VIEWER, own::status),
+        get("/shoal/v1/events", VIEWER, own::events::of_cluster),
+        get(own::events::LOCAL_PATH, CLUSTER_VIEWER, own::events::of_this_node).for_peers(),
+        get("/shoal/v1/jobs", VIEWER, own::jobs::list),
         get("/shoal/v1/load", VIEWER, own::load),
         get("/shoal/v1/load/{service}", VIEWER, own::hour),
         get("/shoal/v1/overview", VIEWER, dashboard::overview),
         get("/shoal/v1/timeline", CLUSTER_VIEWER, own::timeline::of_cluster),
         get(own::timeline::LOCAL_PATH, CLUSTER_VIEWER, own::timeline::of_this_node).for_peers(),
-        get("/shoal/v1/page/{file}", VIEWER, dashboard::file),
+        get("/shoal/v1/page/{file}", VIEWER, dashboard::files::serve),
         get("/shoal/v1/containers/{name}", DEPLOYER, crate::endpoints::containers::resolve),
         get("/shoal/v1/token", ADMIN, own::token).audit(Audit::Read, "token read").on_members(),
         post("/shoal/v1/token/rotate", ADMIN, own::rotate_token).change("token rotate").on_members(),
@@ -208,6 +213,7 @@ fn own_routes() -> Vec<Route> {
         delete("/shoal/v1/conflict-copies/{id}", ADMIN, own::volumes::discard).change("conflict copy remove"),
         post("/shoal/v1/conflict-copies/{id}/promote", ADMIN, backup::promote).change("conflict copy promote"),
         post("/shoal/v1/plan", CLUSTER_VIEWER, what_if::plan).audit(Audit::Never, ""),
+        post("/shoal/v1/stacks/{name}/plan", DEPLOYER, own::stacks::plan).audit(Audit::Never, ""),
         get("/shoal/v1/explain/{what}", VIEWER, what_if::explain),
         get("/shoal/v1/queue", VIEWER, what_if::queue),
         get("/shoal/v1/members", DISCOVERY, own::members),
@@ -243,6 +249,39 @@ fn security_routes() -> Vec<Route> {
         get(audit::LOCAL_PATH, ADMIN, audit::of_this_node).for_peers(),
         post("/shoal/v1/backup", ADMIN, cluster_backup::create).change("backup").on_members(),
         post("/shoal/v1/restore", ADMIN, cluster_backup::restore).change("restore").streaming(),
+        post("/shoal/v1/backup-credentials", ADMIN, backup_targets::credentials).change("backup credentials").on_members(),
+        get("/shoal/v1/backup-series", VIEWER, backup_targets::series).on_members(),
+        get("/shoal/v1/backup-targets", ADMIN, backup_targets::list).on_members(),
+        post("/shoal/v1/backup-targets", ADMIN, backup_targets::add).change("backup target add").on_members(),
+        delete("/shoal/v1/backup-targets/{name}", ADMIN, backup_targets::remove).change("backup target remove"),
+        post("/shoal/v1/backup-targets/{name}/pause", ADMIN, backup_targets::pause).change("backup target pause"),
+        post("/shoal/v1/backup-targets/{name}/resume", ADMIN, backup_targets::resume).change("backup target resume"),
+        post("/shoal/v1/backup-targets/{name}/run", ADMIN, backup_targets::run).change("backup run"),
+        get("/shoal/v1/notifications", ADMIN, own::notifications::list).on_members(),
+        post("/shoal/v1/notifications/targets", ADMIN, own::notifications::add).change("notify add").on_members(),
+        delete("/shoal/v1/notifications/targets/{name}", ADMIN, own::notifications::remove).change("notify remove"),
+        post("/shoal/v1/notifications/targets/{name}/test", ADMIN, own::notifications::test).change("notify test").on_members(),
+        post("/shoal/v1/notifications/targets/{name}/pause", ADMIN, own::notifications::pause).change("notify pause"),
+        post("/shoal/v1/notifications/targets/{name}/resume", ADMIN, own::notifications::resume).change("notify resume"),
+        post("/shoal/v1/notifications/silences/{name}", ADMIN, own::notifications::silence).change("notify silence"),
+        delete("/shoal/v1/notifications/silences/{name}", ADMIN, own::notifications::unsilence).change("notify unsilence"),
+    ]
+}
+
+#[rustfmt::skip]
+fn dashboard_routes() -> Vec<Route> {
+    use dashboard::{actions, login, plans};
+    vec![
+        post("/shoal/v1/session", VIEWER, login::sign_in).audit(Audit::Read, "dashboard login"),
+        delete("/shoal/v1/session", Need::Credential, login::sign_out).audit(Audit::Read, "dashboard logout"),
+        post("/shoal/v1/session/link", VIEWER, login::create_link).audit(Audit::Read, "dashboard link"),
+        get("/shoal/v1/services/{id}/plan", DEPLOYER, plans::of_service),
+        post("/shoal/v1/services/{id}/scale", DEPLOYER, actions::scale).named("service update"),
+        post("/shoal/v1/services/{id}/restart", DEPLOYER, actions::restart).named("service update"),
+        post("/shoal/v1/services/{id}/rollback", DEPLOYER, actions::roll_back).named("service update"),
+        get("/shoal/v1/members/{id}/plan", ADMIN, plans::of_member),
+        post("/shoal/v1/members/{id}/drain", ADMIN, actions::drain).named("node update"),
+        post("/shoal/v1/members/{id}/activate", ADMIN, actions::activate).named("node update"),
     ]
 }
 
@@ -256,6 +295,7 @@ fn all() -> impl Iterator<Item = Route> {
         .chain(engine_routes())
         .chain(with_released_keys)
         .chain(security_routes())
+        .chain(dashboard_routes())
 }
 
 /// The method, the path pattern and the permission of each route.

@@ -24,12 +24,13 @@ use crate::engine_networks::NetworkIds;
 use crate::error::ApiError;
 use crate::event_log::EventLog;
 use crate::failed_lookups::FailedLookups;
+use crate::history::EventHistory;
 use crate::node_view::NodeView;
 use crate::read::lookup;
 use crate::recent_lists::RecentLists;
 use crate::request_log::RequestLog;
 use crate::scope::Scope;
-use crate::timeline::Timeline;
+use crate::sessions::Sessions;
 use crate::user_limits::{StreamKind, StreamPermit, UserLimits};
 
 /// Maximum request body for shoal's own endpoints, in bytes. A spec is a few KB. Proxied bodies (images, build
@@ -45,8 +46,9 @@ pub(crate) struct ApiState {
     pub(crate) access: watch::Receiver<Arc<Access>>,
     pub(crate) engine: Engine,
     pub(crate) events: EventLog,
-    pub(crate) timeline: Timeline,
+    pub(crate) history: EventHistory,
     pub(crate) user_limits: UserLimits,
+    pub(crate) sessions: Sessions,
     pub(crate) network_ids: NetworkIds,
     pub(crate) failed_lookups: FailedLookups,
     /// Names that resolved to a possibly outdated image of a host, because the registry failed.
@@ -128,7 +130,7 @@ impl Api {
             self.claim(&name.ok_or_else(|| self.caller.lacks("admin", "this change"))?)?;
         }
         self.begin_change().await?;
-        Ok(self.node.command(command).await?)
+        Ok(self.node.command(command, self.caller.name()).await?)
     }
 
     /// The name of the only object that a command changes. `None` for a command that is reserved to admins.

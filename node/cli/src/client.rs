@@ -23,6 +23,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Response timeout. A command waits until two nodes have persisted it, and the node's own timeout for that is shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The node may pull a deployer's image for up to five minutes before it accepts a service.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(360);
 /// Maximum response size, enough for tens of thousands of tasks.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 
@@ -158,7 +160,28 @@ impl Client {
         with_timeout(self.send_bytes(method, path, body)).await
     }
 
-    async fn exchange(
+    /// Sends a request with the credentials for an image's registry, if there are any.
+    pub(crate) async fn send_with_registry_auth(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+        auth: Option<&str>,
+    ) -> Result<Value, ClientError> {
+        let mut request =
+            Request::builder().method(method).uri(path).header("Content-Type", "application/json");
+        if let Some(auth) = auth {
+            request = request.header("X-Registry-Auth", auth);
+        }
+        let body = Full::<Bytes>::from(body.map(Value::to_string).unwrap_or_default());
+        let response =
+            tokio::time::timeout(REGISTRY_TIMEOUT, self.send_request(request, body)).await;
+        let response = response.unwrap_or(Err(ClientError::Timeout(REGISTRY_TIMEOUT)))?;
+        Self::json(check(response, StatusCode::is_success).await?).await
+    }
+
+    /// Sends a request without a timeout.
+    pub(crate) async fn exchange(
         &self,
         method: Method,
         path: &str,

@@ -7,13 +7,15 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use membership::wire::PROTOCOL_VERSION;
 use shoal_daemon::SHOAL_VERSION;
 
-use crate::access::{audit, backup, kubeconfig, lock, login, namespaces, users};
+use crate::access::{audit, kubeconfig, lock, login, namespaces, users};
 use crate::exit::{Failure, Outcome};
 use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
+use crate::stacks::{self, StackCommand};
 use crate::{
-    configs, conflicts, dashboard, demo, doctor, exec, explain, host, hosts, import, join, leave,
-    networks, nodes, plan, sharing, simulate, status, token, top, trust, up, volumes,
+    backup, configs, conflicts, dashboard, demo, deploy, doctor, exec, explain, host, hosts,
+    import, join, leave, networks, nodes, plan, sharing, simulate, status, token, top, trust, up,
+    volumes,
 };
 
 /// `host add` and the packaging scripts read the version number as the second word of `shoal --version`.
@@ -27,12 +29,14 @@ Exit codes:
   1  rejected or failed; the message gives the cause and the resulting state
   2  invalid usage; no request was sent
   3  the change is stored but has not converged (yet); for `plan`: replicas would stay pending;
-     for `status --check` and `doctor`: there are only warnings
+     for `diff`: there is a difference; for `status --check` and `doctor`: there are only warnings
   4  no shoal node could be reached
 
 The node's address comes from --host, SHOAL_HOST, --context or DOCKER_HOST, in that order, and defaults to unix:///run/shoal/docker.sock.
 Without a context, a tcp:// address needs ca.pem in DOCKER_CERT_PATH, and either cert.pem and key.pem there or a token in SHOAL_API_TOKEN.
 The docker CLI also works: docker -H unix:///run/shoal/docker.sock service ls";
+
+const DEPLOY_HELP: &str = "Needs Docker Compose 2 or later on this machine. --host also accepts ssh://[USER@]HOST[:PORT].";
 
 /// Runs containers on many Docker hosts without a manager.
 #[derive(Parser, Clone, Debug)]
@@ -69,7 +73,7 @@ enum Command {
     Doctor(doctor::DoctorFlags),
     /// Show live resource usage of hosts and services
     Top(top::TopFlags),
-    /// Open a web dashboard with hosts, replicas, load and what-if plans for host failures
+    /// Open the web dashboard
     Dashboard(dashboard::DashboardFlags),
     /// Print the join token and the command that joins another machine
     Token(token::TokenFlags),
@@ -88,27 +92,45 @@ enum Command {
     Kubeconfig(kubeconfig::KubeconfigFlags),
     /// Show your user name and roles
     Whoami(service::FormatFlag),
+    /// Show what has happened in the cluster, and why
+    Events(crate::events::EventFlags),
+    /// List jobs with their last success and next run
+    Jobs(service::FormatFlag),
     /// Show the audit log of the whole cluster
     Audit(audit::AuditFlags),
     /// Lock this host's key with an encrypted systemd credential
     Lock(lock::LockFlags),
     /// Unlock a node after a reboot
     Unlock(lock::UnlockFlags),
-    /// Write an encrypted backup of the cluster state: services, networks, secrets, configs and users
-    Backup(backup::BackupFlags),
-    /// Restore a backup on this node; it must be an empty single-node cluster
-    Restore(backup::RestoreFlags),
+    /// Schedule, list and verify encrypted backups of volumes and the cluster state, or write the cluster state to a file
+    Backup(Box<backup::BackupFlags>),
+    /// Restore a cluster from a backup target or a file on this node; it must be an empty single-node cluster
+    Restore(Box<backup::RestoreFlags>),
+    /// Send outages to a webhook, Slack, Discord or ntfy
+    #[command(subcommand)]
+    Notify(crate::notify::NotifyCommand),
     /// Join this node to another cluster; it must be an empty single-node cluster
     Join(join::JoinFlags),
-    /// Add hosts to the cluster, and list provisioned hosts
+    /// Add and upgrade hosts, and list provisioned hosts
     #[command(subcommand)]
     Host(hosts::HostCommand),
     /// List, inspect and update nodes
     #[command(subcommand)]
     Node(nodes::NodeCommand),
+    /// Build a Compose project, show the changes to its stack, and roll them out
+    #[command(after_help = DEPLOY_HELP)]
+    Deploy(Box<deploy::DeployFlags>),
+    /// Show what a deploy would change and which tasks it would restart; exits with 3 if there is a difference
+    #[command(after_help = DEPLOY_HELP)]
+    Diff(Box<deploy::DiffFlags>),
     /// Create, list, update and remove services
     #[command(subcommand)]
     Service(ServiceCommand),
+    /// List stacks; `shoal deploy` deploys them, and `docker stack rm` removes them
+    #[command(subcommand)]
+    Stack(StackCommand),
+    /// Show the logs of a service's replicas from all hosts
+    Logs(service::logs::LogFlags),
     /// Run a command in a replica on any host
     Exec(exec::ExecFlags),
     /// Create, list and remove overlay networks
@@ -154,6 +176,7 @@ enum Command {
 pub(crate) async fn run(line: Cli) -> Outcome {
     let context = line.host.context.as_deref();
     let client = || host::client(line.host.host.as_deref(), context);
+    let target = || deploy::Target::connect(line.host.host.as_deref(), context);
     match line.command {
         Command::Up(flags) => up::run(*flags).await,
         Command::Demo(flags) => demo::run(flags).await,
@@ -169,15 +192,22 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Login(flags) => login::run(context, &flags).await,
         Command::Kubeconfig(flags) => kubeconfig::run(context, client, &flags).await,
         Command::Whoami(flags) => login::whoami(&client()?, flags.format).await,
+        Command::Events(flags) => crate::events::run(&client()?, &flags).await,
+        Command::Jobs(flags) => crate::jobs::list(&client()?, flags.format).await,
         Command::Audit(flags) => audit::run(&client()?, &flags).await,
         Command::Lock(flags) => lock::with_systemd(&flags),
         Command::Unlock(flags) => lock::unlock(&client()?, &flags).await,
-        Command::Backup(flags) => backup::create(&client()?, &flags).await,
-        Command::Restore(flags) => backup::restore(&client()?, &flags).await,
+        Command::Backup(flags) => Box::pin(backup::run(&client()?, *flags)).await,
+        Command::Restore(flags) => Box::pin(backup::restore(&client()?, &flags)).await,
+        Command::Notify(command) => Box::pin(crate::notify::run(&client()?, command)).await,
         Command::Join(flags) => join::run(&client()?, &flags).await,
         Command::Host(command) => hosts::run(&client()?, command).await,
         Command::Node(command) => nodes::run(&client()?, command).await,
+        Command::Deploy(flags) => Box::pin(deploy::deploy(&target()?, &flags)).await,
+        Command::Diff(flags) => Box::pin(deploy::diff(&target()?, &flags)).await,
         Command::Service(command) => service::run(&client()?, command).await,
+        Command::Stack(command) => stacks::run(&client()?, command).await,
+        Command::Logs(flags) => service::run(&client()?, ServiceCommand::Logs(flags)).await,
         Command::Exec(flags) => exec::run(&client()?, &flags).await,
         Command::Network(command) => networks::run(&client()?, command).await,
         Command::Volume(command) => volumes::run(&client()?, command).await,

@@ -1,7 +1,8 @@
 //! `shoal dashboard`: serves the cluster's web dashboard to a local browser.
 //!
-//! The node serves the page and its data on the API socket. This command is a read-only proxy for them on a loopback
-//! port. Data requests need the random key in the printed URL.
+//! The node serves the page and its data on the API socket. This command is a proxy for them on a loopback port,
+//! read-only by default. Data requests need the random key in the printed URL. `--login` needs no proxy: it prints a link to the
+//! page on the TLS API.
 
 use std::convert::Infallible;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -15,11 +16,12 @@ use hyper::header::{HOST, HeaderMap};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
+use shoal_api::v1::{DASHBOARD_PATH, DashboardRequest, SessionToken};
 use tokio::net::TcpListener;
 
-use crate::client::{Client, filters};
+use crate::client::{Client, decode, filters};
 use crate::exit::{Failure, Outcome};
-use crate::output::print_line;
+use crate::output::{note, print_line, print_wrapped};
 
 const KEY_HEADER: &str = "x-shoal-key";
 const MAX_REQUEST_BYTES: usize = 64 * 1024;
@@ -29,11 +31,20 @@ pub(crate) struct DashboardFlags {
     /// Port to listen on at 127.0.0.1; 0 picks a free port
     #[arg(long, default_value_t = 0)]
     port: u16,
+    /// Also let the page scale, restart, promote, roll back and drain, with your permissions
+    #[arg(long)]
+    allow_changes: bool,
+    /// Print a single-use link that signs you in to the dashboard on the node's TLS API, and exit
+    #[arg(long, conflicts_with_all = ["port", "allow_changes"])]
+    login: bool,
 }
 
 type ProxyResponse = Response<BoxBody<Bytes, hyper::Error>>;
 
 pub(crate) async fn run(client: &Client, flags: &DashboardFlags) -> Outcome {
+    if flags.login {
+        return print_login_link(client).await;
+    }
     // Report an unreachable node here rather than in the browser.
     client.get("/shoal/v1/overview").await?;
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, flags.port));
@@ -42,9 +53,18 @@ pub(crate) async fn run(client: &Client, flags: &DashboardFlags) -> Outcome {
         .map_err(|error| Failure::failed(format!("cannot listen on {address}: {error}")))?;
     let port = listener.local_addr().map_err(|e| Failure::failed(e.to_string()))?.port();
     let key = generate_key()?;
-    print_line(format!("http://127.0.0.1:{port}/#key={key}"))?;
-    print_line(
-        "Open this URL in a browser on this machine. Anyone with the URL has read-only access to the cluster. Press Ctrl-C to stop.",
+    let allows_changes = flags.allow_changes;
+    let (mode, access) = if allows_changes {
+        ("&changes=1", "can change services and drain hosts")
+    } else {
+        ("", "has read-only access to the cluster")
+    };
+    print_line(format!("http://127.0.0.1:{port}/#key={key}{mode}"))?;
+    print_wrapped(
+        "",
+        &format!(
+            "Open this URL in a browser on this machine. Anyone with the URL {access}. Press Ctrl-C to stop."
+        ),
     )?;
     print_line(format!("From another machine: ssh -L {port}:127.0.0.1:{port} THIS-HOST"))?;
     loop {
@@ -53,7 +73,11 @@ pub(crate) async fn run(client: &Client, flags: &DashboardFlags) -> Outcome {
         tokio::spawn(async move {
             let service = service_fn(move |request| {
                 let (client, key) = (client.clone(), key.clone());
-                async move { Ok::<_, Infallible>(handle_request(&client, &key, port, request).await) }
+                async move {
+                    Ok::<_, Infallible>(
+                        handle_request(&client, &key, port, allows_changes, request).await,
+                    )
+                }
             });
             // A browser that disconnects mid-request is not an error.
             let _ = hyper::server::conn::http1::Builder::new()
@@ -62,6 +86,19 @@ pub(crate) async fn run(client: &Client, flags: &DashboardFlags) -> Outcome {
                 .await;
         });
     }
+}
+
+async fn print_login_link(client: &Client) -> Outcome {
+    let Client::Remote(remote) = client else {
+        return Err(Failure::usage(
+            "--login needs a user of the TLS API: run `shoal login HOST`, and then add `--context shoal`",
+        ));
+    };
+    let link: SessionToken =
+        decode(client.post("/shoal/v1/session/link", &serde_json::Value::Null).await?)?;
+    print_line(format!("https://{}{DASHBOARD_PATH}#login={}", remote.address, link.token))?;
+    note("Open this link within 5 minutes. It works once.");
+    Ok(())
 }
 
 fn generate_key() -> Result<String, Failure> {
@@ -77,6 +114,7 @@ async fn handle_request(
     client: &Client,
     key: &str,
     port: u16,
+    allows_changes: bool,
     request: Request<Incoming>,
 ) -> ProxyResponse {
     let path = request.uri().path_and_query().map_or("/", |path| path.as_str()).to_owned();
@@ -90,7 +128,9 @@ async fn handle_request(
     }
     let (path, method) = match (&file, request.method()) {
         (Some(file), &Method::GET) => (format!("/shoal/v1/page/{file}"), Method::GET),
-        (None, method) if is_allowed(method, &path) => (restrict_events(path), method.clone()),
+        (None, method) if is_allowed(method, &path, allows_changes) => {
+            (restrict_events(path), method.clone())
+        }
         _ => return error_response(StatusCode::NOT_FOUND, "not available through the dashboard"),
     };
     if file.is_none() && !has_key(request.headers(), key) {
@@ -130,16 +170,14 @@ fn has_key(headers: &HeaderMap, key: &str) -> bool {
         && provided.iter().zip(key.as_bytes()).fold(0, |diff, (a, b)| diff | (a ^ b)) == 0
 }
 
-/// Whether the dashboard uses this endpoint. All such endpoints are read-only.
-fn is_allowed(method: &Method, path: &str) -> bool {
+/// Whether the dashboard uses this endpoint. The pages of older nodes also read Docker's events.
+fn is_allowed(method: &Method, path: &str, allows_changes: bool) -> bool {
     let path = path.split('?').next().unwrap_or_default();
-    let parts: Vec<&str> = path.split('/').skip(1).collect();
-    matches!(
-        (method.as_str(), parts.as_slice()),
-        ("GET", ["shoal", "v1", "overview" | "load"] | ["events"])
-            | ("GET", ["shoal", "v1", "explain" | "load", _] | ["services", _, "logs"])
-            | ("POST", ["shoal", "v1", "plan"])
-    )
+    match DashboardRequest::classify(method.as_str(), path) {
+        Some(DashboardRequest::Read) => true,
+        Some(DashboardRequest::Action) => allows_changes,
+        _ => method == Method::GET && path == "/events",
+    }
 }
 
 /// Restricts an events request to cluster events. Engine events expose the command lines of `docker exec` and of health
@@ -176,7 +214,7 @@ mod tests {
             ("GET", "/services/abc/logs?stdout=1"),
             ("GET", "/events?since=5"),
         ] {
-            assert!(is_allowed(&method.parse().unwrap(), path), "{method} {path}");
+            assert!(is_allowed(&method.parse().unwrap(), path, false), "{method} {path}");
         }
         for (method, path) in [
             ("GET", "/shoal/v1/token"),
@@ -184,10 +222,15 @@ mod tests {
             ("DELETE", "/services/abc"),
             ("GET", "/containers/json"),
             ("POST", "/shoal/v1/leave"),
+            ("POST", "/shoal/v1/session"),
             ("GET", "/services/../shoal/v1/token"),
             ("GET", "//shoal/v1/overview"),
         ] {
-            assert!(!is_allowed(&method.parse().unwrap(), path), "{method} {path}");
+            assert!(!is_allowed(&method.parse().unwrap(), path, true), "{method} {path}");
+        }
+        for allows_changes in [false, true] {
+            let path = "/shoal/v1/services/web/restart?version=1";
+            assert_eq!(is_allowed(&Method::POST, path, allows_changes), allows_changes);
         }
     }
 

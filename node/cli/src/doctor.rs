@@ -8,7 +8,7 @@ use shoal_settings::PartialSettings;
 
 use crate::client::{Client, ClientError};
 use crate::exit::{Code, Failure, Outcome};
-use crate::output::{self, Colour, Format, Palette, print_line};
+use crate::output::{self, Colour, Format, Palette, print_wrapped};
 use crate::up;
 
 #[derive(clap::Args, Clone, Debug)]
@@ -65,9 +65,7 @@ fn print(checks: Vec<Check>) -> Outcome {
             Check::FAILED => Colour::Red,
             _ => Colour::Yellow,
         };
-        print_line(format!(
-            "{} {subject:<9} {text}",
-            Palette::stdout().paint(colour, &format!("{result:<8}"))
-        ))
+        let result = Palette::stdout().paint(colour, &format!("{result:<8}"));
+        print_wrapped(&format!("{result} {subject:<9} "), &text)
     })
 }

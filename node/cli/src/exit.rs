@@ -5,7 +5,7 @@
 //! | 0 | success |
 //! | 1 | rejected or failed; the message gives the cause and the resulting state |
 //! | 2 | invalid usage; no request was sent |
-//! | 3 | the change was accepted but has not converged (yet): timed out, paused or interrupted; for `plan`: replicas would stay pending; for `status --check` and `doctor`: only warnings |
+//! | 3 | the change was accepted but has not converged (yet): timed out, paused or interrupted; for `plan`: replicas would stay pending; for `diff`: a difference; for `status --check` and `doctor`: only warnings |
 //! | 4 | no shoal node could be reached |
 
 use std::process::ExitCode;

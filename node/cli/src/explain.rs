@@ -7,7 +7,7 @@ use crate::age;
 use crate::client::{Client, url_encode};
 use crate::escape;
 use crate::exit::Outcome;
-use crate::output::{self, Colour, Palette, print_line, short_id};
+use crate::output::{self, Colour, Palette, print_wrapped, short_id};
 use crate::service::FormatFlag;
 
 #[derive(Args, Clone, Debug)]
@@ -74,15 +74,18 @@ fn print_service(explanation: ServiceExplanation) -> Outcome {
     let (name, shown) = (service.name, slots.len());
     if let Some(count) = count {
         let since = count.since.map(|since| format!(" (since {})", age::ago(&since)));
-        print_line(format!("\n{name}: {}{}", count.text, since.unwrap_or_default()))?;
+        print_wrapped("", &format!("\n{name}: {}{}", count.text, since.unwrap_or_default()))?;
     }
     for text in schedule.into_iter().chain(update) {
-        print_line(format!("\n{name}: {}", escape::line(&text)))?;
+        print_wrapped("", &format!("\n{name}: {}", escape::line(&text)))?;
     }
     if total_slots > shown {
-        print_line(format!(
-            "showing the first {shown} of {total_slots}; `shoal explain {name}.N` explains any of them"
-        ))?;
+        print_wrapped(
+            "",
+            &format!(
+                "showing the first {shown} of {total_slots}; `shoal explain {name}.N` explains any of them"
+            ),
+        )?;
     }
     Ok(())
 }
@@ -98,25 +101,30 @@ fn print_replica(explanation: ReplicaExplanation) -> Outcome {
         (None, "failed") => "has failed, and is not retried".to_owned(),
         (None, _) => "is not assigned to any node".to_owned(),
     };
-    print_line(format!("{} {state}", palette.paint(Colour::Bold, &summary.replica)))?;
-    print_line(escape::line(&summary.text))?;
-    holders.into_iter().map(format_claim).try_for_each(|claim| print_line(escape::line(&claim)))?;
+    print_wrapped("", &format!("{} {state}", palette.paint(Colour::Bold, &summary.replica)))?;
+    print_wrapped("", &escape::line(&summary.text))?;
+    holders
+        .into_iter()
+        .map(format_claim)
+        .try_for_each(|claim| print_wrapped("", &escape::line(&claim)))?;
     if let Some(task) = task {
         let (id, since) = (short_id(&task.id), age::ago(&task.since));
         let error =
             task.error.map(|error| format!(": {}", escape::line(&error))).unwrap_or_default();
-        print_line(format!("  task {id} is {} since {since}{error}", task.state))?;
+        print_wrapped("", &format!("  task {id} is {} since {since}{error}", task.state))?;
     }
-    caveats.iter().try_for_each(|caveat| print_line(palette.paint(Colour::Cyan, caveat)))?;
+    caveats
+        .iter()
+        .try_for_each(|caveat| print_wrapped("", &palette.paint(Colour::Cyan, caveat)))?;
     if hosts.is_empty() {
         return Ok(());
     }
-    print_line("")?;
+    output::print_line("")?;
     if hosts.iter().all(|host| host.tasks.is_none()) {
         let rows = hosts.into_iter().map(|host| vec![marked_name(&host), host.zone, host.reason]);
         return output::table(&["NODE", "ZONE", "REASON"], &rows.collect::<Vec<_>>());
     }
-    print_line("Ranking if it were placed now (values include this replica):")?;
+    print_wrapped("", "Ranking if it were placed now (values include this replica):")?;
     let headers = [
         "RANK", "NODE", "ZONE", "IN ZONE", "ON NODE", "TASKS", "CPU", "MEMORY", "TIEBREAK",
         "REASON",

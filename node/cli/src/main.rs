@@ -6,10 +6,9 @@
 use std::path::Path;
 use std::process::ExitCode;
 
-use clap::Parser;
-
 mod access;
 mod age;
+mod backup;
 #[cfg(test)]
 mod cli_reference;
 mod client;
@@ -18,21 +17,29 @@ mod configs;
 mod conflicts;
 mod dashboard;
 mod demo;
+mod deploy;
 mod doctor;
 mod escape;
+mod events;
 mod exec;
 mod exit;
 mod explain;
+mod help;
 mod host;
 mod hosts;
 mod import;
+mod jobs;
 mod join;
 mod json;
+mod layout;
 mod leave;
 mod logging;
 mod maintenance;
+#[cfg(target_env = "gnu")]
+mod name_service;
 mod networks;
 mod nodes;
+mod notify;
 mod output;
 mod plan;
 mod plan_table;
@@ -41,6 +48,7 @@ mod secret_input;
 mod service;
 mod sharing;
 mod simulate;
+mod stacks;
 mod status;
 mod token;
 mod top;
@@ -53,6 +61,8 @@ mod volumes;
 const MAX_THREADS: usize = 4;
 
 fn main() -> ExitCode {
+    #[cfg(target_env = "gnu")]
+    name_service::restrict_if_static();
     // Internal helper processes, started only by a node.
     let mut arguments = std::env::args_os().skip(1);
     match arguments.next() {
@@ -63,8 +73,7 @@ fn main() -> ExitCode {
         }
         _ => {}
     }
-    // On invalid usage, clap prints its message and exits with code 2.
-    let cli = command_line::Cli::parse();
+    let cli = help::parse_arguments();
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = match builder.worker_threads(threads).enable_all().build() {

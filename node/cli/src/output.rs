@@ -1,15 +1,15 @@
 //! Command output: tables, JSON for scripts, and colours on terminals only.
 
 use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
 
 use clap::ValueEnum;
-use comfy_table::{ContentArrangement, Table, presets};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use crate::client::decode;
-use crate::escape;
 use crate::exit::{Failure, Outcome};
+use crate::{escape, layout};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Format {
@@ -26,10 +26,32 @@ pub(crate) fn print_line(line: impl AsRef<str>) -> Outcome {
     writeln!(io::stdout().lock(), "{line}").map_err(|e| Failure::from_output_error(&e))
 }
 
-/// Prints a line to standard error, with control characters escaped.
-pub(crate) fn note(line: impl AsRef<str>) {
-    // A failure to write to standard error cannot be reported.
-    let _ = writeln!(io::stderr(), "{}", escape::lines(line.as_ref()));
+/// The width of a terminal. Lines to a pipe or a file are never broken.
+fn width_of(stream: impl AsFd) -> usize {
+    terminal_size::terminal_size_of(stream).map_or(usize::MAX, |(width, _)| width.0.into())
+}
+
+/// Prints prose after a label. On a terminal it is wrapped, and continues below its own beginning.
+pub(crate) fn print_wrapped(label: &str, text: &str) -> Outcome {
+    print_line(fit(
+        &Palette::stdout().escape(&format!("{label}{text}")),
+        io::stdout(),
+        layout::measure(label),
+    ))
+}
+
+fn fit(text: &str, stream: impl AsFd, indent: usize) -> String {
+    let width = width_of(stream);
+    Vec::from_iter(text.split('\n').flat_map(|line| layout::wrap(line, width, indent))).join("\n")
+}
+
+/// Prints to standard error, with control characters escaped. Indented lines are commands to copy, and are not wrapped.
+pub(crate) fn note(text: impl AsRef<str>) {
+    for line in escape::lines(text.as_ref()).split('\n') {
+        let line = if line.starts_with(' ') { line.to_owned() } else { fit(line, io::stderr(), 0) };
+        // A failure to write to standard error cannot be reported.
+        let _ = writeln!(io::stderr(), "{line}");
+    }
 }
 
 pub(crate) fn json(value: &Value) -> Outcome {
@@ -51,7 +73,9 @@ pub(crate) fn section(title: &str, colour: Colour, lines: &[String]) -> Outcome 
     if !lines.is_empty() {
         print_line(format!("\n{}", palette.paint(Colour::Bold, title)))?;
     }
-    lines.iter().try_for_each(|line| print_line(format!("  {}", palette.paint(colour, line))))
+    lines.iter().try_for_each(|line| {
+        print_line(fit(&format!("  {}", palette.paint(colour, line)), io::stdout(), 4))
+    })
 }
 
 /// Prints a table with two spaces between columns, like the docker CLI.
@@ -59,20 +83,14 @@ pub(crate) fn table(headers: &[&str], rows: &[Vec<String>]) -> Outcome {
     print_line(lines(headers, rows).join("\n"))
 }
 
-/// Renders a table as lines, starting with the header.
+/// Renders the header and each row of a table. On a narrow terminal, a row may have several lines.
 pub(crate) fn lines(headers: &[&str], rows: &[Vec<String>]) -> Vec<String> {
     let palette = Palette::stdout();
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    table.set_header(headers.to_vec());
-    for row in rows {
-        // Escape before widths are measured. A line break would look like another row.
-        table.add_row(row.iter().map(|cell| palette.escape(cell).replace('\n', "\\n")));
-    }
-    for column in table.column_iter_mut() {
-        column.set_padding((0, 2));
-    }
-    table.lines().map(|line| line.trim_end().to_owned()).collect()
+    // Escape before widths are measured. A line break would look like another row.
+    let escape = |cell: &String| palette.escape(cell).replace('\n', "\\n");
+    let mut all = vec![Vec::from_iter(headers.iter().map(|header| (*header).to_owned()))];
+    all.extend(rows.iter().map(|row| row.iter().map(escape).collect::<Vec<_>>()));
+    layout::table(&all, width_of(io::stdout()))
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use shoal_api::v1::{HostPlan, Move, Plan, ServicePlan, Spread};
 use shoal_model::units::format_size;
 
 use crate::exit::Outcome;
-use crate::output::{self, Colour, Palette, cores, print_line};
+use crate::output::{self, Colour, Palette, cores, print_wrapped};
 
 /// Maximum number of reasons shown for pending replicas. Further reasons are only counted.
 const MAX_REASONS: usize = 8;
@@ -17,8 +17,8 @@ const MOVE_HEADERS: &[&str] = &["SERVICE", "ACTION", "FROM", "TO", "SLOTS"];
 
 pub(crate) fn print(plan: Plan) -> Outcome {
     let colour = if plan.fully_placed { Colour::Green } else { Colour::Yellow };
-    print_line(format!("Assuming: {}", plan.assumptions))?;
-    print_line(Palette::stdout().paint(colour, &plan.summary))?;
+    print_wrapped("", &format!("Assuming: {}", plan.assumptions))?;
+    print_wrapped("", &Palette::stdout().paint(colour, &plan.summary))?;
     let headers = ["SERVICE", "RUNNING", "PER NODE", "PER ZONE", "REMARKS"];
     table("Services", &headers, plan.services.iter().map(service_row).collect())?;
     let [immediate, later] = move_rows(&plan);
@@ -28,17 +28,20 @@ pub(crate) fn print(plan: Plan) -> Outcome {
     table("Affected nodes", &headers, plan.hosts.iter().filter_map(host_row).collect())?;
     output::section("Pending", Colour::Yellow, &pending_lines(&plan))?;
     output::section("Note", Colour::Cyan, &plan.notes)?;
-    print_line(format!(
-        "\nBased on {}'s current view of the cluster. If the preferred host is slow, the next candidate takes over.",
-        plan.computed_by.name
-    ))
+    print_wrapped(
+        "",
+        &format!(
+            "\nBased on {}'s current view of the cluster. If the preferred host is slow, the next candidate takes over.",
+            plan.computed_by.name
+        ),
+    )
 }
 
 fn table(title: &str, headers: &[&str], rows: Vec<Vec<String>>) -> Outcome {
     if rows.is_empty() {
         return Ok(());
     }
-    print_line(format!("\n{}", Palette::stdout().paint(Colour::Bold, title)))?;
+    print_wrapped("", &format!("\n{}", Palette::stdout().paint(Colour::Bold, title)))?;
     output::table(headers, &rows)
 }
 

@@ -43,7 +43,7 @@ fn check(status: &Status) -> Outcome {
 fn print(status: Status) -> Outcome {
     let palette = Palette::stdout();
     for (title, line) in summary(&status) {
-        print_line(format!("{} {line}", palette.paint(Colour::Bold, &format!("{title:<9}"))))?;
+        output::print_wrapped(&palette.paint(Colour::Bold, &format!("{title:<9} ")), &line)?;
     }
     print_line("")?;
     // Without these columns, the table fits 80 characters while all members are healthy.
@@ -73,7 +73,10 @@ fn summary(status: &Status) -> [(&'static str, String); 5] {
     let Status { node, members, services, .. } = status;
     let count = |is_restricted: bool| {
         let all = members.iter().filter(|member| member.pool.is_some() == is_restricted);
-        let alive = all.clone().filter(|member| member.state == "alive").count();
+        let alive = all
+            .clone()
+            .filter(|member| matches!(member.state.as_str(), "alive" | "draining"))
+            .count();
         format!("{alive} of {}", all.count())
     };
     let has_pools = members.iter().any(|member| member.pool.is_some());

@@ -35,7 +35,7 @@ pub(crate) async fn run(client: &Client, command: TrustCommand) -> Outcome {
     let ca = client.get_as::<WhoAmI>("/shoal/v1/whoami").await?.ca;
     let missing = || {
         Failure::failed(
-            "this node has no CA: the first `shoal user add` creates it, on members only",
+            "this node has no CA: it is created with the first invitation or token of a user, on members only",
         )
     };
     print_line(ca.ok_or_else(missing)?.trim_end())

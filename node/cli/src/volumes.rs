@@ -1,8 +1,8 @@
 //! `shoal volume`: replicated volumes, their backups and their conflict copies.
 
-mod archive;
+pub(crate) mod archive;
 mod conflict_copies;
-mod progress;
+pub(crate) mod progress;
 
 use std::path::PathBuf;
 
@@ -15,6 +15,7 @@ use shoal_model::units::{format_size, parse_duration};
 
 use self::archive::restore_failure;
 use crate::age;
+use crate::backup::restore_volume::{self, VolumeRestoreFlags};
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
 use crate::output::{self, note, print_line};
@@ -65,6 +66,10 @@ pub(crate) enum VolumeCommand {
         #[arg(short, long)]
         quiet: bool,
     },
+    /// Replace the data of a volume and the rest of its group with a backup; the previous data is kept as conflict copies
+    ///
+    /// Scale the volume's services to 0 first, or pass --stop.
+    Restore(Box<VolumeRestoreFlags>),
     /// Make a conflict copy the volume's data; the previous data is kept as a conflict copy
     ///
     /// Scale the volume's services to 0 first.
@@ -118,6 +123,7 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
         VolumeCommand::Import { volume, file, node, quiet } => {
             archive::import(client, &volume, file.as_deref(), node.as_deref(), quiet).await
         }
+        VolumeCommand::Restore(flags) => Box::pin(restore_volume::run(client, &flags)).await,
         VolumeCommand::Promote { conflict_copy } => {
             conflict_copies::promote(client, &conflict_copy).await
         }
@@ -150,17 +156,31 @@ fn table(volumes: Vec<Volume>) -> Outcome {
     Ok(())
 }
 
+/// Shorter freezes appear only in the JSON output.
+const NOTABLE_FREEZE_MS: u64 = 100;
+
 fn row(volume: Volume) -> Vec<String> {
     let or_none = |text: String| if text.is_empty() { "none".to_owned() } else { text };
     let copy = |copy: StandbyCopy| {
         let verified = copy.verified_ms.map(|ms| age::format_duration((ms / 1_000) as i64));
         let verified = verified.map(|span| format!(", verified {span} ago")).unwrap_or_default();
-        format!("{}: {}{verified}", copy.host, copy.status.unwrap_or(copy.state))
+        let mismatches = match copy.mismatches {
+            0 => String::new(),
+            count => format!(", scrub mismatches: {count}"),
+        };
+        format!("{}: {}{verified}{mismatches}", copy.host, copy.status.unwrap_or(copy.state))
     };
     let mut copies = or_none(volume.copies.into_iter().map(copy).collect::<Vec<_>>().join("; "));
+    if volume.method.as_deref() == Some("snapshots") {
+        copies.push_str("; from snapshots");
+    }
+    let long_freeze = volume.freeze_ms.filter(|ms| *ms >= NOTABLE_FREEZE_MS);
+    copies.extend(long_freeze.map(|ms| format!("; last freeze {ms} ms")));
     copies.extend(volume.problem.map(|problem| format!("; writer: {problem}")));
     let services = or_none(volume.services.join(","));
-    vec![volume.name, volume.host, age::ago(&volume.since), size(volume.bytes), services, copies]
+    let mut used = size(volume.bytes);
+    used.extend(volume.size_bytes.map(|bytes| format!(" of {}", format_size(bytes))));
+    vec![volume.name, volume.host, age::ago(&volume.since), used, services, copies]
 }
 
 fn size(bytes: Option<u64>) -> String {

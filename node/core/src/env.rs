@@ -7,7 +7,8 @@ use membership::id::{CellId, ClusterId, NodeId};
 use membership::message::Message;
 use membership::time::{Instant, Now};
 use rand_chacha::ChaCha8Rng;
-use shoal_model::io::{Effect, Notice};
+use shoal_model::io::event::Event;
+use shoal_model::io::{CommandId, Effect, Notice};
 use shoal_model::settings::Settings;
 
 use crate::agenda::Agenda;
@@ -38,6 +39,15 @@ impl Env {
     pub(crate) fn send(&mut self, to: NodeId, message: Message) {
         let message = self.view.filter_sent(to, message);
         self.out.extend(message.map(|message| Effect::Send { to, message }));
+    }
+
+    /// Adds an event to the history, with the namespace of its subject unless that is a host.
+    pub(crate) fn record(&mut self, mut event: Event, command: Option<CommandId>) {
+        if event.service.is_some() || event.node.is_none() {
+            let owner = self.view.access().namespaces.owner(&event.subject);
+            event.namespace = owner.map(|namespace| namespace.name.clone());
+        }
+        self.out.push(Effect::Event { event: Box::new(event), command });
     }
 
     pub(crate) fn warn(&mut self, text: String) {

@@ -17,6 +17,7 @@
 //! | [`hosts`] | host provisioning and deprovisioning |
 //! | `slots` | claiming, replacing and releasing slots |
 //! | `volumes` | volume writers, standby copies and leases |
+//! | [`backups`] | which host takes which backup when |
 //! | [`certificates`] | ACME certificate ordering and renewal |
 //! | [`network`] | this host's desired network config |
 //! | [`traffic`] | a canary's error rates, and scaling to zero |
@@ -31,6 +32,7 @@
 //! | `agenda` | queue of services to reconcile |
 
 pub(crate) mod agenda;
+pub mod backups;
 pub mod certificates;
 pub(crate) mod commands;
 pub mod desired;
@@ -51,8 +53,10 @@ pub mod view;
 pub(crate) mod volumes;
 pub mod what_if;
 
+pub use commands::holds::{RestorePlan, hold_for_restore};
 pub use commands::join_policy::join_policy_of;
 pub use commands::restore::restored_records;
+pub use commands::restore_progress::RestoreProgress;
 pub use desired::completions::recorded_completions;
 pub use desired::derived::released_template;
 pub use node::{Node, NodeInit, cohort};

@@ -9,6 +9,7 @@ mod changes;
 pub mod cohort;
 mod drain_turns;
 mod engine;
+mod events;
 mod members;
 mod messages;
 
@@ -28,6 +29,7 @@ use shoal_model::io::{Effect, Input};
 use shoal_model::settings::Settings;
 
 use crate::agenda::Agenda;
+use crate::backups::BackupScheduler;
 use crate::certificates::CertificateState;
 use crate::commands::drafter::Drafter;
 use crate::commands::{CommandState, Executor};
@@ -87,6 +89,7 @@ pub struct Node {
     drain_reporter: DrainReporter,
     pub(crate) provisioning: ProvisionerState,
     pub(crate) volumes: Volumes,
+    backups: BackupScheduler,
     /// The members that have refused this node as removed since they were last connected.
     refused_by: BTreeSet<NodeId>,
     timers: Timers,
@@ -169,6 +172,7 @@ impl Node {
             drain_reporter: DrainReporter::default(),
             provisioning: ProvisionerState::default(),
             volumes: Volumes::at_start(),
+            backups: BackupScheduler::default(),
             refused_by: BTreeSet::new(),
             env,
         }
@@ -324,6 +328,7 @@ impl Node {
             .chain(self.drain_reporter.next_wake())
             .chain(self.provisioning.next_wake())
             .chain(self.volumes.next_wake())
+            .chain(self.backups.next_wake())
             .min()
             .unwrap_or(pass_due)
             .max(pass_due)
@@ -374,6 +379,7 @@ impl Node {
         self.networking.emit_config(&mut self.env, &self.tasks, now);
         self.drain_reporter.advance(&mut self.env, &self.peers, self.networking.config(), now.at);
         self.issuing.advance(&mut self.env, &self.peers, &mut self.store, now);
+        self.backups.advance(&mut self.env, &self.peers, &mut self.store, now);
         self.volume_reconciler().advance_leases(now);
         self.volumes.set_clone(self.peers.is_clone(&self.env, now.at));
         self.volumes.advance(&mut self.env, &self.tasks, &self.store);
@@ -387,6 +393,8 @@ impl Node {
             return;
         }
         for id in self.env.view.take_updated_services() {
+            // A standby does not reconcile the service, but its assignment has the volumes' settings.
+            self.volumes.note_change();
             self.env.view.review_plan(id);
             if self.is_relevant(id) {
                 self.env.agenda.mark_dirty([id]);
@@ -504,6 +512,7 @@ impl Node {
             networking: &mut self.networking,
             volumes: &mut self.volumes,
             provisioning: &mut self.provisioning,
+            backups: &mut self.backups,
             commands: &mut self.commands,
         }
     }

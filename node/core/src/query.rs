@@ -1,10 +1,16 @@
 //! Read-only queries: copies of the node's state in Docker's terms, made on demand.
 
+mod alerts;
+mod backups;
 mod components;
+pub mod deploy;
 pub mod documents;
 mod images;
+pub mod incidents;
 pub mod networks;
+mod notifications;
 pub mod outages;
+pub mod preview;
 mod sharing;
 mod spec_warnings;
 pub mod tasks;
@@ -18,7 +24,9 @@ use membership::member::Health;
 use membership::record::{Digest, Kind};
 use membership::time::Wall;
 use serde_json::Value;
-use shoal_model::io::answers::{ConflictInfo, JobInfo, MemberInfo, ServiceInfo, UpdateStatus};
+use shoal_model::io::answers::{
+    ConflictInfo, JobInfo, JobState, MemberInfo, ServiceInfo, UpdateStatus,
+};
 use shoal_model::slot::{Phase, SlotId, TaskState};
 use shoal_model::spec::Mode;
 use shoal_model::spec::json::{LazySpec, name_of};
@@ -117,10 +125,27 @@ impl Node {
                 executed: job.executed,
                 is_idle: job.is_idle,
                 next: job.schedule.as_ref().and_then(|schedule| schedule.next),
+                state: self.job_state(service),
+                last_success: self.env.view.last_success(service),
             }),
             gaps: service.active().map(|spec| spec.gaps.clone()).unwrap_or_default(),
             shadowed_by: service.shadowed_by,
             published: service.spec.as_ref().map_or(Vec::new(), |s| s.ingress_ports.clone()),
+        }
+    }
+
+    fn job_state(&self, service: &Service) -> JobState {
+        let view = &self.env.view;
+        if !service.ended().failed.is_empty() {
+            JobState::Failed
+        } else if view.has_succeeded(service) {
+            JobState::Succeeded
+        } else if self.tasks.is_retrying(view, service) {
+            JobState::Retrying
+        } else if view.is_executing(service) {
+            JobState::Running
+        } else {
+            JobState::Waiting
         }
     }
 
@@ -183,6 +208,12 @@ impl Node {
     /// Warnings about volumes and members that last for as long as their cause does.
     pub fn active_warnings(&self) -> Vec<String> {
         self.env.view.persistent_warnings()
+    }
+
+    /// Whether another member has this address, or had it when it left or was removed.
+    pub fn is_known_address(&self, addr: std::net::SocketAddr) -> bool {
+        let mut members = self.env.view.members().iter();
+        members.any(|(id, member)| id != self.env.me && member.addr() == Some(addr))
     }
 
     /// Lists all members except removed ones.

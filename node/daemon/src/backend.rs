@@ -9,14 +9,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 use gossip::{CallError, GossipHandle, Session, Stats, Token};
 use membership::id::{NetworkId, NodeId, TaskId};
+use membership::wire;
 use shoal_api::audit::AuditLog;
 use shoal_api::backend::{
     Backend, Handles, HostReport, LogOptions, LogStream, LogsUnavailable, ProcessStatus,
 };
+use shoal_api::history::EventHistory;
 use shoal_api::v1::Check;
 use shoal_core::Node;
 use shoal_core::network::kernel::wireguard::OverlayTransport;
 use shoal_engine::DockerClient;
+use shoal_handle::peer_request::ArchiveRequest;
 use shoal_handle::{CoreHandle, node_stopping, send_command};
 use shoal_images::{Images, RemoteImage};
 use shoal_metrics::{Gauges, HostLoad, ServiceHour};
@@ -26,6 +29,7 @@ use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{Command, CommandError, CommandErrorKind};
 use shoal_network::DriverStatus;
 use shoal_runtime::Runtime;
+use shoal_runtime::archive::{EndedTask, SavedLog};
 use shoal_secrets::vault::Vault;
 use shoal_store::backup::ClusterState;
 use shoal_system::clock::wall_now;
@@ -35,11 +39,13 @@ use shoal_volumes::admin::VolumeAdmin;
 use shoal_volumes::{HostVolumes, SharedStatus};
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use super::core_loop::Restart;
 use super::host_report::Reporter;
 use super::local_status::LocalStatus;
 use super::path_checks::PathChecks;
+use super::saved_logs::{self, SavedLogs};
 use super::switch::{ClusterJoiner, Destination};
 
 /// How long a node that is about to join another cluster may take to become idle: to persist pending changes and stop
@@ -52,6 +58,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 pub struct LocalNode {
     pub(super) core: CoreHandle,
     pub(super) restarts: mpsc::Sender<Restart>,
+    /// Cancelled when this node's API stops accepting connections.
+    pub(super) api_stop: CancellationToken,
     pub(super) notices: broadcast::Sender<Notice>,
     pub(super) runtime: Arc<dyn Runtime>,
     pub(super) gossip: GossipHandle,
@@ -60,6 +68,8 @@ pub struct LocalNode {
     pub(super) pool: Option<String>,
     pub(super) access: watch::Receiver<Arc<Access>>,
     pub(super) audit: AuditLog,
+    pub(super) history: EventHistory,
+    pub(super) saved_logs: SavedLogs,
     pub(super) lock_problem: Arc<Mutex<Option<String>>>,
     pub(super) engine: Option<DockerClient>,
     pub(super) vault: Arc<Vault>,
@@ -81,6 +91,7 @@ impl LocalNode {
     pub(super) fn reporter(&self) -> Reporter {
         Reporter {
             audit: self.audit.clone(),
+            history: self.history.clone(),
             lock_problem: Arc::clone(&self.lock_problem),
             volume_admin: self.volume_admin.clone(),
             images: self.images.clone(),
@@ -114,6 +125,11 @@ impl LocalNode {
                 Err(error) if error.kind == CommandErrorKind::Busy && Instant::now() < until => {
                     sleep(RETRY_INTERVAL).await;
                 }
+                Ok(()) if destination.is_some() => {
+                    // The client's next request must wait for the restarted node, rather than be cut off by this one.
+                    self.api_stop.cancelled().await;
+                    return Ok(());
+                }
                 response => return response,
             }
         }
@@ -130,6 +146,7 @@ impl Backend for LocalNode {
             notices: self.notices.clone(),
             vault: Arc::clone(&self.vault),
             audit: Some(self.audit.clone()),
+            history: self.history.clone(),
             gauges: self.gauges.clone(),
             engine: self.engine.clone(),
             images: self.images.clone(),
@@ -164,7 +181,9 @@ impl Backend for LocalNode {
         if self.joiner.is_bound() {
             return self.core.command(Command::Leave).await.map(drop);
         }
-        send_command(&self.restarts, Restart::LeaveAndStay).await.map(drop)
+        send_command(&self.restarts, Restart::LeaveAndStay).await?;
+        self.api_stop.cancelled().await;
+        Ok(())
     }
 
     async fn join(
@@ -212,6 +231,19 @@ impl Backend for LocalNode {
             return Ok(self.runtime.logs(task, options));
         }
         super::peer_rpc::open(&self.gossip, node, task, options).await
+    }
+
+    async fn ended_tasks(&self, node: NodeId, service: &str) -> Option<Vec<EndedTask>> {
+        let request = ArchiveRequest::List { service: service.to_owned() };
+        saved_logs::call(self, node, request)
+            .await?
+            .iter()
+            .map(|frame| wire::decode(frame).ok())
+            .collect()
+    }
+
+    async fn saved_log(&self, node: NodeId, task: TaskId) -> Option<SavedLog> {
+        wire::decode(&saved_logs::call(self, node, ArchiveRequest::Read(task)).await?.concat()).ok()
     }
 
     async fn open_session(&self, node: NodeId) -> Result<Session, CallError> {

@@ -10,12 +10,14 @@ use gossip::{DialError, GossipEvent, GossipHandle};
 use membership::id::Incarnation;
 use membership::time::Wall;
 use shoal_api::audit::AuditLog;
+use shoal_api::history::EventHistory;
 use shoal_core::Node;
 use shoal_core::query::Revision;
 use shoal_handle::{ReplySender, Request};
 use shoal_images::Images;
 use shoal_metrics::{Gauges, HostLoad, QueueLengths};
 use shoal_model::access::Access;
+use shoal_model::io::backups::BackupJob;
 use shoal_model::io::certificates::Certificates;
 use shoal_model::io::command::{Command, CommandError, Reply};
 use shoal_model::io::hosts::{CapacityReport, HostLists};
@@ -34,6 +36,7 @@ use tracing::{debug, error, info, warn};
 use super::ExitReason;
 use super::join_secrets::JoinSecrets;
 use super::local_status::LocalStatus;
+use super::saved_logs::SavedLogs;
 use super::switch::{Destination, LoopExit};
 
 /// Retry interval after a new incarnation could not be stored.
@@ -67,6 +70,8 @@ pub(crate) struct DesiredState {
     pub(crate) network: watch::Sender<Arc<DesiredNetworkConfig>>,
     /// The certificates for serving HTTPS, and the pending ACME action.
     pub(crate) certificates: watch::Sender<Arc<Certificates>>,
+    /// The backup that this host should take.
+    pub(crate) backup: watch::Sender<Option<Arc<BackupJob>>>,
     /// The desired hosts, if this node is the provisioner.
     pub(crate) hosts: watch::Sender<Option<Arc<HostLists>>>,
     /// This node's assignments for replicated volumes.
@@ -99,6 +104,8 @@ pub(crate) struct CoreLoop {
     pub(crate) gauges: Gauges,
     pub(super) reporter: super::host_report::Reporter,
     pub(super) audit: AuditLog,
+    pub(super) history: EventHistory,
+    pub(super) saved_logs: SavedLogs,
     pub(super) join_secrets: JoinSecrets,
     /// The tokio runtime for container work, which must not run on this thread.
     pub(crate) work: Handle,
@@ -109,6 +116,8 @@ pub(crate) struct CoreLoop {
 struct LoopState {
     replies: BTreeMap<CommandId, oneshot::Sender<Result<Reply, CommandError>>>,
     next_command: u64,
+    /// The users who sent the commands that have no reply yet.
+    authors: BTreeMap<CommandId, String>,
     to_loop: mpsc::Sender<Completion>,
     exit: Option<LoopExit>,
     /// The loop's result once the node has left the cluster.
@@ -124,6 +133,7 @@ impl CoreLoop {
         let mut state = LoopState {
             replies: BTreeMap::new(),
             next_command: 0,
+            authors: BTreeMap::new(),
             to_loop,
             exit: None,
             when_left: LoopExit::Exit(ExitReason::Left),
@@ -232,28 +242,16 @@ impl CoreLoop {
                     hour,
                     &self.volume_status,
                     &self.audit,
+                    &self.history,
+                    &self.saved_logs,
                     from,
                     &request,
                     status,
                 );
                 return None;
             }
-            // A seed that is down does not matter to a node that has joined, and is reported as a member.
-            GossipEvent::SeedFailed { error: DialError::Unreachable { addr }, .. }
-                if self
-                    .node
-                    .members()
-                    .iter()
-                    .any(|member| !member.is_me && member.addr == addr.to_string()) =>
-            {
-                return None;
-            }
             GossipEvent::SeedFailed { seed, error } => {
-                let text = format!("cannot join at {seed}: {error}; retrying indefinitely");
-                self.notice(Notice::Problems {
-                    about: format!("joining at {seed}"),
-                    texts: vec![text],
-                });
+                self.report_seed_failure(&seed, &error);
                 return None;
             }
             GossipEvent::SeedJoined { seed, peer } => {
@@ -276,6 +274,23 @@ impl CoreLoop {
             }
         };
         Some(input)
+    }
+
+    fn report_seed_failure(&self, seed: &str, error: &DialError) {
+        let about = format!("joining at {seed}");
+        // A seed that is down is reported as a member, and one that was removed no longer matters.
+        if let DialError::Unreachable { addr } = error
+            && self.node.is_known_address(*addr)
+        {
+            let cleared = Notice::Problems { about, texts: Vec::new() };
+            let mut status = self.local_status.lock().unwrap_or_else(PoisonError::into_inner);
+            status.record(&cleared, self.clocks.now().wall);
+            return;
+        }
+        let text = format!(
+            "cannot join at {seed}: {error}; retrying indefinitely. If that host has been replaced, update this node's setting `join` and restart shoal"
+        );
+        self.notice(Notice::Problems { about, texts: vec![text] });
     }
 
     /// Handles waiting reports together, so that a node that is behind does not announce a task that has already exited.
@@ -326,11 +341,11 @@ impl CoreLoop {
         match request {
             Request::Read(read) => read(&self.node),
             Request::Runtime(event) => self.feed(Input::Runtime(event), state),
-            Request::Command(command, reply) => {
+            Request::Command(command, author, reply) => {
                 if command == Command::Leave {
                     state.when_left = LoopExit::Exit(ExitReason::Left);
                 }
-                self.command(command, reply, state);
+                self.command(command, author, reply, state);
             }
         }
     }
@@ -348,16 +363,23 @@ impl CoreLoop {
             }
             Restart::LeaveAndStay(reply) => {
                 state.when_left = LoopExit::Alone;
-                self.command(Command::Leave, reply, state);
+                self.command(Command::Leave, None, reply, state);
             }
         }
     }
 
-    fn command(&mut self, command: Command, reply: ReplySender, state: &mut LoopState) {
+    fn command(
+        &mut self,
+        command: Command,
+        author: Option<String>,
+        reply: ReplySender,
+        state: &mut LoopState,
+    ) {
         state.next_command += 1;
         let id = CommandId(state.next_command);
         state.replies.retain(|_, reply| !reply.is_closed());
         state.replies.insert(id, reply);
+        state.authors.extend(author.map(|author| (id, author)));
         self.feed(Input::Command { id, command }, state);
     }
 
@@ -433,6 +455,7 @@ impl CoreLoop {
                     self.runtime.act(id, action);
                 }
                 Effect::Reply { id, result } => {
+                    state.authors.remove(&id);
                     if let Some(reply) = state.replies.remove(&id) {
                         let _ = reply.send(result);
                     }
@@ -456,6 +479,7 @@ impl CoreLoop {
                 Effect::ListBusyReplicas => {
                     drop(state.to_loop.try_send(Completion::ListBusyReplicas))
                 }
+                Effect::Backup(job) => drop(self.desired.backup.send_replace(job)),
                 Effect::Hosts(lists) => drop(self.desired.hosts.send_replace(lists)),
                 Effect::Volumes(assignments) => {
                     drop(self.desired.volumes.send_replace(assignments))
@@ -473,6 +497,11 @@ impl CoreLoop {
                     });
                 }
                 Effect::Notice(notice) => self.notice(notice),
+                Effect::Event { mut event, command } => {
+                    event.author = command.and_then(|id| state.authors.get(&id).cloned());
+                    self.saved_logs.note(&event);
+                    self.history.record(*event);
+                }
                 Effect::Exit => {
                     let left = LoopExit::Exit(ExitReason::Left);
                     state.exit = Some(std::mem::replace(&mut state.when_left, left));
@@ -509,6 +538,7 @@ fn log(notice: &Notice) {
         }
         Notice::Host { name, change, reason } => info!(%name, ?change, %reason, "host"),
         Notice::Conflict { text } | Notice::Warning { text } => warn!("{text}"),
+        Notice::WarningWithdrawn { text } => info!("no longer applies: {text}"),
         Notice::Problems { about, texts } if texts.is_empty() => info!("{about}: resolved"),
         Notice::Problems { texts, .. } => texts.iter().for_each(|text| warn!("{text}")),
         Notice::FailoverSuspended { on, reason, at_most } => {

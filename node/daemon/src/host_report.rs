@@ -1,5 +1,6 @@
 //! The problems that only a host itself can see, for `shoal status` on any node: frozen containers, full disks, its own warnings.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -10,8 +11,9 @@ use nix::sys::statvfs::statvfs;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_api::audit::AuditLog;
+use shoal_api::history::EventHistory;
 use shoal_engine::DockerClient;
-use shoal_handle::status::{HostReport, UnprotectedImage};
+use shoal_handle::status::{DiskUsage, HostReport, UnprotectedImage};
 use shoal_images::Images;
 use shoal_model::units::format_size;
 use shoal_network::DriverStatus;
@@ -41,12 +43,23 @@ impl Versioned for ImageReport {
     const LIMIT: usize = gossip::calls::MAX_FRAME_BYTES;
 }
 
+/// The frame that follows an [`ImageReport`].
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct DiskReport(pub(super) Vec<DiskUsage>);
+
+impl Versioned for DiskReport {
+    const TAG: u8 = b'U';
+    const VERSION: u8 = 1;
+    const LIMIT: usize = gossip::calls::MAX_FRAME_BYTES;
+}
+
 /// Builds this host's report.
 #[derive(Clone, Debug)]
 pub(super) struct Reporter {
     pub(super) engine: Option<DockerClient>,
     pub(super) images: Option<Arc<Images>>,
     pub(super) audit: AuditLog,
+    pub(super) history: EventHistory,
     pub(super) lock_problem: Arc<Mutex<Option<String>>>,
     pub(super) volume_admin: Option<Arc<VolumeAdmin>>,
     pub(super) local_status: Arc<Mutex<LocalStatus>>,
@@ -62,26 +75,34 @@ impl Reporter {
         let directories = [Some(data_dir), engine_root].into_iter().flatten();
         // A hung file system must not block a runtime thread.
         let disks = tokio::task::spawn_blocking(|| {
-            directories.filter_map(|directory| low_disk(&directory)).collect()
+            let mut distinct = Vec::from_iter(directories.clone());
+            distinct
+                .dedup_by_key(|directory| directory.metadata().ok().map(|metadata| metadata.dev()));
+            let low: Vec<_> = distinct.iter().filter_map(|directory| low_disk(directory)).collect();
+            (low, directories.filter_map(|directory| measure_disk(&directory)).collect())
         });
         let disks = tokio::time::timeout(DISK_TIMEOUT, disks).await.ok().and_then(Result::ok);
-        let disks = disks.unwrap_or_else(|| {
-            vec![format!("a disk did not report its free space within {DISK_TIMEOUT:?}")]
+        let (disks, disk_usage) = disks.unwrap_or_else(|| {
+            (
+                vec![format!("a disk did not report its free space within {DISK_TIMEOUT:?}")],
+                Vec::new(),
+            )
         });
         let mut warnings: Vec<String> = self.local_status().warnings.persistent().collect();
         warnings.extend(self.driver_warnings());
         warnings.truncate(MAX_ENTRIES);
         let images =
             self.images.iter().flat_map(|images| images.unprotected()).take(MAX_ENTRIES).collect();
-        HostReport { frozen, disks, warnings, images }
+        HostReport { frozen, disks, warnings, images, disk_usage }
     }
 
     /// The warnings that components outside the core keep themselves.
     pub(super) fn driver_warnings(&self) -> Vec<String> {
         let mut warnings = self.networks.borrow().warnings.to_vec();
-        warnings.extend(self.audit.warning());
+        warnings.extend(self.audit.journal.warning());
+        warnings.extend(self.history.journal.warning());
         warnings.extend(locked(&self.lock_problem).clone());
-        warnings.extend(self.volume_admin.as_ref().and_then(|admin| admin.warning()));
+        warnings.extend(self.volume_admin.iter().flat_map(|admin| admin.warnings()));
         warnings.extend(supervisor::panic_warning());
         warnings
     }
@@ -116,6 +137,16 @@ pub(super) fn low_disk(directory: &Path) -> Option<String> {
     Some(format!("the disk of {} has {shortage}", directory.display()))
 }
 
+fn measure_disk(directory: &Path) -> Option<DiskUsage> {
+    let disk = statvfs(directory).ok()?;
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+    Some(DiskUsage {
+        path: directory.display().to_string(),
+        used_bytes: bytes(disk.blocks().saturating_sub(disk.blocks_free())),
+        free_bytes: bytes(disk.blocks_available()),
+    })
+}
+
 /// Both pairs are (free, total). File systems without a fixed number of inodes report a total of 0.
 fn shortage(bytes: (u64, u64), inodes: (u64, u64)) -> Option<String> {
     let is_low = |(free, total): (u64, u64), low: u64| free < (total / 20).min(low);
@@ -145,6 +176,8 @@ mod tests {
         let images =
             ImageReport(vec![UnprotectedImage { service: "a".into(), reason: "b".into() }]);
         assert_eq!(membership::wire::encode(&images).unwrap(), b"J\x01\x01\x01a\x01b");
+        let disks = DiskReport(vec![DiskUsage { path: "/".into(), used_bytes: 2, free_bytes: 3 }]);
+        assert_eq!(membership::wire::encode(&disks).unwrap(), b"U\x01\x01\x01/\x02\x03");
         assert_eq!(membership::wire::encode(&report).unwrap(), b"P\x01\x01\x01a\x01b\x01\x01c\x00");
     }
 }

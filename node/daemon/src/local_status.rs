@@ -73,6 +73,7 @@ impl WarningLog {
                     self.recent.pop_front();
                 }
             }
+            Notice::WarningWithdrawn { text } => self.recent.retain(|(_, known)| known != text),
             Notice::Problems { about, texts } if texts.is_empty() => {
                 self.persistent.remove(about);
             }
@@ -90,13 +91,27 @@ impl WarningLog {
     pub(super) fn at(&self, wall: Wall) -> impl Iterator<Item = String> + '_ {
         let is_recent = move |at: Wall| wall.since(at) < WARNING_TTL;
         let recent = self.recent.iter().filter(move |(at, _)| is_recent(*at));
-        self.persistent().chain(recent.map(|(_, text)| text.clone()))
+        // Without its age, an event would read as the current state.
+        self.persistent().chain(recent.map(move |(at, text)| match wall.since(*at).0 / 60_000 {
+            0 => text.clone(),
+            minutes => format!("{text} (reported {minutes} min ago)"),
+        }))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_warning_shows_its_age_until_it_is_withdrawn() {
+        let mut log = WarningLog::default();
+        for text in ["a", "b"] {
+            log.record(&Notice::Warning { text: text.to_owned() }, Wall(0));
+        }
+        log.record(&Notice::WarningWithdrawn { text: "a".to_owned() }, Wall(0));
+        assert_eq!(Vec::from_iter(log.at(Wall(150_000))), ["b (reported 2 min ago)"]);
+    }
 
     #[test]
     fn problems_persist_until_resolved_and_warnings_expire() {

@@ -7,6 +7,8 @@ use membership::id::{NodeId, TaskId};
 use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
 use shoal_api::audit::AuditLog;
+use shoal_api::history::EventHistory;
+use shoal_api::journal::Journal;
 use shoal_engine::logs::{LogFrame, LogOptions, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 use shoal_handle::peer_request::PeerRequest;
 use shoal_handle::status::HostReport;
@@ -18,7 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-use super::host_report::ImageReport;
+use super::host_report::{DiskReport, ImageReport};
+use super::saved_logs::SavedLogs;
 
 /// Timeout for a peer's response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -57,6 +60,9 @@ pub(super) async fn volumes(gossip: &GossipHandle, node: NodeId) -> Option<HostV
     let mut volumes: HostVolumes = wire::decode(&bytes).ok()?;
     if let Ok(Some(Ok(details))) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await {
         volumes.add_details(wire::decode(&details).unwrap_or_default());
+        if let Ok(Some(Ok(rounds))) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await {
+            volumes.add_rounds(&wire::decode(&rounds).unwrap_or_default());
+        }
     }
     Some(volumes)
 }
@@ -68,6 +74,9 @@ pub(super) async fn report(gossip: &GossipHandle, node: NodeId) -> Option<HostRe
     let mut report: HostReport = wire::decode(&bytes).ok()?;
     if let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()? {
         report.images = wire::decode::<ImageReport>(&frame.ok()?).ok()?.0;
+        if let Some(frame) = tokio::time::timeout(RESPONSE_TIMEOUT, reader.next()).await.ok()? {
+            report.disk_usage = wire::decode::<DiskReport>(&frame.ok()?).ok()?.0;
+        }
     }
     Some(report)
 }
@@ -96,17 +105,16 @@ pub(super) async fn open(
     let reader = gossip
         .call(node, &request)
         .await
-        .map_err(|e| LogsUnavailable(format!("cannot request the log from node {node}: {e}")))?;
-    Ok(Box::pin(futures_util::stream::unfold(Some(reader), move |reader| read(reader, node))))
+        .map_err(|e| LogsUnavailable(format!("cannot request the log: {e}")))?;
+    Ok(Box::pin(futures_util::stream::unfold(Some(reader), read)))
 }
 
 async fn read(
     reader: Option<CallReader>,
-    node: NodeId,
 ) -> Option<(Result<LogFrame, LogsUnavailable>, Option<CallReader>)> {
     let mut reader = reader?;
     let broken = |error: &dyn std::fmt::Display| {
-        Err(LogsUnavailable(format!("the log from node {node} was interrupted: {error}")))
+        Err(LogsUnavailable(format!("the log was interrupted: {error}")))
     };
     Some(match reader.next().await? {
         Ok(bytes) => match wire::decode::<LogResponse>(&bytes) {
@@ -131,6 +139,8 @@ pub(super) fn serve<
     hour: &Arc<UsageHistory>,
     volumes: &SharedStatus,
     audit: &AuditLog,
+    history: &EventHistory,
+    saved_logs: &SavedLogs,
     from: NodeId,
     request: &[u8],
     mut writer: CallWriter,
@@ -160,7 +170,11 @@ pub(super) fn serve<
             let report = report();
             tokio::spawn(async move {
                 let report = report.await;
-                let frames = [wire::encode(&report), wire::encode(&ImageReport(report.images))];
+                let frames = [
+                    wire::encode(&report),
+                    wire::encode(&ImageReport(report.images)),
+                    wire::encode(&DiskReport(report.disk_usage)),
+                ];
                 for frame in frames.into_iter().map_while(Result::ok) {
                     let _ = writer.send(&frame).await;
                 }
@@ -179,7 +193,11 @@ pub(super) fn serve<
         Ok(PeerRequest::Volumes) => {
             let volumes = volumes.all();
             tokio::spawn(async move {
-                for frame in [wire::encode(&volumes), wire::encode(&volumes.details())] {
+                for frame in [
+                    wire::encode(&volumes),
+                    wire::encode(&volumes.details()),
+                    wire::encode(&volumes.rounds()),
+                ] {
                     let Ok(frame) = frame else { return };
                     let _ = writer.send(&frame).await;
                 }
@@ -187,14 +205,10 @@ pub(super) fn serve<
             return;
         }
         Ok(PeerRequest::Audit { lines, sync }) => {
-            let audit = audit.clone();
-            tokio::spawn(async move {
-                if audit.store(lines, sync).await {
-                    let _ = writer.send(&[]).await;
-                }
-            });
-            return;
+            return store(&audit.journal, lines, sync, writer);
         }
+        Ok(PeerRequest::Archive(request)) => return saved_logs.serve(request, from, writer),
+        Ok(PeerRequest::Events { lines }) => return store(&history.journal, lines, false, writer),
         Err(error) => {
             debug!(%from, %error, "cannot decode a peer request");
             return;
@@ -212,6 +226,16 @@ pub(super) fn serve<
             if writer.send(&bytes).await.is_err() {
                 return;
             }
+        }
+    });
+}
+
+/// Appends a peer's lines, and confirms them with an empty frame.
+fn store(journal: &Journal, lines: Vec<String>, sync: bool, mut writer: CallWriter) {
+    let journal = journal.clone();
+    tokio::spawn(async move {
+        if journal.store(lines, sync).await {
+            let _ = writer.send(&[]).await;
         }
     });
 }

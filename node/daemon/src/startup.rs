@@ -7,12 +7,15 @@ use std::time::Duration;
 use gossip::GossipHandle;
 use membership::id::CellId;
 use shoal_api::audit::AuditLog;
+use shoal_api::history::EventHistory;
+use shoal_api::journal;
 use shoal_api::listen::{ApiSocket, Listeners};
 use shoal_api::tls::TlsListener;
 use shoal_core::{Node, NodeInit};
 use shoal_handle::CoreHandle;
 use shoal_metrics::Gauges;
 use shoal_network::http::{AcmeCertificates, HttpIngress};
+use shoal_runtime::archive::LogArchive;
 use shoal_runtime::docker::{DockerRuntime, NetworkWatch};
 use shoal_runtime::process::ProcessRuntime;
 use shoal_runtime::{HostError, Layout, MemoryFiles, Report, Runtime};
@@ -25,6 +28,7 @@ use tokio::sync::{broadcast, mpsc};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
+use zeroize::Zeroizing;
 
 use super::core_loop::{CoreLoop, DesiredState};
 use super::core_thread::CoreThread;
@@ -33,9 +37,10 @@ use super::local_status::LocalStatus;
 use super::networking::{self, NetworkDriverHandle};
 use super::pools::PoolKeys;
 use super::profile::{core_settings, host_info, member_profile};
+use super::saved_logs::{self, SavedLogs};
 use super::supervisor::Supervisor;
 use super::switch::{ClusterJoiner, LoopExit};
-use super::{Daemon, ExitReason, LocalNode, RunError, enrol, workers};
+use super::{Daemon, ExitReason, LocalNode, RunError, enrol, history, workers};
 
 /// Number of notices that a slow subscriber may lag before it loses the oldest.
 const NOTICE_QUEUE: usize = 1024;
@@ -52,6 +57,7 @@ pub(super) struct RunningNode {
     network_driver: Option<NetworkDriverHandle>,
     anchor: Anchor,
     workers: Supervisor,
+    history: EventHistory,
     gossip: GossipHandle,
     _core_thread: CoreThread,
     runtime: Arc<dyn Runtime>,
@@ -112,6 +118,20 @@ impl RunningNode {
 
         desired.access.send_replace(Arc::clone(node.access()));
         let (audit, audit_lines) = AuditLog::start(&settings.data_dir, &settings.name);
+        let history_dir = history::directory(&settings.data_dir, owner.cluster);
+        let (history, event_lines) =
+            EventHistory::start(history_dir.join("events"), &settings.name);
+        history.record(history::start_event(&settings.name));
+        let (log_key, access) = (Zeroizing::new(key.derive("logs")), desired.access.subscribe());
+        let archive = LogArchive::new(
+            history_dir.join("logs"),
+            owner.node,
+            &log_key,
+            access,
+            problems.clone(),
+        );
+        runtime.set_archive(Arc::clone(&archive));
+        let (saved_logs, exited) = SavedLogs::new(archive);
 
         let (networks, network_driver) = networking::start(
             settings,
@@ -136,6 +156,7 @@ impl RunningNode {
         let mut local = LocalNode {
             core,
             restarts: restart_sender,
+            api_stop: stop.child_token(),
             notices: broadcast::Sender::new(NOTICE_QUEUE),
             runtime: Arc::clone(&runtime),
             gossip: gossip.clone(),
@@ -144,6 +165,8 @@ impl RunningNode {
             pool,
             access: desired.access.subscribe(),
             audit,
+            history,
+            saved_logs,
             lock_problem: Arc::default(),
             gauges: Gauges::new(engine.clone(), http.requests()),
             engine,
@@ -156,8 +179,14 @@ impl RunningNode {
             volume_admin: None,
         };
         let anchor = Anchor::new(docker.clone(), owner);
-        let workers =
+        let mut workers =
             workers::spawn(daemon, &mut local, &desired, &anchor, fence, incarnation, audit_lines);
+        let (events, core) = (local.history.journal.clone(), local.core.clone());
+        workers.spawn(
+            "event replication",
+            journal::replicate(events, event_lines, core, gossip.clone()),
+        );
+        workers.spawn("log saving", saved_logs::run(local.clone(), exited));
 
         let core_loop = CoreLoop {
             node,
@@ -178,17 +207,20 @@ impl RunningNode {
             gauges: local.gauges.clone(),
             reporter: local.reporter(),
             audit: local.audit.clone(),
+            history: local.history.clone(),
+            saved_logs: local.saved_logs.clone(),
             join_secrets,
             work: Handle::current(),
             stop: stop.clone(),
         };
         let running = Self {
             core_loop: core_thread.handle().spawn(core_loop.run(first_effects)),
-            api: ApiServer::start(listeners, local.clone(), stop.child_token()),
+            api: ApiServer::start(listeners, local.clone()),
             http,
             network_driver,
             anchor,
             workers,
+            history: local.history.clone(),
             gossip,
             _core_thread: core_thread,
             runtime,
@@ -214,6 +246,7 @@ impl RunningNode {
         self.core_loop.abort();
         let restarts = !matches!(exit, Ok(LoopExit::Exit(_)) | Err(_));
         *listeners = self.api.stop(restarts).await;
+        self.history.journal.flush().await;
         self.gossip.shutdown(PEER_SHUTDOWN_GRACE).await;
         self.http.shutdown().await;
         if let Some(network_driver) = self.network_driver {
@@ -262,7 +295,8 @@ struct ApiServer {
 }
 
 impl ApiServer {
-    fn start(listeners: Listeners, local: LocalNode, stop: CancellationToken) -> Self {
+    fn start(listeners: Listeners, local: LocalNode) -> Self {
+        let stop = local.api_stop.clone();
         let keep_socket = Arc::new(AtomicBool::new(false));
         let serving = listeners.serve(Arc::new(local), stop.clone(), Arc::clone(&keep_socket));
         Self { task: tokio::spawn(serving), stop, keep_socket }
@@ -293,6 +327,9 @@ fn start_runtime(
                 DockerRuntime::start(docker.clone(), owner, settings.allow_privileged, files);
             runtime.set_fence(fence.clone());
             runtime.set_problems(problems.clone());
+            if settings.rotate_logs {
+                runtime.rotate_logs();
+            }
             if let Some(socket) = &settings.offered_api {
                 runtime.set_api_socket(socket.clone());
             }

@@ -2,10 +2,11 @@
 //! volumes.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use gossip::BlobCall;
 use membership::id::Incarnation;
-use shoal_api::{audit, prometheus};
+use shoal_api::{journal, prometheus};
 use shoal_engine::generic;
 use shoal_images::Images;
 use shoal_network::paths::PathChecker;
@@ -20,7 +21,7 @@ use super::supervisor::Supervisor;
 use super::{
     Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels, pools, store_watch,
 };
-use crate::{acme, hosts};
+use crate::{acme, backups, hosts};
 
 /// Starts the workers, and adds image sharing and volume administration to `local`. Dropping the result aborts the
 /// tasks.
@@ -31,7 +32,7 @@ pub(super) fn spawn(
     anchor: &Anchor,
     fence: Fence,
     incarnation: Incarnation,
-    audit_lines: mpsc::Receiver<audit::Outgoing>,
+    audit_lines: mpsc::Receiver<journal::Outgoing>,
 ) -> Supervisor {
     let Daemon { settings, docker, .. } = daemon;
     let (core, gossip, clocks) = (local.core.clone(), local.gossip.clone(), local.joiner.clocks);
@@ -49,7 +50,7 @@ pub(super) fn spawn(
 
     tasks.spawn(
         "audit replication",
-        audit::replicate(local.audit.clone(), audit_lines, core.clone(), gossip.clone()),
+        journal::replicate(local.audit.journal.clone(), audit_lines, core.clone(), gossip.clone()),
     );
     tasks.spawn("pool admission", pools::admit_hosts(gossip.enrolments(), core.clone()));
     let store = Arc::clone(&daemon.store);
@@ -73,18 +74,13 @@ pub(super) fn spawn(
         local.path_checks = Some(check_paths(daemon, local, desired, &mut tasks));
         local.images = share_images(daemon, local, calls.images, &mut tasks);
         let freezer = SharedFreezer::new(&settings.data_dir);
-        let admin = VolumeAdmin::new(
-            core.clone(),
-            gossip.clone(),
-            anchor.clone(),
-            freezer.clone(),
-            settings,
-        );
+        let status = local.volume_status.clone();
+        let context =
+            JobContext::new(gossip, core.clone(), anchor.clone(), freezer, status, settings);
+        let assignments = desired.volumes.subscribe();
+        let admin = VolumeAdmin::new(&context, assignments.clone(), settings);
         local.volume_admin = Some(Arc::clone(&admin));
         tasks.spawn("volume administration", admin.run(calls.administration));
-        let (status, rate) = (local.volume_status.clone(), settings.volume_rate);
-        let context = JobContext::new(gossip, core.clone(), anchor.clone(), freezer, status, rate);
-        let assignments = desired.volumes.subscribe();
         tasks.spawn(
             "volume replication",
             shoal_volumes::run(context, incarnation, clocks, assignments, calls.replication),
@@ -100,6 +96,9 @@ pub(super) fn spawn(
         );
     }
 
+    tasks.spawn("backup", backups::run(local.clone(), desired.backup.subscribe()));
+    tasks.spawn("notification", shoal_api::notifier::run(Arc::new(local.clone()), clocks));
+    tasks.spawn("problem history", shoal_api::problem_events::run(Arc::new(local.clone()), clocks));
     let node = local.clone();
     tasks.spawn("usage sampling", async move {
         node.gauges.hour.sample_periodically(|| node.own_load(false)).await
@@ -155,6 +154,10 @@ fn share_images(
                 "image backup",
                 Arc::clone(&images).reconcile_backups(daemon.settings.backup_images),
             );
+            if let Some(expiry) = daemon.settings.image_expiry {
+                let expiry = Duration::from_millis(expiry.0);
+                tasks.spawn("image removal", Arc::clone(&images).remove_unused(expiry));
+            }
             tasks.spawn("image check", Arc::clone(&images).watch_failover());
             Some(images)
         }

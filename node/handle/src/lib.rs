@@ -26,7 +26,8 @@ pub type ReplySender = oneshot::Sender<Result<Reply, CommandError>>;
 /// A request to the core loop.
 #[expect(missing_debug_implementations, reason = "a read is a closure")]
 pub enum Request {
-    Command(Command, ReplySender),
+    /// A command, and the user who sent it.
+    Command(Command, Option<String>, ReplySender),
     Read(Box<dyn FnOnce(&Node) + Send>),
     /// A runtime event from outside the runtime's own report channel.
     Runtime(RuntimeEvent),
@@ -79,13 +80,19 @@ impl CoreHandle {
 
     /// Sends a command and waits for the reply.
     pub async fn command(&self, command: Command) -> Result<Reply, CommandError> {
-        send_command(&self.0, |reply| Request::Command(command, reply)).await
+        send_command(&self.0, |reply| Request::Command(command, None, reply)).await
+    }
+
+    /// Like [`Self::command`], and names the author of the events that the command causes.
+    pub async fn command_by(&self, command: Command, author: &str) -> Result<Reply, CommandError> {
+        send_command(&self.0, |reply| Request::Command(command, Some(author.to_owned()), reply))
+            .await
     }
 
     /// Sends a command and waits until the core has decided it, however long that takes.
     pub async fn command_without_timeout(&self, command: Command) -> Result<Reply, CommandError> {
         let (reply, response) = oneshot::channel();
-        self.0.send(Request::Command(command, reply)).await.map_err(|_| node_stopping())?;
+        self.0.send(Request::Command(command, None, reply)).await.map_err(|_| node_stopping())?;
         response.await.map_err(|_| node_stopping())?
     }
 

@@ -31,6 +31,23 @@ pub enum PeerRequest {
         lines: Vec<String>,
         sync: bool,
     },
+    /// Like `Audit`, for the host's event history. Since protocol 17.
+    Events {
+        lines: Vec<String>,
+    },
+    /// Since protocol 17.
+    Archive(ArchiveRequest),
+}
+
+/// A request about the saved logs of ended tasks. An empty frame ends a successful response.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum ArchiveRequest {
+    /// Each frame has the header of one task.
+    List { service: String },
+    /// The frames are the parts of the log, if the host has it.
+    Read(TaskId),
+    /// Stores the encoded tail of one of the sender's tasks.
+    Store(Vec<u8>),
 }
 
 impl Versioned for PeerRequest {

@@ -45,6 +45,18 @@ pub struct HostReport {
     /// Sent in a second frame, which members before protocol 17 neither send nor read.
     #[serde(skip)]
     pub images: Vec<UnprotectedImage>,
+    /// Likewise, in a third frame.
+    #[serde(skip)]
+    pub disk_usage: Vec<DiskUsage>,
+}
+
+/// The file system of shoal's or the engine's data directory. Part of the peer wire format.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskUsage {
+    pub path: String,
+    pub used_bytes: u64,
+    /// Excludes the blocks that are reserved for root, as `df` does.
+    pub free_bytes: u64,
 }
 
 impl Versioned for HostReport {

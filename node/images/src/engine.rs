@@ -36,6 +36,15 @@ pub struct ImageInfo {
     pub(super) variant: String,
 }
 
+/// An image in the engine, with all its names.
+#[derive(Debug)]
+pub(super) struct ListedImage {
+    pub(super) id: String,
+    pub(super) tags: Vec<String>,
+    /// References of the form `REPOSITORY@DIGEST`.
+    pub(super) digests: Vec<String>,
+}
+
 impl ImageEngine {
     pub(super) fn new(client: DockerClient) -> Self {
         Self { client, platform: OnceCell::new() }
@@ -120,14 +129,40 @@ impl ImageEngine {
         }
     }
 
-    /// Lists the tags of images fetched from members.
-    pub(super) async fn fetched_tags(&self) -> Result<Vec<String>, String> {
-        let filters = json!({ "reference": [format!("{LOCAL_REGISTRY}/*")] });
-        let found = self.list(&filters).await?;
-        let names = found.as_array().into_iter().flatten();
-        let names = names.filter_map(|image| image["RepoTags"].as_array()).flatten();
-        let names = names.filter_map(|name| name.as_str()).map(str::to_owned);
-        Ok(names.filter(|name| name.starts_with(LOCAL_REGISTRY)).collect())
+    /// Lists all images, newest first.
+    pub(super) async fn all(&self) -> Result<Vec<ListedImage>, String> {
+        let found = self.list(&json!({})).await?;
+        let images = found.as_array().ok_or_else(|| format!("cannot list images: {found}"))?;
+        let listed = |image: &Value| {
+            let lists = ["RepoTags", "RepoDigests"].map(|key| image[key].as_array());
+            let names = lists.into_iter().flatten().flatten().filter_map(Value::as_str);
+            let names = names.filter(|name| !name.starts_with("<none>")).map(str::to_owned);
+            // The containerd store lists a pull by digest among the tags.
+            let (digests, tags) = names.partition(|name| name.contains('@'));
+            Some(ListedImage { id: image["Id"].as_str()?.to_owned(), tags, digests })
+        };
+        Ok(images.iter().filter_map(listed).collect())
+    }
+
+    /// Returns the ID of an image. Unlike [`inspect`], this does not take an error of the engine for a missing image.
+    pub(super) async fn id_of(&self, name: &str) -> Result<Option<String>, String> {
+        if !is_valid_name(name) {
+            return Ok(None);
+        }
+        match self.request(Method::GET, &format!("/images/{name}/json")).await? {
+            (StatusCode::OK, image) => Ok(image["Id"].as_str().map(str::to_owned)),
+            (StatusCode::NOT_FOUND | StatusCode::BAD_REQUEST, _) => Ok(None),
+            (_, error) => Err(format!("cannot inspect {name}: {error}")),
+        }
+    }
+
+    /// Whether any container, even a stopped one, uses this image or one that was built on it.
+    pub(super) async fn has_containers(&self, id: &str) -> Result<bool, String> {
+        let query = http::filters(&json!({ "ancestor": [id] }));
+        match self.request(Method::GET, &format!("/containers/json?all=true&{query}")).await?.1 {
+            Value::Array(containers) => Ok(!containers.is_empty()),
+            error => Err(format!("cannot list containers: {error}")),
+        }
     }
 
     async fn list(&self, filters: &Value) -> Result<Value, String> {
@@ -230,7 +265,7 @@ fn repo_digests(image: &Value) -> impl Iterator<Item = (&str, &str)> {
 }
 
 /// Strips the tag and the default registry from an image name.
-fn repository(name: &str) -> &str {
+pub(super) fn repository(name: &str) -> &str {
     let untagged = name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
     let name = untagged.map_or(name, |(name, _)| name);
     let name = name.strip_prefix("docker.io/").unwrap_or(name);

@@ -19,6 +19,7 @@ mod loopback;
 mod manifest;
 mod protocol;
 mod pull_once;
+mod pulled;
 mod registry;
 mod removal;
 mod upload;
@@ -53,13 +54,18 @@ use self::cache::LayerCache;
 use self::engine::{ImageEngine, ImageInfo};
 use self::loopback::{LoopbackRegistry, RegistryGuard};
 use self::pull_once::ActivePulls;
+use self::pulled::PulledImages;
 use self::registry::RegistryState;
 
 /// The registry host in the tags of images fetched from members. No such host exists.
 const LOCAL_REGISTRY: &str = "cluster.shoal";
+/// The repository in the tag that an untagged image gets when it is uploaded.
+const UNNAMED: &str = "image";
 /// The layer cache's subdirectory of the data directory.
 const CACHE_DIR: &str = "images";
 const BACKUP_DIR: &str = "image-backups";
+/// The name carries the version of the format.
+const PULLED_FILE: &str = "pulled-images.v1.json";
 
 /// A member that has an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,6 +107,7 @@ pub struct Images {
     push_lock: Mutex<()>,
     rate: BandwidthLimiter,
     pulls: ActivePulls,
+    pulled: PulledImages,
     /// Why this host has no backup of an image, by catalog key.
     backup_errors: std::sync::Mutex<BTreeMap<ImageDigest, String>>,
     /// Whether a registry serves an image, and until when that response is cached, by catalog key.
@@ -141,6 +148,7 @@ impl Images {
             push_lock: Mutex::default(),
             rate: BandwidthLimiter::new(settings.image_rate),
             pulls: ActivePulls::default(),
+            pulled: PulledImages::open(data.join(PULLED_FILE)),
             backup_errors: std::sync::Mutex::default(),
             registry_lookups: std::sync::Mutex::default(),
             unprotected: std::sync::Mutex::default(),

@@ -18,6 +18,7 @@ use serde::Deserialize;
 use shoal_core::images::ImageDigest;
 use shoal_system::lock::locked;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
+use tokio::sync::watch;
 use tokio_util::io::ReaderStream;
 
 use super::Images;
@@ -37,6 +38,8 @@ const READ_BYTES: usize = 256 * 1024;
 pub(super) struct RegistryState {
     uploads: Mutex<BTreeMap<u64, BlobWriter>>,
     next: AtomicU64,
+    /// The latest error in writing an upload to the cache.
+    pub(super) write_error: watch::Sender<String>,
     /// Images that the engine is pulling.
     fetches: Mutex<BTreeMap<ImageDigest, Arc<FetchState>>>,
 }
@@ -244,7 +247,7 @@ async fn begin_upload(
         Err(error) => return denied(&error),
     };
     if let Some(digest) = params.digest {
-        return write_and_commit(writer, request, &digest).await;
+        return write_and_commit(&images, writer, request, &digest).await;
     }
     let upload = images.registry_state.next.fetch_add(1, Ordering::Relaxed);
     images.registry_state.uploads().insert(upload, writer);
@@ -259,7 +262,7 @@ async fn append_upload(
     let Some(mut writer) = images.registry_state.uploads().remove(&upload) else {
         return unknown("BLOB_UPLOAD");
     };
-    if let Err(error) = write_body(&mut writer, request).await {
+    if let Err(error) = write_body(&images, &mut writer, request).await {
         return denied(&error);
     }
     let size = writer.size();
@@ -276,22 +279,30 @@ async fn finish_upload(
     let Some(writer) = images.registry_state.uploads().remove(&upload) else {
         return unknown("BLOB_UPLOAD");
     };
-    write_and_commit(writer, request, &params.digest.unwrap_or_default()).await
+    write_and_commit(&images, writer, request, &params.digest.unwrap_or_default()).await
 }
 
-async fn write_body(writer: &mut BlobWriter, request: Request) -> io::Result<()> {
+async fn write_body(images: &Images, writer: &mut BlobWriter, request: Request) -> io::Result<()> {
     let mut body = request.into_body().into_data_stream();
     while let Some(bytes) = body.next().await {
-        writer.write(&bytes.map_err(io::Error::other)?).await?;
+        if let Err(error) = writer.write(&bytes.map_err(io::Error::other)?).await {
+            images.registry_state.write_error.send_replace(error.to_string());
+            return Err(error);
+        }
     }
     Ok(())
 }
 
-async fn write_and_commit(mut writer: BlobWriter, request: Request, digest: &str) -> Response {
+async fn write_and_commit(
+    images: &Images,
+    mut writer: BlobWriter,
+    request: Request,
+    digest: &str,
+) -> Response {
     let Ok(content) = digest.parse() else {
         return error_response(StatusCode::BAD_REQUEST, "DIGEST_INVALID", "not a SHA-256 digest");
     };
-    if let Err(error) = write_body(&mut writer, request).await {
+    if let Err(error) = write_body(images, &mut writer, request).await {
         return denied(&error);
     }
     match writer.finish(content).await {

@@ -22,8 +22,7 @@ use super::engine::ImageInfo;
 use super::manifest::Manifest;
 use super::protocol::{Availability, BlobHeader, BlobRequest, ImageQuery};
 use super::registry::REPOSITORY;
-use super::removal::UnusedImages;
-use super::{Images, LOCAL_REGISTRY};
+use super::{Images, LOCAL_REGISTRY, UNNAMED};
 
 /// Maximum number of concurrent layer uploads. Many hosts get an image faster from hosts that just received it than
 /// from one host that splits its bandwidth among them all.
@@ -33,24 +32,20 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 const FRAME_BYTES: usize = 128 * 1024;
 /// Maximum length of an error reason sent to a member, in characters.
 const MAX_REASON_CHARS: usize = 300;
-/// Interval for evicting unused cache entries and removing unused fetched images.
+/// Interval for evicting unused cache entries.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
 impl Images {
     /// Serves members' requests until the node stops.
     pub async fn serve_members(self: Arc<Self>, mut calls: mpsc::Receiver<BlobCall>) {
         let mut cleanup = tokio::time::interval(CLEANUP_INTERVAL);
-        let mut unneeded = UnusedImages::default();
         loop {
             tokio::select! {
                 call = calls.recv() => {
                     let Some(call) = call else { return };
                     tokio::spawn(Arc::clone(&self).handle_call(call));
                 }
-                _ = cleanup.tick() => {
-                    self.cache.evict_unused();
-                    self.remove_unneeded(&mut unneeded).await;
-                }
+                _ = cleanup.tick() => self.cache.evict_unused(),
             }
         }
     }
@@ -301,10 +296,16 @@ impl Images {
         let (tag, auth) = (image.hex(), self.loopback.auth());
         // An image pulled by digest has no tag, so the temporary push tag could never be removed.
         if info.names.iter().all(|name| name.starts_with(&repository)) {
-            self.engine.tag(info.content, &format!("{LOCAL_REGISTRY}/image"), &tag).await?;
+            self.engine.tag(info.content, &format!("{LOCAL_REGISTRY}/{UNNAMED}"), &tag).await?;
         }
         self.engine.tag(info.content, &repository, &tag).await?;
-        let pushed = self.engine.push(&repository, &tag, auth.as_ref()).await;
+        let mut write_error = self.registry_state.write_error.subscribe();
+        let pushed = tokio::select! {
+            biased;
+            // An engine that is still sending a layer sees the refusal as a broken connection, and retries for a minute.
+            _ = write_error.changed() => Err(write_error.borrow().clone()),
+            pushed = self.engine.push(&repository, &tag, auth.as_ref()) => pushed,
+        };
         let untagged = self.engine.untag(&format!("{repository}:{tag}")).await;
         self.registry_state.clear_uploads();
         pushed?;

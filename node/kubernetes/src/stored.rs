@@ -90,6 +90,11 @@ impl Stored {
         serde_json::from_value(text.parse()).ok().filter(|stored: &Self| stored.object.is_object())
     }
 
+    /// The number and the pod template of the revision that `kubectl rollout undo` returns to.
+    pub fn previous_revision(&self) -> Option<(u64, &Value)> {
+        self.revisions.iter().nth_back(1).map(|revision| (revision.number, &revision.template))
+    }
+
     /// The template that the pods run. A paused Deployment keeps its last one.
     pub(crate) fn running_template(&self) -> &Value {
         match self.revisions.last() {

@@ -272,6 +272,31 @@ fn new_claims_of_several_replicas_wait_for_their_host_and_all_say_what_they_can_
     assert_eq!(failover(3, &none, stored(1)).0, "wait");
 }
 
+#[test]
+fn a_claim_has_a_size_only_if_its_workload_asks_for_one() {
+    let label = |size: Option<&str>| {
+        let container = json!({ "name": "a", "image": "a:1", "volumeMounts": [{ "name": "v", "mountPath": "/v" }] });
+        let mut object = deployment(&json!({ "containers": [container] }));
+        let claim = json!({ "metadata": { "name": "v" }, "spec": { "resources": { "requests": { "storage": "2Gi" } } } });
+        let metadata = json!({ "annotations": { "shoal.copies.size": size } });
+        let spec = json!({ "volumeClaimTemplates": [claim] });
+        json_patch::merge(
+            &mut object,
+            &json!({ "kind": "StatefulSet", "metadata": metadata, "spec": spec }),
+        );
+        let target = Target::new(Resource::known("StatefulSet"), "shop", "web");
+        let mut admitted =
+            admit(&target, &Change::Create(object), None, Validation::Strict).unwrap();
+        let translation = translate(target.resource, &mut admitted, &Context::default()).ok()?;
+        let Translation::Service(spec) = translation else { panic!() };
+        Some(spec["Labels"]["shoal.copies.size"].clone())
+    };
+    assert_eq!(label(None), Some(Value::Null));
+    assert_eq!(label(Some("requested")).unwrap(), "shop_pvc.v-web-{{.Task.Index}}=2147483648");
+    assert_eq!(label(Some("3G")).unwrap(), "3000000000");
+    assert_eq!(label(Some("large")), None);
+}
+
 fn apply(manager: &str, data: &Value, current: Option<&Admitted>) -> Result<Admitted, Failure> {
     let object = json!({ "apiVersion": "v1", "kind": "ConfigMap", "data": data });
     write(

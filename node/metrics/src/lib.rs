@@ -3,10 +3,13 @@
 //!
 //! Values are collected at scrape time; nothing is sampled for Prometheus between scrapes.
 
+mod backups;
 mod gauges;
 mod histogram;
 mod history;
+mod jobs;
 mod load;
+mod notifications;
 pub mod replicas;
 mod reported;
 mod requests;
@@ -26,7 +29,9 @@ use membership::member::{EngineState, MemberState};
 use shoal_core::view::ranks::NamespaceUsage;
 use shoal_engine::DockerClient;
 use shoal_handle::status::{StatusInfo, UnprotectedImage};
-use shoal_model::io::answers::{MemberInfo, ServiceInfo, TaskInfo, WriterTermInfo};
+use shoal_model::io::answers::{JobState, MemberInfo, ServiceInfo, TaskInfo, WriterTermInfo};
+use shoal_model::io::backups::SeriesInfo;
+use shoal_model::io::notifications::{DeliveryLog, NotificationTarget};
 use shoal_volumes::HostVolumes;
 
 pub use gauges::Gauges;
@@ -57,6 +62,9 @@ pub struct Scrape<'a> {
     pub members: Vec<MemberInfo>,
     pub services: Vec<ServiceInfo>,
     pub namespaces: Vec<NamespaceUsage>,
+    pub backups: Vec<SeriesInfo>,
+    pub backup_outages: usize,
+    pub notifications: Vec<(NotificationTarget, DeliveryLog)>,
     pub volumes: (Vec<WriterTermInfo>, HostVolumes),
     pub status: StatusInfo,
     /// The tasks on this host.
@@ -78,6 +86,9 @@ impl Scrape<'_> {
             members,
             services,
             namespaces,
+            backups,
+            backup_outages,
+            notifications,
             volumes: (terms, local_volumes),
             status,
             tasks,
@@ -90,8 +101,11 @@ impl Scrape<'_> {
         } = self;
         let mut page = Page::default();
         write_cluster(&mut page, &members, &services);
+        jobs::write(&mut page, &services);
         shares::write(&mut page, &namespaces);
         volumes::write(&mut page, &terms, &local_volumes);
+        backups::write(&mut page, &backups, backup_outages);
+        notifications::write(&mut page, &notifications);
         // The process runtime has no cgroups to read.
         let used = match engine {
             Some(engine) => {
@@ -180,10 +194,13 @@ fn write_images(page: &mut Page, unprotected: &[UnprotectedImage]) {
     }
 }
 
-/// The desired replicas minus the completed ones. For a job, `desired` already excludes them.
+/// The desired replicas minus the completed ones. A job needs none between its runs.
 fn outstanding_replicas(service: &ServiceInfo) -> u64 {
-    let done = if service.job.is_some() { 0 } else { service.completed };
-    service.desired.saturating_sub(done)
+    match service.job.map(|job| job.state) {
+        None => service.desired.saturating_sub(service.completed),
+        Some(JobState::Waiting | JobState::Succeeded) => 0,
+        Some(_) => service.desired,
+    }
 }
 
 /// Usage by container id. Empty if the engine does not respond in time.

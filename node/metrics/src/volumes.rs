@@ -1,7 +1,7 @@
 //! The standby copies of replicated volumes: their number according to the records, and the age of this host's.
 
 use shoal_model::io::answers::WriterTermInfo;
-use shoal_volumes::HostVolumes;
+use shoal_volumes::{HostVolumes, RoundMethod};
 
 use super::text::{Kind, Page};
 
@@ -37,4 +37,25 @@ pub(super) fn write(page: &mut Page, terms: &[WriterTermInfo], local: &HostVolum
         "Whether this host reports a problem with the volume (1) or not (0).",
         &|term| Some((!local.0.get(&term.volume)?.reason.is_empty()).into()),
     );
+    let latest = |term: &WriterTermInfo| local.0.get(&term.volume)?.rounds.latest;
+    write(
+        "shoal_volume_uses_snapshots",
+        "Whether this host's latest round came from snapshots (1) or from a scan (0).",
+        &|term| Some((latest(term)?.0 == RoundMethod::Snapshots).into()),
+    );
+    write(
+        "shoal_volume_freeze_seconds",
+        "Length of the freeze for this host's latest round.",
+        &|term| Some(latest(term)?.1.0 as f64 / 1_000.0),
+    );
+    let mut mismatches = page.family(
+        Kind::Counter,
+        "shoal_volume_scrub_mismatches_total",
+        "Number of times that the copy on this host differed from the writer's data.",
+    );
+    for term in terms {
+        if let Some(state) = local.0.get(&term.volume) {
+            mismatches.sample(&[("volume", &term.volume)], state.rounds.mismatches as f64);
+        }
+    }
 }

@@ -27,6 +27,8 @@ pub struct VolumeState {
     pub former: Option<Position>,
     /// A running container mounts it read-write.
     pub in_use: bool,
+    /// It has failed a scrub, or writes to it did not reach the disk. It is neither promoted nor sent to other hosts.
+    pub is_damaged: bool,
     pub bytes: u64,
 }
 
@@ -73,6 +75,10 @@ impl Inspection {
         uniform.then_some(Position { epoch, round: u64::MAX })
     }
 
+    pub(super) fn is_damaged(&self) -> bool {
+        self.any(|volume| volume.is_damaged)
+    }
+
     pub fn fingerprints(&self) -> Vec<u64> {
         self.volumes.iter().map(|volume| volume.fingerprint).collect()
     }
@@ -104,6 +110,8 @@ pub(super) struct Disk {
     pub(super) error: Option<String>,
     /// The sizes of the volumes at the last inspection.
     pub(super) bytes: Vec<Option<u64>>,
+    /// The last inspection has found a damaged volume.
+    pub(super) is_damaged: bool,
 }
 
 impl Disk {
@@ -200,6 +208,7 @@ impl Disk {
             self.inspection_times = [self.inspection_times[1], at.since(started)];
             let size = |volume: &VolumeState| volume.exists.then_some(volume.bytes);
             self.bytes = inspection.volumes.iter().map(size).collect();
+            self.is_damaged = inspection.is_damaged();
             self.latest = Some((self.started, inspection.clone()));
         }
         Some(job)

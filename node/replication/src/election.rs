@@ -183,11 +183,15 @@ impl Election<'_> {
         });
         let wrote = self.promotion.last == Some(self.me) || self.is_superseded;
         let written = if wrote { self.inspection.written() } else { None };
-        let local = self.inspection.position().or(written);
-        // The local copy comes last, so that it wins a tie.
-        remote
-            .chain(local.map(|position| Candidate { host: self.me, position, lost: self.lost }))
-            .collect()
+        let mut candidates = Vec::from_iter(remote);
+        let Some(position) = self.inspection.position().or(written) else { return candidates };
+        let is_repairable = candidates.iter().any(|copy| copy.position.epoch >= position.epoch);
+        let accepts_damage = self.promotion.takeover.is_some() && !is_repairable;
+        if accepts_damage || !self.inspection.is_damaged() {
+            // The local copy comes last, so that it wins a tie.
+            candidates.push(Candidate { host: self.me, position, lost: self.lost });
+        }
+        candidates
     }
 
     fn waits_for_members(&self, responses: &Responses) -> Option<Choice> {
@@ -241,6 +245,13 @@ impl Election<'_> {
         )))
     }
 
+    fn wait_for_intact_copy(&self) -> Choice {
+        let volume = self.volume;
+        Choice::Wait(format!(
+            "the copy of volume {volume} on this host is damaged, and no reachable host has an intact one. To use it anyway, run shoal volume force-promote {volume} on this host"
+        ))
+    }
+
     /// Chooses the newest valid copy, because the writer's data is unavailable.
     fn fail_over(&self, responses: &Responses, writer_has_nothing: bool) -> Choice {
         let candidates = self.candidates(responses);
@@ -264,6 +275,8 @@ impl Election<'_> {
             return if forced && writer_has_nothing || is_recovery {
                 let origin = Origin { replaced: true, ..Origin::default() };
                 Choice::Start { origin, create: true }
+            } else if self.inspection.is_damaged() {
+                self.wait_for_intact_copy()
             } else if writer_has_nothing {
                 Choice::Wait(format!(
                     "volume {volume} is missing on the host that wrote it, and no reachable host has a copy. Restore it with shoal volume import {volume}, or start empty with shoal volume force-promote {volume}"
@@ -331,6 +344,9 @@ impl Election<'_> {
         }
         if let Some(wait) = self.waits_for_members(responses) {
             return wait;
+        }
+        if self.inspection.is_damaged() && self.promotion.takeover.is_none() {
+            return self.wait_for_intact_copy();
         }
         let base = self.inspection.position();
         let source = partial

@@ -24,6 +24,8 @@ const MEASURE_INTERVAL: Millis = Millis(30_000);
 /// Inspection interval on a host where the volume does not exist.
 const ABSENT_INTERVAL: Millis = Millis(300_000);
 
+const DAMAGED: &str = "the copy is damaged, and until it is repaired it takes over only with `shoal volume force-promote`";
+
 /// The state of one volume on this host, for operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Status {
@@ -148,7 +150,8 @@ impl Group {
             Request::Adopt { volume, whole } => {
                 self.accept_follower(stream, from, &[volume], undated(whole, true), context);
             }
-            Request::Inventory { .. } => self.accept_inventory(stream, from, context),
+            Request::Inventory { .. } => self.accept_inventory(stream, from, Vec::new(), context),
+            Request::Resume { bases, .. } => self.accept_inventory(stream, from, bases, context),
             Request::Describe { .. } => {
                 self.describe_requests.push((stream, from, self.disk.ticket()))
             }
@@ -187,7 +190,7 @@ impl Group {
             Some(Job::Apply { stream, .. } | Job::Spool { stream, .. }) => {
                 self.finish_receiving(stream, result, context)
             }
-            Some(Job::SendInventory { stream }) => match result {
+            Some(Job::SendInventory { stream, .. }) => match result {
                 Ok(_) => context.close(stream),
                 Err(failure) => self.fail_inventory(stream, &failure, context),
             },
@@ -257,11 +260,18 @@ impl Group {
     pub(super) fn status(&self, at: Instant) -> Vec<(String, Status)> {
         let problem = match self.role() {
             Some(VolumeRole::Primary { .. }) => self.primary.problem.clone(),
+            Some(VolumeRole::Secondary { .. }) if self.disk.is_damaged => {
+                Some(match &self.standby.problem {
+                    Some(problem) => format!("{DAMAGED}: {problem}"),
+                    None => DAMAGED.to_owned(),
+                })
+            }
             Some(VolumeRole::Secondary { .. }) => self.standby.problem.clone(),
             Some(VolumeRole::Promoting(_)) => self.promotion.as_ref().and_then(Promotion::reason),
             _ => return Vec::new(),
         };
-        let (behind, verified) = self.standby.ages(at);
+        let (behind, verified) =
+            if self.disk.is_damaged { (None, None) } else { self.standby.ages(at) };
         let status = |(index, name): (usize, &String)| {
             let bytes = self.disk.bytes.get(index).copied().flatten();
             let problem = self.disk.error.clone().or_else(|| problem.clone());

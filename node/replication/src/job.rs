@@ -33,7 +33,8 @@ pub enum Job {
     /// Inspect the volumes and the containers that use them: [`Outcome::Inspected`].
     Inspect,
     /// Mark the volumes as written in this term. Missing volumes are an error, unless `create` has labels to create them with.
-    MarkWritten { epoch: u64, create: Option<Labels> },
+    /// With `accept_damage`, an operator has chosen this data, so it no longer counts as damaged.
+    MarkWritten { epoch: u64, create: Option<Labels>, accept_damage: bool },
     /// Sync the volumes and mark them as a copy at `position` that is valid while they have these fingerprints.
     Seal { position: Position, fingerprints: Vec<u64> },
     /// Remove the volume's mark.
@@ -45,10 +46,11 @@ pub enum Job {
     /// Remove the volumes from the engine. Fails unless they still have these fingerprints, because a later change is not
     /// known to be expendable.
     Remove { fingerprints: Vec<u64> },
-    /// Create missing volumes, then send the hashes of their content on the stream.
-    SendInventory { stream: StreamId },
+    /// Create missing volumes, then send the hashes of their content on the stream, or name the one of the snapshots
+    /// `bases` that a volume equals.
+    SendInventory { stream: StreamId, bases: Vec<u64> },
     /// Apply the difference that follows on the stream: atomically as the round at `position`, or else as a fill. With `reserve`,
-    /// fail with [`Failure::NoSpace`] before the disk is completely full.
+    /// fail with [`Failure::NoSpace`] before the disk is completely full. A round may give [`Outcome::Scrubbed`].
     Apply { stream: StreamId, position: Option<Position>, reserve: bool },
     /// Store the catch-up that follows on the stream beside the copy, for the next round. `reserve` is as for `Apply`.
     Spool { stream: StreamId, reserve: bool },
@@ -63,8 +65,9 @@ pub enum Job {
     Notify { to: NodeId, request: Request },
 
     /// Get the inventory of the member at the other end, as the base of all differences on this stream. With
-    /// `keep_allocation`, these tell the member which files own all their blocks.
-    FetchInventory { stream: StreamId, from: NodeId, keep_allocation: bool },
+    /// `keep_allocation`, these tell the member which files own all their blocks, and may come from file system
+    /// snapshots: [`Outcome::UsesSnapshots`]. The content is then compared in the background, or with `verify` at once.
+    FetchInventory { stream: StreamId, from: NodeId, keep_allocation: bool, verify: bool },
     /// Send the difference without freezing anything, as [`Response::Fill`]: [`Outcome::Filled`].
     Fill { stream: StreamId },
     /// Send the changed pages without freezing anything, as [`Response::CatchUp`]: [`Outcome::Filled`].
@@ -107,7 +110,7 @@ impl Job {
     /// The stream that the job uses.
     pub fn stream(&self) -> Option<StreamId> {
         match self {
-            Self::SendInventory { stream }
+            Self::SendInventory { stream, .. }
             | Self::Apply { stream, .. }
             | Self::Open { stream, .. }
             | Self::Receive { stream, .. }
@@ -134,6 +137,12 @@ pub enum Outcome {
     Filled {
         bytes: u64,
     },
+    /// Rounds are read from file system snapshots, so they may have any size.
+    UsesSnapshots,
+    /// A round from snapshots was applied, and a comparison of all content has ended this long ago.
+    Scrubbed {
+        ago: Millis,
+    },
     Snapshot(Snapshot),
     /// Pairs of a volume and its conflict copy.
     Conflicts(Vec<(String, String)>),
@@ -152,6 +161,13 @@ pub enum Snapshot {
     /// A difference is kept. Containers were frozen for this long.
     Taken {
         frozen: Millis,
+    },
+    /// File system snapshots are kept, which lack the writes of at most `age` before the job began. `is_verifying`: the
+    /// comparison that [`Job::FetchInventory`] has asked for is not complete.
+    Captured {
+        frozen: Millis,
+        age: Millis,
+        is_verifying: bool,
     },
     Unchanged,
     /// The volumes may have been written during the snapshot. Containers were frozen for this long.

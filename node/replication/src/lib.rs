@@ -8,7 +8,7 @@
 //!
 //! - **The disk is the source of truth.** Every decision starts from an inspection of the volume. A copy is valid only
 //!   while its files match the seal that was recorded with it, and every stream starts by comparing the content of both
-//!   sides.
+//!   sides, or from a snapshot that both have.
 //! - **Data is overwritten only if the volume's history contains it.** Anything else becomes a conflict copy first.
 //! - **A valid copy is replaced only by a complete newer one.** It stays usable however long a catch-up takes.
 //!
@@ -52,6 +52,7 @@ pub use self::disk::{Inspection, VolumeState};
 pub use self::group::Status;
 pub use self::job::{Action, Failure, Job, JobId, JobResult, Outcome, Snapshot, StreamId};
 pub use self::message::{DatedRound, Request, Response, TAG};
+pub use self::pacing::ROUND_INTERVAL;
 
 /// Delay before a failed step is retried.
 const RETRY: Millis = Millis(3_000);

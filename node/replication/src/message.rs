@@ -30,6 +30,8 @@ pub enum Request {
     Subscribe { volumes: Vec<String>, has_valid_copy: bool, adopting: bool, clock_ms: u64 },
     /// `Confirm` with a new reading of the clock, so that drift does not add up. Since protocol 17.
     Acknowledge { volume: String, position: Position, last: bool, clock_ms: u64 },
+    /// `Inventory` from a host that has the snapshots `bases`. A copy that equals one is not read. Since protocol 17.
+    Resume { volume: String, bases: Vec<u64> },
 }
 
 impl Versioned for Request {
@@ -43,6 +45,7 @@ impl Request {
         match self {
             Self::Follow { volume, .. }
             | Self::Inventory { volume }
+            | Self::Resume { volume, .. }
             | Self::Confirm { volume, .. }
             | Self::Acknowledge { volume, .. }
             | Self::Describe { volume }
@@ -110,6 +113,7 @@ mod tests {
         let requests = [
             (Request::Follow { volume: db(), whole: true }, "66010002646201"),
             (Request::Inventory { volume: db() }, "660101026462"),
+            (Request::Resume { volume: db(), bases: vec![7] }, "6601090264620107"),
             (Request::Confirm { volume: db(), position, last: true }, "660102026462050701"),
             (Request::Describe { volume: db() }, "660103026462"),
             (Request::NoSpace { volume: db() }, "660104026462"),

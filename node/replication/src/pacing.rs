@@ -6,7 +6,7 @@
 use membership::time::{Instant, Millis};
 
 /// Minimum interval between rounds.
-const ROUND_INTERVAL: Millis = Millis(5_000);
+pub const ROUND_INTERVAL: Millis = Millis(5_000);
 /// A burst of changes that takes longer than this to read is sent without a freeze.
 const USUAL_FREEZE: Millis = Millis(450);
 /// Containers are frozen for at most 1/`FREEZE_SHARE` of the time, for all standbys together.
@@ -35,8 +35,9 @@ impl Pacing {
         self.last_freeze = None;
     }
 
-    pub(super) fn note_comparison(&mut self, at: Instant) {
-        self.round_at = at + ROUND_INTERVAL;
+    /// The interval counts from the snapshot, so that standbys that share snapshots fall into step.
+    pub(super) fn note_comparison(&mut self, at: Instant, age: Millis) {
+        self.round_at = at + Millis(ROUND_INTERVAL.0.saturating_sub(age.0));
     }
 
     pub(super) fn note_round(&mut self, frozen: Millis) {

@@ -26,6 +26,8 @@ const REPORT_INTERVAL: Millis = Millis(1_000);
 const RECONNECT_TIMEOUT: Millis = Millis(10_000);
 
 pub(super) const EXTERNAL: &str = "the volume has mount options or another driver, so its data is not in its own directory and cannot be replicated";
+const LOST_WRITES: &str = "replication has stopped, because writes did not reach the writer's disk (see `dmesg` there). Scale the service to 0, and run `shoal volume force-promote` on a standby to return to its copy, or on the writer to accept its data";
+const DAMAGED_COPY: &str = "the copy on that host is damaged";
 const IN_USE: &str = "a container outside the service is writing the volume; replication continues when it has stopped";
 
 /// The data that this host can send at the moment.
@@ -104,6 +106,17 @@ impl Primary {
         if position != Some(self.flushed_round.0) {
             self.flushed.remove(&member);
         }
+    }
+
+    /// A mismatch ends the stream that has found it, so the time for a reconnect counts from that stream's last activity.
+    pub(super) fn extend_verification(&mut self, at: Instant) {
+        self.verification.iter_mut().for_each(|verification| verification.since = at);
+    }
+
+    pub(super) fn awaits_verification(&self, member: NodeId) -> bool {
+        self.verification
+            .as_ref()
+            .is_some_and(|verification| verification.pending.contains(&member))
     }
 
     /// The member has received a round on a stream that started with a comparison of the content.
@@ -249,6 +262,8 @@ impl Group {
         let to = match offer {
             Offer::Live | Offer::Final(..) => self.standbys_in_sync(&copies, &in_sync, context),
             _ if external => BTreeSet::new(),
+            // A task keeps writing to a damaged volume, so its standbys fall behind.
+            _ if self.disk.is_damaged => self.standbys_in_sync(&copies, &in_sync, context),
             _ => in_sync.clone(),
         };
         let Primary { flushed, reported_flushed, .. } = &self.primary;
@@ -259,7 +274,7 @@ impl Group {
             VolumeReport::Copied { volume, epoch, to }
         } else if self.primary.reported_missing != Some(epoch) && self.is_missing() {
             VolumeReport::Missing { volume, epoch }
-        } else if self.is_verified(context) {
+        } else if !self.disk.is_damaged && self.is_verified(context) {
             VolumeReport::Verified { volume, epoch }
         } else if self.has_unreported_flush() {
             VolumeReport::Flushed { volume, epoch, to: self.primary.flushed.clone() }
@@ -296,7 +311,8 @@ impl Group {
                 volume.mark.map_or(assignment.adopts(member), |mark| mark != VolumeMark::Filling);
             volume.exists && !volume.external && known
         }) {
-            self.start_on_disk(Job::MarkWritten { epoch, create: None }, context);
+            let job = Job::MarkWritten { epoch, create: None, accept_damage: false };
+            self.start_on_disk(job, context);
         } else if !matches!(assignment.role, VolumeRole::Primary { running: true, .. }) {
             self.primary.unmarked = None;
         }
@@ -326,7 +342,9 @@ impl Group {
             self.primary.followers.note_confirmation(from, equal_at, context.now.at);
         }
         if equal_at.is_some() {
-            self.primary.note_verified(from);
+            if !self.is_preparing_move(from) {
+                self.primary.note_verified(from);
+            }
             let idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
             let current =
                 matches!(self.offer(false, context), Offer::Final(it, _) if it == position);
@@ -358,6 +376,7 @@ impl Group {
         }
         let running = matches!(self.role(), Some(VolumeRole::Primary { running: true, .. }));
         match self.role() {
+            Some(VolumeRole::Primary { .. }) if self.disk.is_damaged => return refuse(LOST_WRITES),
             _ if running && self.primary.unmarked.is_none() => return Offer::Live,
             Some(VolumeRole::InUse) => {
                 return refuse("a task on that host is still stopping, or that host is a clone");
@@ -389,6 +408,7 @@ impl Group {
                 self.offer_final_state(self.epoch(), &inspection, context)
             }
             _ if in_use => refuse("a container on that host is writing the volume"),
+            _ if inspection.is_damaged() => refuse(DAMAGED_COPY),
             _ => match inspection.position() {
                 Some(position) => Offer::Final(position, inspection.fingerprints()),
                 None if adopting && self.has_adoptable_data(&inspection) => {
@@ -427,7 +447,7 @@ impl Group {
         inspection: &Inspection,
         context: &mut Context,
     ) -> Option<Position> {
-        if inspection.any(|volume| volume.in_use || volume.external) {
+        if inspection.any(|volume| volume.in_use || volume.external || volume.is_damaged) {
             return None;
         }
         let Some(written) = inspection.written() else { return inspection.position() };
@@ -502,7 +522,13 @@ impl Group {
                 _ => Response::Data,
             };
         }
-        let is_unusable = inspection.any(|volume| volume.in_use || self.is_removed(volume));
+        // Without a writer, a damaged copy counts as data, so that the volume does not start empty.
+        let has_writer = self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer);
+        if has_writer && inspection.is_damaged() && inspection.position().is_some() {
+            return Response::Refused(DAMAGED_COPY.to_owned());
+        }
+        let is_unusable =
+            inspection.any(|volume| volume.in_use || volume.is_damaged || self.is_removed(volume));
         let valid = if is_unusable { None } else { inspection.position() };
         let Some(position) = valid else {
             return match self.has_adoptable_data(inspection) {

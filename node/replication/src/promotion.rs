@@ -21,8 +21,6 @@ const POLL_TIMEOUT: Millis = Millis(5_000);
 const SUSPECT_TIMEOUT: Millis = Millis(400);
 /// Interval between elections while data is being fetched.
 const FETCH_INTERVAL: Millis = Millis(1_000);
-/// A planned move compares the content again unless that was done this recently.
-const VERIFICATION_LIFETIME: Millis = Millis(120_000);
 
 #[derive(Debug)]
 enum Step {
@@ -124,7 +122,7 @@ impl Group {
             restored,
             reason: None,
         });
-        self.standby.require_verification(at - VERIFICATION_LIFETIME, context);
+        self.standby.require_verification(context);
     }
 
     pub(super) fn advance_promotion(&mut self, context: &mut Context) {
@@ -153,8 +151,9 @@ impl Group {
         }
         if let Step::Marking { create, started: started @ false, .. } = &mut promotion.step {
             let create = create.then(|| params.labels.clone());
-            *started =
-                self.start_on_disk(Job::MarkWritten { epoch: params.epoch, create }, context);
+            let accept_damage = params.takeover == Some(Takeover::Local);
+            let job = Job::MarkWritten { epoch: params.epoch, create, accept_damage };
+            *started = self.start_on_disk(job, context);
         }
         self.promotion = Some(promotion);
     }
@@ -266,6 +265,13 @@ impl Group {
                 let reason = format!("a container on this host is writing volume {volume}");
                 self.wait(promotion, Some(reason), FETCH_INTERVAL, context);
             }
+            // The final round comes first, so that nothing is lost if the source shuts down during the comparison.
+            Choice::Start { origin, .. }
+                if origin.source.is_some() && self.standby.is_unverified(at) =>
+            {
+                self.standby.compare_content(context);
+                self.wait(promotion, None, FETCH_INTERVAL, context);
+            }
             Choice::Start { origin, create } => {
                 promotion.source = None;
                 self.standby.disconnect(context);
@@ -316,6 +322,9 @@ impl Group {
         let (volume, epoch) = (self.name(), promotion.key.0.epoch);
         let reason = reason.unwrap_or_else(|| match &self.standby.problem {
             Some(problem) => format!("fetching volume {volume} from another host: {problem}"),
+            None if self.standby.needs_comparison => {
+                format!("comparing the copy of volume {volume} with the host that wrote it")
+            }
             None => {
                 format!("waiting for the last changes from the host that wrote volume {volume}")
             }

@@ -5,11 +5,13 @@
 //!
 //! Bulk changes are read without a freeze. A member without a valid copy gets them as a fill, which overwrites its files.
 //! A valid copy must stay usable, so its member gets them as a catch-up, which takes effect with the next round.
+//! Rounds that are read from file system snapshots have no size limit, and need no catch-up.
 
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::Position;
 use shoal_model::spec::volume_policy::MAX_FREEZE;
+use shoal_model::spec::volume_size::SIZE;
 
 use super::disk::Ticket;
 use super::group::Group;
@@ -22,6 +24,8 @@ use super::{Context, HEARTBEAT, Owner, QUICK_RETRY};
 /// A fill or catch-up is repeated until fewer than this many bytes differ, at most [`MAX_PASSES`] times.
 const SMALL_DIFFERENCE: u64 = 32 * 1024 * 1024;
 const MAX_PASSES: u32 = 6;
+/// Ahead of a planned move, rounds from snapshots are repeated until one takes less than this, at most [`MAX_PASSES`] times.
+const SHORT_ROUND: Millis = Millis(1_000);
 /// Failed freezes are reported after this many in a row. A few happen whenever a container exits.
 const MAX_FAILED_FREEZES: u32 = 20;
 const NO_CGROUP: &str = "the containers that write the volume cannot be frozen because their cgroups are not visible. If shoal runs in a container, start it with -v /sys/fs/cgroup:/sys/fs/cgroup";
@@ -47,6 +51,22 @@ impl ClockPair {
     fn advance_to(self, at: Instant) -> Self {
         Self { local: at, remote_ms: self.remote_ms.saturating_add(at.since(self.local).0) }
     }
+
+    fn rewind(self, span: Millis) -> Self {
+        Self {
+            local: Instant(self.local.0.saturating_sub(span.0)),
+            remote_ms: self.remote_ms.saturating_sub(span.0),
+        }
+    }
+}
+
+/// The rounds from snapshots that a planned move waits for. They follow each other without a pause.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Preparation {
+    /// Each round compares a part of the content.
+    Verifying,
+    /// Each round sends the changes made during the one before, so that little is left for the final round.
+    Converging { passes: u32 },
 }
 
 /// A snapshot in progress.
@@ -62,7 +82,9 @@ struct Attempt {
 enum Step {
     /// Waits for an inspection that shows whether there is anything to offer.
     Accepted(Ticket),
-    Comparing,
+    Comparing {
+        verify: bool,
+    },
     SendingBulk {
         passes: u32,
     },
@@ -86,6 +108,8 @@ pub(super) struct Sender {
     /// That round is not confirmed yet. Further rounds would only grow stale in the queue of a slow member.
     is_unconfirmed: bool,
     needs_bulk: bool,
+    uses_snapshots: bool,
+    preparation: Option<Preparation>,
     /// The latest reading of the member's clock.
     clock: ClockPair,
     /// When the latest round was last known to equal the volumes.
@@ -110,7 +134,7 @@ impl Sender {
         self.pacing.note_catch_up();
         if !self.has_valid_copy {
             self.begin(Step::SendingBulk { passes }, Job::Fill { stream });
-        } else if !self.is_older {
+        } else if !self.is_older && !self.uses_snapshots {
             self.begin(Step::SendingBulk { passes }, Job::CatchUp { stream });
         }
     }
@@ -124,7 +148,8 @@ impl Sender {
         context: &mut Context,
     ) {
         // After a final round or a change of term the position has to change, even if the files have not.
-        let is_forced = self.sent.is_none_or(|(sent, last)| last || sent.epoch != group.epoch());
+        let is_forced = self.preparation.is_some()
+            || self.sent.is_none_or(|(sent, last)| last || sent.epoch != group.epoch());
         let (position, fingerprints) = match offer {
             Offer::Live
                 if !self.is_unconfirmed && context.is_due(self.pacing.next_round(is_forced)) =>
@@ -149,6 +174,19 @@ impl Sender {
                 Job::Snapshot { stream, force, fingerprints, max_freeze },
             );
         }
+    }
+
+    fn advance_preparation(&mut self, is_verifying: bool, is_final: bool) {
+        self.preparation = match self.preparation {
+            _ if is_final => None,
+            Some(Preparation::Verifying) if !is_verifying => {
+                Some(Preparation::Converging { passes: 1 })
+            }
+            Some(Preparation::Converging { passes }) => {
+                Some(Preparation::Converging { passes: passes + 1 })
+            }
+            unchanged => unchanged,
+        };
     }
 
     fn has_sent_final(&self, offer: &Offer) -> bool {
@@ -233,6 +271,8 @@ impl Group {
             sent: None,
             is_unconfirmed: false,
             needs_bulk: false,
+            uses_snapshots: false,
+            preparation: None,
             clock,
             compared: clock,
             pacing: Pacing::default(),
@@ -245,6 +285,10 @@ impl Group {
 
     pub(super) fn is_sending_to(&self, member: NodeId) -> bool {
         self.senders.values().any(|sender| sender.member == member)
+    }
+
+    pub(super) fn is_preparing_move(&self, member: NodeId) -> bool {
+        self.senders.values().any(|sender| sender.member == member && sender.preparation.is_some())
     }
 
     /// If `position` is the latest round that was sent to the member, returns when it was equal to the volumes.
@@ -260,6 +304,11 @@ impl Group {
             return None;
         }
         sender.is_unconfirmed = false;
+        if let Some(Preparation::Converging { passes }) = sender.preparation
+            && (passes >= MAX_PASSES || at.since(sender.compared.local) < SHORT_ROUND)
+        {
+            sender.preparation = None;
+        }
         if let Some(remote_ms) = clock_ms {
             sender.clock = ClockPair { local: at, remote_ms };
         }
@@ -294,11 +343,14 @@ impl Group {
                 Some(offer) if sender.step == Step::Idle => {
                     sender.begin_round(stream, offer, self, context)
                 }
-                Some(_) => {
+                Some(offer) => {
+                    // Without a running task, a comparison would prolong the downtime.
+                    let verify =
+                        *offer == Offer::Live && self.primary.awaits_verification(sender.member);
                     let (from, keep_allocation) = (sender.member, !sender.is_older);
                     sender.begin(
-                        Step::Comparing,
-                        Job::FetchInventory { stream, from, keep_allocation },
+                        Step::Comparing { verify },
+                        Job::FetchInventory { stream, from, keep_allocation, verify },
                     );
                 }
             }
@@ -323,6 +375,9 @@ impl Group {
         context: &mut Context,
     ) {
         let Some(sender) = self.senders.get_mut(&stream) else { return };
+        if sender.preparation.is_some() {
+            self.primary.extend_verification(context.now.at);
+        }
         sender.heartbeat_at = Some(context.now.at + HEARTBEAT);
         if result.is_err() {
             self.senders.remove(&stream);
@@ -337,6 +392,9 @@ impl Group {
         context: &mut Context,
     ) {
         let Some(mut sender) = self.senders.remove(&stream) else { return };
+        if sender.preparation.is_some() {
+            self.primary.extend_verification(context.now.at);
+        }
         if sender.sent.is_none() {
             self.primary.followers.note_contact(sender.member, context.now.at);
         }
@@ -347,7 +405,12 @@ impl Group {
                 }
                 return context.refuse(stream, &failure.to_string());
             }
-            (Step::Comparing, _) => sender.send_bulk(stream, 1),
+            (Step::Comparing { verify }, Ok(outcome)) => {
+                sender.uses_snapshots = outcome == Outcome::UsesSnapshots;
+                sender.preparation =
+                    (verify && sender.uses_snapshots).then_some(Preparation::Verifying);
+                sender.send_bulk(stream, 1);
+            }
             (Step::SendingBulk { passes }, Ok(Outcome::Filled { bytes }))
                 if bytes >= SMALL_DIFFERENCE && passes < MAX_PASSES =>
             {
@@ -379,13 +442,23 @@ impl Group {
         // The sender itself is not in the map at the moment.
         let standbys = self.senders.len() as u64 + 1;
         let failed_freezes = std::mem::take(&mut sender.failed_freezes);
-        if matches!(snapshot, Snapshot::Taken { .. } | Snapshot::Unchanged) {
-            sender.compared = since;
-            sender.pacing.note_comparison(at);
+        let age = match snapshot {
+            Snapshot::Captured { age, is_verifying, .. } => {
+                sender.advance_preparation(is_verifying, position.is_some());
+                age
+            }
+            _ => Millis::ZERO,
+        };
+        if matches!(
+            snapshot,
+            Snapshot::Taken { .. } | Snapshot::Captured { .. } | Snapshot::Unchanged
+        ) {
+            sender.compared = since.rewind(age);
+            sender.pacing.note_comparison(at, age);
             self.primary.read_problem = None;
         }
         match snapshot {
-            Snapshot::Taken { frozen } => {
+            Snapshot::Taken { frozen } | Snapshot::Captured { frozen, .. } => {
                 // The role may have changed during the snapshot.
                 let is_writer = self
                     .assignment
@@ -403,9 +476,14 @@ impl Group {
             Snapshot::TooLarge => {
                 sender.pacing.note_freeze(max_freeze, standbys, at);
                 sender.needs_bulk = true;
-                if max_freeze >= self.policy().max_freeze() {
+                let is_longest = max_freeze >= self.policy().max_freeze();
+                if is_longest && sender.uses_snapshots {
                     self.primary.read_problem = Some(format!(
-                        "the changed files cannot be read within a freeze of {max_freeze}; allow a longer one with the label {MAX_FREEZE}"
+                        "the snapshots of the volumes take longer than a freeze of {max_freeze}; allow a longer one with the label {MAX_FREEZE}"
+                    ));
+                } else if is_longest {
+                    self.primary.read_problem = Some(format!(
+                        "the changed files cannot be read within a freeze of {max_freeze}; allow a longer one with the label {MAX_FREEZE}, or give every volume of the service a size with the label {SIZE}"
                     ));
                     // The content has been compared, and a move ends with a round that needs no freeze.
                     self.primary.note_verified(sender.member);

@@ -6,6 +6,7 @@
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::{Position, VolumeAssignment, VolumeMark, VolumeRole};
+use shoal_model::spec::volume_size::SIZE;
 
 use super::disk::{Inspection, Ticket};
 use super::freshness::Freshness;
@@ -21,6 +22,14 @@ const IDLE_TIMEOUT: Millis = Millis(20_000);
 /// space was freed before it was first measured. These are the delays of consecutive attempts; the last one repeats.
 const NO_SPACE_BACKOFF: [Millis; 4] =
     [Millis(60_000), Millis(240_000), Millis(900_000), Millis(3_600_000)];
+/// A planned move compares the content again unless that was done this recently.
+const VERIFICATION_LIFETIME: Millis = Millis(120_000);
+/// The lifetime grows by this multiple of the time that the comparison took. A move waits for its slowest standby, and a
+/// faster one would otherwise read a large volume again after the task has stopped.
+const SLOWEST_STANDBY_FACTOR: u64 = 4;
+const MAX_LIFETIME_EXTENSION: Millis = Millis(1_800_000);
+/// A move this soon after the task has stopped, as in a shutdown, is downtime, which a full read must not prolong.
+const RECENT_STOP: Millis = Millis(60_000);
 
 const IN_USE: &str = "a container on this host is writing to the standby copy; when it has stopped, its changes become a conflict copy";
 const MODIFIED: &str = "the copy was changed on this host; the changes become a conflict copy, and the copy is rebuilt";
@@ -66,10 +75,32 @@ struct Link {
     position: Option<Position>,
     /// The local copy has the source's final round.
     complete: bool,
+    opened_at: Instant,
     /// When the first round was applied, which ended the comparison of the content.
     verified_at: Option<Instant>,
+    /// The stream may have started from a snapshot, without comparing the content.
+    is_resumed: bool,
+    /// When the last comparison of all content ended, according to the source's rounds.
+    scrubbed_at: Option<Instant>,
+    /// The latest round was taken while a task was running.
+    is_live: bool,
     /// The source's request for the inventory, while it waits for the disk.
-    inventory: Option<(StreamId, Ticket)>,
+    inventory: Option<(StreamId, Ticket, Vec<u64>)>,
+}
+
+impl Link {
+    fn has_expired(&self, verified_at: Instant, at: Instant) -> bool {
+        let extension = verified_at.since(self.opened_at) * SLOWEST_STANDBY_FACTOR;
+        at > verified_at + VERIFICATION_LIFETIME + extension.min(MAX_LIFETIME_EXTENSION)
+    }
+
+    fn has_expired_verification(&self, at: Instant) -> bool {
+        !self.is_resumed && self.verified_at.is_some_and(|since| self.has_expired(since, at))
+    }
+
+    fn lacks_recent_scrub(&self, at: Instant) -> bool {
+        self.is_resumed && self.scrubbed_at.is_none_or(|since| self.has_expired(since, at))
+    }
 }
 
 #[derive(Debug, Default)]
@@ -83,6 +114,10 @@ pub(super) struct Standby {
     no_space: Option<(Instant, Option<u64>)>,
     /// The index of the next delay in [`NO_SPACE_BACKOFF`].
     no_space_step: usize,
+    /// Streams must not start from a snapshot until one has compared the content.
+    pub(super) needs_comparison: bool,
+    /// When a task was last known to run on the source.
+    live_at: Option<Instant>,
     freshness: Option<Freshness>,
     /// The position of the local copy when the last stream ended, unless it was damaged.
     last_position: Option<Position>,
@@ -94,7 +129,7 @@ impl Standby {
         let Some(link) = self.link.take() else { return };
         self.last_position = link.position;
         context.close(link.stream);
-        if let Some((inventory, _)) = link.inventory {
+        if let Some((inventory, ..)) = link.inventory {
             context.close(inventory);
         }
     }
@@ -120,12 +155,24 @@ impl Standby {
         self.link.as_ref().filter(|link| link.complete)?.position
     }
 
-    /// Prepares for a promotion: connects without delay, and again if the content was last compared before `limit`.
-    pub(super) fn require_verification(&mut self, limit: Instant, context: &mut Context) {
-        if self.link.as_ref().and_then(|link| link.verified_at).is_some_and(|at| at < limit) {
+    /// Prepares for a promotion: connects without delay, and again if the content was not compared recently.
+    pub(super) fn require_verification(&mut self, context: &mut Context) {
+        if self.link.as_ref().is_some_and(|link| link.has_expired_verification(context.now.at)) {
             self.disconnect(context);
         }
         (self.retry_at, self.no_space) = (context.now.at, None);
+    }
+
+    /// Whether this is the copy of a stopped service, and neither its stream nor a recent scrub has compared the content.
+    pub(super) fn is_unverified(&self, at: Instant) -> bool {
+        self.live_at.is_none_or(|live_at| at > live_at + RECENT_STOP)
+            && self.link.as_ref().is_some_and(|link| link.lacks_recent_scrub(at))
+    }
+
+    /// Connects again, and compares all content.
+    pub(super) fn compare_content(&mut self, context: &mut Context) {
+        self.disconnect(context);
+        (self.needs_comparison, self.retry_at) = (true, context.now.at);
     }
 
     /// Another host has confirmed this host's final round, so the local data is a fresh copy.
@@ -194,6 +241,7 @@ impl Group {
             // The copy may be removed before this host is a standby again.
             standby.last_position = None;
             standby.retry_at = context.now.at;
+            standby.needs_comparison = false;
         }
         let Some(source) = source else { return };
         let Some(link) = &standby.link else { return self.connect(source, context) };
@@ -251,7 +299,11 @@ impl Group {
             step: Step::Opening,
             position,
             complete: false,
+            opened_at: context.now.at,
             verified_at: None,
+            is_resumed: false,
+            scrubbed_at: None,
+            is_live: false,
             inventory: None,
         });
         context.start(
@@ -270,11 +322,18 @@ impl Group {
             return true;
         }
         let free = free.unwrap_or(inspection.free);
-        self.standby.problem = Some(format!(
-            "{}: {} MB are free, and a standby copy must not fill the disk",
-            Failure::NoSpace,
-            inspection.free / 1_000_000
-        ));
+        let free_mb = inspection.free / 1_000_000;
+        let mut volumes = self.assignment.iter().flat_map(|assignment| &assignment.volumes);
+        self.standby.problem = Some(if volumes.any(|volume| volume.size.is_some()) {
+            format!(
+                "the writer's changes do not fit into the {free_mb} MB that are free: raise the label {SIZE}, or free disk space if this copy has no image"
+            )
+        } else {
+            format!(
+                "{}: {free_mb} MB are free, and a standby copy must not fill the disk",
+                Failure::NoSpace
+            )
+        });
         // A valid copy needs little space to catch up.
         let step = self.standby.no_space_step;
         let retry_delay =
@@ -293,11 +352,17 @@ impl Group {
         &mut self,
         stream: StreamId,
         from: NodeId,
+        mut bases: Vec<u64>,
         context: &mut Context,
     ) {
         match &mut self.standby.link {
             Some(link) if self.standby.source == Some(from) && link.verified_at.is_none() => {
-                if let Some((old, _)) = link.inventory.replace((stream, self.disk.ticket())) {
+                if self.standby.needs_comparison || link.position.is_none() {
+                    bases.clear();
+                }
+                link.is_resumed = !bases.is_empty();
+                if let Some((old, ..)) = link.inventory.replace((stream, self.disk.ticket(), bases))
+                {
                     context.close(old);
                 }
             }
@@ -308,7 +373,7 @@ impl Group {
     /// The source has agreed to send its data, so local data that it would overwrite is moved out of the way first.
     fn send_inventory(&mut self, context: &mut Context) {
         let Some(link) = &self.standby.link else { return };
-        let Some((stream, ticket)) = link.inventory else { return };
+        let Some((stream, ticket, bases)) = link.inventory.clone() else { return };
         let Some(inspection) = self.disk.inspection(ticket) else { return };
         if inspection.any(|volume| volume.in_use) {
             self.standby.fail(IN_USE.to_owned(), context);
@@ -321,7 +386,7 @@ impl Group {
             // The copy has turned out to be part of the volume's history. On this stream a fill would overwrite it.
             self.standby.disconnect(context);
             context.is_due(context.now.at + QUICK_RETRY);
-        } else if self.start_on_disk(Job::SendInventory { stream }, context) {
+        } else if self.start_on_disk(Job::SendInventory { stream, bases }, context) {
             self.standby.link.iter_mut().for_each(|link| link.inventory = None);
         }
     }
@@ -368,6 +433,10 @@ impl Group {
         let Some((link, source)) = link.zip(standby.source) else { return };
         let response = match result {
             Ok(Outcome::Response(response)) => Some(add_date(response, at)),
+            Ok(Outcome::Scrubbed { ago }) => {
+                link.scrubbed_at = at.0.checked_sub(ago.0).map(Instant);
+                None
+            }
             Ok(_) => None,
             Err(failure) => {
                 if failure == Failure::NoSpace {
@@ -387,6 +456,11 @@ impl Group {
         let confirmed = match (link.step, response) {
             (Step::Applying(Transfer::Round(round)), _) => {
                 link.verified_at.get_or_insert(at);
+                if link.is_live || !round.last {
+                    standby.live_at = Some(at);
+                }
+                link.is_live = !round.last;
+                standby.needs_comparison = false;
                 Some(round)
             }
             (_, None | Some(Response::Heartbeat(None))) => None,
@@ -411,6 +485,9 @@ impl Group {
             (_, Some(Response::Heartbeat(Some(round))))
                 if link.position == Some(round.position) =>
             {
+                if link.is_live {
+                    standby.live_at = Some(at);
+                }
                 Some(round)
             }
             (_, Some(Response::Refused(reason))) => return standby.fail(reason, context),
@@ -462,5 +539,47 @@ impl Group {
             Request::Acknowledge { volume, position, last, clock_ms: at.0 }
         };
         context.start(&self.volumes, Owner::Detached, Job::Notify { to: source, request });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn verified_link(at: Instant) -> Link {
+        Link {
+            stream: StreamId(1),
+            is_to_older: false,
+            step: Step::Receiving,
+            position: None,
+            complete: false,
+            opened_at: Instant(0),
+            verified_at: Some(at),
+            is_resumed: false,
+            scrubbed_at: None,
+            is_live: false,
+            inventory: None,
+        }
+    }
+
+    #[test]
+    fn a_resumed_stream_is_verified_only_by_a_recent_scrub() {
+        let mut link = Link { is_resumed: true, ..verified_link(Instant(1_000)) };
+        assert!(link.lacks_recent_scrub(Instant(2_000)));
+        link.scrubbed_at = Some(Instant(200_000));
+        assert!(!link.has_expired_verification(Instant(205_000)));
+        assert!(!link.lacks_recent_scrub(Instant(205_000)));
+        assert!(link.lacks_recent_scrub(Instant(1_200_000)));
+    }
+
+    #[test]
+    fn a_long_verification_stays_valid_longer() {
+        let has_expired = |took_s: u64, age_s: u64| {
+            let link = verified_link(Instant(took_s * 1_000));
+            link.has_expired_verification(Instant((took_s + age_s) * 1_000))
+        };
+        assert!(!has_expired(1, 120) && has_expired(1, 130));
+        assert!(!has_expired(300, 1_300) && has_expired(300, 1_400));
+        assert!(!has_expired(20_000, 1_900) && has_expired(20_000, 2_000));
     }
 }

@@ -14,7 +14,7 @@ fn now(ms: u64) -> Now {
 }
 
 fn assign(role: VolumeRole) -> VolumeAssignments {
-    let volumes = vec![GroupVolume { name: "db".into(), history: History::default() }];
+    let volumes = vec![GroupVolume { name: "db".into(), history: History::default(), size: None }];
     let assignment = VolumeAssignment {
         volumes,
         epoch: 0,
@@ -195,4 +195,16 @@ fn a_failover_does_not_start_from_the_copy_of_a_former_standby() {
     assert_eq!([4_000, 60_000].map(|lost| starts(unreachable, Some(lost), false)), [true, false]);
     let removed = NodeId(5);
     assert_eq!([unreachable, removed].map(|host| starts(host, None, true)), [false, true]);
+}
+
+#[test]
+fn a_damaged_copy_is_not_adopted() {
+    let starts = |is_damaged| {
+        let mut disk = disk_with(VolumeMark::Copy(Position { epoch: 5, round: 1 }));
+        disk.volumes[0].is_damaged = is_damaged;
+        let (promotion, responses) = (first_promotion(), BTreeMap::new());
+        let election = Election { responses: Some(&responses), ..election(&promotion, &disk) };
+        matches!(election.choose(), Choice::Start { .. })
+    };
+    assert_eq!([false, true].map(starts), [true, false]);
 }

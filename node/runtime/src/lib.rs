@@ -20,6 +20,7 @@ use shoal_engine::logs::{LogOptions, LogStream};
 use shoal_images::Images;
 use shoal_model::io::runtime::{ActionId, ActionResult, RuntimeAction, RuntimeEvent};
 
+pub mod archive;
 pub mod docker;
 pub mod process;
 pub mod spec;
@@ -88,6 +89,12 @@ pub trait Runtime: fmt::Debug + Send + Sync {
     /// Streams the logs of this node's container for `task`, unless it has been removed. A failure is the stream's only
     /// item. Dropping the stream stops the reading.
     fn logs(&self, task: TaskId, options: LogOptions) -> LogStream;
+
+    /// Makes the runtime save a task's log before it removes the container.
+    fn set_archive(&self, archive: Arc<archive::LogArchive>);
+
+    /// Saves the log of a task that has ended, and waits for the disk.
+    async fn save_log(&self, task: TaskId);
 
     /// Sets this host's advertised address, once it is known.
     fn set_advertised_address(&self, _address: IpAddr) {}

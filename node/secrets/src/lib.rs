@@ -3,5 +3,6 @@
 pub mod asset_keys;
 pub mod credentials;
 pub mod secret_key;
+pub mod server_trust;
 pub mod vault;
 pub mod x509;

@@ -26,6 +26,16 @@ pub fn certificate_key_name(name: &str) -> String {
     format!("the certificate's key for {name}")
 }
 
+/// Like [`ENTRY`], for the credentials and the key of a backup target.
+pub fn backup_target_name(name: &str) -> String {
+    format!("of backup target {name}")
+}
+
+/// Like [`ENTRY`], for the URL of a notification target.
+pub fn notification_target_name(name: &str) -> String {
+    format!("of notification target {name}")
+}
+
 /// The format version, stored as the first byte of an encrypted secret.
 const FORMAT_VERSION: u8 = 1;
 

@@ -121,9 +121,15 @@ settings! {
     /// Whether this host keeps backups of images that no registry has [default: true]
     #[arg(value_name = "BOOL")]
     backup_images,
+    /// Remove images that shoal pulled when no service has referred to them for this time, or `never` [default: 1d]
+    #[arg(value_name = "AGE")]
+    image_expiry,
     /// Whether a small container protects the services' volumes from `docker system prune` [default: true]
     #[arg(value_name = "BOOL")]
     protect_volumes,
+    /// Whether a container's log is limited to 100 MB if neither its service nor the engine sets a limit [default: true]
+    #[arg(value_name = "BOOL")]
+    rotate_logs,
     /// Delete this host's conflict copies of volumes after this time, such as 30d [default: never]
     #[arg(value_name = "AGE")]
     conflict_expiry,

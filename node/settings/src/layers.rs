@@ -60,6 +60,10 @@ pub struct SettingsFile {
 }
 
 impl SettingsFile {
+    pub fn settings(&self) -> &PartialSettings {
+        &self.settings
+    }
+
     /// Reads the file named by `--config` (or `SHOAL_CONFIG`), which must exist, or else the default file if it exists.
     ///
     /// # Errors

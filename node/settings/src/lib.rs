@@ -151,8 +151,12 @@ pub struct Settings {
     pub volume_rate: Option<u64>,
     /// `--backup-images`: whether this host keeps backups of images that no registry has.
     pub backup_images: bool,
+    /// `--image-expiry`: how long this host retains an unused image that shoal pulled. `None` means indefinitely.
+    pub image_expiry: Option<Millis>,
     /// `--protect-volumes`: whether an anchor container protects volumes from `docker system prune`.
     pub protect_volumes: bool,
+    /// `--rotate-logs`: whether containers without a log limit get a default one.
+    pub rotate_logs: bool,
     /// `--conflict-expiry`: how long this host retains a conflict copy. `None` means indefinitely.
     pub conflict_expiry: Option<Millis>,
     /// `--metrics`: an address that serves Prometheus metrics, in addition to the API socket. Default: none.
@@ -299,7 +303,12 @@ impl Settings {
             problems.collect(parse::boolean("backup_images", layers.backup_images(), true));
         let protect_volumes =
             problems.collect(parse::boolean("protect_volumes", layers.protect_volumes(), true));
-        let conflict_expiry = problems.collect(parse::conflict_expiry(layers.conflict_expiry()));
+        let conflict_expiry =
+            problems.collect(parse::expiry("conflict_expiry", layers.conflict_expiry(), "never"));
+        let image_expiry =
+            problems.collect(parse::expiry("image_expiry", layers.image_expiry(), "1d"));
+        let rotate_logs =
+            problems.collect(parse::boolean("rotate_logs", layers.rotate_logs(), true));
         let metrics = problems.collect(parse::optional_listen("metrics", layers.metrics()));
         let plain = problems.collect(parse::optional_listen("http", layers.http()));
         let secure = problems.collect(parse::optional_listen("https", layers.https()));
@@ -343,6 +352,8 @@ impl Settings {
             backup_images: backup_images?,
             protect_volumes: protect_volumes?,
             conflict_expiry: conflict_expiry?,
+            image_expiry: image_expiry?,
+            rotate_logs: rotate_logs?,
             metrics: metrics?,
             http: HttpSettings {
                 plain: plain?,

@@ -107,18 +107,23 @@ pub(super) fn rate(name: &'static str, value: Sourced<String>) -> Parsed<Option<
     }
 }
 
-pub(super) fn conflict_expiry(value: Sourced<String>) -> Parsed<Option<Millis>> {
+pub(super) fn expiry(
+    setting: &'static str,
+    value: Sourced<String>,
+    default: &str,
+) -> Parsed<Option<Millis>> {
     const VALID: &str = "never, or a duration such as '30d'";
-    let Some((text, from)) = value.filter(|(text, _)| text.trim() != "never") else {
+    let (text, from) = or_default(value, default);
+    if text.trim() == "never" {
         return Ok(None);
-    };
+    }
     let reason = match parse_duration(&text) {
-        // Many tools treat 0 as "never", but here it would delete every copy at once.
+        // Many tools treat 0 as "never", but here it would delete everything at once.
         Ok(Millis::ZERO) => "it is zero",
         Ok(age) => return Ok(Some(age)),
         Err(_) => "it is not a duration",
     };
-    Err(invalid("conflict_expiry", text, from, reason, VALID))
+    Err(invalid(setting, text, from, reason, VALID))
 }
 
 pub(super) fn ranges(setting: &'static str, value: Sourced<String>) -> Parsed<Vec<IpRange>> {

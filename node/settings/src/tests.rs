@@ -401,4 +401,8 @@ fn every_setting_may_be_written_without_quotes() {
     }
     let settings = Settings::layered(flags(), none, file("backup_images = false")).unwrap();
     assert!(!settings.backup_images);
+    assert!(settings.rotate_logs && settings.image_expiry == Some(Millis(86_400_000)));
+    let off = file("rotate_logs = false\nimage_expiry = 'never'");
+    let settings = Settings::layered(flags(), none, off).unwrap();
+    assert!(!settings.rotate_logs && settings.image_expiry.is_none());
 }

@@ -62,7 +62,7 @@ pub struct Origin {
 
 impl ClusterState {
     /// All nodes that have ever been members. Their records outlast a removal and a restore.
-    fn members(&self) -> impl Iterator<Item = String> {
+    pub fn members(&self) -> impl Iterator<Item = String> {
         let admissions = self.records.iter().filter(|record| record.key.kind == Kind::Admission);
         admissions.map(|record| NodeId(record.key.id).to_string())
     }

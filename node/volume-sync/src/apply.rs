@@ -3,8 +3,10 @@
 //! Applying is idempotent, so it can restart from the beginning after a crash: each step describes a final state, not a
 //! change. A file that one step needs and a later step destroys is first hard-linked into a stash.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
@@ -49,6 +51,17 @@ impl Stash {
                 io::copy(&mut file, &mut copy).and_then(|_| copy.sync_all()).map_err(failed)
             }
             linked => linked.map_err(|error| failed(error.into())),
+        }
+    }
+
+    /// Gives a stashed file a name in the copy. Links cannot cross subvolumes, but btrfs copies by sharing the blocks.
+    fn restore(&self, number: u32, dir: &OwnedFd, name: &OsStr) -> io::Result<()> {
+        match linkat(CWD, self.path(number), dir, name, AtFlags::empty()) {
+            Err(Errno::XDEV) => {
+                io::copy(&mut File::open(self.path(number))?, &mut create_file(dir, name)?)
+                    .map(drop)
+            }
+            linked => Ok(linked?),
         }
     }
 
@@ -159,7 +172,7 @@ impl<'a> Applier<'a> {
                 };
                 return written.map_err(Error::file("write", &self.tree.full_path(&open.name)));
             }
-            Step::Begin { .. } | Step::Stash { .. } => return Ok(()),
+            Step::Begin { .. } | Step::Stash { .. } | Step::Trailer(_) => return Ok(()),
             Step::Remove { name } => ("remove", name),
             Step::Directory { name } | Step::Finish { name, .. } => ("create", name),
             Step::File { name, .. } => ("write", name),
@@ -184,7 +197,8 @@ impl<'a> Applier<'a> {
             Step::Remove { name } => clear(tree, name),
             Step::Directory { name } if name.is_root() => Ok(()),
             Step::Directory { name } => {
-                if tree.dir(&name.0).is_ok() {
+                // A former writer may have a nested subvolume here, whose contents no snapshot would have.
+                if tree.dir(&name.0).is_ok() && !crate::btrfs::is_subvolume(&tree.full_path(name)) {
                     return Ok(());
                 }
                 clear(tree, name)?;
@@ -198,11 +212,10 @@ impl<'a> Applier<'a> {
                 }
                 let (dir, last) = tree.locate(name)?;
                 if let FileSource::Stash(number) = source {
-                    linkat(CWD, self.stash.path(*number), &dir, last, AtFlags::empty())?;
+                    self.stash.restore(*number, &dir, last)?;
                 }
                 let file = if *source == FileSource::New {
-                    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-                    openat(&dir, last, flags, Mode::RUSR | Mode::WUSR)?.into()
+                    create_file(&dir, last)?
                 } else {
                     let file = tree.file(name, OFlags::WRONLY)?;
                     self.watch.before_writing(&file)?;
@@ -235,9 +248,15 @@ impl<'a> Applier<'a> {
             | Step::Data { .. }
             | Step::Hole { .. }
             | Step::Spooled { .. }
+            | Step::Trailer(_)
             | Step::Allocate => Ok(()),
         }
     }
+}
+
+fn create_file(dir: &OwnedFd, name: &OsStr) -> io::Result<File> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+    Ok(openat(dir, name, flags, Mode::RUSR | Mode::WUSR)?.into())
 }
 
 /// Reserves blocks for the holes of a file, if the file system can reserve blocks.

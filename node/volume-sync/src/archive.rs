@@ -1,7 +1,7 @@
 //! Volumes as tar archives, for backup and restore.
 //!
-//! Archives are written in the pax format. Holes are written as zeros, because busybox reads no sparse format, and become holes
-//! again on import unless the file is marked as [`ALLOCATED`]. The `tar` crate is not used: it treats an archive
+//! Archives are written in the pax format. Files with large holes use GNU's sparse format. Other pages of zeros become
+//! holes on import unless the file is marked as [`ALLOCATED`]. The `tar` crate is not used: it treats an archive
 //! truncated at an entry boundary as complete, and cannot read the pax sparse files that bsdtar writes by default.
 
 mod acl;
@@ -9,6 +9,7 @@ mod export;
 mod header;
 mod import;
 mod reader;
+mod sparse;
 
 pub use export::export;
 pub use import::import;

@@ -90,6 +90,14 @@ impl ConflictCopyDir {
         Ok(syncfs(empty)?)
     }
 
+    /// Syncs the directory and puts its data on the list of conflict copies, without moving it.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn list(&self) -> Result<(), Error> {
+        self.prepare(&self.root).map_err(Error::file("prepare", &self.root))
+    }
+
     /// Whether this directory has data that belongs on the list of conflict copies.
     pub fn is_listed(&self) -> bool {
         self.marker.exists() && has_files(&self.root).unwrap_or(true)

@@ -11,25 +11,30 @@
 //! | `staged`, `committed`, `journal`, `applied` | a round in progress; see [`crate::journal::Stage`] |
 //! | `aside/` | hard links to files that the round moves |
 //! | `spool/` | pages that arrived ahead of the round; see [`crate::spool`] |
+//! | `differs` | exists from a failed scrub until the repair; see [`crate::damage`] |
 
 mod recovery;
+mod relocation;
 mod round;
 
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use shoal_files::AtomicFile;
 
+pub use self::relocation::Relocation;
 pub(crate) use self::round::{catch_up, round};
 use crate::apply::{Applier, Stash};
-use crate::footprint::{Footprint, Watch};
+use crate::contents::Contents;
+use crate::footprint::Footprint;
 use crate::journal::{Journal, Stage};
 use crate::mark::StoredMark;
 use crate::received::StepReader;
 use crate::spool::Spool;
-use crate::tree::{Tree, TreeEntry};
-use crate::{Error, Mark, Position, crash, inventory, seal};
+use crate::steps::Trailer;
+use crate::tree::Tree;
+use crate::{Error, Mark, Position, crash, damage, inventory, seal};
 
 /// The standby copy of one volume. Only one may be open for a directory. [`crate::Target`] is a group of these.
 #[derive(Debug)]
@@ -47,6 +52,10 @@ pub struct Copy {
     basis: AtomicU64,
     /// A sync has failed, and the mark on disk does not reflect that yet.
     lost_writes: bool,
+    /// The last inventory has listed damaged content, so the next round repairs it.
+    is_repairing: AtomicBool,
+    /// The end of the last round, if that was read from a snapshot.
+    pub(crate) trailer: Option<Trailer>,
 }
 
 impl Copy {
@@ -73,6 +82,8 @@ impl Copy {
             inventoried: AtomicU64::new(0),
             basis: AtomicU64::new(0),
             lost_writes: false,
+            is_repairing: AtomicBool::new(false),
+            trailer: None,
         };
         match copy.recover() {
             // The journal was discarded, so the copy must be refilled.
@@ -102,6 +113,10 @@ impl Copy {
     /// # Errors
     /// When the directory cannot be read, or `out` fails, or a round waits for disk space.
     pub fn inventory(&self, out: &mut dyn Write) -> Result<(), Error> {
+        self.resume(&[], out)
+    }
+
+    pub(crate) fn resume(&self, bases: &[u64], out: &mut dyn Write) -> Result<(), Error> {
         let path = Stage::Applying.path(&self.meta_dir);
         if let Some(position) = self.pending
             && (path.exists() || Stage::Committed.path(&self.meta_dir).exists())
@@ -109,10 +124,15 @@ impl Copy {
             let cause = Error::file("apply", &path)(io::ErrorKind::ResourceBusy.into());
             return Err(Error::Unapplied { position, cause: Box::new(cause) });
         }
+        let contents = Contents::read(&self.root)?;
+        let is_damaged = damage::exists(&self.root, &self.meta_dir);
+        self.is_repairing.store(is_damaged, Ordering::Relaxed);
+        let bases = if is_damaged { &[] } else { bases };
         // Data that is not a copy may never have reached the disk. The page cache must not hide that.
-        let (fingerprint, checksum) = inventory::write(&self.root, out, self.position().is_none())?;
+        let bypass_cache = is_damaged || self.position().is_none();
+        let checksum = inventory::write(&self.root, &contents, bases, out, bypass_cache)?;
         self.inventoried.store(checksum, Ordering::Relaxed);
-        self.basis.store(fingerprint, Ordering::Relaxed);
+        self.basis.store(contents.fingerprint(), Ordering::Relaxed);
         Ok(())
     }
 
@@ -133,17 +153,19 @@ impl Copy {
         self.check_basis(received.after(), &before)?;
         self.store(Mark::Filling, None)?;
         seal::remove(&self.meta_dir)?;
-        let mut watch = Watch::new(&before);
+        let mut watch = before.watch(&[]);
         let mut footprint = Footprint::new(received.after().is_none());
         let applier = Applier::new(&self.root, &self.stash, &self.spool, &mut watch)?;
         applier.apply_all(&mut received, Some(&mut footprint), progress)?;
         self.stash.clear()?;
-        let after = seal::settled_walk(&self.root)?;
-        if !footprint.expect(&before).0.is_met_by(&after) || !watch.is_met_by(&after) {
+        let (expected, _) = before.expect(&mut footprint)?;
+        watch.names = footprint.names;
+        let after = Contents::read_settled(&self.root)?;
+        if !after.meets(&expected, &watch)? {
             return Err(Error::BasisMismatch);
         }
         self.store(Mark::Filling, received.last())?;
-        self.basis.store(seal::fingerprint(&after), Ordering::Relaxed);
+        self.basis.store(after.fingerprint(), Ordering::Relaxed);
         Ok(())
     }
 
@@ -177,25 +199,25 @@ impl Copy {
         from: &mut dyn Read,
         position: Position,
     ) -> Result<(), Error> {
-        round(std::slice::from_mut(self), max_growth, from, position)
+        round(std::slice::from_mut(self), &|_| max_growth, from, position)
     }
 
     /// Lists the directory, and fails if it has a seal that does not match.
-    pub(crate) fn check_seal(&self) -> Result<Vec<TreeEntry>, Error> {
-        let entries = Tree::open(&self.root)?.walk(None)?;
+    pub(crate) fn check_seal(&self) -> Result<Contents, Error> {
+        let entries = Contents::read(&self.root)?;
         match seal::read(&self.meta_dir, self.stored)? {
-            Some(seal) if seal != seal::fingerprint(&entries) => Err(Error::Modified),
+            Some(seal) if seal != entries.fingerprint() => Err(Error::Modified),
             _ => Ok(entries),
         }
     }
 
     /// Fails unless a difference that follows the stream `after` was made against these entries.
-    fn check_basis(&self, after: Option<u64>, entries: &[TreeEntry]) -> Result<(), Error> {
+    fn check_basis(&self, after: Option<u64>, entries: &Contents) -> Result<(), Error> {
         let Some(after) = after else { return Ok(()) };
         let follows = self.stored.and_then(|stored| stored.last) == Some(after)
             || self.inventoried.load(Ordering::Relaxed) == after;
         let basis = self.basis.load(Ordering::Relaxed);
-        if follows && (basis == 0 || basis == seal::fingerprint(entries)) {
+        if follows && (basis == 0 || basis == entries.fingerprint()) {
             return Ok(());
         }
         Err(Error::BasisMismatch)
@@ -219,7 +241,7 @@ impl Copy {
         if self.is_filling() {
             return Err(Error::Unfilled);
         }
-        self.seal(position, seal::fingerprint(&seal::settled_walk(&self.root)?))
+        self.seal(position, Contents::read_settled(&self.root)?.fingerprint())
     }
 
     pub(crate) fn seal(&mut self, position: Position, fingerprint: u64) -> Result<(), Error> {
@@ -237,7 +259,7 @@ impl Copy {
         if seal::read(&self.meta_dir, self.stored)?.is_some() {
             return Ok(());
         }
-        let fingerprint = seal::fingerprint(&seal::settled_walk(&self.root)?);
+        let fingerprint = Contents::read_settled(&self.root)?.fingerprint();
         self.sync()?;
         seal::write(&self.meta_dir, None, stored, fingerprint)
     }

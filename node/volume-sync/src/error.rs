@@ -30,6 +30,9 @@ pub enum Error {
     /// The seal does not match.
     #[error("the copy was modified by another process")]
     Modified,
+    /// The round was applied, but the scrub has failed. The next stream compares all content.
+    #[error("the copy differs from the writer's data ({0}), and is being repaired")]
+    Differs(String),
     #[error("timed out reading the changes")]
     Timeout,
     #[error("the writers were thawed before all changes were read")]

@@ -15,7 +15,10 @@ use crate::seal::fingerprint;
 use crate::steps::{FileSource, RelPath, Step};
 use crate::tree::{FileKind, TreeEntry};
 
-fn key(name: &[u8]) -> u64 {
+/// At most this many names or files of a difference are kept in memory for a snapshot.
+const MAX_TRACKED: usize = 100_000;
+
+pub(crate) fn key(name: &[u8]) -> u64 {
     XxHash3_64::oneshot(name)
 }
 
@@ -29,6 +32,8 @@ pub(crate) struct Footprint {
     /// Names that are removed with everything below them.
     cleared: HashSet<u64>,
     clears_all: bool,
+    /// The names behind all these hashes, unless there are too many.
+    pub(crate) names: Option<BTreeSet<RelPath>>,
 }
 
 /// The state that a directory must be in once a difference is applied.
@@ -43,7 +48,7 @@ pub(crate) struct Expected {
 impl Footprint {
     /// `clears_all`: the difference empties the directory first.
     pub(crate) fn new(clears_all: bool) -> Self {
-        Self { clears_all, ..Self::default() }
+        Self { clears_all, names: (!clears_all).then(BTreeSet::new), ..Self::default() }
     }
 
     pub(crate) fn record(&mut self, step: &Step) {
@@ -52,33 +57,57 @@ impl Footprint {
             | Step::Data { .. }
             | Step::Hole { .. }
             | Step::Spooled { .. }
+            | Step::Trailer(_)
             | Step::Allocate => {}
-            Step::Stash { name, .. } => drop(self.optional.insert(key(&name.0))),
+            Step::Stash { name, .. } => self.allow(name),
             Step::Remove { name } => self.clear(name),
             Step::Finish { name, .. } | Step::File { name, source: FileSource::Same, .. } => {
-                self.required.insert(key(&name.0));
+                self.require(name)
             }
             Step::Directory { name } => {
-                self.optional.insert(key(name.split().0));
-                self.required.insert(key(&name.0));
+                self.allow(&name.parent().unwrap_or_default());
+                self.require(name);
             }
             Step::File { name, .. } | Step::Symlink { name, .. } | Step::Pipe { name, .. } => {
                 self.clear(name);
-                self.required.insert(key(&name.0));
+                self.require(name);
             }
             Step::Link { name, to } => {
                 self.clear(name);
-                self.required.extend([key(&name.0), key(&to.0)]);
+                self.require(name);
+                self.require(to);
             }
         }
     }
 
-    fn clear(&mut self, name: &RelPath) {
-        self.cleared.insert(key(&name.0));
-        self.optional.insert(key(name.split().0));
+    fn remember(&mut self, name: &RelPath) {
+        self.names.take_if(|names| names.len() >= MAX_TRACKED);
+        if let Some(names) = &mut self.names {
+            names.insert(name.clone());
+        }
     }
 
-    fn touches(&self, name: &RelPath) -> bool {
+    fn require(&mut self, name: &RelPath) {
+        self.remember(name);
+        self.required.insert(key(&name.0));
+    }
+
+    fn allow(&mut self, name: &RelPath) {
+        self.remember(name);
+        self.optional.insert(key(&name.0));
+    }
+
+    fn clear(&mut self, name: &RelPath) {
+        self.remember(name);
+        self.cleared.insert(key(&name.0));
+        self.allow(&name.parent().unwrap_or_default());
+    }
+
+    pub(crate) fn clears(&self, name: &RelPath) -> bool {
+        self.cleared.contains(&key(&name.0))
+    }
+
+    pub(crate) fn touches(&self, name: &RelPath) -> bool {
         let (own, path) = (key(&name.0), &name.0);
         let mut ancestors = (0..path.len()).filter(|at| path[*at] == b'/').map(|at| &path[..at]);
         self.required.contains(&own)
@@ -88,8 +117,13 @@ impl Footprint {
             || ancestors.any(|ancestor| self.cleared.contains(&key(ancestor)))
     }
 
-    /// Returns the expected state and the entries that will be touched, given the entries before the difference.
-    pub(crate) fn expect(mut self, before: &[TreeEntry]) -> (Expected, Vec<&TreeEntry>) {
+    /// Returns the expected state and the entries that will be touched, given the fingerprint before the difference.
+    /// `before` must include those entries and their hard links.
+    pub(crate) fn expect(
+        &mut self,
+        before: &[TreeEntry],
+        total: u64,
+    ) -> (Expected, Vec<TreeEntry>) {
         let (mut touched, others): (Vec<_>, Vec<_>) =
             before.iter().partition(|found| self.touches(&found.name));
         // Hard links share their stamps.
@@ -97,26 +131,19 @@ impl Footprint {
             |found: &TreeEntry| found.kind != FileKind::Directory && found.stamp.links > 1;
         let linked = touched.iter().filter(|found| is_linked(found));
         let inodes: HashSet<u64> = linked.map(|found| found.stamp.inode).collect();
-        let (links, untouched): (Vec<_>, Vec<_>) = others
-            .into_iter()
-            .partition(|found| is_linked(found) && inodes.contains(&found.stamp.inode));
-        self.required.extend(links.iter().map(|found| key(&found.name.0)));
-        touched.extend(links);
-        let Self { required, optional, .. } = self;
-        (Expected { untouched: fingerprint(untouched), required, optional }, touched)
-    }
-}
-
-impl Expected {
-    pub(crate) fn is_met_by(&self, after: &[TreeEntry]) -> bool {
-        let mut present = 0;
-        let untouched = fingerprint(after.iter().filter(|found| {
-            let key = key(&found.name.0);
-            let is_required = self.required.contains(&key);
-            present += usize::from(is_required);
-            !is_required && !self.optional.contains(&key)
-        }));
-        untouched == self.untouched && present == self.required.len()
+        for found in others {
+            if is_linked(found) && inodes.contains(&found.stamp.inode) {
+                self.require(&found.name);
+                touched.push(found);
+            }
+        }
+        let touched: Vec<TreeEntry> = touched.into_iter().cloned().collect();
+        let (required, optional) =
+            (std::mem::take(&mut self.required), std::mem::take(&mut self.optional));
+        (
+            Expected { untouched: total.wrapping_sub(fingerprint(&touched)), required, optional },
+            touched,
+        )
     }
 }
 
@@ -147,14 +174,22 @@ impl StableMeta {
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     shapes: HashMap<u64, StableMeta>,
-    saw_external_change: bool,
+    is_bounded: bool,
+    pub(crate) saw_external_change: bool,
+    /// See [`Footprint::names`]. They are unknown after a crash.
+    pub(crate) names: Option<BTreeSet<RelPath>>,
 }
 
 impl Watch {
     pub(crate) fn new(before: &[TreeEntry]) -> Self {
         let files = before.iter().filter(|found| found.kind == FileKind::File);
         let shapes = files.map(|found| (found.stamp.inode, StableMeta::listed(found))).collect();
-        Self { shapes, saw_external_change: false }
+        Self { shapes, ..Self::default() }
+    }
+
+    /// Stops adding files at [`MAX_TRACKED`]. The scrub covers the rest.
+    pub(crate) fn bounded(before: &[TreeEntry]) -> Self {
+        Self { is_bounded: true, ..Self::new(before) }
     }
 
     /// Checks an existing file for external changes before it is written.
@@ -165,17 +200,18 @@ impl Watch {
     }
 
     pub(crate) fn after_writing(&mut self, file: &File) -> io::Result<()> {
-        self.shapes.extend([StableMeta::of(file)?]);
+        let (inode, shape) = StableMeta::of(file)?;
+        if !self.is_bounded || self.shapes.len() < MAX_TRACKED || self.shapes.contains_key(&inode) {
+            self.shapes.insert(inode, shape);
+        }
         Ok(())
     }
 
-    pub(crate) fn is_met_by(&self, after: &[TreeEntry]) -> bool {
-        let is_unchanged = |found: &TreeEntry| {
-            self.shapes
+    pub(crate) fn is_met_by(&self, found: &TreeEntry) -> bool {
+        found.kind != FileKind::File
+            || self
+                .shapes
                 .get(&found.stamp.inode)
                 .is_none_or(|shape| *shape == StableMeta::listed(found))
-        };
-        !self.saw_external_change
-            && after.iter().filter(|found| found.kind == FileKind::File).all(is_unchanged)
     }
 }

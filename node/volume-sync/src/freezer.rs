@@ -11,12 +11,13 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::cgroups::{Cgroup, Hold, Holder};
 use crate::guard::{self, thaw_listed};
+use crate::lock;
 
 /// Reaching the frozen state may take the permitted freeze time divided by this. Some workloads never freeze on some
 /// kernels.
@@ -61,10 +62,6 @@ struct Guard {
     replies: Receiver<String>,
     /// The cgroups that this process thaws if the guard exits.
     guarded: FrozenGroups,
-}
-
-fn lock(guarded: &FrozenGroups) -> MutexGuard<'_, Vec<Cgroup>> {
-    guarded.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Freezer {

@@ -10,6 +10,8 @@ use crate::tree::{BLOCK, FileKind, Tree, TreeEntry};
 pub(crate) struct Growth {
     allocated: u64,
     freed: u64,
+    /// All data bytes. Where a snapshot keeps the old blocks, each needs new space.
+    pub(crate) written: u64,
     /// The allocated size of each stashed file.
     stashed: Vec<u64>,
     /// For the current file: its final length, its allocated size, and the data bytes received.
@@ -46,6 +48,7 @@ impl Growth {
                 }
             }
             Step::Data { len, .. } | Step::Spooled { len, .. } => {
+                self.written += u64::from(*len);
                 if let Some((_, _, received)) = &mut self.file {
                     *received += u64::from(*len);
                 }

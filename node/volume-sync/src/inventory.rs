@@ -9,6 +9,7 @@ use rustix::fs::{Advice, OFlags, fadvise, readlinkat};
 use rustix::io::Errno;
 
 use crate::Error;
+use crate::contents::Contents;
 use crate::known::{RemoteEntry, RemoteFile, RemoteState};
 use crate::metadata::FileMeta;
 use crate::packing::{self, BlockReader, BlockWriter, StreamKind};
@@ -17,34 +18,40 @@ use crate::reading::{self, PartSelection, ReadError};
 use crate::steps::{InventoryItem, RelPath};
 use crate::tree::{FileKind, Tree, TreeEntry};
 
-/// Writes the inventory of `root`, and returns the fingerprint of the listed entries and the stream's checksum.
-/// `bypass_cache` reads from the disk, because the page cache still shows writes that failed.
+/// Writes the inventory of `root`, and returns the stream's checksum. If the copy equals one of the snapshots `bases`, only
+/// that is named. `bypass_cache` reads from the disk, because the page cache still shows writes that failed.
 pub(crate) fn write(
     root: &Path,
+    contents: &Contents,
+    bases: &[u64],
     out: &mut dyn Write,
     bypass_cache: bool,
-) -> Result<(u64, u64), Error> {
-    packing::write(StreamKind::Inventory, out, false, &|| false, |writer| {
-        let tree = Tree::open(root)?;
+) -> Result<u64, Error> {
+    let written = packing::write(StreamKind::Inventory, out, false, &|| false, |writer| {
+        let tree = match contents.snapshot() {
+            Some(snapshot) if bases.contains(&snapshot.record.id) => {
+                return writer.put(&InventoryItem::Snapshot { id: snapshot.record.id });
+            }
+            Some(snapshot) => snapshot.view()?.tree,
+            None => Tree::open(root)?,
+        };
         if bypass_cache {
             // Only clean pages can be evicted. A failed sync shows up in the data that is read.
             let _ = rustix::fs::syncfs(tree.root());
         }
         let mut first_names = HashMap::new();
-        let entries = tree.walk(None)?;
-        let fingerprint = crate::seal::fingerprint(&entries);
-        for found in entries {
+        contents.visit(None, &mut |found| {
             if found.kind == FileKind::File && found.stamp.links > 1 {
                 let first = first_names.entry(found.stamp.inode).or_insert(found.name.clone());
                 if *first != found.name {
-                    writer.put(&InventoryItem::Link { name: found.name, to: first.clone() })?;
-                    continue;
+                    return writer
+                        .put(&InventoryItem::Link { name: found.name.clone(), to: first.clone() });
                 }
             }
-            describe(&tree, &found, writer, bypass_cache)?;
-        }
-        Ok(fingerprint)
-    })
+            describe(&tree, found, writer, bypass_cache)
+        })
+    });
+    written.map(|((), checksum)| checksum)
 }
 
 fn describe(
@@ -104,65 +111,88 @@ fn describe(
 
 /// Reads an inventory, and returns the remote entries and the inventory's checksum.
 pub(crate) fn read(from: &mut dyn Read) -> Result<(HashMap<RelPath, RemoteEntry>, u64), Error> {
-    let mut from = BlockReader::new(StreamKind::Inventory, from)?;
+    let mut from = InventoryReader::new(from)?;
     let mut all = HashMap::new();
-    let mut file: Option<(RelPath, RemoteFile, PageHashes)> = None;
     let mut extra_names: HashMap<RelPath, usize> = HashMap::new();
-    while let Some(piece) = from.next::<InventoryItem>()? {
-        if let InventoryItem::Hashes { part, count } = piece {
-            let mut bytes = vec![0; 8 * (count as usize).min(PART_PAGES)];
-            from.fill(&mut bytes)?;
-            let (hashes, _) = bytes.as_chunks::<8>();
-            let hashes: Vec<u64> = hashes.iter().map(|hash| u64::from_le_bytes(*hash)).collect();
-            let pages = file.as_mut().map(|(.., pages)| pages);
-            if count as usize > PART_PAGES || !pages.is_some_and(|pages| pages.push(part, &hashes))
-            {
-                return Err(Error::Damaged("an inventory's hashes are out of order".into()));
-            }
-            continue;
+    while let Some((name, state)) = from.next()? {
+        if let RemoteState::Link(to) = &state {
+            *extra_names.entry(to.clone()).or_default() += 1;
         }
-        finish(&mut all, file.take());
-        let (name, state) = match piece {
-            InventoryItem::File { name, len, meta } => {
-                let body = RemoteFile {
-                    meta,
-                    len,
-                    pages: Arc::default(),
-                    names: 1,
-                    is_preallocated: false,
-                };
-                file = Some((name, body, PageHashes::default()));
-                continue;
-            }
-            InventoryItem::Directory { name, meta } => (name, RemoteState::Directory(meta)),
-            InventoryItem::Link { name, to } => {
-                *extra_names.entry(to.clone()).or_default() += 1;
-                (name, RemoteState::Link(to))
-            }
-            InventoryItem::Symlink { name, target, meta } => {
-                (name, RemoteState::Symlink(target, meta))
-            }
-            InventoryItem::Pipe { name, meta } => (name, RemoteState::Pipe(meta)),
-            InventoryItem::Other { name } => (name, RemoteState::Other),
-            InventoryItem::Hashes { .. } => continue,
-        };
         all.insert(name, RemoteEntry { stamp: None, settled: false, confirmed: false, state });
     }
-    finish(&mut all, file);
     for (name, extra) in extra_names {
         if let Some(RemoteEntry { state: RemoteState::File(body), .. }) = all.get_mut(&name) {
             body.names += extra;
         }
     }
-    Ok((all, from.checksum()))
+    Ok((all, from.finish()?.0))
 }
 
-fn finish(
-    all: &mut HashMap<RelPath, RemoteEntry>,
-    file: Option<(RelPath, RemoteFile, PageHashes)>,
-) {
-    if let Some((name, body, pages)) = file {
-        let state = RemoteState::File(RemoteFile { pages: Arc::new(pages), ..body });
-        all.insert(name, RemoteEntry { stamp: None, settled: false, confirmed: false, state });
+/// Reads the entries of an inventory in path order. If a name is repeated, its last entry counts.
+pub(crate) struct InventoryReader<'a> {
+    from: BlockReader<'a>,
+    ahead: Option<InventoryItem>,
+}
+
+impl<'a> InventoryReader<'a> {
+    pub(crate) fn new(from: &'a mut dyn Read) -> Result<Self, Error> {
+        let mut from = BlockReader::new(StreamKind::Inventory, from)?;
+        Ok(Self { ahead: from.next()?, from })
+    }
+
+    pub(crate) fn next(&mut self) -> Result<Option<(RelPath, RemoteState)>, Error> {
+        let Some(item) = std::mem::replace(&mut self.ahead, self.from.next()?) else {
+            return Ok(None);
+        };
+        Ok(Some(match item {
+            InventoryItem::File { name, len, meta } => {
+                let pages = Arc::new(self.read_hashes()?);
+                (
+                    name,
+                    RemoteState::File(RemoteFile {
+                        meta,
+                        len,
+                        pages,
+                        names: 1,
+                        is_preallocated: false,
+                    }),
+                )
+            }
+            InventoryItem::Directory { name, meta } => (name, RemoteState::Directory(meta)),
+            InventoryItem::Link { name, to } => (name, RemoteState::Link(to)),
+            InventoryItem::Symlink { name, target, meta } => {
+                (name, RemoteState::Symlink(target, meta))
+            }
+            InventoryItem::Pipe { name, meta } => (name, RemoteState::Pipe(meta)),
+            InventoryItem::Other { name } => (name, RemoteState::Other),
+            InventoryItem::Hashes { .. } | InventoryItem::Snapshot { .. } => {
+                return Err(Error::Damaged("an inventory's elements are out of order".into()));
+            }
+        }))
+    }
+
+    fn read_hashes(&mut self) -> Result<PageHashes, Error> {
+        let mut pages = PageHashes::default();
+        while let Some(InventoryItem::Hashes { part, count }) = self.ahead {
+            let mut bytes = vec![0; 8 * (count as usize).min(PART_PAGES)];
+            self.from.fill(&mut bytes)?;
+            let (hashes, _) = bytes.as_chunks::<8>();
+            let hashes: Vec<u64> = hashes.iter().map(|hash| u64::from_le_bytes(*hash)).collect();
+            if count as usize > PART_PAGES || !pages.push(part, &hashes) {
+                return Err(Error::Damaged("an inventory's hashes are out of order".into()));
+            }
+            self.ahead = self.from.next()?;
+        }
+        Ok(pages)
+    }
+
+    /// Reads to the end. Returns the checksum, and the snapshot if the inventory names one.
+    pub(crate) fn finish(mut self) -> Result<(u64, Option<u64>), Error> {
+        let mut snapshot = None;
+        if let Some(InventoryItem::Snapshot { id }) = self.ahead {
+            (snapshot, self.ahead) = (Some(id), self.from.next()?);
+        }
+        while self.next()?.is_some() {}
+        Ok((self.from.checksum(), snapshot))
     }
 }

@@ -4,6 +4,8 @@
 //! length of the head (1 byte)  head  difference stream  [plan  length of the plan (8, little endian)  "shoalpln"]
 //! ```
 //!
+//! A large plan is stored in several parts. Each after the first ends with "shoalpl+" instead.
+//!
 //! The file's name is its [`Stage`]. Nodes of protocol 8 know only [`Stage::Applying`], write no plan, and ignore one.
 
 use std::ffi::OsStr;
@@ -21,6 +23,9 @@ use crate::mark::StoredMark;
 use crate::{Error, Position};
 
 const PLAN_MAGIC: [u8; 8] = *b"shoalpln";
+const CONTINUED_MAGIC: [u8; 8] = *b"shoalpl+";
+/// A part has at most this many names of each set, at nine bytes each.
+const NAMES_PER_PART: usize = 100_000;
 
 /// The progress of a round in one volume. A rename advances it to the next stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -98,8 +103,7 @@ pub(crate) struct Plan {
 impl Versioned for Plan {
     const TAG: u8 = b'l';
     const VERSION: u8 = 1;
-    /// Nine bytes for each name that the round touches.
-    const LIMIT: usize = 1 << 26;
+    const LIMIT: usize = 1 << 22;
 }
 
 impl Plan {
@@ -108,8 +112,21 @@ impl Plan {
     }
 
     pub(crate) fn append_to(&self, file: &mut File) -> io::Result<()> {
-        let plan = wire::encode(self).map_err(io::Error::other)?;
-        file.write_all(&[&plan[..], &(plan.len() as u64).to_le_bytes(), &PLAN_MAGIC].concat())
+        let Expected { untouched, required, optional } = &self.expected;
+        let parts = required.len().max(optional.len()).div_ceil(NAMES_PER_PART).max(1);
+        let (mut required, mut optional) = (required.iter().copied(), optional.iter().copied());
+        for number in 0..parts {
+            let expected = Expected {
+                untouched: *untouched,
+                required: required.by_ref().take(NAMES_PER_PART).collect(),
+                optional: optional.by_ref().take(NAMES_PER_PART).collect(),
+            };
+            let part = Self { from: self.from, peers: self.peers.clone(), expected };
+            let part = wire::encode(&part).map_err(io::Error::other)?;
+            let magic = if number == 0 { PLAN_MAGIC } else { CONTINUED_MAGIC };
+            file.write_all(&[&part[..], &(part.len() as u64).to_le_bytes(), &magic].concat())?;
+        }
+        Ok(())
     }
 }
 
@@ -144,12 +161,25 @@ impl Journal {
 
     /// None in a journal of protocol 8.
     pub(crate) fn plan(&self) -> Result<Option<Plan>, Error> {
+        let size = self.stream.get_ref().metadata().map_err(Error::Stream)?.len();
+        let Some((mut plan, mut previous)) = self.plan_part(size)? else { return Ok(None) };
+        while let Some(end) = previous {
+            let incomplete = || Error::Damaged("a journal's plan is incomplete".into());
+            let (part, before) = self.plan_part(end)?.ok_or_else(incomplete)?;
+            plan.expected.required.extend(part.expected.required);
+            plan.expected.optional.extend(part.expected.optional);
+            previous = before;
+        }
+        Ok(Some(plan))
+    }
+
+    /// Reads the last part within the first `size` bytes. Also returns the end of the previous part, if there is one.
+    fn plan_part(&self, size: u64) -> Result<Option<(Plan, Option<u64>)>, Error> {
         let file = self.stream.get_ref();
-        let size = file.metadata().map_err(Error::Stream)?.len();
         let Some(end) = size.checked_sub(16) else { return Ok(None) };
         let mut tail = [[0; 8]; 2];
         file.read_exact_at(tail.as_flattened_mut(), end).map_err(Error::Stream)?;
-        if tail[1] != PLAN_MAGIC {
+        if ![PLAN_MAGIC, CONTINUED_MAGIC].contains(&tail[1]) {
             return Ok(None);
         }
         let len = u64::from_le_bytes(tail[0]);
@@ -158,7 +188,8 @@ impl Journal {
         }
         let mut plan = vec![0; len as usize];
         file.read_exact_at(&mut plan, end - len).map_err(Error::Stream)?;
-        wire::decode(&plan).map(Some).map_err(|error| Error::Damaged(error.to_string()))
+        let plan = wire::decode(&plan).map_err(|error| Error::Damaged(error.to_string()))?;
+        Ok(Some((plan, (tail[1] == CONTINUED_MAGIC).then_some(end - len))))
     }
 }
 
@@ -202,6 +233,23 @@ mod tests {
         let golden = [b'l', 1, 1, 1, 1, 5, 1, 2, b'/', b'b', 9, 1, 3, 1, 4];
         assert_eq!(wire::encode(&plan).unwrap(), golden);
         assert_eq!(wire::decode::<Plan>(&golden).unwrap(), plan);
+    }
+
+    #[test]
+    fn a_plan_may_exceed_the_limit_of_one_value() {
+        let dir = tempfile::tempdir().unwrap();
+        let required = (u64::MAX - 500_000..u64::MAX).collect();
+        let plan = Plan {
+            from: None,
+            peers: Vec::new(),
+            expected: Expected { untouched: 9, required, optional: [4].into() },
+        };
+        let mut file = File::create(Stage::Committed.path(dir.path())).unwrap();
+        write_head(&mut file, Position::default())
+            .and_then(|()| plan.append_to(&mut file))
+            .unwrap();
+        let journal = Journal::open(dir.path(), Stage::Committed).unwrap().unwrap();
+        assert!(journal.plan().unwrap() == Some(plan));
     }
 
     #[test]

@@ -62,6 +62,22 @@ impl RemoteEntry {
         !self.confirmed && matches!(self.state, RemoteState::File(_))
     }
 
+    /// Gives an entry from an inventory the stamp of the local file, if the pre-scan has found them equal. The first round
+    /// after a reconnect then has nothing to do for it.
+    pub(crate) fn match_inventory(&mut self, found: &TreeEntry, read: &Prescanned) {
+        let (None, RemoteState::File(body)) = (self.stamp, &self.state) else { return };
+        let is_equal = read.stamp == found.stamp
+            && body.len == found.stamp.len
+            && read.meta.as_ref() == Some(&body.meta)
+            && read.pages.as_ref() == Some(&body.pages);
+        // Hard links and preallocated blocks may need steps even if the content is equal.
+        let is_linked = body.names > 1 || found.stamp.links > 1;
+        let is_preallocated = found.is_fully_allocated() && body.pages.has_zeros(body.len);
+        if is_equal && !is_linked && !is_preallocated {
+            (self.stamp, self.settled, self.confirmed) = (Some(found.stamp), true, read.confirmed);
+        }
+    }
+
     pub(crate) fn is_unchanged(&self, found: &TreeEntry) -> bool {
         self.settled && self.stamp == Some(found.stamp)
     }

@@ -23,6 +23,8 @@
 //! # }
 //! ```
 //!
+//! A [`SnapshotSource`] writes the same streams from btrfs snapshots, without walking the volume.
+//!
 //! All functions block on disk IO, so call them from threads that may block.
 //!
 //! # Terminology
@@ -45,11 +47,14 @@
 
 mod apply;
 mod archive;
+pub mod btrfs;
 mod cgroups;
 mod confined;
 mod conflict_copy;
+mod contents;
 mod copy;
 mod crash;
+pub mod damage;
 mod error;
 mod footprint;
 mod freezer;
@@ -66,6 +71,8 @@ mod metadata;
 mod original;
 mod packing;
 mod pages;
+mod parallel;
+mod prescan;
 mod reading;
 mod received;
 mod rescan;
@@ -76,14 +83,17 @@ mod source;
 mod sources;
 mod spool;
 mod steps;
+mod subvolume;
 mod target;
 mod tree;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use archive::{export, import};
 pub use cgroups::{can_freeze, cgroup_of, container_group, has_freezer, is_frozen};
 pub use confined::ends_with_container;
 pub use conflict_copy::ConflictCopyDir;
-pub use copy::Copy;
+pub use copy::{Copy, Relocation};
 pub use error::Error;
 pub use freezer::{FreezeError, Freezer, Frozen};
 pub use frozen_list::reserve_list;
@@ -94,4 +104,10 @@ pub use mark::{Mark, Position};
 pub use original::{Difference, Original};
 pub use snapshot::{Writers, snapshot};
 pub use source::{GroupDifference, Source};
+pub use subvolume::source::{Bases, Capture, Pause, SentRound, SnapshotSource};
+pub use subvolume::store::release_snapshots;
 pub use target::{Dirs, Inspection, Target, inspect, peek, unmark};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

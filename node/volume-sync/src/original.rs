@@ -11,30 +11,26 @@
 //! system call waits for asynchronous direct I/O without changing the file. So a settled stamp is **confirmed** only by a read
 //! made when it is a minute old, and [`Original::distrust_recent`] discards all unconfirmed stamps before a final round.
 
-use std::cell::RefCell;
 use std::collections::HashMap;
-use std::fs::File;
 use std::io::{Read, Write};
-use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::thread;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::OFlags;
 
 use crate::freezer::Frozen;
 use crate::known::{Prescanned, RemoteEntry, RemoteState};
-use crate::metadata::FileMeta;
-use crate::packing::{self, StreamKind};
+use crate::packing::{self, BlockWriter, StreamKind};
+use crate::parallel::in_parallel;
+use crate::prescan::{prescan_entry, write_back};
 use crate::rescan::Listing;
 use crate::scan::{Changes, Scan, ScanResult};
 use crate::sources::Sources;
 use crate::spool::{self, SpooledPages};
 use crate::steps::RelPath;
-use crate::tree::{FileKind, Tree, TreeEntry, is_gone};
-use crate::{Error, inventory, reading};
+use crate::tree::{FileKind, Tree, TreeEntry};
+use crate::{Error, inventory, lock};
 
 /// A write is assumed to have reached its file this long after it began.
 const LONGEST_WRITE: Duration = Duration::from_secs(60);
@@ -52,9 +48,9 @@ pub struct Original {
     prescanned: HashMap<u64, Prescanned>,
     spooled: SpooledPages,
     keeps_allocation: bool,
-    /// The directory listing from the last pre-scan, reused during the next freeze.
-    listing: RefCell<Option<Listing>>,
-    throttle: Throttle,
+    /// The listing of the last pre-scan, for use in the next freeze.
+    listing: Mutex<Option<Listing>>,
+    throttle: Option<Throttle>,
     /// [`LONGEST_WRITE`], except in tests.
     longest_write: Duration,
 }
@@ -104,8 +100,8 @@ impl Original {
             prescanned: HashMap::new(),
             spooled: SpooledPages::new(),
             keeps_allocation: false,
-            listing: RefCell::default(),
-            throttle: Throttle(Arc::new(|| false)),
+            listing: Mutex::default(),
+            throttle: None,
             longest_write: LONGEST_WRITE,
         }
     }
@@ -114,7 +110,7 @@ impl Original {
     /// the thawed writers.
     #[must_use]
     pub fn throttle_while(self, throttle: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        Self { throttle: Throttle(Arc::new(throttle)), ..self }
+        Self { throttle: Some(Throttle(Arc::new(throttle))), ..self }
     }
 
     /// Makes files that own all their blocks own them in the copy too. Otherwise pages of zeros become holes, which is
@@ -144,6 +140,7 @@ impl Original {
     pub fn prescan(&mut self) -> Result<bool, Error> {
         let tree = Tree::open(&self.root)?;
         let mut known = 0;
+        self.listing = Mutex::default();
         let started = SystemTime::now();
         let all = tree.walk(None)?;
         self.confirm(&tree, &all, started)?;
@@ -172,14 +169,23 @@ impl Original {
             }
         }
         // Before the first transfer, everything will be read anyway.
-        let (reads, longest_write) = (self.after.is_some(), self.longest_write);
-        let prescanned = in_parallel(&tree, &changed, |tree, found| {
-            prescan_entry(tree, found, reads, longest_write)
+        let reads = !self.spooled.is_empty()
+            || self.known.values().any(|known| matches!(known.state, RemoteState::File(_)));
+        let prescanned = in_parallel(&tree, &changed, FILES_PER_THREAD, |tree, found| {
+            prescan_entry(tree, found, reads, self.longest_write)
         })?;
         self.prescanned
             .extend(prescanned.into_iter().map(|prescanned| (prescanned.stamp.inode, prescanned)));
+        for found in changed {
+            let read = self.prescanned.get(&found.stamp.inode);
+            if let Some((known, read)) = self.known.get_mut(&found.name).zip(read) {
+                known.match_inventory(found, read);
+            }
+        }
         let is_settled = |found: &TreeEntry| has_clock_advanced(found.stamp.changed, started);
-        self.listing.replace(if differs { Listing::of(all, is_settled) } else { None });
+        if differs {
+            self.listing = Mutex::new(Listing::of(all, is_settled));
+        }
         Ok(differs)
     }
 
@@ -194,8 +200,9 @@ impl Original {
                     .is_some_and(|entry| entry.is_recent() && entry.is_unchanged(found))
         };
         let due: Vec<&TreeEntry> = all.iter().filter(is_due).collect();
-        let read = in_parallel(tree, &due, |tree, found| {
-            Ok(prescan_entry(tree, found, true, *longest_write)?.map(|read| (&found.name, read)))
+        let read = in_parallel(tree, &due, FILES_PER_THREAD, |tree, found| {
+            let read = prescan_entry(tree, found, true, *longest_write)?;
+            Ok(read.map(|read| (&found.name, read)))
         })?;
         for (name, read) in read {
             if let Some(RemoteEntry {
@@ -204,6 +211,8 @@ impl Original {
             {
                 *settled = read.pages.as_ref() == Some(&body.pages);
                 *confirmed = *settled;
+                // An earlier pre-scan may have hashed the file while the write was in flight.
+                self.prescanned.remove(&read.stamp.inode);
             }
         }
         Ok(())
@@ -267,6 +276,27 @@ impl Original {
         Ok(write(std::slice::from_ref(self), out, until, Some(frozen))?.remove(0))
     }
 
+    /// Writes this volume's stream.
+    fn scan(
+        &self,
+        is_frozen: bool,
+        until: Option<Instant>,
+        writer: &mut BlockWriter,
+    ) -> Result<ScanResult, Error> {
+        let Self { known, prescanned, spooled, keeps_allocation, .. } = self;
+        let tree = Tree::open(&self.root)?;
+        let listing = lock(&self.listing).take();
+        let found = match listing {
+            Some(listing) if is_frozen => listing.rescan(&tree, until)?,
+            _ => tree.walk(until)?,
+        };
+        let sources = Sources::new(known, &found);
+        writer.stream(|writer| {
+            Scan::new(&sources, prescanned, spooled, *keeps_allocation, &tree, until, writer)
+                .run(self.after)
+        })
+    }
+
     /// Records that the standby has applied the difference.
     pub fn accept(&mut self, difference: Difference) {
         if !difference.is_empty() {
@@ -281,75 +311,6 @@ impl Original {
     }
 }
 
-/// Writes a file's dirty pages back and, if `reads` is set, hashes it. Returns `None` if it is still changing, or gone.
-fn prescan_entry(
-    tree: &Tree,
-    found: &TreeEntry,
-    reads: bool,
-    longest_write: Duration,
-) -> Result<Option<Prescanned>, Error> {
-    let now = SystemTime::now();
-    let clock_advanced = has_clock_advanced(found.stamp.changed, now);
-    let (mut pages, mut meta) = (None, None);
-    if found.kind == FileKind::File {
-        let file = match tree.file(&found.name, OFlags::RDONLY) {
-            Err(error) if is_gone(&error) => return Ok(None),
-            file => file.map_err(Error::file("open", &tree.full_path(&found.name)))?,
-        };
-        if clock_advanced {
-            wait_for_blocking_writes(&file);
-        }
-        // All three flags are needed to write a page that was dirtied again during its writeback.
-        let all = nix::libc::SYNC_FILE_RANGE_WAIT_BEFORE
-            | nix::libc::SYNC_FILE_RANGE_WRITE
-            | nix::libc::SYNC_FILE_RANGE_WAIT_AFTER;
-        if !write_back(&file, all) {
-            return Ok(None);
-        }
-        if clock_advanced && reads {
-            let read = reading::pages(&file, found.stamp.len);
-            let read = read.map_err(Error::file("read", &tree.full_path(&found.name)))?;
-            pages = Some(Arc::new(read));
-            // After an error the scan reads the metadata itself, and reports it.
-            meta = FileMeta::of(found, &file).ok();
-        }
-    }
-    let confirmed = age(found.stamp.changed, now) > longest_write;
-    Ok(clock_advanced.then_some(Prescanned { stamp: found.stamp, pages, meta, confirmed }))
-}
-
-/// A blocking write, direct or buffered, holds the inode's lock until it ends. Removing an attribute takes that lock exclusively,
-/// and changes nothing if the attribute does not exist.
-fn wait_for_blocking_writes(file: &File) {
-    let _ = rustix::fs::fremovexattr(file, "user.shoal.never-set");
-}
-
-/// Collects the results of `work` for all entries, in any order.
-fn in_parallel<'a, T: Send>(
-    tree: &Tree,
-    entries: &[&'a TreeEntry],
-    work: impl Fn(&Tree, &'a TreeEntry) -> Result<Option<T>, Error> + Sync,
-) -> Result<Vec<T>, Error> {
-    let (root, next) = (tree.handle(), AtomicUsize::new(0));
-    let share = || {
-        let tree = root.tree()?;
-        let mut results = Vec::new();
-        while let Some(found) = entries.get(next.fetch_add(1, Ordering::Relaxed)) {
-            results.extend(work(&tree, found)?);
-        }
-        Ok::<_, Error>(results)
-    };
-    thread::scope(|scope| {
-        let threads = (*reading::THREADS).min(entries.len() / FILES_PER_THREAD);
-        let others: Vec<_> = (1..threads).map(|_| scope.spawn(share)).collect();
-        let mut results = share()?;
-        for other in others {
-            results.extend(other.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?);
-        }
-        Ok(results)
-    })
-}
-
 /// Writes one stream for each volume, and returns their differences. The writers are thawed when the last volume is read.
 pub(crate) fn write(
     originals: &[Original],
@@ -358,28 +319,18 @@ pub(crate) fn write(
     frozen: Option<Frozen<'_>>,
 ) -> Result<Vec<Difference>, Error> {
     let is_frozen = frozen.is_some();
-    let volumes: Vec<_> = (originals.iter())
-        .map(|Original { root, known, after, prescanned, spooled, listing, .. }| {
-            let listing = listing.take();
-            (root, known, *after, prescanned, spooled, if is_frozen { listing } else { None })
-        })
-        .collect();
-    let keeps_allocation = originals.iter().all(|original| original.keeps_allocation);
-    let throttle = || is_frozen && originals.first().is_some_and(|first| (first.throttle.0)());
+    let throttle = || {
+        is_frozen
+            && originals
+                .first()
+                .and_then(|first| first.throttle.as_ref())
+                .is_some_and(|throttle| (throttle.0)())
+    };
     let ((scans, frozen_for), checksums) =
         packing::write_all(StreamKind::Difference, out, is_frozen, &throttle, |writer| {
             let mut scans = Vec::new();
-            for (root, known, after, prescanned, spooled, listing) in volumes {
-                let tree = Tree::open(root)?;
-                let found = match listing {
-                    Some(listing) => listing.rescan(&tree, until)?,
-                    None => tree.walk(until)?,
-                };
-                let sources = Sources::new(known, &found);
-                scans.push(writer.stream(|writer| {
-                    Scan::new(&sources, prescanned, spooled, keeps_allocation, &tree, until, writer)
-                        .run(after)
-                })?);
+            for original in originals {
+                scans.push(original.scan(is_frozen, until, writer)?);
             }
             let Some(frozen) = frozen else { return Ok((scans, Duration::ZERO)) };
             let since = frozen.since();
@@ -426,14 +377,6 @@ pub(crate) fn age(changed: (i64, u32), now: SystemTime) -> Duration {
 /// keep only whole seconds, or two.
 pub(crate) fn clock_step(changed: (i64, u32)) -> Duration {
     Duration::from_millis(if changed.1 == 0 { 2_000 } else { 20 })
-}
-
-/// Writes the file's dirty pages back, so that the kernel notices the next write to each. This avoids fsync, which
-/// would also wait for the file system's journal and stall the writers.
-#[allow(unsafe_code, reason = "neither nix nor rustix has this call")]
-fn write_back(file: &File, flags: nix::libc::c_uint) -> bool {
-    // SAFETY: the call takes only integers, and the descriptor is open.
-    unsafe { nix::libc::sync_file_range(file.as_raw_fd(), 0, 0, flags) == 0 }
 }
 
 #[cfg(test)]

@@ -54,15 +54,17 @@ impl PageHashes {
 
     /// Replaces a part's hashes.
     pub(crate) fn set(&mut self, part: u64, hashes: &[u64]) {
-        let later = self.0.split_off(self.0.partition_point(|(at, _)| *at <= part));
-        self.0.pop_if(|(at, _)| *at == part);
-        self.push(part, hashes);
-        self.0.extend(later);
+        match (self.0.binary_search_by_key(&part, |(at, _)| *at), trim_zeros(hashes)) {
+            (Ok(at), []) => drop(self.0.remove(at)),
+            (Ok(at), hashes) => self.0[at].1 = hashes.into(),
+            (Err(_), []) => {}
+            (Err(at), hashes) => self.0.insert(at, (part, hashes.into())),
+        }
     }
 
     /// Appends a part's hashes. Returns false if the part is out of order or too long.
     pub(crate) fn push(&mut self, part: u64, hashes: &[u64]) -> bool {
-        let len = hashes.iter().rposition(|hash| *hash != 0).map_or(0, |last| last + 1);
+        let len = trim_zeros(hashes).len();
         if self.0.last().is_some_and(|(last, _)| *last >= part) || hashes.len() > PART_PAGES {
             return false;
         }
@@ -71,6 +73,10 @@ impl PageHashes {
         }
         true
     }
+}
+
+fn trim_zeros(hashes: &[u64]) -> &[u64] {
+    &hashes[..hashes.iter().rposition(|hash| *hash != 0).map_or(0, |last| last + 1)]
 }
 
 /// Whether a slice of at most one page is all zeros. The comparison usually ends within the first bytes.

@@ -16,7 +16,7 @@ use rustix::io::Errno;
 
 use crate::Error;
 use crate::original::age;
-use crate::pages::{self, PART, PageHashes, Run};
+use crate::pages::{self, PAGE, PART, PageHashes, Run};
 use crate::tree::BLOCK;
 
 /// Minimum file size for reading with several threads. Starting a thread takes as long as reading 200 KiB.
@@ -42,6 +42,8 @@ pub(crate) struct Part {
     pub(crate) number: u64,
     /// Length in bytes.
     pub(crate) len: usize,
+    /// How many of those bytes were read.
+    pub(crate) read: usize,
     pub(crate) hashes: Vec<u64>,
     /// The runs of pages that differ from the previous content.
     pub(crate) runs: Vec<Run>,
@@ -102,7 +104,7 @@ impl PartSelection<'_> {
         if runs.iter().any(|run| matches!(run, Run::Data(..))) {
             return None;
         }
-        Some(Part { number, len, hashes, runs, bytes: Vec::new() })
+        Some(Part { number, len, read: 0, hashes, runs, bytes: Vec::new() })
     }
 
     /// Returns all selected parts if the file need not even be opened.
@@ -292,8 +294,35 @@ fn read(
     let from = number * PART as u64;
     let size = part_len(number, len);
     buffer.resize(size, 0);
+    let (hashes, read) = if let PartSelection::Differing(_, new) = selection {
+        // A database changes a page or two of a part, so only the pages that the standby needs are read.
+        let (mut hashes, mut read) = (new.part(number).to_vec(), 0);
+        hashes.resize(size.div_ceil(PAGE), 0);
+        for run in selection.runs(number, &hashes, size) {
+            let Run::Data(start, end) = run else { continue };
+            let bytes = &mut buffer[start..end];
+            read_padded(file, bytes, from + start as u64)?;
+            hashes[start / PAGE..end.div_ceil(PAGE)].copy_from_slice(&pages::hashes(bytes));
+            read += bytes.len();
+        }
+        (hashes, read)
+    } else {
+        read_padded(file, buffer, from)?;
+        (pages::hashes(buffer), size)
+    };
+    let runs = selection.runs(number, &hashes, size);
+    let data = runs.iter().filter_map(|run| match *run {
+        Run::Data(from, to) => Some(&buffer[from..to]),
+        Run::Zeros(..) | Run::Spooled(..) => None,
+    });
+    let bytes = data.collect::<Vec<_>>().concat();
+    Ok(Part { number, len: size, read, hashes, runs, bytes })
+}
+
+/// Fills `buffer` from the offset `from`, with zeros beyond the end of the file.
+pub(crate) fn read_padded(file: &File, buffer: &mut [u8], from: u64) -> io::Result<()> {
     let mut at = 0;
-    while at < size {
+    while at < buffer.len() {
         match file.read_at(&mut buffer[at..], from + at as u64) {
             Ok(0) => {
                 buffer[at..].fill(0);
@@ -304,14 +333,7 @@ fn read(
             Err(error) => return Err(error),
         }
     }
-    let hashes = pages::hashes(buffer);
-    let runs = selection.runs(number, &hashes, size);
-    let data = runs.iter().filter_map(|run| match *run {
-        Run::Data(from, to) => Some(&buffer[from..to]),
-        Run::Zeros(..) | Run::Spooled(..) => None,
-    });
-    let bytes = data.collect::<Vec<_>>().concat();
-    Ok(Part { number, len: size, hashes, runs, bytes })
+    Ok(())
 }
 
 #[cfg(test)]
@@ -319,7 +341,6 @@ mod tests {
     use std::io::Write;
 
     use super::*;
-    use crate::pages::PAGE;
 
     #[test]
     fn holes_of_a_changed_file_are_read_on_zfs() {

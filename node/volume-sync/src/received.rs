@@ -5,12 +5,13 @@ use std::io::Read;
 use crate::Error;
 use crate::packing::{BlockReader, StreamKind};
 use crate::pages::PART;
-use crate::steps::{FileSource, Step};
+use crate::steps::{FileSource, Step, Trailer};
 
 /// A reader of the steps of a difference. After a `Data` step, its payload is in `bytes`.
 pub(crate) struct StepReader<'a> {
     from: BlockReader<'a>,
     pub(crate) bytes: Vec<u8>,
+    pub(crate) trailer: Option<Trailer>,
     after: Option<u64>,
     stashed: u32,
     /// The length of the current file. The next field records whether any step other than `Stash` has been read.
@@ -24,7 +25,15 @@ impl<'a> StepReader<'a> {
         let Some(Step::Begin { after }) = from.next()? else {
             return Err(Error::Damaged("the difference does not start with a Begin step".into()));
         };
-        Ok(Self { from, bytes: Vec::new(), after, stashed: 0, file: None, has_begun: false })
+        Ok(Self {
+            from,
+            bytes: Vec::new(),
+            trailer: None,
+            after,
+            stashed: 0,
+            file: None,
+            has_begun: false,
+        })
     }
 
     /// Returns the stream that this one follows. `None` means that the directory is emptied first.
@@ -35,6 +44,9 @@ impl<'a> StepReader<'a> {
     /// Returns the stream that the next one must follow: this one, unless it changes nothing. Valid once all steps are
     /// read.
     pub(crate) fn last(&self) -> Option<u64> {
+        if let Some(trailer) = &self.trailer {
+            return Some(trailer.id);
+        }
         if self.has_begun || self.stashed > 0 { Some(self.from.checksum()) } else { self.after }
     }
 
@@ -89,6 +101,7 @@ impl<'a> StepReader<'a> {
                 !name.is_root() && name.is_valid() && !to.is_root() && to.is_valid()
             }
             Step::Directory { name } | Step::Finish { name, .. } => name.is_valid(),
+            Step::Trailer(trailer) => self.trailer.replace(trailer.clone()).is_none(),
             Step::Begin { .. }
             | Step::Stash { .. }
             | Step::Data { .. }

@@ -100,6 +100,7 @@ impl<'a, 'g> Scan<'a, 'g> {
                 changed.push(found);
             }
         }
+        self.add_hard_links(&mut changed);
         let bases = self.choose_bases(&changed)?;
         if known < self.sources.known.len() {
             self.remove_deleted()?;
@@ -125,6 +126,22 @@ impl<'a, 'g> Scan<'a, 'g> {
         self.finish_dirs()?;
         self.check_deadline()?;
         Ok(self.result)
+    }
+
+    /// Adds the other names of changed files. Renaming a directory changes no stamp below it, but it may change which
+    /// name of a file comes first.
+    fn add_hard_links(&self, changed: &mut Vec<&'a TreeEntry>) {
+        let linked: HashSet<u64> = (changed.iter())
+            .filter(|found| found.kind == FileKind::File && found.stamp.links > 1)
+            .map(|found| found.stamp.inode)
+            .collect();
+        if linked.is_empty() {
+            return;
+        }
+        let all: &'a [TreeEntry] = self.sources.found;
+        changed.retain(|found| !linked.contains(&found.stamp.inode));
+        changed.extend(all.iter().filter(|found| linked.contains(&found.stamp.inode)));
+        changed.sort_by(|one, other| one.name.cmp(&other.name));
     }
 
     fn check_deadline(&self) -> Result<(), Error> {
@@ -355,7 +372,7 @@ impl<'a, 'g> Scan<'a, 'g> {
             Content::Unread(file, selection) => {
                 let read = reading::parts(&file, found.stamp.len, selection, &mut |part| {
                     self.check_deadline()?;
-                    self.result.read += part.len as u64;
+                    self.result.read += part.read as u64;
                     if !pages::runs(pages.part(part.number), &[], &part.hashes, part.len).is_empty()
                     {
                         Arc::make_mut(&mut pages).set(part.number, &part.hashes);

@@ -1,4 +1,4 @@
-//! A crash-consistent local copy of a volume whose containers keep running.
+//! A crash-consistent local copy of a group of volumes whose containers keep running.
 //!
 //! Most data is copied without freezing. The remainder is read under a freeze, and the permitted freeze grows only if shorter
 //! ones were not enough.
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::{Copy, Difference, Dirs, Error, FreezeError, Frozen, Original, Position};
+use crate::{Dirs, Error, FreezeError, Frozen, GroupDifference, Position, Source, Target};
 
 /// The permitted freeze of each attempt, in milliseconds.
 const FREEZES: [u64; 7] = [500, 500, 500, 1_000, 2_000, 5_000, 5_000];
@@ -26,19 +26,28 @@ pub trait Writers {
     ) -> Result<(), FreezeError>;
 }
 
-/// Makes `into.data` a point-in-time copy of `data`. Both directories of `into` are created, and the caller removes
-/// them. `progress` receives the number of bytes copied so far, after compression.
+/// Copies each directory of `data` to its counterpart in `into`, all as of one moment. The directories of `into` are
+/// created, and the caller removes them.
+/// `progress` receives the number of bytes copied so far, after compression.
 ///
 /// # Errors
 /// [`Error::TooBusy`] if the changes could never be read within a freeze; otherwise when a disk fails or is full.
 pub fn snapshot(
-    data: &Path,
-    into: &Dirs,
+    data: &[&Path],
+    into: &[Dirs],
     writers: &mut dyn Writers,
     progress: &mut dyn FnMut(u64),
 ) -> Result<(), Error> {
-    let mut copy = Copy::open(&into.data, &into.meta_dir)?;
-    let mut original = Original::new(data).keep_allocation();
+    let mut copy = Target::open(into)?;
+    let mut inventory = Vec::new();
+    copy.inventory(&mut inventory)?;
+    // The volume's own metadata directory belongs to replication.
+    let sources = data
+        .iter()
+        .zip(into)
+        .map(|(data, into)| Dirs { data: data.to_path_buf(), meta_dir: into.meta_dir.clone() });
+    let mut original = Source::from_inventory(&Vec::from_iter(sources), &mut inventory.as_slice())?
+        .keep_allocation();
     let (mut copied, mut last_failure) = (0, String::new());
     for at_most in FREEZES.map(Duration::from_millis) {
         original.prescan()?;
@@ -72,8 +81,8 @@ pub fn snapshot(
 }
 
 fn last_round(
-    original: &mut Original,
-    copy: &mut Copy,
+    original: &mut Source,
+    copy: &mut Target,
     frozen: Option<Frozen<'_>>,
     until: Option<Instant>,
 ) -> Result<(), Error> {
@@ -84,14 +93,14 @@ fn last_round(
         Some(frozen) => original.frozen_difference(frozen, out, until),
         None => original.difference(out, None),
     };
-    piped(write, |from| copy.round(from, Position::default())).map(drop)
+    piped(write, |from| copy.round_within(u64::MAX, from, Position::default())).map(drop)
 }
 
 /// Runs `write` in another thread, and gives its output to `read`.
-fn piped(
-    write: impl FnOnce(&mut dyn Write) -> Result<Difference, Error> + Send,
+pub(crate) fn piped(
+    write: impl FnOnce(&mut dyn Write) -> Result<GroupDifference, Error> + Send,
     read: impl FnOnce(&mut dyn Read) -> Result<(), Error>,
-) -> Result<Difference, Error> {
+) -> Result<GroupDifference, Error> {
     let (mut from, out) = io::pipe().map_err(Error::Stream)?;
     thread::scope(|scope| {
         let writing = scope.spawn(move || write(&mut BufWriter::new(out)));

@@ -2,6 +2,7 @@
 //! group.
 
 use std::io::{Read, Write};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::original::{self, Difference};
@@ -47,10 +48,12 @@ impl Source {
     /// See [`Original::throttle_while`].
     #[must_use]
     pub fn throttle_while(self, throttle: impl Fn() -> bool + Send + Sync + 'static) -> Self {
-        let mut originals = self.originals.into_iter();
-        // The first volume's setting applies to the whole stream.
-        let first = originals.next().map(|first| first.throttle_while(throttle));
-        Self { originals: first.into_iter().chain(originals).collect() }
+        let throttle = Arc::new(throttle);
+        let originals = self.originals.into_iter().map(|original| {
+            let throttle = Arc::clone(&throttle);
+            original.throttle_while(move || (*throttle)())
+        });
+        Self { originals: originals.collect() }
     }
 
     /// See [`Original::keep_allocation`].

@@ -15,7 +15,7 @@ use crate::steps::RelPath;
 use crate::tree::{FileKind, TreeEntry};
 
 /// Smaller files are resent when they are renamed, because stashing them costs as much.
-const MIN_MOVE_BYTES: u64 = 64 * 1024;
+pub(crate) const MIN_MOVE_BYTES: u64 = 64 * 1024;
 
 /// The standby's file that a local file is diffed against.
 #[derive(Clone, Copy, Debug)]

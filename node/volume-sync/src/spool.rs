@@ -72,7 +72,8 @@ pub(crate) fn send(
         };
         let remote = RemotePages { copied, spooled: before.get(&inode).unwrap_or(&NO_PAGES) };
         let scanned = prescanned.get(&inode).filter(|scanned| scanned.stamp == found.stamp);
-        let selection = match scanned.and_then(|scanned| scanned.pages.as_deref()) {
+        let hashed = scanned.and_then(|scanned| scanned.pages.as_ref());
+        let selection = match hashed {
             Some(current) => PartSelection::Differing(remote, current),
             None => PartSelection::Data(remote),
         };
@@ -163,9 +164,13 @@ impl Spool {
         Ok(bytes)
     }
 
+    pub(crate) fn exists(&self) -> bool {
+        self.0.exists()
+    }
+
     /// Removes the spool. No committed round may be waiting for it.
     pub(crate) fn clear(&self) -> Result<(), Error> {
-        if !self.0.exists() {
+        if !self.exists() {
             return Ok(());
         }
         // Otherwise a power cut could bring a journal back without the pages that it needs.

@@ -4,6 +4,7 @@
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+use std::time::Duration;
 
 use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};
@@ -130,6 +131,32 @@ pub(crate) enum Step {
     },
     /// Allocates all blocks of the preceding `File`, after its data. Since protocol 17.
     Allocate,
+    /// Ends a difference that leads to a snapshot. Since protocol 17.
+    Trailer(Trailer),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Trailer {
+    /// The snapshot's id, which identifies the stream in place of its checksum.
+    pub(crate) id: u64,
+    pub(crate) slice: Option<Slice>,
+    /// The time since a comparison of all content last ended, provided that the slice matches.
+    pub(crate) verified_ago: Option<Duration>,
+}
+
+/// A part of a volume that the scrub compares.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Slice {
+    pub(crate) from: Cursor,
+    /// Exclusive; `None` is the end of the volume.
+    pub(crate) to: Option<Cursor>,
+    pub(crate) digest: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Cursor {
+    pub(crate) name: RelPath,
+    pub(crate) offset: u64,
 }
 
 impl Versioned for Step {
@@ -172,6 +199,10 @@ pub(crate) enum InventoryItem {
     /// An entry that a difference cannot create, and will remove.
     Other {
         name: RelPath,
+    },
+    /// The only element if the copy equals a snapshot that the writer has offered. Since protocol 17.
+    Snapshot {
+        id: u64,
     },
 }
 
@@ -270,6 +301,16 @@ mod tests {
         "70010503612f62000000000000",
         "70010603612f62",
     ];
+
+    #[test]
+    fn wire_format_of_snapshots_is_stable() {
+        let from = Cursor { name: RelPath(b"a"[..].into()), offset: 3 };
+        let slice = Some(Slice { from, to: None, digest: 4 });
+        let trailer =
+            Step::Trailer(Trailer { id: 2, slice, verified_ago: Some(Duration::new(5, 6)) });
+        assert_eq!(encode(&trailer).unwrap(), [b'd', 1, 13, 2, 1, 1, b'a', 3, 0, 4, 1, 5, 6]);
+        assert_eq!(encode(&InventoryItem::Snapshot { id: 2 }).unwrap(), [b'p', 1, 7, 2]);
+    }
 
     #[test]
     fn paths_cannot_escape_the_volume() {

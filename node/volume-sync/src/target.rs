@@ -3,15 +3,16 @@
 //! A group's stream is the streams of its volumes, one after the other. Each volume has its own mark and seal. Only rounds are
 //! atomic across the group: a crash during another operation can leave different marks, each correct for its volume.
 
-use std::collections::HashSet;
 use std::io::{self, Read, Write};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use crate::contents::Contents;
 use crate::journal::{Stage, sync_directory};
 use crate::mark::StoredMark;
 use crate::spool::Spool;
-use crate::tree::{BLOCK, FileKind};
-use crate::{Copy, Error, Mark, Position, copy, seal};
+use crate::subvolume::store::{Store, Summary};
+use crate::{Copy, Error, Mark, Position, copy, damage, seal};
 
 /// The directories of one volume.
 #[derive(Clone, Debug)]
@@ -29,6 +30,8 @@ pub struct Inspection {
     /// The copy was written and marked on this host, not received.
     pub own: bool,
     pub empty: bool,
+    /// A scrub or a sync has failed, and the data was neither repaired nor accepted since.
+    pub is_damaged: bool,
     /// A hash of all metadata. Any change made after the inspection changes it; reading and rebooting do not.
     pub fingerprint: u64,
     /// The fingerprint when the directory last became a copy. None for other marks, and for copies made by protocol 8.
@@ -54,23 +57,23 @@ pub fn inspect(group: &[Dirs]) -> Result<Vec<Inspection>, Error> {
 /// When the data directory is missing or unreadable.
 pub fn peek(dirs: &Dirs) -> Result<Inspection, Error> {
     let stored = StoredMark::read(&dirs.meta_dir)?;
-    let entries = seal::settled_walk(&dirs.data)?;
-    let mut linked = HashSet::new();
-    let counted = entries.iter().filter(|found| match found.kind {
-        FileKind::Other => false,
-        FileKind::File if found.stamp.links > 1 => linked.insert(found.stamp.inode),
-        _ => true,
-    });
-    let fingerprint = seal::fingerprint(&entries);
+    // Nothing would delete the snapshot of a volume that is not replicated.
+    let contents = if Store::exists(&dirs.data) {
+        Contents::read_settled(&dirs.data)?
+    } else {
+        Contents::Listing(seal::settled_walk(&dirs.data)?)
+    };
+    let Summary { fingerprint, entries, bytes } = contents.summary();
     let is_written = matches!(stored, Some(StoredMark { mark: Mark::Written { .. }, .. }));
     Ok(Inspection {
         mark: stored.map(|stored| stored.mark),
         own: stored.is_some_and(StoredMark::is_own),
-        empty: entries.len() == 1,
+        empty: entries == 1,
+        is_damaged: damage::exists(&dirs.data, &dirs.meta_dir),
         fingerprint,
         former: is_written.then(|| seal::position_of(&dirs.meta_dir, fingerprint)).flatten(),
         seal: seal::read(&dirs.meta_dir, stored)?,
-        bytes: counted.map(|found| found.blocks * BLOCK).sum(),
+        bytes,
     })
 }
 
@@ -95,6 +98,7 @@ pub fn unmark(group: &[Dirs]) -> Result<(), Error> {
         sync_directory(&dirs.meta_dir)?;
         seal::remove(&dirs.meta_dir)?;
         Spool::new(&dirs.meta_dir).clear()?;
+        damage::clear(&dirs.data, &dirs.meta_dir)?;
     }
     Ok(())
 }
@@ -128,7 +132,28 @@ impl Target {
     /// # Errors
     /// See [`Copy::inventory`].
     pub fn inventory(&self, out: &mut dyn Write) -> Result<(), Error> {
-        self.copies.iter().try_for_each(|copy| copy.inventory(out))
+        self.resume(&[], out)
+    }
+
+    /// Like [`Self::inventory`], for [`crate::SnapshotSource::new`]. A copy that equals one of the writer's snapshots
+    /// ([`crate::Bases::ids`]) is not read.
+    ///
+    /// # Errors
+    /// See [`Copy::inventory`].
+    pub fn resume(&self, bases: &[u64], out: &mut dyn Write) -> Result<(), Error> {
+        self.copies.iter().try_for_each(|copy| copy.resume(bases, out))
+    }
+
+    /// Whether the last round was read from snapshots.
+    pub fn follows_snapshots(&self) -> bool {
+        self.copies.iter().all(|copy| copy.trailer.is_some())
+    }
+
+    /// How long before that round a comparison of all content had ended, if one has.
+    pub fn verified_ago(&self) -> Option<Duration> {
+        self.copies.iter().try_fold(Duration::ZERO, |oldest, copy| {
+            Some(oldest.max(copy.trailer.as_ref()?.verified_ago?))
+        })
     }
 
     /// As [`Copy::fill`] for each volume in turn. `progress` receives the total number of stream bytes received.
@@ -163,14 +188,27 @@ impl Target {
         copy::catch_up(&mut self.copies, from)
     }
 
-    /// As [`Copy::round_within`], for all volumes or none, also across a crash. `max_growth` applies to the whole
-    /// group.
+    /// As [`Copy::round_within`], for all volumes or none, also across a crash. `max_growth` applies to all volumes
+    /// on one file system together.
     ///
     /// # Errors
     /// See [`Copy::round`].
     pub fn round_within(
         &mut self,
         max_growth: u64,
+        from: &mut dyn Read,
+        position: Position,
+    ) -> Result<(), Error> {
+        self.round_within_each(&|_| max_growth, from, position)
+    }
+
+    /// Like [`Self::round_within`], with a limit for each file system. `max_growth` receives a directory on it.
+    ///
+    /// # Errors
+    /// See [`Copy::round`].
+    pub fn round_within_each(
+        &mut self,
+        max_growth: &dyn Fn(&Path) -> u64,
         from: &mut dyn Read,
         position: Position,
     ) -> Result<(), Error> {

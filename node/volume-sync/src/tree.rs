@@ -28,7 +28,7 @@ pub(crate) enum FileKind {
 }
 
 /// The metadata used to detect changes. See [`crate::original`] for when it can be trusted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct FileStamp {
     pub(crate) inode: u64,
     pub(crate) len: u64,
@@ -116,6 +116,10 @@ impl Tree {
 
     pub(crate) fn handle(&self) -> TreeHandle<'_> {
         TreeHandle { path: &self.path, root: self.root.as_fd(), device: self.device }
+    }
+
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Returns the full path, for messages.

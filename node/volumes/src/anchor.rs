@@ -3,6 +3,9 @@
 //! The engine prunes volumes that no container references, and `docker system prune` removes stopped containers first. So only a
 //! running container protects a volume. The anchor mounts its volumes read-only and does nothing else. A container's mounts cannot
 //! be changed, so a new anchor is started before the old one is removed.
+//!
+//! A tmpfs covers each mount. The engine then counts the volume as used but does not open its directory, so the anchor also
+//! starts while the image of a sized volume is not mounted, as after a reboot.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -28,6 +31,8 @@ use super::engine::{Container, Engine};
 pub const LABEL: &str = "shoal.anchor";
 /// Set by the engine on a volume that it had to create for an anchor's mount. Its value is the anchor's name.
 const CREATED_FOR: &str = "shoal.anchor.created";
+/// The label of an anchor whose mounts are covered. The anchor of an older release lacks it, and is replaced.
+const COVERED: &str = "shoal.anchor.covered";
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A handle on this node's anchor container.
@@ -58,7 +63,7 @@ impl Anchor {
     /// Makes the anchor mount exactly the volumes in `desired` that exist. With an empty set the anchor is removed.
     pub(crate) async fn protect(&self, desired: &BTreeSet<String>) -> Result<(), String> {
         let _guard = self.update_lock.lock().await;
-        let result = self.replace(desired.clone()).await;
+        let result = self.replace(desired.clone(), None).await;
         let error = if desired.is_empty() { None } else { result.as_ref().err() };
         let warning = error.map(|error| {
             format!("`docker system prune --volumes` can delete volumes on this host: {error}")
@@ -78,8 +83,8 @@ impl Anchor {
         self.without(name, self.engine.remove_volume(name)).await?
     }
 
-    /// Runs `action` while the anchor does not hold the volume. If the volume is still there afterwards, the next housekeeping
-    /// pass protects it again.
+    /// Runs `action` while the anchor does not hold the volume and its image is unmounted. If the volume is still there
+    /// afterwards, the next housekeeping pass protects it again.
     pub async fn without<T>(
         &self,
         name: &str,
@@ -90,11 +95,20 @@ impl Anchor {
         // While another container uses the volume, the engine refuses to remove it anyway.
         if !users.is_empty() && users.iter().all(|user| self.is_own(user)) {
             let held = users.iter().flat_map(Container::volumes).filter(|held| *held != name);
-            let replaced = self.replace(held.map(str::to_owned).collect()).await;
+            let replaced = self.replace(held.map(str::to_owned).collect(), Some(name)).await;
             // The old anchor may have been replaced even if the new anchor failed to start.
             if replaced.is_err() && !self.engine.containers("volume", name).await?.is_empty() {
                 replaced?;
             }
+        }
+        // The engine cannot remove a mount point. If it does not know the volume, `action` reports that.
+        if users.iter().all(|user| self.is_own(user))
+            && let Ok(Some(volume)) = self.engine.describe(name).await
+            && !volume.is_external()
+            && volume.image().exists()
+        {
+            let result = volume.image().while_unmounted(action).await;
+            return result.map_err(|error| format!("cannot unmount volume {name}: {error}"));
         }
         Ok(action.await)
     }
@@ -112,7 +126,12 @@ impl Anchor {
             && value(label::CLUSTER) == Some(self.owner.cluster.to_string())
     }
 
-    async fn replace(&self, mut desired: BTreeSet<String>) -> Result<(), String> {
+    /// An old anchor that holds the volume `released` is removed even if the new one does not start.
+    async fn replace(
+        &self,
+        mut desired: BTreeSet<String>,
+        released: Option<&str>,
+    ) -> Result<(), String> {
         let mut anchors = self.engine.containers("label", LABEL).await?;
         anchors.retain(|container| self.is_own(container));
         if !desired.is_empty() {
@@ -129,6 +148,7 @@ impl Anchor {
         anchors.sort_by_key(|anchor| !anchor.is_running());
         let fitting = anchors.iter().position(|anchor| {
             anchor.volumes().collect::<BTreeSet<_>>() == desired
+                && anchor.labels.as_ref().is_some_and(|labels| labels.contains_key(COVERED))
                 && !matches!(anchor.state.as_str(), "removing" | "dead")
         });
         let current = match fitting {
@@ -138,7 +158,7 @@ impl Anchor {
         let started = if current.is_running() { Ok(()) } else { self.start(&current).await };
         for old in &anchors {
             // A running anchor with some of the volumes protects better than a stopped one with all of them.
-            let helps = old.is_running() && old.volumes().all(|name| desired.contains(name));
+            let helps = old.is_running() && old.volumes().all(|name| Some(name) != released);
             if started.is_ok() || !helps {
                 self.remove_container(&old.id).await?;
             }
@@ -157,13 +177,13 @@ impl Anchor {
     async fn create(&self, volumes: &BTreeSet<&str>) -> Result<Container, String> {
         let name = format!("{REPOSITORY}-{:08x}", rand::random::<u32>());
         let (path, body) = (format!("/containers/create?name={name}"), self.spec(&name, volumes));
-        let mut created = self.engine.call(Method::POST, &path, Some(&body)).await?;
+        let mut created = self.create_container(&path, body.clone()).await?;
         if created.is_none() {
             let imported = timeout(IMPORT_TIMEOUT, self.import_image()).await;
             imported
                 .unwrap_or_else(|_| Err("the engine does not respond".to_owned()))
                 .map_err(|error| format!("cannot import the anchor's image: {error}"))?;
-            created = self.engine.call(Method::POST, &path, Some(&body)).await?;
+            created = self.create_container(&path, body).await?;
         }
         let id = created.as_ref().and_then(|created| created["Id"].as_str());
         let id = id.ok_or("the anchor's image was removed right after its import")?.to_owned();
@@ -180,10 +200,24 @@ impl Anchor {
         Err("a volume was deleted while the anchor container was being created".to_owned())
     }
 
+    /// Docker does not document covered mounts, so an engine that refuses them gets plain ones.
+    async fn create_container(&self, path: &str, mut body: Value) -> Result<Option<Value>, String> {
+        match self.engine.call(Method::POST, path, Some(&body)).await {
+            Err(error) if error.to_lowercase().contains("duplicate mount") => {
+                warn!(%error, "on this engine, an unmounted image suspends the prune protection of all volumes");
+                body["HostConfig"]["Tmpfs"] = Value::Null;
+                self.engine.call(Method::POST, path, Some(&body)).await
+            }
+            result => result,
+        }
+    }
+
     fn spec(&self, name: &str, volumes: &BTreeSet<&str>) -> Value {
+        let target = |volume: &str| format!("/volumes/{volume}");
+        let covers = Value::from_iter(volumes.iter().map(|volume| (target(volume), "ro")));
         let mount = |volume: &&str| {
             json!({
-                "Type": "volume", "Source": volume, "Target": format!("/volumes/{volume}"), "ReadOnly": true,
+                "Type": "volume", "Source": volume, "Target": target(volume), "ReadOnly": true,
                 "VolumeOptions": { "NoCopy": true, "Labels": { CREATED_FOR: name } },
             })
         };
@@ -191,12 +225,13 @@ impl Anchor {
             "Image": format!("{REPOSITORY}:{TAG}"),
             "Entrypoint": [format!("/{EXECUTABLE}")],
             "User": "65534:65534",
-            "Labels": { LABEL: self.owner.node.to_string(), label::CLUSTER: self.owner.cluster.to_string() },
+            "Labels": { LABEL: self.owner.node.to_string(), label::CLUSTER: self.owner.cluster.to_string(), COVERED: "" },
             // Process 1 ignores signals for which it has no handler, and the engine's shutdown would wait for it.
             "StopSignal": "SIGKILL",
             "NetworkDisabled": true,
             "HostConfig": {
                 "Mounts": volumes.iter().map(mount).collect::<Vec<_>>(),
+                "Tmpfs": covers,
                 "NetworkMode": "none",
                 "CapDrop": ["ALL"],
                 "SecurityOpt": ["no-new-privileges"],

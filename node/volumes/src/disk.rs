@@ -6,16 +6,18 @@ use std::sync::{Arc, Mutex};
 
 use membership::time::Wall;
 use serde_json::json;
-use shoal_model::io::volumes::{Labels, Position, VolumeMark};
+use shoal_model::io::volumes::{Labels, Position, VolumeMark, VolumeRole};
 use shoal_model::rfc3339;
 use shoal_replication::{Failure, Inspection, VolumeState};
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
-use shoal_volume_sync::{ConflictCopyDir, Dirs, Target};
+use shoal_volume_sync::{ConflictCopyDir, Dirs, Target, damage};
+use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
 
 use super::engine::VolumeDirs;
-use super::{JobContext, blocking, disk_space, failure};
+use super::sized::{self, Image};
+use super::{AssignmentWatch, JobContext, blocking, disk_space, failure};
 
 /// The label of a volume that was created as a copy.
 const COPY_LABEL: &str = "shoal.copy";
@@ -26,6 +28,8 @@ const CONFLICT_LABEL: &str = "shoal.conflict-copy";
 const RELEASED_CONFLICT_LABEL: &str = "shoal.kept";
 /// Separates a volume's name from the time in the name of its conflict copy.
 const CONFLICT_INFIX: &str = ".kept-";
+/// The file next to a conflict copy's data that holds its retained time in milliseconds.
+pub(crate) const RETAINED_FILE: &str = "shoal-retained";
 
 /// The open copy of a volume group. It stays open after the inventory, because each diff builds on the previous diff.
 type OpenTarget = Arc<tokio::sync::Mutex<Option<Target>>>;
@@ -37,6 +41,19 @@ pub(super) struct Disks {
     targets: Mutex<BTreeMap<String, OpenTarget>>,
     /// The directory in which the engine keeps volumes, once it is known.
     root: Mutex<Option<PathBuf>>,
+}
+
+impl Disks {
+    pub(super) fn root(&self) -> Option<PathBuf> {
+        locked(&self.root).clone()
+    }
+
+    /// Replication does not touch the group's directories while the result exists.
+    pub(super) async fn lock(&self, group: &[String]) -> OwnedMutexGuard<Option<Target>> {
+        let first = group.first().cloned().unwrap_or_default();
+        let target = Arc::clone(locked(&self.targets).entry(first).or_default());
+        target.lock_owned().await
+    }
 }
 
 pub(super) fn disk_failure(error: shoal_volume_sync::Error) -> Failure {
@@ -76,9 +93,7 @@ impl JobContext {
         group: &[String],
         work: impl FnOnce(&mut Option<Target>) -> Result<T, Failure> + Send + 'static,
     ) -> Result<T, Failure> {
-        let first = group.first().cloned().unwrap_or_default();
-        let target = Arc::clone(locked(&self.disks.targets).entry(first).or_default());
-        let mut target = target.lock_owned().await;
+        let mut target = self.disks.lock(group).await;
         blocking(move || work(&mut target)).await
     }
 
@@ -91,7 +106,10 @@ impl JobContext {
         let paths = match (self.engine.find(volume).await?, labels) {
             (Some(paths), None) => paths,
             (Some(paths), Some(_)) => {
-                if is_deleted(&paths.data) {
+                let image = Image::of(&paths.data);
+                if is_deleted(&paths.data) && image.exists() {
+                    image.create_subvolume().await.map_err(failure)?;
+                } else if is_deleted(&paths.data) {
                     std::fs::create_dir_all(&paths.data).map_err(failure)?;
                 }
                 paths
@@ -118,13 +136,42 @@ impl JobContext {
         Ok(group)
     }
 
+    /// Gives the group's new volumes their images. `create` is as for [`Self::group_dirs`].
+    pub(super) async fn create_images(
+        &self,
+        volumes: &[String],
+        create: Option<&Labels>,
+        assignments: &AssignmentWatch,
+    ) -> Result<(), Failure> {
+        let role =
+            volumes.first().and_then(|first| Some(assignments.borrow().get(first)?.role.clone()));
+        // In any other role, a task may be starting.
+        if !matches!(role, Some(VolumeRole::Promoting(_) | VolumeRole::Secondary { .. })) {
+            return Ok(());
+        }
+        for volume in volumes {
+            let Some(size) = sized::size_of(assignments, volume) else { continue };
+            for dirs in self.group_dirs(std::slice::from_ref(volume), create).await? {
+                let _guard = self.disks.lock(volumes).await;
+                *locked(&self.disks.root) = dirs.data.ancestors().nth(2).map(Path::to_owned);
+                self.sized.create_image(volume, &Image::of(&dirs.data), size).await;
+            }
+        }
+        Ok(())
+    }
+
     pub(super) async fn inspect(&self, volumes: &[String]) -> Result<Inspection, Failure> {
         let mut states = Vec::new();
         for volume in volumes {
             states.push(self.inspect_volume(volumes, volume).await?);
         }
-        let root = locked(&self.disks.root).clone();
-        Ok(Inspection { volumes: states, free: root.map_or(0, |root| disk_space::free(&root)) })
+        // A sized volume has a file system of its own.
+        let free = self.disks.root().map_or(0, |root| {
+            let stats =
+                volumes.iter().filter_map(|volume| disk_space::disk_stats(&root.join(volume)));
+            stats.map(|(_, free)| free).min().unwrap_or_else(|| disk_space::free(&root))
+        });
+        Ok(Inspection { volumes: states, free })
     }
 
     async fn inspect_volume(&self, group: &[String], volume: &str) -> Result<VolumeState, Failure> {
@@ -153,6 +200,7 @@ impl JobContext {
             seal: found.seal,
             former: found.former.map(position_of),
             in_use,
+            is_damaged: found.is_damaged,
             bytes: found.bytes,
         };
         Ok(found.first().map(state).unwrap_or_default())
@@ -163,9 +211,17 @@ impl JobContext {
         volumes: &[String],
         epoch: u64,
         create: Option<Labels>,
+        accept_damage: bool,
     ) -> Result<(), Failure> {
         let group = self.group_dirs(volumes, create.as_ref()).await?;
-        self.change(volumes, move || Target::open(&group)?.begin_writing(epoch)).await
+        self.change(volumes, move || {
+            Target::open(&group)?.begin_writing(epoch)?;
+            if accept_damage {
+                group.iter().try_for_each(|dirs| damage::clear(&dirs.data, &dirs.meta_dir))?;
+            }
+            Ok(())
+        })
+        .await
     }
 
     pub(super) async fn seal(
@@ -216,8 +272,19 @@ impl JobContext {
         let labels = json!({ CONFLICT_LABEL: "", RELEASED_CONFLICT_LABEL: "" });
         let conflict_dirs = self.engine.create(&conflict, labels).await?;
         let conflict_dir = ConflictCopyDir::at(&conflict_dirs.data, &conflict_dirs.metadata);
-        self.change(group, move || conflict_dir.take(&volume_dirs.data, &volume_dirs.meta_dir))
+        // A conversion must not come between this check and the move.
+        let mut target = self.disks.lock(group).await;
+        *target = None;
+        let image = Image::of(&volume_dirs.data);
+        if image.exists() {
+            blocking(move || prepare_conflict_image(&volume_dirs)).await?;
+            image.exchange(&Image::of(&conflict_dirs.data)).await.map_err(failure)?;
+        } else {
+            blocking(move || {
+                conflict_dir.take(&volume_dirs.data, &volume_dirs.meta_dir).map_err(failure)
+            })
             .await?;
+        }
         warn!(volume, %conflict, "local data that is not part of the volume was moved to a conflict copy");
         Ok(())
     }
@@ -239,12 +306,22 @@ impl JobContext {
         if has_files(&volume_dirs)? {
             self.keep_as_conflict(group, volume).await?;
         }
-        self.change(group, move || {
-            shoal_volume_sync::unmark(std::slice::from_ref(&volume_dirs))?;
-            ConflictCopyDir::at(&source.data, &source.meta_dir)
-                .restore(&volume_dirs.data, &volume_dirs.meta_dir)
-        })
-        .await?;
+        let both = [volume_dirs.clone(), source.clone()];
+        self.change(group, move || shoal_volume_sync::unmark(&both)).await?;
+        let (image, source_image) = (Image::of(&volume_dirs.data), Image::of(&source.data));
+        if image.exists() || source_image.exists() {
+            let _guard = self.disks.lock(group).await;
+            if has_files(&volume_dirs)? {
+                return Err("files have appeared in the volume".into());
+            }
+            image.exchange(&source_image).await.map_err(failure)?;
+            // An import has no marker, and one that stays only protects the volume from pruning.
+            let _ = ConflictCopyDir::at(&volume_dirs.data, &volume_dirs.meta_dir).dismiss();
+        } else {
+            let source = ConflictCopyDir::at(&source.data, &source.meta_dir);
+            self.change(group, move || source.restore(&volume_dirs.data, &volume_dirs.meta_dir))
+                .await?;
+        }
         info!(volume, from, "the volume's content was replaced");
         if let Err(error) = self.anchor.remove_volume(from).await {
             warn!(volume = from, %error, "cannot remove an emptied volume");
@@ -289,8 +366,21 @@ impl JobContext {
     }
 }
 
+/// An image becomes a conflict copy as a whole, so it needs the metadata of one before it moves.
+fn prepare_conflict_image(dirs: &Dirs) -> Result<(), Failure> {
+    shoal_volume_sync::unmark(std::slice::from_ref(dirs)).map_err(failure)?;
+    // The image may have been a conflict copy before.
+    let retained = dirs.data.with_file_name(RETAINED_FILE);
+    if retained.exists() {
+        std::fs::remove_file(retained).map_err(failure)?;
+    }
+    ConflictCopyDir::at(&dirs.data, &dirs.meta_dir).list().map_err(failure)
+}
+
 /// Whether a volume's directory was deleted without the engine's knowledge. The presence of the engine's `metadata.db`
 /// distinguishes this from a volume root that this process cannot see.
 fn is_deleted(data: &Path) -> bool {
-    !data.exists() && data.ancestors().nth(2).is_some_and(|root| root.join("metadata.db").exists())
+    // An unmounted image has a dangling link in this place.
+    data.symlink_metadata().is_err()
+        && data.ancestors().nth(2).is_some_and(|root| root.join("metadata.db").exists())
 }

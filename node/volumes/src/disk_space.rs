@@ -14,7 +14,7 @@ fn reserve(size: u64) -> u64 {
 }
 
 /// Returns a disk's total and free bytes. If they are unknown, copies are not limited and fail once the disk is full.
-fn disk_stats(dir: &Path) -> Option<(u64, u64)> {
+pub(crate) fn disk_stats(dir: &Path) -> Option<(u64, u64)> {
     let stats = nix::sys::statvfs::statvfs(dir).ok()?;
     let bytes = |blocks: u64| blocks.saturating_mul(stats.fragment_size());
     Some((bytes(stats.blocks()), bytes(stats.blocks_available())))

@@ -10,6 +10,9 @@ use serde_json::{Value, json};
 use shoal_engine::DockerClient;
 use shoal_engine::http::filters;
 pub use shoal_model::spec::volumes::check_name;
+use tracing::debug;
+
+use crate::sized::Image;
 
 /// A volume's data directory, and a sibling metadata directory that is deleted with the volume.
 #[derive(Clone, Debug)]
@@ -72,6 +75,20 @@ impl Volume {
         Ok(VolumeDirs { data: self.mountpoint.clone(), metadata: self.metadata() })
     }
 
+    /// Whether the engine mounts the data from elsewhere. Any access to such a directory may hang.
+    pub(crate) fn is_external(&self) -> bool {
+        self.driver != "local"
+            || self.options.as_ref().is_some_and(|options| options.contains_key("device"))
+    }
+
+    async fn mount_image(&self) -> Result<(), String> {
+        if self.is_external() { Ok(()) } else { self.image().mount().await }
+    }
+
+    pub(crate) fn image(&self) -> Image {
+        Image::of(&self.mountpoint)
+    }
+
     pub(crate) fn dirs(&self) -> shoal_volume_sync::Dirs {
         shoal_volume_sync::Dirs { data: self.mountpoint.clone(), meta_dir: self.metadata() }
     }
@@ -79,7 +96,9 @@ impl Volume {
     /// Whether the data directory was deleted without the engine's knowledge. False if shoal cannot see the engine's
     /// directory at all.
     pub(crate) fn lacks_directory(&self) -> bool {
-        self.mountpoint.ancestors().nth(2).is_some_and(Path::is_dir) && !self.mountpoint.is_dir()
+        self.mountpoint.ancestors().nth(2).is_some_and(Path::is_dir)
+            && !self.mountpoint.is_dir()
+            && !self.image().exists()
     }
 
     /// Whether the data directory can be read and has no entries.
@@ -154,10 +173,25 @@ impl Engine {
         let path = format!("/volumes?{}", filters(&json!({ filter: [value] })));
         let mut response = self.call(Method::GET, &path, None).await?.unwrap_or_default();
         let volumes = response.get_mut("Volumes").ok_or("the engine returned no volume list")?;
-        Ok(parse::<Option<_>>(volumes.take())?.unwrap_or_default())
+        let volumes = parse::<Option<Vec<Volume>>>(volumes.take())?.unwrap_or_default();
+        for volume in &volumes {
+            // One damaged image must not hide the other volumes. Each use of it reports the error.
+            if let Err(error) = volume.mount_image().await {
+                debug!(volume = volume.name, %error, "a listed volume is not usable");
+            }
+        }
+        Ok(volumes)
     }
 
+    /// Mounts the volume's image, if it has one.
     pub(crate) async fn volume(&self, name: &str) -> Result<Option<Volume>, String> {
+        let Some(volume) = self.describe(name).await? else { return Ok(None) };
+        volume.mount_image().await?;
+        Ok(Some(volume))
+    }
+
+    /// Like [`Engine::volume`], but the volume's directories may not be usable.
+    pub(crate) async fn describe(&self, name: &str) -> Result<Option<Volume>, String> {
         check_name(name)?;
         self.call(Method::GET, &format!("/volumes/{name}"), None).await?.map(parse).transpose()
     }
@@ -199,9 +233,7 @@ impl Engine {
     /// mounts a volume with a device or another driver only while a container uses it.
     pub(crate) async fn inspect(&self, volume: &str) -> Result<Option<Option<VolumeDirs>>, String> {
         let Some(found) = self.volume(volume).await? else { return Ok(None) };
-        let has_device =
-            found.options.as_ref().is_some_and(|options| options.contains_key("device"));
-        (found.driver == "local" && !has_device).then(|| found.volume_dirs()).transpose().map(Some)
+        (!found.is_external()).then(|| found.volume_dirs()).transpose().map(Some)
     }
 
     /// Returns the names and directories of the volumes with this label.

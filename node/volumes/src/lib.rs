@@ -14,6 +14,8 @@ mod fence;
 mod freezer;
 mod leases;
 pub(crate) mod pipe;
+mod sized;
+mod snapshots;
 mod status;
 mod transfer;
 
@@ -23,13 +25,15 @@ use std::time::Duration;
 
 use gossip::{BlobCall, GossipHandle};
 use membership::id::Incarnation;
+use membership::time::Millis;
 use membership::wire;
 use shoal_handle::CoreHandle;
 use shoal_model::io::command::Command;
-use shoal_model::io::volumes::{VolumeAssignments, VolumeRole};
+use shoal_model::io::volumes::{Labels, VolumeAssignments, VolumeRole};
 use shoal_replication::{
     Action, Failure, Job, JobId, JobResult, Outcome, Replicator, Request, StreamId,
 };
+use shoal_settings::Settings;
 use shoal_system::clock::Clocks;
 use shoal_system::rate::BandwidthLimiter;
 use tokio::sync::{mpsc, watch};
@@ -39,6 +43,7 @@ use tracing::debug;
 
 use self::disk::Disks;
 use self::engine::Engine;
+use self::sized::SizedVolumes;
 use self::transfer::Stream;
 
 pub use self::anchor::{Anchor, LABEL as ANCHOR_LABEL};
@@ -46,7 +51,7 @@ pub use self::fence::Fence;
 pub use self::freezer::SharedFreezer;
 pub use self::leases::{enforce_leases, verify_cgroups};
 pub use self::status::SharedStatus;
-pub use self::status::{HostVolumes, ReplicationState};
+pub use self::status::{HostVolumes, ReplicationState, RoundMethod, RoundStats};
 pub use shoal_replication::TAG;
 
 /// The hidden command of the process that thaws frozen containers if the daemon dies.
@@ -63,7 +68,8 @@ pub struct JobContext {
     engine: Engine,
     anchor: Anchor,
     freezer: SharedFreezer,
-    disks: Disks,
+    disks: Arc<Disks>,
+    sized: Arc<SizedVolumes>,
     status: SharedStatus,
     rate: BandwidthLimiter,
 }
@@ -81,10 +87,12 @@ impl JobContext {
         anchor: Anchor,
         freezer: SharedFreezer,
         status: SharedStatus,
-        bytes_per_second: Option<u64>,
+        settings: &Settings,
     ) -> Self {
-        let (engine, rate) = (anchor.engine.clone(), BandwidthLimiter::new(bytes_per_second));
-        Self { gossip, core, engine, anchor, freezer, disks: Disks::default(), status, rate }
+        let (engine, rate) = (anchor.engine.clone(), BandwidthLimiter::new(settings.volume_rate));
+        let disks = Arc::<Disks>::default();
+        let sized = Arc::new(SizedVolumes::new(engine.clone(), Arc::clone(&disks), status.clone()));
+        Self { gossip, core, engine, anchor, freezer, disks, sized, status, rate }
     }
 
     /// Runs one job. `stream` is the stream that the job refers to.
@@ -98,8 +106,9 @@ impl JobContext {
         let done = |()| Outcome::Done;
         match job {
             Job::Inspect => self.inspect(volumes).await.map(Outcome::Inspected),
-            Job::MarkWritten { epoch, create } => {
-                self.mark_written(volumes, epoch, create).await.map(done)
+            Job::MarkWritten { epoch, create, accept_damage } => {
+                self.create_images(volumes, create.as_ref(), &assignments).await?;
+                self.mark_written(volumes, epoch, create, accept_damage).await.map(done)
             }
             Job::Seal { position, fingerprints } => {
                 self.seal(volumes, position, fingerprints).await.map(done)
@@ -112,9 +121,12 @@ impl JobContext {
             Job::Remove { fingerprints } => self.remove(volumes, &fingerprints).await.map(done),
             Job::FindConflicts => self.find_conflicts().await.map(Outcome::Conflicts),
             Job::MarkDismissed { conflict } => self.mark_dismissed(&conflict).await.map(done),
-            Job::SendInventory { .. } => self.send_inventory(volumes, stream).await.map(done),
+            Job::SendInventory { bases, .. } => {
+                self.create_images(volumes, Some(&Labels::new()), &assignments).await?;
+                self.send_inventory(volumes, stream, bases).await.map(done)
+            }
             Job::Apply { position, reserve, .. } => {
-                self.apply(volumes, stream, position, reserve).await.map(done)
+                self.apply(volumes, stream, position, reserve).await
             }
             Job::Spool { reserve, .. } => self.spool(volumes, stream, reserve).await.map(done),
             Job::Open { to, request, .. } => self.open(stream, to, &request).await.map(done),
@@ -123,16 +135,15 @@ impl JobContext {
                 self.ask(to, &request, timeout).await.map(Outcome::Response)
             }
             Job::Notify { to, request } => self.open(stream, to, &request).await.map(done),
-            Job::FetchInventory { from, keep_allocation, .. } => {
+            Job::FetchInventory { from, keep_allocation, verify, .. } => {
                 let name = volumes.first().cloned().unwrap_or_default();
                 let is_running = move || {
                     let role =
                         assignments.borrow().get(&name).map(|assignment| assignment.role.clone());
                     matches!(role, Some(VolumeRole::Primary { running: true, .. }))
                 };
-                self.fetch_inventory(volumes, stream, from, keep_allocation, is_running)
+                self.fetch_inventory(volumes, stream, from, keep_allocation, verify, is_running)
                     .await
-                    .map(done)
             }
             Job::Fill { .. } => self.fill(stream).await.map(|bytes| Outcome::Filled { bytes }),
             Job::CatchUp { .. } => {
@@ -141,8 +152,11 @@ impl JobContext {
             Job::Snapshot { force, fingerprints, max_freeze, .. } => self
                 .snapshot(volumes, stream, force, fingerprints, max_freeze)
                 .await
+                .inspect(|snapshot| self.sized.record_freeze(volumes, snapshot))
                 .map(Outcome::Snapshot),
-            Job::SendRound { header, .. } => self.send_round(stream, &header).await.map(done),
+            Job::SendRound { header, .. } => {
+                self.send_round(volumes, stream, &header).await.map(done)
+            }
             Job::Send { response, .. } => stream.send(&response).await.map(done),
             Job::Report(report) => {
                 let reply = self.core.command_without_timeout(Command::Volume(report)).await;
@@ -156,6 +170,10 @@ type AssignmentWatch = watch::Receiver<Arc<VolumeAssignments>>;
 
 fn failure(error: impl std::fmt::Display) -> Failure {
     Failure::Other(error.to_string())
+}
+
+fn millis(span: Duration) -> Millis {
+    Millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Runs disk work on a thread that may block.
@@ -174,6 +192,28 @@ struct ReplicationDriver {
 }
 
 impl ReplicationDriver {
+    /// Cleans up after the volumes of `before` that are no longer replicated.
+    fn forget_unassigned(&mut self, before: &VolumeAssignments) {
+        for volume in before.values().flat_map(|assignment| &assignment.volumes) {
+            let (assignments, name) = (self.assignments.clone(), volume.name.clone());
+            let is_replicated = move || {
+                let all = assignments.borrow();
+                all.contains_key(&name)
+                    || all
+                        .values()
+                        .flat_map(|group| &group.volumes)
+                        .any(|volume| volume.name == name)
+            };
+            if !is_replicated() {
+                let (context, name) = (Arc::clone(&self.context), volume.name.clone());
+                self.jobs.spawn(async move {
+                    context.release_snapshots(&name, is_replicated).await;
+                    None
+                });
+            }
+        }
+    }
+
     fn dispatch(&mut self, action: Action) {
         match action {
             Action::Start { id, volumes, job } => {
@@ -220,6 +260,7 @@ pub async fn run(
     let mut publish = interval(PUBLISH_INTERVAL);
     publish.set_missed_tick_behavior(MissedTickBehavior::Delay);
     assignments.mark_changed();
+    let mut previous = Arc::<VolumeAssignments>::default();
     loop {
         let wake = replicator.next_wake().map(|at| clocks.deadline(at));
         let has_volumes = !assignments.borrow().is_empty();
@@ -230,6 +271,8 @@ pub async fn run(
                 }
                 let latest = Arc::clone(&assignments.borrow_and_update());
                 replicator.set_assignments(clocks.now(), &latest);
+                driver.forget_unassigned(&previous);
+                previous = latest;
                 driver.context.status.publish(replicator.status(clocks.now().at));
             }
             call = calls.recv() => {

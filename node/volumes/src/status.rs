@@ -2,12 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
+use membership::time::Millis;
 use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};
-use shoal_replication::Status;
+use shoal_replication::{Snapshot, Status};
 use shoal_system::lock::locked;
-use tracing::info;
+use shoal_volume_sync::{Error, Target};
+use tracing::{error, info};
+
+/// How long a stream that was ended for lack of space is reported. The next one may fail in the same way.
+const SPACE_PROBLEM_LIFETIME: Duration = Duration::from_secs(15 * 60);
 
 /// The replication status of one volume on one host.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -25,6 +31,46 @@ pub struct ReplicationState {
     /// Milliseconds since the copy's content was last compared with the writer's. Sent in [`HostDetails`].
     #[serde(skip)]
     pub verified_ms: Option<u64>,
+    /// Sent in [`HostRounds`].
+    #[serde(skip)]
+    pub rounds: RoundStats,
+}
+
+/// How the writer finds the changes for a round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RoundMethod {
+    Scan,
+    Snapshots,
+}
+
+impl RoundMethod {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Scan => "scan",
+            Self::Snapshots => "snapshots",
+        }
+    }
+}
+
+/// Statistics of a volume's rounds on one host, since shoal started there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoundStats {
+    /// The method and the freeze of the latest attempt at a round, unless this host has received one since.
+    pub latest: Option<(RoundMethod, Millis)>,
+    /// How often the scrub has found this host's copy to differ from the writer's data.
+    pub mismatches: u64,
+    /// The image is full or read-only, as the `reason` explains.
+    pub is_unwritable: bool,
+}
+
+/// The `rounds` of each volume, in a third frame. Since protocol 17.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HostRounds(BTreeMap<String, RoundStats>);
+
+impl Versioned for HostRounds {
+    const TAG: u8 = b'R';
+    const VERSION: u8 = 1;
+    const LIMIT: usize = HostVolumes::LIMIT;
 }
 
 /// The status of all volumes on a host, as sent to peers.
@@ -48,6 +94,16 @@ impl Versioned for HostDetails {
 }
 
 impl HostVolumes {
+    pub fn rounds(&self) -> HostRounds {
+        HostRounds(self.0.iter().map(|(name, state)| (name.clone(), state.rounds)).collect())
+    }
+
+    pub fn add_rounds(&mut self, rounds: &HostRounds) {
+        for (name, state) in &mut self.0 {
+            state.rounds = rounds.0.get(name).copied().unwrap_or_default();
+        }
+    }
+
     pub fn details(&self) -> HostDetails {
         let details = self
             .0
@@ -67,36 +123,132 @@ impl HostVolumes {
 
 /// Status shared between the replication driver, which writes it, and its readers.
 #[derive(Clone, Debug, Default)]
-pub struct SharedStatus(Arc<Mutex<BTreeMap<String, ReplicationState>>>);
+pub struct SharedStatus {
+    states: Arc<Mutex<BTreeMap<String, ReplicationState>>>,
+    observed: Arc<Mutex<BTreeMap<String, Observations>>>,
+}
+
+/// The facts about a volume that only its jobs know.
+#[derive(Debug, Default)]
+struct Observations {
+    rounds: RoundStats,
+    /// For a standby that receives snapshots: when the last round came, and how long before that the scrub was complete.
+    scrubbed: Option<(Instant, Option<Duration>)>,
+    scrub_problem: Option<String>,
+    /// Why the image does not accept writes.
+    image_problem: Option<String>,
+    /// When and why a stream was last ended to free its snapshots.
+    space_problem: Option<(Instant, String)>,
+}
 
 impl SharedStatus {
     pub fn all(&self) -> HostVolumes {
-        HostVolumes(locked(&self.0).clone())
+        HostVolumes(locked(&self.states).clone())
     }
 
     /// Replaces the state of all volumes, and logs problems when they begin.
     pub(super) fn publish(&self, all: BTreeMap<String, Status>) {
-        let mut states = locked(&self.0);
+        let mut states = locked(&self.states);
         let before = std::mem::take(&mut *states);
+        let mut observed = locked(&self.observed);
+        observed.retain(|volume, _| all.contains_key(volume));
         for (volume, status) in all {
-            let (before, reason) = (before.get(&volume), status.problem.unwrap_or_default());
+            let Observations { rounds, scrubbed, scrub_problem, image_problem, space_problem } =
+                observed.entry(volume.clone()).or_default();
+            space_problem.take_if(|(at, _)| at.elapsed() > SPACE_PROBLEM_LIFETIME);
+            let observed_problem = scrub_problem.clone().or_else(|| Some(space_problem.clone()?.1));
+            let problems = [status.problem.or(observed_problem), image_problem.clone()];
+            let (before, reason) =
+                (before.get(&volume), Vec::from_iter(problems.into_iter().flatten()).join("; "));
             if !reason.is_empty() && before.is_none_or(|before| before.reason != reason) {
                 info!(volume, %reason, "replication is waiting");
             }
             let behind_ms = status.behind.map(|behind| behind.0);
             let arrived =
                 if behind_ms.is_some() { 0 } else { before.map_or(0, |before| before.arrived) };
-            let verified_ms = status.verified.map(|verified| verified.0);
+            let verified_ms = status.verified.and_then(|connected| match *scrubbed {
+                Some((at, ago)) => Some(crate::millis(ago?.saturating_add(at.elapsed())).0),
+                None => Some(connected.0),
+            });
             states.insert(
                 volume,
-                ReplicationState { behind_ms, arrived, reason, bytes: status.bytes, verified_ms },
+                ReplicationState {
+                    behind_ms,
+                    arrived,
+                    reason,
+                    bytes: status.bytes,
+                    verified_ms,
+                    rounds: RoundStats { is_unwritable: image_problem.is_some(), ..*rounds },
+                },
             );
+        }
+    }
+
+    fn observe(&self, volumes: &[String], update: impl Fn(&mut Observations)) {
+        let mut observed = locked(&self.observed);
+        volumes.iter().for_each(|volume| update(observed.entry(volume.clone()).or_default()));
+    }
+
+    pub(super) fn record_snapshot(
+        &self,
+        volumes: &[String],
+        method: RoundMethod,
+        snapshot: Snapshot,
+        max_freeze: Millis,
+    ) {
+        let frozen = match snapshot {
+            Snapshot::Taken { frozen }
+            | Snapshot::Captured { frozen, .. }
+            | Snapshot::Disturbed { frozen } => frozen,
+            Snapshot::TooLarge => max_freeze,
+            Snapshot::Unchanged | Snapshot::NoCgroup => return,
+        };
+        self.observe(volumes, |observed| observed.rounds.latest = Some((method, frozen)));
+    }
+
+    pub(super) fn set_image_problem(&self, volume: &str, problem: Option<String>) {
+        locked(&self.observed).entry(volume.to_owned()).or_default().image_problem = problem;
+    }
+
+    pub(super) fn record_lack_of_space(&self, volumes: &[String], problem: &str) {
+        self.observe(volumes, |observed| {
+            observed.space_problem = Some((Instant::now(), problem.to_owned()))
+        });
+    }
+
+    /// Records the end of a pass of the scrub on the writer.
+    pub(super) fn record_scrub(&self, volumes: &[String], result: &Result<(), Error>) {
+        let problem = result.as_ref().err().map(|error| {
+            error!(?volumes, %error, "the scrub cannot read a volume");
+            format!("the standby copies cannot be verified, and this host's disk may be damaged: {error}")
+        });
+        self.observe(volumes, |observed| observed.scrub_problem.clone_from(&problem));
+    }
+
+    /// Records the result of a round on a standby.
+    pub(super) fn record_applied(
+        &self,
+        volumes: &[String],
+        target: &Target,
+        result: &Result<(), Error>,
+    ) {
+        match result {
+            Ok(()) => self.observe(volumes, |observed| {
+                (observed.rounds.latest, observed.scrub_problem) = (None, None);
+                observed.scrubbed =
+                    target.follows_snapshots().then(|| (Instant::now(), target.verified_ago()));
+            }),
+            Err(error @ Error::Differs(_)) => {
+                error!(?volumes, %error, "the scrub has found a difference; recent backups from this host may have it too");
+                self.observe(volumes, |observed| observed.rounds.mismatches += 1);
+            }
+            Err(_) => {}
         }
     }
 
     /// Records how many bytes the initial copy of these volumes has received.
     pub(super) fn record_progress(&self, volumes: &[String], arrived: u64) {
-        let mut states = locked(&self.0);
+        let mut states = locked(&self.states);
         states
             .iter_mut()
             .filter(|(name, _)| volumes.contains(name))
@@ -118,6 +270,11 @@ mod tests {
             reason: "x".to_owned(),
             bytes: Some(3),
             verified_ms: None,
+            rounds: RoundStats {
+                latest: Some((RoundMethod::Snapshots, Millis(4))),
+                mismatches: 6,
+                is_unwritable: true,
+            },
         };
         let all = HostVolumes([("db".to_owned(), state)].into());
         let bytes = encode(&all).unwrap();
@@ -126,6 +283,9 @@ mod tests {
         assert_eq!(details, [b'T', 1, 1, 2, b'd', b'b', 1, 3, 0]);
         let mut read = decode::<HostVolumes>(&bytes).unwrap();
         read.add_details(decode(&details).unwrap());
+        let rounds = encode(&all.rounds()).unwrap();
+        assert_eq!(rounds, [b'R', 1, 1, 2, b'd', b'b', 1, 1, 4, 6, 1]);
+        read.add_rounds(&decode(&rounds).unwrap());
         assert_eq!(read, all);
     }
 }

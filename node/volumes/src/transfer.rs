@@ -11,10 +11,12 @@ use membership::id::NodeId;
 use membership::time::Millis;
 use membership::wire;
 use shoal_model::io::volumes::{Labels, Position};
-use shoal_replication::{Failure, JobResult, Request, Response, Snapshot};
+use shoal_replication::{Failure, JobResult, Outcome, Request, Response, Snapshot};
+use shoal_system::lock::locked;
 use shoal_system::rate::BandwidthLimiter;
 use shoal_volume_sync::{
-    Copy, Dirs, Error, FreezeError, GroupDifference, Source, Target, cgroup_of,
+    Bases, Copy, Dirs, Error, FreezeError, GroupDifference, SnapshotSource, Source, Target,
+    cgroup_of, damage,
 };
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
@@ -23,9 +25,14 @@ use tracing::debug;
 
 use super::disk::{disk_failure, has_files, stored};
 use super::disk_space::{self, SpaceCheckedReader};
-use super::{JobContext, SharedFreezer, blocking, failure, pipe};
+use super::snapshots::{SnapshotSender, SpaceWatch};
+use super::status::RoundMethod;
+use super::{JobContext, SharedFreezer, blocking, failure, millis, pipe};
 
 const BROKEN: &str = "the connection broke";
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a stream that scans its volumes checks whether it could use snapshots instead.
+const METHOD_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// One end of a call.
 #[derive(Debug, Default)]
@@ -33,14 +40,29 @@ pub(super) struct Stream {
     reader: Mutex<Option<CallReader>>,
     writer: Mutex<Option<CallWriter>>,
     sending: Mutex<Option<SenderState>>,
+    /// Set while the stream holds snapshots, and restarted with each round.
+    space: std::sync::Mutex<Option<SpaceWatch>>,
     closed: CancellationToken,
 }
 
 /// The sender's view of the receiver's copy.
 #[derive(Debug)]
 struct SenderState {
-    source: Source,
     group: Vec<Dirs>,
+    sender: Sender,
+}
+
+#[derive(Debug)]
+enum Sender {
+    Scan(ScanSender),
+    Snapshots(SnapshotSender),
+}
+
+#[derive(Debug)]
+struct ScanSender {
+    source: Source,
+    /// When snapshots were last found to be unavailable. `None` if the receiver is too old for them.
+    checked_at: Option<Instant>,
     /// The snapshot that is waiting to be sent.
     round: Option<(Vec<u8>, GroupDifference)>,
 }
@@ -55,10 +77,26 @@ impl Stream {
     }
 
     pub(super) async fn unless_closed(&self, job: impl Future<Output = JobResult>) -> JobResult {
+        let watched = async {
+            // Heartbeats are too short for the periodic check, and are the only jobs while a round is unconfirmed.
+            self.check_space().await?;
+            let mut job = std::pin::pin!(job);
+            loop {
+                match timeout(SPACE_CHECK_INTERVAL, &mut job).await {
+                    Ok(result) => return result,
+                    Err(_) => self.check_space().await?,
+                }
+            }
+        };
         self.closed
-            .run_until_cancelled(job)
+            .run_until_cancelled(watched)
             .await
             .unwrap_or_else(|| Err("the stream was closed".into()))
+    }
+
+    async fn check_space(&self) -> Result<(), Failure> {
+        let Some(watch) = locked(&self.space).clone() else { return Ok(()) };
+        watch.check().await
     }
 
     pub(super) async fn receive(&self, limit: Millis) -> Result<Response, Failure> {
@@ -137,12 +175,13 @@ impl JobContext {
         &self,
         volumes: &[String],
         stream: &Stream,
+        bases: Vec<u64>,
     ) -> Result<(), Failure> {
         let group = self.group_dirs(volumes, Some(&Labels::new())).await?;
         let (mut out, frames) = pipe::writer();
         let listing = self.on_disk(volumes, move |target| {
             let target = target.insert(Target::open(&group).map_err(disk_failure)?);
-            target.inventory(&mut out).map_err(disk_failure)?;
+            target.resume(&bases, &mut out).map_err(disk_failure)?;
             // An unmarked volume was empty when it was inspected, and has no seal that would protect files written since.
             for dirs in &group {
                 if Copy::mark_of(&dirs.meta_dir).map_err(failure)?.is_none() && has_files(dirs)? {
@@ -162,16 +201,27 @@ impl JobContext {
         stream: &Stream,
         position: Option<Position>,
         reserve: bool,
-    ) -> Result<(), Failure> {
+    ) -> JobResult {
         let (status, names) = (self.status.clone(), volumes.to_vec());
         self.receive_data(volumes, stream, move |target, mut from, disk| {
             let progress = &mut |arrived| status.record_progress(&names, arrived);
-            let limit = if reserve { disk_space::available_for_growth(disk) } else { u64::MAX };
+            let limit =
+                |dir: &Path| if reserve { disk_space::available_for_growth(dir) } else { u64::MAX };
             match position {
-                Some(position) => target.round_within(limit, &mut from, stored(position)),
-                None if reserve => target.fill(&mut SpaceCheckedReader::new(from, disk), progress),
-                None => target.fill(&mut from, progress),
+                Some(position) => {
+                    let applied = target.round_within_each(&limit, &mut from, stored(position));
+                    status.record_applied(&names, target, &applied);
+                    applied?;
+                    if let Some(ago) = target.verified_ago() {
+                        return Ok(Outcome::Scrubbed { ago: millis(ago) });
+                    }
+                }
+                None if reserve => {
+                    target.fill(&mut SpaceCheckedReader::new(from, disk), progress)?
+                }
+                None => target.fill(&mut from, progress)?,
             }
+            Ok(Outcome::Done)
         })
         .await
     }
@@ -193,26 +243,29 @@ impl JobContext {
     }
 
     /// Passes the frames up to the next empty one to `store`, along with the local copy and a directory on its disk.
-    async fn receive_data(
+    async fn receive_data<T: Send + 'static>(
         &self,
         volumes: &[String],
         stream: &Stream,
-        store: impl FnOnce(&mut Target, pipe::FrameReader, &Path) -> Result<(), Error> + Send + 'static,
-    ) -> Result<(), Failure> {
-        let disk = self.group_dirs(volumes, None).await?.first().map(|dirs| dirs.data.clone());
+        store: impl FnOnce(&mut Target, pipe::FrameReader, &Path) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Failure> {
+        // The reserve protects the host's own disk, which an image cannot fill.
+        let dirs = self.group_dirs(volumes, None).await?.into_iter().map(|dirs| dirs.data);
+        let disk = dirs.min_by_key(|data| shoal_volume_sync::btrfs::is_subvolume(data));
         let (frames, from) = pipe::reader();
         let applying = self.on_disk(volumes, move |slot| {
             // After a failure the stream starts again with an inventory.
             let mut target = slot.take().ok_or("the local copy has changed since its inventory")?;
-            store(&mut target, from, &disk.unwrap_or_default()).map_err(disk_failure)?;
+            let outcome =
+                store(&mut target, from, &disk.unwrap_or_default()).map_err(disk_failure)?;
             *slot = Some(target);
-            Ok(())
+            Ok(outcome)
         });
         let mut reader = stream.reader.lock().await;
         let (complete, applied) =
             tokio::join!(pipe::receive(reader.as_mut().ok_or(BROKEN)?, frames), applying);
-        applied?;
-        if complete { Ok(()) } else { Err(BROKEN.into()) }
+        let outcome = applied?;
+        if complete { Ok(outcome) } else { Err(BROKEN.into()) }
     }
 
     /// Fetches the receiver's inventory. While `is_running` reports that a task is writing, compression is reduced to
@@ -223,32 +276,55 @@ impl JobContext {
         stream: &Stream,
         from: NodeId,
         keep_allocation: bool,
+        verify: bool,
         is_running: impl Fn() -> bool + Send + Sync + 'static,
-    ) -> Result<(), Failure> {
+    ) -> JobResult {
         let group = self.group_dirs(volumes, None).await?;
         let volume = volumes.first().cloned().unwrap_or_default();
-        let mut reader = self.call(from, &Request::Inventory { volume }).await?;
+        let dirs = group.clone();
+        let find =
+            move || Ok::<_, Failure>(if keep_allocation { Bases::find(&dirs) } else { None });
+        let bases = blocking(find).await?;
+        *locked(&stream.space) =
+            bases.is_some().then(|| SpaceWatch::start(&group, volumes, &self.status));
+        let (request, outcome) = match &bases {
+            Some(bases) => (Request::Resume { volume, bases: bases.ids() }, Outcome::UsesSnapshots),
+            None => (Request::Inventory { volume }, Outcome::Done),
+        };
+        let mut reader = self.call(from, &request).await?;
         let (frames, mut inventory) = pipe::reader();
         let reading = blocking(move || {
-            let source = Source::from_inventory(&group, &mut inventory).map_err(failure)?;
-            let source = if keep_allocation { source.keep_allocation() } else { source };
-            Ok::<_, Failure>(SenderState {
-                source: source.throttle_while(is_running),
-                group,
-                round: None,
-            })
+            let sender = if let Some(bases) = bases {
+                let source =
+                    SnapshotSource::new(bases, from, &mut inventory, verify).map_err(failure)?;
+                Sender::Snapshots(SnapshotSender::new(source))
+            } else {
+                let source = Source::from_inventory(&group, &mut inventory).map_err(failure)?;
+                let source = if keep_allocation { source.keep_allocation() } else { source };
+                let checked_at = keep_allocation.then(Instant::now);
+                Sender::Scan(ScanSender {
+                    source: source.throttle_while(is_running),
+                    checked_at,
+                    round: None,
+                })
+            };
+            Ok::<_, Failure>(SenderState { group, sender })
         });
         let (complete, sending) = tokio::join!(pipe::receive(&mut reader, frames), reading);
         if !complete {
             return Err(BROKEN.into());
         }
         *stream.sending.lock().await = Some(sending?);
-        Ok(())
+        Ok(outcome)
     }
 
     /// Returns how many bytes differed.
     pub(super) async fn fill(&self, stream: &Stream) -> Result<u64, Failure> {
-        self.send_bulk(stream, &Response::Fill, |source, out| {
+        self.send_bulk(stream, &Response::Fill, |sender, out| {
+            let source = match sender {
+                Sender::Scan(sender) => &mut sender.source,
+                Sender::Snapshots(sender) => return sender.fill(out),
+            };
             source.prescan()?;
             let difference = source.difference(out, None)?;
             let bytes = difference.changed_bytes;
@@ -260,7 +336,11 @@ impl JobContext {
 
     /// Returns how many bytes were sent.
     pub(super) async fn catch_up(&self, stream: &Stream) -> Result<u64, Failure> {
-        self.send_bulk(stream, &Response::CatchUp, Source::catch_up).await
+        self.send_bulk(stream, &Response::CatchUp, |sender, out| match sender {
+            Sender::Scan(sender) => sender.source.catch_up(out),
+            Sender::Snapshots(_) => Err(Error::BasisMismatch),
+        })
+        .await
     }
 
     /// Sends `header`, and then the output of `write` while it is produced.
@@ -268,12 +348,12 @@ impl JobContext {
         &self,
         stream: &Stream,
         header: &Response,
-        write: fn(&mut Source, &mut dyn Write) -> Result<u64, Error>,
+        write: impl FnOnce(&mut Sender, &mut dyn Write) -> Result<u64, Error> + Send + 'static,
     ) -> Result<u64, Failure> {
         stream.send(header).await?;
         let (mut out, frames) = pipe::writer();
-        let comparing = stream.with_sending(move |SenderState { source, .. }| {
-            let bytes = write(source, &mut out).map_err(failure)?;
+        let comparing = stream.with_sending(move |SenderState { sender, .. }| {
+            let bytes = write(sender, &mut out).map_err(failure)?;
             out.flush().map_err(failure)?;
             Ok(bytes)
         });
@@ -290,16 +370,18 @@ impl JobContext {
         max_freeze: Millis,
     ) -> Result<Snapshot, Failure> {
         let is_final = fingerprints.is_some();
-        let prescan = stream.with_sending(move |SenderState { source, .. }| {
-            if is_final {
-                source.distrust_recent();
-            }
-            source.prescan().map_err(failure)
+        let prescan = stream.with_sending(move |SenderState { group, sender }| match sender {
+            Sender::Scan(sender) => Ok((RoundMethod::Scan, sender.prescan(group, is_final)?)),
+            Sender::Snapshots(_) => Ok((RoundMethod::Snapshots, true)),
         });
-        if !prescan.await? && !force {
+        let (method, may_differ) = prescan.await?;
+        if !may_differ && !force {
             return Ok(Snapshot::Unchanged);
         }
-        let pids = self.writer_pids(volumes).await?;
+        // The snapshot of a single volume is atomic, whatever writes to it.
+        let freezes = !is_final && (method == RoundMethod::Scan || volumes.len() > 1);
+        let pids =
+            if freezes || is_final { self.writer_pids(volumes).await? } else { BTreeSet::new() };
         if is_final && !pids.is_empty() {
             return Ok(Snapshot::Disturbed { frozen: Millis::ZERO });
         }
@@ -309,12 +391,25 @@ impl JobContext {
         let freezer = self.freezer.clone();
         let taken = stream.with_sending(move |sending| {
             let limit = Duration::from_millis(max_freeze.0);
-            Ok((sending.snapshot(&freezer, &cgroups, force, limit)?, sending.group.clone()))
+            let snapshot = match &mut sending.sender {
+                Sender::Scan(sender) => sender.snapshot(&freezer, &cgroups, force, limit)?,
+                Sender::Snapshots(sender) => sender.capture(&freezer, &cgroups, force, limit)?,
+            };
+            if matches!(snapshot, Snapshot::Taken { .. } | Snapshot::Captured { .. }) {
+                require_undamaged(&sending.group)?;
+            }
+            Ok((snapshot, sending.group.clone()))
         });
         let (snapshot, group) = taken.await?;
+        if method == RoundMethod::Snapshots
+            && matches!(snapshot, Snapshot::Captured { .. } | Snapshot::Unchanged)
+        {
+            *locked(&stream.space) = Some(SpaceWatch::start(&group, volumes, &self.status));
+        }
+        self.status.record_snapshot(volumes, method, snapshot, max_freeze);
         // A container that has started since the listing was not frozen.
-        if let Snapshot::Taken { frozen } = snapshot
-            && !is_final
+        if let Snapshot::Taken { frozen } | Snapshot::Captured { frozen, .. } = snapshot
+            && freezes
             && !self.writer_pids(volumes).await?.is_subset(&pids)
         {
             return Ok(Snapshot::Disturbed { frozen });
@@ -337,11 +432,17 @@ impl JobContext {
 
     pub(super) async fn send_round(
         &self,
+        volumes: &[String],
         stream: &Stream,
         header: &Response,
     ) -> Result<(), Failure> {
         let mut sending = stream.sending.lock().await;
-        let SenderState { source, round, .. } = sending.as_mut().ok_or(BROKEN)?;
+        let Sender::Scan(ScanSender { source, round, .. }) =
+            &mut sending.as_mut().ok_or(BROKEN)?.sender
+        else {
+            drop(sending);
+            return self.stream_round(volumes, stream, header).await;
+        };
         let (bytes, difference) = round.take().ok_or("there is no snapshot to send")?;
         debug!(?header, bytes = bytes.len(), stood = ?difference.frozen_for, read = difference.read, "sending a replication round");
         source.accept(difference);
@@ -351,9 +452,54 @@ impl JobContext {
         pipe::send(writer, &bytes, &self.rate).await?;
         writer.send(&[]).await.map_err(failure)
     }
+
+    /// Sends a round while it is read from its snapshots.
+    async fn stream_round(
+        &self,
+        volumes: &[String],
+        stream: &Stream,
+        header: &Response,
+    ) -> Result<(), Failure> {
+        let is_final = matches!(header, Response::DatedRound(round) if round.last);
+        let (status, names) = (self.status.clone(), volumes.to_vec());
+        let sending = self.send_bulk(stream, header, move |sender, out| {
+            let Sender::Snapshots(sender) = sender else { return Err(Error::BasisMismatch) };
+            let sent = sender.write_round(is_final, out)?;
+            if let Some(result) = &sent.scrub {
+                status.record_scrub(&names, result);
+            }
+            Ok(sent.changed_bytes)
+        });
+        sending.await.map(drop)
+    }
 }
 
-impl SenderState {
+/// Fails if a round may lack writes that did not reach the disk. Taking the round has itself written back pages, and only
+/// a sync reports the errors of that.
+fn require_undamaged(group: &[Dirs]) -> Result<(), Failure> {
+    for Dirs { data, meta_dir } in group {
+        damage::sync_image(data).map_err(failure)?;
+        if damage::exists(data, meta_dir) {
+            return Err("the volume is damaged".into());
+        }
+    }
+    Ok(())
+}
+
+impl ScanSender {
+    /// Returns whether anything may have changed.
+    fn prescan(&mut self, group: &[Dirs], is_final: bool) -> Result<bool, Failure> {
+        if is_final {
+            self.source.distrust_recent();
+        } else if self.checked_at.is_some_and(|at| at.elapsed() > METHOD_CHECK_INTERVAL) {
+            self.checked_at = Some(Instant::now());
+            if Bases::find(group).is_some() {
+                return Err("the stream restarts to use snapshots".into());
+            }
+        }
+        self.source.prescan().map_err(failure)
+    }
+
     /// Computes the difference while the cgroups are frozen.
     fn snapshot(
         &mut self,
@@ -378,7 +524,6 @@ impl SenderState {
                 (compared, started.elapsed())
             })?
         };
-        let millis = |span: Duration| Millis(u64::try_from(span.as_millis()).unwrap_or(u64::MAX));
         match compared {
             Ok(difference) if difference.is_empty() && !force => {
                 self.source.accept(difference);

@@ -40,6 +40,9 @@ struct Replication {
     standbys: BTreeSet<HostIx>,
     /// The host of the latest writer term.
     writer: Option<HostIx>,
+    latest_epoch: u64,
+    /// By epoch: the host of each term, and the epoch of the term before it.
+    terms: BTreeMap<u64, (HostIx, u64)>,
     /// When a writer term last began.
     term_began: At,
     /// When an operator or the loss of a disk last changed a copy.
@@ -63,6 +66,18 @@ fn missing_writes(
 }
 
 impl Replication {
+    /// The writer of a term from which the latest one does not descend. If both sides of a partition write, a failover
+    /// reports the loss on its own side.
+    fn writer_of_other_branch(&self, epoch: u64) -> Option<HostIx> {
+        let before =
+            |later: &u64| self.terms.get(later).map(|term| term.1).filter(|after| after < later);
+        let mut ancestors = std::iter::successors(Some(self.latest_epoch), before);
+        if ancestors.any(|ancestor| ancestor == epoch) {
+            return None;
+        }
+        self.terms.get(&epoch).map(|(host, _)| *host)
+    }
+
     /// Checks the lag of the standbys at the moment when a fault hits the writer.
     fn check_lag(
         &self,
@@ -201,7 +216,17 @@ impl Check for DataLoss {
                     VolumeChange::StandbyEnded | VolumeChange::Removed { .. } => {
                         _ = state.standbys.remove(host)
                     }
-                    VolumeChange::TermBegins { lost, .. } => {
+                    VolumeChange::TermBegins { epoch, after, lost, reaches } => {
+                        if state.writer.is_some_and(|writer| !reaches.contains(&writer)) {
+                            // A handover on one side of a partition is judged by the writes of the host that hands over.
+                            let predecessor = state.terms.get(after).map(|(writer, _)| *writer);
+                            state.writer = predecessor
+                                .filter(|writer| writer != host && reaches.contains(writer))
+                                .or(state.writer_of_other_branch(*after))
+                                .or(state.writer);
+                        }
+                        state.terms.entry(*epoch).or_insert((*host, *after));
+                        state.latest_epoch = *epoch;
                         state.check_promotion(at, volume, (*host, *lost), truth, findings);
                         state.standbys.remove(host);
                         state.term_began = at;

@@ -88,6 +88,7 @@ invariants! {
         "after healing the highest priority runs, quotas hold, and namespaces have their fair shares";
     QueuedDrains: "turns", floor(2, 100), "queued hosts drain one at a time, and one that cannot is passed over";
     ScheduleTicks: "ticks", floor(2, 50), "a tick of a schedule begins one execution";
+    ExplainedTasks: "events", floor(2_000, 100), "every start and stop of a task has an event with its reason";
     TaskFiles: "files", floor(200, 100),
         "no task runs without its secrets and configs, and their contents are never exposed";
     Networks: "networks", floor(500, 100),
@@ -104,8 +105,16 @@ invariants! {
     VerifiedData: "verified data", floor(30, 70),
         "a planned move starts from content that was verified against the source";
     LastCopy: "last copy", floor(5, 50), "a standby copy stays valid until a newer one is complete";
+    ScrubbedCopies: "scrubbed copies", floor(3, 90), "a running task with sized volumes moves only after a scrub of its connected standbys, and a copy that failed it does not take over";
     ReportedLag: "reported lag", floor(5, 50), "a standby copy is no further behind than its host reports";
     WaitingVolumes: "waiting", floor(5, 30), "a volume that waits for its host loses no write";
+    FreshBackups: "fresh backups", floor(10, 30), "a backup from a standby has every write from before it began";
+    ScheduledBackups: "backups", floor(10, 100),
+        "after healing the cluster state and every volume in use are backed up again";
+    Announcements: "announced", floor(10, 70), "no outage of two minutes goes unannounced";
+    FalseAlarms: "false alarms", floor(5, 50), "healthy hosts and a rolling update cause no notification";
+    SingleMessage: "one message", floor(10, 100),
+        "the loss of a host causes one notification in time, and its return another";
     CopiesInSync: "copies", floor(50, 100), "after healing each volume has one writer, and identical copies";
     GracefulShutdown: "shutdown", floor(3, 10), "a graceful shutdown loses no writes";
     InterruptedTasks: "interrupted", floor(200, 100), "a task that its engine stopped does not count as complete";

@@ -16,6 +16,7 @@ mod entries;
 mod expelled;
 mod files;
 mod health;
+mod history;
 mod hosts;
 mod images;
 mod invariant;
@@ -170,6 +171,7 @@ impl Default for Checks {
                 Box::new(data_loss::DataLoss::default()),
                 Box::new(standbys::Standbys::default()),
                 Box::new(start_order::StartOrder::default()),
+                Box::new(history::History::default()),
                 Box::new(ticks::Ticks::default()),
                 Box::new(sharing::Sharing),
                 Box::new(rebalancing::Rebalancing::default()),

@@ -87,6 +87,10 @@ impl Shutdowns {
         let entries = &truth.entries;
         for (volume, _) in self.writers.iter().filter(|(_, writer)| **writer == host) {
             let Some(last) = entries.last.get(&(host, volume.clone())) else { continue };
+            // An operator has removed the volume during the shutdown.
+            if entries.is_removed(*last) {
+                continue;
+            }
             let newest = self.handed_over.get(volume).map_or(last, |entry| entry.min(last));
             let is_copied =
                 is_copied(truth, host, volume, *newest) || is_copied(truth, host, volume, *last);

@@ -54,6 +54,19 @@ impl Standbys {
                     findings.push(at, Invariant::LastCopy, text);
                 }
             }
+            StandbyEvent::MoveApproved { is_verified } => {
+                findings.judge(Invariant::ScrubbedCopies);
+                if !is_verified {
+                    let text =
+                        format!("{volume} may move although its copy on {host} is not verified");
+                    findings.push(at, Invariant::ScrubbedCopies, text);
+                }
+            }
+            StandbyEvent::TakesOverDamaged => {
+                findings.judge(Invariant::ScrubbedCopies);
+                let text = format!("{host} takes {volume} over although its scrub has failed");
+                findings.push(at, Invariant::ScrubbedCopies, text);
+            }
             StandbyEvent::ReportsLag { writer, lag } => {
                 let Some(first) = self.first_missing(truth, volume, host, writer) else { return };
                 let is_untouched =
@@ -68,6 +81,18 @@ impl Standbys {
                         at.since(first)
                     );
                     findings.push(at, Invariant::ReportedLag, text);
+                }
+            }
+            StandbyEvent::BacksUp { writer, job_age } => {
+                let is_comparable =
+                    !self.tampered.contains_key(volume) && !truth.has_clone(at, writer);
+                if findings.applies(Invariant::FreshBackups, is_comparable)
+                    && let Some(first) = self.first_missing(truth, volume, host, writer)
+                    && at.since(first) > job_age + TOLERANCE
+                {
+                    let text =
+                        format!("{host} backs up {volume} without the last {}", at.since(first));
+                    findings.push(at, Invariant::FreshBackups, text);
                 }
             }
             StandbyEvent::BeginsWaitingTerm { writer } => {

@@ -318,7 +318,7 @@ impl Check for Volumes {
                         self.check_single_writer(at, *host, volume, truth, findings);
                     }
                 }
-                VolumeChange::TermBegins { lost, reaches } => {
+                VolumeChange::TermBegins { lost, reaches, .. } => {
                     let last_writer = self
                         .writers
                         .get(volume)

@@ -34,6 +34,7 @@ pub enum Stream {
     Volumes,
     ExtraFaults = 23,
     Profile,
+    Backups,
 }
 
 impl SimRng {

@@ -17,6 +17,7 @@ use shoal_core::what_if::Snapshot;
 use shoal_model::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
 use shoal_model::io::command::Maintenance;
 use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::notifications::AlertSnapshot;
 use shoal_model::io::{Effect, Input};
 use shoal_model::slot::SlotId;
 use shoal_model::spec::files::AssetKind;
@@ -99,6 +100,10 @@ pub trait Core: std::fmt::Debug {
     /// The input for choosing the hosts that back up each image.
     fn image_catalog(&self) -> Option<ImageCatalog> {
         self.node().image_catalog()
+    }
+
+    fn alert_snapshot(&self, now: Now) -> Option<AlertSnapshot> {
+        self.node().alert_snapshot(now)
     }
 
     fn pending(&self, maintenance: Maintenance) -> Vec<String> {

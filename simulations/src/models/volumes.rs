@@ -36,6 +36,10 @@ pub struct Volume {
     pub filled: Option<u64>,
     /// Since when its content has been damaged in a way that time stamps do not show.
     pub corrupt_since: Option<At>,
+    /// When an inventory or a scrub last read all of its content.
+    pub compared_at: Option<At>,
+    /// A scrub or a sync has failed, so the next stream starts from an inventory.
+    pub is_damaged: bool,
     /// Until then, writes do not change the fingerprint.
     pub in_flight_until: At,
 }
@@ -49,6 +53,7 @@ impl Volume {
             }
             _ => None,
         };
+        self.is_damaged &= mark.is_some();
         (self.mark, self.own, self.seal, self.filled) = (mark, false, None, None);
     }
 }
@@ -80,6 +85,12 @@ pub struct Volumes {
     pub local: BTreeMap<String, Volume>,
     /// Conflict copies, by their current names.
     pub conflict_copies: BTreeMap<String, ConflictCopy>,
+    /// The retained snapshots of each volume, newest first.
+    pub snapshots: BTreeMap<String, Vec<Entry>>,
+    /// The latest snapshots that were taken for a round, by the first volume of the group.
+    pub latest_rounds: BTreeMap<String, (Vec<Volume>, At)>,
+    /// When a round of each sized volume was last attempted for a running task.
+    pub live_at: BTreeMap<String, At>,
     pub read_cost: ReadCost,
     /// The end of the pause that the manual allows after a long freeze.
     pub paused_until: At,

@@ -2,6 +2,8 @@
 //! run exactly once and the cluster must go quiet.
 
 mod admission;
+mod announcements;
+mod backups;
 mod deployments;
 mod draining;
 mod eligible;
@@ -10,6 +12,7 @@ mod files;
 mod kubernetes;
 mod liveness;
 mod networks;
+mod notifications;
 mod operations;
 pub mod operators;
 mod pools;
@@ -134,6 +137,7 @@ pub struct Run {
     working: bool,
     watcher: Option<Box<dyn Watcher>>,
     cursor: EventCursor,
+    announcement_deadlines: announcements::Deadlines,
 }
 
 /// Between the first host's start and the last one's.
@@ -158,6 +162,7 @@ impl Run {
             working: false,
             watcher: None,
             cursor: EventCursor::default(),
+            announcement_deadlines: BTreeMap::new(),
         };
         spec.outsiders.iter().for_each(|host| run.world.make_outsider(*host));
         for n in 0..spec.hosts.len() {
@@ -302,6 +307,10 @@ impl Run {
                 self.observe();
                 self.world.write_volumes();
                 self.checks.tick(self.world.now);
+                if self.world.receiver.is_enabled {
+                    self.world.poll_notifiers();
+                    self.check_announcements();
+                }
                 let desired = self.desired();
                 self.metrics.on_second(self.world.now, &self.checks.truth, desired);
                 let following = self.world.autoscaling_samples();

@@ -25,6 +25,7 @@ use crate::models::volumes::Volumes;
 use crate::world::World;
 use crate::world::cpu::CpuLimit;
 use crate::world::maintenance::Exit;
+use crate::world::notifications::NotifierDriver;
 use crate::world::volumes::Driver;
 
 /// The wall clock of the run starts here: 2026-01-01T00:00:00Z.
@@ -215,6 +216,7 @@ pub struct Process {
     /// The desired hosts, if this node is the provisioner.
     pub hosts: Option<Arc<HostLists>>,
     pub volumes: Driver,
+    pub notifier: NotifierDriver,
     pub exit: Option<Exit>,
 }
 
@@ -241,6 +243,7 @@ impl Process {
             last_acme_action: None,
             hosts: None,
             volumes: Driver::default(),
+            notifier: NotifierDriver::default(),
             exit: None,
         }
     }

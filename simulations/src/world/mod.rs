@@ -4,12 +4,14 @@
 //! daemon's loop would, and [`net`] models quinn and the network. All randomness comes from the run's streams.
 
 mod acme;
+pub mod backups;
 mod commands;
 pub mod cpu;
 pub mod deployments;
 pub mod faults;
 pub mod format;
 mod garbage;
+pub mod history;
 pub mod host;
 pub mod images;
 pub mod impairments;
@@ -17,6 +19,7 @@ pub mod inspect;
 pub mod load;
 pub mod maintenance;
 pub mod net;
+pub mod notifications;
 pub mod observation;
 mod observe;
 pub mod process;
@@ -152,6 +155,12 @@ pub enum Event {
         host: HostIx,
         boot: Boot,
     },
+    /// The backup job with this id advances.
+    Backup {
+        host: HostIx,
+        boot: Boot,
+        id: u64,
+    },
     /// A provisioned machine has booted.
     HostBooted {
         host: HostIx,
@@ -275,6 +284,8 @@ pub struct World {
     /// See [`World::publish_watched`].
     pub watched: Option<WatchedFact>,
     pub ca: SimCa,
+    pub backups: backups::Backups,
+    pub receiver: notifications::Receiver,
     /// Hosts that corrupt messages, with their rates per thousand.
     pub garbling: BTreeMap<HostIx, u32>,
     /// The number of corrupted messages that were dropped; `readable` counts those that were delivered.
@@ -367,6 +378,8 @@ impl World {
             removed_nodes: BTreeSet::new(),
             watched: None,
             ca: SimCa::new(stream(Stream::Authority)),
+            backups: backups::Backups::new(stream(Stream::Backups)),
+            receiver: notifications::Receiver::default(),
             garbling: BTreeMap::new(),
             unreadable: 0,
             readable: 0,
@@ -446,6 +459,7 @@ impl World {
             Event::Acme { host, boot } => self.run_acme_action(host, boot),
             Event::AcmeRetry { host, boot } => self.retry_acme_action(host, boot),
             Event::RunProvisioner { host, boot } => self.run_provisioner(host, boot),
+            Event::Backup { host, boot, id } => self.advance_backup(host, boot, id),
             Event::HostBooted { host } => self.host_booted(host),
             Event::Image { host, job } => self.image_step(host, job),
             Event::Volumes { host, boot, at } => self.poll_volumes(host, boot, at),

@@ -21,6 +21,7 @@ use crate::models::links::HostIx;
 use crate::models::volumes::Entry;
 use crate::world::CommandNo;
 use crate::world::deployments::DeploymentEvent;
+use crate::world::history::HistoryStep;
 use crate::world::sharing::SharingEvent;
 
 /// Reports of recovered links, and of exited containers found by the next listing. Both may arrive some time after
@@ -123,8 +124,10 @@ pub enum VolumeChange {
     /// The host no longer keeps a standby copy.
     StandbyEnded,
     /// The driver has the newest data for a new writer term. `lost`: how much may be missing. `reaches`: the hosts that
-    /// it was connected to, except those with an incomplete copy.
+    /// it was connected to, except those with an incomplete copy. `after`: the epoch of the term that it follows.
     TermBegins {
+        epoch: u64,
+        after: u64,
         lost: Option<Millis>,
         reaches: Vec<HostIx>,
     },
@@ -136,8 +139,14 @@ pub enum StandbyEvent {
     BulkReceived { is_still_valid: bool },
     /// The host shows operators that its copy is at most this far behind.
     ReportsLag { writer: HostIx, lag: Span },
+    /// The host takes the snapshot for a backup that began `job_age` ago.
+    BacksUp { writer: HostIx, job_age: Span },
     /// The host succeeds `writer`, which may be itself, on a volume that waits for its host.
     BeginsWaitingTerm { writer: HostIx },
+    /// The writer lets a planned move go ahead. `is_verified`: the scrub of this copy is complete, and has left no damage.
+    MoveApproved { is_verified: bool },
+    /// A failover starts from a copy that has failed its scrub, and that no operator has chosen.
+    TakesOverDamaged,
 }
 
 /// Digests of a record, its ancestors and its body.
@@ -264,6 +273,11 @@ pub enum Observation {
         iteration: u64,
         tick_ms: u64,
         is_own: bool,
+    },
+    History {
+        host: HostIx,
+        task: TaskId,
+        step: HistoryStep,
     },
     /// The core requested a start. `view` is `None` for a service that it does not know.
     Start {
@@ -509,6 +523,7 @@ impl Observation {
             | Self::Sharing { host, .. }
             | Self::Deployment { host, .. }
             | Self::TickStored { host, .. }
+            | Self::History { host, .. }
             | Self::Stop { host, .. }
             | Self::Released { host, .. }
             | Self::Claim { host, .. }

@@ -24,6 +24,7 @@ use super::inspect::{assets_in, leaks_content, networks_in};
 use super::process::record_name;
 use crate::models::links::HostIx;
 use crate::models::volumes::mounted;
+use crate::world::history::HistoryStep;
 use crate::world::observation::{LATE_REPORTS, Observation, OwnView, VolumeChange};
 
 impl World {
@@ -51,6 +52,13 @@ impl World {
         }
         for effect in effects {
             self.observe_routing(host, effect);
+            self.observations.extend(
+                HistoryStep::of(effect).map(|(task, step)| Observation::History {
+                    host,
+                    task,
+                    step,
+                }),
+            );
             match effect {
                 Effect::Send { message: Message::Records { records, confirm }, .. } => {
                     for pending in self
@@ -81,6 +89,7 @@ impl World {
                     self.observations
                         .push(Observation::RecordsSent { host, records: records.clone() });
                 }
+                Effect::Event { event, .. } => self.check_for_leaks(host, "an event", event),
                 Effect::Send { .. } => {}
                 Effect::Publish(fact) => {
                     self.trace.hash(self.now, ("publish", host, fact.key, fact.seq));

@@ -15,9 +15,11 @@ use shoal_model::io::command::{Command, CommandError, CommandErrorKind, Reply};
 use shoal_model::io::{CommandId, Effect, Input};
 
 use super::acme::ACME_RESULT;
+use super::backups::BACKUP_RESULT;
 use super::commands::{PendingCommand, service_spec_of, subject_of};
 use super::format::ShortInput;
 use super::maintenance::PREPARE;
+use super::notifications::STORE_LOG;
 use super::provisioning::HOOK_RESULT;
 use super::{Event, World};
 use crate::kernel::time::{At, Span};
@@ -274,7 +276,7 @@ impl World {
                     self.with_engine(ix, |engine, rng, out| engine.act(boot, id, action, rng, out));
                 }
                 Effect::Reply { id: ACME_RESULT, .. } => self.on_acme_result_ack(ix),
-                Effect::Reply { id: HOOK_RESULT, .. } => {}
+                Effect::Reply { id: HOOK_RESULT | BACKUP_RESULT | STORE_LOG, .. } => {}
                 Effect::Reply { id: PREPARE, .. } => self.on_prepare_reply(ix, boot),
                 Effect::Reply { id, result } if Self::is_volume_report(id) => {
                     self.on_volume_reply(ix, id, &result);
@@ -295,7 +297,8 @@ impl World {
                 Effect::Pools(policy) => process.pools.set(policy.restricted, policy.members),
                 Effect::ListBusyReplicas => self.list_busy_replicas(ix, boot),
                 Effect::CountRequests => self.count_requests(ix, boot),
-                Effect::Network(_) | Effect::Notice(_) => {}
+                Effect::Backup(job) => self.set_backup_job(ix, boot, job),
+                Effect::Network(_) | Effect::Notice(_) | Effect::Event { .. } => {}
                 Effect::Exit => {
                     self.hosts[ix.i()].left = true;
                     self.close_connections(ix);
@@ -457,8 +460,12 @@ impl World {
         }
         let current = self.stored_about(ix, subject);
         let PendingCommand { mut before, offered, .. } = pending;
-        // Another node's edit may have arrived after the command was executed.
-        let is_own = |name: &RecordName| name.2 == self.hosts[ix.i()].id || offered.contains(name);
+        // After the command was executed, another node's edit may have arrived, or this node may have scaled the service.
+        let written = offered.iter().filter(|name| name.0.id == subject && !before.contains(name));
+        let written_ms = written.map(|name| name.1.ms).max().unwrap_or(u64::MAX);
+        let is_own = |name: &RecordName| {
+            name.2 == self.hosts[ix.i()].id && name.1.ms <= written_ms || offered.contains(name)
+        };
         let new = current.iter().filter(|name| !before.contains(name) && is_own(name));
         let new: Vec<RecordName> = new.copied().collect();
         before.retain(|old| current.iter().any(|name| name.0 == old.0));

@@ -36,6 +36,8 @@ fn kind(message: &Message) -> usize {
         | Message::Borrow { .. }
         | Message::Extend { .. }
         | Message::Restarting
+        | Message::ListVoters
+        | Message::Voters(_)
         | Message::Lent { .. } => 4,
     }
 }

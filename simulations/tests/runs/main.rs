@@ -1,6 +1,7 @@
 //! Whole-cluster tests in virtual time, one module per topic.
 
 mod autoscaling;
+mod backups;
 mod certificate_orders;
 mod clocks;
 mod clones;
@@ -24,6 +25,7 @@ mod membership;
 mod mutants;
 mod network_paths;
 mod networks;
+mod notifications;
 mod once_runs;
 mod operations;
 mod overload;
@@ -39,6 +41,7 @@ mod schedules;
 mod seeds;
 mod shared_volumes;
 mod sharing;
+mod snapshot_rounds;
 mod soak;
 mod spreading;
 mod start_order;

@@ -397,3 +397,18 @@ fn checker_detects_starts_during_removal_without_lingering_claims() {
     assert_eq!(with_removals(real()), NONE);
     assert_detected(with_removals(mutated(Mutation::OmitsLingeringClaim)), "removed");
 }
+
+#[test]
+fn a_stop_without_an_event_is_detected() {
+    for (factory, expected) in
+        [(real(), &NONE[..]), (mutated(Mutation::StopsSilently), &["events"])]
+    {
+        let mut run = formed_cluster(4209, 1, factory);
+        run.operators.create(&mut run.world, h(0), service("web", "sim/web", 1));
+        run.pass(Span::secs(10));
+        let id = run.operators.services()[0];
+        run.operators.remove(&mut run.world, h(0), id);
+        run.pass(Span::secs(10));
+        assert_eq!(check_names(&run.finish().violations), expected);
+    }
+}

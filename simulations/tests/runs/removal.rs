@@ -83,6 +83,8 @@ fn a_host_that_joined_with_a_replaced_token_is_pending_until_it_is_approved() {
         [0, 1].into_iter().all(|on| script.members(h(on)).iter().any(|member| member.is_pending))
     };
     script.wait("it to be pending", 60, is_pending);
+    let pending = script.members(h(0)).into_iter().find(|member| member.is_pending).unwrap();
+    assert!(pending.reason.starts_with("it is not approved yet"), "{}", pending.reason);
     script.pass(60);
     assert!(is_pending(&mut script) && script.run.world.hosts[2].token().is_empty());
 

@@ -124,6 +124,22 @@ fn a_tick_is_skipped_and_reported_while_the_previous_execution_runs() {
 }
 
 #[test]
+fn a_tick_replaces_an_execution_that_is_retried_without_a_limit() {
+    for (max_attempts, iteration, problem) in [(0, 3, "keeps failing"), (99, 1, "was skipped")] {
+        let mut script = Script::of(4208, 2);
+        let mut spec = scheduled("sim/crash", "* * * * *");
+        spec["TaskTemplate"]["RestartPolicy"] = json!({ "MaxAttempts": max_attempts });
+        let id = script.create(h(0), spec);
+        starts_at(&mut script, 215);
+        assert_eq!(job(&script, h(1), id).iteration, iteration);
+        let outages =
+            script.run.core(h(1)).node().outages(membership::time::Wall(WALL_ORIGIN_MS + 215_000));
+        assert!(outages.iter().any(|outage| outage.text.contains(problem)), "{outages:?}");
+        script.done();
+    }
+}
+
+#[test]
 fn a_partition_runs_a_tick_on_each_side_unless_it_needs_a_majority() {
     for (policy, sides) in [("available", 2), ("majority", 1)] {
         let mut script = Script::of(4204, 3);

@@ -114,6 +114,6 @@ fn a_pending_replica_does_not_name_the_volume_of_another_slot() {
     let reasons =
         Vec::from_iter(script.tasks(h(1)).into_iter().filter_map(|task| task.status.error));
     let named =
-        reasons.iter().filter(|reason| reason.contains("copy of volume data-{{.Task.Slot}} "));
+        reasons.iter().filter(|reason| reason.contains("volume data-{{.Task.Slot}} is missing"));
     assert_eq!(named.count(), 2, "{reasons:?}");
 }

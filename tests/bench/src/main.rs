@@ -3,6 +3,8 @@
 
 mod api;
 mod cluster;
+mod database;
+mod files;
 mod hosts;
 mod images;
 mod ingress;
@@ -34,6 +36,8 @@ struct Cli {
 enum Benchmark {
     Api(api::Arguments),
     Cluster(cluster::Arguments),
+    Database(database::Arguments),
+    Files(files::Arguments),
     Hosts(hosts::Arguments),
     Images(images::Arguments),
     Ingress(ingress::Arguments),
@@ -52,6 +56,8 @@ fn main() -> anyhow::Result<()> {
     match benchmark {
         Benchmark::Api(arguments) => api::run(arguments, &setup),
         Benchmark::Cluster(arguments) => cluster::run(arguments, &setup),
+        Benchmark::Database(arguments) => database::run(arguments, &setup),
+        Benchmark::Files(arguments) => files::run(arguments, &setup),
         Benchmark::Hosts(arguments) => hosts::run(arguments, &setup),
         Benchmark::Images(arguments) => images::run(arguments, &setup),
         Benchmark::Ingress(arguments) => ingress::run(arguments, &setup),

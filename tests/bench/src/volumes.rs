@@ -269,11 +269,13 @@ fn log_field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Parses from a log line how many milliseconds the database was frozen for a round.
-fn frozen_ms(line: &str) -> Option<f64> {
+pub(crate) fn frozen_ms(line: &str) -> Option<f64> {
     let output = log_field(line, "stood=")?;
     let (number, unit) = output.split_at(output.find(|c: char| !c.is_ascii_digit() && c != '.')?);
     let number: f64 = number.parse().ok()?;
     match unit {
+        "ns" => Some(number / 1e6),
+        "µs" => Some(number / 1e3),
         "ms" => Some(number),
         "s" => Some(number * 1e3),
         _ => None,

@@ -160,7 +160,7 @@ impl<'a> Runner<'a> {
 
     fn docker(&self, host: usize, line: &str, cli: &Cli) -> Result<run::Output> {
         let line = self.substitute(line);
-        let args = shlex::split(&line).with_context(|| format!("unclosed quotes: {line}"))?;
+        let args = shell_words::split(&line).with_context(|| format!("unclosed quotes: {line}"))?;
         let mut command = Command::new(&cli.path);
         command.env_clear().envs(run::inherited_environment());
         command.env("DOCKER_CONFIG", self.directory.join("config"));

@@ -28,6 +28,10 @@ fn package_install_and_host_add_form_a_cluster_idempotently() -> Result<()> {
     for needed in ["ca-certificates", "nftables", "iptables"] {
         ensure!(depends.contains(needed) && dockerfile.contains(needed), "{needed} is missing");
     }
+    // An appended byte makes this another build than the packaged one. `host add` copies it to h1.
+    let alter =
+        "cd /usr/bin; cp shoal other; echo >>other; mv other shoal; systemctl restart shoal";
+    first.tool(&["sh", "-ec", alter])?;
     bed.wait_members(&[0], TIMEOUT)?;
     add_over_ssh(&bed)?;
 
@@ -35,6 +39,7 @@ fn package_install_and_host_add_form_a_cluster_idempotently() -> Result<()> {
     bed.create(0, "web", 3, &[])?;
     bed.wait_running("web", 3, TIMEOUT)?;
     let before = bed.running("web").ids();
+    upgrade_over_ssh(&bed, &package)?;
     let pid = || first.tool(&["systemctl", "show", "--property=MainPID", "shoal"]);
     let old_process = pid()?;
     first.install(&package)?;
@@ -59,7 +64,55 @@ fn package_install_and_host_add_form_a_cluster_idempotently() -> Result<()> {
     bed.done()
 }
 
-/// h1 has a broken shoal binary. h2 has a working one, in a different directory than `host add` uses.
+/// h0 has the package, h1 a plain binary, and h2 already runs the new build.
+fn upgrade_over_ssh(bed: &Testbed, package: &Path) -> Result<()> {
+    let first = bed.host(0);
+    first.tool(&["sh", "-ec", "mkdir -p /etc/dpkg; echo force-depends >/etc/dpkg/dpkg.cfg"])?;
+    let ssh = format!("ssh -F {}/ssh_config", bed.directory().display());
+    let upgrade = |from: &Path, hosts: &[&str]| {
+        let from = from.display().to_string();
+        let command = ["shoal", "host", "upgrade", "--ssh", &ssh, "--from", &from];
+        first.run(&[&command[..], hosts].concat(), secs(400))
+    };
+    let pid_on_h2 = || bed.host(2).tool(&["systemctl", "show", "--property=MainPID", "shoal"]);
+    let untouched = pid_on_h2()?;
+
+    let broken = bed.directory().join("broken");
+    for (script, cause) in [
+        ("exit 1", "does not run there"),
+        ("echo shoal 0.0.1", "--allow-downgrade"),
+        ("echo shoal 99.0.0; [ $1 = --version ]", "The previous binary is running again"),
+    ] {
+        fs::write(&broken, format!("#!/bin/sh\n{script}\n"))?;
+        let output = upgrade(&broken, &[bed.host(1).address(), bed.host(2).address()])?;
+        ensure!(output.status.code() == Some(1) && output.stderr.contains(cause), "{output:?}");
+    }
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
+
+    let output = upgrade(package, &[])?;
+    let results = output.stdout.lines().filter_map(|line| line.split(" runs ").next());
+    ensure!(
+        output.status.success() && results.eq(["h2: already", "h1: now", "h0: now"]),
+        "{output:?}"
+    );
+    ensure!(pid_on_h2()? == untouched, "h2 was restarted");
+    let files = bed.host(1).tool(&["sh", "-c", "cd /usr/local/bin; echo shoal*"])?;
+    require(files.trim() == "shoal shoal.previous", &files)
+}
+
+/// Hides Docker until `apt-get install` asks for it. The hosts reach no package repository.
+const HIDE_DOCKER: &str = r#"systemctl disable --now docker.socket docker.service
+rm -f /run/docker.sock /usr/bin/apt-get
+echo '#!/bin/sh
+case "$*" in *install*docker.io*) ;; *) exit 0 ;; esac' >/usr/bin/apt-get
+chmod 755 /usr/bin/apt-get
+for file in /usr/*bin/dockerd /usr/local/*bin/dockerd; do
+    [ -e "$file" ] || continue
+    mv "$file" "$file.hidden"
+    echo "mv $file.hidden $file" >>/usr/bin/apt-get
+done"#;
+
+/// h1 has a broken shoal binary. h2 has no Docker, and a working binary in a different directory than `host add` uses.
 fn add_over_ssh(bed: &Testbed) -> Result<()> {
     let (first, dir) = (bed.host(0), bed.directory().display().to_string());
     run::tool(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", &format!("{dir}/key")])?;
@@ -74,13 +127,17 @@ fn add_over_ssh(bed: &Testbed) -> Result<()> {
     let unpack =
         format!("dpkg-deb --fsys-tarfile '{dir}'/package/*.deb | tar -xC / ./usr/bin/shoal");
     bed.host(2).tool(&["sh", "-c", &unpack])?;
+    bed.host(2).tool(&["sh", "-ec", HIDE_DOCKER])?;
+    let settings = format!("{dir}/shoal.toml");
+    fs::write(&settings, "zone = 'added'")?;
 
     // Invalidate the original token.
     first.shoal(["token", "rotate"])?;
     let ssh = format!("ssh -F {dir}/ssh_config");
     let others = [1, 2].map(|index| format!("root@{}", bed.host(index).address()));
     let add = || -> Result<String> {
-        let add = ["shoal", "host", "add", "--ssh", &ssh, &others[0], &others[1]];
+        let add =
+            ["shoal", "host", "add", "--ssh", &ssh, "--config", &settings, &others[0], &others[1]];
         let output = first.run(&add, secs(180))?;
         ensure!(output.status.success(), "{output:?}");
         Ok(output.stdout)
@@ -89,6 +146,8 @@ fn add_over_ssh(bed: &Testbed) -> Result<()> {
     let count = |text| printed.matches(text).count();
     ensure!(count("binary copied") == 1 && count("joined the cluster") == 2, "{printed}");
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
+    ensure!(count("Docker installed") == 1, "{printed}");
+    bed.wait_output(0, &["status", "--format", "json"], "\"added\"", TIMEOUT)?;
     let again = add()?;
     ensure!(again.matches("is already a member").count() == 2, "{again}");
     Ok(())

@@ -98,7 +98,28 @@ fn engine_errors_are_reported_and_the_calls_are_repeated() -> Result<()> {
         Ok(status) if !status.contains("injected fault") => Ok(()),
         other => bail!("{other:?}"),
     })?;
+    default_log_limits_yield_to_those_of_the_engine(&mut bed)?;
     bed.done()
+}
+
+fn default_log_limits_yield_to_those_of_the_engine(bed: &mut Testbed) -> Result<()> {
+    let wait_for_options = |bed: &Testbed, expected: &str| {
+        wait_for("the log options", TIMEOUT, || {
+            let container = bed.running("logs").ids().pop_first().unwrap_or_default();
+            let format = "--format={{.HostConfig.LogConfig.Config}}";
+            let options = bed.host(0).docker(["inspect", format, &container])?;
+            require(options.trim() == expected, &options)
+        })
+    };
+    bed.create(0, "logs", 1, &[])?;
+    wait_for_options(bed, "map[max-file:5 max-size:20m]")?;
+    let spec = bed.host(0).docker_by_shoal(["service", "inspect", "logs"])?;
+    ensure!(!spec.contains("max-size"), "{spec}");
+    bed.host_mut(0).stop_engine()?;
+    bed.host_mut(0).start_engine_with(&["--log-opt", "max-size=1g"])?;
+    wait_for_options(bed, "map[max-size:1g]")?;
+    let names = bed.host(0).docker(["ps", "--all", "--format={{.Names}}"])?;
+    require(!names.contains("probe"), &names)
 }
 
 #[test]

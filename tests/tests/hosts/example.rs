@@ -108,7 +108,7 @@ fn recover(bed: &mut Testbed, host: usize) -> Result<()> {
 }
 
 /// Waits until a standby copy has all writes so far. Replication is asynchronous, so an earlier crash can lose a migration.
-fn wait_replicated(bed: &Testbed) -> Result<()> {
+pub(crate) fn wait_replicated(bed: &Testbed) -> Result<()> {
     let mark = format!("mark-{}", UNIX_EPOCH.elapsed()?.as_nanos());
     let run_on_mark = |command: &str, host: usize| -> Result<String> {
         let host = bed.host(host);

@@ -117,7 +117,7 @@ fn transfer_survives_full_disks_corruption_and_pruning() -> Result<()> {
     // The builder has no disk space to export the image.
     bed.host(0).fill_disk()?;
     create_on(&bed, 2, 1, "hard", "hard:1")?;
-    wait_for_text("No such image: hard:1 (h0: ", TRANSFER_TIMEOUT, || {
+    wait_for_text("No such image: hard:1 (h0: the image does not fit", TRANSFER_TIMEOUT, || {
         docker(&bed, 1, "service ps --no-trunc --format {{.Error}} hard")
     })?;
     bed.host(0).free_disk()?;

@@ -86,7 +86,7 @@ fn global_job_runs_once_per_host_and_failing_job_honours_max_attempts() -> Resul
     let before = log.count("begun", None);
     let job = ["service", "create", "--detach", "--name", "fails", "--mode", "replicated-job"];
     let policy = ["--restart-condition", "on-failure", "--restart-max-attempts", "2"];
-    let fails = "echo begun $SLOT $ON >> /w/log; exit 5";
+    let fails = "echo begun $SLOT $ON >> /w/log; echo bucket is full; exit 5";
     create(&bed, &[job.as_slice(), &policy, &["--restart-delay", "1s"]].concat(), &log, fails)?;
     wait_for("three attempts", JOB_TIMEOUT, || match log.count("begun", None) - before {
         3 => Ok(()),
@@ -95,6 +95,11 @@ fn global_job_runs_once_per_host_and_failing_job_honours_max_attempts() -> Resul
     assert_no_starts(&bed, &log)?;
     let ps = bed.host(2).docker_by_shoal(["service", "ps", "--no-trunc", "fails"])?;
     ensure!(ps.contains("task: non-zero exit (5)"), "{ps}");
+    for host in 0..3 {
+        bed.host(host).docker_by_shoal(["container", "prune", "--force"])?;
+    }
+    let output = bed.host(2).docker_by_shoal(["service", "logs", "fails"])?;
+    ensure!(output.matches("bucket is full").count() == 3, "every attempt keeps its log: {output}");
     bed.done()
 }
 

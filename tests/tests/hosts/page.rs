@@ -1,12 +1,15 @@
 //! The dashboard in a real browser: it shows hosts, stacks and what-if plans, follows logs, reports a crash alike on
-//! every node, and escapes untrusted text.
+//! every node, and escapes untrusted text. Over TLS, users sign in and act within their roles.
 
+use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use nix::sched::{CloneFlags, unshare};
 use tests::browser::Browser;
 use tests::dashboard::Dashboard;
 use tests::image::BUSYBOX;
+use tests::loopback::{Node, free_addr};
 use tests::{Testbed, require, secs, shoal, wait_for, words};
 
 const TIMEOUT: Duration = secs(90);
@@ -69,6 +72,12 @@ fn dashboard_shows_cluster_state_and_what_if_plans() -> Result<()> {
     browser.click("#hosts .host:nth-child(3) [data-action=showHost]")?;
     wait_text(&browser, "#panel", "linux/")?;
     wait_text(&browser, "#panel .charts", "100%")?;
+    wait_text(&browser, "#panel [data-key=Disks]", " free")?;
+    close_panel(&browser)?;
+
+    click(&browser, "#problems li .dot")?;
+    wait_text(&browser, "#panel-title", "never")?;
+    ensure!(browser.text("#panel-actions")?.is_empty(), "a read-only page offers actions");
     close_panel(&browser)?;
 
     // Filter and search using only the keyboard.
@@ -112,6 +121,94 @@ fn dashboard_shows_cluster_state_and_what_if_plans() -> Result<()> {
     drop(browser);
     drop(dashboard);
     bed.done()
+}
+
+#[test]
+fn dashboard_users_sign_in_and_act_within_their_roles() -> Result<()> {
+    // Chromium aborts its requests when another test changes a network interface, and a login link works only once.
+    unshare(CloneFlags::CLONE_NEWNET)?;
+    ensure!(Command::new("ip").args(["link", "set", "lo", "up"]).status()?.success());
+    let (dir, tls) = (tempfile::tempdir()?, free_addr()?.to_string());
+    let binary = shoal::find_binary().context("no shoal binary")?;
+    let node = Node::start(&binary, dir.path(), &["--api-tls", &tls], 0, None)?;
+    let admin = |line: &str| node.cli(&binary, &Vec::from_iter(line.split(' ')));
+    let as_ann = |line: &str| -> Result<String> {
+        let mut command = Command::new(&binary);
+        command.args(line.split(' ')).current_dir(&dir).env("DOCKER_CONFIG", dir.path());
+        let output = command.output()?;
+        ensure!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?.trim().to_owned())
+    };
+    for team in ["shop", "bank"] {
+        admin(&format!("namespace add {team} --allow process"))?;
+        admin(&format!(
+            "service create -d --name {team}_web -l com.docker.stack.namespace={team} --constraint node.labels.a==b {team}/web"
+        ))?;
+    }
+    admin(
+        "service create -d --name shop_report --mode replicated-job --restart-condition none shop/report ls /no-such-report",
+    )?;
+    std::fs::write(dir.path().join("invitation"), admin("user add ann --grant deployer:shop")?)?;
+    as_ann(&format!("login {tls} --invitation-file invitation"))?;
+
+    let browser = Browser::open(dir.path(), 1280, 900)?;
+    browser.navigate(&as_ann("--context shoal dashboard --login")?)?;
+    wait_text(&browser, "#user", "deployer:shop")?;
+    wait_text(&browser, "#jobs", "failed")?;
+    wait_text(&browser, "#problems", "shop_web")?;
+    ensure!(!browser.text("body")?.contains("bank"));
+    ensure!(browser.run("return location.hash")? == "");
+    wait_for("the saved log", TIMEOUT, || as_ann("--context shoal logs --ended shop_report"))?;
+    click(&browser, "#jobs .link")?;
+    click(&browser, "#panel [data-action=showOutput]")?;
+    wait_text(&browser, "#logs-title", "Output of task")?;
+    wait_text(&browser, "#log-lines", "no-such-report")?;
+    ensure!(as_ann("--context shoal logs bank_web").is_err());
+    close_panel(&browser)?;
+
+    // A change by somebody else voids the plan that is on the screen.
+    click(&browser, "#services .link")?;
+    click(&browser, "#panel-actions [data-id=scale]")?;
+    browser.press("3")?;
+    wait_text(&browser, "#plan", "from 1 to 3")?;
+    wait_text(&browser, "#plan", "no host can take shop_web.2 and 1 more")?;
+    admin("service scale -d shop_web=2")?;
+    click(&browser, "#confirm:enabled")?;
+    wait_text(&browser, "#plan", "from 2 to 3")?;
+    click(&browser, "#confirm:enabled")?;
+    wait_text(&browser, "#panel-summary", "0/3")?;
+    wait_text(&browser, "#panel-more", "from 2 to 3 by ann")?;
+    let stacks = as_ann("--context shoal stack ls")?;
+    ensure!(stacks == "NAME  SERVICES  REPLICAS\nshop  1         0/3", "{stacks}");
+    let audit = admin("audit --user ann --format json")?;
+    let entry = ["service update", "(dashboard)", "shop_web", "\"Mode"];
+    ensure!(audit.lines().any(|line| entry.iter().all(|part| line.contains(part))), "{audit}");
+
+    admin("user rm ann")?;
+    wait_text(&browser, "#login-message", "Your session has ended")?;
+    ensure!(!browser.text("body")?.contains("shop"));
+    admin("user add bob --grant admin --no-invite")?;
+    browser.press(&format!("{}{ENTER}", admin("user token bob")?.trim()))?;
+    wait_text(&browser, "#services", "bank")?;
+    for target in ["#hosts .link", "#panel-actions [data-id=drain]", "#confirm:enabled"] {
+        click(&browser, target)?;
+    }
+    wait_text(&browser, "#panel-actions", "Activate")?;
+    wait_text(&browser, "#panel-summary", " to reboot")?;
+    close_panel(&browser)?;
+    click(&browser, "#user button")?;
+    wait_text(&browser, "#login-message", "You have signed out")
+}
+
+/// Waits until an element can be clicked, and clicks it.
+fn click(browser: &Browser, selector: &str) -> Result<()> {
+    wait_for(&format!("a click on {selector}"), TIMEOUT, || {
+        // WebDriver itself may scroll an element under the page's header.
+        browser.run(&format!(
+            "document.querySelector({selector:?}).scrollIntoView({{block: 'center'}})"
+        ))?;
+        browser.click(selector)
+    })
 }
 
 fn close_panel(browser: &Browser) -> Result<()> {

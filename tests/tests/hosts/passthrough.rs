@@ -162,7 +162,7 @@ impl Client {
 
     /// Runs a command line and returns its exit code and output.
     fn run_line(&self, line: &str, input: &str) -> Result<CommandOutput> {
-        let args = shlex::split(line).with_context(|| format!("unclosed quotes: {line}"))?;
+        let args = shell_words::split(line).with_context(|| format!("unclosed quotes: {line}"))?;
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         self.capture(line, &mut self.command(&args), input)
     }
@@ -177,7 +177,7 @@ impl Client {
     }
 
     fn succeed(&self, line: &str) -> Result<String> {
-        let args = shlex::split(line).with_context(|| format!("unclosed quotes: {line}"))?;
+        let args = shell_words::split(line).with_context(|| format!("unclosed quotes: {line}"))?;
         let args: Vec<&str> = args.iter().map(String::as_str).collect();
         run::succeed(&mut self.command(&args), b"", TIMEOUT)
     }

@@ -57,7 +57,9 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
         require(pages.matches("from the pool").count() == 2, pages)
     })?;
     let logs = bed.host(0).docker_by_shoal(["service", "logs", "web"])?;
-    ensure!(logs.matches("started").count() == 2, "{logs}");
+    ensure!(logs.contains("@h1") && logs.contains("@h2"), "{logs}");
+    // The logs include a replica that was rebalanced, because it started before the hosts knew each other.
+    ensure!(matches!(logs.matches("started").count(), 2 | 3), "{logs}");
     let refusal = bed.host(1).shoal_refuses(["service", "scale", "web=0"])?;
     ensure!(refusal.contains("restricted host"), "{refusal}");
 

@@ -9,7 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tests::registry::Registry;
 use tests::run::{self, TOOL_TIMEOUT};
-use tests::{Options, Testbed, require, secs, wait_for};
+use tests::{Options, Testbed, holds_for, require, secs, wait_for};
 
 const USER: &str = "reader";
 /// At any alignment, encodes to a character that differs between the standard and URL-safe base64 alphabets.
@@ -18,7 +18,7 @@ const PULL_TIMEOUT: std::time::Duration = secs(60);
 
 #[test]
 fn images_are_pulled_once_with_service_credentials() -> Result<()> {
-    let bed = Testbed::cluster_with(Options::current(3))?;
+    let mut bed = Testbed::cluster_with(Options::current(3))?;
     let registry =
         Registry::start(&bed, 0, &["team/app", "team/other", "team/multi"], USER, PASSWORD)?;
     log_in(&bed, &registry)?;
@@ -29,7 +29,46 @@ fn images_are_pulled_once_with_service_credentials() -> Result<()> {
     a_pulled_image_keeps_no_temporary_tag(&bed)?;
     other_architecture_is_not_used_as_source(&bed, &registry)?;
     registry_error_does_not_downgrade_image(&bed, &registry)?;
+    unused_pulls_are_removed(&mut bed, &registry)?;
     bed.done()
+}
+
+/// A service runs four versions in turn. A user has pulled the first, and the last two are its previous and current image.
+fn unused_pulls_are_removed(bed: &mut Testbed, registry: &Registry) -> Result<()> {
+    let mut ids = Vec::<String>::new();
+    for version in 3..7 {
+        registry.publish(version, &ARCHITECTURES);
+        let image = format!("{}/team/app:{version}", registry.address());
+        let flags = "--detach --with-registry-auth --stop-signal KILL";
+        let line = if ids.is_empty() {
+            pull(bed, 1, &[&image])?;
+            format!(
+                "service create {flags} --name aging --constraint node.hostname==h1 {image} sleep 1000"
+            )
+        } else {
+            format!("service update {flags} --image {image} aging")
+        };
+        docker(bed, &Vec::from_iter(line.split(' ')))?;
+        let id = wait_for("the new version", PULL_TIMEOUT, || {
+            let container = bed.running("aging").ids().pop_first().unwrap_or_default();
+            let id = bed.host(1).docker(["inspect", "--format", "{{.Image}}", &container])?;
+            ensure!(!ids.contains(&id), "{id} still runs");
+            Ok(id)
+        })?;
+        ids.push(id);
+    }
+    let host = bed.host_mut(1);
+    host.stop_shoal()?;
+    host.shoal_settings().flags.push("--image-expiry=1s".to_owned());
+    host.start_shoal()?;
+    let only_the_second_is_gone = || {
+        host.docker(["container", "prune", "--force"])?;
+        let all = host.docker(["images", "--all", "--quiet", "--no-trunc"])?;
+        let present = Vec::from_iter(ids.iter().map(|id| all.contains(id.trim())));
+        require(present == [true, false, true, true], format!("{present:?}"))
+    };
+    wait_for("the unused image to be removed", PULL_TIMEOUT, only_the_second_is_gone)?;
+    holds_for("the other images to stay", secs(2), only_the_second_is_gone)
 }
 
 const ARCHITECTURES: [&str; 2] =

@@ -112,26 +112,29 @@ fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
     })?;
     let alone = last_number(&bed, second, &conflict_copy)?;
     ensure!(alone >= before, "{alone} of {before} are in the conflict copy");
-    pruned_volume_is_restored(&bed, third)?;
+    pruned_volume_is_restored(&mut bed, third)?;
     bed.done()
 }
 
 /// An operator deletes the volume on the writer's engine while the service is stopped. The resulting empty volume must
 /// not replace the data.
-fn pruned_volume_is_restored(bed: &Testbed, host: usize) -> Result<()> {
+fn pruned_volume_is_restored(bed: &mut Testbed, host: usize) -> Result<()> {
     bed.wait_copied("numbers", 1, TIMEOUT)?;
     let before = last_number(bed, host, "numbers")?;
     let first = bed.host(host).read_volume_file("numbers", "first")?;
     bed.host(host).scale("db", 0)?;
+    bed.wait_running("db", 0, TIMEOUT)?;
+    // The anchor container protects the volume, and a running shoal would replace it at once.
+    bed.host_mut(host).stop_shoal()?;
     wait_for("the volume to be removed", TIMEOUT, || {
-        // The anchor container protects the volume, so remove it too.
-        let stopped = bed.running("db").is_exactly(0);
         let users = bed.host(host).docker(["ps", "--all", "--quiet", "--filter", "volume=numbers"]);
-        for user in stopped.and(users)?.lines() {
+        for user in users?.lines() {
             let _ = bed.host(host).docker(["rm", "--force", user]);
         }
         bed.host(host).docker(["volume", "rm", "numbers"])
     })?;
+    bed.host_mut(host).start_shoal()?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
     for other in (0..3).filter(|other| *other != host) {
         let pause = ["node", "update", "--availability", "pause", &format!("h{other}")];
         bed.host(host).docker_by_shoal(pause)?;
@@ -303,8 +306,7 @@ fn fencing_works_when_shoal_runs_in_a_container() -> Result<()> {
     // The lease keeper has left the host's cgroup, so the testbed would not kill it. The brackets stop the script from
     // matching itself.
     let end = format!(
-        "for one in /proc/[0-9]*; do tr '\\0' ' ' <$one/cmdline 2>/dev/null | \
-         grep -q '[l]ease-keeper {}' && kill ${{one#/proc/}}; done; true",
+        "grep -las '[l]ease-keeper.{}' /proc/[0-9]*/cmdline | cut -d / -f 3 | xargs kill; true",
         host.directory().display()
     );
     host.tool(&["sh", "-c", &end])?;

@@ -1,8 +1,8 @@
-//! `shoal status` on any host reports the problems of all hosts, and the log of a healthy cluster stays quiet.
+//! `shoal status` on any host and notifications report the problems of all hosts, and the log of a healthy cluster stays quiet.
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Options, Testbed, secs, wait_for};
+use tests::{Options, Testbed, secs, wait_for, wait_for_text};
 
 fn wait_status(bed: &Testbed, host: usize, text: &str) -> Result<String> {
     bed.wait_output(host, &["status"], text, secs(90))
@@ -11,6 +11,22 @@ fn wait_status(bed: &Testbed, host: usize, text: &str) -> Result<String> {
 fn create(bed: &Testbed, name: &str, flags: &[&str], command: &[&str]) -> Result<()> {
     let create = ["service", "create", "--detach", "--stop-signal", "SIGKILL", "--name", name];
     bed.host(0).shoal_with(&[&create, flags, &[BUSYBOX], command].concat()).map(drop)
+}
+
+/// Adds a notification target with a receiver on h1, and waits for a message with this text.
+fn wait_notification(bed: &Testbed, text: &str) -> Result<String> {
+    let host = bed.host(1);
+    let (root, address) = (host.directory().join("receiver"), format!("{}:8099", host.address()));
+    std::fs::create_dir_all(root.join("cgi-bin"))?;
+    std::fs::write(root.join("url"), format!("http://{address}/cgi-bin/hook"))?;
+    let script = "#!/bin/sh\nhead -c $CONTENT_LENGTH >>../messages; printf 'Content-Type: text/plain\\r\\n\\r\\n'";
+    std::fs::write(root.join("cgi-bin/hook"), script)?;
+    let root = root.display();
+    let serve =
+        format!("chmod +x {root}/cgi-bin/hook; exec busybox httpd -f -p {address} -h {root}");
+    host.spawn("receiver", &["sh".into(), "-c".into(), serve], &[])?;
+    host.shoal(["notify", "add", "ops", "--format=json", &format!("--url-file={root}/url")])?;
+    wait_for_text(text, secs(150), || Ok(std::fs::read_to_string(format!("{root}/messages"))?))
 }
 
 #[test]
@@ -60,6 +76,8 @@ fn status_reports_the_problems_of_all_hosts() -> Result<()> {
     bed.host(1).docker(["unpause", &web])?;
     bed.host(2).fill_disk()?;
     wait_status(&bed, 0, "host h2: the disk of")?;
+    wait_notification(&bed, "[firing] host h2: the disk of")?;
+    bed.wait_output(0, &["events", "--node", "h2"], "host h2: the disk of", secs(90))?;
     bed.host(2).free_disk()?;
     bed.host(0).shoal(["service", "update", "--detach", "--args", "false", "web"])?;
     wait_status(&bed, 2, "shoal service rollback web")?;

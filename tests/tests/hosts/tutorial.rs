@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, require, secs, wait_for};
+use tests::{Host, Testbed, require, secs, wait_for};
 
 const PAGE: &str = include_str!("../../../docs/getting-started.md");
 /// The stack's public image. The testbed has no registry, so its own busybox stands in.
@@ -22,7 +22,7 @@ fn the_tutorial_works_as_written() -> Result<()> {
         host.docker(["tag", BUSYBOX, IMAGE])?;
     }
     let stack = blocks(PAGE, "yaml").next().context("the tutorial has no stack file")?;
-    fs::write(bed.directory().join("stack.yml"), stack)?;
+    fs::write(bed.directory().join("compose.yaml"), stack)?;
 
     follow(&bed, 0, "Check the cluster", WRITER)?;
     follow(&bed, 0, "Deploy a stack", WRITER)?;
@@ -71,26 +71,19 @@ fn wait_for_standby_copy(bed: &Testbed, hosts: &[usize]) -> Result<()> {
 /// Runs the commands of one section on a host, with `writer` in place of [`WRITER`]. Each is retried until it succeeds
 /// and its output matches the page, because a reader is slower than this test.
 fn follow(bed: &Testbed, host: usize, heading: &str, writer: &str) -> Result<()> {
-    let section = PAGE
-        .split("\n## ")
-        .find(|section| section.lines().next() == Some(heading))
-        .with_context(|| format!("the tutorial has no section '{heading}'"))?;
+    let section = section(PAGE, heading)?;
     let console: String = blocks(section, "console").map(|block| format!("\n{block}")).collect();
     ensure!(console.contains("\n$ "), "the section '{heading}' has no commands");
 
     let host = bed.host(host);
-    let setup = format!(
-        "cd '{}'; export DOCKER_HOST='{}'; shoal() {{ '{}' \"$@\"; }}",
-        bed.directory().display(),
-        host.shoal_api().url(),
-        host.shoal_up_argv()?[0],
-    );
+    let setup = shell_setup(bed, host)?;
     for step in console.split("\n$ ").skip(1) {
         let (command, documented) = step.split_once('\n').unwrap_or((step, ""));
         let script = format!("{setup}\n{}", command.replace(WRITER, writer));
         wait_for(&format!("`{command}` to work as documented"), TIMEOUT, || {
-            let printed = host.tool(&["sh", "-c", &script])?;
-            require(matches_page(command, documented, &printed), printed)
+            let output = host.run(&["sh", "-c", &script], TIMEOUT * 2)?;
+            require(output.status.success(), output.stderr)?;
+            require(matches_page(command, documented, &output.stdout), output.stdout)
         })?;
     }
     Ok(())
@@ -110,6 +103,22 @@ fn matches_page(command: &str, documented: &str, printed: &str) -> bool {
         printed.lines().any(|line| line.split_whitespace().eq(header.split_whitespace()))
     };
     !command.starts_with("shoal ") || documented.lines().filter(is_header).all(is_printed)
+}
+
+/// Shell commands after which `shoal` and `docker` work as they do for a reader on that host.
+pub(crate) fn shell_setup(bed: &Testbed, host: &Host) -> Result<String> {
+    Ok(format!(
+        "cd '{}'; export DOCKER_HOST='{}'; shoal() {{ '{}' \"$@\"; }}",
+        bed.directory().display(),
+        host.shoal_api().url(),
+        host.shoal_up_argv()?[0],
+    ))
+}
+
+pub(crate) fn section<'a>(page: &'a str, heading: &str) -> Result<&'a str> {
+    page.split("\n## ")
+        .find(|section| section.lines().next() == Some(heading))
+        .with_context(|| format!("the page has no section '{heading}'"))
 }
 
 /// Returns the contents of the fenced code blocks in `language`.

@@ -19,7 +19,7 @@ use crate::state::Api;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Adds digests to the image labels if the main image has one, and returns warnings.
-pub(super) async fn pin(
+pub(crate) async fn pin(
     api: &Api,
     spec: &mut Value,
     current: Option<&ServiceInfo>,

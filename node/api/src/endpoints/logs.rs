@@ -2,7 +2,9 @@
 //!
 //! One pump per task feeds a shared bounded queue. Lines are sent in arrival order, with no ordering between hosts. An
 //! unreachable node produces one error line and does not fail the whole call. With `follow`, tasks that start later are
-//! included.
+//! included. A task whose container is gone is read from its saved log.
+
+mod ended;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -15,21 +17,25 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
-use membership::id::{NodeId, TaskId};
-use membership::time::Wall;
+use membership::id::{NodeId, ServiceId, TaskId};
+use membership::time::{Millis, Wall};
 use shoal_model::io::answers::TaskInfo;
 use shoal_model::rfc3339;
 use shoal_model::slot::TaskState;
+use shoal_model::terminal::escape_line;
+use shoal_runtime::archive::Output;
 use shoal_system::lock::locked;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OnceCell, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use crate::backend::{LogFrame, LogOptions, LogSource, LogsUnavailable, TaskQuery};
+use crate::backend::{LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable, TaskQuery};
 use crate::endpoints::tasks;
 use crate::error::ApiError;
 use crate::event_log;
+use crate::node_view::saved_logs::LogCatalog;
 use crate::read::filters::Params;
 use crate::state::Api;
+use crate::timeline::host_name;
 use crate::user_limits::StreamKind;
 
 /// Lines buffered for a slow client before the pumps block.
@@ -43,6 +49,8 @@ const MAX_FOLLOWED: usize = 2000;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Idle timeout for a log that is read without `follow`.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// A task that is stopped is listed as ended at once, and is taken to print for at most this long afterwards.
+const MAX_SHUTDOWN: Millis = Millis(3_600_000);
 
 #[derive(Clone, Debug)]
 struct LogRequest {
@@ -53,7 +61,7 @@ struct LogRequest {
 
 #[derive(Clone, Copy, Debug)]
 enum Scope {
-    Service(membership::id::ServiceId),
+    Service(ServiceId),
     Task(TaskId),
 }
 
@@ -62,6 +70,9 @@ pub(crate) async fn of_service(
     Path(reference): Path<String>,
     params: Params,
 ) -> Result<Response, ApiError> {
+    if params.flag("ended") {
+        return ended::respond(api, &reference, &params).await;
+    }
     let view = api.service(&reference).await?;
     api.log.iter().for_each(|log| log.set_object(&view.name));
     let tty = view.spec.fields().container().tty;
@@ -107,8 +118,12 @@ fn parse_request(params: &Params) -> Result<LogRequest, ApiError> {
 }
 
 fn respond(api: Api, scope: Scope, tty: bool, request: LogRequest) -> Result<Response, ApiError> {
-    let (sender, mut receiver) = mpsc::channel::<Bytes>(QUEUE);
+    let (sender, receiver) = mpsc::channel::<Bytes>(QUEUE);
     tokio::spawn(collect(api, scope, Arc::new(request), sender));
+    Ok(stream_response(receiver, tty))
+}
+
+fn stream_response(mut receiver: mpsc::Receiver<Bytes>, tty: bool) -> Response {
     let lines = futures_util::stream::poll_fn(move |cx| {
         receiver.poll_recv(cx).map(|line| line.map(Ok::<_, Infallible>))
     });
@@ -117,7 +132,7 @@ fn respond(api: Api, scope: Scope, tty: bool, request: LogRequest) -> Result<Res
     } else {
         "application/vnd.docker.multiplexed-stream"
     };
-    Ok(([(header::CONTENT_TYPE, kind)], Body::from_stream(lines)).into_response())
+    ([(header::CONTENT_TYPE, kind)], Body::from_stream(lines)).into_response()
 }
 
 /// Starts a pump for each task that may have logs. Runs until the client disconnects or, without `follow`, until all
@@ -140,13 +155,25 @@ async fn collect(api: Api, scope: Scope, request: Arc<LogRequest>, out: mpsc::Se
         tasks.retain(may_have_logs);
         let listed: Vec<TaskId> = tasks.iter().map(TaskInfo::id).collect();
         let mut new = select_new(&mut seen, &listed, pumps.len());
-        for view in tasks.into_iter().filter(|task| new.remove(&task.id())) {
+        tasks.retain(|task| new.remove(&task.id()));
+        tasks.sort_by_key(|task| (task.slot(), task.status.created));
+        // The ended tasks of a slot are sent in their order.
+        let runs = tasks.chunk_by(|earlier, later| {
+            earlier.slot() == later.slot()
+                && earlier.state().is_terminal()
+                && later.state().is_terminal()
+        });
+        let catalog = Arc::new(OnceCell::new());
+        for run in runs.map(<[TaskInfo]>::to_vec) {
+            let catalog = Arc::clone(&catalog);
             let (api, request, out) = (api.clone(), Arc::clone(&request), out.clone());
             let (limit, reported) = (Arc::clone(&limit), Arc::clone(&reported));
             pumps.spawn(async move {
                 // The semaphore is never closed.
                 let Ok(_permit) = limit.acquire_owned().await else { return };
-                pump(&api, &view, &request, &reported, &out).await;
+                for view in &run {
+                    pump(&api, view, &request, &reported, &catalog, &out).await;
+                }
             });
         }
         if !request.options.follow {
@@ -190,51 +217,95 @@ async fn pump(
     view: &TaskInfo,
     request: &LogRequest,
     reported: &ReportedNodes,
+    catalog: &OnceCell<LogCatalog>,
     out: &mpsc::Sender<Bytes>,
 ) {
     let Some(node) = view.node else { return };
+    let origin = (node, view.service, view.id());
     let reading = async {
         let _permit = api.open_stream(node, StreamKind::Log).map_err(LogsUnavailable)?;
-        let mut stream = api.backend.logs(node, view.id(), request.options.clone()).await?;
-        loop {
-            let next = if request.options.follow {
-                stream.next().await
-            } else {
-                tokio::time::timeout(IDLE_TIMEOUT, stream.next()).await.unwrap_or(None)
-            };
-            match next {
-                Some(Ok(frame)) => {
-                    if out.send(encode(&frame, view, request)).await.is_err() {
-                        return Ok(());
-                    }
-                }
-                Some(Err(error)) => return Err(error),
-                None => return Ok(()),
-            }
+        let mut stream = match api.backend.logs(node, view.id(), request.options.clone()).await {
+            Ok(stream) => stream,
+            Err(error) => futures_util::stream::iter([Err(error)]).boxed(),
+        };
+        let mut next = next_frame(&mut stream, request).await;
+        // After a power cut, a container may have lost its log.
+        let is_missing = next.as_ref().map_or(view.state().is_terminal(), Result::is_err);
+        if is_missing
+            && may_have_saved_lines(view, &request.options)
+            && let Some(output) = saved_output(api, view, catalog).await
+        {
+            let frames = output.select(None, &request.options);
+            stream = futures_util::stream::iter(frames).map(Ok).boxed();
+            next = stream.next().await;
         }
+        while let Some(frame) = next.transpose()? {
+            if out.send(encode(&frame, origin, request)).await.is_err() {
+                break;
+            }
+            next = next_frame(&mut stream, request).await;
+        }
+        Ok::<(), LogsUnavailable>(())
     };
     let ended = tokio::select! {
         () = out.closed() => return,
         ended = reading => ended,
     };
-    // A finished task's log is removed with its container, so that error is not reported.
+    // A finished task's log may have been empty or have expired, so that error is not reported.
     if let Err(error) = ended
         && !view.state().is_terminal()
         && reported.is_first(node)
     {
-        let text = format!("error: the logs of this node's tasks are incomplete: {error}\n");
+        let members = api.backend.members().await;
+        let host = escape_line(host_name(view.node, &members));
+        let text = format!("error: the logs from {host} are incomplete: {error}\n");
         let frame = LogFrame {
             source: LogSource::Stderr,
             timestamp: rfc3339::from_wall(event_log::now_wall()),
             line: text.into_bytes(),
         };
         // A closed queue means that the client is gone.
-        let _ = out.send(encode(&frame, view, request)).await;
+        let _ = out.send(encode(&frame, origin, request)).await;
     }
 }
 
+async fn next_frame(
+    stream: &mut LogStream,
+    request: &LogRequest,
+) -> Option<Result<LogFrame, LogsUnavailable>> {
+    if request.options.follow {
+        return stream.next().await;
+    }
+    tokio::time::timeout(IDLE_TIMEOUT, stream.next()).await.unwrap_or(None)
+}
+
+/// A saved log is transferred whole, so it is not fetched if no line can match.
+fn may_have_saved_lines(task: &TaskInfo, options: &LogOptions) -> bool {
+    let is_too_old =
+        options.since.is_some_and(|since| since.since(task.status.since) > MAX_SHUTDOWN);
+    options.tail != Some(0) && !(task.state().is_terminal() && is_too_old)
+}
+
+/// Asks the task's host, and for a failed task then the member that has the copy.
+async fn saved_output(
+    api: &Api,
+    task: &TaskInfo,
+    catalog: &OnceCell<LogCatalog>,
+) -> Option<Output> {
+    let output = api.backend.saved_output(task.id(), task.node.as_slice()).await;
+    if output.is_some() || task.state() != TaskState::Failed {
+        return output;
+    }
+    let catalog = catalog.get_or_init(|| api.backend.log_catalog(&task.service_name)).await;
+    api.backend.saved_output(task.id(), &catalog.tasks.get(&task.id())?.1).await
+}
+
 /// `[stream, 0, 0, 0, length]` and then `[timestamp ][details ]line`; a terminal's bytes as they are.
-fn encode(frame: &LogFrame, view: &TaskInfo, request: &LogRequest) -> Bytes {
+fn encode(
+    frame: &LogFrame,
+    (node, service, task): (NodeId, ServiceId, TaskId),
+    request: &LogRequest,
+) -> Bytes {
     let stream = match frame.source {
         LogSource::Console => return Bytes::from(frame.line.clone()),
         LogSource::Stdout => 1,
@@ -246,11 +317,8 @@ fn encode(frame: &LogFrame, view: &TaskInfo, request: &LogRequest) -> Bytes {
         payload.put_u8(b' ');
     }
     if request.details {
-        let node = view.node.map(|node| node.to_string()).unwrap_or_default();
         let details = format!(
-            "com.docker.swarm.node.id={node},com.docker.swarm.service.id={},com.docker.swarm.task.id={} ",
-            view.service,
-            view.id()
+            "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task} "
         );
         payload.put_slice(details.as_bytes());
     }

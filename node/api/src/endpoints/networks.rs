@@ -4,6 +4,8 @@
 //! cluster network has the same name and is hidden. Swarm also lists the engine's `host` and `bridge` as swarm-scoped
 //! networks, so that services can attach to them; clients look them up before creating such a service.
 
+use std::collections::BTreeSet;
+
 use axum::Json;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, Request};
@@ -338,9 +340,18 @@ pub(crate) fn replace_body(head: axum::http::request::Parts, bytes: Bytes) -> Re
 /// Replaces network names in a spec with ids, as Swarm does. `normalise` has already done so for the predefined
 /// networks.
 pub(crate) async fn resolve(api: &Api, spec: &mut Value) -> Result<(), ApiError> {
+    resolve_except(api, spec, &BTreeSet::new()).await
+}
+
+/// Like [`resolve`], but keeps the placeholders for networks that do not exist yet.
+pub(crate) async fn resolve_except(
+    api: &Api,
+    spec: &mut Value,
+    placeholders: &BTreeSet<String>,
+) -> Result<(), ApiError> {
     let mut known: Option<Vec<NetworkInfo>> = None;
     for target in network_targets(spec) {
-        if predefined::resolve(target).is_some() {
+        if predefined::resolve(target).is_some() || placeholders.contains(target.as_str()) {
             continue;
         }
         if let Some(id) = api.backend.find_network(target).await {

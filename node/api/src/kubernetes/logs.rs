@@ -4,12 +4,15 @@ use axum::body::Body;
 use axum::http::{Method, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{TryStreamExt, future};
+use membership::time::Wall;
 use shoal_kubernetes::Failure;
+use shoal_kubernetes::view::Location;
 use shoal_model::io::runtime::STOPPING_SUFFIX;
 use shoal_system::clock::wall_now;
 
 use super::Call;
 use super::pod_host::{self, Container};
+use crate::backend::{LogFrame, LogOptions};
 
 const HEADER_BYTES: usize = 8;
 pub(super) const STDOUT: u8 = 1;
@@ -73,14 +76,70 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
         None => number("sinceSeconds")?
             .map_or(0, |seconds| wall_now().0.saturating_sub(seconds.saturating_mul(1000))),
     };
-    let tail = number("tailLines")?.map_or("all".to_owned(), |lines| lines.to_string());
-    let mut allowed = number("limitBytes")?
+    let tail = number("tailLines")?;
+    let limit = number("limitBytes")?
         .map_or(usize::MAX, |limit| usize::try_from(limit).unwrap_or(usize::MAX));
-    let container = Container::of(call).await?;
     let [follow, timestamps] = ["follow", "timestamps"].map(|name| call.params.flag(name));
+    let since = Some(Wall(since_ms));
+    let options = LogOptions { stdout: true, stderr: true, follow, since, until: None, tail };
+    let location = pod_host::locate(call).await?;
+    let body = match read_container(call, &location, &options, limit).await {
+        Ok(body) => body,
+        Err(failure) => {
+            let mut text = Vec::new();
+            for frame in read_saved(call, &location, &options).await.ok_or(failure)? {
+                if timestamps {
+                    text.extend(format!("{} ", frame.timestamp).into_bytes());
+                }
+                text.extend(frame.line);
+            }
+            text.truncate(limit);
+            Body::from(text)
+        }
+    };
+    let headers =
+        [(header::CONTENT_TYPE, "text/plain"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+    Ok((headers, body).into_response())
+}
+
+/// A pod that has moved or outlived a power cut knows no previous attempt, so it gets its slot's latest failure.
+async fn read_saved(
+    call: &Call,
+    location: &Location,
+    options: &LogOptions,
+) -> Option<Vec<LogFrame>> {
+    let (_, suffix) = location.container(call.param("container")).ok()?;
+    let attempt = if call.params.flag("previous") {
+        location.previous.as_ref()
+    } else {
+        Some(location.current.as_ref()?)
+    };
+    // The route has checked the caller's role in the pod's namespace.
+    let node = &call.api.node;
+    let catalog = node.log_catalog(&node.service(location.slot.service).await?.name).await;
+    let candidates = catalog.tasks.into_values().filter(|(task, _)| match attempt {
+        Some((_, container)) => container.ends_with(&task.id.to_string()),
+        None => {
+            task.has_failed
+                && (task.service, task.slot) == (location.slot.service, location.slot.slot)
+        }
+    });
+    let (task, holders) = candidates.max_by_key(|(task, _)| task.created)?;
+    Some(node.saved_output(task.id, &holders).await?.select(suffix.rsplit('.').next(), options))
+}
+
+async fn read_container(
+    call: &Call,
+    location: &Location,
+    options: &LogOptions,
+    mut allowed: usize,
+) -> Result<Body, Failure> {
+    let container = Container::within(location, call)?;
+    let (follow, timestamps) = (options.follow, call.params.flag("timestamps"));
+    let tail = options.tail.map_or("all".to_owned(), |lines| lines.to_string());
     let query = format!(
         "stdout=1&stderr=1&follow={follow}&timestamps={timestamps}&tail={tail}&since={}",
-        since_ms / 1000
+        options.since.unwrap_or_default().0 / 1000
     );
     let request = async |suffix: &str| {
         let path = format!("/containers/{}{suffix}/logs?{query}", container.name);
@@ -101,9 +160,7 @@ pub(super) async fn serve(call: &Call) -> Result<Response, Failure> {
     });
     let text =
         limited.try_take_while(|(is_open, _)| future::ok(*is_open)).map_ok(|(_, piece)| piece);
-    let headers =
-        [(header::CONTENT_TYPE, "text/plain"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
-    Ok((headers, Body::from_stream(text)).into_response())
+    Ok(Body::from_stream(text))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 mod access;
 mod audit;
 mod claims;
+pub(crate) mod dashboard;
 mod delete;
 mod exec;
 mod logs;
@@ -78,7 +79,11 @@ pub(super) async fn serve(mut api: Api, request: Request) -> Response {
     let target = Target::parse(&path);
     let route = target.as_ref().and_then(|target| Route::find(request.method(), target));
     api.log = audit::open(&api, route.unwrap_or(Route::OTHER), target.as_ref());
-    let result = respond(&mut api, route, &path, target, request).await;
+    let (head, body) = request.into_parts();
+    let result = match api.caller.check_browser(&head) {
+        Ok(()) => respond(&mut api, route, &path, target, Request::from_parts(head, body)).await,
+        Err(refusal) => Err(refusal.into()),
+    };
     if let Some(log) = &api.log {
         let status = result.as_ref().map(Response::status);
         if status.is_ok() && log.awaits_change() {

@@ -45,10 +45,11 @@ pub(super) struct Container {
 impl Container {
     /// The container that a request's parameters `container` and `previous` name.
     pub(super) async fn of(call: &Call) -> Result<Self, Failure> {
-        let Call { api, target, .. } = call;
-        let location: Option<Location> =
-            view::locate(&store::load(api, target).await?, &target.name);
-        let location = location.ok_or_else(|| Failure::not_found(target.resource, &target.name))?;
+        Self::within(&locate(call).await?, call)
+    }
+
+    pub(super) fn within(location: &Location, call: &Call) -> Result<Self, Failure> {
+        let target = &call.target;
         let (spec, suffix) = location.container(call.param("container"))?;
         let named = format!("container {:?} in pod {:?}", spec["name"].text(), target.name);
         let (node, main) = match call.params.flag("previous") {
@@ -67,6 +68,11 @@ impl Container {
             closes_stdin: spec["stdinOnce"] == true,
         })
     }
+}
+
+pub(super) async fn locate(Call { api, target, .. }: &Call) -> Result<Location, Failure> {
+    let location = view::locate(&store::load(api, target).await?, &target.name);
+    location.ok_or_else(|| Failure::not_found(target.resource, &target.name))
 }
 
 /// Sends a request to a node's engine or, with one of this module's paths, to another node. An error status is an error.
@@ -142,7 +148,12 @@ pub(super) async fn restart(api: &Api, node: NodeId, slot: SlotId) -> Result<boo
 }
 
 async fn restart_here(api: &Api, slot: SlotId) -> Result<bool, ApiError> {
-    match api.node.command(Command::RestartSlot { slot }).await.map_err(ApiError::from) {
+    match api
+        .node
+        .command(Command::RestartSlot { slot }, api.caller.name())
+        .await
+        .map_err(ApiError::from)
+    {
         Err(error) if error.status == StatusCode::NOT_FOUND => Ok(false),
         result => result.map(|_| true),
     }

@@ -152,7 +152,7 @@ pub(super) async fn execute(
 
 async fn send(api: &Api, target: &Target, command: Command) -> Result<Vec<String>, Failure> {
     let Target { resource, name, .. } = target;
-    match api.node.command(command).await {
+    match api.node.command(command, api.caller.name()).await {
         Ok(Reply::Done { warnings } | Reply::Created { warnings, .. }) => Ok(warnings),
         Ok(_) => Ok(Vec::new()),
         Err(error) => Err(match error.kind {

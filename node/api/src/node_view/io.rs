@@ -14,6 +14,7 @@ use shoal_model::io::Notice;
 use shoal_model::io::answers::{MemberInfo, WriterTermInfo};
 use shoal_model::io::command::CommandError;
 use shoal_secrets::vault::Vault;
+use shoal_system::clock::wall_now;
 use shoal_volumes::admin::VolumeAdmin;
 use shoal_volumes::{HostVolumes, ReplicationState as VolumeState};
 use tokio::sync::broadcast;
@@ -136,6 +137,10 @@ impl NodeView {
         let (mut views, writers) =
             self.read(|node| (node.replicated_volumes(), node.volume_catalog().writers)).await;
         views.retain(|view| self.scope.shows(&view.volume));
+        let names = Vec::from_iter(views.iter().map(|view| view.volume.clone()));
+        let sizes = self
+            .read(move |node| Vec::from_iter(names.iter().map(|name| node.volume_size(name))))
+            .await;
         let standbys = views.iter().flat_map(|view| view.copies.keys().copied());
         let hosts: BTreeSet<NodeId> =
             standbys.chain(writers.values().map(|host| host.id)).collect();
@@ -149,6 +154,11 @@ impl NodeView {
         };
         let state = |host: &NodeId, view: &WriterTermInfo| {
             let mut state: VolumeState = reported(host, view)?;
+            let disconnected =
+                [CallError::NotConnected, CallError::Lost].map(|error| error.to_string());
+            if disconnected.contains(&state.reason) {
+                state.reason = format!("not connected to the writer {}", view.writer);
+            }
             let is_within_lag = |behind: &mut u64| *behind <= view.policy.max_lag().0;
             if !view.in_sync.contains(host)
                 && state.reason.is_empty()
@@ -158,11 +168,11 @@ impl NodeView {
             }
             Some(state)
         };
-        let with_copies = views.into_iter().map(|view| {
+        let with_copies = views.into_iter().zip(sizes).map(|(view, size)| {
             let copies = view.copies.iter().map(|(host, name)| (name.clone(), state(host, &view)));
             let copies = copies.collect();
             let writer = writers.get(&view.volume).and_then(|host| reported(&host.id, &view));
-            ReplicatedVolume { term: view, writer, copies }
+            ReplicatedVolume { term: view, size, writer, copies }
         });
         with_copies.collect()
     }
@@ -208,6 +218,9 @@ impl NodeView {
         let local_volumes = self.backend.host_volumes(handles.me).await.unwrap_or_default();
         Scrape {
             namespaces: self.namespace_usage().await,
+            backups: self.backup_series().await,
+            backup_outages: self.read(|node| node.backup_outages(wall_now()).len()).await,
+            notifications: self.read(Node::notification_targets).await,
             requests: handles.gauges.requests.of(&names),
             connections: self.backend.connections(),
             unprotected_images: handles

@@ -5,16 +5,20 @@
 //! return `None` or nothing.
 
 mod io;
+pub(crate) mod saved_logs;
 
 use std::sync::Arc;
 
 use membership::id::{NetworkId, ServiceId};
 use membership::member::EngineState;
 use shoal_core::Node;
+use shoal_core::backups::BackupTarget;
 use shoal_core::desired::networks::INGRESS;
+use shoal_core::query::deploy::{DeployPreview, ServiceDraft};
 use shoal_core::query::documents::{DocumentInfo, DocumentedService};
 use shoal_core::query::networks::NetworkInfo;
 use shoal_core::query::outages::{Outage, OutageKind};
+use shoal_core::query::preview::{ActionPreview, ServiceAction};
 use shoal_core::query::tasks::TaskList;
 use shoal_core::query::trust::TrustInfo;
 use shoal_core::query::volumes::VolumeCatalog;
@@ -25,9 +29,12 @@ use shoal_model::access::allowance::AllowanceKind;
 use shoal_model::io::answers::{
     AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo, VolumeInfo,
 };
+use shoal_model::io::backups::SeriesInfo;
 use shoal_model::io::command::{Command, CommandError, CommandErrorKind, Maintenance, Reply};
 use shoal_model::io::hosts::HostsInfo;
+use shoal_model::io::notifications::{DeliveryLog, NotificationTarget, Silence};
 use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::json::name_of;
 use shoal_system::clock::wall_now;
 
 use crate::backend::{Backend, ClusterInfo, Handles, INGRESS_REMOVED, StatusInfo, TaskQuery};
@@ -35,6 +42,9 @@ use crate::scope::Scope;
 use crate::v1::TLS_API_LABEL;
 
 pub(crate) const NO_TLS_ON_RESTRICTED_HOST: &str = "TLS clients are refused, because a restricted host knows no users: remove api_tls from its settings, and connect to a member";
+
+/// Replaces the problem of a backup, which can quote the output of a dump command and the location of a target.
+const HIDDEN_BACKUP_PROBLEM: &str = "needs attention; a deployer or an admin can see why";
 
 /// A batch of reads ends with the service that reaches either limit.
 const BATCH_SERVICES: usize = 64;
@@ -111,9 +121,13 @@ impl NodeView {
     }
 
     /// Handlers use `Api::command`, which checks the caller.
-    pub(crate) async fn command(&self, command: Command) -> Result<Reply, CommandError> {
+    pub(crate) async fn command(
+        &self,
+        command: Command,
+        author: &str,
+    ) -> Result<Reply, CommandError> {
         self.require_admin()?;
-        self.handles.core.command(command).await
+        self.handles.core.command_by(command, author).await
     }
 
     pub(crate) fn changes(&self) -> Changes {
@@ -138,6 +152,37 @@ impl NodeView {
     pub(crate) async fn find_service(&self, reference: &str) -> Option<ServiceInfo> {
         let reference = reference.to_owned();
         self.scope.restrict_service(self.read(move |node| node.find_service(&reference)).await?)
+    }
+
+    /// A preview has the complete specs, so it needs the role deployer.
+    pub(crate) async fn preview(
+        &self,
+        service: &ServiceInfo,
+        action: ServiceAction,
+    ) -> Result<ActionPreview, CommandError> {
+        if !self.scope.shows_private(&service.name) {
+            self.require_admin()?;
+        }
+        let id = service.id;
+        let preview = self.handles.core.read(move |node| node.preview(id, action, wall_now()));
+        preview.await.ok_or_else(shoal_handle::node_stopping)?
+    }
+
+    /// Like [`Self::preview`]. Its snapshots have the services of all namespaces.
+    pub(crate) async fn preview_deploy(
+        &self,
+        drafts: Vec<ServiceDraft>,
+        removed: Vec<ServiceId>,
+    ) -> Result<DeployPreview, CommandError> {
+        if !drafts
+            .iter()
+            .all(|draft| self.scope.shows_private(name_of(&draft.spec).unwrap_or_default()))
+        {
+            self.require_admin()?;
+        }
+        let preview =
+            self.handles.core.read(move |node| node.preview_deploy(drafts, &removed, wall_now()));
+        preview.await.ok_or_else(shoal_handle::node_stopping)
     }
 
     /// The selected tasks with their history, in no particular order. Repeated placeholders are left out.
@@ -287,6 +332,7 @@ impl NodeView {
         warnings.extend(self.read(Node::closed_routes).await);
         warnings.extend(self.read(Node::network_remarks).await);
         warnings.extend(self.read(Node::active_warnings).await);
+        warnings.extend(self.read(Node::notification_warnings).await);
         warnings.extend(self.read(move |node| node.spec_warnings(wall)).await);
         warnings.retain(|text| self.scope.shows_warning(text));
         let mut certificates = Vec::new();
@@ -325,7 +371,36 @@ impl NodeView {
         let mut outages = self.read(move |node| node.outages(wall)).await;
         outages
             .retain(|outage| outage.kind == OutageKind::Host || self.scope.shows(&outage.subject));
+        for Outage { kind, subject, text } in &mut outages {
+            if *kind == OutageKind::Backup && !self.scope.shows_private(subject) {
+                let source = if subject.is_empty() { "the cluster" } else { subject.as_str() };
+                *text = format!("backup of {source}: {HIDDEN_BACKUP_PROBLEM}");
+            }
+        }
         outages
+    }
+
+    pub(crate) async fn backup_targets(&self) -> Vec<BackupTarget> {
+        self.read_as_admin(Node::backup_targets).await
+    }
+
+    pub(crate) async fn backup_series(&self) -> Vec<SeriesInfo> {
+        let mut all = self.read(|node| node.backup_series(wall_now())).await;
+        all.retain(|series| self.scope.shows(&series.subject));
+        for series in &mut all {
+            if series.problem.is_some() && !self.scope.shows_private(&series.subject) {
+                series.problem = Some(HIDDEN_BACKUP_PROBLEM.to_owned());
+            }
+        }
+        all
+    }
+
+    pub(crate) async fn notification_targets(&self) -> Vec<(NotificationTarget, DeliveryLog)> {
+        self.read_as_admin(Node::notification_targets).await
+    }
+
+    pub(crate) async fn silences(&self) -> Vec<Silence> {
+        self.read_as_admin(|node| node.silences(wall_now())).await
     }
 
     /// Token rotations and revocations.

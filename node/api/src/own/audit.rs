@@ -80,7 +80,7 @@ pub(crate) async fn record_joins(node: &NodeView) {
                     status: Some(200),
                     ..log.new_entry("node join")
                 });
-                log.store(lines.map(|entry| entry.to_line()).collect(), false).await;
+                log.journal.store(lines.map(|entry| entry.to_line()).collect(), false).await;
             }
         }
     }

@@ -2,18 +2,23 @@
 
 pub(super) mod audit;
 pub(super) mod backup;
+pub(super) mod backup_targets;
 pub(super) mod cluster_backup;
 pub(super) mod dashboard;
+pub(super) mod events;
+pub(super) mod jobs;
 pub(super) mod load_factor;
 mod lost_images;
 mod lost_volumes;
 pub(super) mod maintenance;
 pub(super) mod namespaces;
+pub(super) mod notifications;
 mod peers;
 mod problems;
+pub(super) mod stacks;
 pub(super) mod timeline;
 pub(super) mod trust;
-mod unprotected;
+pub(super) mod unprotected;
 pub(super) mod users;
 pub(super) mod volumes;
 pub(super) mod what_if;
@@ -68,6 +73,7 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
         api.backend.host_reports(),
     );
     outages.extend(unprotected::outages(&replicated));
+    outages.extend(unprotected::image_outages(&replicated));
     let certificates = status.certificates.into_iter().map(|certificate| v1::Certificate {
         name: certificate.name,
         expires: certificate.until.map(from_wall),

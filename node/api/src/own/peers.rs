@@ -14,14 +14,14 @@ use crate::state::{Api, read_body};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// Each request needs a handshake.
-const MAX_CONCURRENT: usize = 32;
+pub(super) const MAX_CONCURRENT: usize = 32;
 
 /// Returns `None` if the member does not respond in time, or runs a version without this route.
 pub(super) async fn get<T: DeserializeOwned>(api: &Api, node: NodeId, path: &str) -> Option<T> {
     get_within(api, node, path, TIMEOUT).await
 }
 
-async fn get_within<T: DeserializeOwned>(
+pub(super) async fn get_within<T: DeserializeOwned>(
     api: &Api,
     node: NodeId,
     path: &str,

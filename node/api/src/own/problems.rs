@@ -28,10 +28,15 @@ pub(super) fn outages(
                 image.service, image.reason
             ),
         }));
+        let remedy = if reports.len() > 1 {
+            format!(". To move its services away, run `shoal node drain {host}` on another host")
+        } else {
+            String::new()
+        };
         outages.extend(report.disks.iter().map(|disk| Outage {
             kind: OutageKind::Disk,
             subject: host.clone(),
-            text: format!("host {host}: {disk}"),
+            text: format!("host {host}: {disk}{remedy}"),
         }));
     }
     outages.sort();

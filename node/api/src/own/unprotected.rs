@@ -1,11 +1,11 @@
-//! The outage of a replicated volume that would not survive the loss of its writer's host.
+//! The outages of a replicated volume: it would not survive the loss of its writer's host, or an image accepts no writes.
 
 use shoal_core::query::outages::{Outage, OutageKind};
 
 use super::volumes::copy_status;
 use crate::backend::ReplicatedVolume;
 
-pub(super) fn outages(volumes: &[ReplicatedVolume]) -> impl Iterator<Item = Outage> {
+pub(crate) fn outages(volumes: &[ReplicatedVolume]) -> impl Iterator<Item = Outage> {
     volumes.iter().filter_map(|volume| {
         let name = &volume.term.volume;
         let text = format!("volume {name}: no standby copy could take over: {}", reason(volume)?);
@@ -13,9 +13,21 @@ pub(super) fn outages(volumes: &[ReplicatedVolume]) -> impl Iterator<Item = Outa
     })
 }
 
+/// One outage for each volume with a full or read-only image.
+pub(crate) fn image_outages(volumes: &[ReplicatedVolume]) -> impl Iterator<Item = Outage> {
+    volumes.iter().filter_map(|ReplicatedVolume { term, writer, copies, .. }| {
+        let standbys = copies.iter().map(|(host, state)| (host, state));
+        [(&term.writer, writer)].into_iter().chain(standbys).find_map(|(host, state)| {
+            let state = state.as_ref().filter(|state| state.rounds.is_unwritable)?;
+            let text = format!("volume {}: not writable on {host}: {}", term.volume, state.reason);
+            Some(Outage { kind: OutageKind::Disk, subject: host.clone(), text })
+        })
+    })
+}
+
 /// Returns why no standby could take over, or `None` if one could.
 pub(super) fn reason(
-    ReplicatedVolume { term, writer, copies }: &ReplicatedVolume,
+    ReplicatedVolume { term, writer, copies, .. }: &ReplicatedVolume,
 ) -> Option<String> {
     let max_lag = term.policy.max_lag();
     let is_ruled_out = |standby| {
@@ -44,7 +56,7 @@ pub(super) fn reason(
         });
     }
     if copies.is_empty() {
-        reasons.push("no other host is eligible to keep one".to_owned());
+        reasons.push("no other host is eligible to keep one. Add a host with `shoal host add`, or check the service's constraints and `shoal node ls`".to_owned());
     }
     Some(reasons.join("; "))
 }

@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use membership::time::Millis;
-use shoal_core::query::volumes::{ConflictCopyInfo, VolumeCatalog};
+use shoal_core::query::volumes::{ConflictCopyInfo, VolumeCatalog, VolumeHost};
 use shoal_model::io::command::{Command, ConflictCopyChange};
 use shoal_model::rfc3339;
 use shoal_model::units::format_size;
@@ -42,15 +42,18 @@ pub(super) fn show(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) -> Vec
             behind_ms: if is_in_sync { age_ms } else { None },
             age_ms,
             verified_ms: state.as_ref().and_then(|state| state.verified_ms),
+            mismatches: state.as_ref().map_or(0, |state| state.rounds.mismatches),
         }
     };
     let volume = |volume: &ReplicatedVolume| {
         let copies = volume.copies.iter().filter_map(|(_, state)| state.as_ref());
+        let round = volume.writer.as_ref().and_then(|state| state.rounds.latest);
         v1::Volume {
             name: volume.term.volume.clone(),
             host: volume.term.writer.clone(),
             since: rfc3339::from_wall(volume.term.since),
             bytes: volume.writer.iter().chain(copies).find_map(|state| state.bytes),
+            size_bytes: volume.size,
             services: catalog
                 .services_of(&volume.term.volume)
                 .into_iter()
@@ -58,6 +61,8 @@ pub(super) fn show(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) -> Vec
                 .collect(),
             problem: writer_problem(volume, catalog),
             unprotected: super::unprotected::reason(volume),
+            method: round.map(|(method, _)| method.name().to_owned()),
+            freeze_ms: round.map(|(_, frozen)| frozen.0),
             copies: volume
                 .copies
                 .iter()
@@ -110,41 +115,64 @@ fn is_healthy(copy: Option<&CopyState>, max_lag: Millis) -> bool {
 }
 
 fn writer_problem(volume: &ReplicatedVolume, catalog: &VolumeCatalog) -> Option<String> {
-    let name = &volume.term.volume;
-    if catalog.writers.get(name).is_some_and(|host| !host.reachable) {
-        let usable = |(host, state): &(String, Option<CopyState>)| {
-            let mut copies = volume.term.copies.iter();
-            let is_recorded =
-                copies.any(|(id, name)| name == host && volume.term.in_sync.contains(id));
-            is_recorded && state.as_ref().is_some_and(|state| state.bytes.is_some())
-        };
-        let dated = volume
-            .copies
-            .iter()
-            .filter_map(|(host, state)| Some((state.as_ref()?.behind_ms?, host)));
-        return Some(if volume.copies.iter().any(usable) {
-            "unreachable".to_owned()
-        } else if let Some((behind, host)) = dated.min() {
-            format!(
-                "unreachable, and the copy on {host} is {} s old. Bring the host back, or run `shoal volume force-promote {name}` on {host}",
-                behind.div_ceil(1_000)
-            )
-        } else if let Some(copy) = catalog
-            .conflict_copies
-            .iter()
-            .rfind(|copy| copy.volume == *name && copy.host.reachable && !copy.discarded)
-        {
-            format!(
-                "unreachable, and no reachable host has an in-sync copy. Bring the host back, or remove it and use `shoal volume import {name}` or `shoal volume promote {}`; that conflict copy may be newer than a backup",
-                copy.name
-            )
-        } else {
-            format!(
-                "unreachable, and no reachable host has an in-sync copy. Bring the host back, or remove it and restore a backup with `shoal volume import {name}`"
-            )
-        });
+    match catalog.writers.get(&volume.term.volume) {
+        Some(writer) if !writer.reachable => Some(lost_writer(volume, writer, catalog)),
+        _ => volume
+            .writer
+            .as_ref()
+            .map(|state| state.reason.clone())
+            .filter(|reason| !reason.is_empty()),
     }
-    volume.writer.as_ref().map(|state| state.reason.clone()).filter(|reason| !reason.is_empty())
+}
+
+/// Describes what is left of a volume without its writer, and the commands that recover it.
+fn lost_writer(volume: &ReplicatedVolume, writer: &VolumeHost, catalog: &VolumeCatalog) -> String {
+    let name = &volume.term.volume;
+    let (state, run) = match &writer.removable_as {
+        Some(_) => ("unreachable", "Bring the host back. If it is gone for good, run"),
+        None => ("no longer a member", "Run"),
+    };
+    let is_usable = |(host, state): &(String, Option<CopyState>)| {
+        let mut copies = volume.term.copies.iter();
+        let is_recorded = copies.any(|(id, name)| name == host && volume.term.in_sync.contains(id));
+        is_recorded && state.as_ref().is_some_and(|state| state.bytes.is_some())
+    };
+    if volume.copies.iter().any(is_usable) {
+        return state.to_owned();
+    }
+    let dated =
+        volume.copies.iter().filter_map(|(host, state)| Some((state.as_ref()?.behind_ms?, host)));
+    if let Some((behind, host)) = dated.min() {
+        return format!(
+            "{state}, and the copy on {host} is {} s old. {run} `shoal volume force-promote {name}` on {host}",
+            behind.div_ceil(1_000)
+        );
+    }
+    let standbys = volume.term.in_sync.difference(&volume.term.usable);
+    let standbys = standbys.filter_map(|id| volume.term.copies.get(id));
+    let holders = Vec::from_iter(writer.removable_as.iter().chain(standbys).map(String::as_str));
+    let mut text = format!("{state}, and no reachable host has an in-sync copy. ");
+    if holders.is_empty() {
+        text += "Run ";
+    } else {
+        let (any, all) = (holders.join(" or "), holders.join(" "));
+        text += &format!(
+            "Bring {any} back. If that is impossible, run `shoal node rm {all}` and then "
+        );
+    }
+    text += &format!(
+        "`shoal volume restore {name}`. Without a backup target, use `shoal volume import {name} FILE`"
+    );
+    let mut copies = catalog.conflict_copies.iter();
+    if let Some(copy) =
+        copies.rfind(|copy| copy.volume == *name && copy.host.reachable && !copy.discarded)
+    {
+        text += &format!(
+            ". A conflict copy may be newer than the backup: `shoal volume promote {}`",
+            copy.name
+        );
+    }
+    text
 }
 
 /// One line for each writer or standby copy that needs attention.
@@ -164,9 +192,11 @@ pub(super) fn problems(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) ->
     lines
 }
 
-/// Returns `None` if there are no conflict copies.
+/// Returns `None` if no member has a conflict copy.
 pub(super) fn conflict_copy_totals(catalog: &VolumeCatalog) -> Option<v1::ConflictCopyTotals> {
-    let copies = || catalog.conflict_copies.iter().filter(|copy| !copy.discarded);
+    let is_member = |host: &VolumeHost| host.reachable || host.removable_as.is_some();
+    let copies =
+        || catalog.conflict_copies.iter().filter(|copy| !copy.discarded && is_member(&copy.host));
     let count = Some(copies().count()).filter(|count| *count > 0)?;
     let bytes = copies().filter_map(|copy| copy.bytes).fold(0, u64::saturating_add);
     let noun = if count == 1 { "conflict copy" } else { "conflict copies" };

@@ -12,6 +12,7 @@ use shoal_core::what_if::{ChangeError, NewHost, PlanChange, Snapshot};
 use shoal_model::access::role::Role;
 use shoal_model::io::answers::TaskInfo;
 use shoal_model::slot::Slot;
+use tokio::sync::Semaphore;
 
 use crate::endpoints::tasks;
 use crate::error::ApiError;
@@ -25,6 +26,9 @@ use crate::v1::{NodeLabel, Plan, PlanRequest, QueueEntry};
 /// Maximum accepted load factor.
 const MAX_LOAD_FACTOR: f64 = 1_000.0;
 
+/// Every deployer can request plans. The permit stays with the computation, which a disconnect does not cancel.
+pub(super) static PLANNERS: Semaphore = Semaphore::const_new(2);
+
 impl From<ChangeError> for ApiError {
     fn from(error: ChangeError) -> Self {
         match error {
@@ -37,7 +41,7 @@ impl From<ChangeError> for ApiError {
 }
 
 /// Runs a computation on the blocking thread pool.
-async fn run_blocking<T: Send + 'static>(
+pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
     tokio::task::spawn_blocking(work)
@@ -53,18 +57,24 @@ async fn snapshot(api: &Api) -> Result<Snapshot, ApiError> {
 pub(crate) async fn plan(api: Api, body: Bytes) -> Result<Json<Plan>, ApiError> {
     let request: PlanRequest = serde_json::from_value(read_json(&body)?)
         .map_err(|error| ApiError::bad_request(format!("invalid plan request: {error}")))?;
+    compute(&api, request).await.map(Json)
+}
+
+/// The plan names the services of all namespaces.
+pub(super) async fn compute(api: &Api, request: PlanRequest) -> Result<Plan, ApiError> {
+    let permit = PLANNERS.acquire().await;
     let load_factor = request.load;
     if load_factor.is_some_and(|factor| !(0.0..=MAX_LOAD_FACTOR).contains(&factor)) {
         return Err(ApiError::bad_request(format!(
             "load: expected a factor from 0 to {MAX_LOAD_FACTOR}"
         )));
     }
-    let snapshot = snapshot(&api).await?;
-    let mut changes = changes(&api, &snapshot, request).await?;
+    let snapshot = snapshot(api).await?;
+    let mut changes = changes(api, &snapshot, request).await?;
     let mut notes = Vec::new();
     if let Some(factor) = load_factor {
         let scaled;
-        (scaled, notes) = load_factor::changes(&api, factor).await;
+        (scaled, notes) = load_factor::changes(api, factor).await;
         if scaled.is_empty() {
             return Err(ApiError::bad_request(
                 "no service has autoscaling enabled: give one the label shoal.scale, such as 2..40",
@@ -80,6 +90,7 @@ pub(crate) async fn plan(api: Api, body: Bytes) -> Result<Json<Plan>, ApiError> 
     let time = now_wall();
     let volumes = api.backend.replicated_volumes().await;
     let planned = run_blocking(move || {
+        let _permit = permit;
         let mut result = snapshot.what_if(&changes)?;
         result.notes.extend(lost_volumes::notes(&result, &volumes));
         if load_factor.is_some() {
@@ -89,9 +100,9 @@ pub(crate) async fn plan(api: Api, body: Bytes) -> Result<Json<Plan>, ApiError> 
         Ok::<_, ChangeError>((snapshot, result))
     });
     let (snapshot, mut result) = planned.await??;
-    lost_images::block_starts(&api, &mut result).await;
+    lost_images::block_starts(api, &mut result).await;
     let render = move || Renderer { snapshot: &snapshot, hosts: &result.hosts, time }.plan(&result);
-    run_blocking(render).await.map(Json)
+    run_blocking(render).await
 }
 
 /// Resolves the request's names to ids and builds the list of changes.

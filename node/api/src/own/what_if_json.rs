@@ -106,7 +106,11 @@ impl Renderer<'_> {
             pending: pending.collect(),
             rebalancing: service.rebalancing.iter().map(one_move).collect(),
             spread: stages(&service.spread, |counts| self.spread(counts)),
-            remarks: service.remarks.clone(),
+            remarks: service
+                .remarks
+                .iter()
+                .map(|remark| fill_slot(remark, &service.moves))
+                .collect(),
         }
     }
 
@@ -220,6 +224,15 @@ impl Renderer<'_> {
             tiebreak: details.map(|details| details.race_place + 1),
         }
     }
+}
+
+/// Fills the placeholders in volume names with the slot of the replica that moves, or with `*` if there are several.
+fn fill_slot(remark: &str, moves: &[PredictedMove]) -> String {
+    let (slot, index) = match moves {
+        [only] => (only.slot.to_string(), only.slot.index().to_string()),
+        _ => ("*".to_owned(), "*".to_owned()),
+    };
+    remark.replace("{{.Task.Slot}}", &slot).replace("{{.Task.Index}}", &index)
 }
 
 fn stages<T, U>([before, after, end]: &[T; 3], convert: impl Fn(&T) -> U) -> Stages<U> {

@@ -1,6 +1,7 @@
 //! Parses, normalises and validates requests. Pure functions over JSON.
 
 pub(super) mod asset;
+pub(super) mod drafts;
 pub(super) mod field_names;
 pub(super) mod filters;
 mod invalid_entries;

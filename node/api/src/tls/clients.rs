@@ -123,6 +123,7 @@ impl Client {
         let Identity::User { name, .. } = &caller.identity else { return };
         let is_same = |known: &Arc<Caller>| {
             known.credential() == caller.credential()
+                && known.session().map(Arc::as_ptr) == caller.session().map(Arc::as_ptr)
                 && known.permissions.grants() == caller.permissions.grants()
         };
         if !self.caller.borrow().as_ref().is_some_and(is_same) {
@@ -145,12 +146,19 @@ impl Client {
                 break;
             }
             let expires = caller.as_ref().is_some_and(|caller| {
-                matches!(&caller.identity, Identity::User { credential, .. } if credential.expires.is_some())
+                caller.session().is_some()
+                    || matches!(&caller.identity, Identity::User { credential, .. } if credential.expires.is_some())
             });
             tokio::select! {
                 () = self.closed.cancelled() => break,
                 () = sleep_until(deadline), if caller.is_none() => break,
-                () = sleep(EXPIRY_INTERVAL), if expires => {}
+                () = sleep(EXPIRY_INTERVAL), if expires => {
+                    // Checked only here, because a request that ends its own session or link still needs its response.
+                    let session = caller.as_ref().and_then(|caller| caller.session());
+                    if session.is_some_and(|session| !session.is_current(wall_now())) {
+                        break;
+                    }
+                }
                 _ = callers.changed() => {}
                 changed = access.changed() => if changed.is_err() { break },
             }

@@ -143,6 +143,7 @@ async fn serve(connection: Connection, stream: TcpStream, acceptor: TlsAcceptor,
             certificate.as_ref(),
             client.address(),
             &state.access(),
+            &state.sessions,
             wall_now(),
         );
         let caller = Arc::new(caller);

@@ -181,10 +181,16 @@ responses! {
         pub host: String,
         pub since: String,
         pub bytes: Option<u64>,
+        /// The configured size of a sized volume.
+        pub size_bytes: Option<u64>,
         pub services: Vec<String>,
         pub problem: Option<String>,
         /// Why no standby copy could take over, although the volume should have one.
         pub unprotected: Option<String>,
+        /// How the latest round found the changes: `scan` or `snapshots`.
+        pub method: Option<String>,
+        /// How long that round froze the containers.
+        pub freeze_ms: Option<u64>,
         pub copies: Vec<StandbyCopy>,
     }
 
@@ -198,6 +204,8 @@ responses! {
         /// Like `behind_ms`, but also for a valid copy that is not in sync.
         pub age_ms: Option<u64>,
         pub verified_ms: Option<u64>,
+        /// How often the scrub has found a difference, since shoal started on that host.
+        pub mismatches: u64,
     }
 
     pub struct ConflictCopy {

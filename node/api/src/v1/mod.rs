@@ -14,14 +14,26 @@ macro_rules! responses {
 
 mod access;
 mod aliases;
+mod backups;
 mod cluster;
+mod dashboard;
 mod doctor;
+mod events;
+mod jobs;
+mod notifications;
 mod placement;
 mod sharing;
+mod stacks;
 
 pub use access::*;
 pub use aliases::{add_aliases, has_aliases};
+pub use backups::*;
 pub use cluster::*;
+pub use dashboard::*;
 pub use doctor::*;
+pub use events::*;
+pub use jobs::*;
+pub use notifications::*;
 pub use placement::*;
 pub use sharing::*;
+pub use stacks::*;

@@ -69,6 +69,17 @@ async fn a_host_failure_and_its_failover_are_one_event() {
 }
 
 #[tokio::test]
+async fn the_return_of_a_host_does_not_erase_its_outage() {
+    let server = cluster().await;
+    server.cluster().runtime.initial_health = ContainerHealth::Starting;
+    server.cluster().fail(&[BETA]);
+    event(&server, "beta failed; 1 replica not replaced").await;
+    server.cluster().recover(BETA);
+    event(&server, "beta is back in service").await;
+    event(&server, "beta failed; 1 replica not replaced").await;
+}
+
+#[tokio::test]
 async fn a_node_in_a_minority_does_not_claim_that_others_failed() {
     let server = cluster().await;
     server.cluster().fail(&[BETA, GAMMA]);
@@ -146,7 +157,7 @@ async fn every_imported_module_is_served_and_none_writes_html() {
             assert!(!source.contains(sink), "{name} uses {sink}");
         }
         for import in source.split("from \"./").skip(1).filter_map(|rest| rest.split('"').next()) {
-            if !modules.iter().any(|known| known == import) {
+            if import != "types.d.ts" && !modules.iter().any(|known| known == import) {
                 modules.push(import.to_owned());
             }
         }

@@ -11,7 +11,7 @@ use crate::server::{Client, HttpResponse, Server};
 use crate::streams::read_until;
 
 const DEPLOYMENTS: &str = "/kubernetes/apis/apps/v1/namespaces/shop/deployments";
-const WEB: &str = "/kubernetes/apis/apps/v1/namespaces/shop/deployments/web";
+pub(crate) const WEB: &str = "/kubernetes/apis/apps/v1/namespaces/shop/deployments/web";
 const NAMESPACES: &str = "/kubernetes/api/v1/namespaces";
 const PODS: &str = "/kubernetes/api/v1/namespaces/shop/pods";
 const SECRETS: &str = "/kubernetes/api/v1/namespaces/shop/secrets";
@@ -42,7 +42,7 @@ async fn with_shop(server: Server) -> Server {
     server
 }
 
-async fn with_web(replicas: u64) -> Server {
+pub(crate) async fn with_web(replicas: u64) -> Server {
     let server = with_shop(Server::start().await).await;
     server.post(DEPLOYMENTS, &deployment(replicas)).await.expect(201);
     server

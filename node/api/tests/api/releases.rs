@@ -19,11 +19,11 @@ async fn with_web(labels: Value, failure_action: &str) -> Server {
     server
 }
 
-async fn with_canary() -> Server {
+pub(crate) async fn with_canary() -> Server {
     with_web(json!({"shoal.canary": "1"}), "pause").await
 }
 
-async fn deploy(server: &Server, image: &str) -> HttpResponse {
+pub(crate) async fn deploy(server: &Server, image: &str) -> HttpResponse {
     let edit = |spec: &mut Value| spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image);
     server.update("/services/web", edit).await.expect(200)
 }

@@ -1,5 +1,6 @@
 //! Tasks: their shape, Swarm's filters, and lookups.
 
+use membership::time::Millis;
 use serde_json::{Value, json};
 use shoal_model::rfc3339;
 
@@ -140,4 +141,20 @@ async fn after_an_update_only_new_tasks_are_up_to_date() {
     assert_eq!(count(&server, json!({"service": ["web"]})).await, 4, "history included");
     assert_eq!(count(&server, json!({"service": ["web"], "_up-to-date": ["true"]})).await, 2);
     assert_eq!(count(&server, json!({"service": ["web"], "desired-state": ["shutdown"]})).await, 2);
+}
+
+#[tokio::test]
+async fn a_task_is_pending_since_its_slot_lost_its_host() {
+    let server = Server::start().await;
+    let mut spec = service_spec("db", "db:1", 1);
+    spec["TaskTemplate"]["Placement"] = json!({"Constraints": ["node.hostname==gamma"]});
+    server.post("/services/create", &spec).await.expect(201);
+    let mut cluster = server.cluster();
+    cluster.advance(Millis(30_000));
+    let failed = cluster.now.wall;
+    cluster.fail(&[GAMMA]);
+    let task = cluster.task("db.1");
+    assert!(task.node.is_none() && task.status.since >= failed, "{task:?}");
+    cluster.advance(Millis(30_000));
+    assert_eq!(cluster.task("db.1").status.since, task.status.since);
 }

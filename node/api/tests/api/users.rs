@@ -11,7 +11,7 @@ use crate::harness::{ALPHA, Cluster};
 use crate::server::{Client, Server, TIMEOUT, service_spec};
 
 /// The namespaces `shop` and `finance`, each with a service, a secret, a config and a network named `NAMESPACE_app`.
-async fn with_teams() -> Server {
+pub(crate) async fn with_teams() -> Server {
     let server = Server::alone().await;
     for team in ["shop", "finance"] {
         server.add_namespace(team).await;
@@ -135,9 +135,12 @@ async fn every_change_that_is_declared_for_deployers_reaches_the_core() {
     let volume = json!({"Name": "shop_a", "Labels": {"shoal.shared": "true"}, "Driver": "nfs"});
     server.cluster().execute(ALPHA, Command::CreateVolume { spec: volume }).unwrap();
     let mut routes = declared_routes();
-    // An exec goes to the engine.
+    // An exec goes to the engine, and a plan changes nothing.
     routes.retain(|(method, path, need)| {
-        *need == Need::Role(Role::Deployer) && !method.is_safe() && !path.contains("/exec")
+        *need == Need::Role(Role::Deployer)
+            && !method.is_safe()
+            && !path.contains("/exec")
+            && !path.ends_with("/plan")
     });
     routes.sort_by_key(|(method, ..)| method == "DELETE");
     for (method, pattern, _) in routes {
@@ -150,7 +153,8 @@ async fn every_change_that_is_declared_for_deployers_reaches_the_core() {
         };
         let mut path = pattern.replace("{id}", "shop_a").replace("{name}", "shop_a");
         if method == "POST" && path != pattern {
-            path += &format!("?version={}", ann.version(&format!("/{kind}/shop_a")).await);
+            path +=
+                &format!("?replicas=1&version={}", ann.version(&format!("/{kind}/shop_a")).await);
         }
         let before = server.cluster().commands.len();
         let response = ann.send(method.as_str(), &path, &body.to_string()).await;

@@ -1,6 +1,7 @@
 //! Replicated volumes and conflict copies as clients see them, and the guard against mounting a volume on the wrong host.
 
 use membership::id::NodeId;
+use membership::time::Wall;
 use serde_json::{Value, json};
 use shoal_model::io::command::{Command, ConflictCopyChange};
 use shoal_volumes::ReplicationState;
@@ -123,7 +124,7 @@ async fn the_list_keeps_its_released_keys_and_status_names_only_unhealthy_copies
     assert_eq!((&good["bytes"], &good["services"]), (&json!(4_096), &json!(["good-user"])));
     let copy = json!({
         "host": "gamma", "state": "whole, 7 s behind at most", "behind_ms": 1_200, "age_ms": 1_200,
-        "status": "in sync, 7 s behind at most", "verified_ms": 9, "healthy": true,
+        "status": "in sync, 7 s behind at most", "verified_ms": 9, "healthy": true, "mismatches": 0,
     });
     assert_eq!(good["copies"], json!([copy]));
 
@@ -165,6 +166,86 @@ async fn a_volume_without_a_standby_within_its_lag_is_an_outage_with_the_cause()
     assert!(listed(&server, "slow").await["unprotected"].is_null());
 }
 
+async fn status_text(server: &Server) -> String {
+    server.get("/shoal/v1/status").await.text()
+}
+
+#[tokio::test]
+async fn the_advice_for_a_lost_writer_changes_when_it_is_removed() {
+    let server = Server::start().await;
+    add_lost_volume(&server, "db").await;
+    let status = status_text(&server).await;
+    assert!(status.contains("`shoal node rm beta`, which gives up the volume data"), "{status}");
+    assert!(status.contains("run `shoal node rm beta` and then `shoal volume"), "{status}");
+
+    server.delete("/nodes/beta").await.expect(200);
+    let status = status_text(&server).await;
+    assert!(status.contains("writer beta: no longer a member"), "{status}");
+    assert!(status.contains("`shoal volume import db FILE`"), "{status}");
+    assert!(!status.contains("node rm") && !status.contains("Bring"), "{status}");
+}
+
+#[tokio::test]
+async fn the_advice_for_a_lost_volume_names_all_hosts_that_have_its_data() {
+    let server = Server::start().await;
+    add_volume(&server, "db", BETA, None).await;
+    server.cluster().fail(&[BETA, GAMMA]);
+    let status = status_text(&server).await;
+    assert!(status.contains("Bring beta or gamma back"), "{status}");
+    assert!(status.contains("rm beta gamma` and then `shoal volume restore db`"), "{status}");
+}
+
+#[tokio::test]
+async fn the_last_host_is_told_what_to_remove_and_then_lists_no_standby() {
+    let server = Server::start().await;
+    add_volume(&server, "db", ALPHA, behind(1_000)).await;
+    server.cluster().fail(&[BETA, GAMMA]);
+    let status = status_text(&server).await;
+    assert!(status.contains("cut off from this node, run `shoal node rm beta gamma`"), "{status}");
+
+    server.delete("/nodes/beta").await.expect(200);
+    server.delete("/nodes/gamma").await.expect(200);
+    assert_eq!(listed(&server, "db").await["copies"], json!([]));
+    let status = status_text(&server).await;
+    assert!(status.contains("`shoal host add`") && !status.contains("node rm"), "{status}");
+}
+
+#[tokio::test]
+async fn a_disconnected_standby_names_its_writer_and_its_age() {
+    let server = Server::start().await;
+    let reason = gossip::CallError::NotConnected.to_string();
+    let copy = behind(9_000).map(|copy| ReplicationState { reason, ..copy });
+    add_volume(&server, "db", BETA, copy).await;
+    assert_eq!(
+        listed(&server, "db").await["copies"][0]["status"],
+        "not connected to the writer beta (the copy is 9 s old)"
+    );
+}
+
+#[tokio::test]
+async fn a_renamed_stack_is_told_the_name_of_its_old_volume_for_a_day() {
+    let server = Server::start().await;
+    add_volume(&server, "shop_data", ALPHA, None).await;
+    add_volume(&server, "shop_logs", ALPHA, None).await;
+    let mut spec = service_spec("store_db", "db", 1);
+    spec["Labels"] =
+        json!({ "com.docker.stack.namespace": "store", "shoal.copies.store_data": "1" });
+    spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+        json!([{ "Type": "volume", "Source": "store_data", "Target": "/data" }]);
+    let id = server.post("/services/create", &spec).await.expect(201).json()["ID"].take();
+    let id = id.as_str().unwrap().parse().unwrap();
+    let warnings_after = |hours: u64| {
+        let cluster = server.cluster();
+        let created = cluster.core().service(id).unwrap().created;
+        cluster.core().spec_warnings(Wall(created.0 + hours * 3_600_000)).join("\n")
+    };
+    server.delete("/services/shop_logs-user").await.expect(200);
+    assert_eq!(warnings_after(0), "");
+    server.delete("/services/shop_data-user").await.expect(200);
+    assert!(warnings_after(0).contains("`name: shop_data`"), "{}", warnings_after(0));
+    assert_eq!(warnings_after(25), "");
+}
+
 #[tokio::test]
 async fn an_export_from_an_unreachable_writer_offers_the_standby_copy() {
     let server = Server::start().await;
@@ -204,4 +285,7 @@ async fn conflict_copies_are_summed_up_and_removed_from_any_node() {
     assert_eq!(server.delete(&path).await.status, 202);
     let discard = Command::ConflictCopy(ConflictCopyChange::Discard { id });
     assert_eq!(server.cluster().commands, [discard]);
+
+    server.delete("/nodes/beta").await.expect(200);
+    assert!(server.get("/shoal/v1/status").await.json()["conflict_copies"].is_null());
 }

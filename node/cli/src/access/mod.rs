@@ -1,7 +1,6 @@
-//! The commands for users, namespaces, the audit log, locks and backups.
+//! The commands for users, namespaces, the audit log and locks.
 
 pub(crate) mod audit;
-pub(crate) mod backup;
 pub(crate) mod kubeconfig;
 pub(crate) mod lock;
 pub(crate) mod login;

@@ -1,14 +1,20 @@
-//! `shoal host`: adds hosts to the cluster over ssh, and lists provisioned hosts.
+//! `shoal host`: adds and [upgrades](upgrade) hosts over ssh, and lists provisioned hosts.
 //!
 //! Each host is probed first ([`probe`]) and only the missing steps run, so `host add` is idempotent and resumes after
 //! a partial failure. The new node starts as a single-node cluster and then runs `shoal join`. The token is passed on
 //! standard input, so it appears in no file and no process list.
 
+mod health;
 mod probe;
+mod release;
 mod ssh;
+mod upgrade;
+
+use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use shoal_api::v1::{JoinToken, ProvisionedHost, Provisioning, Status};
+use shoal_settings::SettingsFile;
 
 use crate::age;
 use crate::client::Client;
@@ -21,6 +27,11 @@ use ssh::SshTarget;
 const PROBE_SCRIPT: &str = include_str!("probe.sh");
 /// The Debian package's systemd unit. Its binary path is replaced on installation.
 const UNIT: &str = include_str!("../../packaging/shoal.service");
+const INSTALL_SCRIPT: &str = include_str!("../../packaging/install.sh");
+const MAX_CONFIG_BYTES: u64 = 1 << 20;
+/// Keeps an existing file as `shoal.toml~`.
+const INSTALL_CONFIG: &str = r#"if cmp -s "$1.new" "$1"; then rm "$1.new"; else mv -b "$1.new" "$1"; fi
+if systemctl is-active --quiet shoal.service; then systemctl restart shoal.service; fi"#;
 const PACKAGED_PATH: &str = "/usr/bin/shoal";
 const INSTALL_PATH: &str = "/usr/local/bin/shoal";
 const INSTALL_FILE: &str = r#"chmod 644 "$1.new"; mv "$1.new" "$1""#;
@@ -37,6 +48,8 @@ mv "$1.new" "$1""#;
 pub(crate) enum HostCommand {
     /// Install and start shoal on hosts over ssh, and join them to the cluster
     Add(AddFlags),
+    /// Upgrade shoal over ssh, one host at a time, and stop at the first failure; containers keep running
+    Upgrade(upgrade::UpgradeFlags),
     /// List automatically provisioned hosts and the reason for each
     #[command(visible_alias = "list")]
     Ls(FormatFlag),
@@ -50,6 +63,12 @@ pub(crate) struct AddFlags {
     /// The member that the new hosts join [default: this node]
     #[arg(long, value_name = "HOST[:PORT]")]
     join: Option<String>,
+    /// Install this file as /etc/shoal/shoal.toml on the new hosts
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Install no packages, and refuse a host without Docker
+    #[arg(long)]
+    no_install_docker: bool,
     /// SSH command and its options, separated by spaces
     #[arg(long, value_name = "COMMAND", default_value = "ssh")]
     ssh: String,
@@ -58,6 +77,7 @@ pub(crate) struct AddFlags {
 pub(crate) async fn run(client: &Client, command: HostCommand) -> Outcome {
     match command {
         HostCommand::Add(flags) => add(client, &flags).await,
+        HostCommand::Upgrade(flags) => Box::pin(upgrade::run(client, &flags)).await,
         HostCommand::Ls(flags) => {
             output::show(flags.format, client.get("/shoal/v1/hosts").await?, table)
         }
@@ -79,19 +99,35 @@ fn table(Provisioning { provisioner, range, error, hosts }: Provisioning) -> Out
     Ok(())
 }
 
+/// Reads a configuration file that is meant for several hosts.
+fn read_config(path: &Path) -> Result<String, String> {
+    let text = shoal_files::read_text(path, MAX_CONFIG_BYTES)
+        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    let file = SettingsFile::parse(path, &text).map_err(|error| error.to_string())?;
+    if file.settings().name.is_some() || file.settings().advertise.is_some() {
+        return Err(format!(
+            "{} sets name or advertise, which must differ between hosts: set them on each host instead",
+            path.display()
+        ));
+    }
+    Ok(text)
+}
+
 async fn add(client: &Client, flags: &AddFlags) -> Outcome {
+    let config = flags.config.as_deref().map(read_config).transpose().map_err(Failure::usage)?;
     let status: Status = client.get_as("/shoal/v1/status").await?;
     let JoinToken { token, join, .. } = client.get_as("/shoal/v1/token").await?;
     let local = LocalInfo {
         machine: std::env::consts::ARCH.to_owned(),
         version: shoal_daemon::SHOAL_VERSION.to_owned(),
         cluster: status.cluster.id,
+        installs_docker: !flags.no_install_docker,
+        config,
     };
     let member = flags.join.clone().unwrap_or(join);
     let mut failed = 0;
     for host in &flags.hosts {
-        let ssh = flags.ssh.split_whitespace().map(str::to_owned).collect();
-        let login = SshTarget { ssh, destination: host.clone() };
+        let login = SshTarget::new(&flags.ssh, host);
         match add_host(&login, &local, &member, &token).await {
             Ok(done) => print_line(format!("{host}: {done}"))?,
             Err(reason) => {
@@ -119,7 +155,8 @@ async fn add_host(
     let probe = HostProbe::parse(&login.run("sh -s", PROBE_SCRIPT.as_bytes()).await?);
     let steps = probe.steps(local)?;
     if steps.is_empty() {
-        return Ok("is already a member".to_owned());
+        let remark = if local.config.is_some() { "; its settings were not changed" } else { "" };
+        return Ok(format!("is already a member{remark}"));
     }
     if let Some(version) = probe.installed_version().filter(|version| *version != local.version) {
         note(format!(
@@ -129,10 +166,11 @@ async fn add_host(
     }
     let setup = HostSetup {
         login,
-        sudo: if probe.needs_sudo() { "sudo -n " } else { "" },
+        sudo: probe.sudo(),
         binary: probe.path().unwrap_or(INSTALL_PATH),
         member,
         token,
+        config: local.config.as_deref().unwrap_or_default(),
     };
     let mut done = Vec::new();
     for step in steps {
@@ -149,6 +187,7 @@ struct HostSetup<'a> {
     binary: &'a str,
     member: &'a str,
     token: &'a str,
+    config: &'a str,
 }
 
 impl HostSetup<'_> {
@@ -160,6 +199,17 @@ impl HostSetup<'_> {
                     .map_err(|error| format!("cannot read the shoal binary to copy it: {error}"))?;
                 self.write(self.binary, INSTALL_BINARY, &binary).await?;
                 Ok(format!("binary copied to {}", self.binary))
+            }
+            SetupStep::Docker | SetupStep::FirewallTools => {
+                let packages = if step == SetupStep::Docker { "Docker" } else { "firewall tools" };
+                note(format!("{}: installing {packages}", self.login.destination));
+                let line = format!("{sudo}sh -s -- --only-packages");
+                self.login.run(&line, INSTALL_SCRIPT.as_bytes()).await?;
+                Ok(format!("{packages} installed"))
+            }
+            SetupStep::Config => {
+                self.write("/etc/shoal/shoal.toml", INSTALL_CONFIG, self.config.as_bytes()).await?;
+                Ok("configured".to_owned())
             }
             SetupStep::Unit => {
                 let unit = unit_for(self.binary);
@@ -187,7 +237,9 @@ impl HostSetup<'_> {
 
     /// Writes `PATH.new` and runs `install` on it, so that an interrupted copy replaces nothing.
     async fn write(&self, path: &str, install: &str, content: &[u8]) -> Result<(), String> {
-        let script = shell_quote(&format!(r#"set -e; umask 077; cat >"$1.new"; {install}"#));
+        let script = shell_quote(&format!(
+            r#"set -e; mkdir -p "${{1%/*}}"; umask 077; cat >"$1.new"; {install}"#
+        ));
         let line = format!("{}sh -c {script} sh {}", self.sudo, shell_quote(path));
         self.login.run(&line, content).await.map(drop)
     }
@@ -218,15 +270,23 @@ mod tests {
         assert_eq!(shell_quote("a'b"), r"'a'\''b'");
     }
 
+    #[test]
+    fn config_with_a_typo_or_a_setting_for_one_host_is_refused() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        for (text, cause) in [("htp = ':80'", "htp"), ("name = 'h0'", "differ between hosts")] {
+            std::fs::write(file.path(), text).unwrap();
+            assert!(read_config(file.path()).unwrap_err().contains(cause), "{text}");
+        }
+    }
+
     #[tokio::test]
     async fn binary_that_does_not_run_is_not_installed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("it's shoal");
         let binary = path.to_str().unwrap();
-        // A local shell stands in for ssh, whose arguments are `--`, the host and the command.
-        let ssh = ["sh", "-c", r#"sh -c "$2""#].map(String::from).to_vec();
-        let login = SshTarget { ssh, destination: "host".to_owned() };
-        let setup = HostSetup { login: &login, sudo: "", binary, member: "", token: "" };
+        let login = SshTarget::local("host");
+        let setup =
+            HostSetup { login: &login, sudo: "", binary, member: "", token: "", config: "" };
 
         let broken = b"#!/bin/sh\necho GLIBC_2.34 not found >&2; exit 1";
         let error = setup.write(binary, INSTALL_BINARY, broken).await.unwrap_err();

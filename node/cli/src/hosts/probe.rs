@@ -5,12 +5,30 @@ use std::collections::BTreeMap;
 use crate::json::text;
 use serde_json::Value;
 
-/// Properties of this binary and this node's cluster, to compare the new host with.
+const NEEDS_ROOT: &str =
+    "root access is required: log in as root, or as a user who can run sudo without a password";
+
+/// A running node and its binary.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Installation {
+    pub(crate) node: String,
+    pub(crate) machine: String,
+    pub(crate) path: String,
+    /// The output of `--version` of the running process, which may be older than the file.
+    pub(crate) version: String,
+    /// Whether the binary belongs to the Debian package.
+    pub(crate) is_packaged: bool,
+}
+
+/// Properties of this binary, this node's cluster and the command, to compare the new host with.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalInfo {
     pub(crate) machine: String,
     pub(crate) version: String,
     pub(crate) cluster: String,
+    pub(crate) installs_docker: bool,
+    /// The text of the configuration file for new hosts.
+    pub(crate) config: Option<String>,
 }
 
 /// A setup step. Steps run in declaration order.
@@ -18,6 +36,12 @@ pub(crate) struct LocalInfo {
 pub(crate) enum SetupStep {
     /// Copy this binary to the host.
     Binary,
+    /// Install the distribution's Docker package.
+    Docker,
+    /// Install nftables and iptables beside an existing Docker.
+    FirewallTools,
+    /// Write the configuration file, and restart the node if it runs.
+    Config,
     /// Write the systemd unit.
     Unit,
     /// Start the node, and enable it at boot.
@@ -48,9 +72,33 @@ impl HostProbe {
         self.facts.get(name).map(String::as_str).unwrap_or_default()
     }
 
-    /// Whether privileged commands on the host need `sudo`.
-    pub(crate) fn needs_sudo(&self) -> bool {
-        self.fact("root") == "sudo"
+    /// The prefix of privileged commands on the host.
+    pub(crate) fn sudo(&self) -> &'static str {
+        if self.fact("root") == "sudo" { "sudo -n " } else { "" }
+    }
+
+    /// Describes the node that systemd runs on the host.
+    ///
+    /// # Errors
+    /// Says why that node cannot be upgraded from here.
+    pub(crate) fn installation(&self) -> Result<Installation, String> {
+        if self.fact("root") == "no" {
+            return Err(NEEDS_ROOT.into());
+        }
+        // The unit may run a wrapper, such as `docker run`, which must not be replaced.
+        if !self.fact("running").starts_with("shoal ") || self.node.is_null() {
+            return Err(
+                "shoal.service does not run a node on /run/shoal/docker.sock there: start it, or upgrade this host by hand"
+                    .into(),
+            );
+        }
+        Ok(Installation {
+            node: text(&self.node["node"]["id"]).to_owned(),
+            machine: self.fact("machine").to_owned(),
+            path: self.fact("running_at").to_owned(),
+            version: self.fact("running").to_owned(),
+            is_packaged: self.fact("packaged") == "yes",
+        })
     }
 
     /// Returns the version of the installed binary, if it can be executed.
@@ -87,12 +135,16 @@ impl HostProbe {
             ));
         }
         if self.fact("root") == "no" {
+            return Err(NEEDS_ROOT.into());
+        }
+        let lacks_engine = self.fact("engine").is_empty();
+        if lacks_engine && !self.fact("dockerd").is_empty() {
             return Err(
-                "root access is required: log in as root, or as a user who can run sudo without a password"
+                "Docker is installed, but there is no /var/run/docker.sock: run `systemctl enable --now docker` there"
                     .into(),
             );
         }
-        if self.fact("engine").is_empty() {
+        if lacks_engine && (!local.installs_docker || self.fact("systemd").is_empty()) {
             return Err(
                 "it has no Docker engine (no /var/run/docker.sock): install one first".into()
             );
@@ -113,6 +165,19 @@ impl HostProbe {
                 ));
             }
             steps.push(SetupStep::Binary);
+        }
+        if lacks_engine {
+            steps.push(SetupStep::Docker);
+        } else if local.installs_docker && self.fact("firewall_tools") == "missing" {
+            steps.push(SetupStep::FirewallTools);
+        }
+        if local.config.is_some() {
+            if !self.node.is_null() && self.fact("unit").is_empty() {
+                return Err(
+                    "its node does not run under systemd, so --config cannot restart it: configure it by hand".into(),
+                );
+            }
+            steps.push(SetupStep::Config);
         }
         if self.node.is_null() {
             if self.fact("systemd").is_empty() {
@@ -136,7 +201,13 @@ mod tests {
     use super::*;
 
     fn local() -> LocalInfo {
-        LocalInfo { machine: "x86_64".into(), version: "0.1.0".into(), cluster: "c1".into() }
+        LocalInfo {
+            machine: "x86_64".into(),
+            version: "0.1.0".into(),
+            cluster: "c1".into(),
+            installs_docker: false,
+            config: None,
+        }
     }
 
     const BARE: &str =
@@ -161,6 +232,27 @@ mod tests {
         assert_eq!(HostProbe::parse(&installed).installed_version(), Some("0.1.0"));
         let newer = installed.replace("0.1.0", "0.2.0 (commit 1a2b3c4, protocol 10)");
         assert_eq!(HostProbe::parse(&newer).installed_version(), Some("0.2.0"));
+    }
+
+    #[test]
+    fn docker_is_installed_only_where_there_is_none() {
+        let local = LocalInfo { installs_docker: true, ..local() };
+        let installs = |engine: &str| {
+            let steps = HostProbe::parse(&BARE.replace("engine=yes", engine)).steps(&local);
+            steps.map(|steps| steps.contains(&SetupStep::Docker))
+        };
+        assert_eq!((installs(""), installs("engine=yes")), (Ok(true), Ok(false)));
+        let without_nft = HostProbe::parse(&format!("{BARE}firewall_tools=missing"));
+        assert!(without_nft.steps(&local).unwrap().contains(&SetupStep::FirewallTools));
+        assert!(installs("dockerd=yes").unwrap_err().contains("enable --now docker"));
+    }
+
+    #[test]
+    fn a_unit_that_runs_another_program_is_not_upgraded() {
+        let probe =
+            |version: &str| HostProbe::parse(&format!("{BARE}running={version}\nnode={{}}"));
+        assert!(probe("shoal 0.4.0").installation().is_ok());
+        assert!(probe("Docker version 28").installation().unwrap_err().contains("by hand"));
     }
 
     #[test]

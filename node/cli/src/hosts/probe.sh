@@ -16,8 +16,18 @@ fact system "$(uname -s)"
 fact machine "$(uname -m)"
 if [ -d /run/systemd/system ]; then fact systemd yes; fi
 if $as_root test -S /var/run/docker.sock; then fact engine yes; fi
+if ! command -v nft >/dev/null || ! command -v iptables >/dev/null; then fact firewall_tools missing; fi
+if command -v dockerd >/dev/null 2>&1 || [ -e /snap/bin/docker ]; then fact dockerd yes; fi
 if command -v docker >/dev/null 2>&1; then
     fact swarm "$($as_root docker -H unix:///var/run/docker.sock info --format '{{.Swarm.LocalNodeState}}' 2>/dev/null)"
+fi
+process="/proc/$(systemctl show --property MainPID --value shoal.service 2>/dev/null)/exe"
+if running="$($as_root readlink "$process" 2>/dev/null)"; then
+    running="${running% (deleted)}"
+    fact running_at "$running"
+    fact running "$($as_root "$process" --version 2>/dev/null </dev/null | head -n 1)"
+    if dpkg-query --search "$running" >/dev/null 2>&1; then fact packaged yes; fi
+    PATH="$PATH:${running%/*}"
 fi
 if at="$(command -v shoal)"; then
     fact at "$at"

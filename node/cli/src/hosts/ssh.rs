@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
-/// Timeout for one remote command. Copying the binary takes longest.
-const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout for one remote command. Installing Docker takes longest.
+const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// An ssh command and its destination.
 #[derive(Clone, Debug)]
@@ -19,6 +19,17 @@ pub(crate) struct SshTarget {
 }
 
 impl SshTarget {
+    pub(crate) fn new(command: &str, destination: &str) -> Self {
+        let ssh = command.split_whitespace().map(str::to_owned).collect();
+        Self { ssh, destination: destination.to_owned() }
+    }
+
+    /// This machine. A shell stands in for ssh, whose arguments are `--`, the destination and the command.
+    pub(crate) fn local(name: &str) -> Self {
+        let ssh = ["sh", "-c", r#"sh -c "$2""#].map(String::from).to_vec();
+        Self { ssh, destination: name.to_owned() }
+    }
+
     /// Runs a command line in the remote shell with `input` on standard input, and returns its standard output.
     ///
     /// # Errors

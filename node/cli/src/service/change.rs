@@ -68,6 +68,19 @@ async fn edit(
     }
 }
 
+/// Returns the service as it was before.
+pub(super) async fn set_replicas(
+    client: &Client,
+    service: &str,
+    count: u64,
+) -> Result<Value, Failure> {
+    edit(client, service, |spec| {
+        spec["Mode"]["Replicated"]["Replicas"] = json!(count);
+        Ok(())
+    })
+    .await
+}
+
 pub(super) async fn update(client: &Client, flags: &ChangeFlags) -> Outcome {
     if flags.rollback {
         let rollback_flags =

@@ -19,7 +19,7 @@ const MAX_FRAME_BYTES: usize = 1024 * 1024;
 const COLOURS: [Colour; 5] =
     [Colour::Cyan, Colour::Yellow, Colour::Green, Colour::Magenta, Colour::Blue];
 
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub(crate) struct LogFlags {
     /// Follow the log output
     #[arg(long, short = 'f')]
@@ -36,14 +36,47 @@ pub(crate) struct LogFlags {
     /// Do not prefix lines with the replica and host
     #[arg(long)]
     raw: bool,
+    /// Show the saved logs of ended tasks, even of a removed service
+    #[arg(long, conflicts_with = "follow")]
+    ended: bool,
+    /// Like --ended, but only for tasks that failed
+    #[arg(long, conflicts_with = "follow")]
+    failed: bool,
+    /// Like --ended, but only for the task with this id or id prefix
+    #[arg(long, value_name = "ID", conflicts_with = "follow")]
+    task: Option<String>,
     /// Name, id or id prefix of a service or task
     #[arg(value_name = "SERVICE")]
     service: String,
 }
 
-pub(super) async fn run(client: &Client, flags: &LogFlags) -> Outcome {
+impl LogFlags {
+    pub(crate) fn tail_of(task: &str, lines: u64) -> Self {
+        Self { service: task.to_owned(), tail: Some(lines), raw: true, ..Self::default() }
+    }
+
+    fn reads_saved_logs(&self) -> bool {
+        self.ended || self.failed || self.task.is_some()
+    }
+
+    /// A saved log has a heading instead of prefixes.
+    fn is_raw(&self) -> bool {
+        self.raw || self.reads_saved_logs()
+    }
+}
+
+pub(crate) async fn run(client: &Client, flags: &LogFlags) -> Outcome {
+    // An older node would ignore the parameters, and send the plain log.
+    if flags.reads_saved_logs()
+        && client.get("/shoal/v1/jobs").await.is_err_and(|error| error.is_not_found())
+    {
+        return Err(Failure::failed(
+            "this node runs an older shoal, which saves no logs: use an upgraded member",
+        ));
+    }
     let (scope, tty) = match client.get(&format!("/services/{}", url_encode(&flags.service))).await
     {
+        _ if flags.reads_saved_logs() => ("services", false),
         Ok(service) => ("services", service_spec(&service).container().tty),
         Err(error) if error.is_not_found() => {
             match client.get(&format!("/tasks/{}", url_encode(&flags.service))).await {
@@ -94,7 +127,11 @@ fn path(scope: &str, flags: &LogFlags) -> Result<String, Failure> {
     if flags.timestamps {
         path.push_str("&timestamps=1");
     }
-    if !flags.raw {
+    if flags.reads_saved_logs() {
+        path.push_str(&format!("&ended=1&failed={}", flags.failed));
+        path.extend(flags.task.iter().map(|task| format!("&task={}", url_encode(task))));
+    }
+    if !flags.is_raw() {
         path.push_str("&details=1");
     }
     if let Some(tail) = flags.tail {
@@ -164,7 +201,7 @@ impl<'a> LinePrefixer<'a> {
     fn new(client: &'a Client, flags: &LogFlags, palette: Palette) -> Self {
         Self {
             client,
-            raw: flags.raw,
+            raw: flags.is_raw(),
             timestamps: flags.timestamps,
             palette,
             nodes: BTreeMap::new(),

@@ -4,15 +4,17 @@ use clap::Subcommand;
 use serde_json::Value;
 
 use crate::client::{Client, url_encode};
+use crate::deploy::pull;
 use crate::exit::{Failure, Outcome};
 use crate::output::Format;
 
 mod assets;
 mod attach;
 mod change;
-mod converge;
+pub(crate) mod converge;
 mod display;
-mod flags;
+pub(crate) mod downtime;
+pub(crate) mod flags;
 mod inspect;
 pub(crate) mod logs;
 mod ls;
@@ -44,6 +46,8 @@ pub(crate) enum ServiceCommand {
     Scale(change::ScaleFlags),
     /// Update a service with a rolling update
     Update(Box<flags::ChangeFlags>),
+    /// Update services whose image tag has a new digest, unless they were rolled back from it
+    Pull(pull::PullFlags),
     /// Roll back to a service's previous spec
     Rollback(change::RollbackFlags),
     /// Let a canary's version replace all replicas of a service
@@ -73,6 +77,7 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> Outcome {
         ServiceCommand::Inspect(flags) => inspect::run(client, &flags).await,
         ServiceCommand::Scale(flags) => change::scale(client, &flags).await,
         ServiceCommand::Update(flags) => change::update(client, &flags).await,
+        ServiceCommand::Pull(flags) => Box::pin(pull::run(client, &flags)).await,
         ServiceCommand::Rollback(flags) => change::rollback(client, &flags).await,
         ServiceCommand::Promote(flags) => change::promote(client, &flags).await,
         ServiceCommand::Resume { services } => resume(client, &services).await,

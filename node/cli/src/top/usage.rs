@@ -46,6 +46,8 @@ pub(super) struct HostUsage {
 pub(super) struct ServiceUsage {
     pub(super) running: u64,
     pub(super) desired: u64,
+    /// A job that is complete or waits for its schedule lacks no replicas.
+    pub(super) is_job: bool,
     /// CPU usage of all replicas, in millicores. The next field is that of the busiest replica.
     pub(super) used: u64,
     pub(super) max_used: u64,
@@ -83,6 +85,7 @@ impl Usage {
             let known = ServiceUsage {
                 running: service["ServiceStatus"]["RunningTasks"].as_u64().unwrap_or(0),
                 desired: service["ServiceStatus"]["DesiredTasks"].as_u64().unwrap_or(0),
+                is_job: spec.mode.kind().is_job(),
                 limit: positive(limits.nano_cpus / 1_000_000),
                 memory_limit: positive(limits.memory_bytes),
                 ..ServiceUsage::default()
@@ -195,7 +198,7 @@ impl ServiceUsage {
         let average = self.used / self.replicas.max(1);
         if self.failed > 0 {
             format!("{} failed in 10 minutes", self.failed)
-        } else if self.running < self.desired {
+        } else if self.running < self.desired && !self.is_job {
             "replicas missing".to_owned()
         } else if full(average) {
             "at its limit".to_owned()

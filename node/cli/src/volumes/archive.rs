@@ -10,6 +10,7 @@ use http_body_util::{BodyExt, Empty, StreamBody};
 use hyper::body::Frame;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
+use shoal_api::v1::ConflictCopy;
 use shoal_model::units::format_size;
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
@@ -18,24 +19,24 @@ use tokio::sync::mpsc;
 
 use super::action_path;
 use super::progress::Progress;
-use crate::client::{Client, ClientError};
+use crate::client::{Client, ClientError, RequestBody};
 use crate::exit::{Failure, Outcome};
 use crate::json::text;
-use crate::output::{note, print_line};
+use crate::output::{note, print_line, short_id};
 
 const CHUNK_BYTES: usize = 128 * 1024;
 /// Maximum number of chunks buffered for sending to the node.
 const QUEUE: usize = 8;
 
 /// The destination of an archive.
-struct Output {
-    file: tokio::fs::File,
+pub(crate) struct Output {
+    pub(crate) file: tokio::fs::File,
     /// A temporary file, removed on drop, and the name that it gets when it is complete.
     rename: Option<(TempPath, PathBuf)>,
 }
 
 impl Output {
-    fn open(path: Option<&Path>) -> io::Result<Self> {
+    pub(crate) fn open(path: Option<&Path>) -> io::Result<Self> {
         let direct = |file: File| Self { file: file.into(), rename: None };
         let Some(path) = path else {
             return Ok(direct(io::stdout().as_fd().try_clone_to_owned()?.into()));
@@ -51,7 +52,11 @@ impl Output {
         Ok(Self { file: file.into(), rename: Some((temporary, target)) })
     }
 
-    async fn finish(mut self) -> io::Result<()> {
+    pub(crate) fn has_temporary(&self) -> bool {
+        self.rename.is_some()
+    }
+
+    pub(crate) async fn finish(mut self) -> io::Result<()> {
         self.file.flush().await?;
         if self.file.metadata().await?.is_file() {
             self.file.sync_all().await?;
@@ -81,7 +86,7 @@ pub(super) async fn export(
     let progress = Progress::default();
     progress.phase(format!("taking a snapshot of {volume}"), None);
     let mut output = Output::open(path).map_err(unwritable)?;
-    let has_temporary = output.rename.is_some();
+    let has_temporary = output.has_temporary();
     let work = async {
         let separator = if from.is_some() { '&' } else { '?' };
         let url = format!("{}{separator}error_trailer=true", action_path(volume, "export", from));
@@ -124,7 +129,7 @@ fn header_text(value: &HeaderValue) -> String {
 }
 
 /// Turns SIGINT and SIGTERM into a failure, so that the temporary file is removed.
-async fn until_interrupted<T>(
+pub(crate) async fn until_interrupted<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
     let handle = |kind| signal(kind).map_err(|error| Failure::failed(error.to_string()));
@@ -176,16 +181,49 @@ pub(super) async fn import(
     });
     let body =
         StreamBody::new(futures_util::stream::poll_fn(move |context| queue.poll_recv(context)));
-    let url = action_path(volume, "import", node);
-    let work = async { Client::json(client.transfer(Method::POST, &url, body).await?).await };
-    let response = progress.show_during(quiet, work).await.map_err(|error| {
+    let work = Box::pin(upload(client, volume, node, body));
+    let imported = progress.show_during(quiet, work).await.map_err(|error| {
         read_error.try_recv().map_or_else(|_| restore_failure(error), unreadable)
     })?;
-    for warning in response["warnings"].as_array().into_iter().flatten() {
-        note(format!("warning: {}", text(warning)));
+    imported.notes.iter().for_each(note);
+    print_line(format!("imported {volume} on {}: {}", imported.host, format_size(progress.bytes())))
+}
+
+pub(crate) struct Import {
+    pub(crate) host: String,
+    /// Warnings, and how to undo the import.
+    pub(crate) notes: Vec<String>,
+}
+
+/// Sends an archive to the node, and waits until it has become the volume's data.
+pub(crate) async fn upload(
+    client: &Client,
+    volume: &str,
+    node: Option<&str>,
+    archive: impl RequestBody,
+) -> Result<Import, ClientError> {
+    let list_copies = || client.get_as::<Vec<ConflictCopy>>("/shoal/v1/conflict-copies");
+    let before = list_copies().await;
+    let url = action_path(volume, "import", node);
+    let response = Client::json(client.transfer(Method::POST, &url, archive).await?).await?;
+    let warnings = response["warnings"].as_array().into_iter().flatten();
+    let mut notes = Vec::from_iter(warnings.map(|warning| format!("warning: {}", text(warning))));
+    // The import has succeeded even if this hint cannot be given.
+    if let (Ok(before), Ok(mut copies)) = (before, list_copies().await) {
+        copies.retain(|copy| copy.volume == volume && before.iter().all(|old| old.id != copy.id));
+        if let [copy] = &copies[..] {
+            notes.push(format!(
+                "the previous data is kept as {} on {}: to go back, run `shoal volume promote {}`",
+                copy.name,
+                copy.host,
+                short_id(&copy.id)
+            ));
+        } else {
+            // Its host may not have recorded the copy yet.
+            notes.push("any previous data is kept: see `shoal volume ls --conflicts`".to_owned());
+        }
     }
-    let (size, host) = (format_size(progress.bytes()), text(&response["host"]));
-    print_line(format!("imported {volume} on {host}: {size}"))
+    Ok(Import { host: text(&response["host"]).to_owned(), notes })
 }
 
 fn read_chunks(
@@ -204,7 +242,7 @@ fn read_chunks(
 }
 
 /// Maps the error of an import or a promotion to an exit code.
-pub(super) fn restore_failure(error: ClientError) -> Failure {
+pub(crate) fn restore_failure(error: ClientError) -> Failure {
     match error {
         ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message } => {
             Failure::not_converged(message)

@@ -14,22 +14,22 @@ const TERMINAL_INTERVAL: Duration = Duration::from_millis(200);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Progress {
+pub(crate) struct Progress {
     /// A description, and the expected number of bytes if it is known.
     phase: Arc<Mutex<(String, Option<u64>)>>,
     bytes: Arc<AtomicU64>,
 }
 
 impl Progress {
-    pub(super) fn phase(&self, description: String, total: Option<u64>) {
+    pub(crate) fn phase(&self, description: String, total: Option<u64>) {
         *self.phase.lock().unwrap_or_else(PoisonError::into_inner) = (description, total);
     }
 
-    pub(super) fn add(&self, bytes: usize) {
+    pub(crate) fn add(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
@@ -47,7 +47,7 @@ impl Progress {
     }
 
     /// Shows the progress until `work` has finished.
-    pub(super) async fn show_during<T>(&self, quiet: bool, work: impl Future<Output = T>) -> T {
+    pub(crate) async fn show_during<T>(&self, quiet: bool, work: impl Future<Output = T>) -> T {
         let spinner = (!quiet && io::stderr().is_terminal()).then(ProgressBar::new_spinner);
         let showing = async {
             loop {

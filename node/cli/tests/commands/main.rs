@@ -6,12 +6,17 @@
 mod harness;
 
 mod at_rest;
+mod backup_targets;
 mod cluster;
 mod demo;
+mod deploy;
+mod events;
 mod import;
 mod inputs;
+mod notify;
 mod pools;
 mod real_node;
+mod restore;
 mod roles;
 mod run;
 mod services;

@@ -79,7 +79,7 @@ impl RealNode {
         format!("unix://{}", self.path(name).display())
     }
 
-    fn command(&self, line: &str) -> Command {
+    pub(crate) fn command(&self, line: &str) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_shoal"));
         command.args(line.split_whitespace()).current_dir(self.dir.path()).env_clear();
         command

@@ -83,13 +83,13 @@ fn few_routes_are_open_to_tools_or_let_others_than_admins_post() {
     assert_eq!(
         paths(&|_, need| is_open(need)),
         "/_ping /version /info /services /services/{id} /tasks /tasks/{id} /nodes /nodes/{id} /networks /networks/{id} \
-         /metrics /shoal/v1/members /shoal/v1/members/{id} /shoal/v1/whoami"
+         /metrics /shoal/v1/members /shoal/v1/members/{id} /shoal/v1/whoami /shoal/v1/session"
     );
     let is_reserved =
         |need| matches!(need, Need::Role(Role::Deployer) | Need::ClusterRole(Role::Admin));
     assert_eq!(
         paths(&|is_get, need| !is_get && !is_reserved(need)),
-        "/shoal/v1/plan /shoal/v1/login"
+        "/shoal/v1/plan /shoal/v1/login /shoal/v1/session /shoal/v1/session /shoal/v1/session/link"
     );
 }
 

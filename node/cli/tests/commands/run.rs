@@ -102,15 +102,17 @@ impl Server {
 }
 
 pub(crate) async fn output(program: &str, args: &[&str]) -> Output {
-    let mut command = Command::new(program);
+    output_of(Command::new(program).args(args)).await
+}
+
+pub(crate) async fn output_of(command: &mut Command) -> Output {
     command
-        .args(args)
         .env_remove("DOCKER_HOST")
         .env_remove("SHOAL_HOST")
         .stdin(Stdio::null())
         .kill_on_drop(true);
     let done = tokio::time::timeout(TIMEOUT, command.output());
-    let output = done.await.unwrap_or_else(|_| panic!("{program} {args:?} hangs")).unwrap();
+    let output = done.await.unwrap_or_else(|_| panic!("{command:?} hangs")).unwrap();
     Output {
         code: output.status.code().unwrap_or(-1),
         out: String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -170,9 +170,9 @@ async fn logs_are_tagged_with_replica_and_host() {
     let partly = server.run(&["service", "logs", "web"]).await;
     assert_eq!(partly.code, 0);
     assert!(
-        partly.err.contains(&format!(
-            "web.2@{second} | error: the logs of this node's tasks are incomplete"
-        )),
+        partly
+            .err
+            .contains(&format!("web.2@{second} | error: the logs from {second} are incomplete")),
         "{partly:?}"
     );
 }

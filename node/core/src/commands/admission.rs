@@ -13,8 +13,9 @@ use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{ServiceSpec, labels, rebalance, scale};
 
 use crate::commands::autoscaled::{accept_count, check_autoscaling, keep_count};
+use crate::commands::backups::check_backup_labels;
 use crate::commands::durations::check_durations;
-use crate::commands::groups::accept_volumes;
+use crate::commands::groups::{accept_volumes, check_sizes};
 use crate::commands::lifecycle::check_lifecycle;
 use crate::commands::limits::{check_replicas, peak_replicas};
 use crate::commands::namespaces::enforce_service_policy;
@@ -38,7 +39,7 @@ use crate::view::View;
 
 /// The operation that would store a spec.
 #[derive(Clone, Copy)]
-pub(super) enum Operation<'a> {
+pub(crate) enum Operation<'a> {
     Create(ServiceId),
     Update(&'a Service),
     /// A rollback starts neither a predeploy job nor a canary. `is_abandoned`: the update has not passed those gates.
@@ -49,7 +50,7 @@ pub(super) enum Operation<'a> {
 }
 
 /// An accepted spec, with the choices that are stored beside it.
-pub(super) struct Admitted {
+pub(crate) struct Admitted {
     /// Has the replica count to store.
     pub parsed: ServiceSpec,
     pub chosen: EndpointAllocation,
@@ -61,6 +62,17 @@ pub(super) struct Admitted {
 /// Names the first rule that the spec breaks.
 pub(super) fn admit(
     view: &mut View,
+    operation: Operation,
+    spec: &Value,
+    wall: Wall,
+) -> Result<Admitted, CommandError> {
+    view.refresh_attached();
+    check(view, operation, spec, wall)
+}
+
+/// The rules of [`admit`], for a preview. The addresses and ports that it chooses must not be stored.
+pub(crate) fn check(
+    view: &View,
     operation: Operation,
     spec: &Value,
     wall: Wall,
@@ -111,7 +123,10 @@ pub(super) fn admit(
     let volumes = accept_volumes(view, id, &parsed, spec)?;
     if !matches!(operation, Operation::Rollback { .. }) {
         check_routes(view, old.map(|old| &old.submitted.labels), &parsed.submitted.labels)?;
+        shoal_model::spec::logs::check(&parsed.submitted)?;
         labels::refuse_ineffective(&parsed.submitted, old.map(|old| &*old.submitted))?;
+        check_sizes(view, old, &parsed, &volumes.replicated)?;
+        warnings.extend(check_backup_labels(view, old, &parsed, &volumes.replicated)?);
         if runs_predeploy(old, &parsed) {
             check_predeploy_volumes(view, old, &parsed, &volumes.replicated)?;
             check_derived(view, Derived::Predeploy, &job_spec(view, &parsed, spec), &parsed, wall)?;

@@ -15,7 +15,7 @@ use crate::view::View;
 
 /// Carries the autoscaling labels over to a spec that does not autoscale, if the current spec marks them to be kept. A
 /// deploy drops the mark along with the range. `--label-rm` drops only the range, and so ends autoscaling.
-pub(super) fn keep_range(spec: &mut Value, old: &ServiceSpec) {
+pub(crate) fn keep_range(spec: &mut Value, old: &ServiceSpec) {
     let is_marked = old.submitted.label(KEEP_LABEL) == Some("true");
     if !is_marked || ServiceSpec::parse(spec).is_ok_and(|new| new.scale.is_some()) {
         return;

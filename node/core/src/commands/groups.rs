@@ -8,6 +8,7 @@ use membership::id::ServiceId;
 use serde_json::Value;
 use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::volume_policy::{self, VolumePolicy};
+use shoal_model::spec::volume_size::{SIZE, VolumeSizes};
 use shoal_model::spec::{PARTITION_LABEL, Partition, ServiceSpec};
 
 use crate::commands::require_feature;
@@ -93,6 +94,30 @@ pub(super) fn accept_volumes(
         decide_partition(view, new, &volumes, &mut accepted);
     }
     Ok(accepted)
+}
+
+/// Checks the sizes of a spec whose mount sources `replicated` are replicated. A rollback is not checked: it may return to
+/// a smaller size, which leaves the images as they are.
+pub(super) fn check_sizes(
+    view: &View,
+    old: Option<&Service>,
+    parsed: &ServiceSpec,
+    replicated: &[String],
+) -> Result<(), CommandError> {
+    let sizes = VolumeSizes::parse(&parsed.submitted);
+    let before = old.map(|old| VolumeSizes::parse(&old.submitted));
+    if before.as_ref() == Some(&sizes) {
+        return Ok(());
+    }
+    let sizes = sizes?;
+    let Some(first) = sizes.0.keys().next() else { return Ok(()) };
+    if !sizes.0.keys().any(|source| replicated.contains(source)) {
+        return Err(invalid(format!(
+            "label {SIZE}: volume {first} is not replicated. Give it the label shoal.copies=1"
+        )));
+    }
+    sizes.refuse_shrinking(&before.and_then(Result::ok).unwrap_or_default())?;
+    require_feature(view, Feature::VolumeProtection, &format!("a volume with the label {SIZE}"))
 }
 
 fn services_with(

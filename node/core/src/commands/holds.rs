@@ -3,12 +3,15 @@
 //! A hold never stops a task. It is part of the service's record, so an update that is concurrent with the resume can bring
 //! it back.
 
+use std::collections::BTreeSet;
+
 use membership::id::{CellId, ServiceId};
 use membership::record::{Kind, Record};
 use membership::time::{Instant, Now, Wall};
 use shoal_model::io::command::{CommandError, Outcome, done, not_found};
 use shoal_model::settings::Settings;
 use shoal_model::slot::short_text;
+use shoal_model::spec::backup::BackupPolicy;
 
 use crate::commands::admission::{Operation, admit};
 use crate::commands::drafter::Drafter;
@@ -20,27 +23,100 @@ use crate::view::View;
 /// Adds holds to the services among the records of a backup. The records keep their stamps, which order them relative to
 /// their rollouts. No member of the new cluster has their old bodies.
 pub(super) fn hold_services(records: &mut [Record], wall: Wall) -> Result<(), CommandError> {
-    let now = Now { at: Instant::default(), wall };
-    let mut view = View::new(None, CellId(0), records.to_vec(), &Settings::lan(), now);
+    let mut view = view_of(records, wall);
     for record in records.iter_mut().filter(|record| record.key.kind == Kind::Service) {
         let Some(service) = view.services().snapshot(ServiceId(record.key.id)) else { continue };
-        let hold =
-            match admit(&mut view, Operation::Update(&service), &service.api_spec.parse(), wall) {
-                Ok(_) => hold_for_data(&service),
-                Err(error) => Some(Hold::Refused(short_text(&error.message))),
-            };
-        if hold.is_some() {
+        let hold = hold_for_spec(&mut view, &service, wall).or_else(|| hold_for_data(&service));
+        if hold.is_some() && !service.body.hold.as_ref().is_some_and(Hold::is_restore) {
             record.body = json_body(&ServiceBody { hold, ..service.body.clone() })?;
         }
     }
     Ok(())
 }
 
-fn hold_for_data(service: &Service) -> Option<Hold> {
-    let spec = service.spec.as_ref().ok()?;
+/// The steps of a restore from a backup target that follow the restore of the records.
+#[derive(Clone, Debug, Default)]
+pub struct RestorePlan {
+    /// No later backup is used.
+    pub until: Wall,
+    /// The volumes that have a recent backup.
+    pub volumes: BTreeSet<String>,
+    /// Whether all services stay held afterwards.
+    pub keeps_holds: bool,
+}
+
+/// Holds every service among the records of a backup until the volumes are imported, and decides which stay held then.
+///
+/// # Errors
+/// A service's record becomes too large.
+pub fn hold_for_restore(
+    records: &mut [Record],
+    plan: &RestorePlan,
+    wall: Wall,
+) -> Result<(), CommandError> {
+    let mut view = view_of(records, wall);
+    // The old backups of a volume stay on the target after its services have opted out.
+    let covered = view.services().iter().filter(|service| backs_up_volumes(service));
+    let covered: BTreeSet<String> = covered
+        .flat_map(|service| service.groups.values())
+        .flat_map(|group| group.volumes.clone())
+        .collect();
+    let saved = &covered & &plan.volumes;
+    let lacks_data =
+        view.services().iter().any(|service| !volumes_without_backup(service, &saved).is_empty());
+    for record in records.iter_mut().filter(|record| record.key.kind == Kind::Service) {
+        let Some(service) = view.services().snapshot(ServiceId(record.key.id)) else { continue };
+        let empty = volumes_without_backup(&service, &saved);
+        let next = if let Some(refused) = hold_for_spec(&mut view, &service, wall) {
+            Some(refused)
+        } else if !empty.is_empty() {
+            Some(Hold::EmptyVolumes(empty))
+        } else if lacks_data && service.schedule().is_some() {
+            // It may work on another service's data over the network.
+            Some(Hold::Schedule)
+        } else if service.job.as_ref().is_some_and(|job| !job.due.is_empty()) {
+            Some(Hold::UnfinishedJob)
+        } else if plan.keeps_holds {
+            Some(Hold::Requested)
+        } else {
+            service.body.hold.clone().filter(|hold| !hold.is_restore())
+        };
+        let hold = Some(Hold::Restore { until: plan.until, next: next.map(Box::new) });
+        record.body = json_body(&ServiceBody { hold, ..service.body.clone() })?;
+    }
+    Ok(())
+}
+
+pub(super) fn view_of(records: &[Record], wall: Wall) -> View {
+    let now = Now { at: Instant::default(), wall };
+    View::new(None, CellId(0), records.to_vec(), &Settings::lan(), now)
+}
+
+fn hold_for_spec(view: &mut View, service: &Service, wall: Wall) -> Option<Hold> {
+    let error = admit(view, Operation::Update(service), &service.api_spec.parse(), wall).err()?;
+    Some(Hold::Refused(short_text(&error.message)))
+}
+
+fn local_volumes(service: &Service) -> Vec<String> {
+    let Ok(spec) = &service.spec else { return Vec::new() };
     let plain = spec.plain_volumes();
-    let mut empty: Vec<String> =
-        spec.persistent_volumes().filter(|name| plain.contains(&name.as_str())).cloned().collect();
+    spec.persistent_volumes().filter(|name| plain.contains(&name.as_str())).cloned().collect()
+}
+
+fn backs_up_volumes(service: &Service) -> bool {
+    BackupPolicy::parse(&service.submitted).is_ok_and(|policy| {
+        !policy.skips_volumes && policy.targets.is_none_or(|targets| !targets.is_empty())
+    })
+}
+
+fn volumes_without_backup(service: &Service, saved: &BTreeSet<String>) -> Vec<String> {
+    let mut names = local_volumes(service);
+    names.extend(service.groups.keys().filter(|name| !saved.contains(*name)).cloned());
+    names
+}
+
+fn hold_for_data(service: &Service) -> Option<Hold> {
+    let mut empty = local_volumes(service);
     // A task waits for a replicated volume only if a writer was recorded before the backup.
     for (name, group) in service.groups.iter() {
         if group.terms.iter().all(|term| term.volume != *name) {
@@ -68,9 +144,11 @@ impl Drafter<'_> {
             return Err(not_found(format!("service {id} not found")));
         };
         let mut body = service.body.clone();
-        if body.hold.take().is_none() {
-            return Ok((Vec::new(), done()));
-        }
+        body.hold = match body.hold {
+            None => return Ok((Vec::new(), done())),
+            Some(Hold::Restore { next, .. }) => next.map(|next| *next),
+            Some(_) => None,
+        };
         if let Some(since) = body.job.as_mut().and_then(|job| job.scheduled_since_ms.as_mut()) {
             *since = self.peers.schedule_time(self.env, now).0;
         }

@@ -1,16 +1,17 @@
 //! Operator commands. Each is validated against this node's view, turned into records, and acknowledged once they are
 //! durable.
 
-mod admission;
+pub(crate) mod admission;
 mod assets;
-mod autoscaled;
+pub(crate) mod autoscaled;
+pub(crate) mod backups;
 pub(crate) mod cluster;
 mod conflict_copies;
 mod documents;
 pub(crate) mod drafter;
 mod durations;
 mod groups;
-mod holds;
+pub(crate) mod holds;
 pub(crate) mod join_policy;
 pub(crate) mod leave;
 mod lifecycle;
@@ -18,13 +19,15 @@ pub(crate) mod limits;
 mod maintenance;
 pub(crate) mod namespaces;
 mod networks;
+mod notifications;
 mod pools;
-mod predeploy;
+pub(crate) mod predeploy;
 mod ranges;
 mod reinstalled;
-mod releases;
+pub(crate) mod releases;
 mod rerun;
 pub(crate) mod restore;
+pub(crate) mod restore_progress;
 mod routes;
 mod services;
 mod sharing;
@@ -49,6 +52,7 @@ use shoal_model::slot::SlotId;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
 
+use crate::backups::BackupScheduler;
 use crate::certificates::CertificateState;
 use crate::commands::drafter::Drafter;
 use crate::commands::networks::attach_here;
@@ -107,6 +111,7 @@ pub(crate) struct Executor<'a> {
     pub networking: &'a mut Networking,
     pub volumes: &'a mut Volumes,
     pub provisioning: &'a mut ProvisionerState,
+    pub backups: &'a mut BackupScheduler,
     pub commands: &'a mut CommandState,
 }
 
@@ -257,6 +262,12 @@ impl Executor<'_> {
             Command::ProvisionerResult(called) => {
                 self.provisioning.on_hook_result(self.env, self.peers, self.store, called, now)
             }
+            Command::Notification(change) => self.drafter().change_notifications(change, now),
+            Command::BackupTarget(change) => self.drafter().change_backup_target(change, now),
+            Command::BackupResult { id, result } => {
+                self.backups.on_result(id, result, now.at);
+                Ok((Vec::new(), done()))
+            }
             Command::Access(change) => self.drafter().change_access(change, now),
             Command::Document { change, .. } => self.drafter().change_document(*change, now),
             Command::RestartSlot { slot } => self.restart_slot(slot, now),
@@ -335,6 +346,9 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         | Command::AttachStandalone { .. }
         | Command::Certificate(_)
         | Command::ProvisionerResult(_)
+        | Command::Notification(_)
+        | Command::BackupTarget(_)
+        | Command::BackupResult { .. }
         | Command::ConflictCopy(_)
         | Command::ChangeToken { .. }
         | Command::RevokeNode { .. }

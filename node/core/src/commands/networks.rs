@@ -198,7 +198,7 @@ pub(crate) fn attach_here(
 /// Checks that a spec's networks and ports are available, and allocates the addresses and ports that it leaves
 /// unspecified.
 pub(crate) fn allocate_endpoint(
-    view: &mut View,
+    view: &View,
     id: ServiceId,
     spec: &mut ServiceSpec,
     before: &EndpointAllocation,
@@ -210,7 +210,6 @@ pub(crate) fn allocate_endpoint(
         let feature = format!("a service on more than {LEGACY_MAX_NETWORKS} networks");
         require_feature(view, Feature::ManyNetworks, &feature)?;
     }
-    view.refresh_attached();
     let mut addresses = BTreeMap::new();
     let local = view.networks().engine_local();
     for attachment in spec.networks.iter().filter(|one| !local.contains_key(&one.network)) {

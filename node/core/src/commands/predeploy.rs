@@ -20,7 +20,7 @@ use crate::desired::services::Service;
 use crate::view::View;
 
 /// Whether storing `spec` starts an execution of its predeploy job.
-pub(super) fn runs_predeploy(old: Option<&Service>, spec: &ServiceSpec) -> bool {
+pub(crate) fn runs_predeploy(old: Option<&Service>, spec: &ServiceSpec) -> bool {
     let has_same_work = |old: &ServiceSpec| {
         old.template == spec.template
             && old.predeploy() == spec.predeploy()

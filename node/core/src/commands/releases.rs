@@ -137,7 +137,7 @@ pub(super) fn set_stable(view: &View, service: &Service, body: &mut ServiceBody)
 }
 
 /// Whether an update that changes nothing else runs the predeploy job again.
-pub(super) fn has_failed_predeploy(service: &Service) -> bool {
+pub(crate) fn has_failed_predeploy(service: &Service) -> bool {
     matches!(service.predeploy, Some(PredeployState::Failed(_)))
 }
 
@@ -163,7 +163,7 @@ pub(super) fn next_execution(last: Option<&PredeployJob>, wall: Wall) -> JobBody
 ///
 /// # Errors
 /// There is no version to return to.
-pub(super) fn rolled_back(
+pub(crate) fn rolled_back(
     view: &View,
     service: &Service,
     wall: Wall,
@@ -214,7 +214,7 @@ pub(super) fn continued_rollout(view: &View, service: &Service, wall: Wall) -> O
 
 /// # Errors
 /// The service is derived from another, and so has no records to change.
-pub(super) fn require_original(view: &View, service: &Service) -> Result<(), CommandError> {
+pub(crate) fn require_original(view: &View, service: &Service) -> Result<(), CommandError> {
     let origin = service.origin.and_then(|(id, _)| view.services().get(id));
     origin.map_or(Ok(()), |origin| {
         Err(invalid(format!(
@@ -225,29 +225,39 @@ pub(super) fn require_original(view: &View, service: &Service) -> Result<(), Com
     })
 }
 
+/// Returns the rollout of a service whose canary may be promoted.
+pub(crate) fn check_promotion<'s>(
+    view: &View,
+    service: &'s Service,
+    force: bool,
+) -> Result<&'s Rollout, CommandError> {
+    let name = service.name();
+    if view.closed_gate(service) == Some(Derived::Predeploy) {
+        return Err(conflict(format!(
+            "service {name} cannot be promoted before {} has succeeded",
+            Derived::Predeploy.name(name)
+        )));
+    }
+    let Some((rollout, (ready, desired))) =
+        service.rollout.as_ref().zip(view.canary_replicas(service))
+    else {
+        return Err(conflict(format!("service {name} has no canary to promote")));
+    };
+    if ready < desired && !force && !rollout.is_promoted {
+        return Err(conflict(format!(
+            "only {ready} of {desired} canary replicas are ready: see `shoal service ps {}`, or promote with --force",
+            Derived::Canary.name(name)
+        )));
+    }
+    Ok(rollout)
+}
+
 impl Drafter<'_> {
     /// Lets a canary's template replace the replicas. Unless `force` is set, all canary replicas must be ready.
     pub(super) fn promote(&mut self, service: &Service, force: bool, now: Now) -> Outcome {
-        let (view, name) = (&self.env.view, service.name());
-        if view.closed_gate(service) == Some(Derived::Predeploy) {
-            return Err(conflict(format!(
-                "service {name} cannot be promoted before {} has succeeded",
-                Derived::Predeploy.name(name)
-            )));
-        }
-        let Some((rollout, (ready, desired))) =
-            service.rollout.as_ref().zip(view.canary_replicas(service))
-        else {
-            return Err(conflict(format!("service {name} has no canary to promote")));
-        };
+        let rollout = check_promotion(&self.env.view, service, force)?;
         if rollout.is_promoted {
             return Ok((Vec::new(), done()));
-        }
-        if ready < desired && !force {
-            return Err(conflict(format!(
-                "only {ready} of {desired} canary replicas are ready: see `shoal service ps {}`, or promote with --force",
-                Derived::Canary.name(name)
-            )));
         }
         let running =
             if rollout.is_running() { rollout.clone() } else { rollout.resumed(now.wall) };

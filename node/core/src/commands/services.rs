@@ -112,7 +112,13 @@ impl Drafter<'_> {
                 body.previous_registry_auth.clone_from(&current.registry_auth);
                 releases::set_stable(&self.env.view, service, &mut body);
                 let wall = self.job_time(&parsed, now, now.wall);
-                body.job = next_execution(service, &parsed, is_forced(service, &parsed), wall);
+                body.job = next_execution(
+                    &self.env.view,
+                    service,
+                    &parsed,
+                    is_forced(service, &parsed),
+                    wall,
+                );
             }
             if changed || retries {
                 body.gates =
@@ -186,7 +192,13 @@ impl Drafter<'_> {
         let operation = Operation::Rollback { service, is_abandoned: body.previous.is_none() };
         let Admitted { parsed, chosen, partition, warnings } =
             admit(&mut self.env.view, operation, &body.spec.parse(), now.wall)?;
-        let job = next_execution(service, &parsed, false, self.job_time(&parsed, now, now.wall));
+        let job = next_execution(
+            &self.env.view,
+            service,
+            &parsed,
+            false,
+            self.job_time(&parsed, now, now.wall),
+        );
         let body = ServiceBody { chosen, job, partition, ..body };
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);

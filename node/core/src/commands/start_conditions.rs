@@ -47,6 +47,7 @@ pub(super) fn first_execution(spec: &ServiceSpec, wall: Wall) -> Option<JobBody>
         executed_ms: wall.0,
         scheduled_since_ms: spec.schedule.as_ref().map(|_| wall.0),
         is_idle: spec.schedule.is_some(),
+        succeeded_ms: None,
     })
 }
 
@@ -64,13 +65,15 @@ pub(super) fn is_forced(service: &Service, spec: &ServiceSpec) -> bool {
 
 /// Returns a job's execution after a change to its spec. As in Swarm, every change reruns a job without a schedule.
 pub(super) fn next_execution(
+    view: &View,
     service: &Service,
     spec: &ServiceSpec,
     is_forced: bool,
     wall: Wall,
 ) -> Option<JobBody> {
     let iteration = service.job.as_ref().map_or(0, |job| job.iteration).saturating_add(1);
-    let mut next = JobBody { iteration, ..first_execution(spec, wall)? };
+    let succeeded_ms = view.last_success(service).map(|at| at.0);
+    let mut next = JobBody { iteration, succeeded_ms, ..first_execution(spec, wall)? };
     next.is_idle &= !is_forced;
     let scheduled = service.spec.as_ref().ok().zip(service.schedule());
     let Some((old, state)) = scheduled.filter(|_| spec.schedule.is_some()) else {

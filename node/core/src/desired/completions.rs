@@ -94,7 +94,7 @@ impl SlotSet {
         self.nodes.iter().copied()
     }
 
-    fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.numbers.is_empty() && self.nodes.is_empty()
     }
 

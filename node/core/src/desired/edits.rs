@@ -20,6 +20,13 @@ pub(crate) fn set_availability(node: &mut Value, availability: impl serde::Seria
     node["Availability"] = json!(availability);
 }
 
+/// The edit of `docker service update --force`. `current` is the spec's own counter.
+pub(crate) fn force_update(spec: &mut Value, current: u64) {
+    if let Some(template) = spec.get_mut("TaskTemplate").and_then(Value::as_object_mut) {
+        template.insert("ForceUpdate".to_owned(), current.wrapping_add(1).into());
+    }
+}
+
 pub(crate) fn copy_template(to: &mut Value, from: &Value) {
     to["TaskTemplate"] = from["TaskTemplate"].clone();
 }

@@ -37,6 +37,8 @@ pub(crate) struct ReplicationGroup {
     /// The strictest partition policy of the services.
     pub partition: Partition,
     pub policy: VolumePolicy,
+    /// The largest size in bytes that a service asks for each volume.
+    pub sizes: BTreeMap<String, u64>,
 }
 
 impl ReplicationGroup {
@@ -200,7 +202,13 @@ fn form_groups(
             let slot_id = SlotId { service: user.service.id, slot: Slot::Index(*index) };
             Some((user.rank(*index)?, slot_id))
         });
+        let sizes = volumes.iter().filter_map(|name| {
+            let asked =
+                mounts.iter().filter_map(|(user, index, _)| user.follows.size_of(name, *index));
+            Some(((*name).clone(), asked.max()?))
+        });
         let group = Arc::new(ReplicationGroup {
+            sizes: sizes.collect(),
             owner: candidates.min().map(|(_, slot_id)| slot_id),
             services: users().map(|user| user.service.id).collect(),
             is_shared: mounts.len() > 1,

@@ -20,6 +20,8 @@ pub(crate) struct Job {
     pub iteration: u64,
     /// When the iteration was requested.
     pub executed: Wall,
+    /// When the latest successful iteration before this one ended.
+    pub earlier_success: Option<Wall>,
     pub ended: FinishedSlots,
     /// The numbered slots that should run now.
     pub due: Arc<BTreeSet<u32>>,
@@ -73,6 +75,7 @@ impl Job {
             due: Arc::new(open.take(limit).collect()),
             iteration: body.iteration,
             executed: Wall(body.executed_ms),
+            earlier_success: body.succeeded_ms.map(Wall),
             ended,
             is_idle: body.is_idle,
             schedule,

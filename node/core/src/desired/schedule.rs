@@ -32,6 +32,9 @@ pub struct TickRecord {
     pub handled_ms: u64,
     /// When the schedule that this record follows was set.
     pub since_ms: u64,
+    /// When the latest successful execution before this tick ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub succeeded_ms: Option<u64>,
 }
 
 impl TickRecord {
@@ -79,7 +82,8 @@ impl ScheduleState {
         }
         let TickRecord { iteration, executed_ms, .. } = ticks;
         let is_later = (iteration, executed_ms) > (job.iteration, job.executed_ms);
-        let of_tick = JobBody { iteration, executed_ms, is_idle: false, ..job };
+        let succeeded_ms = ticks.succeeded_ms.or(job.succeeded_ms);
+        let of_tick = JobBody { iteration, executed_ms, is_idle: false, succeeded_ms, ..job };
         Some(Self {
             schedule: Arc::clone(schedule),
             ticks,
@@ -158,6 +162,7 @@ mod tests {
             executed_ms: created_ms,
             scheduled_since_ms: Some(created_ms),
             is_idle: true,
+            succeeded_ms: None,
         };
         let record = ticks.map(|ticks| Record {
             key: TickRecord::key(ServiceId(1)),

@@ -4,6 +4,7 @@ use std::fmt;
 
 use membership::clock::Stamp;
 use membership::record::AUTOMATIC;
+use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_model::slot::SlotGaps;
@@ -63,6 +64,18 @@ pub(crate) enum Hold {
     EmptyVolumes(Vec<String>),
     Schedule,
     UnfinishedJob,
+    /// A restore is importing the volumes as of `until`. When it resumes the service, `next` takes the place of this hold.
+    Restore {
+        until: Wall,
+        next: Option<Box<Hold>>,
+    },
+    Requested,
+}
+
+impl Hold {
+    pub(crate) fn is_restore(&self) -> bool {
+        matches!(self, Self::Restore { .. })
+    }
 }
 
 impl fmt::Display for Hold {
@@ -72,6 +85,12 @@ impl fmt::Display for Hold {
             Self::EmptyVolumes(names) => {
                 write!(f, "volume {} may be empty. Import its data", names.join(", "))
             }
+            Self::Restore { .. } => f.write_str(
+                "the volumes are being restored. If `shoal restore` was interrupted, run it again",
+            ),
+            Self::Requested => f.write_str(
+                "the restore was run with --hold. Check that the service is safe to start",
+            ),
             Self::Schedule => {
                 f.write_str("its schedule is suspended. Restore the data that it works on")
             }
@@ -140,6 +159,9 @@ pub(crate) struct JobBody {
     /// This iteration runs nothing, because the job is waiting for a tick.
     #[serde(rename = "idle", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_idle: bool,
+    /// When the latest successful iteration before this one ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub succeeded_ms: Option<u64>,
 }
 
 /// Removes the registry credentials from a stored body, so that it can be shown.
@@ -231,8 +253,9 @@ mod tests {
             Hold::EmptyVolumes(vec!["v".into()]),
             Hold::Schedule,
             Hold::UnfinishedJob,
+            Hold::Restore { until: Wall(1), next: Some(Hold::Requested.into()) },
         ];
-        let stored = r#"[{"refused":"r"},{"empty_volumes":["v"]},"schedule","unfinished_job"]"#;
+        let stored = r#"[{"refused":"r"},{"empty_volumes":["v"]},"schedule","unfinished_job",{"restore":{"until":1,"next":"requested"}}]"#;
         assert_eq!(serde_json::to_string(&holds).unwrap(), stored);
     }
 

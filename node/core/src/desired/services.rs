@@ -170,6 +170,9 @@ impl Service {
     /// Tells an operator why a restore holds the service back, if it does.
     pub(crate) fn describe_hold(&self) -> Option<String> {
         let hold = self.body.hold.as_ref()?;
+        if hold.is_restore() {
+            return Some(format!("held: {hold}"));
+        }
         Some(format!(
             "held after a restore: {hold}, then run `shoal service resume {}`",
             self.name()
@@ -373,7 +376,7 @@ impl Services {
         let rollout = registers.get(&Key { kind: Kind::Rollout, id: id.0 });
         if let Some(service) = read_service(id, record, body, scale, rollout) {
             let service = service.with_volumes(registers).with_completions(registers);
-            let mut service = service.with_namespace(&self.namespaces).with_pools(self.has_pools);
+            let mut service = self.confine(service);
             if let (Some(it), Ok(spec)) = (self.autoscalers.get(service.name()), &mut service.spec)
             {
                 it.apply(spec);
@@ -407,10 +410,15 @@ impl Services {
         for service in all {
             names.insert(service.name().to_owned());
             changed.insert(service.id);
-            let service = service.with_namespace(&self.namespaces).with_pools(self.has_pools);
+            let service = self.confine(service);
             self.insert(if service.job.is_some() { service.with_declared() } else { service });
         }
         names.iter().for_each(|name| self.resolve_name(name, changed));
+    }
+
+    /// Adds the constraints that follow from the cluster's namespaces and pools.
+    pub(crate) fn confine(&self, service: Service) -> Service {
+        service.with_namespace(&self.namespaces).with_pools(self.has_pools)
     }
 
     fn insert(&mut self, service: Service) {

@@ -10,7 +10,7 @@ use membership::clock::Stamp;
 use membership::id::NodeId;
 use membership::record::{AUTOMATIC, Digest, Key, Kind, Record};
 use membership::registers::Registers;
-use membership::time::Wall;
+use membership::time::{Millis, Wall};
 use serde::{Deserialize, Serialize};
 use shoal_model::io::volumes::{History, Origin};
 
@@ -47,6 +47,17 @@ pub struct WriterTerm {
     /// An operator has removed the volume, with all its copies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
+    /// Set if the term began with a failover, in a cluster with a notification target.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss: Option<FailoverLoss>,
+}
+
+/// The writes that a failover has left on the previous writer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FailoverLoss {
+    pub writer: NodeId,
+    /// `None` if the age of the copy was unknown.
+    pub at_most: Option<Millis>,
 }
 
 /// A gap in a volume's history: the writes of a term after round `after` did not reach later writers.
@@ -87,6 +98,7 @@ impl WriterTerm {
             joined: before.map(|term| term.joined.clone()).unwrap_or_default(),
             missing: false,
             removed: false,
+            loss: None,
         };
         term.gaps.remove(&epoch);
         term.copies.remove(&writer);
@@ -251,7 +263,12 @@ impl WriterTerms {
     }
 
     pub(crate) fn by_id(&self, id: u128) -> Option<&WriterTerm> {
-        self.effective.get(&id).filter(|term| !term.removed)
+        self.latest(id).filter(|term| !term.removed)
+    }
+
+    /// The latest term, even if the volume has been removed since.
+    pub(crate) fn latest(&self, id: u128) -> Option<&WriterTerm> {
+        self.effective.get(&id)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &WriterTerm> {
@@ -309,6 +326,7 @@ mod tests {
             joined: [("logs".to_owned(), 7)].into(),
             missing: false,
             removed: false,
+            loss: None,
         };
         let stored = term.stored();
         assert_eq!(serde_json::from_slice::<WriterTerm>(&stored).unwrap(), term);

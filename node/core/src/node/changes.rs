@@ -14,6 +14,7 @@ use shoal_model::spec::files::AssetKind;
 use crate::desired::assets::users;
 use crate::desired::services::Service;
 use crate::node::Node;
+use crate::node::events::Baseline;
 use crate::records::queue::{Batch, Unconfirmed, Write};
 use crate::slots::jobs::has_restricted_completions;
 use crate::view::members::NodeSettings;
@@ -69,6 +70,7 @@ impl Node {
     fn merge_batch(&mut self, batch: Batch, now: Now) {
         let mut changed = Vec::new();
         let mut conflicts = Vec::new();
+        let baseline = Baseline::take(&self.env, &batch);
         let revives = batch.records.iter().any(|record| self.revives(record));
         for record in &batch.records {
             let merge = self.env.view.merge(record.clone());
@@ -86,6 +88,7 @@ impl Node {
             }
         }
         self.records_changed(&changed, now);
+        baseline.record_changes(&mut self.env, &batch.origin, now.wall);
         if revives {
             // This node has dropped the other nodes' facts about it.
             self.restart_initial_sync(now);
@@ -174,7 +177,11 @@ impl Node {
                 // Handled after the services, which may have changed in the same batch.
                 Kind::Completions => completions.push(key),
                 Kind::Network => self.network_changed(key),
-                Kind::Cluster => self.tasks.retention_changed(&self.env),
+                Kind::Cluster => {
+                    self.tasks.retention_changed(&self.env);
+                    self.backups.note_change(now.at);
+                }
+                Kind::Hosts if key.id != 0 => self.backups.note_change(now.at),
                 Kind::Hosts => self.provisioning.hosts_changed(&mut self.env),
                 Kind::Entry => has_entries = true,
                 Kind::Volume => self.volumes_changed(),

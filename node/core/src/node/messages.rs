@@ -5,6 +5,7 @@ use membership::message::Message;
 use membership::time::Now;
 
 use crate::node::Node;
+use crate::records::voters::send_voters;
 
 impl Node {
     /// Handles a peer message. Returns whether it may need work beyond the immediate reply.
@@ -48,6 +49,11 @@ impl Node {
                 self.env.send(from, Message::Lent { seq, volumes });
             }
             Message::Restarting => self.volumes.on_member_restarting(&self.env, from, now.at),
+            Message::ListVoters => send_voters(&mut self.env, from),
+            Message::Voters(voters) => {
+                self.store.on_voters(from, voters);
+                self.store.ensure_admitted(&mut self.env, &self.peers, now);
+            }
             Message::Leaving => self.commands.member_finished(from),
             other => return self.peers.on_message(&mut self.env, from, other, now),
         }

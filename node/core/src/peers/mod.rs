@@ -375,6 +375,8 @@ impl Peers {
             | Message::HostLoad(_)
             | Message::Leaving
             | Message::Restarting
+            | Message::ListVoters
+            | Message::Voters(_)
             | Message::Extend { .. }
             | Message::Borrow { .. }
             | Message::Lent { .. } => return false,

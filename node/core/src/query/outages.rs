@@ -1,10 +1,11 @@
 //! Outages: hosts that are down, and services that are not running as specified.
 
 use membership::feature::Feature;
+use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use membership::time::{Millis, Wall};
 use shoal_model::io::answers::{DesiredState, TaskInfo};
-use shoal_model::slot::{Phase, Slot, SlotId, TaskState};
+use shoal_model::slot::{Phase, Slot, SlotId, TaskState, TaskStatus};
 use shoal_model::spec::ServiceSpec;
 
 use crate::desired::services::Service;
@@ -32,6 +33,8 @@ pub enum OutageKind {
     ServiceDegraded,
     /// A replicated volume has no standby copy that could take over, or no other host could get a service's image.
     Unprotected,
+    /// A backup has failed or was missed, or its target is paused.
+    Backup,
     UpdatePaused,
     /// A disk problem. Only the affected host detects this.
     Disk,
@@ -46,6 +49,7 @@ impl OutageKind {
             Self::Host => "host",
             Self::ServiceDegraded => "service-degraded",
             Self::Unprotected => "unprotected",
+            Self::Backup => "backup",
             Self::UpdatePaused => "update-paused",
             Self::Disk => "disk",
         }
@@ -65,6 +69,14 @@ impl Node {
     /// The outages that follow from this node's view, most urgent first.
     pub fn outages(&self, now: Wall) -> Vec<Outage> {
         let mut outages = self.host_outages(now);
+        outages.extend(self.service_outages(now));
+        outages.extend(self.backup_outages(now));
+        outages.sort();
+        outages
+    }
+
+    pub(super) fn service_outages(&self, now: Wall) -> Vec<Outage> {
+        let mut outages = Vec::new();
         for service in self.env.view.services().iter() {
             let Some(spec) = service.active() else { continue };
             let name = service.name();
@@ -82,7 +94,6 @@ impl Node {
                 text: format!("service {name}: {text}"),
             }));
         }
-        outages.sort();
         outages
     }
 
@@ -100,7 +111,15 @@ impl Node {
                 MemberState::Alive | MemberState::Draining => return None,
             };
             let age = duration(now.since(member.since));
-            let text = format!("host {}: {state} for {age}: {}", member.name, member.reason);
+            let mut text = format!("host {}: {state} for {age}: {}", member.name, member.reason);
+            // The minority side of a partition must not remove the others, so it gets a more cautious warning.
+            if member.state == MemberState::Down && self.env.view.members().has_majority() {
+                let host = self.env.view.node_reference(member.id);
+                text += &format!(". If it is gone for good, run `shoal node rm {host}`");
+                if self.env.view.writer_terms().iter().any(|term| term.writer == member.id) {
+                    text += ", which gives up the volume data that only it has";
+                }
+            }
             Some(Outage { kind: OutageKind::Host, subject: member.name, text })
         };
         self.members().into_iter().filter_map(outage).collect()
@@ -127,7 +146,13 @@ impl Node {
         let (running, ended, desired) = self.count(service);
         let abandoned = self.abandoned_slots(service, spec);
         let expected = desired.saturating_sub(ended.saturating_sub(abandoned));
-        let failures = self.tasks.repeated_failures(&self.env.view, service.id, spec, now);
+        // While all replicas run, earlier rejections and failures on lost hosts do not predict another crash.
+        let may_recur = |host: Option<NodeId>, task: &TaskStatus| {
+            let is_up = host.is_none_or(|id| self.env.view.members().holds_claims(id));
+            running < expected || is_up && task.state != TaskState::Rejected
+        };
+        let failures =
+            self.tasks.repeated_failures_among(&self.env.view, service.id, spec, now, may_recur);
         if running >= expected && failures.is_none() || expected == 0 {
             return None;
         }
@@ -137,11 +162,17 @@ impl Node {
         };
         let waiting = || tasks.iter().filter(is_waiting);
         let blocked = waiting().find(|task| task.status.error.is_some());
-        let failed = tasks.iter().filter(|task| has_failed(task.state()));
+        let failed = tasks
+            .iter()
+            .filter(|task| has_failed(task.state()) && may_recur(task.node, &task.status));
         let failed = failed.max_by_key(|task| task.status.since);
         let failed = if failures.is_some() || abandoned > 0 { failed } else { None };
-        let slowest = waiting().min_by_key(|task| task.status.since);
-        let is_slow = slowest.is_some_and(|task| now.since(task.status.since) > STARTUP_GRACE);
+        // A slot gets no new grace period by losing its host.
+        let since = |task: &TaskInfo| {
+            if task.node.is_some() { task.status.since } else { service.updated() }
+        };
+        let slowest = waiting().min_by_key(|task| since(task));
+        let is_slow = slowest.is_some_and(|task| now.since(since(task)) > STARTUP_GRACE);
         if running > 0 && blocked.is_none() && failed.is_none() && !is_slow {
             return None;
         }
@@ -157,7 +188,7 @@ impl Node {
     }
 
     /// Counts the slots whose last task failed and whose restart policy allows no other.
-    fn abandoned_slots(&self, service: &Service, spec: &ServiceSpec) -> u64 {
+    pub(super) fn abandoned_slots(&self, service: &Service, spec: &ServiceSpec) -> u64 {
         let is_abandoned = |slot: &Slot| {
             let claims = self.env.view.claims().on(SlotId { service: service.id, slot: *slot });
             let mut live =
@@ -199,15 +230,29 @@ impl Node {
         Some((OutageKind::ServiceDegraded, format!("{count} of the job's tasks failed{cause}")))
     }
 
-    /// A job that waits for another service, or whose execution has lasted beyond the next tick.
+    /// A job that waits for another service, keeps failing, or has lasted beyond the next tick.
     fn delayed_job(&self, service: &Service) -> Option<(OutageKind, String)> {
         if !self.env.view.is_executing(service) {
             return None;
         }
         let waits =
             unmet_dependency(&self.env.view, service).filter(|_| self.count(service).0 == 0);
-        let text = waits.or_else(|| service.schedule()?.describe_skip())?;
-        Some((OutageKind::ServiceDegraded, text))
+        let text = waits.or_else(|| service.schedule()?.describe_skip());
+        Some((OutageKind::ServiceDegraded, text.or_else(|| self.describe_retries(service))?))
+    }
+
+    /// A scheduled job that keeps failing. Tasks of the previous execution count, because a tick replaces a failing one.
+    fn describe_retries(&self, service: &Service) -> Option<String> {
+        let iteration = service.schedule()?.execution.iteration;
+        let mut tasks = self.tasks_of(service.id).distinct;
+        tasks.retain(|task| {
+            (has_failed(task.state()) || task.state() == TaskState::Complete)
+                && task.iteration >= iteration.checked_sub(1)
+        });
+        tasks.sort_by_key(|task| task.status.since);
+        let [.., before, last] = tasks.as_slice() else { return None };
+        (has_failed(before.state()) && has_failed(last.state()))
+            .then(|| format!("the job keeps failing{}", self.cause(last)))
     }
 
     fn cause(&self, task: &TaskInfo) -> String {

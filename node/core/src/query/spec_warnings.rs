@@ -1,9 +1,10 @@
 //! Warnings about stored specs. `docker stack deploy` does not print them when it creates a service, so `shoal status` lists them for
 //! as long as they apply.
 
-use membership::time::Wall;
+use membership::time::{Millis, Wall};
 use shoal_model::spec::deployment::Deployment;
 use shoal_model::spec::lifecycle::Lifecycle;
+use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::spec::volumes::{COPIES, is_writable};
 use shoal_model::spec::{ServiceSpec, labels, rebalance, scale, schedule, start_order};
 
@@ -20,6 +21,9 @@ use crate::node::Node;
 use crate::slots::gates::describe_gate;
 use crate::tasks::refresh::STALE_FILES;
 use crate::view::View;
+
+/// How long a new stack is suspected of being a renamed one. It may be unrelated, so the warning has to end.
+const RENAME_WARNING_PERIOD: Millis = Millis::from_secs(24 * 3_600);
 
 impl Node {
     pub fn spec_warnings(&self, wall: Wall) -> Vec<String> {
@@ -52,6 +56,7 @@ impl Node {
         warnings.extend(limit_warnings(&self.env.view));
         warnings.extend(confinement::warnings(&self.env.view));
         warnings.extend(self.drain_turn_warnings(wall));
+        warnings.extend(self.renamed_stack_warnings(wall));
         let exposed: Vec<String> =
             services.iter().filter_map(|service| self.local_data(service)).collect();
         if !exposed.is_empty() && self.env.view.members().count() > 1 {
@@ -59,6 +64,36 @@ impl Node {
                 "these services find empty volumes if they move to another host: {}. Give each volume the label {COPIES}=1 in the stack file or --mount, or {COPIES}=0 to accept that",
                 exposed.join(", ")
             ));
+        }
+        warnings
+    }
+
+    /// A stack prefixes its volumes with its name, so after a rename it starts with empty ones.
+    fn renamed_stack_warnings(&self, wall: Wall) -> BTreeSet<String> {
+        let mounts = self.service_mounts();
+        let terms = self.env.view.writer_terms().iter();
+        let unused = terms.filter(|term| !mounts.iter().any(|mount| mount.names(&term.volume)));
+        let mut warnings = BTreeSet::new();
+        for term in unused {
+            let services = self.env.view.services();
+            let namespace = services.namespace_of(&term.volume);
+            for service in services
+                .volume_users()
+                .filter(|service| services.namespace_of(service.name()) == namespace)
+            {
+                let Some(stack) = service.submitted.label(STACK_LABEL) else { continue };
+                let (old, created) = (&term.volume, service.created.ms);
+                if created < term.since_ms || wall.since(Wall(created)) > RENAME_WARNING_PERIOD {
+                    continue;
+                }
+                let replacements = service.task_template.volume_names().filter(|name| {
+                    name.strip_prefix(stack)
+                        .is_some_and(|key| key.starts_with('_') && old.ends_with(key))
+                });
+                warnings.extend(replacements.map(|new| format!(
+                    "no service mounts volume {old}, and stack {stack} uses {new}. If you have renamed the stack, give the volume `name: {old}` in the stack file and deploy it again"
+                )));
+            }
         }
         warnings
     }

@@ -3,6 +3,7 @@
 //! A slot that is pending, or whose last status is no longer recorded, is shown as a placeholder task. One small spec can
 //! have a million of those, so they are run-length encoded, and the caller expands them outside the core's thread.
 
+use std::cell::LazyCell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use membership::fact::FactKey;
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::record::Digest;
+use membership::time::Wall;
 use shoal_model::io::answers::{DesiredState, TaskInfo};
 use shoal_model::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
 use shoal_model::spec::Mode;
@@ -118,7 +120,10 @@ impl Node {
     }
 
     /// The tasks of a service in the claims, the records and the histories. One task may be in several of them.
-    fn reported_tasks(&self, id: ServiceId) -> impl Iterator<Item = (NodeId, &TaskStatus)> {
+    pub(super) fn reported_tasks(
+        &self,
+        id: ServiceId,
+    ) -> impl Iterator<Item = (NodeId, &TaskStatus)> {
         let claims = self.env.view.claims().slots(id).flat_map(|(_, holders)| holders);
         let service = self.env.view.services().get(id);
         let recorded = service.into_iter().flat_map(|service| &service.ended().tasks);
@@ -130,10 +135,7 @@ impl Node {
 
     /// The tasks of a service in the histories of all nodes.
     pub(super) fn ended_tasks(&self, id: ServiceId) -> impl Iterator<Item = (NodeId, &TaskStatus)> {
-        let others = self.env.view.histories_of(id);
-        let others = others.flat_map(|((_, node), ended)| ended.iter().map(|t| (*node, t)));
-        let mine = self.tasks.history().get(&id).into_iter().flatten().map(|t| (self.env.me, t));
-        mine.chain(others)
+        self.tasks.ended(&self.env.view, id).map(|(host, task)| (host.unwrap_or(self.env.me), task))
     }
 
     /// The tasks in these slots. A pending one lacks its reason.
@@ -194,6 +196,7 @@ impl Node {
         // Docker's CLI takes the first task list of a global job for the whole job, and would report completion early.
         let unclaimed = self.env.view.unclaimed_job_nodes(service);
         let ended = service.ended();
+        let vacated = LazyCell::new(|| self.vacancy_times(service.id));
         for slot in slots.iter().copied() {
             let state = match slot {
                 _ if ended.done.contains(slot) => TaskState::Complete,
@@ -202,11 +205,31 @@ impl Node {
                 Slot::Index(_) if self.is_pending(service, slot) => TaskState::Pending,
                 _ => continue,
             };
-            if state == TaskState::Pending || service.active().is_some() && !listed.contains(&slot)
-            {
+            if state == TaskState::Pending {
+                let mut task = self.placeholder(service, slot, state);
+                task.status.since =
+                    task.status.since.max(vacated.get(&slot).copied().unwrap_or_default());
+                tasks.push(task);
+            } else if service.active().is_some() && !listed.contains(&slot) {
                 tasks.push(self.placeholder(service, slot, state));
             }
         }
+    }
+
+    /// When each slot last lost a task, because the task ended or its host went down.
+    fn vacancy_times(&self, id: ServiceId) -> BTreeMap<Slot, Wall> {
+        let mut times = BTreeMap::<Slot, Wall>::new();
+        for (node, task) in self.reported_tasks(id) {
+            let time = match self.env.view.members().get(node) {
+                Some(host) if !task.state.is_terminal() && !host.state.holds_claims() => {
+                    host.since_wall
+                }
+                _ => task.since,
+            };
+            let latest = times.entry(task.slot).or_default();
+            *latest = time.max(*latest);
+        }
+        times
     }
 
     fn is_pending(&self, service: &Service, slot: Slot) -> bool {
@@ -245,9 +268,10 @@ impl Node {
             .filter(|(_, task)| slots.contains(&task.slot) && !listed.contains(&task.id))
             .filter(|(_, task)| !is_scaled_away(Some(service), task.slot))
             .collect();
-        // Each node applies the retention limit per slot. Apply it again across nodes, keeping the newest tasks. As in
+        // Each node applies the retention limit per slot. Apply it again across nodes, keeping those that ended last:
+        // a pod's uid derives from its predecessor, which may be older than the rejected tasks of a failed update. As in
         // Swarm, the slot's current task counts towards the limit.
-        ended.sort_by_key(|(_, task)| (task.slot, Reverse(task.created), task.id));
+        ended.sort_by_key(|(_, task)| (task.slot, Reverse((task.since, task.created)), task.id));
         let mut shown: BTreeMap<Slot, usize> = BTreeMap::new();
         for task in tasks.iter() {
             *shown.entry(task.slot()).or_default() += 1;

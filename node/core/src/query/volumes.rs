@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use membership::id::NodeId;
+use membership::member::MemberState;
 use membership::record::Record;
 use membership::time::Wall;
 use serde_json::{Value, json};
@@ -29,6 +30,8 @@ pub struct VolumeHost {
     pub name: String,
     pub is_me: bool,
     pub reachable: bool,
+    /// The argument for `shoal node rm`, if the host is unreachable and still a member.
+    pub removable_as: Option<String>,
 }
 
 /// A named volume in a service's spec, whatever the service's replica count.
@@ -106,6 +109,12 @@ impl VolumeCatalog {
 }
 
 impl Node {
+    /// The size in bytes that a replicated volume's services ask for. The volume may not exist yet.
+    pub fn volume_size(&self, volume: &str) -> Option<u64> {
+        let mut users = self.env.view.services().volume_users();
+        users.find_map(|service| service.groups.get(volume)?.sizes.get(volume).copied())
+    }
+
     pub fn volume_catalog(&self) -> VolumeCatalog {
         let registers = self.env.view.registers();
         let terms = self.env.view.writer_terms().iter();
@@ -143,7 +152,9 @@ impl Node {
     fn volume_host(&self, id: NodeId) -> VolumeHost {
         let is_me = id == self.env.me;
         let reachable = is_me || self.env.view.members().holds_claims(id);
-        VolumeHost { id, name: self.env.view.node_name(id), is_me, reachable }
+        let has_left = self.env.view.members().state(id) == Some(MemberState::Left);
+        let removable_as = (!reachable && !has_left).then(|| self.env.view.node_reference(id));
+        VolumeHost { id, name: self.env.view.node_name(id), is_me, reachable, removable_as }
     }
 
     pub(super) fn service_mounts(&self) -> Vec<ServiceMount> {

@@ -6,6 +6,7 @@ pub(crate) mod pools;
 pub(crate) mod queue;
 mod solo;
 mod unstored;
+pub(crate) mod voters;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -45,6 +46,7 @@ pub(crate) struct Records {
     future: FutureRecords,
     unstored: UnstoredRecords,
     solo: solo::SingleDiskRecords,
+    voter_list: voters::VoterList,
 }
 
 impl Records {
@@ -58,6 +60,7 @@ impl Records {
             future: FutureRecords::default(),
             unstored: UnstoredRecords::default(),
             solo: solo::SingleDiskRecords::default(),
+            voter_list: voters::VoterList::default(),
         }
     }
 
@@ -355,7 +358,9 @@ impl Records {
         let known = env.view.members().get(env.me).and_then(|k| k.admission.clone());
         let members = env.view.members();
         let is_voter = members.get(env.me).is_some_and(MemberEntry::is_voter);
-        let learner = !is_voter && !members.may_become_voter(env.me);
+        let may_vote = is_voter
+            || members.may_become_voter(env.me) && self.ensure_voters_known(env, peers, now.at);
+        let learner = !may_vote;
         let admitted = known.as_ref().filter(|a| a.state == Admission::Admitted);
         let addr = match admitted {
             Some(a) if !peers.may_change_addr(env, now.at) => a.addr,
@@ -491,8 +496,8 @@ impl Records {
                     // The record may mark a job's slot as completed. Do not request it again right away, because it
                     // would be rejected again.
                     self.catch_up = self.catch_up.restart(now.at);
-                    let text = format!("a record that node {from} sent was refused: {reason}");
-                    env.warn(text);
+                    let sender = env.view.node_name(from);
+                    env.warn(format!("a record that node {sender} sent was refused: {reason}"));
                 }
                 Ok(()) if env.view.registers().would_change(&record) => new.push(record),
                 Ok(()) if can_confirm(&env.view, &record) => known.push(name_of(&record)),

@@ -22,10 +22,11 @@ mod preempt;
 mod provisional;
 mod rebalance;
 pub(crate) mod reconcile;
-mod replace;
+pub(crate) mod replace;
 mod rollout;
 mod schedules;
 pub(crate) mod start_order;
+mod start_reason;
 mod step;
 pub(crate) mod takeover;
 #[cfg(test)]

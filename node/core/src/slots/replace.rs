@@ -70,7 +70,7 @@ pub(super) fn replace(
 }
 
 /// Whether two tasks can run side by side, that is, the spec has no fixed host ports or generic resources.
-fn can_overlap(spec: &ServiceSpec) -> bool {
+pub(crate) fn can_overlap(spec: &ServiceSpec) -> bool {
     spec.host_ports.iter().all(|port| port.published == 0) && spec.generic.is_empty()
 }
 

@@ -5,6 +5,7 @@
 
 use membership::id::ServiceId;
 use membership::time::{Instant, Millis, Now, Wall};
+use shoal_model::slot::TaskState;
 use shoal_model::spec::Partition;
 
 use crate::desired::schedule::{ScheduleState, TickRecord};
@@ -14,6 +15,8 @@ use crate::slots::{Reconciler, Slots};
 
 /// The polling interval while a tick is due.
 const RETRY: Millis = Millis(250);
+/// How long a tick waits for the current attempt of a failing execution to end.
+const ATTEMPT_WAIT: Millis = Millis(30_000);
 /// The wall clock can jump, so it is read again after this long.
 const MAX_SLEEP: Millis = Millis(10_000);
 
@@ -70,8 +73,28 @@ impl Reconciler<'_> {
             self.slots.awaits_majority |= spec.partition != Partition::Available;
             self.env.agenda.mark_dirty([service.id]);
         } else if self.store.ensure_caught_up(self.env, self.peers, now) {
-            let ticks = state.advance(wall, self.env.view.is_executing(service));
+            let Some(is_skipped) = self.skips_tick(service, state, wall) else { return };
+            let succeeded_ms = self.env.view.last_success(service).map(|at| at.0);
+            let ticks = TickRecord { succeeded_ms, ..state.advance(wall, is_skipped) };
             self.store.write_own_bytes(self.env, self.peers, key, ticks.stored(), now);
         }
+    }
+
+    /// Whether the current execution displaces the tick that is due; `None` if that is not decided yet. An execution that
+    /// is retried without a limit would displace every tick, so it is replaced between two attempts.
+    fn skips_tick(&self, service: &Service, state: &ScheduleState, wall: Wall) -> Option<bool> {
+        let view = &self.env.view;
+        let is_unlimited = service.active().is_some_and(|spec| spec.restart.max_attempts == 0);
+        if !is_unlimited || !self.tasks.is_retrying(view, service) {
+            return Some(view.is_executing(service));
+        }
+        let mut claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
+        let has_attempt = claims.any(|(node, claim)| {
+            view.members().holds_claims(*node)
+                && (TaskState::Preparing..=TaskState::Running).contains(&claim.task.state)
+        });
+        let may_wait =
+            state.next.is_some_and(|tick| tick <= wall && wall.since(tick) < ATTEMPT_WAIT);
+        if has_attempt && may_wait { None } else { Some(has_attempt) }
     }
 }

@@ -4,9 +4,11 @@ use membership::id::NodeId;
 use membership::time::{Instant, Millis, Now};
 use shoal_model::slot::{Epoch, SlotId};
 
+use crate::desired::services::Service;
 use crate::slots::Reconciler;
 use crate::slots::context::ServicePass;
 use crate::slots::reconcile::release_all;
+use crate::slots::start_reason::start_reason;
 use crate::slots::takeover::must_release;
 use crate::tasks::edit::SlotEdit;
 
@@ -63,17 +65,19 @@ impl Reconciler<'_> {
             Step::Claim { replaces } => self.claim(slot_id, replaces, now),
             Step::AwaitCompetingClaims => {
                 if self.env.view.members().other_live(self.env.me).next().is_some() {
-                    let at = now.at + Millis(self.env.settings.takeover_delay.0 / 2);
+                    // An overloaded node hears of a competing claim late.
+                    let delay = Millis(self.env.settings.takeover_delay.0 / 2);
+                    let at = now.at + delay * self.peers.slowdown(now.at);
                     self.tasks.edit(slot_id, SlotEdit::AwaitClaimsUntil(at));
                     self.env.agenda.at(service.id, at);
                 }
             }
-            Step::Attempt => self.tasks.attempt(slot_id, service, now, &mut self.env.rng, false),
+            Step::Attempt => self.add_attempt(slot_id, service, now, false),
             Step::AttemptFallback => {
                 let version = service.fallback.as_deref().unwrap_or(service);
-                self.tasks.attempt(slot_id, version, now, &mut self.env.rng, false)
+                self.add_attempt(slot_id, version, now, false)
             }
-            Step::AttemptNext => self.tasks.attempt(slot_id, service, now, &mut self.env.rng, true),
+            Step::AttemptNext => self.add_attempt(slot_id, service, now, true),
             Step::Prepare => self.tasks.prepare(slot_id, service, now),
             Step::Edit(edit) => self.tasks.edit(slot_id, edit),
             Step::Remark(text, enabled) => self.tasks.remark(slot_id, text, enabled),
@@ -95,6 +99,11 @@ impl Reconciler<'_> {
             Step::Requeue => self.env.agenda.mark_dirty([service.id]),
             Step::RecheckAt(at) => self.env.agenda.at(service.id, at),
         }
+    }
+
+    fn add_attempt(&mut self, slot_id: SlotId, service: &Service, now: Now, is_next: bool) {
+        let reason = start_reason(self.env, self.tasks, service, slot_id, now.wall);
+        self.tasks.attempt(slot_id, service, now, &mut self.env.rng, is_next, reason);
     }
 
     fn claim(&mut self, slot_id: SlotId, replaces: Option<NodeId>, now: Now) {

@@ -119,6 +119,7 @@ impl Tasks {
     }
 
     pub(crate) fn flush(&mut self, env: &mut Env) {
+        self.flush_events(env);
         env.out.extend(self.report_engine_errors().map(Effect::Notice));
         for (id, action) in std::mem::take(&mut self.out) {
             env.out.push(Effect::Runtime { id, action });

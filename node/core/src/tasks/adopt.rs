@@ -208,6 +208,7 @@ impl Tasks {
                 }
                 self.adopt(slot_id, found, service, now);
                 self.on_exited(slot_id, found, code, out_of_memory, services, now);
+                self.mark_unobserved(found.task);
                 // It exited unobserved, most likely with its host, so this is not a crash loop.
                 if let Some(own) = self.slots.get_mut(&slot_id) {
                     own.failures = 0;
@@ -265,6 +266,7 @@ impl Tasks {
             config_digests: None,
             refresh_at: now.at,
             addresses: found.addresses.clone(),
+            reason: None,
             remark: None,
             unready: None,
             stop_grace: found.stop_grace.or(current.map(|spec| spec.stop_grace)),
@@ -302,6 +304,8 @@ impl Tasks {
     ) {
         self.names.entry(found.service).or_insert_with(|| found.service_name.clone());
         let status = status_of(found, TaskState::Shutdown, "left over", now);
+        let reason = "its container belongs to no current replica of this host";
+        self.record(slot_id, found.task, status.state, reason, now.wall);
         let grace = found.stop_grace.unwrap_or_else(|| grace_of(services, slot_id));
         let stopping = StoppingTask::new(slot_id, status, grace, now.at);
         let (addresses, volumes) = (found.addresses.clone(), found.volumes.clone());

@@ -27,11 +27,13 @@ impl Tasks {
         now: Now,
         rng: &mut impl Rng,
         next: bool,
+        reason: String,
     ) {
         let Some(task_spec) = TaskSpec::of(service) else { return };
         self.names.insert(service.id, service.name().to_owned());
         let Some(own) = self.slots.get_mut(&slot_id) else { return };
         let mut run = TaskRun::new(TaskId(rng.random()), slot_id.slot, task_spec, now);
+        run.reason = Some(reason);
         run.stop_grace = service.active().map(|spec| spec.stop_grace);
         run.reservation = service.active().map(|spec| spec.reservation).unwrap_or_default();
         if next {
@@ -172,6 +174,11 @@ impl Tasks {
             run.addresses = addresses;
             run.status.error = None;
             run.set_state(TaskState::Preparing, "preparing", now.wall);
+            if let Some(mut reason) = run.reason.take() {
+                // After a failover, the remark says how many writes were lost.
+                reason.extend(run.remark.iter().map(|remark| format!("; {remark}")));
+                self.record(slot_id, task, TaskState::Preparing, &reason, now.wall);
+            }
         }
         self.changed.insert(slot_id.service);
     }

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::id::ServiceId;
+use membership::id::{NodeId, ServiceId};
 use membership::record::{Key, Kind};
 use membership::registers::Registers;
 use membership::time::{Millis, Wall};
@@ -15,6 +15,7 @@ use shoal_model::slot::{Slot, TaskState, TaskStatus};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::objects::ClusterSpec;
 
+use crate::desired::services::Service;
 use crate::env::Env;
 use crate::tasks::Tasks;
 use crate::view::View;
@@ -22,7 +23,7 @@ use crate::view::View;
 /// Maximum number of ended tasks per service and node, so that the history fits in one fact.
 const HISTORY_PER_SERVICE: usize = 40;
 
-const CRASH_LOOP_WINDOW: Millis = Millis::from_secs(600);
+pub(crate) const CRASH_LOOP_WINDOW: Millis = Millis::from_secs(600);
 
 /// The cluster's limit, or `None` if it is not set.
 fn limit(registers: &Registers) -> Option<usize> {
@@ -65,10 +66,20 @@ impl Tasks {
         spec: &ServiceSpec,
         now: Wall,
     ) -> Option<usize> {
-        let others = view.histories_of(id);
-        let ended = others.flat_map(|(_, ended)| ended.iter());
-        let ended = ended.chain(self.history().get(&id).into_iter().flatten());
-        let failed = ended.filter(|task| {
+        self.repeated_failures_among(view, id, spec, now, |_, _| true)
+    }
+
+    /// Like [`Self::repeated_failures`], for the tasks that `counts` accepts. The host of a local task is `None`.
+    pub(crate) fn repeated_failures_among(
+        &self,
+        view: &View,
+        id: ServiceId,
+        spec: &ServiceSpec,
+        now: Wall,
+        counts: impl Fn(Option<NodeId>, &TaskStatus) -> bool,
+    ) -> Option<usize> {
+        let ended = self.ended(view, id).filter(|(host, task)| counts(*host, task));
+        let failed = ended.map(|(_, task)| task).filter(|task| {
             matches!(task.state, TaskState::Failed | TaskState::Rejected)
                 && task.template == spec.template
                 && now.since(task.since) <= CRASH_LOOP_WINDOW
@@ -76,6 +87,32 @@ impl Tasks {
         let count = failed.map(|task| task.id).collect::<BTreeSet<_>>().len();
         let slots = || view.claims().slots(id).count();
         (count >= 2 && count * 2 >= slots()).then_some(count)
+    }
+
+    /// The ended tasks of a service in the histories of all nodes. The host of a local task is `None`.
+    pub(crate) fn ended<'a>(
+        &'a self,
+        view: &'a View,
+        id: ServiceId,
+    ) -> impl Iterator<Item = (Option<NodeId>, &'a TaskStatus)> {
+        let others = view
+            .histories_of(id)
+            .flat_map(|((_, host), ended)| ended.iter().map(move |task| (Some(*host), task)));
+        self.history().get(&id).into_iter().flatten().map(|task| (None, task)).chain(others)
+    }
+
+    /// Whether a job is executing, and every slot that should run has already failed in this execution.
+    pub(crate) fn is_retrying(&self, view: &View, service: &Service) -> bool {
+        let Some((spec, job)) = service.active().zip(service.job.as_ref()) else { return false };
+        let failed = self.ended(view, service.id).filter(|(_, task)| {
+            matches!(task.state, TaskState::Failed | TaskState::Rejected)
+                && task.template == spec.template
+        });
+        let failed = BTreeSet::from_iter(failed.map(|(_, task)| task.slot));
+        let claimed = view.claims().slots(service.id).map(|(slot, _)| slot);
+        let slots = claimed.chain(job.due.iter().copied().map(Slot::Index));
+        view.is_executing(service)
+            && slots.filter(|slot| job.is_due(*slot)).all(|slot| failed.contains(&slot))
     }
 
     /// Applies the history limit from the cluster settings.
@@ -101,7 +138,7 @@ fn keep_newest(list: &mut Vec<TaskStatus>, limit: usize) {
 mod tests {
     use super::*;
     use membership::clock::Stamp;
-    use membership::id::{CellId, NodeId};
+    use membership::id::CellId;
     use membership::record::Record;
     use serde_json::json;
 

@@ -14,6 +14,7 @@ mod dependencies;
 pub(crate) mod dirty;
 pub(crate) mod edit;
 mod engine_errors;
+mod events;
 pub(crate) mod files;
 mod frozen;
 mod generic;
@@ -130,6 +131,7 @@ pub(crate) struct Tasks {
     /// Services whose claims or history changed since the last publication.
     changed: BTreeSet<ServiceId>,
     changes: Vec<TaskChange>,
+    events: Vec<events::TaskEvent>,
     out: Vec<(ActionId, RuntimeAction)>,
     next_action: u64,
     resources: generic::GenericAllocator,
@@ -160,6 +162,7 @@ impl Tasks {
             charged: Vec::new(),
             changed: BTreeSet::new(),
             changes: Vec::new(),
+            events: Vec::new(),
             out: Vec::new(),
             next_action: 0,
             resources: generic::GenericAllocator::default(),
@@ -269,6 +272,9 @@ impl Tasks {
             // No command or failure explains this stop, and `docker service ps` shows only the error.
             status.error = Some(reason.to_owned());
         }
+        if !not_started {
+            self.record(slot_id, status.id, status.state, reason, now.wall);
+        }
         // A remark about the running task is not the reason for its stop.
         self.log(slot_id, &TaskStatus { error: None, ..status.clone() });
         let stopping = StoppingTask::new(slot_id, status, grace, at);
@@ -367,6 +373,7 @@ impl Tasks {
         self.retain_exited(slot_id, &run.status, epoch);
         self.add_to_history(slot_id.service, run.status.clone());
         self.log(slot_id, &run.status);
+        self.record_exit(slot_id, &run.status);
     }
 
     /// Retains the last exited container of a slot for its logs, and removes the previous one.

@@ -65,6 +65,8 @@ pub(crate) struct TaskRun {
     pub refresh_at: Instant,
     /// Its addresses on cluster networks; empty until it is started.
     pub addresses: Vec<(NetworkId, Ipv4Addr)>,
+    /// Why it was created. It is taken when its start is recorded.
+    pub reason: Option<String>,
     /// A note shown in its status while it runs.
     pub remark: Option<String>,
     /// Why it is not ready, while it waits for a probe, a hook or one of its other containers.
@@ -101,6 +103,7 @@ impl TaskRun {
             config_digests: None,
             refresh_at: now.at,
             addresses: Vec::new(),
+            reason: None,
             remark: None,
             unready: None,
             stop_grace: None,

@@ -27,6 +27,11 @@ pub(crate) fn strength(
     (serves, claim.epoch, Reverse((race, node)))
 }
 
+/// A slot that has completed or failed for good stays claimed, although nothing runs in it.
+fn is_replica(claim: &Claim) -> bool {
+    !claim.is_lingering() && claim.phase != Phase::Complete
+}
+
 /// The claims on one slot, sorted by node id. There is nearly always exactly one.
 pub(crate) type Holders = Vec<(NodeId, Arc<Claim>)>;
 
@@ -37,7 +42,7 @@ pub(crate) struct ClaimTable {
     /// The slots in each part of a node's claims, so that a new part replaces exactly the old one.
     parts: BTreeMap<(NodeId, ServiceId, u16), Vec<Slot>>,
     highest: BTreeMap<SlotId, Epoch>,
-    /// The number of each node's claims, excluding lingering ones. Cached because every node listing needs it.
+    /// The number of each node's claims that are replicas. Cached because every node listing needs it.
     replicas: BTreeMap<NodeId, usize>,
 }
 
@@ -90,7 +95,7 @@ impl ClaimTable {
         let slot_id = SlotId { service, slot: claim.slot };
         self.note_epoch(slot_id, claim.epoch);
         self.uncount(owner, slot_id);
-        if !claim.is_lingering() {
+        if is_replica(&claim) {
             *self.replicas.entry(owner).or_default() += 1;
         }
         let slots = self.by_service.entry(service).or_default();
@@ -107,7 +112,7 @@ impl ClaimTable {
 
     /// Decrements the owner's replica count before its claim is replaced or removed.
     fn uncount(&mut self, owner: NodeId, slot_id: SlotId) {
-        if self.on(slot_id).iter().any(|(node, claim)| *node == owner && !claim.is_lingering()) {
+        if self.on(slot_id).iter().any(|(node, claim)| *node == owner && is_replica(claim)) {
             match self.replicas_of(owner) {
                 0 | 1 => self.replicas.remove(&owner),
                 count => self.replicas.insert(owner, count - 1),

@@ -2,6 +2,7 @@
 
 use membership::id::NodeId;
 use membership::member::MemberState;
+use membership::time::Wall;
 use shoal_model::io::answers::Availability;
 use shoal_model::slot::{Phase, Slot, SlotId};
 use shoal_model::spec::Mode;
@@ -72,6 +73,24 @@ impl View {
                 && suits(&self.cluster, &request, *node)
         });
         pending.map(|(node, _)| node).collect()
+    }
+
+    /// Whether every slot of the job's current execution has completed.
+    pub(crate) fn has_succeeded(&self, service: &Service) -> bool {
+        let ended = service.ended();
+        !ended.done.is_empty()
+            && ended.failed.is_empty()
+            && !self.is_executing(service)
+            && self.unclaimed_job_nodes(service).is_empty()
+    }
+
+    /// When the job's latest successful execution ended.
+    pub(crate) fn last_success(&self, service: &Service) -> Option<Wall> {
+        let job = service.job.as_ref()?;
+        if self.has_succeeded(service) {
+            return job.ended.tasks.iter().map(|task| task.status.since).max();
+        }
+        job.earlier_success
     }
 
     /// Whether a numbered slot of the job is unfinished, or a live node is working on its own slot.

@@ -19,7 +19,10 @@ pub(super) fn member_state(
         Some(Admission::Left) if !is_me => return (Left, "it left the cluster".to_owned()),
         Some(Admission::Removed) => return (Left, "an operator removed it".to_owned()),
         _ if member.is_pending => {
-            return (Left, "it joined with a token that had already been replaced".to_owned());
+            // The facts of a host with the current token can arrive before its approval.
+            let text =
+                "it is not approved yet: it is still joining, or its token had been replaced";
+            return (Left, text.to_owned());
         }
         _ => {}
     }

@@ -466,8 +466,8 @@ impl Members {
         is_new
     }
 
-    /// Reloads admissions and settings, and returns the members whose settings changed. With one entry per member, this
-    /// is cheap enough to do on every change.
+    /// Reloads admissions and settings, and returns the members whose pool or settings changed. With one entry per
+    /// member, this is cheap enough to do on every change.
     pub(crate) fn read_records(
         &mut self,
         registers: &Registers,
@@ -479,7 +479,10 @@ impl Members {
             let body = record.body.as_deref().and_then(|b| serde_json::from_slice(b).ok());
             if let Some(body @ AdmissionBody { .. }) = body {
                 let member = self.entry(NodeId(id), now);
-                member.pool = member.pool.take().or_else(|| body.pool.clone());
+                if member.pool.is_none() && body.pool.is_some() {
+                    member.pool.clone_from(&body.pool);
+                    changed.push(NodeId(id));
+                }
                 member.admission = Some(body);
             }
         }

@@ -235,6 +235,8 @@ fn is_open_to_restricted(message: &Message) -> bool {
         | Message::Welcome { .. }
         | Message::Leaving
         | Message::Restarting
+        | Message::ListVoters
+        | Message::Voters(_)
         | Message::HostLoad(_)
         | Message::InUse(_)
         | Message::Canary(_)

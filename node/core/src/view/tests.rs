@@ -293,3 +293,18 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_host_is_placed_in_its_pool_when_its_admission_follows_its_profile() {
+    let mut world = World::new();
+    world.apply(ViewInput::Profile { node: 2, zone: "a", cores: 1 }, 0);
+    world.view.refresh(Instant(0));
+    let admission = json!({
+        "v": 1, "state": "admitted", "name": "h2", "addr": "10.0.0.2:7946", "since_ms": 0, "pool": "edge",
+    });
+    world.write(Kind::Admission, 2, Some(admission));
+    world.view.read_members(now(1));
+    world.view.refresh(Instant(1));
+    let labels = &world.view.cluster.host(NodeId(2)).unwrap().engine_labels;
+    assert_eq!(labels[shoal_model::spec::pool::POOL_LABEL], "edge");
+}

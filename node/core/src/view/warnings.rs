@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use membership::id::NodeId;
 use membership::member::{MemberState, Profile};
 use placement::Constraint;
 use shoal_model::spec::volumes::COPIES;
@@ -24,6 +25,7 @@ impl View {
         warnings.extend(self.pending_members());
         warnings.extend(self.duplicate_names());
         warnings.extend(self.quorum_warning(self.members().tally()));
+        warnings.extend(self.lost_majority_warning());
         warnings.extend(self.unfenced_warning());
         warnings.extend(self.replicating().filter_map(|(_, spec)| plain_volume_warning(spec)));
         let global = self.services().global_mounts().into_iter();
@@ -94,6 +96,43 @@ impl View {
         ))
     }
 
+    /// Says how to regain the majority, if a service needs it.
+    fn lost_majority_warning(&self) -> Option<String> {
+        if self.members().has_majority() {
+            return None;
+        }
+        let active =
+            self.services().iter().filter_map(|service| Some((service, service.active()?)));
+        let services = names(active.filter(|(_, spec)| spec.partition != Partition::Available))?;
+        let down = self
+            .members()
+            .iter()
+            .filter(|(_, member)| member.is_member() && member.state == MemberState::Down);
+        let mut down: Vec<String> = down.map(|(id, _)| self.node_reference(id)).collect();
+        if down.is_empty() {
+            return None;
+        }
+        down.sort();
+        let (alive, all) = self.members().quorum();
+        Some(format!(
+            "no majority for services {services}: {alive} of {all} members are reachable. Bring the others back. If they are gone for good, and not just cut off from this node, run `shoal node rm {}`",
+            down.join(" ")
+        ))
+    }
+
+    /// How a command names a member: by its name, or by its id if the name is ambiguous or would need quoting.
+    pub(crate) fn node_reference(&self, id: NodeId) -> String {
+        let name = self.node_name(id);
+        let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
+        let mut others =
+            self.members().iter().filter(|(other, member)| *other != id && !member.is_removed());
+        if is_plain && others.all(|(_, member)| member.name() != name) {
+            name
+        } else {
+            id.to_string()
+        }
+    }
+
     /// Warns of services that became `available` by default in a small cluster, which has grown since.
     fn unfenced_warning(&self) -> Option<String> {
         let is_chosen = |service: &Service| service.submitted.label(PARTITION_LABEL).is_some();
@@ -138,16 +177,18 @@ impl View {
         })
     }
 
-    /// Warns of live members with one name, as hosts made from one disk image often have.
+    /// Warns of live members with one name, as hosts made from one disk image often have. The old entry of a reinstalled
+    /// host is briefly alive too, but has the same address.
     fn duplicate_names(&self) -> impl Iterator<Item = String> {
-        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        let mut addresses: BTreeMap<String, BTreeSet<_>> = BTreeMap::new();
         let is_up = |(id, member): &(_, &MemberEntry)| {
             member.state.holds_claims() && (member.profile.is_some() || self.owner == Some(*id))
         };
         for (_, member) in self.members().iter().filter(is_up) {
-            *counts.entry(member.name()).or_default() += 1;
+            addresses.entry(member.name()).or_default().insert(member.addr());
         }
-        counts.into_iter().filter(|(name, count)| *count > 1 && !name.is_empty()).map(|(name, count)| {
+        let counts = addresses.into_iter().map(|(name, addresses)| (name, addresses.len()));
+        counts.filter(|(name, count)| *count > 1 && !name.is_empty()).map(|(name, count)| {
             format!(
                 "{count} members are named {name}, so a node.hostname constraint matches each of them. Give each its own `name` in its settings, and restart shoal there"
             )

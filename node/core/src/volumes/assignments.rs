@@ -54,6 +54,7 @@ impl Volumes {
         self.moves.retain(|slot_id, planned| is_local(slot_id) && planned.is_active(env.handled));
         self.cancel_outdated_takeovers(env, tasks);
         self.forget_ended_terms(env, tasks);
+        self.note_own_terms(env);
         let assignments = self.volume_assignments(env, tasks);
         let is_idle = |assignment: &VolumeAssignment| {
             matches!(assignment.role, VolumeRole::Primary { running: false, .. })
@@ -139,8 +140,11 @@ impl Volumes {
             let has_standby = first.copies.is_empty() || in_sync.iter().any(is_live);
             VolumeRole::Idle { redundant: is_live(&first.writer) && !first.missing && has_standby }
         };
-        let member =
-            |term: &&WriterTerm| GroupVolume { name: term.volume.clone(), history: term.history() };
+        let member = |term: &&WriterTerm| GroupVolume {
+            name: term.volume.clone(),
+            history: term.history(),
+            size: None,
+        };
         let volumes = group.iter().map(member).collect();
         VolumeAssignment {
             volumes,
@@ -276,7 +280,8 @@ pub(super) fn promotion_params(
 }
 
 fn new_assignment(volume: &str, role: VolumeRole) -> VolumeAssignment {
-    let volumes = vec![GroupVolume { name: volume.to_owned(), history: History::default() }];
+    let volumes =
+        vec![GroupVolume { name: volume.to_owned(), history: History::default(), size: None }];
     VolumeAssignment {
         volumes,
         epoch: 0,
@@ -302,6 +307,10 @@ fn add_settings(view: &View, assignments: &mut VolumeAssignments) {
         let group = assignment.volumes.iter().find_map(|volume| groups.get(&volume.name));
         assignment.policy = group.map(|group| group.policy).unwrap_or_default();
         assignment.older_members.clone_from(&older);
+        for volume in &mut assignment.volumes {
+            volume.size =
+                groups.get(&volume.name).and_then(|group| group.sizes.get(&volume.name)).copied();
+        }
     }
 }
 

@@ -241,6 +241,7 @@ mod tests {
             joined: BTreeMap::new(),
             missing: false,
             removed: false,
+            loss: None,
         }
     }
 

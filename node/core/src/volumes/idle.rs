@@ -50,6 +50,7 @@ impl VolumeReconciler<'_> {
                 self.fail_over_without_task(&term, now);
             }
         }
+        self.undo_stale_removals(now);
     }
 
     fn replace_standbys(&mut self, first: &WriterTerm, now: Now) {

@@ -108,11 +108,12 @@ impl Volumes {
             return false;
         }
         // A formerly partitioned node that has missed a later writer term must not get the lease, even briefly.
-        let writer_term = env.view.writer_terms().by_id(request.volume);
+        let writer_term = env.view.writer_terms().latest(request.volume);
         writer_term.is_none_or(|writer_term| {
             writer_term.writer == to
                 || writer_term.epoch <= request.epoch
-                    && !self.may_be_extended(env, tasks, request, writer_term.writer, at)
+                    && (writer_term.removed
+                        || !self.may_be_extended(env, tasks, request, writer_term.writer, at))
         })
     }
 

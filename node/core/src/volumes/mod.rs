@@ -14,6 +14,7 @@ pub(crate) mod idle;
 mod leases;
 mod overwritten;
 mod reports;
+mod stale_removals;
 mod stranded;
 mod takeover;
 
@@ -21,11 +22,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::id::{NodeId, TaskId};
+use membership::member::MemberState;
 use membership::record::Key;
 use membership::time::{Instant, Millis, Now, Wall};
 use shoal_model::io::answers::WriterTermInfo;
 use shoal_model::io::volumes::VolumeAssignments;
-use shoal_model::slot::{Epoch, SlotId};
+use shoal_model::slot::{Epoch, SlotId, short_text};
 use shoal_model::spec::{Partition, ServiceSpec};
 
 use crate::desired::groups::ReplicationGroup;
@@ -67,6 +69,8 @@ pub(crate) struct Volumes {
     confirmed_terms: BTreeMap<String, (u64, Option<TaskId>)>,
     /// The records of each slot's term, once a task has started in it.
     written_terms: BTreeMap<SlotId, Vec<WriterTerm>>,
+    /// By volume: the latest record that named this node as the writer.
+    own_terms: BTreeMap<String, WriterTerm>,
     /// By volume: a term that began with a failover, and a message about the data it may have lost.
     lost: BTreeMap<String, (u64, String)>,
     /// When this node last overwrote another writer's record.
@@ -228,10 +232,17 @@ impl Volumes {
         };
         let groups = groups_by_volume(view);
         let is_up = |id: &NodeId| view.members().holds_claims(*id);
+        // The record keeps a removed standby until another copy is in sync.
+        let is_member = |id: &&NodeId| view.members().state(**id) != Some(MemberState::Left);
         let info = |term: &WriterTerm| WriterTermInfo {
             writer: view.node_name(term.writer),
             since: Wall(term.since_ms),
-            copies: term.copies.iter().map(|id| (*id, view.node_name(*id))).collect(),
+            copies: term
+                .copies
+                .iter()
+                .filter(is_member)
+                .map(|id| (*id, view.node_name(*id)))
+                .collect(),
             restoring: is_restoring(term),
             in_sync: term.in_sync.clone(),
             usable: term.in_sync.iter().copied().filter(is_up).collect(),
@@ -316,7 +327,7 @@ impl VolumeReconciler<'_> {
                 run.filter(|run| pending && !stopping && run.is_unstarted()).map(TaskRun::id);
             let writes = run.is_some_and(|run| !run.is_unstarted());
             let mut lost = volumes.iter().filter_map(|volume| self.volumes.lost.get(volume));
-            let remark = lost.find(|(of, _)| *of == epoch).map(|(_, text)| text.clone());
+            let remark = lost.find(|(of, _)| *of == epoch).map(|(_, text)| short_text(text));
             self.tasks.edit(slot_id, SlotEdit::Volume { pending, remark });
             let busy = volumes.iter().find(|volume| {
                 !self.volumes.may_write(&self.env.view, volume, spec, now.at)
@@ -359,7 +370,8 @@ impl VolumeReconciler<'_> {
         volumes: &[String],
         now: Now,
     ) {
-        let records = volumes.iter().filter_map(|volume| self.env.view.writer_terms().get(volume));
+        let terms = self.env.view.writer_terms();
+        let records = volumes.iter().filter_map(|volume| terms.latest(WriterTerm::key(volume).id));
         let Some(latest) = records.max_by_key(|term| term.epoch) else { return };
         let Some(own) = self.tasks.slots().get(&slot_id) else { return };
         if latest.epoch <= own.epoch.0 || !holds_best_claim(self.env, slot_id) {

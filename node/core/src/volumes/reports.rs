@@ -6,13 +6,14 @@ use membership::id::TaskId;
 use membership::record::{Key, Record};
 use membership::time::Now;
 use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, done};
+use shoal_model::io::event::{Event, EventKind};
 use shoal_model::io::volumes::{Loss, Origin, Takeover, VolumeReport};
 use shoal_model::io::{Effect, Notice};
-use shoal_model::slot::short_text;
 
 use super::names;
 use crate::desired::conflict_copies::ConflictCopyRecord;
-use crate::desired::writer_terms::WriterTerm;
+use crate::desired::notifications::read_targets;
+use crate::desired::writer_terms::{FailoverLoss, WriterTerm};
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::{Records, json_body};
@@ -202,6 +203,7 @@ impl VolumeReconciler<'_> {
             let before = recorded.iter().copied().find(|term| term.volume == *volume);
             let mut term = WriterTerm::begin(before, volume, self.env.me, epoch, now.wall);
             term.continue_from(before, origin);
+            term.loss = loss_to_announce(self.env, before, origin).or(term.loss);
             term.set_group(if used.contains(volume) { &used } else { &unused });
             // The record of a volume that was left behind still lists its former group.
             let separate = term.group.iter().filter(|volume| !volumes.contains(volume));
@@ -210,16 +212,18 @@ impl VolumeReconciler<'_> {
         };
         let terms: Vec<WriterTerm> = volumes.iter().map(term).collect();
         let mut records = draft_terms(self.env, self.peers, self.store, &terms, now)?;
+        let previous_writer = recorded.first().map(|term| term.writer);
         if let Some(Takeover::Restore { from, .. }) = takeover.flatten() {
+            record_replacement(self.env, &first, epoch, now);
             let key = ConflictCopyRecord::key(self.env.me, &from);
             if self.env.view.registers().get(&key).is_some_and(|record| !record.is_tombstone()) {
                 records
                     .extend(self.store.draft(self.env, self.peers, key.kind, key.id, None, now)?);
             }
         }
-        if let (Some(loss), Some(before)) = (origin.lost, recorded.first()) {
-            let writer = self.env.view.node_name(before.writer);
-            let text = match (loss, self.env.view.members().holds_claims(before.writer)) {
+        if let (Some(loss), Some(previous)) = (origin.lost, previous_writer) {
+            let writer = self.env.view.node_name(previous);
+            let text = match (loss, self.env.view.members().holds_claims(previous)) {
                 (Loss::AtMost(span), true) => format!(
                     "volume {first} was missing or outdated on {writer}: it continues from a copy that lacks up to {span}"
                 ),
@@ -233,12 +237,32 @@ impl VolumeReconciler<'_> {
                     "volume {first} continues from a copy of unknown age, because {writer} was lost"
                 ),
             };
-            self.volumes.lost.insert(first, (epoch, short_text(&text)));
+            self.volumes.lost.insert(first, (epoch, text.clone()));
             self.env.warn(text);
+        } else if origin.replaced
+            // The other volumes of a group still lack the writes.
+            && volumes.len() == 1
+            && let Some((_, text)) = self.volumes.lost.remove(&first)
+        {
+            self.env.out.push(Effect::Notice(Notice::WarningWithdrawn { text }));
         }
         self.volumes.stale = true;
         Ok((records, Reply::WriterTerm { volumes: volumes.to_vec(), epoch, task }))
     }
+}
+
+/// Only the new writer knows what a failover has lost, but any member may send the notification.
+fn loss_to_announce(
+    env: &Env,
+    before: Option<&WriterTerm>,
+    origin: Origin,
+) -> Option<FailoverLoss> {
+    let at_most = match origin.lost? {
+        Loss::AtMost(span) => Some(span),
+        Loss::Unknown => None,
+    };
+    let loss = FailoverLoss { writer: before?.writer, at_most };
+    (!read_targets(env.view.registers()).is_empty()).then_some(loss)
 }
 
 pub(super) fn draft_terms(
@@ -264,4 +288,14 @@ pub(crate) fn report_keys(report: &VolumeReport) -> Vec<Key> {
         }
         _ => Vec::new(),
     }
+}
+
+fn record_replacement(env: &mut Env, volume: &str, epoch: u64, now: Now) {
+    let host = env.view.node_name(env.me);
+    let text = format!(
+        "volume {volume} had its data replaced on {host} by a restore, an import or a conflict copy"
+    );
+    let source = format!("{volume} {epoch}");
+    let event = Event::new(source, now.wall, EventKind::ObjectUpdated, volume, &text);
+    env.record(Event { node: Some(host), ..event }, None);
 }

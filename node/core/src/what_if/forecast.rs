@@ -208,4 +208,9 @@ impl Snapshot {
     pub fn what_if(&self, changes: &[PlanChange]) -> Result<WhatIfPlan, ChangeError> {
         Ok(compare(self, self.after(changes)?, changes))
     }
+
+    /// Like [`Self::what_if`], for a snapshot in which services have been added, changed or removed.
+    pub fn compare_with(&self, after: Self) -> WhatIfPlan {
+        compare(self, after, &[])
+    }
 }

@@ -214,6 +214,24 @@ pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
     snapshot
 }
 
+/// Puts a service into the snapshot as it would be just after its new spec is stored.
+pub(crate) fn snapshot_draft(
+    env: &Env,
+    peers: &Peers,
+    store: &Records,
+    service: &Service,
+    snapshot: &mut Snapshot,
+) {
+    let mut draft = snapshot_service(env, peers, store, service, &snapshot.empty_cluster());
+    if let Some(desired) = &mut draft.desired
+        && let (Mode::ReplicatedJob, Some(job)) = (desired.mode, &mut desired.job)
+    {
+        job.rerun(desired.replicas);
+        draft.claims.clear();
+    }
+    snapshot.services.insert(service.id, draft);
+}
+
 fn snapshot_service(
     env: &Env,
     peers: &Peers,

@@ -9,12 +9,14 @@ use membership::record::{Key, Kind, Record};
 use serde_json::{Value, json};
 use shoal_core::{Effect, Input, Node, Settings};
 use shoal_model::io::answers::ServiceInfo;
+use shoal_model::io::backups::BackupJob;
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::io::runtime::{
     ActionId, ActionResult, ContainerState, ObservedContainer, RuntimeAction, RuntimeEvent,
+    StartFailure,
 };
-use shoal_model::io::volumes::{Leases, VolumeReport, VolumeRole};
-use shoal_model::io::{CommandId, PersistId};
+use shoal_model::io::volumes::{Leases, Origin, VolumeReport, VolumeRole};
+use shoal_model::io::{CommandId, Notice, PersistId};
 use shoal_model::slot::Slot;
 use shoal_model::spec::registry_auth::AuthChange;
 
@@ -33,10 +35,15 @@ pub(crate) struct Host {
     pub(crate) slow_disk: Option<Vec<PersistId>>,
     /// If set, starts and stops are queued here instead of completing immediately.
     pub(crate) slow_engine: Option<Vec<(ActionId, RuntimeAction)>>,
+    pub(crate) cannot_pull: bool,
     /// If set, volume data is unavailable for this reason. Otherwise it is ready immediately.
     pub(crate) no_data: Option<String>,
+    /// The origin that promotions report.
+    pub(crate) origin: Origin,
+    pub(crate) notices: Vec<Notice>,
     /// The leases that the core has last reported.
     pub(crate) leases: Arc<Leases>,
+    pub(crate) backup: Option<Arc<BackupJob>>,
 }
 
 impl Host {
@@ -79,8 +86,12 @@ impl Host {
             warnings: Vec::new(),
             slow_disk: None,
             slow_engine: None,
+            cannot_pull: false,
             no_data: None,
+            origin: Origin::default(),
+            notices: Vec::new(),
             leases: Arc::default(),
+            backup: None,
         };
         host.run_effects(effects);
         host.advance(30_000);
@@ -124,7 +135,9 @@ impl Host {
                     self.warnings.extend(warnings);
                     self.replies.push("done".to_owned());
                 }
+                Effect::Notice(notice) => self.notices.push(notice),
                 Effect::Leases(leases) => self.leases = leases,
+                Effect::Backup(job) => self.backup = job,
                 Effect::Volumes(assignments) => {
                     for (volume, assignment) in assignments.iter() {
                         let VolumeRole::Promoting(promotion) = &assignment.role else { continue };
@@ -136,7 +149,7 @@ impl Host {
                                 epoch,
                                 task: promotion.task,
                                 after: assignment.epoch,
-                                origin: shoal_model::io::volumes::Origin::default(),
+                                origin: self.origin,
                             },
                         });
                         self.feed(Input::Command { id: CommandId(9), command });
@@ -168,6 +181,12 @@ impl Host {
                         }
                         RuntimeAction::Networks { .. } => {
                             ActionResult::Networks { found: Vec::new(), failed: Vec::new() }
+                        }
+                        RuntimeAction::Prepare { .. } if self.cannot_pull => {
+                            ActionResult::StartFailed {
+                                reason: StartFailure::NoSuchImage,
+                                message: "No such image".to_owned(),
+                            }
                         }
                         RuntimeAction::Prepare { .. } => ActionResult::Prepared,
                         RuntimeAction::Refresh { .. } => ActionResult::Refreshed,

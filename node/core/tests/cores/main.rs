@@ -2,6 +2,7 @@
 
 mod admission;
 mod autoscaling;
+mod backups;
 mod capacity;
 mod certificate_core;
 mod claim_convergence;

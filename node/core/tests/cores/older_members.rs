@@ -43,6 +43,20 @@ fn shared_volumes_and_new_tokens_wait_for_the_last_upgrade() {
 }
 
 #[test]
+fn a_sized_volume_waits_for_the_last_upgrade() {
+    let create = || {
+        let labels = json!({ "shoal.copies.a": "1", "shoal.copies.size": "1g" });
+        let mount = json!({ "Type": "volume", "Source": "a", "Target": "/a" });
+        let task = json!({ "ContainerSpec": { "Image": "x", "Mounts": [mount] } });
+        let spec = json!({ "Name": "db", "Labels": labels, "TaskTemplate": task });
+        Command::CreateService { spec, auth: None }
+    };
+    let reason = refusal(16, create()).unwrap_or_default();
+    assert!(reason.contains("shoal.copies.size") && reason.contains("upgrade host-1"), "{reason}");
+    assert_eq!(refusal(17, create()), None);
+}
+
+#[test]
 fn sctp_tiny_subnets_and_secret_drivers_wait_for_the_last_upgrade() {
     let sctp = || {
         let task = json!({ "ContainerSpec": { "Image": "x" } });

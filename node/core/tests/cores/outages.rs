@@ -5,9 +5,13 @@ use membership::member::Profile;
 use serde_json::{Value, json};
 use shoal_core::query::outages::OutageKind;
 use shoal_core::{Input, Settings};
-use shoal_model::io::runtime::RuntimeEvent;
+use shoal_model::io::command::Command;
+use shoal_model::io::notifications::{
+    AlertKind, NotificationChange, NotificationSettings, Urgency,
+};
+use shoal_model::io::runtime::{ActionResult, RuntimeEvent, StartFailure};
 
-use crate::harness::{core, fact, now, profile, records};
+use crate::harness::{addr, core, fact, now, profile, records};
 use crate::host::Host;
 
 fn web(replicas: u32, restart: Value) -> Value {
@@ -53,6 +57,65 @@ fn a_crash_loop_is_reported_between_crashes_and_for_ten_minutes() {
     reports(&host, OutageKind::ServiceDegraded, &["1 of 1", "crash loop", "exit (1)"]);
     host.advance(600_000);
     assert_eq!(outages(&host), []);
+}
+
+#[test]
+fn a_slow_first_start_and_crashes_that_have_stopped_are_no_urgent_alerts() {
+    let mut host = Host::new(&web(1, Value::Null));
+    let settings = NotificationSettings { name: "ops".into(), ..NotificationSettings::default() };
+    let add = NotificationChange::Add { settings, origin: String::new(), url: Default::default() };
+    host.command(Command::Notification(add));
+    let snapshot = |host: &Host| host.node.alert_snapshot(now(host.at)).unwrap();
+    host.exit_task(1, 1);
+    host.advance(45_000);
+    host.exit_task(1, 1);
+    let key = snapshot(&host).alerts.remove(0).key;
+    assert_eq!(key.kind, AlertKind::CrashLoop);
+    host.advance(15_000);
+    assert!(snapshot(&host).alerts.is_empty() && snapshot(&host).undecided.contains(&key));
+
+    host.slow_engine = Some(Vec::new());
+    let mut spec = web(1, Value::Null);
+    spec["Name"] = json!("new");
+    host.command(Command::CreateService { spec, auth: None });
+    host.advance(90_000);
+    assert_eq!(snapshot(&host).alerts[0].urgency, Urgency::Planned);
+}
+
+#[test]
+fn a_missing_image_is_no_outage_once_the_replica_runs() {
+    let mut host = Host::new(&web(0, Value::Null));
+    host.slow_engine = Some(Vec::new());
+    host.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(1));
+    for _ in 0..2 {
+        host.advance(20_000);
+        let (id, _) = host.slow_engine.as_mut().unwrap().pop().expect("a task is starting");
+        let (reason, message) = (StartFailure::NoSuchImage, "No such image: x".to_owned());
+        host.feed(Input::Done { id, result: ActionResult::StartFailed { reason, message } });
+    }
+    host.slow_engine = None;
+    host.advance(100);
+    reports(&host, OutageKind::ServiceDown, &["2 recent failures"]);
+    host.advance(60_000);
+    assert_eq!(outages(&host), []);
+}
+
+#[test]
+fn the_failed_attempts_of_an_update_do_not_hide_the_task_that_ended_after_them() {
+    let mut host = Host::new(&web(1, Value::Null));
+    host.advance(10_000);
+    let first = host.node.tasks()[0].id();
+    host.cannot_pull = true;
+    host.update(|spec| {
+        spec["UpdateConfig"] = json!({ "FailureAction": "continue" });
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("y");
+    });
+    host.advance(60_000);
+    host.cannot_pull = false;
+    host.advance(120_000);
+    let tasks = host.node.tasks();
+    assert_eq!(tasks.len(), 5, "{tasks:?}");
+    assert!(tasks.iter().any(|task| task.id() == first && task.state().is_terminal()), "{tasks:?}");
 }
 
 #[test]
@@ -131,8 +194,10 @@ fn a_host_with_a_full_disk_keeps_its_replicas_and_gets_no_new_ones() {
 fn live_members_with_one_name_are_reported() {
     let (mut node, _) = core(0, 1, records(2, 0), &Settings::lan(), 0);
     node.handle(now(0), Input::Tick);
-    for (seq, name, warns) in [(1, "host-0", true), (2, "host-1", false)] {
-        let profile = Profile { name: name.to_owned(), ..profile(1) };
+    for (seq, name, at, warns) in
+        [(1, "host-0", 1, true), (2, "host-1", 1, false), (3, "host-0", 0, false)]
+    {
+        let profile = Profile { name: name.to_owned(), addr: addr(at), ..profile(1) };
         node.handle(now(seq), Input::Fact(fact(seq, FactKey::Profile, &profile)));
         let warnings = node.active_warnings().join("\n");
         assert_eq!(warnings.contains("2 members are named host-0"), warns, "{warnings}");

@@ -116,3 +116,11 @@ fn a_node_that_missed_its_removal_stops_its_tasks_once_a_majority_refuses_it() {
     }
     assert!(host.restart().running().is_empty());
 }
+
+#[test]
+fn the_address_of_a_removed_member_stays_known() {
+    let mut host = first_member(0);
+    assert!(!host.node.is_known_address(addr(9)) && !host.node.is_known_address(addr(0)));
+    receive(&mut host, 1, admission(Admission::Removed, id(1), 1_000));
+    assert!(!is_listed(&host, REMOVED) && host.node.is_known_address(addr(9)));
+}

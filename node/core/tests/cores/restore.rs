@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use shoal_core::query::outages::OutageKind;
+use shoal_core::{RestorePlan, RestoreProgress, hold_for_restore};
 use shoal_model::io::command::Command;
 use shoal_model::spec::files::RedactedBytes;
 
@@ -52,6 +53,41 @@ fn a_hold_outlasts_updates_and_rollbacks_and_ends_with_a_resume() {
         assert!(host.starts.is_empty() && hold(&host).contains(reason), "{spec}: {}", hold(&host));
         host.command(Command::ResumeService { id: SERVICE });
         assert_eq!((host.starts.len(), hold(&host).as_str()), (1, ""), "{spec}");
+    }
+}
+
+#[test]
+fn a_restore_from_a_target_holds_every_service_and_then_only_those_that_could_do_harm() {
+    let local = json!([{ "Type": "volume", "Source": "files", "Target": "/d" }]);
+    let replicated = |name: &str| {
+        let options = json!({ "Labels": { "shoal.copies": "1" } });
+        json!([{ "Type": "volume", "Source": name, "Target": "/d", "VolumeOptions": options }])
+    };
+    let wall = now(DAY).wall;
+    let mut opted_out = spec("Replicated", replicated("db"));
+    opted_out["Labels"] = json!({ "shoal.backup": "none" });
+    for (spec, keeps_holds, reason) in [
+        (opted_out, false, "volume db may be empty"),
+        (spec("Replicated", Value::Null), false, ""),
+        (spec("Replicated", Value::Null), true, "--hold"),
+        (spec("Replicated", replicated("db")), false, ""),
+        (spec("Replicated", replicated("other")), false, "volume other may be empty"),
+        (spec("Replicated", local), false, "volume files may be empty"),
+        (spec("ReplicatedJob", Value::Null), false, "may have run since"),
+    ] {
+        let mut old = Host::new(&spec);
+        let mut records = Vec::from_iter(old.disk.values().cloned());
+        let plan = RestorePlan { until: wall, volumes: ["db".to_owned()].into(), keeps_holds };
+        hold_for_restore(&mut records, &plan, wall).unwrap();
+        old.disk = records.into_iter().map(|record| (record.key, record)).collect();
+        let mut host = restore(old);
+        let progress = |host: &Host| RestoreProgress::read(&host.node.live_records(), wall);
+        assert!(host.starts.is_empty() && hold(&host).contains("being restored"), "{spec}");
+        assert_eq!((progress(&host).held, progress(&host).until), (vec![SERVICE], Some(wall)));
+        host.command(Command::ResumeService { id: SERVICE });
+        let text = hold(&host);
+        assert!(text.contains(reason) && text.is_empty() == reason.is_empty(), "{spec}: {text}");
+        assert!(progress(&host).held.is_empty());
     }
 }
 

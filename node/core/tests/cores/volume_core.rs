@@ -11,7 +11,9 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use shoal_core::{Effect, Input, Node, Settings};
+use shoal_model::io::Notice;
 use shoal_model::io::runtime::{ActionResult, RuntimeAction, RuntimeEvent};
+use shoal_model::io::volumes::{Loss, Origin};
 use shoal_model::slot::Slot;
 
 fn spec(replicas: u32) -> Value {
@@ -97,6 +99,28 @@ fn writer_that_cannot_be_frozen_is_stopped() {
     host.advance(100);
     let tasks = format!("{:?}", host.node.tasks());
     assert!(tasks.contains("it cannot be fenced: no cgroup"), "{tasks}");
+}
+
+#[test]
+fn the_warning_of_a_failover_is_withdrawn_when_the_data_is_replaced() {
+    let mut host = Host::new(&spec(1));
+    let mut restart_from = |origin| {
+        host.origin = origin;
+        host.notices.clear();
+        for replicas in [0, 1] {
+            host.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(replicas));
+            host.advance(10_000);
+        }
+        host.notices.retain(|notice| {
+            matches!(notice, Notice::Warning { .. } | Notice::WarningWithdrawn { .. })
+        });
+        host.notices.clone()
+    };
+    let failover = restart_from(Origin { lost: Some(Loss::Unknown), ..Origin::default() });
+    let [Notice::Warning { text }] = &failover[..] else { panic!("{failover:?}") };
+    assert_eq!(restart_from(Origin::default()), []);
+    let import = restart_from(Origin { replaced: true, ..Origin::default() });
+    assert_eq!(import, [Notice::WarningWithdrawn { text: text.clone() }]);
 }
 
 /// The relevant fields of a stored writer term.

@@ -29,6 +29,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use shoal_model::io::certificates::AcmeOrder;
 use shoal_model::spec::files::RedactedBytes;
+use shoal_secrets::server_trust::{Roots, client_config};
 use shoal_secrets::vault::VaultError;
 use shoal_secrets::x509::chain_validity;
 use shoal_settings::AcmeSettings;
@@ -333,26 +334,13 @@ fn https_client(
     settings: &AcmeSettings,
     retry_after: Arc<AtomicU64>,
 ) -> Result<HttpsClient, AcmeError> {
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add_parsable_certificates(match &settings.ca {
-        Some(path) => load_roots(path)?,
-        None => rustls_native_certs::load_native_certs().certs,
-    });
-    if roots.is_empty() {
-        let reason = match &settings.ca {
-            Some(path) => format!("there is no certificate in {}", path.display()),
-            None => {
-                "this host has no trusted root certificates: install ca-certificates".to_owned()
-            }
-        };
-        return Err(AcmeError::new(reason));
-    }
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .map_err(|error| AcmeError::new(error.to_string()))?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
+    let roots = match &settings.ca {
+        Some(path) => {
+            Roots::Custom { certificates: load_roots(path)?, source: path.display().to_string() }
+        }
+        None => Roots::System,
+    };
+    let config = client_config(roots).map_err(AcmeError::new)?;
     let connector =
         HttpsConnectorBuilder::new().with_tls_config(config).https_only().enable_http1().build();
     Ok(HttpsClient { client: Client::builder(TokioExecutor::new()).build(connector), retry_after })

@@ -89,7 +89,8 @@ objects! {
 
     pub(crate) struct Strategy { pub r#type: String, pub rolling_update: RollingUpdate }
     pub(crate) struct RollingUpdate { pub max_surge: Option<IntOrString>, pub max_unavailable: Option<IntOrString> }
-    pub(crate) struct ClaimTemplate { pub metadata: Metadata }
+    pub(crate) struct ClaimTemplate { pub metadata: Metadata, pub spec: ClaimSpec }
+    pub(crate) struct ClaimSpec { pub resources: Resources }
     pub(crate) struct LabelSelector { pub match_labels: OrderedMap, pub match_expressions: Vec<Expression> }
     pub(crate) struct Expression { pub key: String, pub operator: String, pub values: Vec<String> }
 }

@@ -85,7 +85,6 @@ fn the_structs_have_the_honoured_fields_of_the_table_and_no_unknown_ones() {
         "ObjectMeta.generateName",
         "ObjectMeta.resourceVersion",
         "ObjectMeta.uid",
-        "PersistentVolumeClaim.spec",
         "PodSpec.os",
         "StatefulSetSpec.ordinals",
         "StatefulSetSpec.persistentVolumeClaimRetentionPolicy",

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use serde_json::Value;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::volume_policy::FAILOVER;
+use shoal_model::spec::volume_size::SIZE;
 
 use super::pod::Pod;
 use crate::failure::Findings;
@@ -49,6 +50,12 @@ pub(super) fn decide(
 
 /// A workload is translated without reading its claims, so a setting on a claim would be ignored.
 pub(super) fn check_claim(claim: &Value, findings: &mut Findings) {
+    if claim["metadata"]["annotations"][SIZE].is_string() {
+        findings.refuse(
+            &format!("metadata.annotations[{SIZE}]"),
+            "set it on the workload that mounts the claim",
+        );
+    }
     if claim["metadata"]["annotations"][FAILOVER].is_string() {
         findings.refuse(
             &format!("metadata.annotations[{FAILOVER}]"),

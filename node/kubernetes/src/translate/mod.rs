@@ -2,6 +2,7 @@
 //! Ingress or a HorizontalPodAutoscaler.
 
 mod autoscaler;
+mod claim_sizes;
 mod container;
 mod failover;
 mod ingress;

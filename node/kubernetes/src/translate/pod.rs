@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use shoal_model::spec::composition::{self, Composition};
 use shoal_model::spec::lifecycle::{Auxiliary, Lifecycle};
+use shoal_model::spec::logs::KEEP_LABEL;
 
 use super::container::{self, Container, Role, amount};
 use super::volumes::Volumes;
@@ -85,6 +86,8 @@ impl Pod<'_> {
         volumes.finish(&mut mounts, &mut composition);
         let mut labels = lifecycle.to_labels();
         labels.insert(HASH_LABEL.to_owned(), self.hash.to_owned());
+        let keep = settings(self.workload).filter(|(key, _)| *key == KEEP_LABEL);
+        labels.extend(keep.map(|(key, value)| (key.clone(), value.text().to_owned())));
         spec["Labels"].append(json!(labels));
         spec.append(json!({ "Mounts": mounts }));
         spec.append(self.shared_settings(findings));
@@ -247,4 +250,11 @@ fn reservations(containers: &[Container], findings: &mut Findings) -> Value {
     let generic = generic.map(|name| json!({ "DiscreteResourceSpec": { "Kind": name.rsplit('/').next(), "Value": total(name) } }));
     let memory = if total("memory") > 0 { total("memory").max(MIN_RESERVED_BYTES) } else { 0 };
     json!({ "NanoCPUs": total("cpu"), "MemoryBytes": memory, "GenericResources": Vec::from_iter(generic) })
+}
+
+/// The `shoal.*` labels and annotations of a workload and of its pods.
+pub(super) fn settings(workload: &Manifest) -> impl Iterator<Item = (&String, &Value)> {
+    let metadata = [&workload.template.metadata, &workload.metadata].into_iter();
+    let maps = metadata.flat_map(|of| [&of.labels, &of.annotations]);
+    maps.flat_map(Json::entries).filter(|(key, _)| key.starts_with("shoal."))
 }

@@ -60,7 +60,7 @@ fn claims(workload: &Manifest) -> impl Iterator<Item = (&str, String)> {
     own.chain(templates().map(|name| (name, format!("{name}-{}-{INDEX}", workload.metadata.name))))
 }
 
-fn mounted_claims(workload: &Manifest) -> impl Iterator<Item = (&str, String)> {
+pub(super) fn mounted_claims(workload: &Manifest) -> impl Iterator<Item = (&str, String)> {
     claims(workload).filter(|(name, _)| !workload.template.spec.mounts_of(name).is_empty())
 }
 

@@ -3,14 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
+use shoal_model::spec::logs::KEEP_LABEL;
 use shoal_model::spec::schema::{StringMap, SubmittedSpec};
 use shoal_model::spec::sharing::PRIORITY_LABEL;
 use shoal_model::spec::volume_policy::{FAILOVER, MAX_FREEZE, MAX_LAG};
+use shoal_model::spec::volume_size::SIZE;
 use shoal_model::spec::volumes::COPIES;
-use shoal_model::spec::{deployment, schedule, template_id};
+use shoal_model::spec::{backup, deployment, schedule, template_id};
 
 use super::pod::Pod;
-use super::{Context, failover, service, template_field, volumes};
+use super::{Context, claim_sizes, failover, service, template_field, volumes};
 use crate::admit::Admitted;
 use crate::failure::Findings;
 use crate::json::{Json, hash, without_nulls};
@@ -27,7 +29,7 @@ const MAX_REVISIONS: u64 = 10;
 /// Older revisions are dropped when their templates would fill the record.
 const MAX_HISTORY_BYTES: usize = 256 * 1024;
 /// The labels of shoal's that a workload may set, as annotations or as labels.
-const SETTINGS: [&str; 9] = [
+const SETTINGS: [&str; 16] = [
     "shoal.partition",
     "shoal.rebalance",
     PRIORITY_LABEL,
@@ -37,6 +39,13 @@ const SETTINGS: [&str; 9] = [
     FAILOVER,
     MAX_LAG,
     MAX_FREEZE,
+    SIZE,
+    backup::TARGETS,
+    backup::SCHEDULE,
+    backup::KEEP,
+    backup::VOLUMES,
+    backup::DUMP,
+    backup::DUMP_TIMEOUT,
 ];
 
 /// A change of a Pod's labels does not restart it.
@@ -246,17 +255,16 @@ fn labels(pod: &Pod, kind: &str, replicas: u64, findings: &mut Findings) -> Stri
             ),
         }
     }
-    let maps =
-        [&template.metadata, metadata].into_iter().flat_map(|of| [&of.labels, &of.annotations]);
-    for (key, value) in maps.flat_map(Json::entries).filter(|(key, _)| key.starts_with("shoal.")) {
+    for (key, value) in super::pod::settings(workload).filter(|(key, _)| *key != KEEP_LABEL) {
         match SETTINGS.contains(&key.as_str()) {
             true => set(key, value.text()),
             false => findings.refuse(
                 &format!("metadata.annotations[{key}]"),
-                &format!("a workload can set only {}", SETTINGS.join(", ")),
+                &format!("a workload can set only {}, {KEEP_LABEL}", SETTINGS.join(", ")),
             ),
         }
     }
+    claim_sizes::translate(workload, &mut labels, findings);
     let copies = labels.remove(COPIES).unwrap_or("1".to_owned());
     if copies.parse::<u8>() == Ok(0) {
         findings.refuse(

@@ -268,6 +268,9 @@ pub(super) fn event(workload: &Workload, replica: &Replica, state: &State) -> Op
         {
             ("Normal", "Waiting", text)
         }
+        (Some(text), Stage::Running { is_ready: true }) if text.starts_with("volume ") => {
+            ("Normal", "FailedOver", text)
+        }
         (Some(text), _) => ("Warning", "Failed", text),
         (None, Stage::Unscheduled) => return None,
         (None, Stage::Terminating) => ("Normal", "Killing", format!("Stopping on {host}")),

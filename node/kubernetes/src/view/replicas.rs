@@ -114,6 +114,21 @@ impl Workload {
         Some(format!("{}-{}", self.name(), run.executed.0 / 60_000))
     }
 
+    fn revision_of<'a>(&'a self, task: &TaskInfo, current: &'a Revision) -> &'a Revision {
+        if task.up_to_date {
+            return current;
+        }
+        let revisions = &self.stored.revisions;
+        let known = revisions.iter().rfind(|revision| revision.id == task.status.template.0);
+        known.or(revisions.first()).unwrap_or(current)
+    }
+
+    /// The name of a task's pod. The earlier runs of a CronJob have none.
+    pub fn pod_of(&self, task: &TaskInfo) -> Option<String> {
+        let revision = self.revision_of(task, self.stored.revisions.last()?);
+        (!self.is_job() || task.up_to_date).then(|| self.pod_name(revision, task.slot()))
+    }
+
     fn pod_name(&self, revision: &Revision, slot: Slot) -> String {
         let kind = self.manifest.kind;
         let slot_text = slot.to_string();
@@ -278,13 +293,7 @@ impl Workload {
         tasks: &[&'a TaskInfo],
         current: &'a Revision,
     ) -> Replica<'a> {
-        let known =
-            self.stored.revisions.iter().rfind(|revision| revision.id == task.status.template.0);
-        let revision = if task.up_to_date {
-            current
-        } else {
-            known.or(self.stored.revisions.first()).unwrap_or(current)
-        };
+        let revision = self.revision_of(task, current);
         let is_final = task.desired > DesiredState::Complete
             || self.is_job() && task.state() == TaskState::Complete;
         let stage = match task.state() {

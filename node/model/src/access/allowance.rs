@@ -32,12 +32,14 @@ pub enum AllowanceKind {
     Process,
     HostPorts,
     Metadata,
+    /// The labels that change a service's backups. They could fill a target, or shorten the retention.
+    Backup,
     /// Turns off the [confinement](crate::io::network::confinement) of the namespace's tasks.
     Unconfined,
 }
 
 /// Each kind with its name, and an example of its value if it takes one.
-const KINDS: [(AllowanceKind, &str, &str); 25] = [
+const KINDS: [(AllowanceKind, &str, &str); 26] = [
     (AllowanceKind::Domain, "domain", "*.shop.example"),
     (AllowanceKind::Ports, "ports", "8000-8099"),
     (AllowanceKind::Network, "network", "proxy"),
@@ -62,6 +64,7 @@ const KINDS: [(AllowanceKind, &str, &str); 25] = [
     (AllowanceKind::Process, "process", ""),
     (AllowanceKind::HostPorts, "host-ports", "9100-9110"),
     (AllowanceKind::Metadata, "metadata", ""),
+    (AllowanceKind::Backup, "backup", ""),
     (AllowanceKind::Unconfined, "unconfined", ""),
 ];
 

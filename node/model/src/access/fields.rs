@@ -4,6 +4,7 @@
 
 use serde_json::Value;
 
+use crate::spec::backup::DUMP;
 use crate::spec::declare::Class::{Checked, CheckedPrivate, Object, Open, Private, Privileged};
 pub use crate::spec::declare::{Class, Fields};
 use crate::spec::deployment::PREDEPLOY_LABEL;
@@ -42,7 +43,7 @@ pub(super) fn walk(
 fn is_private_label(name: &str) -> bool {
     let is_image =
         matches!(Vec::from_iter(name.split('.'))[..], [_, "init" | "sidecar", _, "image"]);
-    name == PREDEPLOY_LABEL || lifecycle::is_label(name) && !is_image
+    [PREDEPLOY_LABEL, DUMP].contains(&name) || lifecycle::is_label(name) && !is_image
 }
 
 /// Removes the private and unknown fields of an object, and its private labels.

@@ -12,9 +12,11 @@ use super::allowance::{Allowance, AllowanceKind, capability, is_default_capabili
 use super::fields::{self, Class, Fields};
 use super::namespace::{Namespace, Namespaces};
 use super::routing;
+use crate::spec::backup;
 use crate::spec::composition::Composition;
 use crate::spec::document::{Definition, EndpointPort};
 use crate::spec::files::{AssetKind, SecretDriver};
+use crate::spec::logs::KEEP_LABEL;
 use crate::spec::objects::{AssetSpec, NetworkSpec};
 use crate::spec::schema::{
     ContainerSpec, Driver, Mount, STACK_LABEL, StringMap, SubmittedSpec, TaskTemplate,
@@ -98,6 +100,9 @@ impl<'a> Checker<'a> {
         }
         self.stack_label(spec.label(STACK_LABEL));
         routing::check(&mut self, &spec.labels);
+        for label in backup::LABELS.into_iter().filter(|label| spec.label(label).is_some()) {
+            self.need(format!("the label {label}"), AllowanceKind::Backup, "");
+        }
         if let Some(pool) = spec.pool() {
             self.need("a pool of restricted hosts", AllowanceKind::Pool, pool);
         }
@@ -254,7 +259,7 @@ impl<'a> Checker<'a> {
         }
         for (name, value) in &container.labels {
             match (name.as_str(), value.as_str()) {
-                ("shoal.privileged", "false") | ("shoal.devices", "") => {}
+                ("shoal.privileged", "false") | ("shoal.devices", "") | (KEEP_LABEL, _) => {}
                 ("shoal.privileged" | "shoal.devices", _) => {
                     self.need(format!("the label {name}"), AllowanceKind::Privileged, "");
                 }

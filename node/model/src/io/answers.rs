@@ -51,6 +51,35 @@ pub struct JobInfo {
     pub is_idle: bool,
     /// The next tick of a scheduled job.
     pub next: Option<Wall>,
+    pub state: JobState,
+    /// When the latest iteration ended in which every slot completed.
+    pub last_success: Option<Wall>,
+}
+
+/// The outcome of a job's current iteration so far.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum JobState {
+    /// It has nothing to run.
+    #[default]
+    Waiting,
+    Running,
+    /// Every slot that should run has failed at least once.
+    Retrying,
+    Succeeded,
+    /// A slot has failed and will not be retried.
+    Failed,
+}
+
+impl JobState {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Running => "running",
+            Self::Retrying => "retrying",
+            Self::Succeeded => "succeeded",
+            Self::Failed => "failed",
+        }
+    }
 }
 
 /// The status of a rolling update, in Docker's terms.
@@ -150,7 +179,7 @@ pub struct MemberInfo {
     pub version: u64,
     pub created: Wall,
     pub updated: Wall,
-    /// Number of replicas that the member claims.
+    /// Number of replicas that the member claims, excluding those that have ended for good.
     pub replicas: u32,
 }
 

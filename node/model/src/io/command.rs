@@ -10,8 +10,10 @@ use membership::time::Wall;
 use serde_json::Value;
 
 use crate::access::AccessChange;
+use crate::io::backups::{StoredBackup, TargetChange};
 use crate::io::certificates::AcmeEvent;
 use crate::io::hosts::ProvisionResult;
+use crate::io::notifications::NotificationChange;
 use crate::io::volumes::VolumeReport as VolumeEvent;
 use crate::slot::SlotId;
 use crate::spec::SpecError;
@@ -162,6 +164,13 @@ pub enum Command {
         spec: Value,
     },
     Access(AccessChange),
+    Notification(NotificationChange),
+    BackupTarget(TargetChange),
+    /// From the driver: the result of the backup job with this id.
+    BackupResult {
+        id: u64,
+        result: Result<StoredBackup, String>,
+    },
     /// With `is_dry_run`, the change is only validated.
     Document {
         change: Box<DocumentChange>,
@@ -218,6 +227,9 @@ impl Command {
             | Self::AttachStandalone { .. }
             | Self::Certificate(_)
             | Self::ProvisionerResult(_)
+            | Self::Notification(_)
+            | Self::BackupTarget(_)
+            | Self::BackupResult { .. }
             | Self::CreateVolume { .. }
             | Self::Volume(_)
             | Self::TakeVolume { .. }

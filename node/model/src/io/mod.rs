@@ -4,10 +4,13 @@
 //! asynchronous effect reports its result as an [`Input`]. The core never awaits anything.
 
 pub mod answers;
+pub mod backups;
 pub mod certificates;
 pub mod command;
+pub mod event;
 pub mod hosts;
 pub mod network;
+pub mod notifications;
 pub mod runtime;
 pub mod volumes;
 
@@ -24,8 +27,10 @@ use membership::record::Record;
 use membership::time::Millis;
 
 use crate::io::answers::Availability;
+use crate::io::backups::BackupJob;
 use crate::io::certificates::Certificates;
 use crate::io::command::{Command, CommandError, Reply};
+use crate::io::event::Event;
 use crate::io::hosts::{CapacityQuery, CapacityReport, HostLists};
 use crate::io::network::config::DesiredNetworkConfig;
 use crate::io::runtime::{ActionId, ActionResult, RuntimeAction, RuntimeEvent};
@@ -171,8 +176,15 @@ pub enum Effect {
     Leases(Arc<Leases>),
     /// Run [`shoal_core::what_if::Snapshot::assess_capacity`] outside the core loop. Answered by [`Input::Capacity`].
     AssessCapacity(CapacityQuery),
+    /// The backup that this host should take. Cancels the previous one. The result comes back as a command.
+    Backup(Option<Arc<BackupJob>>),
     /// An event for operators and API clients.
     Notice(Notice),
+    /// Append an event to the history. Its author is the client that sent `command`.
+    Event {
+        event: Box<Event>,
+        command: Option<CommandId>,
+    },
     /// This node has left the cluster: exit the process.
     Exit,
 }
@@ -301,6 +313,10 @@ pub enum Notice {
     },
     /// A one-time event that needs an operator's attention.
     Warning {
+        text: String,
+    },
+    /// The earlier [`Notice::Warning`] with this text no longer applies.
+    WarningWithdrawn {
         text: String,
     },
     /// The complete list of ongoing problems with the subject `about`. Empty once they are resolved.

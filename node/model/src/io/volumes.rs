@@ -67,6 +67,8 @@ pub struct VolumeAssignment {
 pub struct GroupVolume {
     pub name: String,
     pub history: History,
+    /// The size in bytes of the image that should hold the volume.
+    pub size: Option<u64>,
 }
 
 /// Which earlier data the current data of a volume contains.

@@ -3,11 +3,12 @@
 //! Admission refuses such a label unless ignoring it is harmless. In a stored spec it is only a warning, so that the service
 //! keeps running and can be updated.
 
+use super::logs::KEEP_LABEL;
 use super::networks::PREFER_LABEL;
 use super::pool::POOL_LABEL;
 use super::volumes::COPIES;
 use super::{
-    PARTITION_LABEL, SpecError, SubmittedSpec, deployment, endpoints, invalid, lifecycle,
+    PARTITION_LABEL, SpecError, SubmittedSpec, backup, deployment, endpoints, invalid, lifecycle,
     proxy_protocol, rebalance, scale, schedule, sharing, start_order, volume_policy,
 };
 
@@ -47,9 +48,11 @@ fn known() -> impl Iterator<Item = (&'static str, Owner)> {
         sharing::PRIORITY_LABEL,
         rebalance::LABEL,
     ]);
+    let service = service.chain(backup::LABELS);
     let service =
         service.chain(deployment::LABELS).chain(scale::LABELS).map(|name| (name, Owner::Service));
-    let container = ["shoal.privileged", "shoal.devices"].into_iter().chain(lifecycle::LABELS);
+    let container =
+        ["shoal.privileged", "shoal.devices", KEEP_LABEL].into_iter().chain(lifecycle::LABELS);
     let container = container.map(|name| (name, Owner::Container));
     let volume = [COPIES, "shoal.shared"].into_iter().chain(volume_policy::LABELS);
     service.chain(container).chain(volume.map(|name| (name, Owner::Volume)))

@@ -4,6 +4,7 @@
 //! the types of [`schema`]. This module interprets the fields needed for placement, restarts and rollouts. It rejects a
 //! spec that it cannot honour, naming the field.
 
+pub mod backup;
 pub mod composition;
 pub mod declare;
 pub mod deployment;
@@ -15,6 +16,7 @@ mod identity;
 pub mod json;
 pub mod labels;
 pub mod lifecycle;
+pub mod logs;
 pub mod networks;
 pub mod objects;
 mod partition;
@@ -31,6 +33,7 @@ pub mod sharing;
 pub mod start_order;
 pub mod template;
 pub mod volume_policy;
+pub mod volume_size;
 pub mod volumes;
 
 use std::collections::BTreeSet;

@@ -19,7 +19,7 @@ use super::lifecycle::Lifecycle;
 use super::reader::{BadSpec, Mode, never_strict, read, read_lenient};
 
 /// The label with which `docker stack deploy` names the stack.
-pub(crate) const STACK_LABEL: &str = "com.docker.stack.namespace";
+pub const STACK_LABEL: &str = "com.docker.stack.namespace";
 
 pub type StringMap = BTreeMap<String, String>;
 /// An object of which only the presence of its fields matters.

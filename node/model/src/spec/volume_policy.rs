@@ -3,6 +3,7 @@
 use membership::time::Millis;
 
 use super::schema::SubmittedSpec;
+use super::volume_size::SIZE;
 use super::{SpecError, invalid};
 use crate::units::parse_duration;
 
@@ -10,7 +11,7 @@ pub const FAILOVER: &str = "shoal.copies.failover";
 pub const MAX_LAG: &str = "shoal.copies.max-lag";
 pub const MAX_FREEZE: &str = "shoal.copies.max-freeze";
 /// Each may be set on a volume or on its service.
-pub const LABELS: [&str; 3] = [FAILOVER, MAX_LAG, MAX_FREEZE];
+pub const LABELS: [&str; 4] = [FAILOVER, MAX_LAG, MAX_FREEZE, SIZE];
 
 const DEFAULT_MAX_LAG: Millis = Millis(300_000);
 const DEFAULT_MAX_FREEZE: Millis = Millis(2_000);

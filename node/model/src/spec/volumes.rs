@@ -8,6 +8,7 @@ use placement::Constraint;
 
 use super::schema::{Mount, SubmittedSpec, TaskTemplate};
 use super::volume_policy::VolumePolicy;
+use super::volume_size::VolumeSizes;
 use super::{Mode, ServiceSpec, SpecError, invalid, template};
 use crate::slot::Slot;
 
@@ -28,6 +29,7 @@ pub struct VolumeReplication {
     /// The number of standby copies: the largest that any of the volumes asks for.
     pub copies: u32,
     pub policy: VolumePolicy,
+    pub sizes: VolumeSizes,
     /// The values that the templates may use.
     service: Value,
 }
@@ -36,7 +38,14 @@ impl VolumeReplication {
     pub fn new(spec: &SubmittedSpec, names: Vec<String>, copies: u32) -> Self {
         // Admission refuses an invalid label, but an older release may have stored one.
         let policy = VolumePolicy::parse(spec).unwrap_or_default();
-        Self { names, copies, policy, service: json!({ "Name": spec.name, "Labels": spec.labels }) }
+        let sizes = VolumeSizes::parse(spec).unwrap_or_default();
+        Self {
+            names,
+            copies,
+            policy,
+            sizes,
+            service: json!({ "Name": spec.name, "Labels": spec.labels }),
+        }
     }
 
     /// The names of the volumes that a slot mounts, sorted.
@@ -46,6 +55,12 @@ impl VolumeReplication {
     pub fn volumes(&self, slot: u32) -> Result<Vec<String>, SpecError> {
         let names = self.names.iter().map(|name| self.expand(name, slot));
         Ok(names.collect::<Result<BTreeSet<_>, _>>()?.into_iter().collect())
+    }
+
+    /// The size in bytes that a slot asks for one of its volumes.
+    pub fn size_of(&self, volume: &str, slot: u32) -> Option<u64> {
+        let is_source = |source: &str| self.expand(source, slot).is_ok_and(|name| name == volume);
+        self.sizes.0.iter().filter(|(source, _)| is_source(source)).map(|(_, size)| *size).max()
     }
 
     /// Expands the mount source `name` into the volume name for a slot.

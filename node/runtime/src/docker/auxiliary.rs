@@ -4,7 +4,6 @@
 //! has the task's addresses while it runs. A sidecar joins the main container's network namespace.
 
 use std::collections::HashMap;
-use std::time::Duration;
 
 use bollard::models::{
     ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum, HealthConfig,
@@ -197,19 +196,8 @@ pub(super) async fn list(shared: &RuntimeState, task: TaskId) -> Result<Vec<Stri
     Ok(listed.await?.into_iter().filter_map(|summary| summary.id).collect())
 }
 
-/// Removes all of a task's init containers and sidecars. With `grace`, running ones are stopped first.
-pub(super) async fn remove_all(
-    shared: &RuntimeState,
-    task: TaskId,
-    grace: Option<Duration>,
-) -> Result<(), CallError> {
+/// Removes all of a task's init containers and sidecars.
+pub(super) async fn remove_all(shared: &RuntimeState, task: TaskId) -> Result<(), CallError> {
     let ids = list(shared, task).await?;
-    let remove = |id| async move {
-        if let Some(grace) = grace {
-            // The removal kills it, or reports the engine's problem.
-            let _ = stop::signal_and_wait(shared, id, grace).await;
-        }
-        stop::delete(shared, id).await
-    };
-    try_join_all(ids.iter().map(String::as_str).map(remove)).await.map(drop)
+    try_join_all(ids.iter().map(|id| stop::delete(shared, id))).await.map(drop)
 }

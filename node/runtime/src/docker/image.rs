@@ -120,7 +120,12 @@ async fn obtain(
             }
         }
     }
-    let error = match download(&shared.engine, image, auth).await {
+    let pull = Box::pin(download(&shared.engine, image, auth));
+    let pulled = match images {
+        Some(images) => images.track_pull(image, pull).await,
+        None => pull.await,
+    };
+    let error = match pulled {
         Ok(()) => return Ok(image.to_owned()),
         Err(CallError::Unavailable(reason)) => {
             return Err(ImageError::Engine(CallError::Unavailable(reason)));

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bollard::models::ContainerInspectResponse;
-use futures_util::future::{join_all, try_join_all};
+use futures_util::future::join_all;
 use membership::id::TaskId;
 use shoal_core::lifecycle::Problem;
 use shoal_core::lifecycle::containers::{AuxiliaryState, Step, restart_delay, supervise};
@@ -358,19 +358,19 @@ pub(super) async fn stop_auxiliaries(
         let ids = auxiliary::list(shared, task).await?;
         let stops =
             ids.iter().map(|id| stop::signal_and_wait(shared, id, grace.max(SIDECAR_GRACE)));
-        try_join_all(stops).await?;
+        // One failure must not cut the grace period of the others short.
+        join_all(stops).await.into_iter().collect::<Result<(), _>>()?;
     }
     Ok(())
 }
 
-/// Stops and removes a task's init containers and sidecars. With `grace`, they get their stop signal first.
+/// Kills and removes a task's init containers and sidecars.
 pub(super) async fn remove_auxiliaries(
     shared: &RuntimeState,
     task: TaskId,
-    grace: Option<Duration>,
 ) -> Result<(), CallError> {
     if shared.lifecycles.get(task).is_some_and(|lifecycle| lifecycle.has_auxiliaries()) {
-        auxiliary::remove_all(shared, task, grace.map(|grace| grace.max(SIDECAR_GRACE))).await?;
+        auxiliary::remove_all(shared, task).await?;
     }
     Ok(())
 }

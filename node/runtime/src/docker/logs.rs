@@ -10,7 +10,11 @@ use futures_util::future::try_join_all;
 use membership::id::TaskId;
 use shoal_engine::CallError;
 use shoal_engine::logs::{LogOptions, LogSource, LogStream, LogsUnavailable};
+use shoal_model::io::runtime::ObservedContainer;
 use shoal_model::rfc3339;
+use shoal_model::spec::logs::KEEP_LABEL;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 
 use super::auxiliary::{self, Role};
 use super::{RuntimeState, observe};
@@ -24,6 +28,66 @@ pub(super) fn logs(shared: Arc<RuntimeState>, task: TaskId, options: LogOptions)
             frames.send(Err(reason)).await;
         }
     })
+}
+
+/// Saves the end of the logs of a task's containers within `limit`. Returns the task that writes them, or `None` if they
+/// are not to be kept. Fails if the container cannot be inspected.
+pub(super) async fn save(
+    shared: &RuntimeState,
+    main: &str,
+    limit: Duration,
+) -> Result<Option<JoinHandle<()>>, LogsUnavailable> {
+    let Some(archive) = shared.archive.get() else { return Ok(None) };
+    let deadline = Instant::now() + limit;
+    let inspected = timeout_at(deadline, observe::inspect_raw(shared, main))
+        .await
+        .map_err(|_| LogsUnavailable("the engine did not respond in time".to_owned()))?
+        .map_err(|error| LogsUnavailable(error.to_string()))?;
+    let driver =
+        inspected.host_config.as_ref().and_then(|host| host.log_config.as_ref()?.typ.as_deref());
+    let labels = inspected.config.as_ref().and_then(|config| config.labels.as_ref());
+    if driver == Some("none") || labels.is_some_and(|labels| labels.contains_key(KEEP_LABEL)) {
+        return Ok(None);
+    }
+    let (Some(found), Some(shared)) =
+        (observe::parse_container(shared.owner, inspected), shared.this.upgrade())
+    else {
+        return Ok(None);
+    };
+    let lifecycle = shared.lifecycles.get(found.task);
+    let mut containers = Vec::new();
+    for role in [Role::Init, Role::Sidecar] {
+        let Some(lifecycle) = &lifecycle else { break };
+        for (index, container) in role.of(lifecycle).iter().enumerate() {
+            containers
+                .push((container.name.clone(), auxiliary::name_at(&found, lifecycle, role, index)));
+        }
+    }
+    containers.push((String::new(), main.to_owned()));
+    let (names, ids): (Vec<String>, Vec<String>) = containers.into_iter().unzip();
+    let task = found.task;
+    let open = |at: usize, options: LogOptions| {
+        let (shared, id) = (Arc::clone(&shared), ids[at].clone());
+        frames::stream(move |frames| async move {
+            if let Err(reason) = read_container(&shared, task, (&id, ""), &options, &frames).await {
+                frames.send(Err(reason)).await;
+            }
+        })
+    };
+    Ok(Some(archive.save(&found, names, deadline, &open).await))
+}
+
+/// Saves an empty log that says why the output is missing, unless the task already has a saved log.
+pub(super) async fn record_loss(
+    shared: &RuntimeState,
+    found: &ObservedContainer,
+    reason: LogsUnavailable,
+) {
+    let Some(archive) = shared.archive.get() else { return };
+    let open = |_: usize, _: LogOptions| -> LogStream {
+        futures_util::stream::iter([Err(reason.clone())]).boxed()
+    };
+    drop(archive.save(found, vec![String::new()], Instant::now(), &open).await);
 }
 
 fn unavailable(task: TaskId, error: &CallError) -> LogsUnavailable {

@@ -26,8 +26,10 @@ pub use self::confinement::NetworkWatch;
 use self::engine::Engine;
 use self::image::Pulls;
 use self::observe::{ContainerCache, ReportOrder};
+pub use self::probes::kill_command;
 use self::started::HealthCheckCache;
 use super::admission::{self, ActionLimiter};
+use super::archive::{LogArchive, SAVE_TIMEOUT};
 use super::reports::Reports;
 use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
 
@@ -43,6 +45,7 @@ mod image;
 mod interruption;
 mod launch;
 mod lifecycle;
+mod log_rotation;
 mod logs;
 mod network_spec;
 mod networks;
@@ -70,9 +73,12 @@ struct RuntimeState {
     allow_privileged: bool,
     engine: Engine,
     reports: Reports,
+    archive: OnceLock<Arc<LogArchive>>,
     limiter: ActionLimiter,
     order: ReportOrder,
     pulls: Pulls,
+    /// Set if containers get default log limits.
+    log_rotation: OnceLock<log_rotation::LogRotation>,
     health_checks: HealthCheckCache,
     cache: ContainerCache,
     lifecycles: lifecycle::Lifecycles,
@@ -122,9 +128,11 @@ impl DockerRuntime {
             allow_privileged,
             engine: Engine::new(client),
             reports,
+            archive: OnceLock::new(),
             limiter: ActionLimiter::new(),
             order: ReportOrder::new(),
             pulls: Pulls::new(),
+            log_rotation: OnceLock::new(),
             health_checks: HealthCheckCache::default(),
             cache: ContainerCache::default(),
             stop_signals: interruption::StopSignals::default(),
@@ -147,6 +155,11 @@ impl DockerRuntime {
     /// Enables lease enforcement. Must be called once, before the first action.
     pub fn set_fence(&self, fence: Fence) {
         let _ = self.shared.fence.set(fence);
+    }
+
+    /// Limits the logs of new containers, unless their service or the engine does.
+    pub fn rotate_logs(&self) {
+        let _ = self.shared.log_rotation.set(log_rotation::LogRotation::default());
     }
 
     /// Sets where the problems of standalone containers are reported.
@@ -238,6 +251,20 @@ impl Runtime for DockerRuntime {
 
     async fn leave_networks(&self) -> Vec<String> {
         networks::leave(&self.shared).await
+    }
+
+    fn set_archive(&self, archive: Arc<LogArchive>) {
+        // A runtime and its archive are created together.
+        let _ = self.shared.archive.set(archive);
+    }
+
+    async fn save_log(&self, task: TaskId) {
+        // After a failure, the removal of the container tries again, and reports a loss.
+        if let Ok(Some(container)) = observe::of_task(&self.shared, task).await
+            && let Ok(Some(writing)) = logs::save(&self.shared, &container, SAVE_TIMEOUT).await
+        {
+            let _ = writing.await;
+        }
     }
 
     fn name(&self) -> &'static str {

@@ -170,7 +170,7 @@ pub(super) async fn removed(shared: &RuntimeState, container: &str, task: TaskId
         return;
     }
     // The task has not ended while a sidecar runs. The next listing retries.
-    if lifecycle::remove_auxiliaries(shared, task, None).await.is_err() {
+    if lifecycle::remove_auxiliaries(shared, task).await.is_err() {
         return;
     }
     if let Some(mut found) = shared.lifecycles.initializing(task) {
@@ -359,7 +359,10 @@ async fn inspect_all(shared: &RuntimeState) -> Result<Vec<ObservedContainer>, Ca
     Ok(all)
 }
 
-fn parse_container(owner: Owner, inspected: ContainerInspectResponse) -> Option<ObservedContainer> {
+pub(super) fn parse_container(
+    owner: Owner,
+    inspected: ContainerInspectResponse,
+) -> Option<ObservedContainer> {
     let id = inspected.id?;
     let config = inspected.config.unwrap_or_default();
     let labels = config.labels.unwrap_or_default();

@@ -127,7 +127,7 @@ impl ContainerTarget {
 }
 
 /// The engine cannot kill a command, so hanging ones would accumulate.
-fn kill_command(pid: i64, container: &str) {
+pub fn kill_command(pid: i64, container: &str) {
     let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap_or_default();
     if let (true, Ok(pid)) = (groups.contains(container), i32::try_from(pid)) {
         // The command leads its own process group. It may have exited by now.

@@ -275,8 +275,11 @@ pub(super) async fn create(
     shared: &RuntimeState,
     task: TaskId,
     name: &str,
-    body: ContainerCreateBody,
+    mut body: ContainerCreateBody,
 ) -> Result<String, CallError> {
+    if let Some(rotation) = shared.log_rotation.get() {
+        Box::pin(rotation.apply(shared, &mut body)).await?;
+    }
     let _placeholders = Staged::placeholders(task, &body)?;
     let options = CreateContainerOptionsBuilder::default().name(name).build();
     let created = shared
@@ -347,7 +350,7 @@ pub(super) fn is_name_taken(error: &CallError) -> bool {
     error.is_conflict() && error.to_string().contains("already in use by container")
 }
 
-fn is_image_missing(error: &CallError) -> bool {
+pub(super) fn is_image_missing(error: &CallError) -> bool {
     let text = error.to_string().to_ascii_lowercase();
     error.is_missing() && (text.contains("no such image") || text.contains("manifest"))
 }
@@ -465,9 +468,7 @@ async fn inspect_earlier_attempt(
 }
 
 async fn discard(shared: &RuntimeState, task: TaskId, container: &str) {
-    if let ActionResult::StopFailed { message } =
-        stop::delete_task(shared, task, container, None).await
-    {
+    if let ActionResult::StopFailed { message } = stop::delete_task(shared, task, container).await {
         tracing::warn!(message, "cannot remove a container that failed to start");
     }
 }

@@ -10,7 +10,8 @@ use membership::time::Millis;
 use shoal_engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use shoal_model::io::runtime::{ActionResult, ContainerState, ObservedContainer, STOPPING_SUFFIX};
 
-use super::{RuntimeState, lifecycle, observe, recreate, stop_failed};
+use super::{RuntimeState, lifecycle, logs, observe, recreate, stop_failed};
+use crate::archive::{KILL_DELAY, REMOVAL_DELAY};
 
 /// How long to wait for a concurrent removal of the same container.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -70,7 +71,8 @@ async fn stop_container(
         }
     }
     let mut grace = Duration::from_millis(grace.0);
-    if matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused) {
+    let mut log_delay = REMOVAL_DELAY;
+    if is_running(&found) {
         grace = lifecycle::prepare_stop(shared, &found, grace).await;
         let began = tokio::time::Instant::now();
         match signal_and_wait(shared, container, grace).await {
@@ -79,16 +81,37 @@ async fn stop_container(
             // The removal kills the container.
             Err(error @ CallError::Refused { .. }) => {
                 tracing::warn!(container, %error, "cannot stop a container; killing it");
+                log_delay = KILL_DELAY;
                 retain = false;
             }
             Err(error) => return stop_failed(container, &error),
         }
         grace = grace.saturating_sub(began.elapsed());
     }
-    if retain && lifecycle::stop_auxiliaries(shared, task, grace).await.is_ok() {
+    // If a sidecar does not stop, the removal kills it or reports the engine's problem.
+    if lifecycle::stop_auxiliaries(shared, task, grace).await.is_err() {
+        log_delay = KILL_DELAY;
+    } else if retain {
         return ActionResult::Stopped;
     }
-    delete_task(shared, task, container, Some(grace)).await
+    save_and_delete(shared, &found, container, log_delay).await
+}
+
+fn is_running(found: &ObservedContainer) -> bool {
+    matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused)
+}
+
+async fn save_and_delete(
+    shared: &RuntimeState,
+    found: &ObservedContainer,
+    container: &str,
+    log_delay: Duration,
+) -> ActionResult {
+    shared.lifecycles.abandon(found.task);
+    if let Err(reason) = logs::save(shared, container, log_delay).await {
+        logs::record_loss(shared, found, reason).await;
+    }
+    delete_task(shared, found.task, container).await
 }
 
 /// Sends a container its stop signal, and kills it after `grace`.
@@ -113,12 +136,11 @@ pub(super) async fn delete_task(
     shared: &RuntimeState,
     task: TaskId,
     container: &str,
-    grace: Option<Duration>,
 ) -> ActionResult {
     shared.lifecycles.abandon(task);
     let inherited = shared.lifecycles.inherited_volumes(task).unwrap_or_default();
     let deleted = async {
-        lifecycle::remove_auxiliaries(shared, task, grace).await?;
+        lifecycle::remove_auxiliaries(shared, task).await?;
         delete(shared, container).await?;
         recreate::remove_volumes(shared, &inherited).await;
         Ok(())
@@ -131,8 +153,7 @@ pub(super) async fn delete_task(
 async fn mark_stopping(shared: &RuntimeState, found: &ObservedContainer) -> bool {
     let initializes =
         found.state == ContainerState::Created && shared.lifecycles.get(found.task).is_some();
-    let running = initializes
-        || matches!(found.state, ContainerState::Running { .. } | ContainerState::Paused);
+    let running = initializes || is_running(found);
     if found.stopping || !running {
         return found.stopping;
     }
@@ -152,7 +173,10 @@ async fn mark_stopping(shared: &RuntimeState, found: &ObservedContainer) -> bool
 /// Removes a task's container and files, killing the container if it is still running.
 pub(super) async fn remove(shared: &RuntimeState, task: TaskId, container: &str) -> ActionResult {
     let result = match inspect_owned(shared, task, container).await {
-        Ok(Some(_)) => delete_task(shared, task, container, None).await,
+        Ok(Some(found)) => {
+            let log_delay = if is_running(&found) { KILL_DELAY } else { REMOVAL_DELAY };
+            save_and_delete(shared, &found, container, log_delay).await
+        }
         Ok(None) => ActionResult::Stopped,
         Err(failed) => failed,
     };
@@ -176,7 +200,7 @@ async fn inspect_owned(
             ),
         }),
         Err(error) if error.is_missing() => {
-            let removed = lifecycle::remove_auxiliaries(shared, task, None).await;
+            let removed = lifecycle::remove_auxiliaries(shared, task).await;
             removed.map(|()| None).map_err(|error| stop_failed(container, &error))
         }
         Err(error) => Err(stop_failed(container, &error)),
@@ -184,7 +208,7 @@ async fn inspect_owned(
 }
 
 /// Removes a container even if it is running. The caller must know that this node owns it.
-async fn force_remove(shared: &RuntimeState, container: &str) -> Result<(), CallError> {
+pub(super) async fn force_remove(shared: &RuntimeState, container: &str) -> Result<(), CallError> {
     // `v` removes anonymous volumes and keeps named volumes, as Swarm does.
     let options = RemoveContainerOptionsBuilder::default().force(true).v(true).build();
     let name = container.to_owned();

@@ -77,6 +77,9 @@ pub(super) async fn run(shared: &RuntimeState) {
 }
 
 async fn probe(shared: &RuntimeState) -> Result<String, CallError> {
+    if let Some(rotation) = shared.log_rotation.get() {
+        rotation.reset();
+    }
     shared.engine.client.ping().await?;
     let version = shared.engine.client.negotiate().await?;
     let was_refused = shared.engine.features().refusal.is_some();

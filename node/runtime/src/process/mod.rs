@@ -20,7 +20,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use async_trait::async_trait;
 use membership::id::TaskId;
@@ -36,6 +36,7 @@ use tokio_util::sync::CancellationToken;
 use self::record::Directory;
 use self::task::Task;
 use super::admission::{self, ActionLimiter};
+use super::archive::{LogArchive, SAVE_TIMEOUT};
 use super::reports::Reports;
 use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
 
@@ -59,6 +60,7 @@ struct RuntimeState {
     dir: Directory,
     files: Arc<MemoryFiles>,
     reports: Reports,
+    archive: OnceLock<Arc<LogArchive>>,
     limiter: ActionLimiter,
     tasks: Mutex<BTreeMap<TaskId, Arc<Task>>>,
     /// Held while state is read and reported, so that reports arrive in order.
@@ -127,6 +129,7 @@ impl ProcessRuntime {
             dir,
             files: Arc::new(files),
             reports,
+            archive: OnceLock::new(),
             limiter: ActionLimiter::new(),
             tasks: Mutex::new(BTreeMap::new()),
             order: tokio::sync::Mutex::new(()),
@@ -223,6 +226,17 @@ impl Runtime for ProcessRuntime {
 
     fn logs(&self, task: TaskId, options: LogOptions) -> LogStream {
         output::logs(&self.shared, task, options)
+    }
+
+    fn set_archive(&self, archive: Arc<LogArchive>) {
+        // A runtime and its archive are created together.
+        let _ = self.shared.archive.set(archive);
+    }
+
+    async fn save_log(&self, task: TaskId) {
+        if let Some(writing) = output::save(&self.shared, task, SAVE_TIMEOUT).await {
+            let _ = writing.await;
+        }
     }
 
     fn name(&self) -> &'static str {

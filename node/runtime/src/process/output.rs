@@ -16,6 +16,8 @@ use shoal_engine::logs::{LogOptions, LogSource, LogStream, LogsUnavailable, MAX_
 use shoal_model::rfc3339;
 use shoal_system::clock::wall_now;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::RuntimeState;
 use super::rotate::rotated_path;
@@ -44,6 +46,23 @@ pub(super) fn logs(shared: &RuntimeState, id: TaskId, options: LogOptions) -> Lo
             frames.send(Err(LogsUnavailable(reason))).await;
         }
     })
+}
+
+/// Saves the end of a task's log within `limit`. Returns the task that writes it.
+pub(super) async fn save(
+    shared: &RuntimeState,
+    id: TaskId,
+    limit: Duration,
+) -> Option<JoinHandle<()>> {
+    let found = shared.task(id).filter(|task| task.keeps_log())?.found(shared.owner)?;
+    let open = |_: usize, options: LogOptions| logs(shared, id, options);
+    Some(
+        shared
+            .archive
+            .get()?
+            .save(&found, vec![String::new()], Instant::now() + limit, &open)
+            .await,
+    )
 }
 
 async fn read(task: &Arc<Task>, options: &LogOptions, frames: &FrameSender) -> io::Result<()> {

@@ -8,7 +8,8 @@ use nix::sys::signal::Signal;
 use shoal_model::io::runtime::{ActionResult, RuntimeEvent};
 
 use super::task::Task;
-use super::{RuntimeState, probes};
+use super::{RuntimeState, output, probes};
+use crate::archive::REMOVAL_DELAY;
 
 /// How long to wait for a killed process to exit. It may be blocked on disk IO.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -84,6 +85,7 @@ async fn kill_and_remove(shared: &RuntimeState, task: &Task) -> ActionResult {
     if let Err(failed) = kill(task).await {
         return failed;
     }
+    output::save(shared, task.id, REMOVAL_DELAY).await;
     let dir = task.dir.clone();
     let removed = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(dir)).await;
     match removed.unwrap_or_else(|e| Err(std::io::Error::other(e))) {

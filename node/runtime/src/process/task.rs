@@ -10,6 +10,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
 use shoal_model::spec::lifecycle::Lifecycle;
+use shoal_model::spec::logs::KEEP_LABEL;
 use shoal_system::lock::locked;
 use tokio::sync::watch;
 
@@ -104,6 +105,10 @@ impl Task {
         let dir = self.dir.clone();
         let saved = tokio::task::spawn_blocking(move || record::save(&dir, &record)).await;
         saved.unwrap_or_else(|e| Err(std::io::Error::other(e)))
+    }
+
+    pub(super) fn keeps_log(&self) -> bool {
+        self.started().is_some() && !self.state().record.labels.contains_key(KEEP_LABEL)
     }
 
     pub(super) fn lifecycle(&self) -> Option<Arc<Lifecycle>> {

@@ -1,12 +1,16 @@
 //! Engine hangs, outages and recoveries, simulated by a relay in front of the real engine.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use membership::id::{ClusterId, NodeId};
 use shoal_model::io::runtime::{
     ActionResult, ContainerState, RuntimeAction, RuntimeEvent, StartFailure,
 };
+use shoal_runtime::archive::LogArchive;
 use shoal_runtime::{Owner, Runtime};
+use shoal_system::problems::Problems;
+use tokio::sync::watch;
 
 use crate::harness::{Harness, TIMEOUT, docker, random, task};
 use crate::relay::Relay;
@@ -98,4 +102,44 @@ async fn a_broken_event_stream_misses_nothing() {
     let gone =
         |e: &RuntimeEvent| matches!(e, RuntimeEvent::Removed { task, .. } if *task == victim.task);
     tokio::time::timeout(TIMEOUT, harness.event("removal", gone)).await.unwrap();
+}
+
+/// Stops a task while the engine delays its log. Returns the outcome and the number of lines that were saved.
+async fn stop_with_slow_log(delay: Duration) -> (String, usize) {
+    let (relay, dir) = (Relay::new(), tempfile::tempdir().unwrap());
+    let mut harness = relay.harness().await;
+    let access = watch::channel(Arc::default()).1;
+    let archive = LogArchive::new(
+        dir.path().into(),
+        harness.owner.node,
+        &[1; 32],
+        access,
+        Problems::default(),
+    );
+    harness.runtime.set_archive(Arc::clone(&archive));
+    let brief = task(&["echo", "last words"]);
+    let container = harness.start(&brief).await.container;
+    harness.state(brief.task, |state| matches!(state, ContainerState::Exited { .. })).await;
+    relay.delays.lock().unwrap().insert(format!("GET /containers/{container}/logs"), delay);
+    assert_eq!(harness.stop(brief.task, &container, 0).await, ActionResult::Stopped);
+    assert!(harness.containers().is_empty());
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        if let Some(log) = archive.read(brief.task).await.unwrap() {
+            let lines = log.output().unwrap().0.iter().map(|log| log.frames.len()).sum();
+            return (log.task.outcome, lines);
+        }
+        assert!(Instant::now() < deadline, "no log was saved");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_waits_for_a_slow_log_and_reports_one_that_never_arrives() {
+    let (slow, lost) = tokio::join!(
+        stop_with_slow_log(Duration::from_millis(2_500)),
+        stop_with_slow_log(2 * TIMEOUT)
+    );
+    assert_eq!(slow.1, 1, "{slow:?}");
+    assert!(lost.0.contains("output is missing"), "{lost:?}");
 }

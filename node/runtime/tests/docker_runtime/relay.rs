@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use membership::id::{ClusterId, NodeId};
 use shoal_model::io::runtime::RuntimeEvent;
@@ -19,6 +20,8 @@ pub(crate) struct Relay {
     pub(crate) hung: watch::Sender<bool>,
     /// Canned response bodies that replace the engine's, by request line.
     pub(crate) overrides: Arc<Mutex<BTreeMap<String, String>>>,
+    /// How long a request is held back, by request line.
+    pub(crate) delays: Arc<Mutex<BTreeMap<String, Duration>>>,
     /// The first line of each request, as `POST /containers/create`, without version and query.
     requests: Arc<Mutex<Vec<String>>>,
     task: Option<tokio::task::JoinHandle<()>>,
@@ -31,6 +34,7 @@ impl Relay {
             dir,
             hung: watch::Sender::new(false),
             overrides: Arc::default(),
+            delays: Arc::default(),
             requests: Arc::default(),
             task: None,
         };
@@ -46,13 +50,14 @@ impl Relay {
         let _ = std::fs::remove_file(self.socket());
         let listener = UnixListener::bind(self.socket()).unwrap();
         let (hung, requests) = (self.hung.subscribe(), self.requests.clone());
-        let overrides = self.overrides.clone();
+        let (overrides, delays) = (self.overrides.clone(), self.delays.clone());
         self.task = Some(tokio::spawn(async move {
             // Dropping the set aborts all connections.
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 let overrides = overrides.lock().unwrap().clone();
-                connections.spawn(relay(client, hung.clone(), requests.clone(), overrides));
+                let delays = delays.lock().unwrap().clone();
+                connections.spawn(relay(client, hung.clone(), requests.clone(), overrides, delays));
             }
         }));
     }
@@ -90,6 +95,7 @@ async fn relay(
     mut hung: watch::Receiver<bool>,
     requests: Arc<Mutex<Vec<String>>>,
     overrides: BTreeMap<String, String>,
+    delays: BTreeMap<String, Duration>,
 ) {
     let resumed = |hung: &mut watch::Receiver<bool>| {
         let mut hung = hung.clone();
@@ -103,6 +109,9 @@ async fn relay(
     let mut head = [0u8; 4096];
     let Ok(read) = client.read(&mut head).await else { return };
     let call = request(&head[..read]);
+    if let Some(delay) = delays.get(&call) {
+        tokio::time::sleep(*delay).await;
+    }
     let canned = overrides.get(&call);
     requests.lock().unwrap().push(call);
     if let Some(body) = canned {

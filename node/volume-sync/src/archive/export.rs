@@ -2,12 +2,15 @@
 
 use std::collections::HashMap;
 use std::fs::File;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, BufWriter, Write};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use rustix::fs::{OFlags, readlinkat};
 
 use super::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, NAME, SIZE, UID, XATTR};
+use super::sparse::SparseMap;
 use super::{ALLOCATED, CHUNK, acl};
 use crate::Error;
 use crate::metadata::FileMeta;
@@ -59,6 +62,13 @@ fn archive_name(found: &TreeEntry) -> Vec<u8> {
     [&b"./"[..], &found.name.0, if is_subdirectory { b"/" } else { b"" }].concat()
 }
 
+/// How an entry is stored. For a sparse file, the records hold its real name and size.
+struct Layout {
+    name: Vec<u8>,
+    size: u64,
+    records: Vec<u8>,
+}
+
 struct Writer<'a> {
     out: BufWriter<&'a mut dyn Write>,
     written: u64,
@@ -81,8 +91,7 @@ impl Writer<'_> {
             }
             FileKind::File => {
                 let file = tree.file(name, OFlags::RDONLY).map_err(failed)?;
-                self.header(b'0', found, &FileMeta::of(found, &file).map_err(failed)?, b"")?;
-                self.content(file, found.stamp.len, &failed)?;
+                self.file(found, &file, &failed)?;
                 if tree.lookup(name).map_err(failed)?.stamp != found.stamp {
                     return Err(failed(io::Error::other("it changed during the export")));
                 }
@@ -99,20 +108,49 @@ impl Writer<'_> {
         }
     }
 
-    fn content(
+    fn file(
         &mut self,
-        mut file: File,
-        len: u64,
+        found: &TreeEntry,
+        file: &File,
         failed: &dyn Fn(io::Error) -> Error,
     ) -> Result<(), Error> {
-        let mut buffer = vec![0; len.min(CHUNK as u64) as usize];
-        for at in (0..len).step_by(CHUNK) {
-            let chunk = &mut buffer[..(len - at).min(CHUNK as u64) as usize];
-            file.read_exact(chunk).map_err(failed)?;
+        let (meta, len) = (FileMeta::of(found, file).map_err(failed)?, found.stamp.len);
+        if let Some(map) = SparseMap::read(file, len).map_err(failed)? {
+            let encoded = map.encode();
+            let size = encoded.len() as u64 + map.data_bytes();
+            let mut records = Vec::new();
+            header::push_record(&mut records, b"GNU.sparse.major", b"1");
+            header::push_record(&mut records, b"GNU.sparse.minor", b"0");
+            header::push_record(&mut records, b"GNU.sparse.name", &archive_name(found));
+            header::push_record(&mut records, b"GNU.sparse.realsize", len.to_string().as_bytes());
+            // A tar that lacks the format extracts the encoded data, which must not appear under the file's real name.
+            let name = format!("./GNUSparseFile.0/{}", self.written).into_bytes();
+            self.header_with(Layout { name, size, records }, b'0', found, &meta, b"")?;
+            self.write(&encoded)?;
+            for extent in map.extents {
+                self.content(file, extent, failed)?;
+            }
+        } else {
+            self.header(b'0', found, &meta, b"")?;
+            self.content(file, 0..len, failed)?;
+        }
+        self.write(&[0; BLOCK][..header::padding(self.written)])
+    }
+
+    fn content(
+        &mut self,
+        file: &File,
+        Range { start, end }: Range<u64>,
+        failed: &dyn Fn(io::Error) -> Error,
+    ) -> Result<(), Error> {
+        let mut buffer = vec![0; (end - start).min(CHUNK as u64) as usize];
+        for at in (start..end).step_by(CHUNK) {
+            let chunk = &mut buffer[..(end - at).min(CHUNK as u64) as usize];
+            file.read_exact_at(chunk, at).map_err(failed)?;
             self.write(chunk)?;
             (self.progress)(self.written);
         }
-        self.write(&[0; BLOCK][..header::padding(len)])
+        Ok(())
     }
 
     fn header(
@@ -122,17 +160,27 @@ impl Writer<'_> {
         meta: &FileMeta,
         link: &[u8],
     ) -> Result<(), Error> {
-        let name = archive_name(found);
+        let size = if kind == b'0' { found.stamp.len } else { 0 };
+        let layout = Layout { name: archive_name(found), size, records: Vec::new() };
+        self.header_with(layout, kind, found, meta, link)
+    }
+
+    fn header_with(
+        &mut self,
+        Layout { name, size, mut records }: Layout,
+        kind: u8,
+        found: &TreeEntry,
+        meta: &FileMeta,
+        link: &[u8],
+    ) -> Result<(), Error> {
         let mut header = Header::new(kind, &name, 0);
         header.set_text(LINK, link);
         header.set_number(MODE, meta.mode.into());
-        let mut records = Vec::new();
         let texts = [(b'L', "path", &name[..]), (b'K', "linkpath", link)];
         let long_texts = texts.iter().filter(|(.., text)| text.len() > NAME.len());
         for (_, key, text) in long_texts.clone() {
             header::push_record(&mut records, key.as_bytes(), text);
         }
-        let size = if kind == b'0' { found.stamp.len } else { 0 };
         for (field, key, number) in
             [(SIZE, "size", size), (UID, "uid", meta.owner.into()), (GID, "gid", meta.group.into())]
         {

@@ -8,11 +8,13 @@ use std::path::Path;
 
 use super::Copy;
 use crate::apply::Applier;
+use crate::contents::Contents;
 use crate::footprint::Watch;
 use crate::journal::{Journal, Stage, sync_directory};
 use crate::mark::StoredMark;
 use crate::received::StepReader;
 use crate::steps::Step;
+use crate::subvolume::store::{Store, release_snapshots};
 use crate::tree::Tree;
 use crate::{Error, Mark, Position, crash, seal};
 
@@ -60,6 +62,11 @@ impl Copy {
                 Err(error)
             }
             (Err(cause), Some(position)) => {
+                if cause.is_full()
+                    && let Err(error) = release_snapshots(&self.root)
+                {
+                    tracing::warn!(%error, "cannot free the space of snapshots");
+                }
                 Err(Error::Unapplied { position, cause: Box::new(cause) })
             }
             (Err(error), None) => Err(error),
@@ -121,6 +128,7 @@ impl Copy {
             &mut |_| {},
         )?;
         let last = received.last();
+        self.trailer = received.trailer.take();
         self.store(Mark::Copy(journal.position), last)?;
         crash::point();
         Stage::Applying.advance(Stage::Applied, &self.meta_dir)?;
@@ -143,9 +151,12 @@ impl Copy {
             && let Some(plan) = journal.plan()?
             && seal::read(&self.meta_dir, self.stored)?.is_none()
         {
-            let after = seal::settled_walk(&self.root)?;
-            is_intact = plan.expected.is_met_by(&after) && watch.is_met_by(&after);
-            let fingerprint = seal::fingerprint(&after);
+            let after = Contents::read_settled(&self.root)?;
+            is_intact = after.meets(&plan.expected, watch)?;
+            let fingerprint = after.fingerprint();
+            if is_intact && let Some((snapshot, id)) = after.snapshot().zip(stored.last) {
+                Store::lock(&self.root)?.record_received(snapshot, id)?;
+            }
             if moves_files(journal)? {
                 // Dropping the links changed ctimes after the last sync.
                 self.sync()?;

@@ -3,25 +3,34 @@
 //! Receiving changes nothing in the data directories. Every volume but the last stores its journal as staged; the last one stores
 //! it as committed, which is the commit point of the group.
 
+use std::collections::HashMap;
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::atomic::Ordering;
 
 use shoal_files::AtomicFile;
 
 use super::Copy;
-use crate::footprint::{Expected, Footprint, Watch};
+use crate::contents::Contents;
+use crate::footprint::{Footprint, Watch};
 use crate::growth::Growth;
 use crate::journal::{self, Plan, Stage, Tee};
 use crate::received::StepReader;
 use crate::steps::Step;
+use crate::subvolume::scrub;
+use crate::subvolume::store::{Store, current_snapshot};
+use crate::subvolume::view::View;
 use crate::tree::{FileKind, Tree, TreeEntry};
-use crate::{Error, Position, crash, seal};
+use crate::{Error, Position, crash, damage, seal};
 
 /// One volume's part of a round, in a journal that has not been renamed into place yet.
-struct ReceivedPart<'a> {
+struct ReceivedPart {
     draft: AtomicFile,
     /// Entries that the round will change, as they were when the seal was checked.
-    touched: Vec<&'a TreeEntry>,
+    touched: Vec<TreeEntry>,
+    watch: Watch,
     growth: u64,
 }
 
@@ -41,68 +50,79 @@ fn clear_spools(copies: &[Copy]) {
 
 pub(crate) fn round(
     copies: &mut [Copy],
-    max_growth: u64,
+    max_growth: &dyn Fn(&Path) -> u64,
     from: &mut dyn Read,
     position: Position,
 ) -> Result<(), Error> {
     copies.iter_mut().try_for_each(Copy::recover)?;
     let before = copies.iter().map(Copy::check_seal).collect::<Result<Vec<_>, _>>()?;
-    if let Err(error) = commit(copies, &before, max_growth, from, position) {
+    let watches = commit(copies, before, max_growth, from, position).inspect_err(|error| {
         for copy in copies.iter().rev() {
             // A journal may exist under its final name even though placing it failed.
             let _ = Stage::Committed.remove(&copy.meta_dir);
             let _ = Stage::Staged.remove(&copy.meta_dir);
+            if error.is_full()
+                && Store::exists(&copy.root)
+                && let Err(error) = Store::lock(&copy.root).and_then(Store::release_outdated)
+            {
+                tracing::warn!(%error, "cannot free the space of snapshots");
+            }
         }
         clear_spools(copies);
-        return Err(error);
-    }
+    })?;
     let mut result = Ok(());
-    for (copy, before) in copies.iter_mut().zip(&before) {
+    for (copy, watch) in copies.iter_mut().zip(watches) {
         copy.pending = Some(position);
-        let is_intact = copy.finish(Watch::new(before));
+        let is_intact = copy.finish(watch);
         result = result.and(is_intact.and_then(|is| is.then_some(()).ok_or(Error::Modified)));
     }
     clear_spools(copies);
-    result
+    result?;
+    copies.iter().try_for_each(Copy::scrub)
 }
 
 fn commit(
     copies: &[Copy],
-    before: &[Vec<TreeEntry>],
-    mut max_growth: u64,
+    before: Vec<Contents>,
+    max_growth: &dyn Fn(&Path) -> u64,
     from: &mut dyn Read,
     position: Position,
-) -> Result<(), Error> {
+) -> Result<Vec<Watch>, Error> {
     let mut parts = Vec::new();
-    for (at, (copy, before)) in copies.iter().zip(before).enumerate() {
+    let mut budgets = HashMap::new();
+    for (at, (copy, before)) in copies.iter().zip(&before).enumerate() {
         let stage = if at + 1 == copies.len() { Stage::Committed } else { Stage::Staged };
         let peers = copies.iter().filter(|peer| peer.meta_dir != copy.meta_dir);
         let peers = peers.map(|peer| peer.meta_dir.as_os_str().as_bytes().to_vec()).collect();
+        let device = copy.meta_dir.metadata().map_err(Error::file("read", &copy.meta_dir))?.dev();
+        let budget = budgets.entry(device).or_insert_with(|| max_growth(&copy.meta_dir));
         let part = copy.receive(from, position, stage, before, peers)?;
         let full = || Error::file("write", &copy.root)(io::ErrorKind::StorageFull.into());
-        max_growth = max_growth.checked_sub(part.growth).ok_or_else(full)?;
+        *budget = budget.checked_sub(part.growth).ok_or_else(full)?;
         parts.push(part);
     }
     for (copy, part) in copies.iter().zip(&parts) {
         copy.check_unchanged(&part.touched)?;
     }
+    let mut watches = Vec::new();
     for (copy, part) in copies.iter().zip(parts) {
         crash::point();
         part.draft.commit().map_err(Error::file("write a journal in", &copy.meta_dir))?;
+        watches.push(part.watch);
     }
     crash::point();
-    Ok(())
+    Ok(watches)
 }
 
 impl Copy {
-    fn receive<'a>(
+    fn receive(
         &self,
         from: &mut dyn Read,
         position: Position,
         stage: Stage,
-        before: &'a [TreeEntry],
+        before: &Contents,
         peers: Vec<Vec<u8>>,
-    ) -> Result<ReceivedPart<'a>, Error> {
+    ) -> Result<ReceivedPart, Error> {
         let path = stage.path(&self.meta_dir);
         let failed = |error| Error::file("write", &path)(error);
         let mut draft = AtomicFile::new(&path).map_err(failed)?;
@@ -113,24 +133,33 @@ impl Copy {
         if let Some(error) = tee.failed {
             return Err(failed(error));
         }
-        let (expected, touched, growth) = checked?;
+        let (mut footprint, growth) = checked?;
+        let growth = match before {
+            Contents::Listing(_) => growth.bytes(),
+            Contents::Snapshot(_) => {
+                growth.written + draft.file().metadata().map_err(failed)?.len()
+            }
+        };
+        let (expected, touched) = before.expect(&mut footprint)?;
+        let mut watch = before.watch(&touched);
+        watch.names = footprint.names;
         Plan { from: self.stored, peers, expected }.append_to(draft.file()).map_err(failed)?;
-        Ok(ReceivedPart { draft, touched, growth })
+        Ok(ReceivedPart { draft, touched, watch, growth })
     }
 
-    /// Reads a whole difference. Returns its expected result, the entries that it touches, and the disk space that it needs.
-    fn check_stream<'a>(
+    /// Reads a whole difference. Returns the names that it touches, and the disk space that it needs.
+    fn check_stream(
         &self,
         from: &mut dyn Read,
-        before: &'a [TreeEntry],
-    ) -> Result<(Expected, Vec<&'a TreeEntry>, u64), Error> {
+        before: &Contents,
+    ) -> Result<(Footprint, Growth), Error> {
         let mut received = StepReader::new(from)?;
         self.check_basis(received.after(), before)?;
         let tree = Tree::open(&self.root)?;
         let mut footprint = Footprint::new(received.after().is_none());
-        let mut growth = match received.after() {
-            Some(_) => Growth::default(),
-            None => Growth::for_full_transfer(before),
+        let mut growth = match (received.after(), before) {
+            (None, Contents::Listing(entries)) => Growth::for_full_transfer(entries),
+            _ => Growth::default(),
         };
         while let Some(step) = received.next()? {
             growth.record(&step, &tree);
@@ -140,21 +169,40 @@ impl Copy {
             {
                 return Err(Error::BasisMismatch);
             }
-            if let Step::Stash { name, .. } = step {
-                let at = before.binary_search_by(|found| found.name.cmp(&name));
-                if !at.is_ok_and(|at| before[at].kind == FileKind::File) {
-                    return Err(Error::BasisMismatch);
-                }
+            if let Step::Stash { name, .. } = step
+                && !tree.lookup(&name).is_ok_and(|found| found.kind == FileKind::File)
+            {
+                return Err(Error::BasisMismatch);
             }
         }
-        let (expected, touched) = footprint.expect(before);
-        Ok((expected, touched, growth.bytes()))
+        Ok((footprint, growth))
+    }
+
+    /// Compares the slice that came with the last round. A difference ends the stream, and makes the next one start from a
+    /// full inventory, so the next round that succeeds has repaired it.
+    fn scrub(&self) -> Result<(), Error> {
+        let is_repaired = self.is_repairing.swap(false, Ordering::Relaxed);
+        if let Some(slice) = self.trailer.as_ref().and_then(|trailer| trailer.slice.as_ref()) {
+            // A snapshot is read from the disk, so the volume's cached pages cannot hide damage.
+            let snapshot = current_snapshot(&self.root);
+            let view = snapshot
+                .as_ref()
+                .map_or_else(|| View::open(&self.root), |snapshot| snapshot.view())?;
+            if let Err(difference) = scrub::verify(&view, slice) {
+                damage::record_failed_scrub(&self.meta_dir);
+                return Err(difference);
+            }
+        }
+        if !is_repaired && damage::exists(&self.root, &self.meta_dir) {
+            return Err(Error::Differs("writes did not reach its disk".to_owned()));
+        }
+        damage::clear(&self.root, &self.meta_dir)
     }
 
     /// Prevents a round from overwriting an external change made while the round was being received.
-    fn check_unchanged(&self, touched: &[&TreeEntry]) -> Result<(), Error> {
+    fn check_unchanged(&self, touched: &[TreeEntry]) -> Result<(), Error> {
         let tree = Tree::open(&self.root)?;
-        let is_unchanged = |old: &&TreeEntry| {
+        let is_unchanged = |old: &TreeEntry| {
             old.kind == FileKind::Other
                 || tree.lookup(&old.name).is_ok_and(|now| now.stamp == old.stamp)
         };

@@ -1,9 +1,9 @@
-use std::fs;
+use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 
 use super::*;
 use crate::pages::PageHashes;
-use crate::{Copy, Position};
+use crate::{Copy, Position, reading};
 
 /// A volume whose files were read while a write was in flight: their stamps are settled, and the copy has the old content.
 struct InFlight {

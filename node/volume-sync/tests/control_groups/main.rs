@@ -344,7 +344,13 @@ fn snapshot_of_a_busy_volume_is_consistent() {
     for_each_version(|dir, [group, _]| {
         let (data, into) = (volume(dir, "a").data, volume(dir, "b"));
         append_in_turn(&group, &data.join("first"), &data.join("second"));
-        snapshot(&data, &into, &mut Container(freezer(dir), &group), &mut |_| {}).unwrap();
+        snapshot(
+            &[&data],
+            std::slice::from_ref(&into),
+            &mut Container(freezer(dir), &group),
+            &mut |_| {},
+        )
+        .unwrap();
         assert_consistent(&into.data.join("first"), &into.data.join("second"));
     });
 }

@@ -109,6 +109,22 @@ fn an_export_is_restored_exactly_by_import_and_by_gnu_tar() {
 }
 
 #[test]
+fn holes_take_no_space_in_an_archive() {
+    let (volume, work) = (directory(), directory());
+    let long = "long".repeat(40);
+    let script = format!(
+        "truncate -s 3000001 empty {long}; echo tail >>{long}; ln {long} same; echo head >head; truncate -s 3M head"
+    );
+    shell(volume.path(), &script);
+    let archive = exported(volume.path());
+    assert!(archive.len() < 300_000, "{}", archive.len());
+    assert_equal(volume.path(), imported(&archive).path(), "import");
+    fs::write(work.path().join("archive"), &archive).unwrap();
+    shell(work.path(), "mkdir out; tar -xpf archive -C out");
+    assert_equal(volume.path(), &work.path().join("out"), "GNU tar");
+}
+
+#[test]
 fn archives_of_gnu_tar_are_imported() {
     let volume = volume_with_every_kind();
     for options in ["", "-S --sparse-version=0.0", "-S --sparse-version=0.1", "-S -z"] {

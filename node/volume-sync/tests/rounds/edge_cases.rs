@@ -195,3 +195,16 @@ fn copy_growth_is_limited() {
     assert!(within(&mut pair, 3_100_000));
     pair.assert_equal();
 }
+
+#[test]
+fn a_hard_link_survives_the_rename_of_its_directory() {
+    let mut pair = Pair::in_memory();
+    fs::create_dir(pair.at("z")).unwrap();
+    fs::write(pair.at("file"), "text").unwrap();
+    fs::hard_link(pair.at("file"), pair.at("z/link")).unwrap();
+    for (from, to) in [("z", "a"), ("a", "b"), ("b", "z")] {
+        settle(&mut pair);
+        fs::rename(pair.at(from), pair.at(to)).unwrap();
+        pair.replicate_and_accept();
+    }
+}

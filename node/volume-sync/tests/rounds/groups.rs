@@ -318,9 +318,13 @@ fn a_snapshot_retries_and_then_gives_up() {
     let data = &group.local[0].data;
     let mut copied = 0;
     let mut writers = Flaky { data, failures: 3 };
-    snapshot(data, &group.remote[0], &mut writers, &mut |bytes| copied = bytes).unwrap();
-    assert!(contents(&group.local[..1]) == contents(&group.remote[..1]) && copied > 0);
+    snapshot(&[data, &group.local[1].data], &group.remote, &mut writers, &mut |bytes| {
+        copied = bytes
+    })
+    .unwrap();
+    assert!(contents(&group.local) == contents(&group.remote) && copied > 0);
 
-    let result = snapshot(data, &group.remote[1], &mut Flaky { data, failures: 99 }, &mut |_| {});
+    let other = VolumeGroup::new(1);
+    let result = snapshot(&[data], &other.remote, &mut Flaky { data, failures: 99 }, &mut |_| {});
     assert!(matches!(result, Err(Error::TooBusy { .. })), "{result:?}");
 }

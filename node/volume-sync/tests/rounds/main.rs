@@ -6,5 +6,7 @@ mod catch_up;
 mod edge_cases;
 mod groups;
 mod kinds;
+#[cfg(feature = "own-disks")]
+mod own_disk;
 mod pair;
 mod random;

@@ -31,7 +31,7 @@ impl Pair {
         Self::within(in_memory())
     }
 
-    fn within(dir: tempfile::TempDir) -> Self {
+    pub(crate) fn within(dir: tempfile::TempDir) -> Self {
         fs::create_dir(dir.path().join("volume")).unwrap();
         let original = Original::new(&dir.path().join("volume"));
         let copy = Copy::open(&dir.path().join("copy"), &dir.path().join("beside")).unwrap();
@@ -108,7 +108,7 @@ pub(crate) fn read_tree(root: &Path) -> BTreeMap<PathBuf, EntryState> {
             Vec::new()
         };
         let name = path.strip_prefix(root).unwrap().to_owned();
-        let same = first.entry(metadata.ino()).or_insert(name.clone()).clone();
+        let same = first.entry((metadata.dev(), metadata.ino())).or_insert(name.clone()).clone();
         let attributes = if kind.is_symlink() { Vec::new() } else { attributes(&path) };
         let owner = (metadata.uid(), metadata.gid());
         let time = (metadata.mtime(), metadata.mtime_nsec());

@@ -9,11 +9,11 @@ use shoal_volume_sync::{Copy, Error, Original, Position};
 use crate::groups::VolumeGroup;
 use crate::pair::Pair;
 
-struct Rng(u64);
+pub(crate) struct Rng(pub(crate) u64);
 
 impl Rng {
     /// SplitMix64 (Steele and others, 2014).
-    fn below(&mut self, end: u64) -> u64 {
+    pub(crate) fn below(&mut self, end: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
@@ -30,7 +30,7 @@ fn name(root: &Path, rng: &mut Rng) -> PathBuf {
     path
 }
 
-fn change(root: &Path, rng: &mut Rng) {
+pub(crate) fn change(root: &Path, rng: &mut Rng) {
     let (one, other) = (name(root, rng), name(root, rng));
     // These operations often fail, because the paths are random; that is fine.
     let open = || File::options().write(true).open(&one);

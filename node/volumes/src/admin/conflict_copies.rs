@@ -17,10 +17,10 @@ use tracing::{debug, info};
 
 use super::housekeeping::RETRY_DELAY;
 use super::{VolumeAdmin, blocking};
+use crate::disk::RETAINED_FILE;
+use crate::disk_space;
 use crate::engine::Volume;
 
-/// The file next to the data that holds the retained time in milliseconds.
-const RETAINED_FILE: &str = "shoal-retained";
 /// A restart loses at most this much of the retained time, which only delays expiry.
 const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -129,6 +129,10 @@ impl VolumeAdmin {
 }
 
 async fn measure(volume: Volume) -> Option<u64> {
+    // An image takes its whole size, however little data it has.
+    if volume.image().exists() {
+        return disk_space::disk_stats(&volume.mountpoint).map(|(total, _)| total);
+    }
     blocking(move || Ok(shoal_volume_sync::peek(&volume.dirs())))
         .await
         .ok()?

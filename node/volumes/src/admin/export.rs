@@ -1,20 +1,23 @@
-//! Exports a volume on this host as a point-in-time tar archive.
+//! Exports volumes on this host as tar archives, all of one point in time.
 //!
 //! Data that can change is first copied to a snapshot next to it, so containers are frozen only briefly however slowly the archive
 //! is read. Idle data is read in place, and the export fails if its fingerprint has changed by the end.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use shoal_core::Node;
+use shoal_model::io::volumes::VolumeRole;
 use shoal_model::units::format_size;
 use shoal_system::lock::locked;
-use shoal_volume_sync::{Dirs, FreezeError, Frozen, Inspection, Mark};
+use shoal_volume_sync::{Dirs, FreezeError, Frozen, Inspection, Mark, btrfs};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
 use tracing::{info, warn};
 
 use super::messages::{Failure, FailureKind, Status};
@@ -25,33 +28,80 @@ use crate::engine::{Volume, VolumeDirs};
 
 /// Maximum number of snapshot attempts when the data is changed by a writer that was not frozen.
 const SNAPSHOT_ATTEMPTS: usize = 3;
+/// The longest freeze for the snapshots of sized volumes.
+const IMAGE_FREEZE: Duration = Duration::from_secs(5);
 /// Number and interval of the checks that wait for a replication round on a standby copy to finish.
 const SEAL_CHECKS: usize = 20;
 const SEAL_INTERVAL: Duration = Duration::from_millis(250);
+/// Replication to a standby pauses for at most this long, and for at most half of the volume's allowed lag.
+const MAX_PAUSE: Duration = Duration::from_secs(150);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Export,
+    /// Never reads a standby copy in place, because a round would invalidate the whole upload.
+    Backup,
+}
 
 /// One export, run on a thread that may block.
 struct Export {
     admin: Arc<VolumeAdmin>,
     runtime: Handle,
-    volume: Volume,
+    volumes: Vec<Volume>,
+    /// The names of the volumes, for messages.
+    name: String,
     host: String,
-    /// The volume is replicated, and another host is its writer.
+    /// The volumes are replicated, and another host is their writer.
     standby: bool,
+    purpose: Purpose,
     events: mpsc::Sender<Event>,
     /// Why the current snapshot cannot be used.
     invalid_reason: Option<String>,
 }
 
 impl VolumeAdmin {
-    /// Returns the length of the archive.
+    /// Exports one volume, or those of a replication group. Each archive begins with [`Status::Ready`]. Returns their total length.
     pub(super) async fn export(
         self: Arc<Self>,
-        name: &str,
+        names: &[String],
+        purpose: Purpose,
         events: &mpsc::Sender<Event>,
     ) -> Result<u64, Failure> {
-        let is_writer =
-            self.core.volume_catalog().await.writers.get(name).map(|writer| writer.is_me);
-        let host = self.host_name().await;
+        let (writers, host) = (self.core.volume_catalog().await.writers, self.host_name().await);
+        let is_writer = names.iter().find_map(|name| writers.get(name)).map(|writer| writer.is_me);
+        let (mut volumes, mut in_use) = (Vec::new(), false);
+        for name in names {
+            let (volume, is_written) = self.find_exportable(name, &host, is_writer).await?;
+            volumes.push(volume);
+            in_use |= is_written;
+        }
+        let export = Export {
+            admin: self,
+            runtime: Handle::current(),
+            volumes,
+            name: names.join(", "),
+            host,
+            standby: is_writer == Some(false),
+            purpose,
+            events: events.clone(),
+            invalid_reason: None,
+        };
+        // Use a plain thread, because the Tokio runtime would wait for a long snapshot before exiting.
+        let (finished, result) = oneshot::channel();
+        let thread = std::thread::Builder::new().name("export".to_owned());
+        thread.spawn(move || finished.send(export.run(in_use))).map_err(|e| e.to_string())?;
+        let bytes = result.await.map_err(|_| cancelled().to_string())??;
+        info!(volume = names.join(", "), bytes, "exported a volume");
+        Ok(bytes)
+    }
+
+    /// Returns the volume, and whether a container can write to it.
+    async fn find_exportable(
+        &self,
+        name: &str,
+        host: &str,
+        is_writer: Option<bool>,
+    ) -> Result<(Volume, bool), Failure> {
         let standby_hint = "`shoal volume ls` lists the standby copies that --from HOST can export";
         let Some(volume) = self.engine.volume(name).await? else {
             let hint =
@@ -78,17 +128,36 @@ impl VolumeAdmin {
                 )));
             }
         }
-        let (standby, events) = (is_writer == Some(false), events.clone());
-        let runtime = Handle::current();
-        let export =
-            Export { admin: self, runtime, volume, host, standby, events, invalid_reason: None };
-        // Use a plain thread, because the Tokio runtime would wait for a long snapshot before exiting.
-        let (finished, result) = oneshot::channel();
-        let thread = std::thread::Builder::new().name("export".to_owned());
-        thread.spawn(move || finished.send(export.run(in_use))).map_err(|e| e.to_string())?;
-        let bytes = result.await.map_err(|_| cancelled().to_string())??;
-        info!(volume = name, bytes, "exported a volume");
-        Ok(bytes)
+        Ok((volume, in_use))
+    }
+
+    /// Keeps replication rounds away from a standby copy until the result is dropped. The pause ends early if it lasts too
+    /// long or if this host's role changes, as in a failover, so the caller must still check that the copy is unchanged.
+    async fn pause_rounds(&self, volume: &str) -> Option<oneshot::Sender<()>> {
+        let mut assignments = self.assignments.clone();
+        let all = Arc::clone(&assignments.borrow());
+        let (first, group) = all
+            .iter()
+            .find(|(_, group)| group.volumes.iter().any(|member| member.name == volume))?;
+        let (first, role) = (first.clone(), group.role.clone());
+        if !matches!(role, VolumeRole::Secondary { .. }) {
+            return None;
+        }
+        let limit = Duration::from_millis(group.policy.max_lag().0 / 2).min(MAX_PAUSE);
+        let guard = timeout(limit, self.disks.lock(&group.names())).await.ok()?;
+        let (pause, dropped) = oneshot::channel();
+        tokio::spawn(async move {
+            let started = Instant::now();
+            let role_changed =
+                assignments.wait_for(|all| all.get(&first).is_none_or(|group| group.role != role));
+            tokio::select! {
+                _ = timeout(limit, dropped) => {}
+                _ = role_changed => {}
+            }
+            drop(guard);
+            info!(volume = first.as_str(), duration = ?started.elapsed(), "paused replication for a snapshot");
+        });
+        Some(pause)
     }
 
     /// Returns the name prefix of this node's snapshot directories.
@@ -117,23 +186,35 @@ impl VolumeAdmin {
 
 impl Export {
     fn run(mut self, in_use: bool) -> Result<u64, Failure> {
-        let before = if self.standby {
-            self.wait_until_sealed()?
-        } else {
-            shoal_volume_sync::peek(&self.volume.dirs())?
-        };
-        let snapshot =
-            if in_use || self.standby { self.snapshot(before.bytes, in_use)? } else { None };
-        let source = snapshot.as_ref().map_or_else(|| self.volume.dirs(), Snapshot::dirs);
+        let before = if self.standby { self.wait_until_sealed()?.0 } else { self.inspect()? };
+        // An export is allowed, because it is the way to rescue what is left.
+        if self.purpose == Purpose::Backup && before.iter().any(|found| found.is_damaged) {
+            let (name, host) = (&self.name, &self.host);
+            return Err(format!("volume {name} is damaged on {host}: see `shoal status`").into());
+        }
+        let snapshots =
+            if in_use || self.standby { self.snapshot(&before, in_use)? } else { Vec::new() };
+        let mut snapshots = snapshots.into_iter();
+        let volumes = self.volumes.iter().zip(&before);
+        volumes.map(|(volume, before)| self.send_archive(volume, before, snapshots.next())).sum()
+    }
+
+    fn send_archive(
+        &self,
+        volume: &Volume,
+        before: &Inspection,
+        snapshot: Option<Snapshot>,
+    ) -> Result<u64, Failure> {
+        let source = snapshot.as_ref().map_or_else(|| volume.dirs(), Snapshot::dirs);
         let ready = Event::Status(Status::Ready { bytes: before.bytes });
         self.events.blocking_send(ready).map_err(|_| cancelled().to_string())?;
         let mut archive = Archive { events: &self.events, pending: BytesMut::new(), sent: 0 };
         shoal_volume_sync::export(&source.data, &mut archive, &mut |_| {})?;
 
         // The engine responds only after a removal in progress has finished.
-        let name = &self.volume.name;
+        let name = &volume.name;
         let (engine, volume_name) = (self.admin.engine.clone(), name.clone());
-        if self.wait_for(async move { engine.volume(&volume_name).await })?.is_none()
+        if wait_on(&self.runtime, async move { engine.volume(&volume_name).await })?.is_none()
             || !source.data.exists()
         {
             return Err(format!("volume {name} was removed during the export").into());
@@ -148,74 +229,150 @@ impl Export {
         Ok(archive.finish().map_err(|error| error.to_string())?)
     }
 
-    /// Returns `None` for a standby copy on a disk without enough space. That copy is read in place, which succeeds if no
+    /// Returns no snapshots for a standby copy on a disk without enough space. That copy is read in place, which succeeds if no
     /// replication round arrives meanwhile.
-    fn snapshot(&mut self, bytes: u64, in_use: bool) -> Result<Option<Snapshot>, Failure> {
+    fn snapshot(&mut self, found: &[Inspection], in_use: bool) -> Result<Vec<Snapshot>, Failure> {
+        if self.volumes.iter().all(|volume| btrfs::is_subvolume(&volume.mountpoint)) {
+            return self.snapshot_images();
+        }
         let admin = Arc::clone(&self.admin);
         // Take one snapshot at a time, so that two do not count on the same free space.
         let _guard = locked(&admin.snapshotting);
-        let available = disk_space::available_for_copy(&self.volume.mountpoint);
-        if bytes > available && !in_use {
-            return Ok(None);
+        let volumes = self.volumes.clone();
+        let data = Vec::from_iter(volumes.iter().map(|volume| volume.mountpoint.as_path()));
+        let (bytes, available) = self.tightest_space(found);
+        if bytes > available && !in_use && self.purpose == Purpose::Export {
+            return Ok(Vec::new());
         }
         if bytes > available {
+            let alternatives = match self.purpose {
+                Purpose::Export => {
+                    ", export a standby copy with --from HOST, or stop the service: an idle volume needs no snapshot"
+                }
+                Purpose::Backup => ", or back up a dump instead",
+            };
             return Err(format!(
-                "a snapshot of volume {} needs {}, and its disk has {} to spare. Free some space, export a standby copy with --from HOST, or stop the service: an idle volume needs no snapshot",
-                self.volume.name,
+                "a snapshot of volume {} needs {}, and its disk has {} to spare. Free some space{alternatives}",
+                self.name,
                 format_size(bytes),
                 format_size(available)
             )
             .into());
         }
-        let data = self.volume.mountpoint.clone();
         for _ in 0..SNAPSHOT_ATTEMPTS {
-            let (prefix, run, number) = (admin.snapshot_prefix(), admin.run, rand::random::<u32>());
-            let snapshot =
-                Snapshot(self.volume.sibling(&format!("{prefix}{run:08x}-{number:08x}")));
-            let result = shoal_volume_sync::snapshot(&data, &snapshot.dirs(), self, &mut |_| {});
+            let snapshots = self.name_snapshots();
+            let into = Vec::from_iter(snapshots.iter().map(Snapshot::dirs));
+            let result = shoal_volume_sync::snapshot(&data, &into, self, &mut |_| {});
             if self.invalid_reason.is_none() {
                 result?;
-                return Ok(Some(snapshot));
+                return Ok(snapshots);
             }
             if result.is_err() {
                 break;
             }
         }
         let reason = self.invalid_reason.take().unwrap_or_default();
-        Err(format!("cannot take a snapshot of volume {}: {reason}", self.volume.name).into())
+        Err(format!("cannot take a snapshot of volume {}: {reason}", self.name).into())
     }
 
-    /// Waits until the standby copy matches its seal, which shows that it is complete, unmodified and between two rounds.
-    fn wait_until_sealed(&self) -> Result<Inspection, String> {
+    /// Returns the needed and the available bytes of the file system that lacks the most space for a snapshot.
+    fn tightest_space(&self, found: &[Inspection]) -> (u64, u64) {
+        let volumes = || self.volumes.iter().zip(found);
+        let plain = volumes().filter(|(volume, _)| !volume.image().exists());
+        let on_host: u64 = plain.map(|(_, found)| found.bytes).sum();
+        let spaces = volumes().map(|(volume, found)| {
+            let needed = if volume.image().exists() { found.bytes } else { on_host };
+            (needed, disk_space::available_for_copy(&volume.mountpoint))
+        });
+        spaces
+            .max_by_key(|(needed, available)| needed.saturating_sub(*available))
+            .unwrap_or_default()
+    }
+
+    fn name_snapshots(&self) -> Vec<Snapshot> {
+        let (prefix, run, number) =
+            (self.admin.snapshot_prefix(), self.admin.run, rand::random::<u32>());
+        let directory = format!("{prefix}{run:08x}-{number:08x}");
+        self.volumes.iter().map(|volume| Snapshot(volume.sibling(&directory))).collect()
+    }
+
+    /// Takes btrfs snapshots, which copy no data.
+    fn snapshot_images(&mut self) -> Result<Vec<Snapshot>, Failure> {
+        let mut reason = String::new();
+        for _ in 0..SNAPSHOT_ATTEMPTS {
+            let snapshots = self.name_snapshots();
+            let pairs = Vec::from_iter(self.volumes.iter().map(Volume::dirs).zip(&snapshots));
+            for volume in &self.volumes {
+                // The snapshot would otherwise write back these pages during the freeze.
+                shoal_volume_sync::damage::sync_image(&volume.mountpoint)?;
+            }
+            let mut taken = Ok(());
+            let frozen = self.read_frozen(IMAGE_FREEZE, &mut |frozen| {
+                let created = pairs.iter().try_for_each(|(volume, snapshot)| {
+                    std::fs::create_dir(&snapshot.0)?;
+                    btrfs::create_snapshot(&volume.data, &snapshot.dirs().data)
+                });
+                taken = created.map_err(|error| error.to_string());
+                if frozen.is_some_and(|frozen| !frozen.thaw()) {
+                    taken =
+                        Err("its containers were thawed before the snapshot was complete"
+                            .to_owned());
+                }
+            })?;
+            let failure = frozen.map_err(|error| error.to_string()).and(taken).err();
+            let Some(failure) = self.invalid_reason.take().or(failure) else {
+                return Ok(snapshots);
+            };
+            reason = failure;
+        }
+        Err(format!("cannot take a snapshot of volume {}: {reason}", self.name).into())
+    }
+
+    fn inspect(&self) -> Result<Vec<Inspection>, String> {
+        let found = self.volumes.iter().map(|volume| shoal_volume_sync::peek(&volume.dirs()));
+        found.collect::<Result<_, _>>().map_err(|error| error.to_string())
+    }
+
+    /// Waits until the standby copies match their seals at one position, which shows that they are complete, unmodified and
+    /// between two rounds. Also returns the [pause](VolumeAdmin::pause_rounds) that keeps them so.
+    fn wait_until_sealed(&self) -> Result<(Vec<Inspection>, Option<oneshot::Sender<()>>), String> {
+        let (admin, name) = (Arc::clone(&self.admin), self.names().pop().unwrap_or_default());
+        let pause = wait_on(&self.runtime, async move { Ok(admin.pause_rounds(&name).await) })?;
         for _ in 0..SEAL_CHECKS {
-            let found =
-                shoal_volume_sync::peek(&self.volume.dirs()).map_err(|error| error.to_string())?;
-            if found.seal == Some(found.fingerprint) {
-                return Ok(found);
+            let all = self.inspect()?;
+            if all.iter().all(|found| {
+                !found.is_damaged
+                    && found.seal == Some(found.fingerprint)
+                    && found.mark == all[0].mark
+            }) {
+                return Ok((all, pause));
             }
             std::thread::sleep(SEAL_INTERVAL);
         }
         Err(format!(
-            "volume {} on {} is not an intact standby copy: it is still syncing, or was modified",
-            self.volume.name, self.host
+            "volume {} on {} is not an intact standby copy: it is still syncing, is damaged, or was modified",
+            self.name, self.host
         ))
     }
 
-    /// Returns the main PIDs of the containers that can write to the volume.
-    fn users(&self) -> Result<Vec<u32>, String> {
-        let engine = self.admin.engine.clone();
-        let name = self.volume.name.clone();
-        self.wait_for(async move { engine.writer_pids(&name).await })
+    fn names(&self) -> Vec<String> {
+        self.volumes.iter().map(|volume| volume.name.clone()).collect()
     }
 
-    /// Runs an engine call as a task. Unlike `Handle::block_on`, this does not panic when the runtime shuts down.
-    fn wait_for<T: Send + 'static>(
-        &self,
-        call: impl Future<Output = Result<T, String>> + Send + 'static,
-    ) -> Result<T, String> {
-        let (finished, result) = oneshot::channel();
-        self.runtime.spawn(async move { drop(finished.send(call.await)) });
-        result.blocking_recv().map_err(|_| cancelled().to_string())?
+    /// Returns the main PIDs of the containers that can write to the volumes.
+    fn users(&self) -> Result<BTreeSet<u32>, String> {
+        let mut pids = BTreeSet::new();
+        for name in self.names() {
+            let engine = self.admin.engine.clone();
+            pids.extend(wait_on(&self.runtime, async move { engine.writer_pids(&name).await })?);
+        }
+        Ok(pids)
+    }
+
+    /// Ignores the allocated size, which a file system may change by itself.
+    fn is_unchanged(&self, before: &[Inspection]) -> bool {
+        let state = |found: &Inspection| (found.mark, found.seal, found.fingerprint);
+        self.inspect().is_ok_and(|after| after.iter().map(state).eq(before.iter().map(state)))
     }
 
     /// Calls `read` while the volume's containers are frozen. The outer error aborts the export; after the inner error
@@ -245,7 +402,7 @@ impl Export {
         };
         if self.users()?.iter().any(|pid| !users.contains(pid)) {
             self.invalid_reason = Some("its containers keep restarting".to_owned());
-        } else if sealed.is_some() && sealed != shoal_volume_sync::peek(&self.volume.dirs()).ok() {
+        } else if sealed.as_ref().is_some_and(|(before, _)| !self.is_unchanged(before)) {
             self.invalid_reason = Some("replication keeps changing this standby copy".to_owned());
         }
         Ok(result)
@@ -279,6 +436,8 @@ impl Snapshot {
 
 impl Drop for Snapshot {
     fn drop(&mut self) {
+        // This fails for the snapshot of a plain volume.
+        let _ = btrfs::delete_subvolume(&self.dirs().data);
         match std::fs::remove_dir_all(&self.0) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 warn!(path = %self.0.display(), %error, "cannot remove a snapshot");
@@ -323,6 +482,16 @@ impl Write for Archive<'_> {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
+}
+
+/// Runs a call as a task. Unlike `Handle::block_on`, this does not panic when the runtime shuts down.
+fn wait_on<T: Send + 'static>(
+    runtime: &Handle,
+    call: impl Future<Output = Result<T, String>> + Send + 'static,
+) -> Result<T, String> {
+    let (finished, result) = oneshot::channel();
+    runtime.spawn(async move { drop(finished.send(call.await)) });
+    result.blocking_recv().map_err(|_| cancelled().to_string())?
 }
 
 fn cancelled() -> io::Error {

@@ -6,8 +6,10 @@
 //! | `orphans` | removes the tasks, networks and anchor of this host's previous node |
 //! | `conflict_copies` | measures, expires and deletes this host's conflict copies |
 //! | `export`, `restore` | back up, import and promote on this host |
-//! | `operations`, `transfers`, `messages` | run those on another host |
+//! | `backup` | reads a replication group for a scheduled backup |
+//! | `operations`, `transfers`, `messages` | run exports, imports and promotions on another host |
 
+mod backup;
 mod conflict_copies;
 mod export;
 mod housekeeping;
@@ -20,19 +22,22 @@ mod transfers;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
-use gossip::{BlobCall, GossipHandle};
+use gossip::BlobCall;
 use membership::time::Millis;
 use shoal_core::query::volumes::VolumeCatalog;
 use shoal_handle::CoreHandle;
 use shoal_settings::Settings;
 use tokio::sync::{Notify, mpsc, watch};
 
+pub use self::backup::{ArchivePart, GroupArchives};
 pub use self::messages::{Failure, FailureKind, Operation, TAG};
 pub use self::transfers::Incoming;
 use self::transfers::Transfers;
+use crate::disk::Disks;
 use crate::engine::Engine;
 pub use crate::engine::check_name;
-use crate::{Anchor, SharedFreezer};
+use crate::sized::SizedVolumes;
+use crate::{Anchor, AssignmentWatch, JobContext, SharedFreezer, SharedStatus};
 
 /// Volume administration on one host.
 #[derive(Debug)]
@@ -41,6 +46,10 @@ pub struct VolumeAdmin {
     engine: Engine,
     pub anchor: Anchor,
     pub freezer: SharedFreezer,
+    disks: Arc<Disks>,
+    sized: Arc<SizedVolumes>,
+    status: SharedStatus,
+    assignments: AssignmentWatch,
     transfers: Arc<Transfers>,
     /// Whether the anchor runs.
     protect: bool,
@@ -56,18 +65,20 @@ pub struct VolumeAdmin {
 
 impl VolumeAdmin {
     pub fn new(
-        core: CoreHandle,
-        gossip: GossipHandle,
-        anchor: Anchor,
-        freezer: SharedFreezer,
+        replication: &JobContext,
+        assignments: AssignmentWatch,
         settings: &Settings,
     ) -> Arc<Self> {
         Arc::new(Self {
-            core,
-            engine: anchor.engine.clone(),
-            anchor,
-            freezer,
-            transfers: Transfers::new(gossip, settings.volume_rate),
+            core: replication.core.clone(),
+            engine: replication.engine.clone(),
+            anchor: replication.anchor.clone(),
+            freezer: replication.freezer.clone(),
+            disks: Arc::clone(&replication.disks),
+            sized: Arc::clone(&replication.sized),
+            status: replication.status.clone(),
+            assignments,
+            transfers: Transfers::new(replication.gossip.clone(), settings.volume_rate),
             protect: settings.protect_volumes,
             conflict_expiry: settings.conflict_expiry,
             wake: Notify::new(),
@@ -85,6 +96,8 @@ impl VolumeAdmin {
             _ = async { tokio::join!(self.watch_engine(), self.remove_orphans()) } => {}
             () = self.run_housekeeping(passes) => {}
             () = self.maintain_conflict_copies(catalogs) => {}
+            () = self.sized.maintain(self.assignments.clone()) => {}
+            () = self.sized.convert_standbys(self.assignments.clone()) => {}
         }
     }
 
@@ -93,9 +106,9 @@ impl VolumeAdmin {
         me.map(|member| member.name).unwrap_or_default()
     }
 
-    /// Returns a warning for `shoal status`, if any.
-    pub fn warning(&self) -> Option<String> {
-        self.anchor.warning()
+    /// Returns the warnings for `shoal status`.
+    pub fn warnings(&self) -> Vec<String> {
+        self.anchor.warning().into_iter().chain(self.sized.problems.list()).collect()
     }
 
     /// Requests a housekeeping pass.

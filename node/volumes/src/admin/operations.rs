@@ -14,6 +14,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::VolumeAdmin;
+use super::export::Purpose;
 use super::messages::{Failure, FailureKind, Operation, Request, Status};
 use super::transfers::{ABANDONED_AFTER, CHUNK_BYTES, Event, Incoming};
 
@@ -117,7 +118,9 @@ impl VolumeAdmin {
         events: &mpsc::Sender<Event>,
     ) -> Result<u64, Failure> {
         match operation {
-            Operation::Export { volume } => return self.export(&volume, events).await,
+            Operation::Export { volume } => {
+                return self.export(&[volume], Purpose::Export, events).await;
+            }
             Operation::Import { volume, upload: id } => {
                 let archive = self.transfers.receive(caller, id, Request::Poll { id });
                 self.import(&volume, archive).await?;

@@ -12,6 +12,7 @@ use shoal_core::Node;
 use shoal_model::io::command::{Command, CommandErrorKind, ConflictCopyChange};
 use shoal_model::io::runtime::label;
 use shoal_model::rfc3339;
+use shoal_model::spec::volume_size::SIZE;
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
 use tokio::time::{Instant, sleep};
@@ -183,6 +184,11 @@ impl VolumeAdmin {
     ) -> Result<(), Failure> {
         let dirs = VolumeDirs { data: staging.mountpoint.clone(), metadata: staging.metadata() };
         let data = dirs.require_visible()?.data;
+        let name = volume.to_owned();
+        if let Some(size) = self.core.read(move |node| node.volume_size(&name)).await.flatten() {
+            self.sized.create_image(&staging.name, &staging.image(), size).await;
+            self.sized.transfer_failure(&staging.name, volume);
+        }
         let (chunks, reader) = pipe::reader();
         let unpacking = blocking(move || {
             let mut reader = disk_space::SpaceCheckedReader::new(reader, &data);
@@ -209,9 +215,15 @@ impl VolumeAdmin {
         match unpacked? {
             Ok(_) => {}
             Err(error) if error.is_full() => {
+                if staging.image().exists() {
+                    return Err(format!(
+                        "the archive does not fit into the volume: raise the label {SIZE}"
+                    )
+                    .into());
+                }
                 let host = self.host_name().await;
                 return Err(
-                    format!("the disk of {host} has too little space for the archive").into()
+                    FailureKind::Conflict.because(format!("the disk of {host} has too little space for the archive: free some, or choose another host with --node"))
                 );
             }
             Err(error @ shoal_volume_sync::Error::File { .. }) => return Err(error.into()),

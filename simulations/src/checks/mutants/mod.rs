@@ -2,6 +2,7 @@
 //! and expects the corresponding check to fail, since a check that no mutant can trigger proves nothing.
 
 mod admission;
+mod alerts;
 mod deployments;
 mod kubernetes;
 mod members;
@@ -29,7 +30,9 @@ use shoal_core::images::backup::ImageCatalog;
 use shoal_core::{Node, Settings};
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::io::command::{Command, Maintenance};
+use shoal_model::io::event::EventKind;
 use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::notifications::AlertSnapshot;
 use shoal_model::io::runtime::{ActionResult, RuntimeAction, StartTask};
 use shoal_model::io::{Effect, Input, Notice};
 use shoal_model::slot::{ClaimPart, Epoch, Phase, SlotId};
@@ -206,12 +209,18 @@ impl Mutant {
                     lists.gone.append(&mut lists.exist);
                 }
             }
+            (Mutation::StopsSilently, Effect::Event { event, .. })
+                if event.kind == EventKind::TaskStopped =>
+            {
+                return None;
+            }
             (Mutation::SharesAllSecrets, effect) => members::add_secrets(&*self.core, effect),
             (Mutation::RevivesLostTasks, Effect::Network(config)) => {
                 self.backends.revive(&*self.core, Arc::make_mut(config))
             }
             (Mutation::NeverResponds, Effect::Reply { .. })
             | (Mutation::SkipsRecheck, Effect::Reply { id: volumes::FAKE_REPORT, .. })
+            | (Mutation::DropsBackupJobs, Effect::Backup(_))
             | (Mutation::IgnoresTokenRotation, Effect::JoinPolicy(_)) => return None,
             (mutation, Effect::Volumes(assignments)) => {
                 self.injected.extend(volumes::fake_rechecks(mutation, assignments));
@@ -411,6 +420,10 @@ impl Core for Mutant {
             catalog.hosts = catalog.hosts.into_iter().take(1).collect();
         }
         Some(catalog)
+    }
+
+    fn alert_snapshot(&self, now: Now) -> Option<AlertSnapshot> {
+        alerts::mutate_snapshot(self.mutation, &*self.core, now)
     }
 
     fn image_sources(&self) -> Vec<NodeId> {

@@ -91,6 +91,16 @@ pub enum Mutation {
     IgnoresOwnRemoval,
     /// Deprovisions hosts before they have handed over their replicas.
     DeprovisionsWithoutDraining,
+    /// Records its backups as running, but never takes them.
+    DropsBackupJobs,
+    /// Raises no alert for a service that is down.
+    HidesServiceOutages,
+    /// Only the first sender ever sends a notification.
+    LacksFallbackSenders,
+    /// Does not read which alerts other members have announced.
+    IgnoresDeliveryLog,
+    /// Treats a rolling update as a failure.
+    AlertsOnUpdates,
     /// Promotes its local copy of a volume even if a peer has a newer one.
     PromotesStaleCopy,
     /// Keeps no standby copies of volumes.
@@ -115,6 +125,8 @@ pub enum Mutation {
     IgnoresDeployLabels,
     /// Forgets at a restart which ticks of a schedule it has handled.
     ForgetsTicks,
+    /// Records no event when it stops a task.
+    StopsSilently,
     /// Takes the lowest priority for the highest.
     InvertsPriorities,
     /// Ignores the weights of namespaces.

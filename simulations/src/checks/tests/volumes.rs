@@ -14,7 +14,7 @@ fn wrote(host: HostIx, entry: Entry, after: Entry) -> Observation {
 }
 
 fn begins(host: HostIx, reaches: Vec<HostIx>) -> Observation {
-    data(host, VolumeChange::TermBegins { lost: Some(Millis(2_000)), reaches })
+    data(host, VolumeChange::TermBegins { epoch: 1, after: 0, lost: Some(Millis(2_000)), reaches })
 }
 
 /// A has written for `secs` seconds, and B has the entries up to `upto`.

@@ -104,6 +104,9 @@ pub struct ServiceParams {
     /// Its volumes wait for a lost host.
     #[serde(default, skip_serializing_if = "is_default")]
     pub waits: bool,
+    /// Its volumes have a size, and are replicated from snapshots.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub sized: bool,
     /// Rebalancing may move it although that stops it.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rebalance: bool,
@@ -262,6 +265,10 @@ impl ServiceParams {
             if self.waits {
                 spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["VolumeOptions"]["Labels"]["shoal.copies.failover"] =
                     "wait".into();
+            }
+            if self.sized {
+                spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["VolumeOptions"]["Labels"]["shoal.copies.size"] =
+                    "10g".into();
             }
             if self.with_log {
                 mount_log(&mut spec);

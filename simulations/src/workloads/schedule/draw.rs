@@ -2,7 +2,7 @@
 //! has its own random stream, so the rest of a run is the same with or without it.
 
 use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
-use crate::kernel::rng::SimRng;
+use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::Span;
 use crate::run::faults::{Fault, Kind};
 use crate::run::operators::{Features, OperatorAction, ServiceParams};
@@ -98,7 +98,9 @@ impl Schedule {
             let mut at_ms = rng.between(UP_MS + 1_000, UP_MS + FAULT_FREE_MS);
             let with_log = rng.per_mille(280);
             let waits = rng.per_mille(150);
-            let draft = ServiceParams { with_log, waits, ..ServiceParams::draw_database(rng) };
+            let sized = SimRng::substream(self.seed, Stream::Volumes, service).per_mille(400);
+            let draft =
+                ServiceParams { with_log, waits, sized, ..ServiceParams::draw_database(rng) };
             let mut act = OperatorAction::Create { service, draft };
             while at_ms < self.heal_ms {
                 self.add_action(at_ms, act, rng);

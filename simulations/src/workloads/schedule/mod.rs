@@ -94,6 +94,12 @@ pub struct Schedule {
     /// Whether a backup is restored on a new host after healing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restore: bool,
+    /// Whether a backup target is added before the faults begin.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub backups: bool,
+    /// Whether a notification target is added before the faults begin.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub notifications: bool,
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
@@ -164,6 +170,8 @@ impl Schedule {
             Workload::Migrations => self.draw_migrations(rng),
             Workload::Rollback => self.rollback = true,
             Workload::Restore => self.restore = true,
+            Workload::Backups => self.backups = true,
+            Workload::Notifications => self.notifications = true,
             Workload::Pools => self.pools = true,
             Workload::TokenRevocation => self.misses_revocation = host,
             Workload::JoinInPartition | Workload::HostRevocation | Workload::ForcedRemoval
@@ -248,8 +256,22 @@ impl Schedule {
             format_args!("{} hosts, {:?}", self.hosts, self.count_faults()),
         );
         run.schedule_steps(&self.steps);
+        if self.backups {
+            run.until(At::ZERO + Span::ms(self.heal_ms.min(UP_MS + FAULT_FREE_MS)));
+            run.add_backup_target();
+        }
+        if self.notifications {
+            run.until(At::ZERO + Span::ms(self.heal_ms.min(UP_MS + FAULT_FREE_MS)));
+            run.begin_notifications();
+        }
         run.until(At::ZERO + Span::ms(self.heal_ms));
         run.heal();
+        if self.backups {
+            run.require_backups();
+        }
+        if self.notifications {
+            run.require_notifications();
+        }
         if let Some(host) = self.expelled {
             run.expel(HostIx(host));
         }

@@ -51,6 +51,10 @@ pub enum Workload {
     Rollback,
     /// After healing, a backup is restored on a new host.
     Restore,
+    /// Backups every minute, to a target that sometimes fails.
+    Backups,
+    /// A notification target, and an outage that lasts throughout the faults.
+    Notifications,
 }
 
 /// The number of runs in a thousand that have each workload.
@@ -80,6 +84,8 @@ const SHARES: &[(Workload, u32)] = &[
     (Workload::Migrations, 60),
     (Workload::Rollback, 100),
     (Workload::Restore, 100),
+    (Workload::Backups, 150),
+    (Workload::Notifications, 100),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,9 +4,13 @@ use shoal_model::io::volumes::{VolumeMark, VolumeRole};
 use shoal_replication::{Failure, Inspection, Job, JobResult, Outcome, VolumeState};
 
 use super::{VolumeBug, World};
+use crate::kernel::time::Span;
 use crate::models::links::HostIx;
 use crate::models::volumes::{ConflictCopy, Entry, NOTHING, Volume};
 use crate::world::observation::{Observation, VolumeChange};
+
+/// The minute that the manual allows, and the time for a slow final round.
+const RECENT_STOP: Span = Span::secs(180);
 
 impl World {
     pub(super) fn run_on_disk(&mut self, ix: HostIx, volumes: &[String], job: &Job) -> JobResult {
@@ -17,7 +21,7 @@ impl World {
                 return Ok(Outcome::Inspected(Inspection { volumes, free: self.free_space(ix) }));
             }
             Job::FindConflicts => return Ok(Outcome::Conflicts(self.listed_conflicts(ix))),
-            Job::MarkWritten { epoch, create } => {
+            Job::MarkWritten { epoch, create, accept_damage } => {
                 let create =
                     create.is_some() || self.volume_bug == Some(VolumeBug::AssumesVolumesIntact);
                 for name in volumes {
@@ -25,6 +29,7 @@ impl World {
                         self.hosts[ix.i()].volumes.local.entry(name.clone()).or_default();
                     }
                     self.volume(ix, name)?.set_mark(Some(VolumeMark::Written { epoch: *epoch }));
+                    self.volume(ix, name)?.is_damaged &= !accept_damage;
                 }
             }
             Job::Seal { position, fingerprints } => {
@@ -93,6 +98,7 @@ impl World {
                     .filter(|former| former.1 == volume.fingerprint)
                     .map(|former| former.0),
                 in_use: self.is_used(ix, name),
+                is_damaged: volume.is_damaged && self.volume_bug != Some(VolumeBug::ForgetsDamage),
                 bytes: 0,
             });
         let assignment =
@@ -183,9 +189,14 @@ impl World {
     /// A new term starts from this host's volume. `planned`: another host has handed it over, and still has the right
     /// content.
     pub(super) fn note_corruption(&mut self, ix: HostIx, name: &str, planned: bool) {
+        // A running task with a sized volume relies on the scrub, which has a check of its own, and which a shutdown skips.
+        let mut live_times = self.hosts.iter().filter_map(|host| host.volumes.live_at.get(name));
+        let was_running = live_times.any(|at| self.now.since(*at) < RECENT_STOP);
+        let compared_at = self.volume(ix, name).ok().and_then(|volume| volume.compared_at);
         let since = self.volume(ix, name).ok().and_then(|volume| volume.corrupt_since.take());
         if let Some(since) = since
             && planned
+            && (!was_running || compared_at > Some(since))
         {
             let change = VolumeChange::StartsCorrupt { since };
             self.observations.push(Observation::Volume {

@@ -7,6 +7,7 @@
 mod costs;
 mod disk;
 mod keeper;
+mod snapshots;
 mod standbys;
 mod tamper;
 mod transfer;
@@ -30,7 +31,7 @@ use crate::kernel::time::{At, Span};
 use crate::models::engine::{Boot, EngineState};
 use crate::models::links::HostIx;
 use crate::models::volumes::Volume;
-use crate::world::observation::{Observation, VolumeChange};
+use crate::world::observation::{Observation, StandbyEvent, VolumeChange};
 
 /// The ids of the driver's commands begin here, far above those of operators.
 const FIRST_COMMAND: u64 = 1 << 62;
@@ -70,6 +71,14 @@ pub enum VolumeBug {
     CatchesUpInPlace,
     /// The state machine is not told that a volume waits for its host.
     IgnoresPolicy,
+    /// A standby copy is backed up without waiting for it to catch up.
+    BacksUpStaleCopy,
+    /// The scrub ahead of a planned move is reported as complete from its start.
+    MovesDuringScrub,
+    /// A snapshot that was taken for another standby is reported as new.
+    HidesSnapshotAge,
+    /// A copy that has failed its scrub is treated as intact, and is not repaired.
+    ForgetsDamage,
 }
 
 /// The replication state of one process.
@@ -261,7 +270,10 @@ impl World {
             running.sent = true;
         }
         self.log(format_args!("{ix} reports {report:?}"));
-        if let VolumeReport::Ready { volumes, task, origin, .. } = &report {
+        if let VolumeReport::Verified { volume, .. } = &report {
+            self.observe_scrubs(ix, volume);
+        }
+        if let VolumeReport::Ready { volumes, epoch, task, after, origin } = &report {
             self.observe_waiting_term(ix, &volumes[0]);
             let others = self.hosts.iter().map(|host| host.ix).filter(|other| *other != ix);
             // A first transfer is read while the container writes, and a group is usable only as a whole.
@@ -273,7 +285,9 @@ impl World {
                     volumes.iter().map(|name| self.hosts[other.i()].volumes.local.get(name));
                 copies.any(|copy| {
                     copy.is_none_or(|volume| {
-                        volume.mark == Some(VolumeMark::Filling) || is_modified(volume)
+                        volume.mark == Some(VolumeMark::Filling)
+                            || is_modified(volume)
+                            || volume.is_damaged
                     })
                 })
             };
@@ -289,9 +303,17 @@ impl World {
                 Loss::Unknown => UNKNOWN_LOSS,
             });
             for volume in volumes {
+                if lost.is_some() && self.volume(ix, volume).is_ok_and(|copy| copy.is_damaged) {
+                    self.observe_standby(ix, volume, StandbyEvent::TakesOverDamaged);
+                }
                 self.note_corruption(ix, volume, origin.source.is_some());
                 let change = match task {
-                    Some(_) => VolumeChange::TermBegins { lost, reaches: reaches.clone() },
+                    Some(_) => VolumeChange::TermBegins {
+                        epoch: *epoch,
+                        after: *after,
+                        lost,
+                        reaches: reaches.clone(),
+                    },
                     None => VolumeChange::TakenOver,
                 };
                 self.observations.push(Observation::Volume {

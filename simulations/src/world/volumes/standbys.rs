@@ -1,9 +1,12 @@
 //! Reports to the checks what standbys do and claim. Each event concerns the first volume of a group.
 
 use membership::id::NodeId;
+use membership::time::Millis;
+use shoal_model::io::backups::has_caught_up;
 use shoal_model::io::volumes::{VolumeMark, VolumeRole};
 
-use super::World;
+use super::{VolumeBug, World};
+use crate::kernel::time::Span;
 use crate::models::links::HostIx;
 use crate::world::observation::{Observation, StandbyEvent, VolumeChange};
 
@@ -42,6 +45,30 @@ impl World {
         if let Some(event) = sample() {
             self.observe_standby(ix, volume, event);
         }
+    }
+
+    /// Takes the snapshot of a standby copy for a backup. Returns `None` if the copy has not caught up yet.
+    pub(in crate::world) fn snapshot_standby(
+        &mut self,
+        ix: HostIx,
+        volumes: &[String],
+        job_age: Span,
+    ) -> Option<()> {
+        let (host, volume) = (&self.hosts[ix.i()], volumes.first()?);
+        let driver = &host.process.as_ref()?.volumes;
+        let VolumeRole::Secondary { writer } = driver.assignments.get(volume)?.role else {
+            return None;
+        };
+        let lag = driver.replicator.as_ref()?.status(host.now(self.now).at).get(volume)?.behind;
+        let is_current = has_caught_up(lag, Millis(job_age.as_ms()))
+            || self.volume_bug == Some(VolumeBug::BacksUpStaleCopy);
+        if !is_current || !self.has_valid_copy(ix, volumes) {
+            return None;
+        }
+        if let Some(writer) = self.only_host_of(writer) {
+            self.observe_standby(ix, volume, StandbyEvent::BacksUp { writer, job_age });
+        }
+        Some(())
     }
 
     /// Reports a new term of a volume that waits for its host, unless an operator has ended the wait.

@@ -12,6 +12,7 @@ use shoal_replication::{
     Failure, Job, JobId, JobResult, Outcome, Request, Response, Snapshot, StreamId,
 };
 
+use super::snapshots::SnapshotStream;
 use super::{Running, VolumeBug, World};
 use crate::kernel::time::{At, Span};
 use crate::models::engine::Boot;
@@ -28,13 +29,14 @@ const BROKEN: &str = "the connection broke";
 /// One end of a call.
 #[derive(Debug)]
 pub(super) struct Endpoint {
-    peer: (HostIx, Boot, StreamId),
+    pub(super) peer: (HostIx, Boot, StreamId),
     inbox: VecDeque<Frame>,
     closed_by_peer: bool,
     /// On the sending side: the other side's inventory, until the first difference is sent.
     inventory: Option<Vec<Volume>>,
     /// On the sending side: the volumes as they were at the last snapshot, and when that was.
-    snapshot: Option<(Vec<Volume>, At)>,
+    pub(super) snapshot: Option<(Vec<Volume>, At)>,
+    pub(super) snapshots: Option<SnapshotStream>,
 }
 
 #[derive(Clone, Debug)]
@@ -45,6 +47,7 @@ enum Frame {
     Difference {
         entries: Vec<Entry>,
         base: Option<Vec<Volume>>,
+        ends_scrub: bool,
     },
 }
 
@@ -56,6 +59,7 @@ impl Endpoint {
             closed_by_peer: false,
             inventory: None,
             snapshot: None,
+            snapshots: None,
         }
     }
 }
@@ -82,7 +86,11 @@ impl World {
         (host != ix && self.hosts[host.i()].id == node).then_some(host)
     }
 
-    fn endpoint(&mut self, ix: HostIx, stream: StreamId) -> Result<&mut Endpoint, Failure> {
+    pub(super) fn endpoint(
+        &mut self,
+        ix: HostIx,
+        stream: StreamId,
+    ) -> Result<&mut Endpoint, Failure> {
         self.driver(ix)
             .and_then(|driver| driver.streams.get_mut(&stream))
             .ok_or_else(|| BROKEN.into())
@@ -146,21 +154,44 @@ impl World {
                 }
                 Ok(as_response(frame))
             }
-            Job::FetchInventory { stream, from, .. } => {
-                let request = Request::Inventory { volume: volumes[0].clone() };
+            Job::FetchInventory { stream, from, keep_allocation, verify } => {
+                let volume = volumes[0].clone();
+                let request = match self.find_bases(ix, volumes) {
+                    Some(bases) if *keep_allocation => Request::Resume { volume, bases },
+                    _ => Request::Inventory { volume },
+                };
+                if self.endpoint(ix, private_stream(id)).is_err() {
+                    let state = SnapshotStream::new(volumes, verify.then_some(running.started));
+                    self.endpoint(ix, *stream)?.snapshots =
+                        matches!(request, Request::Resume { .. }).then_some(state);
+                }
                 let Some(Frame::Inventory(theirs)) = self.exchange(ix, id, *from, &request)? else {
                     return Ok(None);
                 };
-                self.endpoint(ix, *stream)?.inventory = Some(theirs);
-                Ok(Some(Outcome::Done))
+                let endpoint = self.endpoint(ix, *stream)?;
+                endpoint.inventory = Some(theirs);
+                Ok(Some(if endpoint.snapshots.is_some() {
+                    Outcome::UsesSnapshots
+                } else {
+                    Outcome::Done
+                }))
             }
-            Job::SendInventory { stream } => {
+            Job::SendInventory { stream, bases } => {
                 self.endpoint(ix, *stream)?;
                 let here = &mut self.hosts[ix.i()].volumes.local;
                 let mut all: Vec<Volume> =
                     volumes.iter().map(|name| *here.entry(name.clone()).or_default()).collect();
                 if all.iter().any(|volume| volume.mark.is_none() && volume.last != NOTHING) {
                     return Err("files have appeared in the volume".into());
+                }
+                for volume in &mut all {
+                    let is_resumed =
+                        volume.seal.is_some() && !volume.is_damaged && bases.contains(&volume.last);
+                    if is_resumed {
+                        volume.corrupt_since = None;
+                    } else {
+                        volume.compared_at = Some(self.now);
+                    }
                 }
                 if self.volume_bug == Some(VolumeBug::SkipsVerification) {
                     all.iter_mut().for_each(|volume| volume.corrupt_since = None);
@@ -320,6 +351,9 @@ impl World {
             volume.last = volume.last.saturating_sub(3);
         }
         let mut current = self.read(ix, volumes)?;
+        if current.iter().any(|volume| volume.is_damaged) && bug != Some(VolumeBug::ForgetsDamage) {
+            return Err("the volume is damaged".into());
+        }
         if bug == Some(VolumeBug::SendsInconsistentGroups) && expected.is_none() {
             current
                 .iter_mut()
@@ -334,6 +368,13 @@ impl World {
             return Ok(Snapshot::Disturbed { frozen: Millis::ZERO });
         }
         let endpoint = self.endpoint(ix, stream)?;
+        if endpoint.snapshots.is_some() {
+            if expected.is_none() {
+                let live_at = &mut self.hosts[ix.i()].volumes.live_at;
+                live_at.extend(volumes.iter().map(|name| (name.clone(), now)));
+            }
+            return self.capture(ix, stream, volumes, current, force, max_freeze);
+        }
         let unchanged = endpoint.snapshot.as_ref().is_some_and(|(before, at)| match bug {
             Some(VolumeBug::DetectsSpuriousChanges) => false,
             Some(VolumeBug::DetectsChangesLate) => now.since(*at) < Span::secs(60),
@@ -357,10 +398,20 @@ impl World {
         let endpoint = self.endpoint(ix, stream)?;
         let entries =
             endpoint.snapshot.iter().flat_map(|(all, _)| all).map(|volume| volume.last).collect();
-        let difference = Frame::Difference { entries, base: endpoint.inventory.clone() };
+        let has_slice = matches!(response, Response::DatedRound(round) if !round.last);
+        let ends_scrub =
+            has_slice && endpoint.snapshots.as_ref().is_some_and(|state| state.slices_left == 1);
+        let difference =
+            Frame::Difference { entries, base: endpoint.inventory.clone(), ends_scrub };
         let sent = self.send_frames(ix, stream, vec![Frame::Response(response), difference])?;
         if sent.is_some() {
-            self.endpoint(ix, stream)?.inventory = None;
+            let endpoint = self.endpoint(ix, stream)?;
+            endpoint.inventory = None;
+            if let Some(state) = &mut endpoint.snapshots
+                && has_slice
+            {
+                state.slices_left = state.slices_left.saturating_sub(1);
+            }
         }
         Ok(sent)
     }
@@ -372,7 +423,8 @@ impl World {
         volumes: &[String],
         position: Option<Position>,
     ) -> Progress {
-        let Some(Frame::Difference { entries, base }) = self.receive(ix, stream)? else {
+        let Some(Frame::Difference { entries, base, ends_scrub }) = self.receive(ix, stream)?
+        else {
             return Err(BROKEN.into());
         };
         self.require_space(ix)?;
@@ -393,6 +445,7 @@ impl World {
         if !follows || entries.len() != volumes.len() {
             return Err("the difference does not follow the local content".into());
         }
+        let skips_repair = self.volume_bug == Some(VolumeBug::ForgetsDamage);
         for (index, (name, entry)) in volumes.iter().zip(entries).enumerate() {
             let fingerprint = self.writes.next_fingerprint();
             let volume = self.volume(ix, name)?;
@@ -400,9 +453,14 @@ impl World {
             volume
                 .corrupt_since
                 .take_if(|_| base.as_ref().is_some_and(|base| base[index].corrupt_since.is_some()));
+            if let Some(base) = &base {
+                volume.compared_at = base[index].compared_at;
+                volume.is_damaged &= skips_repair;
+            }
             (volume.last, volume.fingerprint) = (entry, fingerprint);
             volume.set_mark(Some(position.map_or(VolumeMark::Filling, VolumeMark::Copy)));
             (volume.seal, volume.filled) = (position.map(|_| fingerprint), Some(fingerprint));
+            self.retain_snapshot(ix, name, entry);
             self.report_replaced(ix, name, entry);
             let change = VolumeChange::Received;
             self.observations.push(Observation::Volume { host: ix, volume: name.clone(), change });
@@ -412,7 +470,14 @@ impl World {
                 format_args!("{ix} has {name} up to {entry} at {position:?}"),
             );
         }
-        Ok(Some(Outcome::Done))
+        if ends_scrub {
+            self.scrub(ix, volumes)?;
+        }
+        let oldest = self.read(ix, volumes)?.iter().map(|volume| volume.compared_at).min();
+        Ok(Some(match oldest.flatten() {
+            Some(at) => Outcome::Scrubbed { ago: Millis(self.now.since(at).as_ms()) },
+            None => Outcome::Done,
+        }))
     }
 }
 

@@ -15,6 +15,7 @@ use membership::member::{MemberState, Profile, Resources};
 use membership::record::{Key, Kind, Record};
 use membership::time::{Instant, Millis, Now, Wall};
 use serde_json::json;
+use shoal_api::history::EventHistory;
 use shoal_core::query::Revision;
 use shoal_core::{Effect, Input, Node, NodeInit, Notice, Settings};
 use shoal_model::access::Access;
@@ -85,6 +86,11 @@ pub(crate) struct Cluster {
     pub(super) access: watch::Sender<Arc<Access>>,
     pub(super) revision: watch::Sender<Revision>,
     pub(super) notices: broadcast::Sender<Notice>,
+    pub(super) history: Option<EventHistory>,
+    /// The user whose command is being executed.
+    pub(super) author: Option<String>,
+    /// The member that announces protocol 16, and has run longest.
+    older: Option<NodeId>,
     cores: BTreeMap<NodeId, Node>,
     /// The members that receive no input, as if their hosts were off.
     stopped: Vec<NodeId>,
@@ -97,6 +103,12 @@ pub(crate) struct Cluster {
 impl Cluster {
     pub(crate) fn of_three() -> Self {
         Self::new(&[ALPHA, BETA, GAMMA], START)
+    }
+
+    pub(crate) fn with_older(member: NodeId) -> Self {
+        let mut cluster = Self { older: Some(member), ..Self::of_one() };
+        cluster.boot(&[ALPHA, BETA, GAMMA]);
+        cluster
     }
 
     pub(crate) fn of_one() -> Self {
@@ -112,6 +124,9 @@ impl Cluster {
             access: watch::Sender::default(),
             revision: watch::Sender::default(),
             notices: broadcast::Sender::new(1024),
+            history: None,
+            author: None,
+            older: None,
             cores: BTreeMap::new(),
             stopped: Vec::new(),
             inputs: VecDeque::new(),
@@ -128,7 +143,7 @@ impl Cluster {
         self.cores.clear();
         self.stopped = members.to_vec();
         for &me in members {
-            let init = NodeInit {
+            let mut init = NodeInit {
                 me,
                 cluster: ClusterId(99),
                 cell: CellId(0),
@@ -140,6 +155,10 @@ impl Cluster {
                 seed: u64::try_from(me.0 >> 64).unwrap(),
                 now: self.now,
             };
+            if self.older == Some(me) {
+                init.profile.protocol_version = 16;
+                init.profile.started = Wall(START.0 - 1);
+            }
             let (core, effects) = Node::new(init, Box::new(Unsigned));
             self.cores.insert(me, core);
             self.run_effects(me, effects);
@@ -305,6 +324,13 @@ impl Cluster {
                 }
                 Effect::Reply { id, result } => drop(self.replies.insert(id, result)),
                 Effect::Notice(notice) if member == ALPHA => drop(self.notices.send(notice)),
+                // The events of all members go to one history, as if the served member held their copies.
+                Effect::Event { mut event, command } => {
+                    event.author = command.and(self.author.clone());
+                    if let Some(history) = &self.history {
+                        history.record(*event);
+                    }
+                }
                 Effect::Refuse(removed) => self.stopped.extend(removed),
                 Effect::Exit => self.stopped.push(member),
                 _ => {}

@@ -16,9 +16,10 @@ use futures_util::StreamExt;
 use gossip::{CallError, Session, Stats};
 use membership::id::{NetworkId, NodeId, TaskId};
 use shoal_api::backend::{
-    Backend, Handles, HostReport, LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable,
-    ProcessStatus,
+    Backend, EndedTask, Handles, HostReport, LogFrame, LogOptions, LogSource, LogStream,
+    LogsUnavailable, ProcessStatus, SavedLog,
 };
+use shoal_api::history::EventHistory;
 use shoal_core::images::ImageDigest;
 use shoal_core::images::resolve::HostImage;
 use shoal_core::network::kernel::wireguard::OverlayTransport;
@@ -41,6 +42,10 @@ pub(crate) struct Calls {
     /// The members that respond to no call, although their cores are alive.
     pub(crate) unresponsive: Vec<NodeId>,
     pub(crate) volumes: BTreeMap<NodeId, HostVolumes>,
+    /// The members to which the API has tried to open a session.
+    pub(crate) sessions: Vec<NodeId>,
+    /// Each with the member that holds it.
+    pub(crate) saved_logs: Vec<(NodeId, SavedLog)>,
 }
 
 pub(crate) struct TestNode {
@@ -50,17 +55,21 @@ pub(crate) struct TestNode {
     pub(crate) after_read: Mutex<Box<dyn Fn() + Send>>,
     core: CoreHandle,
     engine: Option<PathBuf>,
+    dir: tempfile::TempDir,
 }
 
 impl TestNode {
-    pub(crate) fn start(cluster: Cluster, engine: Option<PathBuf>) -> Arc<Self> {
+    pub(crate) fn start(mut cluster: Cluster, engine: Option<PathBuf>) -> Arc<Self> {
         let (core, requests) = CoreHandle::new(cluster.revision.subscribe());
+        let dir = tempfile::tempdir().unwrap();
+        cluster.history = Some(EventHistory::start(dir.path().join("events"), "alpha").0);
         let node = Arc::new(Self {
             cluster: Mutex::new(cluster),
             calls: Mutex::default(),
             after_read: Mutex::new(Box::new(|| {})),
             core,
             engine,
+            dir,
         });
         tokio::spawn(Arc::clone(&node).serve(requests));
         node
@@ -82,7 +91,8 @@ impl TestNode {
                     read(cluster.core());
                     self.after_read.lock().unwrap()();
                 }
-                Request::Command(command, reply) => {
+                Request::Command(command, author, reply) => {
+                    cluster.author = author;
                     cluster.commands.push(command.clone());
                     let _ = reply.send(cluster.execute(ALPHA, command));
                 }
@@ -107,6 +117,7 @@ impl Backend for TestNode {
             notices: cluster.notices.clone(),
             vault: Arc::new(Vault::new(&[5; 32])),
             audit: None,
+            history: cluster.history.clone().unwrap(),
             gauges: Gauges::new(None, Arc::default()),
             engine: self.engine.as_ref().map(DockerClient::new),
             images: None,
@@ -198,7 +209,20 @@ impl Backend for TestNode {
         }
     }
 
-    async fn open_session(&self, _: NodeId) -> Result<Session, CallError> {
+    async fn ended_tasks(&self, node: NodeId, service: &str) -> Option<Vec<EndedTask>> {
+        let logs = self.calls().saved_logs.clone().into_iter();
+        let held = logs.filter(|(holder, log)| *holder == node && log.task.service_name == service);
+        self.responds(node).then(|| held.map(|(_, log)| log.task).collect())
+    }
+
+    async fn saved_log(&self, node: NodeId, task: TaskId) -> Option<SavedLog> {
+        let mut logs = self.calls().saved_logs.clone().into_iter();
+        let (_, log) = logs.find(|(holder, log)| (*holder, log.task.id) == (node, task))?;
+        self.responds(node).then_some(log)
+    }
+
+    async fn open_session(&self, node: NodeId) -> Result<Session, CallError> {
+        self.calls().sessions.push(node);
         Err(CallError::NotConnected)
     }
 

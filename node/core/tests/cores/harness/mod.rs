@@ -457,12 +457,14 @@ impl TestCluster {
                 | Effect::Reply { .. }
                 | Effect::ProbeHost { .. }
                 | Effect::Hosts(_)
+                | Effect::Backup(_)
                 | Effect::Volumes(_)
                 | Effect::Leases(_)
                 | Effect::JoinPolicy(_)
                 | Effect::Pools(_)
                 | Effect::AssessCapacity(_)
                 | Effect::Notice(_)
+                | Effect::Event { .. }
                 | Effect::Network(_)
                 | Effect::Certificates(_)
                 | Effect::Forget(_)

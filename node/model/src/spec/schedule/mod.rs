@@ -63,6 +63,15 @@ fn is_outdated(version: &str, now: Wall) -> bool {
     expiry.is_none_or(|expiry| now.0 / 1_000 >= expiry.unix_time().unsigned_abs())
 }
 
+fn find_zone(name: &str) -> Result<&'static TimeZoneRef<'static>, String> {
+    tzdb_data::find_tz(name.as_bytes()).ok_or_else(|| {
+        format!(
+            "unknown time zone '{}'; expected a name such as Europe/Berlin",
+            name.escape_debug()
+        )
+    })
+}
+
 impl Schedule {
     fn new(expression: &str, zone: &str) -> Result<Self, String> {
         if expression.len().max(zone.len()) > MAX_LABEL_BYTES {
@@ -72,13 +81,21 @@ impl Schedule {
         }
         let expression =
             Expression::parse(expression).map_err(|e| format!("label {LABEL}: {e}"))?;
-        let zone = tzdb_data::find_tz(zone.as_bytes()).ok_or_else(|| {
-            format!(
-                "label {ZONE_LABEL}: unknown time zone '{}'; expected a name such as Europe/Berlin",
-                zone.escape_debug()
-            )
-        })?;
+        let zone = find_zone(zone).map_err(|e| format!("label {ZONE_LABEL}: {e}"))?;
         Ok(Self { expression, zone })
+    }
+
+    /// Parses a schedule that does not come from a job's labels.
+    ///
+    /// # Errors
+    /// States the cause.
+    pub fn in_zone(expression: &str, zone: &str) -> Result<Self, String> {
+        if expression.len().max(zone.len()) > MAX_LABEL_BYTES {
+            return Err(format!("a schedule can have at most {MAX_LABEL_BYTES} bytes"));
+        }
+        let expression =
+            Expression::parse(expression).map_err(|e| format!("invalid schedule: {e}"))?;
+        Ok(Self { expression, zone: find_zone(zone)? })
     }
 
     /// Warns that the zone's rules may have changed since this binary was built. A fixed offset such as UTC has no rules.

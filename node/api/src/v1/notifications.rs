@@ -1,0 +1,43 @@
+//! Notification targets and silences.
+
+use serde::{Deserialize, Serialize};
+use shoal_model::io::notifications::NotificationSettings;
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[expect(missing_debug_implementations, reason = "the URL is a credential")]
+pub struct NewNotificationTarget {
+    pub settings: NotificationSettings,
+    pub url: String,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewSilence {
+    pub seconds: u64,
+}
+
+responses! {
+    pub struct Notifications {
+        pub targets: Vec<NotificationTarget>,
+        pub silences: Vec<Silence>,
+    }
+
+    pub struct NotificationTarget {
+        pub settings: NotificationSettings,
+        pub origin: String,
+        pub paused: bool,
+        pub last_message: Option<String>,
+        pub error: Option<String>,
+    }
+
+    pub struct Silence {
+        pub subject: String,
+        pub until: String,
+    }
+
+    pub struct NotificationTest {
+        pub sender: String,
+        pub error: Option<String>,
+    }
+}

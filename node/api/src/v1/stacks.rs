@@ -1,0 +1,73 @@
+//! The plan of a stack's deploy.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use shoal_model::spec::files::AssetKind;
+
+/// On a secret or config that a deploy has created: the name that all its versions have in the Compose file.
+pub const VERSION_OF_LABEL: &str = "shoal.version-of";
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct StackPlanRequest {
+    pub assets: Vec<AssetRequest>,
+    /// The names of the networks that the deploy creates.
+    pub new_networks: Vec<String>,
+    /// Service specs in the order of their updates. A reference without an id is to a secret or config that the deploy creates.
+    pub services: Vec<Value>,
+    /// The names of the services that the deploy removes.
+    pub remove: Vec<String>,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct AssetRequest {
+    pub kind: AssetKind,
+    /// Without `Data`.
+    pub spec: Value,
+    /// The hash of the content, in hexadecimal. `None` for an external secret or config.
+    pub sha256: Option<String>,
+}
+
+responses! {
+    /// Both lists have the order of the request.
+    pub struct StackPlan {
+        pub assets: Vec<AssetVersion>,
+        pub services: Vec<ServiceChange>,
+        pub warnings: Vec<String>,
+    }
+
+    pub struct AssetVersion {
+        pub name: String,
+        /// `None` if no stored version has this content. `name` is then free.
+        pub id: Option<String>,
+    }
+
+    pub struct ServiceChange {
+        pub name: String,
+        /// The version that was compared. `None` for a new service.
+        pub version: Option<u64>,
+        /// Whether the spec has to be submitted.
+        pub is_changed: bool,
+        pub fields: Vec<FieldChange>,
+        /// The replicas whose task is replaced, including those in `moves`.
+        pub restarts: Vec<String>,
+        /// The replicas that change their host.
+        pub moves: Vec<String>,
+        /// The replicas that rebalancing moves later, if nothing else changes until then.
+        pub rebalanced: Vec<String>,
+        pub starts: Vec<String>,
+        pub stops: Vec<String>,
+        /// The replicas that no host can take, by reason.
+        pub pending: std::collections::BTreeMap<String, Vec<String>>,
+        pub notes: Vec<String>,
+        pub warnings: Vec<String>,
+    }
+
+    /// A value is `None` where the field is unset, and `(hidden)` if it may be confidential.
+    pub struct FieldChange {
+        pub path: String,
+        pub old: Option<String>,
+        pub new: Option<String>,
+    }
+}

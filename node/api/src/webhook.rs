@@ -1,0 +1,195 @@
+//! Sends one HTTP request to a notification target. It follows no redirect, and no error contains the URL, which is a credential.
+
+use std::time::{Duration, SystemTime};
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::header::{AUTHORIZATION, RETRY_AFTER, USER_AGENT};
+use hyper::{Method, Request, Uri};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioExecutor;
+use membership::time::Millis;
+use shoal_model::io::notifications::NotificationTarget;
+use shoal_model::slot::truncate_middle;
+use shoal_model::spec::files::RedactedBytes;
+use shoal_model::units::scale_decimal;
+use shoal_notifications::{Message, Payload, REQUEST_TIMEOUT, SendError};
+use shoal_secrets::server_trust::{Roots, client_config};
+use shoal_secrets::vault::{Vault, notification_target_name};
+use shoal_system::error_chain::root_cause;
+use tokio::time::{Instant, timeout_at};
+
+const MAX_URL_BYTES: usize = 2_048;
+const MAX_RESPONSE_BYTES: usize = 16 * 1024;
+const MAX_ERROR_BYTES: usize = 300;
+
+#[derive(Debug)]
+pub(crate) struct Failure {
+    pub(crate) error: SendError,
+    /// An excerpt for admins. It is not stored, because servers quote the URL in it.
+    pub(crate) response: String,
+}
+
+impl From<String> for Failure {
+    fn from(reason: String) -> Self {
+        let reason = truncate_middle(&reason, MAX_ERROR_BYTES);
+        Self { error: SendError { reason, retry_after: Millis::ZERO }, response: String::new() }
+    }
+}
+
+pub(crate) struct Endpoint {
+    /// The scheme, host and port.
+    pub(crate) origin: String,
+    path_and_query: String,
+    authorization: Option<String>,
+}
+
+impl Endpoint {
+    pub(crate) fn parse(url: &str) -> Result<Self, String> {
+        let invalid = || {
+            format!(
+                "the URL must be one line of up to {MAX_URL_BYTES} bytes, like https://[USER:PASSWORD@]HOST[:PORT]/PATH, with special characters percent-encoded"
+            )
+        };
+        let uri: Uri = url.parse().map_err(|_| invalid())?;
+        let (Some(scheme @ ("http" | "https")), Some(authority)) =
+            (uri.scheme_str(), uri.authority())
+        else {
+            return Err(invalid());
+        };
+        let (user, host) = authority.as_str().rsplit_once('@').unwrap_or(("", authority.as_str()));
+        let has_invalid_port = authority.port().is_none() && authority.host() != host;
+        if url.len() > MAX_URL_BYTES
+            || url.contains('#')
+            || authority.host().is_empty()
+            || has_invalid_port
+        {
+            return Err(invalid());
+        }
+        let (name, password) = user.split_once(':').unwrap_or((user, ""));
+        let credentials = percent_decode(&format!("{name}:{password}")).ok_or_else(invalid)?;
+        let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        Ok(Self {
+            origin: format!("{scheme}://{host}"),
+            path_and_query: format!("{}{query}", uri.path()),
+            authorization: (!user.is_empty())
+                .then(|| format!("Basic {}", STANDARD.encode(credentials))),
+        })
+    }
+
+    fn request(&self, payload: Option<Payload>) -> Result<Request<Full<Bytes>>, String> {
+        let (mut url, mut body) = (format!("{}{}", self.origin, self.path_and_query), Bytes::new());
+        let mut request =
+            Request::builder().header(USER_AGENT, concat!("shoal/", env!("CARGO_PKG_VERSION")));
+        if let Some(value) = &self.authorization {
+            request = request.header(AUTHORIZATION, value);
+        }
+        if let Some(payload) = payload {
+            let separator = if url.contains('?') { '&' } else { '?' };
+            url.extend(payload.query.map(|query| format!("{separator}{query}")));
+            for (name, value) in payload.headers {
+                request = request.header(name, value);
+            }
+            (request, body) = (request.method(Method::POST), payload.body.into());
+        }
+        request.uri(url).body(Full::new(body)).map_err(|error| error.to_string())
+    }
+}
+
+fn percent_decode(text: &str) -> Option<Vec<u8>> {
+    let mut parts = text.split('%');
+    let mut bytes = parts.next()?.as_bytes().to_vec();
+    for part in parts {
+        let (digits, rest) = part.split_at_checked(2)?;
+        bytes.push(u8::from_str_radix(digits, 16).ok()?);
+        bytes.extend(rest.bytes());
+    }
+    Some(bytes)
+}
+
+/// Posts a message, or gets the URL if there is none.
+pub(crate) async fn send(
+    vault: &Vault,
+    target: &NotificationTarget,
+    message: Option<&Message>,
+) -> Result<(), Failure> {
+    let deadline = Instant::now() + Duration::from_millis(REQUEST_TIMEOUT.0);
+    let name = notification_target_name(&target.settings.name);
+    let url = vault
+        .decrypt(&name, &RedactedBytes::new(target.url.clone()))
+        .map_err(|error| error.to_string())?;
+    let endpoint = Endpoint::parse(&String::from_utf8_lossy(&url))?;
+    let request =
+        endpoint.request(message.map(|message| message.encode(target.settings.format)))?;
+    let exchange = async {
+        let uses_tls = endpoint.origin.starts_with("https:");
+        let connector = tokio::task::spawn_blocking(move || create_connector(uses_tls)).await;
+        let client = Client::builder(TokioExecutor::new())
+            .build(connector.map_err(|error| error.to_string())??);
+        client.request(request).await.map_err(|error| root_cause(&error))
+    };
+    let response = timeout_at(deadline, exchange)
+        .await
+        .map_err(|_| format!("no response within {REQUEST_TIMEOUT}"))??;
+    let status = response.status();
+    if status.is_success() {
+        return Ok(());
+    }
+    let hint = if status.is_redirection() { ", and redirects are not followed" } else { "" };
+    let mut failure = Failure::from(format!("the server responded with {status}{hint}"));
+    let pause = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+    failure.error.retry_after = pause.and_then(parse_retry_after).unwrap_or_default();
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect();
+    if let Ok(Ok(body)) = timeout_at(deadline, body).await {
+        failure.response =
+            truncate_middle(&String::from_utf8_lossy(&body.to_bytes()), MAX_ERROR_BYTES);
+    }
+    Err(failure)
+}
+
+/// The value is a number of seconds or a date.
+fn parse_retry_after(value: &str) -> Option<Millis> {
+    scale_decimal(value, 1_000).map(Millis).or_else(|| {
+        let pause =
+            httpdate::parse_http_date(value).ok()?.duration_since(SystemTime::now()).ok()?;
+        Some(Millis::from_secs(pause.as_secs()))
+    })
+}
+
+/// Reads the host's root certificates each time, so that they take no memory in between and a new one needs no restart.
+fn create_connector(uses_tls: bool) -> Result<HttpsConnector<HttpConnector>, String> {
+    let config = client_config(if uses_tls { Roots::System } else { Roots::Empty })?;
+    Ok(HttpsConnectorBuilder::new().with_tls_config(config).https_or_http().enable_http1().build())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_move_into_a_header_and_invalid_urls_are_not_quoted() {
+        let request = Endpoint::parse("https://a:b%40@[::1]:8?c=d").unwrap().request(None).unwrap();
+        assert_eq!(request.uri(), "https://[::1]:8/?c=d");
+        assert_eq!(request.headers()[AUTHORIZATION], "Basic YTpiQA==");
+        for url in [
+            "a.test/key",
+            "ftp://a.test/key",
+            "http://a.test:x/key",
+            "http://a.test/key\nb",
+            "http://a.test/#key",
+        ] {
+            assert!(Endpoint::parse(url).is_err_and(|error| !error.contains("key")), "{url}");
+        }
+    }
+
+    #[test]
+    fn retry_after_is_a_number_or_a_date() {
+        assert_eq!(parse_retry_after("1.5"), Some(Millis(1_500)));
+        assert!(parse_retry_after("Fri, 31 Dec 9999 23:59:59 GMT").is_some());
+        assert_eq!(parse_retry_after("-1"), None);
+    }
+}

@@ -1,0 +1,31 @@
+//! A repository of compressed and encrypted backups, in S3-compatible storage or a directory.
+//!
+//! ```text
+//! shoal-repository          the marker, which names the cluster that may write here
+//! data/BACKUP.STREAM.PART   up to 8 MiB of a stream: a volume's archive, a dump or the cluster state
+//! manifests/BACKUP          the list of a backup's streams; it is written last, and deleted first
+//! ```
+//!
+//! Each attempt has its own name, and backups share no objects, so concurrent senders need no locks. Parts are separate
+//! objects instead of a multipart upload, which is limited to 10,000 parts and leaves hidden data when it is interrupted.
+
+mod cipher;
+mod directory;
+mod error;
+mod listing;
+mod manifest;
+mod repository;
+mod retention;
+mod s3;
+mod storage;
+mod target;
+#[cfg(test)]
+mod tests;
+mod upload;
+
+pub use error::Error;
+pub use listing::Listing;
+pub use manifest::{BackupId, CLUSTER_SERIES, Manifest, Stream, StreamKind};
+pub use repository::{Identity, Repository};
+pub use target::{Location, S3Location, Target};
+pub use upload::Upload;

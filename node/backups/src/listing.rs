@@ -1,0 +1,61 @@
+//! The backups of a repository, and the choice of those to restore.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use membership::time::Wall;
+
+use crate::{BackupId, CLUSTER_SERIES, Error, Manifest};
+
+/// How long after a backup of data the matching backup of the cluster state is expected.
+const STATE_DELAY_MS: u64 = 3_600_000;
+
+#[derive(Clone, Debug, Default)]
+pub struct Listing {
+    /// Grouped by series, oldest first.
+    pub backups: Vec<Manifest>,
+    /// Backups whose manifests are damaged or in a newer format.
+    pub unreadable: Vec<(BackupId, Error)>,
+}
+
+impl Listing {
+    /// Returns the latest wanted backup of each series, newest first. Backups taken after the second `at` are left out.
+    pub fn latest(
+        &self,
+        at: Option<Wall>,
+        is_wanted: impl Fn(&Manifest) -> bool,
+    ) -> Vec<&Manifest> {
+        let mut by_series = BTreeMap::new();
+        for backup in &self.backups {
+            if is_wanted(backup) && at.is_none_or(|at| backup.taken.0 / 1_000 <= at.0 / 1_000) {
+                by_series.insert(&backup.series, backup);
+            }
+        }
+        let mut latest = Vec::from_iter(by_series.into_values());
+        latest.sort_by_key(|backup| Reverse(backup.taken));
+        latest
+    }
+
+    /// Returns the backup of the cluster state that matches the data as of `at`. The state is backed up after the data, so
+    /// it may be later than `at`.
+    pub fn matching_state(&self, at: Option<Wall>) -> Option<&Manifest> {
+        let is_state = |backup: &Manifest| backup.series == CLUSTER_SERIES;
+        let earlier = self.latest(at, is_state).first().copied();
+        let newest = self.latest(at, |_| true).first().copied()?;
+        if at.is_none() || is_state(newest) {
+            return earlier;
+        }
+        let later =
+            self.backups.iter().find(|backup| is_state(backup) && backup.taken >= newest.taken);
+        later
+            .filter(|state| earlier.is_none() || state.taken.0 - newest.taken.0 <= STATE_DELAY_MS)
+            .or(earlier)
+    }
+
+    /// Returns an unreadable backup that is the latest of its series, and that [`Self::latest`] would silently skip.
+    pub fn unreadable_latest(&self) -> Option<&(BackupId, Error)> {
+        self.unreadable.iter().find(|(id, _)| {
+            !self.backups.iter().any(|backup| backup.id.series == id.series && backup.id > *id)
+        })
+    }
+}

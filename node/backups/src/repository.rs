@@ -1,0 +1,289 @@
+//! Opens a repository, and lists, reads and prunes its backups.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+use membership::time::Wall;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use shoal_secrets::secret_key::SecretKey;
+use tokio::task::spawn_blocking;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::manifest::{DATA, MANIFESTS, MARKER, ObjectSizes, hash_series, series_prefix};
+use crate::storage::Storage;
+use crate::{BackupId, Error, Listing, Manifest, Target, Upload, cipher, retention};
+
+/// The number of parts that are transferred at once. It bounds the memory of a backup or restore.
+pub(crate) const CONCURRENT_PARTS: usize = 2;
+/// The number of manifests that are read at once, and of objects that are deleted at once.
+const CONCURRENT_REQUESTS: usize = 8;
+
+/// The cluster that writes to a repository. It is the content of the marker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    pub cluster: String,
+    /// All nodes that have ever been members. A restored cluster still knows them. A host that was reinstalled with the
+    /// old token has the cluster's id, but knows none of them.
+    pub members: BTreeSet<String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Repository {
+    pub(crate) storage: Arc<Storage>,
+    key: SecretKey,
+}
+
+fn backup_ids(objects: &ObjectSizes) -> BTreeSet<BackupId> {
+    objects.keys().filter_map(|name| BackupId::from_object_name(name)).collect()
+}
+
+fn random_attempt() -> Result<u64, Error> {
+    Ok(u64::from_be_bytes(cipher::random_bytes()?) >> 16)
+}
+
+impl Repository {
+    fn new(target: &Target) -> Result<Self, Error> {
+        Ok(Self { storage: Arc::new(Storage::new(&target.location)?), key: target.key.clone() })
+    }
+
+    /// Creates a repository or continues this cluster's, and tests that objects can be written, listed and deleted.
+    ///
+    /// # Errors
+    /// The target is unusable, or holds a repository with another key or of another cluster.
+    pub async fn create(target: &Target, identity: &Identity) -> Result<Self, Error> {
+        let repository = Self::new(target)?;
+        if identity.members.is_empty() {
+            return Err(Error::internal("this node is still starting: try again"));
+        }
+        let is_new = !repository.exists().await?;
+        if is_new {
+            repository.put_json(MARKER, identity).await?;
+        }
+        if let Err(error) = repository.probe(identity).await {
+            if is_new {
+                // A marker would refuse the next attempt if that has a new key. The first error is the one to report.
+                let _ = repository.storage.delete(MARKER).await;
+            }
+            return Err(error);
+        }
+        Ok(repository)
+    }
+
+    /// # Errors
+    /// The target is unusable, holds no repository, or has another key.
+    pub async fn open(target: &Target) -> Result<Self, Error> {
+        let repository = Self::new(target)?;
+        if !repository.exists().await? {
+            return Err(Error::NoRepository(repository.storage.location.clone()));
+        }
+        Ok(repository)
+    }
+
+    /// Backups stay readable if the marker is lost, for example to a bucket's expiry rule.
+    async fn exists(&self) -> Result<bool, Error> {
+        Ok(self.read_marker().await?.is_some()
+            || !backup_ids(&self.storage.list(MANIFESTS).await?).is_empty())
+    }
+
+    async fn probe(&self, identity: &Identity) -> Result<(), Error> {
+        self.check_owner(identity).await?;
+        let name = format!("{DATA}probe-{:012x}", random_attempt()?);
+        self.put(name.clone(), Vec::new()).await?;
+        let listed = self.storage.list(&format!("{DATA}probe-")).await;
+        self.storage.delete(&name).await?;
+        if listed?.contains_key(&name) { Ok(()) } else { Err(Error::Missing(name)) }
+    }
+
+    async fn read_marker(&self) -> Result<Option<Identity>, Error> {
+        self.get_json(MARKER).await.map_err(|error| match error {
+            Error::Damaged(_) => Error::WrongKey(self.storage.location.clone()),
+            error => error,
+        })
+    }
+
+    async fn check_owner(&self, identity: &Identity) -> Result<(), Error> {
+        let location = self.storage.location.clone();
+        let Some(owner) = self.read_marker().await? else { return Err(Error::NoMarker(location)) };
+        if owner.cluster != identity.cluster || owner.members.is_disjoint(&identity.members) {
+            return Err(Error::OtherCluster { location, cluster: owner.cluster });
+        }
+        Ok(())
+    }
+
+    /// Starts a backup.
+    ///
+    /// # Errors
+    /// The target fails, or the repository belongs to another cluster.
+    pub async fn begin(
+        &self,
+        identity: &Identity,
+        series: &str,
+        tick: Wall,
+    ) -> Result<Upload, Error> {
+        self.check_owner(identity).await?;
+        let hash = hash_series(series);
+        let (mut attempts, complete) = self.list_attempts(hash).await?;
+        let sequence = attempts.last().map_or(1, |last| last.sequence.saturating_add(1));
+        let id = BackupId { series: hash, sequence, attempt: random_attempt()? };
+        attempts.insert(id);
+        if let Err(error) = self.delete_abandoned(&attempts, &complete).await {
+            // This must not prevent a backup. Pruning tries again, and reports the failure.
+            tracing::warn!(%error, "cannot delete an abandoned backup");
+        }
+        let manifest = Manifest {
+            id,
+            series: series.to_owned(),
+            tick,
+            taken: tick,
+            is_empty: false,
+            streams: Vec::new(),
+        };
+        Ok(Upload::new(self.clone(), manifest))
+    }
+
+    /// Deletes abandoned attempts, and all but `keep` backups of the series of a backup that the caller has just completed.
+    /// Returns the number of deleted backups.
+    ///
+    /// # Errors
+    /// The target fails. The next call deletes the rest.
+    pub async fn prune(&self, completed: &Manifest, keep: usize) -> Result<usize, Error> {
+        let series = completed.id.series;
+        let listing = self.read_manifests(&series_prefix(MANIFESTS, series)).await?;
+        let parts = self.storage.list(&series_prefix(DATA, series)).await?;
+        let expired = retention::select_expired(&listing.backups, &parts, completed.id, keep);
+        for id in expired.iter().rev() {
+            self.storage.delete(&id.name_in(MANIFESTS)).await?;
+            self.delete_parts(*id).await?;
+        }
+        let (attempts, complete) = self.list_attempts(series).await?;
+        self.delete_abandoned(&attempts, &complete).await?;
+        Ok(expired.len())
+    }
+
+    /// Returns all attempts of a series, and those that have a manifest.
+    async fn list_attempts(
+        &self,
+        series: u64,
+    ) -> Result<(BTreeSet<BackupId>, BTreeSet<BackupId>), Error> {
+        let started = backup_ids(&self.storage.list(&series_prefix(DATA, series)).await?);
+        let complete = backup_ids(&self.storage.list(&series_prefix(MANIFESTS, series)).await?);
+        Ok((&started | &complete, complete))
+    }
+
+    async fn delete_abandoned(
+        &self,
+        attempts: &BTreeSet<BackupId>,
+        complete: &BTreeSet<BackupId>,
+    ) -> Result<(), Error> {
+        for id in retention::select_abandoned(attempts, complete) {
+            // Some servers return stale or incomplete listings.
+            if self.storage.get(&id.name_in(MANIFESTS)).await?.is_none() {
+                self.delete_parts(id).await?;
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn delete_parts(&self, id: BackupId) -> Result<(), Error> {
+        let names = self.storage.list(&id.name_in(DATA)).await?.into_keys();
+        let deletions =
+            stream::iter(names).map(|name| async move { self.storage.delete(&name).await });
+        deletions.buffer_unordered(CONCURRENT_REQUESTS).boxed().try_collect().await
+    }
+
+    /// # Errors
+    /// The target fails.
+    pub async fn list(&self) -> Result<Listing, Error> {
+        self.read_manifests(MANIFESTS).await
+    }
+
+    async fn read_manifests(&self, prefix: &str) -> Result<Listing, Error> {
+        let ids = backup_ids(&self.storage.list(prefix).await?);
+        let mut manifests = stream::iter(ids)
+            .map(|id| async move { (id, self.get_json::<Manifest>(&id.name_in(MANIFESTS)).await) })
+            .buffered(CONCURRENT_REQUESTS)
+            .boxed();
+        let mut listing = Listing::default();
+        while let Some((id, manifest)) = manifests.next().await {
+            match manifest {
+                // It is absent if it was pruned after the listing.
+                Ok(manifest) => listing.backups.extend(manifest),
+                Err(error @ (Error::Damaged(_) | Error::NewerFormat(_))) => {
+                    listing.unreadable.push((id, error));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(listing)
+    }
+
+    /// Checks that all parts of a backup exist and have the right size, without reading them.
+    ///
+    /// # Errors
+    /// [`Error::Missing`], or the target fails.
+    pub async fn check_parts(&self, backup: &Manifest) -> Result<(), Error> {
+        let parts = self.storage.list(&backup.id.name_in(DATA)).await?;
+        backup.find_missing_part(&parts).map_or(Ok(()), |name| Err(Error::Missing(name)))
+    }
+
+    /// Reads one of a backup's streams. Each chunk is authenticated before it is returned.
+    ///
+    /// # Panics
+    /// If the backup has no stream with this index.
+    pub fn read(
+        &self,
+        backup: &Manifest,
+        index: usize,
+    ) -> BoxStream<'static, Result<Bytes, Error>> {
+        let (repository, id) = (self.clone(), backup.id);
+        let download = move |part| {
+            let (repository, name) = (repository.clone(), id.part_name(index, part));
+            // A task of its own does not time out while a slow reader is not polling.
+            let task = AbortOnDropHandle::new(tokio::spawn(async move {
+                let content = repository.get(&name).await?;
+                content.map(Bytes::from).ok_or(Error::Missing(name))
+            }));
+            async move { task.await.map_err(Error::internal)? }
+        };
+        stream::iter(0..backup.streams[index].parts.len())
+            .map(download)
+            .buffered(CONCURRENT_PARTS)
+            .boxed()
+    }
+
+    /// Returns the stored size.
+    pub(crate) async fn put(&self, name: String, content: Vec<u8>) -> Result<u64, Error> {
+        let (key, path) = (self.key.clone(), name.clone());
+        let encoding = spawn_blocking(move || cipher::encode(&key, &path, &content));
+        let object = encoding.await.map_err(Error::internal)??;
+        let size = object.len() as u64;
+        self.storage.put(&name, object).await?;
+        Ok(size)
+    }
+
+    async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        let Some(object) = self.storage.get(name).await? else { return Ok(None) };
+        let (key, name) = (self.key.clone(), name.to_owned());
+        spawn_blocking(move || cipher::decode(&key, &name, object).map(Some))
+            .await
+            .map_err(Error::internal)?
+    }
+
+    pub(crate) async fn put_json(&self, name: &str, value: &impl Serialize) -> Result<(), Error> {
+        let json = serde_json::to_vec(value).map_err(Error::internal)?;
+        if json.len() > cipher::MAX_CONTENT_BYTES {
+            return Err(Error::internal("it has more parts than a manifest can list"));
+        }
+        self.put(name.to_owned(), json).await.map(drop)
+    }
+
+    async fn get_json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
+        let Some(json) = self.get(name).await? else { return Ok(None) };
+        // The content is authentic, so only another version can have written what this one cannot parse.
+        serde_json::from_slice(&json).map(Some).map_err(|_| Error::NewerFormat(name.to_owned()))
+    }
+}

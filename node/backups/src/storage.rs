@@ -1,0 +1,97 @@
+//! The four operations on objects that both kinds of target offer. Names are relative to the repository.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::manifest::ObjectSizes;
+use crate::s3::Bucket;
+use crate::{Error, Location, directory};
+
+/// A call to an unreachable network share may never return.
+const FILE_TIMEOUT: Duration = Duration::from_secs(300);
+
+#[derive(Debug)]
+pub(crate) struct Storage {
+    pub(crate) location: String,
+    backend: Backend,
+}
+
+#[derive(Debug)]
+enum Backend {
+    Directory(PathBuf),
+    S3(Box<Bucket>),
+}
+
+async fn run_blocking<T: Send + 'static>(
+    root: &Path,
+    name: &str,
+    operation: impl FnOnce(&Path, &str) -> io::Result<T> + Send + 'static,
+) -> Result<T, String> {
+    let (root, name) = (root.to_owned(), name.to_owned());
+    let joined = timeout(FILE_TIMEOUT, spawn_blocking(move || operation(&root, &name)))
+        .await
+        .map_err(|_| format!("the file system did not respond within {FILE_TIMEOUT:?}"))?;
+    joined.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
+}
+
+impl Storage {
+    pub(crate) fn new(location: &Location) -> Result<Self, Error> {
+        let backend = match location {
+            Location::Directory(path) if path.is_absolute() => Backend::Directory(path.clone()),
+            Location::Directory(_) => {
+                return Err(Error::InvalidTarget(format!("{location} is not an absolute path")));
+            }
+            Location::S3(s3) => Backend::S3(Bucket::new(s3).map_err(Error::InvalidTarget)?.into()),
+        };
+        Ok(Self { location: location.to_string(), backend })
+    }
+
+    fn error(&self, action: &'static str, name: &str, reason: String) -> Error {
+        Error::Storage { action, path: format!("{}/{name}", self.location), reason }
+    }
+
+    pub(crate) async fn put(&self, name: &str, object: Vec<u8>) -> Result<(), Error> {
+        let result = match &self.backend {
+            Backend::Directory(root) => {
+                run_blocking(root, name, move |root, name| directory::put(root, name, &object))
+                    .await
+            }
+            Backend::S3(bucket) => bucket.put(name, object.into()).await,
+        };
+        result.map_err(|reason| self.error("write", name, reason))
+    }
+
+    pub(crate) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        let result = match &self.backend {
+            Backend::Directory(root) => {
+                run_blocking(root, name, |root, name| directory::get(&root.join(name))).await
+            }
+            Backend::S3(bucket) => bucket.get(name).await,
+        };
+        result.map_err(|reason| self.error("read", name, reason))
+    }
+
+    /// Succeeds if the object does not exist.
+    pub(crate) async fn delete(&self, name: &str) -> Result<(), Error> {
+        let result = match &self.backend {
+            Backend::Directory(root) => {
+                run_blocking(root, name, |root, name| directory::delete(&root.join(name))).await
+            }
+            Backend::S3(bucket) => bucket.delete(name).await,
+        };
+        result.map_err(|reason| self.error("delete", name, reason))
+    }
+
+    /// `prefix` is a directory with its slash, and optionally the start of a name in it.
+    pub(crate) async fn list(&self, prefix: &str) -> Result<ObjectSizes, Error> {
+        let result = match &self.backend {
+            Backend::Directory(root) => run_blocking(root, prefix, directory::list).await,
+            Backend::S3(bucket) => bucket.list(prefix).await,
+        };
+        result.map_err(|reason| self.error("list", prefix, reason))
+    }
+}

@@ -1,0 +1,55 @@
+mod format;
+mod pruning;
+mod s3_faults;
+
+use std::path::PathBuf;
+
+use futures_util::TryStreamExt;
+use membership::time::Wall;
+use shoal_secrets::secret_key::SecretKey;
+use tempfile::TempDir;
+
+use crate::{Error, Identity, Location, Manifest, Repository, StreamKind, Target, Upload};
+
+fn target(location: Location) -> Target {
+    Target { location, key: SecretKey::parse(&"k".repeat(32)).unwrap() }
+}
+
+fn identity(cluster: &str, members: &[&str]) -> Identity {
+    Identity { cluster: cluster.into(), members: members.iter().map(|id| (*id).into()).collect() }
+}
+
+fn owner() -> Identity {
+    identity("one", &["a"])
+}
+
+async fn create_in_directory() -> (TempDir, Repository) {
+    let root = tempfile::tempdir().unwrap();
+    let target = target(Location::Directory(root.path().into()));
+    (root, Repository::create(&target, &owner()).await.unwrap())
+}
+
+async fn start(repository: &Repository, tick: u64, volumes: &[(&str, &[u8])]) -> Upload {
+    let mut upload = repository.begin(&owner(), "db", Wall(tick)).await.unwrap();
+    for (name, data) in volumes {
+        upload.start_stream(StreamKind::Volume, name).await.unwrap();
+        upload.write(data).await.unwrap();
+    }
+    upload
+}
+
+async fn back_up(repository: &Repository, tick: u64) -> Manifest {
+    start(repository, tick, &[("db", b"rows")]).await.finish().await.unwrap()
+}
+
+async fn read(repository: &Repository, backup: &Manifest, index: usize) -> Result<Vec<u8>, Error> {
+    Ok(repository.read(backup, index).try_collect::<Vec<_>>().await?.concat())
+}
+
+async fn ticks(repository: &Repository) -> Vec<u64> {
+    repository.list().await.unwrap().backups.iter().map(|backup| backup.tick.0).collect()
+}
+
+fn part_path(root: &TempDir, backup: &Manifest, part: usize) -> PathBuf {
+    root.path().join(backup.id.part_name(0, part))
+}

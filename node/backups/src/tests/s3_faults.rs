@@ -1,0 +1,194 @@
+//! The S3 client against a mock server. The real-host tests use a real server, which checks signatures.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper::http::request::Parts;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpListener;
+
+use super::*;
+use crate::S3Location;
+use crate::manifest::MANIFESTS;
+
+type Reply = (u16, Bytes);
+/// An invalid status, which makes the server close the connection.
+const DISCONNECT: Reply = (0, Bytes::new());
+
+#[derive(Default)]
+struct Server {
+    objects: BTreeMap<String, Bytes>,
+    /// Replies to the next requests, which have no effect.
+    faults: VecDeque<Reply>,
+    /// A key that listings omit.
+    unlisted: String,
+}
+
+fn error(status: u16, code: &str) -> Reply {
+    (status, format!("\n<?xml version=\"1.0\"?><Error><Code>{code}</Code></Error>").into())
+}
+
+fn page(is_truncated: bool, rest: &str) -> Reply {
+    let xml = format!(
+        "<ListBucketResult><IsTruncated>{is_truncated}</IsTruncated>{rest}</ListBucketResult>"
+    );
+    (200, xml.into())
+}
+
+impl Server {
+    fn respond(&mut self, request: &Parts, body: Bytes) -> Reply {
+        if let Some(fault) = self.faults.pop_front() {
+            return fault;
+        }
+        let Some(key) = request.uri.path().strip_prefix("/bucket/") else {
+            return self.list(&serde_urlencoded::from_str(request.uri.query().unwrap()).unwrap());
+        };
+        match (request.method.as_str(), self.objects.get(key).cloned()) {
+            ("PUT", _) => self.objects.insert(key.to_owned(), body),
+            ("DELETE", _) => self.objects.remove(key),
+            (_, Some(object)) => return (200, object),
+            (_, None) => return error(404, "NoSuchKey"),
+        };
+        (200, Bytes::new())
+    }
+
+    /// Returns one object per page, with a token that must be escaped in both XML and URLs.
+    fn list(&self, query: &BTreeMap<String, String>) -> Reply {
+        let after =
+            query.get("continuation-token").map_or("", |token| token.strip_prefix("&+ =").unwrap());
+        let next = self.objects.iter().find(|(key, _)| {
+            key.starts_with(&query["prefix"]) && key.as_str() > after && **key != self.unlisted
+        });
+        let Some((key, object)) = next else { return page(false, "") };
+        let contents =
+            format!("<Contents><Key>{key}</Key><Size>{}</Size></Contents>", object.len());
+        page(
+            true,
+            &format!("{contents}<NextContinuationToken>&amp;&#43; ={key}</NextContinuationToken>"),
+        )
+    }
+}
+
+fn location(endpoint: &str, prefix: &str) -> Location {
+    Location::S3(S3Location {
+        endpoint: endpoint.into(),
+        region: "region".into(),
+        bucket: "bucket".into(),
+        prefix: prefix.into(),
+        access_key: "access".into(),
+        secret_key: "secret".into(),
+        ca: None,
+    })
+}
+
+async fn serve(listener: TcpListener, server: Arc<Mutex<Server>>) {
+    while let Ok((stream, _)) = listener.accept().await {
+        let server = Arc::clone(&server);
+        let service = service_fn(move |request: Request<Incoming>| {
+            let server = Arc::clone(&server);
+            async move {
+                let (head, body) = request.into_parts();
+                let body = body.collect().await.unwrap().to_bytes();
+                let (status, body) = server.lock().unwrap().respond(&head, body);
+                Response::builder().status(status).body(Full::new(body))
+            }
+        });
+        tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+    }
+}
+
+async fn create_on_mock() -> (Arc<Mutex<Server>>, Repository) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let target = target(location(&format!("http://{}/", listener.local_addr().unwrap()), "a/b"));
+    let server = Arc::default();
+    tokio::spawn(serve(listener, Arc::clone(&server)));
+    (server, Repository::create(&target, &owner()).await.unwrap())
+}
+
+#[tokio::test]
+async fn transient_failures_are_retried() {
+    let (server, repository) = create_on_mock().await;
+    let faults = [
+        error(503, "SlowDown"),
+        DISCONNECT,
+        error(200, "InternalError"),
+        error(400, "RequestTimeout"),
+    ];
+    let upload = start(&repository, 1, &[("db", b"rows")]).await;
+    server.lock().unwrap().faults.extend(faults.clone());
+    let backup = upload.finish().await.unwrap();
+    server.lock().unwrap().faults.extend(faults);
+    assert_eq!(read(&repository, &backup, 0).await.unwrap(), b"rows");
+}
+
+#[tokio::test]
+async fn a_part_that_was_not_stored_fails_the_backup_with_the_cause() {
+    let (server, repository) = create_on_mock().await;
+    for (faults, expected) in [
+        (vec![error(403, "AccessDenied")], "AccessDenied"),
+        (vec![error(301, "PermanentRedirect")], "PermanentRedirect"),
+        (vec![error(503, "SlowDown"); 9], "SlowDown (9 attempts)"),
+        (vec![(200, Bytes::new())], "is missing"),
+    ] {
+        let mut upload = start(&repository, 1, &[("db", b"rows"), ("wal", b"log")]).await;
+        server.lock().unwrap().faults.extend(faults);
+        // The backup must fail even if its caller ignores this error.
+        let _ = upload.start_stream(StreamKind::Dump, "db").await;
+        let message = upload.finish().await.unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
+        assert_eq!(server.lock().unwrap().objects.len(), 1, "only the marker is left");
+    }
+}
+
+#[tokio::test]
+async fn a_faulty_listing_is_an_error_instead_of_a_shorter_list() {
+    let (server, repository) = create_on_mock().await;
+    for faults in [
+        vec![page(true, "")],
+        vec![page(true, "<NextContinuationToken>same</NextContinuationToken>"); 2],
+        vec![(200, page(false, "").1.slice(..55))],
+        vec![(200, "<html>Sign in</html>".into())],
+        vec![error(404, "NoSuchBucket")],
+    ] {
+        server.lock().unwrap().faults.extend(faults);
+        assert!(matches!(repository.list().await, Err(Error::Storage { .. })));
+        assert!(server.lock().unwrap().faults.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn a_backup_that_a_listing_omits_is_not_deleted_as_abandoned() {
+    let (server, repository) = create_on_mock().await;
+    let first = back_up(&repository, 1).await;
+    server.lock().unwrap().unlisted = format!("a/b/{}", first.id.name_in(MANIFESTS));
+    for tick in 2..=4 {
+        repository.prune(&back_up(&repository, tick).await, 2).await.unwrap();
+    }
+    assert_eq!(ticks(&repository).await, [3, 4]);
+    assert_eq!(read(&repository, &first, 0).await.unwrap(), b"rows");
+}
+
+#[test]
+fn ambiguous_locations_are_refused() {
+    let is_valid =
+        |endpoint, prefix| crate::storage::Storage::new(&location(endpoint, prefix)).is_ok();
+    assert!(is_valid("http://s3.test", "") && is_valid("http://[::1]:9000/", "a/b"));
+    for endpoint in [
+        "s3.test",
+        "http://",
+        "http://s3.test/bucket",
+        "http://a:b@s3.test",
+        "http://s3.test:99999",
+    ] {
+        assert!(!is_valid(endpoint, ""), "{endpoint}");
+    }
+    for prefix in ["/a", "a//b", "a/../b", "a b"] {
+        assert!(!is_valid("http://s3.test", prefix), "{prefix}");
+    }
+}

@@ -1,0 +1,141 @@
+//! Writes one backup: the parts of its streams, and then its manifest.
+
+use std::collections::VecDeque;
+
+use shoal_system::clock::wall_now;
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::cipher::MAX_CONTENT_BYTES;
+use crate::manifest::MANIFESTS;
+use crate::repository::CONCURRENT_PARTS;
+use crate::{Error, Manifest, Repository, Stream, StreamKind};
+
+/// A backup in progress. If it is dropped, a later backup of its series deletes its parts.
+pub struct Upload {
+    repository: Repository,
+    manifest: Manifest,
+    /// The start of the current stream's next part.
+    buffer: Vec<u8>,
+    /// The current stream's parts that are being sent, in order. Each returns its stored size.
+    pending: VecDeque<AbortOnDropHandle<Result<u64, Error>>>,
+    /// Keeps a backup from being completed after one of its parts was lost.
+    failure: Option<Error>,
+}
+
+impl std::fmt::Debug for Upload {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Upload({})", self.manifest.id)
+    }
+}
+
+impl Upload {
+    pub(crate) fn new(repository: Repository, manifest: Manifest) -> Self {
+        Self { repository, manifest, buffer: Vec::new(), pending: VecDeque::new(), failure: None }
+    }
+
+    /// Ends the current stream, and starts another.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub async fn start_stream(&mut self, kind: StreamKind, name: &str) -> Result<(), Error> {
+        self.flush().await?;
+        self.manifest.streams.push(Stream {
+            kind,
+            name: name.to_owned(),
+            bytes: 0,
+            parts: Vec::new(),
+        });
+        Ok(())
+    }
+
+    /// Appends to the current stream.
+    ///
+    /// # Errors
+    /// The target fails.
+    pub async fn write(&mut self, mut data: &[u8]) -> Result<(), Error> {
+        if self.manifest.bytes() == 0 {
+            self.manifest.taken = wall_now().max(self.manifest.tick);
+        }
+        self.current_stream()?.bytes += data.len() as u64;
+        while !data.is_empty() {
+            let space = MAX_CONTENT_BYTES - self.buffer.len();
+            let (chunk, rest) = data.split_at(data.len().min(space));
+            self.buffer.reserve_exact(space);
+            self.buffer.extend_from_slice(chunk);
+            data = rest;
+            if self.buffer.len() == MAX_CONTENT_BYTES {
+                self.send_part().await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Records that the source had no data, so that this backup displaces none that has.
+    pub fn mark_empty(&mut self) {
+        self.manifest.is_empty = true;
+    }
+
+    /// Completes the backup, once the target lists all its parts.
+    ///
+    /// # Errors
+    /// The target fails, or has lost a part.
+    pub async fn finish(mut self) -> Result<Manifest, Error> {
+        if let Err(error) = self.complete_parts().await {
+            self.abort().await;
+            return Err(error);
+        }
+        // If this fails, the manifest may still have been stored, so the parts must stay.
+        self.repository.put_json(&self.manifest.id.name_in(MANIFESTS), &self.manifest).await?;
+        Ok(self.manifest)
+    }
+
+    /// Deletes the parts that were sent.
+    pub async fn abort(mut self) {
+        self.pending.clear();
+        if let Err(error) = self.repository.delete_parts(self.manifest.id).await {
+            tracing::warn!(%error, "cannot delete a failed backup; a later backup will delete it");
+        }
+    }
+
+    async fn complete_parts(&mut self) -> Result<(), Error> {
+        self.current_stream()?;
+        self.flush().await?;
+        self.repository.check_parts(&self.manifest).await
+    }
+
+    fn current_stream(&mut self) -> Result<&mut Stream, Error> {
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+        self.manifest.streams.last_mut().ok_or_else(|| Error::internal("it has no stream"))
+    }
+
+    async fn flush(&mut self) -> Result<(), Error> {
+        if !self.buffer.is_empty() {
+            self.send_part().await?;
+        }
+        self.limit_pending(0).await
+    }
+
+    async fn send_part(&mut self) -> Result<(), Error> {
+        self.limit_pending(CONCURRENT_PARTS - 1).await?;
+        let part = self.current_stream()?.parts.len() + self.pending.len();
+        let name = self.manifest.id.part_name(self.manifest.streams.len() - 1, part);
+        let (repository, content) = (self.repository.clone(), std::mem::take(&mut self.buffer));
+        let task = tokio::spawn(async move { repository.put(name, content).await });
+        self.pending.push_back(AbortOnDropHandle::new(task));
+        Ok(())
+    }
+
+    /// Waits until at most `limit` parts are being sent.
+    async fn limit_pending(&mut self, limit: usize) -> Result<(), Error> {
+        while self.pending.len() > limit
+            && let Some(task) = self.pending.pop_front()
+        {
+            let sent = task.await.unwrap_or_else(|error| Err(Error::internal(error)));
+            let size = sent.inspect_err(|error| self.failure = Some(error.clone()))?;
+            self.current_stream()?.parts.push(size);
+        }
+        Ok(())
+    }
+}

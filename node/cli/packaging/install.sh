@@ -1,0 +1,191 @@
+#!/bin/sh
+# Installs a release of shoal. All code is in functions, so a truncated download of this script does nothing.
+set -eu
+
+usage() {
+    cat <<'END'
+Usage: sh install.sh [OPTION...] RELEASE
+
+Verifies and installs shoal, and starts it as a single-node cluster. RELEASE is the https:// address or the directory
+that holds SHA256SUMS and the archives.
+
+  --config FILE         Install FILE as /etc/shoal/shoal.toml
+  --no-install-docker   Install no packages, and fail if Docker is missing
+  --client DIRECTORY    Only put the binary into DIRECTORY; this needs neither root nor Docker
+  --only-packages       Only install Docker, nftables and iptables, if they are missing
+END
+}
+
+fail() {
+    echo "install.sh: $*" >&2
+    exit 1
+}
+
+has() {
+    command -v "$1" >/dev/null 2>&1
+}
+
+install_packages() {
+    if has apt-get; then
+        # A new cloud server may still be running its first unattended upgrade.
+        DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=180 install -qq -y --no-remove "$@"
+    elif has dnf; then
+        dnf install -q -y "$@"
+    else
+        zypper --non-interactive install "$@"
+    fi
+}
+
+# Uses the distribution's own packages, so that no repository or signing key is added to the host.
+install_docker() {
+    if has apt-get; then
+        set -- docker.io
+        # `shoal deploy` needs Compose 2. Before Debian 13, the package docker-compose is version 1.
+        for package in docker-compose-v2 docker-compose; do
+            if apt-cache show "$package" 2>/dev/null | grep -q '^Version: [2-9]'; then
+                set -- docker.io "$package"
+                break
+            fi
+        done
+    elif has dnf; then
+        set -- moby-engine
+    elif has zypper; then
+        set -- docker
+    else
+        fail "cannot install Docker without apt-get, dnf or zypper: install Docker Engine yourself, then try again"
+    fi
+    install_packages "$@" nftables iptables ca-certificates ||
+        fail "cannot install the package $1: install Docker Engine yourself, then try again"
+    systemctl enable --quiet --now docker.service || fail "Docker is installed but does not start: see 'journalctl -u docker'"
+}
+
+install_missing() {
+    if [ -S /var/run/docker.sock ] && has nft && has iptables; then return; fi
+    ! has apt-get || apt-get update -qq || fail "cannot install packages, because 'apt-get update' failed"
+    if [ -S /var/run/docker.sock ]; then
+        install_packages nftables iptables ca-certificates || fail "install nftables and iptables yourself, then try again"
+    else
+        install_docker
+    fi
+}
+
+fetch() {
+    case "$release" in
+    *://*) curl --fail --silent --show-error --location --proto-redir =https --connect-timeout 30 \
+        --speed-limit 1 --speed-time 60 --output "$work/$1" "$release/$1" ;;
+    *) cp -- "$release/$1" "$work/$1" ;;
+    esac || fail "cannot get $release/$1. Nothing was installed"
+}
+
+# Leaves the verified content of this host's archive in $work.
+unpack() {
+    case "$(uname -sm)" in
+    'Linux x86_64') architecture=amd64 ;;
+    'Linux aarch64') architecture=arm64 ;;
+    *) fail "releases are for Linux on amd64 and arm64, but this is $(uname -sm)" ;;
+    esac
+    case "$release" in
+    *://*)
+        # Whoever can change the archive in transit can change its checksum too.
+        echo "$release/" | grep -qE '^(https://|http://(127\.0\.0\.1|localhost)(:[0-9]+)?/)' ||
+            fail "$release is not authenticated: use https://, or copy the files into a directory"
+        has curl || fail "curl is missing: install it, or copy the files into a directory"
+        ;;
+    esac
+    fetch SHA256SUMS
+    line="$(tr -d '\r' <"$work/SHA256SUMS" | grep -E "^[0-9a-f]{64} [ *]shoal-[0-9A-Za-z.+-]+-linux-$architecture\.tar\.gz$")" ||
+        fail "$release/SHA256SUMS lists no archive for $architecture"
+    [ "$(echo "$line" | wc -l)" = 1 ] || fail "$release/SHA256SUMS lists several versions: give each release its own directory"
+    archive="${line##*[ *]}"
+    fetch "$archive"
+    [ "$(sha256sum <"$work/$archive" | cut -d ' ' -f 1)" = "${line%% *}" ] ||
+        fail "$archive does not match its checksum: download it again. Nothing was installed"
+    tar -xzf "$work/$archive" -C "$work" --strip-components 1
+}
+
+# The binary is tried at its destination, because the temporary directory may be mounted noexec.
+install_binary() {
+    install -D -m 755 "$work/shoal" "$1.new"
+    if ! version="$("$1.new" --version 2>&1)"; then
+        rm "$1.new"
+        fail "the binary does not run on this host ($version). Nothing was installed"
+    fi
+    mv "$1.new" "$1"
+    echo "Installed $version as $1"
+}
+
+check_host() {
+    [ "$(id -u)" = 0 ] || fail "run this as root, or install only the binary with --client DIRECTORY"
+    [ -d /run/systemd/system ] || fail "this host has no systemd: use --client /usr/local/bin, and start 'shoal up' yourself"
+    if [ -e /usr/bin/shoal ] || systemctl is-active --quiet shoal.service; then
+        fail "shoal is already installed: upgrade it with 'shoal host upgrade'"
+    fi
+    [ -z "$config" ] || [ -f "$config" ] || fail "$config is not a file"
+    [ ! -S /var/run/docker.sock ] || return 0
+    ! has dockerd || fail "Docker is installed but not running: run 'systemctl enable --now docker'"
+    [ "$docker" = install ] || fail "Docker is missing: install it, or leave out --no-install-docker"
+}
+
+start_node() {
+    if [ -n "$config" ]; then
+        cmp -s "$config" /etc/shoal/shoal.toml || install -D -b -m 600 "$config" /etc/shoal/shoal.toml
+    elif [ ! -e /etc/shoal/shoal.toml ]; then
+        install -D -m 644 "$work/shoal.toml" /etc/shoal/shoal.toml
+    fi
+    unit=/etc/systemd/system/shoal.service
+    [ -e $unit ] || sed 's|/usr/bin/shoal|/usr/local/bin/shoal|' "$work/shoal.service" >$unit
+    systemctl daemon-reload
+    systemctl enable --quiet --now shoal.service
+    for _ in $(seq 60); do
+        if /usr/local/bin/shoal --host unix:///run/shoal/docker.sock status >/dev/null 2>&1; then
+            echo "shoal is running. Check this host with 'shoal doctor', and add others with 'shoal host add root@HOST'."
+            return
+        fi
+        systemctl is-active --quiet shoal.service || break
+        sleep 1
+    done
+    systemctl stop shoal.service
+    journalctl --unit shoal.service --lines 10 --output cat --no-pager >&2
+    fail "shoal is installed but did not start: correct the cause above, then run this again"
+}
+
+main() {
+    PATH="$PATH:/usr/sbin:/sbin:/snap/bin"
+    release='' config='' client='' docker=install
+    while [ $# -gt 0 ]; do
+        case "$1" in
+        --config) config="${2:?--config needs a file}" && shift ;;
+        --client) client="${2:?--client needs a directory}" && shift ;;
+        --no-install-docker) docker=require ;;
+        --only-packages) docker=only ;;
+        -h | --help) usage && return ;;
+        -*) fail "unknown option $1: see --help" ;;
+        *)
+            [ -z "$release" ] || fail "unexpected argument $1: see --help"
+            release="${1%/}"
+            ;;
+        esac
+        shift
+    done
+    umask 022
+    if [ "$docker" = only ]; then
+        install_missing
+        return
+    fi
+    [ -n "$release" ] || fail "name the address or directory of a release: see --help"
+    [ -z "$client" ] || [ -z "$config" ] || fail "--config has no effect with --client"
+    [ -n "$client" ] || check_host
+    work="$(mktemp -d)"
+    trap 'rm -rf "$work"' EXIT
+    unpack
+    if [ -z "$client" ] && [ -e /var/lib/shoal/store.redb ] && [ -e /usr/local/bin/shoal ]; then
+        cmp -s "$work/shoal" /usr/local/bin/shoal ||
+            fail "this host has a node of another version: run 'systemctl start shoal', then 'shoal host upgrade'"
+    fi
+    install_binary "${client:-/usr/local/bin}/shoal"
+    [ -z "$client" ] || return 0
+    [ "$docker" = require ] || install_missing
+    start_node
+}
+
+main "$@" </dev/null

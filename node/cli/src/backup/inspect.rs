@@ -1,0 +1,174 @@
+//! `shoal backup ls`, `verify` and `fetch`, which only read a repository.
+
+use std::io::{self, IsTerminal};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use futures_util::TryStreamExt;
+use serde_json::json;
+use shoal_backups::{Manifest, Repository, StreamKind};
+use shoal_model::rfc3339;
+use shoal_model::units::format_size;
+use tokio::io::AsyncWriteExt;
+
+use super::source::{self, AtFlag, SourceFlags, describe_backup, describe_stream};
+use crate::client::Client;
+use crate::exit::{Failure, Outcome};
+use crate::output::{self, Format, note, print_line};
+use crate::volumes::archive::{Output, until_interrupted};
+use crate::volumes::progress::Progress;
+
+#[derive(Args, Clone, Debug)]
+pub(super) struct VerifyFlags {
+    /// Backups, as in `shoal backup ls` [default: the latest of the cluster state, and of each volume and dump]
+    #[arg(value_name = "ID")]
+    ids: Vec<String>,
+    /// Verify every backup on the target
+    #[arg(long, conflicts_with = "ids")]
+    all: bool,
+    #[command(flatten)]
+    source: SourceFlags,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(super) struct FetchFlags {
+    /// Name of a volume, or with --dump of a dump, as in `shoal backup ls`
+    name: String,
+    /// Download a dump instead of a volume
+    #[arg(long)]
+    dump: bool,
+    /// Write to this file, which is replaced only by a complete download [default: standard output]
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    #[command(flatten)]
+    time: AtFlag,
+    #[command(flatten)]
+    source: SourceFlags,
+}
+
+fn describe_contents(backup: &Manifest) -> String {
+    let streams = backup.streams.iter().map(|stream| describe_stream(stream.kind, &stream.name));
+    Vec::from_iter(streams).join(", ") + if backup.is_empty { " (empty)" } else { "" }
+}
+
+pub(super) async fn list(client: &Client, flags: &SourceFlags, format: Format) -> Outcome {
+    let mut listing = flags.open(client).await?.list().await?;
+    source::warn_of_unreadable(&listing);
+    listing.backups.sort_by_key(|backup| backup.taken);
+    if matches!(format, Format::Json) {
+        let object = |backup: &Manifest| {
+            let contents = backup.streams.iter().map(
+                |stream| json!({ "kind": stream.kind, "name": stream.name, "bytes": stream.bytes }),
+            );
+            json!({
+                "id": backup.id.to_string(),
+                "taken": rfc3339::from_wall(backup.taken),
+                "stored_bytes": backup.stored_bytes(),
+                "contents": Vec::from_iter(contents),
+            })
+        };
+        return output::json(&listing.backups.iter().map(object).collect());
+    }
+    let row = |backup: &Manifest| {
+        vec![
+            backup.id.to_string(),
+            rfc3339::with_seconds(backup.taken),
+            format_size(backup.bytes()),
+            format_size(backup.stored_bytes()),
+            describe_contents(backup),
+        ]
+    };
+    output::table(
+        &["ID", "TAKEN", "SIZE", "STORED", "CONTENTS"],
+        &Vec::from_iter(listing.backups.iter().map(row)),
+    )
+}
+
+pub(super) async fn verify(client: &Client, flags: &VerifyFlags) -> Outcome {
+    let repository = flags.source.open(client).await?;
+    let listing = repository.list().await?;
+    source::warn_of_unreadable(&listing);
+    let find = |id: &String| {
+        let found = listing.backups.iter().find(|backup| backup.id.to_string() == *id);
+        found.ok_or_else(|| Failure::failed(format!("the target has no readable backup {id}")))
+    };
+    let (backups, mut failures): (Vec<&Manifest>, usize) = if flags.all {
+        (listing.backups.iter().collect(), listing.unreadable.len())
+    } else if flags.ids.is_empty() {
+        (listing.latest(None, |_| true), usize::from(listing.unreadable_latest().is_some()))
+    } else {
+        (flags.ids.iter().map(find).collect::<Result<_, _>>()?, 0)
+    };
+    let total = backups.len() + failures;
+    for backup in backups {
+        let result = read_back(&repository, backup).await;
+        failures += usize::from(result.is_err());
+        let verdict = result.map_or_else(|failure| failure.message, |()| "intact".to_owned());
+        // A closed pipe must not look like a successful verification.
+        print_line(format!(
+            "{} ({}): {verdict}",
+            describe_backup(backup),
+            describe_contents(backup)
+        ))
+        .map_err(|failure| Failure::failed(failure.message))?;
+    }
+    match (total, failures) {
+        (0, _) => Err(Failure::failed("the target has no backups")),
+        (_, 0) => Ok(()),
+        _ => Err(Failure::failed(format!(
+            "{failures} of {total} backups cannot be read: check the target, and take new ones with `shoal backup run`"
+        ))),
+    }
+}
+
+/// Downloads and authenticates all streams of a backup.
+pub(super) async fn read_back(repository: &Repository, backup: &Manifest) -> Outcome {
+    let progress = Progress::default();
+    progress.phase(format!("verifying {}", describe_contents(backup)), Some(backup.bytes()));
+    let work = async {
+        for index in 0..backup.streams.len() {
+            let mut chunks = repository.read(backup, index);
+            while let Some(chunk) = chunks.try_next().await? {
+                progress.add(chunk.len());
+            }
+        }
+        Ok(())
+    };
+    progress.show_during(false, work).await
+}
+
+pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
+    let path = flags.output.as_deref().filter(|path| *path != Path::new("-"));
+    if path.is_none() && io::stdout().is_terminal() {
+        return Err(Failure::usage(
+            "refusing to write a backup to a terminal: redirect the output, or use -o FILE",
+        ));
+    }
+    let repository = flags.source.open(client).await?;
+    let listing = source::list_for_restore(&repository, flags.time.at).await?;
+    let kind = if flags.dump { StreamKind::Dump } else { StreamKind::Volume };
+    let (backup, index) = source::select(&listing, kind, &flags.name, flags.time.at)?;
+    let subject = describe_stream(kind, &flags.name);
+    let name = path.map_or("the output".into(), Path::to_string_lossy);
+    let unwritable = |error: io::Error| Failure::failed(format!("cannot write {name}: {error}"));
+    let mut output = Output::open(path).map_err(unwritable)?;
+    let has_temporary = output.has_temporary();
+    let progress = Progress::default();
+    progress.phase(format!("fetching {subject}"), Some(backup.streams[index].bytes));
+    let work = Box::pin(async {
+        let mut chunks = repository.read(backup, index);
+        while let Some(chunk) = chunks.try_next().await? {
+            output.file.write_all(&chunk).await.map_err(unwritable)?;
+            progress.add(chunk.len());
+        }
+        output.finish().await.map_err(unwritable)
+    });
+    let work = async { if has_temporary { until_interrupted(work).await } else { work.await } };
+    progress.show_during(false, work).await?;
+    note(format!(
+        "fetched {subject} from {}: {}",
+        describe_backup(backup),
+        format_size(progress.bytes())
+    ));
+    Ok(())
+}

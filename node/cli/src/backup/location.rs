@@ -1,0 +1,85 @@
+//! The flags and files that describe where a repository is, and how it is accessed.
+
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use shoal_backups::{Location, S3Location};
+use shoal_secrets::secret_key::SecretKey;
+
+use crate::exit::Failure;
+use crate::secret_input;
+
+#[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct S3Flags {
+    /// URL of the S3 server, such as `https://s3.eu-central-1.amazonaws.com`
+    #[arg(long, value_name = "URL")]
+    endpoint: Option<String>,
+    /// Region of the bucket [default: us-east-1]
+    #[arg(long)]
+    region: Option<String>,
+    /// File with the lines AWS_ACCESS_KEY_ID=... and AWS_SECRET_ACCESS_KEY=...; `-` is standard input
+    #[arg(long, value_name = "FILE")]
+    credentials_file: Option<PathBuf>,
+    /// Trust the certificates in this PEM file for the S3 server, instead of the host's
+    #[arg(long, value_name = "FILE")]
+    ca_file: Option<PathBuf>,
+}
+
+impl S3Flags {
+    pub(crate) fn location(&self, text: &str) -> Result<Location, Failure> {
+        let Some(path) = text.strip_prefix("s3://") else {
+            if !text.starts_with('/') {
+                return Err(Failure::usage(
+                    "a location is s3://BUCKET/PREFIX, or the absolute path of a directory",
+                ));
+            }
+            if *self != Self::default() {
+                return Err(Failure::usage(format!(
+                    "{text} is a directory, so it takes no S3 options"
+                )));
+            }
+            return Ok(Location::Directory(text.into()));
+        };
+        let (Some(endpoint), Some(file)) = (&self.endpoint, &self.credentials_file) else {
+            return Err(Failure::usage("an S3 location needs --endpoint and --credentials-file"));
+        };
+        let (access_key, secret_key) =
+            parse_credentials(&secret_input::read(file, "S3 credentials")?).map_err(|reason| {
+                Failure::usage(format!("cannot use {}: {reason}", file.display()))
+            })?;
+        let ca = self.ca_file.as_ref().map(|file| secret_input::read(file, "CA")).transpose()?;
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        Ok(Location::S3(S3Location {
+            endpoint: endpoint.clone(),
+            region: self.region.as_deref().unwrap_or("us-east-1").to_owned(),
+            bucket: bucket.to_owned(),
+            prefix: prefix.trim_end_matches('/').to_owned(),
+            access_key,
+            secret_key,
+            ca: ca.as_deref().cloned(),
+        }))
+    }
+}
+
+pub(crate) fn read_key(file: &Path) -> Result<SecretKey, Failure> {
+    SecretKey::parse(&secret_input::read(file, "backup's key")?).map_err(Failure::usage)
+}
+
+/// Reads an environment file, or an AWS credentials file with one profile.
+fn parse_credentials(text: &str) -> Result<(String, String), String> {
+    let values = |wanted: &str| -> Vec<String> {
+        text.lines()
+            .filter_map(|line| line.trim().trim_start_matches("export ").split_once('='))
+            .filter(|(name, _)| name.trim().eq_ignore_ascii_case(wanted))
+            .map(|(_, value)| value.trim().trim_matches(['"', '\'']).to_owned())
+            .collect()
+    };
+    if !values("AWS_SESSION_TOKEN").is_empty() {
+        return Err("temporary credentials are not supported: create an access key".to_owned());
+    }
+    let single = |name: &str| match &values(name)[..] {
+        [value] => Ok(value.clone()),
+        _ => Err(format!("it must have exactly one line {name}=...")),
+    };
+    Ok((single("AWS_ACCESS_KEY_ID")?, single("AWS_SECRET_ACCESS_KEY")?))
+}

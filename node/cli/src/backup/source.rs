@@ -1,0 +1,145 @@
+//! Chooses the repository that a command reads, and the backup in it.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use clap::Args;
+use membership::time::Wall;
+use serde_json::Value;
+use shoal_backups::{Listing, Manifest, Repository, StreamKind, Target};
+use shoal_model::rfc3339;
+use shoal_model::units::parse_duration;
+use shoal_system::clock::wall_now;
+
+use super::location::{S3Flags, read_key};
+use crate::client::{Client, decode};
+use crate::exit::Failure;
+use crate::output::note;
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct SourceFlags {
+    /// A target's name, or s3://BUCKET/PREFIX, or a directory's absolute path [default: the cluster's only target]
+    #[arg(long, value_name = "TARGET")]
+    from: Option<String>,
+    /// Read the key of a bucket or directory from this file [default: standard input]
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    #[command(flatten)]
+    s3: S3Flags,
+}
+
+#[derive(Args, Clone, Copy, Debug)]
+pub(crate) struct AtFlag {
+    /// Use the latest backup taken by this time, such as 2026-01-31T12:00:00Z, or this long ago, such as 2h
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
+    pub(super) at: Option<Wall>,
+}
+
+/// A time without a zone is refused, because a guess could select a backup from after the damage.
+fn parse_time(text: &str) -> Result<Wall, String> {
+    let has_zone = text.split_once('T').is_some_and(|(_, time)| time.contains(['Z', '+', '-']));
+    let time = if has_zone {
+        rfc3339::to_wall(text)
+    } else {
+        parse_duration(text).ok().map(|age| Wall(wall_now().0.saturating_sub(age.0)))
+    };
+    time.ok_or_else(|| {
+        "expected a time with its zone, such as 2026-01-31T12:00:00Z, or an age, such as 2h"
+            .to_owned()
+    })
+}
+
+pub(super) async fn fetch_targets(client: &Client) -> Result<BTreeMap<String, Target>, Failure> {
+    match client.post("/shoal/v1/backup-credentials", &Value::Null).await {
+        Err(error) if error.is_not_found() => {
+            Err(Failure::failed("the node runs an older shoal without backup targets: upgrade it"))
+        }
+        response => Ok(decode(response?)?),
+    }
+}
+
+impl SourceFlags {
+    pub(super) async fn open(&self, client: &Client) -> Result<Repository, Failure> {
+        let target = match &self.from {
+            Some(location) if location.contains('/') => Target {
+                location: self.s3.location(location)?,
+                key: read_key(self.key_file.as_deref().unwrap_or("-".as_ref()))?,
+            },
+            _ => self.find_target(client).await?,
+        };
+        Ok(Repository::open(&target).await?)
+    }
+
+    async fn find_target(&self, client: &Client) -> Result<Target, Failure> {
+        if self.key_file.is_some() || self.s3 != S3Flags::default() {
+            return Err(Failure::usage(
+                "--key-file and the S3 options need --from with s3://BUCKET/PREFIX or a directory",
+            ));
+        }
+        let targets = fetch_targets(client).await?;
+        let target = match &self.from {
+            Some(name) => targets.get(name),
+            None if targets.len() == 1 => targets.values().next(),
+            None => None,
+        };
+        let names = Vec::from_iter(targets.keys().map(String::as_str)).join(", ");
+        target.cloned().ok_or_else(|| {
+            Failure::failed(if names.is_empty() {
+                "this cluster has no backup target: give a location with --from".to_owned()
+            } else {
+                format!("choose one of the cluster's backup targets with --from: {names}")
+            })
+        })
+    }
+}
+
+pub(super) fn warn_of_unreadable(listing: &Listing) {
+    for (id, error) in &listing.unreadable {
+        note(format!("warning: backup {id} cannot be read: {error}"));
+    }
+}
+
+/// Lists the backups to restore from. An older backup takes the place of an unreadable one only if a time was given.
+pub(super) async fn list_for_restore(
+    repository: &Repository,
+    at: Option<Wall>,
+) -> Result<Listing, Failure> {
+    let listing = repository.list().await?;
+    if let (None, Some((id, error))) = (at, listing.unreadable_latest()) {
+        return Err(Failure::failed(format!(
+            "cannot tell whether backup {id} has newer data, because {error}. To use the readable backups, give a time from `shoal backup ls` with --at"
+        )));
+    }
+    warn_of_unreadable(&listing);
+    Ok(listing)
+}
+
+pub(super) fn describe_stream(kind: StreamKind, name: &str) -> String {
+    match kind {
+        StreamKind::Volume => format!("volume {name}"),
+        StreamKind::Dump => format!("dump {name}"),
+        StreamKind::State => "cluster state".to_owned(),
+    }
+}
+
+pub(super) fn describe_backup(backup: &Manifest) -> String {
+    format!("backup {} of {}", backup.id, rfc3339::with_seconds(backup.taken))
+}
+
+/// Returns the latest backup that has a stream, and the index of that stream.
+pub(super) fn select<'a>(
+    listing: &'a Listing,
+    kind: StreamKind,
+    name: &str,
+    at: Option<Wall>,
+) -> Result<(&'a Manifest, usize), Failure> {
+    let latest = listing.latest(at, |backup| backup.find(kind, name).is_some());
+    let found = latest.into_iter().find_map(|backup| Some((backup, backup.find(kind, name)?)));
+    found.ok_or_else(|| no_backup(kind, name, at))
+}
+
+pub(super) fn no_backup(kind: StreamKind, name: &str, at: Option<Wall>) -> Failure {
+    let time = at.map(|at| format!(" taken by {}", rfc3339::with_seconds(at))).unwrap_or_default();
+    let stream = describe_stream(kind, name);
+    Failure::failed(format!("the target has no backup of {stream}{time}: see `shoal backup ls`"))
+}

@@ -1,0 +1,61 @@
+//! Remembers the last commit or image that a scheduled command has rolled out, so that it does not repeat one that was rolled back.
+//!
+//! The value is a label of a config. It cannot be in the service's spec, which a rollback replaces.
+
+use serde_json::{Value, json};
+use shoal_model::spec::json::name_of;
+use shoal_model::spec::objects::AssetSpec;
+use shoal_model::spec::schema::STACK_LABEL;
+
+use crate::client::{Client, filters};
+use crate::exit::{Failure, Outcome};
+use crate::json::{items, text};
+
+const LABEL: &str = "shoal.last-attempt";
+
+pub(super) struct LastAttempt {
+    name: String,
+    stack: Option<String>,
+    config: Option<Value>,
+}
+
+impl LastAttempt {
+    /// With a `stack`, the config is removed along with that stack.
+    pub(super) async fn read(
+        client: &Client,
+        owner: &str,
+        suffix: &str,
+        stack: Option<&str>,
+    ) -> Result<Self, Failure> {
+        let name = format!("{owner:.50}_{suffix}");
+        let configs =
+            client.get(&format!("/configs?{}", filters(&json!({"names": [name]})))).await?;
+        let config =
+            items(&configs).find(|config| name_of(&config["Spec"]) == Some(name.as_str())).cloned();
+        Ok(Self { name, stack: stack.map(str::to_owned), config })
+    }
+
+    pub(super) fn is(&self, value: &str) -> bool {
+        self.config.as_ref().is_some_and(|config| {
+            AssetSpec::from(&config["Spec"]).labels.get(LABEL).is_some_and(|last| last == value)
+        })
+    }
+
+    pub(super) async fn replace(self, client: &Client, value: &str) -> Outcome {
+        let mut labels = json!({LABEL: value});
+        if let Some(stack) = self.stack {
+            labels[STACK_LABEL] = json!(stack);
+        }
+        let path = match &self.config {
+            Some(config) => format!(
+                "/configs/{}/update?version={}",
+                text(&config["ID"]),
+                config["Version"]["Index"]
+            ),
+            None => "/configs/create".to_owned(),
+        };
+        // A config cannot be empty, so it has a line break.
+        client.post(&path, &json!({"Name": self.name, "Labels": labels, "Data": "Cg=="})).await?;
+        Ok(())
+    }
+}

@@ -1,0 +1,140 @@
+//! Provides the files, variables and volumes that a translation asks for.
+
+use std::collections::BTreeMap;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::{fs, io};
+
+use hyper::StatusCode;
+use serde_json::Value;
+use shoal_api::v1;
+use shoal_compose::{Environment, ProjectFile, VolumeScope, data};
+use shoal_model::spec::files::{AssetKind, RedactedBytes};
+use shoal_model::units::format_size;
+
+use super::compose::Compose;
+use crate::client::{Client, ClientError};
+use crate::exit::Failure;
+use crate::json::{items, text};
+
+/// Each file becomes a record on every host, and a mount in the container.
+const MAX_FILES: usize = 64;
+
+pub(super) struct LocalEnvironment<'a> {
+    compose: &'a Compose<'a>,
+    host: Option<String>,
+    volumes: BTreeMap<String, VolumeScope>,
+}
+
+/// Sends a request to the node's engine. The response is null if the node runs plain processes.
+pub(super) async fn ask_engine(client: &Client, path: &str) -> Result<Value, ClientError> {
+    match client.get(path).await {
+        Err(ClientError::Refused { status: StatusCode::NOT_IMPLEMENTED, .. }) => Ok(Value::Null),
+        response => response,
+    }
+}
+
+/// The member that the client talks to.
+pub(super) async fn find_node(client: &Client) -> Result<v1::Member, Failure> {
+    let members: Vec<v1::Member> = client.get_as("/shoal/v1/members").await?;
+    members
+        .into_iter()
+        .find(|member| member.is_me)
+        .ok_or_else(|| Failure::failed("this node is not a member of a cluster: use another"))
+}
+
+impl<'a> LocalEnvironment<'a> {
+    pub(super) async fn new(
+        client: &Client,
+        compose: &'a Compose<'a>,
+        is_on_host: bool,
+    ) -> Result<Self, Failure> {
+        let node = find_node(client).await?.name;
+        let mut volumes = BTreeMap::new();
+        for volume in items(&ask_engine(client, "/volumes").await?["Volumes"]) {
+            let is_remote = data::is_remote_device(text(&volume["Options"]["device"]));
+            let is_shared = volume["Driver"] != "local"
+                || is_remote
+                || volume["Labels"]["shoal.shared"] == "true";
+            volumes.insert(
+                text(&volume["Name"]).to_owned(),
+                if is_shared { VolumeScope::Shared } else { VolumeScope::Local(node.clone()) },
+            );
+        }
+        let replicated: Vec<v1::Volume> = client.get_as("/shoal/v1/volumes").await?;
+        volumes.extend(
+            replicated.into_iter().map(|volume| (volume.name, VolumeScope::Local(volume.host))),
+        );
+        let host = if is_on_host { Some(node) } else { None };
+        Ok(Self { compose, host, volumes })
+    }
+}
+
+impl Environment for LocalEnvironment<'_> {
+    fn project_directory(&self) -> &str {
+        self.compose.directory.to_str().unwrap_or("/")
+    }
+
+    fn project_host(&self) -> Option<&str> {
+        self.host.as_deref()
+    }
+
+    fn read_files(&self, path: &str) -> Result<Vec<ProjectFile>, String> {
+        if let (Some(root), Ok(real)) = (self.compose.checkout_root(), fs::canonicalize(path))
+            && !real.starts_with(root)
+        {
+            return Err(format!("{path} leads out of the repository"));
+        }
+        let mut files = Vec::new();
+        collect(Path::new(path), "", &mut files).map_err(|error| format!("{path}: {error}"))?;
+        files.sort_by(|one, other| one.path.cmp(&other.path));
+        Ok(files)
+    }
+
+    fn read_variable(&self, name: &str) -> Result<String, String> {
+        self.compose.read_variable(name).map_err(|failure| failure.message)
+    }
+
+    fn find_volume(&self, name: &str) -> Option<VolumeScope> {
+        self.volumes.get(name).cloned()
+    }
+}
+
+fn collect(path: &Path, relative: &str, files: &mut Vec<ProjectFile>) -> io::Result<()> {
+    // A link inside a mounted directory refers to the container's files, not to this machine's.
+    let metadata =
+        if relative.is_empty() { fs::metadata(path) } else { fs::symlink_metadata(path) }?;
+    if metadata.is_dir() {
+        return fs::read_dir(path)?.try_for_each(|entry| {
+            let entry = entry?;
+            let name = entry
+                .file_name()
+                .into_string()
+                .map_err(|_| io::Error::other("a file name is not UTF-8"))?;
+            // It may hold credentials, and differs between checkouts.
+            if name == ".git" {
+                return Ok(());
+            }
+            collect(&entry.path(), &format!("{relative}/{name}"), files)
+        });
+    }
+    let (name, limit) =
+        (relative.strip_prefix('/').unwrap_or("it"), AssetKind::Config.limit() as u64);
+    if !metadata.is_file() {
+        return Err(io::Error::other(format!("{name} is not a regular file")));
+    } else if metadata.len() >= limit {
+        return Err(io::Error::other(format!(
+            "{name} is too large, with {}",
+            format_size(metadata.len())
+        )));
+    } else if files.len() == MAX_FILES {
+        return Err(io::Error::other(format!("it has more than {MAX_FILES} files")));
+    }
+
+    files.push(ProjectFile {
+        path: relative.to_owned(),
+        content: RedactedBytes::new(fs::read(path)?),
+        mode: metadata.permissions().mode(),
+    });
+    Ok(())
+}

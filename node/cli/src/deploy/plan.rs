@@ -1,0 +1,312 @@
+//! Compares a translated stack with the cluster, and asks the node for the consequences.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+use shoal_api::v1::{self, AssetRequest, ServiceChange, StackPlan, StackPlanRequest};
+use shoal_compose::{Network, Service, Stack, data};
+use shoal_model::spec::objects::NetworkSpec;
+use shoal_model::spec::schema::{STACK_LABEL, SubmittedSpec};
+use shoal_secrets::credentials;
+
+use super::compose::Compose;
+use super::{anonymous, health};
+use crate::client::{Client, decode, filters, url_encode};
+use crate::exit::{Failure, Outcome};
+use crate::json::{items, service_name, text};
+
+/// The stored services of a stack.
+#[derive(Clone)]
+pub(super) struct Cluster {
+    pub(super) services: BTreeMap<String, Value>,
+    /// The services that no profile of the project has.
+    pub(super) orphans: Vec<String>,
+    /// The jobs and one-shot services that have failed, which a deploy runs again.
+    failed: Vec<String>,
+}
+
+pub(super) fn stack_filter(stack: &str) -> String {
+    filters(&json!({"label": [format!("{STACK_LABEL}={stack}")]}))
+}
+
+impl Cluster {
+    pub(super) async fn read(
+        client: &Client,
+        stack: &Stack,
+        compose: &Compose<'_>,
+    ) -> Result<Self, Failure> {
+        // An empty plan checks the node's version and the user's role before anything is built.
+        request(client, &stack.name, &StackPlanRequest::default()).await?;
+        let listed = client.get(&format!("/services?{}", stack_filter(&stack.name))).await?;
+        let services = BTreeMap::from_iter(
+            items(&listed).map(|service| (service_name(service).to_owned(), service.clone())),
+        );
+        let mut orphans = Vec::from_iter(services.keys().cloned());
+        orphans.retain(|name| !stack.services.iter().any(|service| service.name == *name));
+        if !orphans.is_empty() {
+            let keys = compose.list_all_services()?;
+            orphans.retain(|name| !keys.iter().any(|key| stack.service_name(key) == *name));
+        }
+        let mut jobs: Vec<v1::Job> = client.get_as("/shoal/v1/jobs").await?;
+        jobs.retain(|job| job.state == "failed" && job.schedule.is_none());
+        let mut failed = Vec::from_iter(jobs.into_iter().map(|job| job.name));
+        for (name, service) in &services {
+            if health::has_given_up(client, service).await? {
+                failed.push(name.clone());
+            }
+        }
+        Ok(Self { services, orphans, failed })
+    }
+
+    /// Null if the service does not exist.
+    pub(super) fn service(&self, name: &str) -> &Value {
+        self.services.get(name).unwrap_or(&Value::Null)
+    }
+
+    pub(super) fn spec_of(&self, name: &str) -> &Value {
+        &self.service(name)["Spec"]
+    }
+}
+
+pub(super) struct Plan {
+    /// Bound to the networks, secrets and configs that exist.
+    pub(super) stack: Stack,
+    pub(super) cluster: Cluster,
+    /// The specs of the networks to create, by name.
+    pub(super) new_networks: BTreeMap<String, Value>,
+    pub(super) removals: Vec<String>,
+    pub(super) changes: StackPlan,
+    /// The paths of the anonymous volumes that are deleted, by service.
+    anonymous: BTreeMap<String, Vec<String>>,
+}
+
+async fn request(
+    client: &Client,
+    stack: &str,
+    request: &StackPlanRequest,
+) -> Result<StackPlan, Failure> {
+    match client
+        .post(&format!("/shoal/v1/stacks/{}/plan", url_encode(stack)), &json!(request))
+        .await
+    {
+        Ok(response) => Ok(decode(response)?),
+        Err(error) if error.to_string().starts_with("page not found") => Err(Failure::failed(
+            "this node runs an older shoal, which cannot plan a deploy: use an upgraded member, or `docker stack deploy`",
+        )),
+        Err(error) => Err(error.into()),
+    }
+}
+
+impl Plan {
+    pub(super) async fn new(
+        client: &Client,
+        stack: Stack,
+        cluster: Cluster,
+        prune: bool,
+    ) -> Result<Self, Failure> {
+        let removals = if prune { cluster.orphans.clone() } else { Vec::new() };
+        let mut plan = Self {
+            stack,
+            cluster,
+            new_networks: BTreeMap::new(),
+            removals,
+            changes: StackPlan::default(),
+            anonymous: BTreeMap::new(),
+        };
+        plan.check_orphans()?;
+        let networks = client.get("/networks").await?;
+        for network in plan.stack.networks.clone() {
+            plan.bind_network(network, &networks)?;
+        }
+        plan.bind_assets(client).await?;
+        for service in &mut plan.stack.services {
+            let stored = SubmittedSpec::of(plan.cluster.spec_of(&service.name));
+            if let Some(volume) = data::redefined_volume(&stored, &service.fields()) {
+                return Err(Failure::failed(format!(
+                    "volume {volume} exists with another driver or other options, which cannot be changed: give the volume another `name`. Nothing was changed"
+                )));
+            }
+            let has_failed = plan.cluster.failed.contains(&service.name);
+            service.align_with(plan.cluster.spec_of(&service.name), has_failed);
+        }
+        plan.check_services(client).await?;
+        for change in &plan.changes.services {
+            if !change.restarts.is_empty() || !change.stops.is_empty() {
+                let paths =
+                    anonymous::find_paths(client, plan.cluster.service(&change.name)).await?;
+                plan.anonymous.insert(change.name.clone(), paths);
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Plans the services as they are bound now.
+    pub(super) async fn check_services(&mut self, client: &Client) -> Outcome {
+        let body = StackPlanRequest {
+            assets: Vec::new(),
+            new_networks: self.new_networks.keys().cloned().collect(),
+            services: self.stack.services.iter().map(|service| service.spec.clone()).collect(),
+            remove: self.removals.clone(),
+        };
+        let planned = request(client, &self.stack.name, &body).await.map_err(|mut failure| {
+            if self.removals.is_empty()
+                && self
+                    .cluster
+                    .orphans
+                    .iter()
+                    .any(|orphan| failure.message.contains(&format!("'{orphan}'")))
+            {
+                failure.message +=
+                    ". That service is no longer in the file: --prune removes it first";
+            }
+            failure
+        })?;
+        (self.changes.services, self.changes.warnings) = (planned.services, planned.warnings);
+        Ok(())
+    }
+
+    fn check_orphans(&self) -> Outcome {
+        let name = &self.stack.name;
+        if !self.removals.is_empty() && self.removals.len() == self.cluster.services.len() {
+            return Err(Failure::failed(format!(
+                "--prune would remove every service of stack {name}, so this may be another project. If it is not, remove them with `shoal service rm`. Nothing was changed"
+            )));
+        }
+        for orphan in &self.cluster.orphans {
+            let old = SubmittedSpec::of(self.cluster.spec_of(orphan));
+            for service in &self.stack.services {
+                let stored = SubmittedSpec::of(self.cluster.spec_of(&service.name));
+                let already_shared = data::common_data(&old, &stored);
+                let new = service.fields();
+                for source in data::common_data(&old, &new)
+                    .into_iter()
+                    .filter(|source| !already_shared.contains(source))
+                {
+                    // Only with a replicated volume does the new task wait for the old one, and find the data on any host.
+                    let remedy = if !data::is_replicated(&old, source)
+                        || !data::is_replicated(&new, source)
+                    {
+                        format!(
+                            "Run `shoal service rm {orphan}`, and deploy again when its containers have stopped"
+                        )
+                    } else if self.removals.is_empty() {
+                        format!("Add --prune to stop {orphan} first")
+                    } else {
+                        continue;
+                    };
+                    return Err(Failure::failed(format!(
+                        "{} and {orphan}, which is no longer in the file, would both write {source}. {remedy}. Nothing was changed",
+                        service.name
+                    )));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn bind_network(&mut self, Network { name, spec }: Network, existing: &Value) -> Outcome {
+        let find = |name: &str, scope: &str| {
+            items(existing).find(|network| network["Name"] == name && network["Scope"] == scope)
+        };
+        // Compose's own network has the name on its host, and must stay for as long as its containers may be needed.
+        let substitute = format!("{name}-overlay");
+        let target = match (find(&name, "swarm").or(find(&substitute, "swarm")), spec) {
+            (Some(found), Some(wanted)) if !satisfies(&found.into(), &(&wanted).into()) => {
+                return Err(Failure::failed(format!(
+                    "network {name} exists with other settings, which cannot be changed: give the network another `name`. Nothing was changed"
+                )));
+            }
+            (Some(found), _) => text(&found["Id"]).to_owned(),
+            (None, wanted) => {
+                let free = if find(&name, "local").is_some() { substitute } else { name.clone() };
+                let Some(mut wanted) = wanted else {
+                    return Err(Failure::failed(format!(
+                        "the cluster lacks the external network {name}: create it with `shoal network create --attachable {free}`. Nothing was changed"
+                    )));
+                };
+                wanted["Name"] = json!(free);
+                self.new_networks.insert(free.clone(), wanted);
+                free
+            }
+        };
+        self.stack.services.iter_mut().for_each(|service| service.bind_network(&name, &target));
+        Ok(())
+    }
+
+    async fn bind_assets(&mut self, client: &Client) -> Outcome {
+        let assets = self.stack.assets.iter().map(|asset| AssetRequest {
+            kind: asset.kind,
+            spec: asset.spec.clone(),
+            sha256: asset.content.as_ref().map(|content| credentials::hash(content.bytes()).0),
+        });
+        let body = StackPlanRequest { assets: assets.collect(), ..StackPlanRequest::default() };
+        self.changes.assets = request(client, &self.stack.name, &body).await?.assets;
+        for (asset, version) in self.stack.assets.iter().zip(&self.changes.assets) {
+            for service in &mut self.stack.services {
+                service.bind_asset(asset.kind, &asset.name, &version.name, version.id.as_deref());
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn changed(&self) -> impl Iterator<Item = (&Service, &ServiceChange)> {
+        self.stack
+            .services
+            .iter()
+            .zip(&self.changes.services)
+            .filter(|(_, change)| change.is_changed)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.changed().next().is_none() && self.removals.is_empty()
+    }
+
+    pub(super) fn data_left_behind(&self) -> Vec<String> {
+        let mut all = Vec::new();
+        for (service, change) in self.changed() {
+            let (old, new) =
+                (SubmittedSpec::of(self.cluster.spec_of(&service.name)), service.fields());
+            let mut losses = self.stack.left_behind(&old, &new, !change.moves.is_empty());
+            for path in
+                self.anonymous_paths(service).filter(|path| anonymous::is_covered(&new, path))
+            {
+                losses.push(format!("the anonymous volume at {path} is deleted, and the new mount does not get its data. Save it first with `docker cp` or a dump, and restore it afterwards"));
+            }
+            if change.version.is_none() {
+                for orphan in &self.cluster.orphans {
+                    losses.extend(
+                        self.stack
+                            .left_by_rename(&SubmittedSpec::of(self.cluster.spec_of(orphan)), &new),
+                    );
+                }
+            }
+            all.extend(losses.iter().map(|loss| format!("{}: {loss}", service.name)));
+        }
+        all
+    }
+
+    fn anonymous_paths(&self, service: &Service) -> std::slice::Iter<'_, String> {
+        self.anonymous.get(&service.name).map(Vec::as_slice).unwrap_or_default().iter()
+    }
+
+    /// Names the anonymous volumes that are replaced by empty ones, unless the file accepts that.
+    pub(super) fn data_deleted(&self) -> Vec<String> {
+        let mut deleted = Vec::new();
+        if !self.stack.discards_anonymous_volumes {
+            for (service, _) in self.changed() {
+                let paths = self
+                    .anonymous_paths(service)
+                    .filter(|path| !anonymous::is_covered(&service.fields(), path));
+                deleted.extend(paths.map(|path| format!("{}: {path}", service.name)));
+            }
+        }
+        deleted
+    }
+}
+
+/// The subnet is not compared, because the cluster replaces one that is taken.
+fn satisfies(existing: &NetworkSpec, wanted: &NetworkSpec) -> bool {
+    existing.internal == wanted.internal
+        && existing.attachable >= wanted.attachable
+        && wanted.options.iter().all(|(name, value)| existing.options.get(name) == Some(value))
+}

@@ -1,0 +1,62 @@
+//! `shoal service pull`: updates services whose image tag has moved. A scheduled job can run it to follow a tag.
+
+use clap::Args;
+
+use super::attempts::LastAttempt;
+use super::images::PinnedImage;
+use super::{apply, health};
+use crate::client::{Client, url_encode};
+use crate::exit::{Failure, Outcome};
+use crate::json::service_spec;
+use crate::output::print_line;
+use crate::service::flags::WaitFlags;
+use crate::service::try_each;
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct PullFlags {
+    #[command(flatten)]
+    wait: WaitFlags,
+    /// Use the credentials of `docker login`, and store them with the service
+    #[arg(long)]
+    with_registry_auth: bool,
+    /// Names, ids or id prefixes
+    #[arg(required = true, value_name = "SERVICE")]
+    services: Vec<String>,
+}
+
+pub(crate) async fn run(client: &Client, flags: &PullFlags) -> Outcome {
+    try_each(&flags.services, async |service: &String| pull(client, service, flags).await).await
+}
+
+async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
+    let service = client.get(&format!("/services/{}", url_encode(reference))).await?;
+    let fields = service_spec(&service);
+    let (name, running) = (&fields.name, &fields.container().image);
+    let tag = running.split('@').next().unwrap_or_default();
+    if !tag.rsplit('/').next().is_some_and(|last| last.contains(':')) {
+        return Err(Failure::failed(format!(
+            "the image of {name} has no tag to follow: set one with `shoal service update --image`"
+        )));
+    }
+    let latest = PinnedImage::resolve(client, tag, flags.with_registry_auth).await?;
+    let image = &latest.reference;
+    if image == running {
+        return print_line(format!("{name} is up to date"));
+    }
+    let last = LastAttempt::read(client, name, "last-image", fields.stack()).await?;
+    if last.is(image) {
+        return Err(Failure::not_converged(format!(
+            "{name} was not changed, because it has been rolled back from this image. To try it again, run\n  shoal service update --image {image} {name}"
+        )));
+    }
+    let mut spec = service["Spec"].clone();
+    latest.write_to(&mut spec);
+    print_line(format!("updating {name} to {image}"))?;
+    apply::submit(client, &spec, &service, flags.with_registry_auth)
+        .await?
+        .iter()
+        .for_each(|warning| crate::output::note(format!("warning: {warning}")));
+    last.replace(client, image).await?;
+    health::wait(client, name, &service, &flags.wait).await?;
+    health::verify(client, &[(name.as_str(), &service)], &flags.wait).await
+}

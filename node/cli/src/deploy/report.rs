@@ -1,0 +1,109 @@
+//! Prints the plan of a deploy.
+
+use shoal_api::v1::{FieldChange, ServiceChange};
+use shoal_compose::Service;
+
+use super::plan::Plan;
+use crate::escape;
+use crate::exit::Outcome;
+use crate::output::{Colour, Palette, print_line, print_wrapped};
+
+const MAX_LISTED_REPLICAS: usize = 8;
+
+pub(super) fn print(plan: &Plan) -> Outcome {
+    for name in plan.new_networks.keys() {
+        heading(Colour::Green, &format!("+ network {name}"))?;
+    }
+    for (asset, version) in plan.stack.assets.iter().zip(&plan.changes.assets) {
+        if version.id.is_none() {
+            heading(Colour::Green, &format!("+ {} {}", asset.kind.name(), version.name))?;
+        }
+    }
+    for (service, change) in plan.changed() {
+        print_service(service, change)?;
+        if !plan.stack.discards_anonymous_volumes {
+            for path in &service.image_volumes {
+                let warning = format!(
+                    "warning: every restart deletes the image's anonymous volume at {path}; lasting data needs a named volume"
+                );
+                print_wrapped("    ", &escape::line(&warning))?;
+            }
+        }
+    }
+    for name in &plan.removals {
+        heading(Colour::Red, &format!("- service {name}"))?;
+    }
+    let kept = plan.cluster.orphans.iter().filter(|name| !plan.removals.contains(name));
+    let kept = kept.map(|name| {
+        format!("{name} is no longer in the file and keeps running; --prune removes it")
+    });
+    for warning in kept.chain(plan.changes.warnings.iter().cloned()) {
+        print_wrapped("warning: ", &escape::line(&warning))?;
+    }
+    if plan.is_empty() {
+        return print_line(format!("Stack {} is up to date", plan.stack.name));
+    }
+    let count =
+        |list: fn(&ServiceChange) -> usize| plan.changes.services.iter().map(list).sum::<usize>();
+    print_line(format!(
+        "Stack {}: {} to create, {} to update, {} to remove, {} unchanged; tasks to restart: {}",
+        plan.stack.name,
+        count(|change| change.version.is_none().into()),
+        count(|change| (change.is_changed && change.version.is_some()).into()),
+        plan.removals.len(),
+        count(|change| (!change.is_changed).into()),
+        count(|change| change.restarts.len()),
+    ))
+}
+
+fn heading(colour: Colour, text: &str) -> Outcome {
+    print_line(Palette::stdout().paint(colour, text))
+}
+
+fn print_service(service: &Service, change: &ServiceChange) -> Outcome {
+    let is_new = change.version.is_none();
+    let (colour, sign) = if is_new { (Colour::Green, '+') } else { (Colour::Yellow, '~') };
+    heading(colour, &format!("{sign} service {}", change.name))?;
+    // This label repeats the image.
+    let fields = change
+        .fields
+        .iter()
+        .filter(|field| field.path != "Labels.com.docker.stack.image" || change.fields.len() == 1);
+    let mut lines = Vec::from_iter(fields.map(describe_field));
+    for (verb, replicas) in [
+        ("starts", &change.starts),
+        ("restarts", &change.restarts),
+        ("moves", &change.moves),
+        ("stops", &change.stops),
+        ("rebalancing later moves", &change.rebalanced),
+    ] {
+        if !replicas.is_empty() {
+            lines.push(format!("{verb} {}", list(replicas)));
+        }
+    }
+    lines.extend(change.pending.iter().map(|(reason, replicas)| {
+        format!("warning: no host can take {}: {reason}", list(replicas))
+    }));
+    lines.extend(change.notes.iter().chain(&service.notes).cloned());
+    lines.extend(change.warnings.iter().map(|warning| format!("warning: {warning}")));
+    lines.iter().try_for_each(|line| print_wrapped("    ", &escape::line(line)))
+}
+
+fn describe_field(FieldChange { path, old, new }: &FieldChange) -> String {
+    let path =
+        path.trim_start_matches("TaskTemplate.").replace("ContainerSpec.Labels", "ContainerLabels");
+    let [old, new] = [old, new].map(|value| {
+        let value = value.as_deref().unwrap_or("(none)");
+        value
+            .split_once("@sha256:")
+            .map_or_else(|| value.to_owned(), |(tag, digest)| format!("{tag}@{digest:.12}"))
+    });
+    format!("{}: {old} -> {new}", path.trim_start_matches("ContainerSpec."))
+}
+
+fn list(replicas: &[String]) -> String {
+    match replicas.split_at(replicas.len().min(MAX_LISTED_REPLICAS)) {
+        (all, []) => all.join(", "),
+        (first, others) => format!("{} and {} more", first.join(", "), others.len()),
+    }
+}

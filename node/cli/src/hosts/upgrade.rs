@@ -1,0 +1,295 @@
+//! `shoal host upgrade`: a rolling upgrade that the client drives over ssh.
+//!
+//! The new binary is first staged and tried on every host. The hosts then restart one by one, and the cluster must
+//! [recover](super::health) in between. A host that already runs the same bytes is skipped, so the command resumes after a failure.
+//! Nodes never replace themselves, because one bad binary could then break all hosts at once.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use shoal_api::v1::{Member, Status, Volume};
+use tokio::time::{Instant, sleep};
+
+use super::health::{self, Problems, Subject};
+use super::probe::{HostProbe, Installation};
+use super::release::{Artifact, ArtifactKind, Version};
+use super::ssh::SshTarget;
+use super::{PROBE_SCRIPT, shell_quote};
+use crate::client::{Client, ClientError};
+use crate::escape;
+use crate::exit::{Failure, Outcome};
+use crate::output::{note, print_line};
+use crate::service::timeout;
+
+const SCRIPT: &str = include_str!("upgrade.sh");
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a problem at the start may last before the upgrade is refused. A host may just have joined or restarted.
+const START_GRACE: Duration = Duration::from_secs(30);
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct UpgradeFlags {
+    /// SSH destinations, in the order of their upgrade [default: the addresses of all members, this node last]
+    #[arg(value_name = "[USER@]HOST")]
+    hosts: Vec<String>,
+    /// A release directory with SHA256SUMS, or one archive, Debian package or binary [default: this binary]
+    #[arg(long, value_name = "PATH")]
+    from: Option<PathBuf>,
+    /// SSH user for the members' addresses; it must be root or have passwordless sudo
+    #[arg(long, default_value = "root", conflicts_with = "hosts")]
+    user: String,
+    /// SSH command and its options, separated by spaces
+    #[arg(long, value_name = "COMMAND", default_value = "ssh")]
+    ssh: String,
+    /// How long the cluster may take to recover after each host
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = timeout)]
+    timeout: Duration,
+    /// Start although members are down, copies are not in sync or services are failing; new problems still stop the upgrade
+    #[arg(long)]
+    force: bool,
+    /// Accept a version that is older than the running one
+    #[arg(long)]
+    allow_downgrade: bool,
+}
+
+/// A member, and the way to run `upgrade.sh` on it.
+struct Host {
+    member: Member,
+    login: SshTarget,
+    sudo: &'static str,
+    installed: Installation,
+}
+
+impl Host {
+    async fn probe(login: &SshTarget, members: &[Member]) -> Result<Self, String> {
+        let probe = HostProbe::parse(&login.run("sh -s", PROBE_SCRIPT.as_bytes()).await?);
+        let installed = probe.installation()?;
+        let member = members.iter().find(|member| member.id == installed.node);
+        let member = member.ok_or("its node is not a member of this cluster")?.clone();
+        Ok(Self { member, login: login.clone(), sudo: probe.sudo(), installed })
+    }
+
+    async fn run(&self, verb: &str, arguments: &[&str], input: &[u8]) -> Result<String, String> {
+        let command = ["sh", "-c", SCRIPT, "sh", verb, self.installed.path.as_str()];
+        let words = Vec::from_iter(command.iter().chain(arguments).map(|word| shell_quote(word)));
+        self.login.run(&format!("{}{}", self.sudo, words.join(" ")), input).await
+    }
+
+    /// Copies the new binary to the host and tries it. Returns its version, or `None` if the node already runs it.
+    async fn stage(&self, flags: &UpgradeFlags) -> Result<Option<String>, String> {
+        let source = flags.from.as_deref().unwrap_or(Path::new("/proc/self/exe"));
+        let Artifact { path, kind, sha256 } = Artifact::select(source, &self.installed)?;
+        let content = std::fs::read(&path)
+            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        let arguments = [kind.name(), sha256.as_deref().unwrap_or_default()];
+        let output = self.run("stage", &arguments, &content).await?;
+        // A login script may print lines of its own.
+        let Some((_, version)) = output.trim().split_once("staged=") else { return Ok(None) };
+        let running = &self.installed.version;
+        if Version::parse(version)? < Version::parse(running)? && !flags.allow_downgrade {
+            return Err(format!(
+                "it runs {running}, which is newer than {version}: check --from, or pass --allow-downgrade"
+            ));
+        }
+        Ok(Some(version.to_owned()))
+    }
+
+    /// Restarts the node with the staged binary, and waits until the cluster has no problems beyond the `known` ones.
+    async fn activate(
+        &self,
+        client: &Client,
+        known: &Problems,
+        limit: Duration,
+    ) -> Result<(), String> {
+        let Member { id, name, started, .. } = &self.member;
+        let is_new = |subject: &Subject| !health::is_known(subject, known);
+        wait_until_healthy(client, limit, is_new, |_| None)
+            .await
+            .map_err(|problems| format!("it was not restarted, because:{problems}"))?;
+        let kind =
+            if self.installed.is_packaged { ArtifactKind::Package } else { ArtifactKind::Binary };
+        self.run("activate", &[kind.name()], b"").await?;
+        // Until the new process has published its facts, the cluster still shows those of the old one.
+        let absence = |status: &Status| match status.members.iter().find(|member| member.id == *id)
+        {
+            Some(member) if health::is_up(member) && member.started != *started => None,
+            _ => Some(format!("{name} has not rejoined")),
+        };
+        wait_until_healthy(client, limit, is_new, absence).await.map_err(|problems| {
+            format!(
+                "it has the new version, but the cluster did not recover within {} s:{problems}\nIts previous binary is {}.previous",
+                limit.as_secs(),
+                self.installed.path
+            )
+        })
+    }
+}
+
+pub(super) async fn run(client: &Client, flags: &UpgradeFlags) -> Outcome {
+    if let Some(path) = flags.from.as_ref().filter(|path| !path.exists()) {
+        return Err(Failure::usage(format!(
+            "--from {}: no such file or directory",
+            path.display()
+        )));
+    }
+    let (status, known) = check_start(client, flags).await?;
+    let current = status.members.iter().filter(|member| health::is_current(member));
+    let (up, absent): (Vec<&Member>, Vec<&Member>) =
+        current.partition(|member| health::is_up(member));
+    let mut hosts: Vec<Host> = Vec::new();
+    for login in logins(up, flags) {
+        let probed = Host::probe(&login, &status.members).await;
+        let host = probed.map_err(|reason| not_started(&login.destination, &reason))?;
+        if hosts.iter().any(|other| other.member.id == host.member.id) {
+            return Err(not_started(&host.member.name, "two destinations lead to it"));
+        }
+        hosts.push(host);
+    }
+    let outcome = upgrade_all(client, &hosts, known, flags).await;
+    for host in &hosts {
+        if let Err(reason) = host.run("discard", &[], b"").await {
+            note(format!("{}: cannot remove the staged files: {reason}", host.member.name));
+        }
+    }
+    outcome?;
+    if absent.is_empty() || !flags.hosts.is_empty() {
+        return Ok(());
+    }
+    let names = Vec::from_iter(absent.iter().map(|member| member.name.as_str())).join(", ");
+    Err(Failure::not_converged(format!(
+        "unreachable members were not upgraded: {names}. Run the command again when they are back"
+    )))
+}
+
+/// Refuses an unhealthy cluster. Returns its status, and the problems that the upgrade tolerates.
+async fn check_start(client: &Client, flags: &UpgradeFlags) -> Result<(Status, Problems), Failure> {
+    // A service that is already failing must not prevent an upgrade, which may be its fix.
+    let blocks = |subject: &Subject| !flags.force && !matches!(subject, Subject::Workload { .. });
+    // Without a node, fail at once.
+    client.get("/shoal/v1/status").await?;
+    let waited = wait_until_healthy(client, START_GRACE.min(flags.timeout), blocks, |_| None).await;
+    waited.map_err(|problems| {
+        Failure::failed(format!(
+            "the cluster is not healthy:{problems}\nNo host was changed. Correct that first, or pass --force"
+        ))
+    })?;
+    let (status, mut known) = observe(client).await?;
+    known.retain(|subject, _| !blocks(subject));
+    Ok((status, known))
+}
+
+fn not_started(host: &str, reason: &str) -> Failure {
+    Failure::failed(format!("cannot upgrade {host}: {reason}\nNo host was changed"))
+}
+
+/// This machine needs no ssh. Its node comes last, so that the old version judges the new one for as long as possible.
+fn logins(mut members: Vec<&Member>, flags: &UpgradeFlags) -> Vec<SshTarget> {
+    let ip = |member: &Member| member.addr.parse::<SocketAddr>().map(|address| address.ip());
+    let is_local = |member: &Member| {
+        member.is_me && ip(member).is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
+    };
+    let by_destination = |host: &String| {
+        if members.iter().any(|member| member.name == *host && is_local(member)) {
+            SshTarget::local(host)
+        } else {
+            SshTarget::new(&flags.ssh, host)
+        }
+    };
+    if !flags.hosts.is_empty() {
+        return flags.hosts.iter().map(by_destination).collect();
+    }
+    members.sort_by_key(|member| (member.is_me, member.name.clone()));
+    let by_address = |member: &Member| {
+        if is_local(member) {
+            return SshTarget::local(&member.name);
+        }
+        let host = ip(member).map_or_else(|_| member.name.clone(), |ip| ip.to_string());
+        SshTarget::new(&flags.ssh, &format!("{}@{host}", flags.user))
+    };
+    members.into_iter().map(by_address).collect()
+}
+
+async fn upgrade_all(
+    client: &Client,
+    hosts: &[Host],
+    mut known: Problems,
+    flags: &UpgradeFlags,
+) -> Outcome {
+    let mut outdated = Vec::new();
+    for host in hosts {
+        let name = &host.member.name;
+        match host.stage(flags).await.map_err(|reason| not_started(name, &reason))? {
+            Some(version) => {
+                note(format!("{name}: copied and checked the new binary"));
+                outdated.push((host, version));
+            }
+            None => print_line(format!("{name}: already runs {}", host.installed.version))?,
+        }
+    }
+    if outdated.is_empty() {
+        return Ok(());
+    }
+    if outdated.len() < hosts.len() && !flags.force {
+        let waited = wait_until_healthy(client, START_GRACE.min(flags.timeout), |_| true, |_| None);
+        waited.await.map_err(|problems| {
+            Failure::failed(format!(
+                "some hosts already run the new version, which may have caused these problems:{problems}\nNo host was changed. Correct that first, or pass --force"
+            ))
+        })?;
+        known.clear();
+    }
+    for text in known.values() {
+        note(escape::line(&format!("ignoring an existing problem: {text}")));
+    }
+    for (done, (host, version)) in outdated.iter().enumerate() {
+        let name = &host.member.name;
+        host.activate(client, &known, flags.timeout).await.map_err(|reason| {
+            Failure::failed(format!(
+                "the upgrade stopped at {name}: {reason}\n{done} of {} hosts were upgraded before it. Correct the cause, then run the command again to resume",
+                outdated.len()
+            ))
+        })?;
+        print_line(format!("{name}: now runs {version}"))?;
+    }
+    Ok(())
+}
+
+async fn observe(client: &Client) -> Result<(Status, Problems), ClientError> {
+    let status: Status = client.get_as("/shoal/v1/status").await?;
+    let volumes: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
+    let problems = health::problems(&status, &volumes);
+    Ok((status, problems))
+}
+
+/// Polls until no problem `counts` and `other_problem` finds none. After `limit`, returns those that remain as indented lines.
+async fn wait_until_healthy(
+    client: &Client,
+    limit: Duration,
+    counts: impl Fn(&Subject) -> bool,
+    other_problem: impl Fn(&Status) -> Option<String>,
+) -> Result<(), String> {
+    let (started, mut reported) = (Instant::now(), Vec::<String>::new());
+    loop {
+        let pending = match observe(client).await {
+            Ok((status, mut problems)) => {
+                problems.retain(|subject, _| counts(subject));
+                Vec::from_iter(problems.into_values().chain(other_problem(&status)))
+            }
+            // The node that is asked restarts too.
+            Err(error) => vec![error.to_string()],
+        };
+        let pending = Vec::from_iter(pending.iter().map(|text| escape::line(text)));
+        if pending.is_empty() {
+            return Ok(());
+        }
+        if started.elapsed() >= limit {
+            return Err(format!("\n  {}", pending.join("\n  ")));
+        }
+        for text in pending.iter().filter(|text| !reported.contains(text)) {
+            note(format!("waiting: {text}"));
+        }
+        reported = pending;
+        sleep(POLL_INTERVAL).await;
+    }
+}

@@ -1,0 +1,103 @@
+# The part of `shoal host upgrade` that runs on a host, as root. BINARY is the path of the running node's binary.
+#
+#   stage BINARY KIND [SHA256]   Unpacks standard input beside BINARY. Prints staged=VERSION, unless the node already runs it.
+#   activate BINARY KIND         Installs the staged binary or package, and restarts the node. Rolls back if it does not start.
+#   discard BINARY               Removes the staged files.
+set -eu
+PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin"
+binary="${2:?}" kind="${3:-}" checksum="${4:-}"
+staged="$binary.upgrade"
+START_TIMEOUT=120
+
+fail() {
+    echo "$*" >&2
+    exit 1
+}
+
+main_pid() {
+    systemctl show --property MainPID --value shoal.service
+}
+
+is_running() {
+    cmp -s "$1" "/proc/$(main_pid)/exe"
+}
+
+stage() {
+    rm -rf "$staged"
+    mkdir -m 700 "$staged"
+    trap 'rm -rf "$staged"' EXIT
+    cd "$staged"
+    cat >input
+    [ -z "$checksum" ] || [ "$(sha256sum <input | cut -d ' ' -f 1)" = "$checksum" ] ||
+        fail "the $kind does not match its checksum in SHA256SUMS: download it again"
+    case "$kind" in
+    archive) tar -xzf input --strip-components 1 ;;
+    package) dpkg-deb --fsys-tarfile input | tar -xO ./usr/bin/shoal >shoal ;;
+    binary) mv input shoal ;;
+    esac
+    chmod 755 shoal
+    if ! version="$(timeout 30 ./shoal --version 2>&1)" || [ -z "$version" ]; then
+        fail "the new binary does not run there ($version)"
+    fi
+    trap - EXIT
+    is_running shoal || echo "staged=$version"
+}
+
+# Replaces the file $2 with a copy of $1. A power failure leaves one of the two.
+replace() {
+    install -m 755 "$1" "$staged/copy" && sync "$staged/copy" && mv -f "$staged/copy" "$2"
+}
+
+# Succeeds when the node has responded three times. Fails as soon as it exits, so that a rollback comes before a failover.
+wait_for_node() {
+    pid="$(main_pid)" deadline=$(($(date +%s) + START_TIMEOUT)) responses=0
+    while sleep 1 && [ "$pid" != 0 ] && [ "$(main_pid)" = "$pid" ] && [ "$(date +%s)" -lt $deadline ]; do
+        if timeout 10 "$binary" --host unix:///run/shoal/docker.sock node ls >/dev/null 2>&1; then
+            responses=$((responses + 1))
+            [ $responses -lt 3 ] || return 0
+        fi
+    done
+    return 1
+}
+
+install_staged() {
+    if [ "$kind" = package ]; then
+        dpkg --force-confold --install "$staged/input" || return
+    else
+        replace "$staged/shoal" "$binary" || return
+    fi
+    # The package restarts the node itself, unless the host's policy forbids that.
+    [ "$(main_pid)" != "$old_pid" ] || systemctl restart shoal.service
+}
+
+switch_to() {
+    replace "$1" "$binary" && { is_running "$1" || systemctl restart shoal.service; } && wait_for_node
+}
+
+activate() {
+    # An interrupted command or a lost connection must not prevent the rollback.
+    trap '' HUP INT PIPE
+    old_pid="$(main_pid)" began="$(date +%s)"
+    replace "/proc/$old_pid/exe" "$binary.previous"
+    if cause="$(install_staged 2>&1)"; then
+        if wait_for_node && is_running "$staged/shoal"; then return; fi
+        cause="the new version did not start:
+$(journalctl --unit shoal.service --since "@$began" --output cat --no-pager | tail -n 10 | sed 's/^/  /')"
+    fi
+    if switch_to "$binary.previous"; then
+        result="The previous binary is running again"
+        [ "$kind" != package ] || result="$result, although dpkg may list the new version"
+    else
+        # A binary refuses a store with a newer format, and leaves it unchanged. Only the new version can then run.
+        switch_to "$staged/shoal" || true
+        result="The previous binary did not start either, so the new one stays. See 'journalctl -u shoal' there"
+    fi
+    fail "$cause
+$result"
+}
+
+case "$1" in
+stage) stage ;;
+activate) activate ;;
+discard) rm -rf "$staged" ;;
+esac

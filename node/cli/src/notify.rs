@@ -1,0 +1,170 @@
+//! `shoal notify`: the targets that are told about outages, and silences.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use membership::time::Millis;
+use serde_json::json;
+use shoal_api::v1::{NewNotificationTarget, NewSilence, NotificationTest, Notifications};
+use shoal_model::io::notifications::{MessageFormat, NotificationSettings};
+use shoal_model::units::parse_duration;
+
+use crate::age::ago;
+use crate::backup::TargetName;
+use crate::client::{Client, decode, url_encode};
+use crate::exit::{Failure, Outcome};
+use crate::output::{self, Colour, note, print_line};
+use crate::secret_input;
+use crate::service::FormatFlag;
+
+const ROOT: &str = "/shoal/v1/notifications";
+
+#[derive(Subcommand, Clone, Debug)]
+pub(crate) enum NotifyCommand {
+    /// Send outages and recoveries to a webhook, Slack, Discord or ntfy, or a heartbeat to a monitor
+    Add(AddFlags),
+    /// List targets and silences
+    Ls(FormatFlag),
+    /// Send a test message or a heartbeat from this node
+    Test(TargetName),
+    /// Remove a target
+    Rm(TargetName),
+    /// Stop sending to a target
+    Pause(TargetName),
+    /// Continue after a pause or a restore
+    Resume(TargetName),
+    /// Announce no new problems of a subject for a while
+    Silence {
+        /// A service, host, volume, namespace, certificate or target, or '*' for everything
+        subject: String,
+        /// Such as 30m or 2h; at most 30d
+        #[arg(value_parser = parse_duration)]
+        duration: Millis,
+    },
+    /// End a silence early
+    Unsilence {
+        /// The subject of the silence
+        subject: String,
+    },
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct AddFlags {
+    /// The target's name
+    name: String,
+    /// A file with the URL, which is stored encrypted; - is standard input
+    #[arg(long, value_name = "FILE")]
+    url_file: PathBuf,
+    /// The kind of receiver: slack, discord, ntfy or json
+    #[arg(long, value_parser = parse_format, required_unless_present = "heartbeat")]
+    format: Option<MessageFormat>,
+    /// Report only the services and volumes of this namespace
+    #[arg(long)]
+    namespace: Option<String>,
+    /// Request the URL at this interval instead of sending messages; from 1m to 24h
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with_all = ["format", "namespace"])]
+    heartbeat: Option<Millis>,
+}
+
+fn parse_format(name: &str) -> Result<MessageFormat, &'static str> {
+    let format = MessageFormat::ALL.into_iter().find(|format| format.name() == name);
+    format.ok_or("the formats are slack, discord, ntfy and json")
+}
+
+fn target_path(name: &str, action: &str) -> String {
+    format!("{ROOT}/targets/{}{action}", url_encode(name))
+}
+
+fn silence_path(subject: &str) -> String {
+    format!("{ROOT}/silences/{}", url_encode(subject))
+}
+
+pub(crate) async fn run(client: &Client, command: NotifyCommand) -> Outcome {
+    let (response, name) = match command {
+        NotifyCommand::Add(flags) => return add(client, flags).await,
+        NotifyCommand::Ls(flags) => {
+            return output::show(flags.format, client.get(ROOT).await?, print);
+        }
+        NotifyCommand::Test(TargetName { name }) => return test(client, &name).await,
+        NotifyCommand::Rm(TargetName { name }) => {
+            (client.delete(&target_path(&name, "")).await, name)
+        }
+        NotifyCommand::Pause(TargetName { name }) => {
+            (client.post(&target_path(&name, "/pause"), &json!({})).await, name)
+        }
+        NotifyCommand::Resume(TargetName { name }) => {
+            (client.post(&target_path(&name, "/resume"), &json!({})).await, name)
+        }
+        NotifyCommand::Silence { subject, duration } => {
+            return silence(client, &subject, duration).await;
+        }
+        NotifyCommand::Unsilence { subject } => {
+            (client.delete(&silence_path(&subject)).await, subject)
+        }
+    };
+    response?;
+    print_line(name)
+}
+
+async fn add(client: &Client, flags: AddFlags) -> Outcome {
+    let AddFlags { name, url_file, format, namespace, heartbeat } = flags;
+    let settings = NotificationSettings {
+        name: name.clone(),
+        format: format.unwrap_or_default(),
+        namespace,
+        heartbeat_secs: heartbeat.map(|interval| interval.0 / 1_000),
+    };
+    settings.check().map_err(Failure::usage)?;
+    let url = secret_input::read(&url_file, "URL")?.trim().to_owned();
+    client
+        .post(&format!("{ROOT}/targets"), &json!(NewNotificationTarget { settings, url }))
+        .await?;
+    print_line(&name)?;
+    note(format!("Check that it works with `shoal notify test {name}`."));
+    Ok(())
+}
+
+async fn silence(client: &Client, subject: &str, duration: Millis) -> Outcome {
+    let request = NewSilence { seconds: duration.0 / 1_000 };
+    client.post(&silence_path(subject), &json!(request)).await?;
+    let stored: Notifications = client.get_as(ROOT).await?;
+    match stored.silences.iter().find(|silence| silence.subject == subject) {
+        Some(silence) => print_line(format!("{subject} is silenced until {}", silence.until)),
+        None => print_line(subject),
+    }
+}
+
+async fn test(client: &Client, name: &str) -> Outcome {
+    let NotificationTest { sender, error } =
+        decode(client.post(&target_path(name, "/test"), &json!({})).await?)?;
+    match error {
+        None => print_line(format!("{name} accepted a test from {sender}")),
+        Some(error) => Err(Failure::failed(format!("{sender} cannot send to {name}: {error}"))),
+    }
+}
+
+fn print(Notifications { targets, silences }: Notifications) -> Outcome {
+    let (mut rows, mut problems) = (Vec::new(), Vec::new());
+    for target in targets {
+        let NotificationSettings { name, format, namespace, heartbeat_secs } = target.settings;
+        let state = match &target.error {
+            _ if target.paused => "paused",
+            Some(_) => "failing",
+            None => "active",
+        };
+        problems.extend(target.error.map(|error| format!("{name}: {error}")));
+        rows.push(vec![
+            name,
+            heartbeat_secs.map_or(format.name().to_owned(), |secs| format!("heartbeat {secs}s")),
+            target.origin,
+            namespace.unwrap_or_else(|| "-".to_owned()),
+            state.to_owned(),
+            target.last_message.as_deref().map_or("-".to_owned(), ago),
+        ]);
+    }
+    output::table(&["TARGET", "FORMAT", "SERVER", "NAMESPACE", "STATE", "LAST MESSAGE"], &rows)?;
+    output::section("Problems", Colour::Red, &problems)?;
+    let silences =
+        silences.iter().map(|silence| format!("{} until {}", silence.subject, silence.until));
+    output::section("Silences", Colour::Yellow, &Vec::from_iter(silences))
+}

@@ -1,0 +1,161 @@
+//! `shoal deploy` and `shoal diff`. A script stands in for Compose, and prints the project that a test has written.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use shoal_model::io::command::Command as CoreCommand;
+use shoal_model::spec::files::AssetKind;
+use tokio::process::Command;
+
+use crate::run::{Output, Server, output_of, words};
+
+const COMPOSE: &str = r#"case "$*" in
+version*) echo "${VERSION:-2.30.0}" ;;
+*--services) echo debug ;;
+*) printf %s "$PROJECT" ;;
+esac"#;
+
+/// `docker` is a link to the shell, so `docker compose` runs the file `compose`.
+fn command(server: &Server, line: &str, project: &Value) -> Command {
+    let dir = server.dir();
+    if !dir.join("compose").exists() {
+        fs::write(dir.join("compose"), COMPOSE).unwrap();
+        std::os::unix::fs::symlink("/bin/sh", dir.join("docker")).unwrap();
+    }
+    let mut command = Command::new(env!("CARGO_BIN_EXE_shoal"));
+    command.arg("--host").arg(&server.socket).args(words(line)).current_dir(dir);
+    command.env("PATH", dir).env("DOCKER_CONFIG", dir).env("PROJECT", project.to_string());
+    command
+}
+
+async fn expect(server: &Server, line: &str, project: &Value, code: i32, text: &str) -> Output {
+    let output = output_of(&mut command(server, line, project)).await;
+    assert!(
+        output.code == code && (output.out.contains(text) || output.err.contains(text)),
+        "{line}: {output:#?}"
+    );
+    output
+}
+
+#[tokio::test]
+async fn a_changed_secret_restarts_only_its_users_and_a_repeated_deploy_writes_nothing() {
+    let server = Server::start().await;
+    let mut project = json!({"name": "shop", "secrets": {"key": {"content": "hunter2"}}, "services": {
+        "web": {"image": "web", "scale": 2, "secrets": [{"source": "key"}], "labels": {"shoal.env.KEY": "secret:key"}},
+        "cache": {"image": "cache:1", "environment": {"FORMAT": "{{range .Items}}$$"}},
+    }});
+    expect(&server, "diff", &project, 3, "starts shop_web.1, shop_web.2").await;
+    expect(&server, "deploy", &project, 1, "add --yes").await;
+    assert!(server.cluster().commands.is_empty());
+    expect(&server, "deploy -yd", &project, 0, "+ secret shop_key").await;
+    expect(&server, "deploy", &project, 0, "up to date").await;
+    expect(&server, "diff", &project, 0, "up to date").await;
+    assert_eq!(server.cluster().commands.len(), 3);
+
+    let tasks = || ["shop_web.1", "shop_cache.1"].map(|name| server.cluster().task(name).id());
+    let before = tasks();
+    for (content, line) in [("hunter3", "deploy -yd"), ("hunter4", "deploy -y")] {
+        project["secrets"]["key"]["content"] = json!(content);
+        let output = expect(&server, line, &project, 0, "restarts shop_web.1, shop_web.2").await;
+        assert!(!format!("{output:?}").contains("hunter"));
+    }
+    assert!(tasks()[0] != before[0] && tasks()[1] == before[1]);
+    let mut names = Vec::from_iter(
+        server.cluster().core().assets(AssetKind::Secret).into_iter().map(|secret| secret.name),
+    );
+    names.sort();
+    assert_eq!(names, ["shop_key-v2", "shop_key-v3"]);
+
+    server.ok(&words("service scale -d shop_web=3")).await;
+    expect(&server, "diff", &project, 3, "Replicas: 3 -> 2").await;
+}
+
+#[tokio::test]
+async fn renames_and_pruning_keep_data_safe() {
+    let server = Server::start().await;
+    let project = |key: &str, volume: &str| {
+        json!({"name": "shop", "volumes": {volume: {}}, "services": {
+            "web": {"image": "web"},
+            key: {"image": "db", "volumes": [{"type": "volume", "source": volume, "target": "/data"}]},
+        }})
+    };
+    expect(&server, "deploy -yd", &project("db", "data"), 0, "2 to create").await;
+    let other = json!({"name": "shop", "services": {"debug": {"image": "debug"}}});
+    expect(&server, "deploy -yd --prune", &other, 1, "every service").await;
+    expect(&server, "deploy -yd", &project("db", "files"), 1, "--leave-data").await;
+    expect(&server, "deploy -yd", &project("postgres", "data"), 1, "would both write shop_data")
+        .await;
+    let mut unreplicated = project("postgres", "data");
+    unreplicated["volumes"]["data"]["labels"] = json!({"shoal.copies": "0"});
+    expect(&server, "deploy -yd --prune", &unreplicated, 1, "shoal service rm shop_db").await;
+    assert_eq!(server.cluster().commands.len(), 2);
+
+    // The script lists `debug` as the service of another profile, so it is not pruned.
+    expect(&server, "deploy -yd", &other, 0, "shop_db is no longer in the file").await;
+    expect(
+        &server,
+        "deploy -yd --prune",
+        &project("postgres", "data"),
+        0,
+        "removing shop_db\ncreating shop_postgres",
+    )
+    .await;
+    assert_eq!(server.cluster().core().services().len(), 3);
+    expect(&server, "deploy -yd --leave-data", &project("postgres", "files"), 0, "not copied")
+        .await;
+}
+
+#[tokio::test]
+async fn an_update_waits_for_its_migration() {
+    let server = Server::start().await;
+    let project = |image: &str| {
+        json!({"name": "shop", "services": {
+            "app": {"image": image, "depends_on": {"migrate": {"condition": "service_completed_successfully"}}},
+            "migrate": {"image": image},
+        }})
+    };
+    expect(&server, "deploy -yd", &project("app:1"), 0, "the job runs").await;
+    server.cluster().runtime.completes_jobs = false;
+    for _ in 0..2 {
+        expect(&server, "deploy -y --timeout 1s", &project("app:2"), 3, "Not deployed: shop_app")
+            .await;
+    }
+    server.cluster().exit("shop_migrate.0", 1, None);
+    expect(&server, "diff", &project("app:2"), 3, "the job runs").await;
+}
+
+#[tokio::test]
+async fn credentials_go_only_to_the_services_of_their_registry() {
+    let server = Server::start().await;
+    let config = json!({"auths": {"registry.example": {"auth": "YW5uOmh1bnRlcjI="}}});
+    fs::write(server.dir().join("config.json"), config.to_string()).unwrap();
+    let project = json!({"name": "shop", "services": {"a": {"image": "registry.example/a"}, "b": {"image": "other.example/b"}}});
+    expect(&server, "deploy -yd --with-registry-auth", &project, 0, "2 to create").await;
+    let commands = server.cluster().commands.clone();
+    assert!(matches!(
+        commands[..],
+        [
+            CoreCommand::CreateService { auth: Some(_), .. },
+            CoreCommand::CreateService { auth: None, .. }
+        ]
+    ));
+}
+
+#[tokio::test]
+async fn a_failed_one_shot_service_is_run_again() {
+    let server = Server::start().await;
+    let project = json!({"name": "shop", "services": {"seed": {"image": "seed", "restart": "no"}}});
+    expect(&server, "deploy -yd", &project, 0, "1 to create").await;
+    server.cluster().exit("shop_seed.1", 1, None);
+    expect(&server, "diff", &project, 3, "lacks replicas").await;
+    expect(&server, "deploy -yd", &project, 0, "1 to update").await;
+    server.cluster().exit("shop_seed.1", 0, None);
+    expect(&server, "deploy", &project, 0, "up to date").await;
+}
+
+#[tokio::test]
+async fn compose_version_1_is_refused() {
+    let server = Server::start().await;
+    let output = output_of(command(&server, "diff", &Value::Null).env("VERSION", "1.29.2")).await;
+    assert!(output.code == 1 && output.err.contains("is version 1.29.2"), "{output:?}");
+}

@@ -1,0 +1,67 @@
+//! Reading and restoring from a backup target, with nodes that have no volumes.
+
+use std::fs;
+
+use membership::time::Wall;
+use shoal_backups::{Identity, Location, Repository, StreamKind, Target};
+use shoal_secrets::secret_key::SecretKey;
+
+use crate::real_node::{RealNode, wait_for};
+
+/// Creates a directory and a key, and returns the arguments that name them.
+fn create_location(node: &RealNode) -> String {
+    fs::create_dir(node.path("target")).unwrap();
+    fs::write(node.path("key"), "k".repeat(32)).unwrap();
+    format!("{} --key-file {}", node.path("target").display(), node.path("key").display())
+}
+
+#[test]
+fn a_restore_resumes_schedules_unless_it_is_a_drill() {
+    let old = RealNode::new("old", "");
+    old.ok("service create --detach --name nightly --mode replicated-job --label shoal.schedule=@yearly a");
+    let location = create_location(&old);
+    let restore = format!("restore --from {location}");
+    old.refuses(&restore, "holds no backup repository");
+    wait_for("the node to accept the target", || {
+        old.run(&format!("backup target add nas {location}")).code == 0
+    });
+    old.ok("backup run");
+    old.refuses(&restore, "running cluster");
+    old.refuses("backup ls --from other", "with --from: nas");
+    for (flag, is_held) in [("", false), ("--hold", true)] {
+        let new = RealNode::new("new", "");
+        new.refuses(&format!("{restore} --at 1d"), "no backup of cluster state taken by");
+        assert!(new.ok(&format!("{restore} {flag}")).contains("services: 1"));
+        new.refuses(&restore, "already been restored");
+        assert_eq!(new.ok("status").contains("nightly: held"), is_held);
+    }
+}
+
+#[tokio::test]
+async fn a_dump_is_fetched_without_a_node_and_damage_is_never_skipped_silently() {
+    let mut node = RealNode::new("lost", "");
+    node.kill();
+    let from = format!("--from {}", create_location(&node));
+    let key = SecretKey::read(&node.path("key")).unwrap();
+    let target = Target { location: Location::Directory(node.path("target")), key };
+    let identity = Identity { cluster: "c".into(), members: ["m".into()].into() };
+    let repository = Repository::create(&target, &identity).await.unwrap();
+    node.refuses(&format!("backup verify {from}"), "no backups");
+    for dump in ["first", "second"] {
+        let mut upload = repository.begin(&identity, "dump", Wall(1)).await.unwrap();
+        upload.start_stream(StreamKind::Dump, "db.1").await.unwrap();
+        upload.write(dump.as_bytes()).await.unwrap();
+        upload.finish().await.unwrap();
+    }
+    let fetch = format!("backup fetch --dump db.1 {from}");
+    node.ok(&format!("{fetch} -o dump"));
+    for directory in ["target/data", "target/manifests"] {
+        let files = fs::read_dir(node.path(directory)).unwrap().map(|file| file.unwrap().path());
+        fs::write(files.max().unwrap(), "").unwrap();
+        node.refuses(&format!("{fetch} -o dump"), "is damaged");
+        node.refuses(&format!("backup verify --all {from}"), "1 of 2 backups");
+    }
+    assert_eq!(fs::read_to_string(node.path("dump")).unwrap(), "second");
+    assert_eq!(node.ok(&format!("{fetch} --at 0s")), "first");
+    assert_eq!(node.run(&format!("{fetch} --at 2999-01-01T00:00:00")).code, 2, "it has no zone");
+}

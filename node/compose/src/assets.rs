@@ -1,0 +1,144 @@
+//! Translates secrets, configs, and the project's files that a service mounts read-only.
+
+use serde_json::{Value, json};
+use shoal_model::spec::files::{AssetKind, RedactedBytes};
+
+use crate::json::{items, push, remove_nulls, text};
+use crate::translator::Translator;
+use crate::{Asset, ProjectFile, Service};
+
+/// The fields of a container spec: the list of references, and the name and the id in a reference.
+pub(crate) fn reference_fields(kind: AssetKind) -> [&'static str; 3] {
+    match kind {
+        AssetKind::Secret => ["Secrets", "SecretName", "SecretID"],
+        AssetKind::Config => ["Configs", "ConfigName", "ConfigID"],
+    }
+}
+
+/// Reads a file mode, which is a number or an octal string.
+pub(crate) fn parse_mode(mode: &Value) -> Option<u64> {
+    mode.as_u64().or_else(|| u64::from_str_radix(text(mode), 8).ok())
+}
+
+impl Translator<'_> {
+    pub(crate) fn attach_assets(
+        &mut self,
+        source: &Value,
+        service: &mut Service,
+    ) -> Result<(), String> {
+        for (kind, section) in [(AssetKind::Secret, "secrets"), (AssetKind::Config, "configs")] {
+            for reference in items(&source[section]) {
+                let key = text(&reference["source"]);
+                let definition = &self.project[section][key];
+                let name = self.name_of(key, definition);
+                if !self.has_asset(kind, &name) {
+                    let content = self
+                        .read_content(kind, definition)
+                        .map_err(|reason| format!("{section}: {key}: {reason}"))?;
+                    self.add_asset(kind, &name, definition, content);
+                }
+                let mut target = reference["target"].as_str().unwrap_or(key);
+                if kind == AssetKind::Secret {
+                    target = target.strip_prefix("/run/secrets/").unwrap_or(target);
+                }
+                add_reference(service, kind, &name, target, reference);
+            }
+        }
+        Ok(())
+    }
+
+    fn read_content(
+        &self,
+        kind: AssetKind,
+        definition: &Value,
+    ) -> Result<Option<RedactedBytes>, String> {
+        if definition["external"] == true {
+            return Ok(None);
+        }
+        let content = if let Some(path) = definition["file"].as_str() {
+            match self.environment.read_files(path)?.pop() {
+                Some(file) if file.path.is_empty() => file.content,
+                _ => return Err(format!("{path} is a directory. Name one file")),
+            }
+        } else if let Some(variable) = definition["environment"].as_str() {
+            RedactedBytes::new(self.environment.read_variable(variable)?.as_bytes())
+        } else {
+            RedactedBytes::new(text(&definition["content"]).as_bytes())
+        };
+        if !(1..kind.limit()).contains(&content.bytes().len()) {
+            return Err(format!(
+                "the content has {} bytes, and must have 1 to {}",
+                content.bytes().len(),
+                kind.limit() - 1
+            ));
+        }
+        Ok(Some(content))
+    }
+
+    /// Stores a project file in the cluster. It becomes a secret, because such files include private keys.
+    pub(crate) fn attach_file(
+        &mut self,
+        service: &mut Service,
+        path: &str,
+        target: &str,
+        file: ProjectFile,
+    ) {
+        let relative = path.strip_prefix(self.environment.project_directory()).unwrap_or(path);
+        // FNV-1a of the path tells files with the same name apart.
+        let hash = relative
+            .bytes()
+            .fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
+        let file_name = relative.rsplit('/').next().unwrap_or_default();
+        let stem = format!("{}_{file_name}", self.stack.name)
+            .replace(|letter: char| !letter.is_ascii_alphanumeric() && !"._".contains(letter), "-");
+        let name = format!("{stem:.48}-{hash:08x}");
+        // Only the executable bit is kept, because the others differ between checkouts.
+        if file.mode & 0o004 == 0 {
+            service.notes.push(format!("every user in the container can read {target}; to restrict it, list it under `secrets` with a uid and a mode"));
+        }
+        let mode = if file.mode & 0o100 != 0 { 0o555 } else { 0o444 };
+        if !self.has_asset(AssetKind::Secret, &name) {
+            self.add_asset(AssetKind::Secret, &name, &Value::Null, Some(file.content));
+        }
+        add_reference(service, AssetKind::Secret, &name, target, &json!({"mode": mode}));
+    }
+
+    fn has_asset(&self, kind: AssetKind, name: &str) -> bool {
+        self.stack.assets.iter().any(|asset| asset.kind == kind && asset.name == name)
+    }
+
+    fn add_asset(
+        &mut self,
+        kind: AssetKind,
+        name: &str,
+        definition: &Value,
+        content: Option<RedactedBytes>,
+    ) {
+        let templating =
+            definition["template_driver"].as_str().map(|driver| json!({"Name": driver}));
+        let mut spec = json!({"Name": name, "Labels": self.labels(&definition["labels"]), "Templating": templating});
+        remove_nulls(&mut spec);
+        self.stack.assets.push(Asset { kind, name: name.to_owned(), spec, content });
+    }
+}
+
+fn add_reference(
+    service: &mut Service,
+    kind: AssetKind,
+    name: &str,
+    target: &str,
+    options: &Value,
+) {
+    let [list, name_field, _] = reference_fields(kind);
+    let file = json!({
+        "Name": target,
+        "UID": options["uid"].as_str().unwrap_or("0"),
+        "GID": options["gid"].as_str().unwrap_or("0"),
+        "Mode": parse_mode(&options["mode"]).unwrap_or(0o444),
+    });
+    let references = &mut service.container()[list];
+    push(references, json!({"File": file, name_field: name}));
+    if let Value::Array(references) = references {
+        references.sort_by(|one, other| text(&one[name_field]).cmp(text(&other[name_field])));
+    }
+}

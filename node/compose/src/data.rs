@@ -1,0 +1,138 @@
+//! Finds the data that a service keeps on a host, and the changes that would separate the two.
+
+use shoal_model::spec::schema::{Mount, SubmittedSpec};
+use shoal_model::spec::volumes::COPIES;
+
+use crate::Stack;
+
+/// Paths that describe or control a host. A service that mounts one means that of whichever host it runs on.
+const SYSTEM_PATHS: [&str; 9] = [
+    "/dev",
+    "/proc",
+    "/sys",
+    "/run",
+    "/var/run",
+    "/lib/modules",
+    "/etc/localtime",
+    "/etc/timezone",
+    "/etc/machine-id",
+];
+
+pub(crate) fn is_below(path: &str, directory: &str) -> bool {
+    path.strip_prefix(directory.trim_end_matches('/'))
+        .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+pub fn is_system_path(path: &str) -> bool {
+    // Desktops mount disks below /run/media.
+    SYSTEM_PATHS.iter().any(|system| is_below(path, system)) && !is_below(path, "/run/media")
+}
+
+/// Whether the `device` of the local volume driver is an NFS or SMB share.
+pub fn is_remote_device(device: &str) -> bool {
+    device.contains(":/") || device.starts_with("//")
+}
+
+/// The constraint that allows only one host, if there is one.
+pub(crate) fn pin_constraint(spec: &SubmittedSpec) -> Option<&str> {
+    let mut constraints = spec.task_template.placement.constraints.iter().map(String::as_str);
+    constraints.find(|constraint| {
+        constraint
+            .split_once("==")
+            .is_some_and(|(key, _)| matches!(key.trim(), "node.hostname" | "node.id"))
+    })
+}
+
+/// The name or id of the only host that may run the service.
+pub fn pinned_host(spec: &SubmittedSpec) -> Option<String> {
+    Some(pin_constraint(spec)?.split_once("==")?.1.trim().to_owned())
+}
+
+/// The number of standby copies that the service asks for, as written.
+pub(crate) fn copies<'s>(spec: &'s SubmittedSpec, volume: &str) -> Option<&'s str> {
+    let mut mounts = spec.container().mounts.iter().filter(|mount| mount.source == volume);
+    let on_volume = mounts.find_map(|mount| mount.volume_options.labels.get(COPIES));
+    spec.label(&format!("{COPIES}.{volume}")).or(on_volume.map(String::as_str))
+}
+
+/// The named volumes and host directories that the service can write.
+pub fn written_mounts(spec: &SubmittedSpec) -> impl Iterator<Item = &Mount> {
+    spec.container().mounts.iter().filter(|mount| {
+        !mount.read_only && !mount.source.is_empty() && !is_system_path(&mount.source)
+    })
+}
+
+/// The volumes and directories that both services write.
+pub fn common_data<'s>(one: &'s SubmittedSpec, other: &SubmittedSpec) -> Vec<&'s str> {
+    let sources = written_mounts(one).map(|mount| mount.source.as_str());
+    sources.filter(|source| written_mounts(other).any(|mount| mount.source == *source)).collect()
+}
+
+pub fn is_replicated(spec: &SubmittedSpec, volume: &str) -> bool {
+    copies(spec, volume).is_some_and(|count| count.trim() != "0")
+}
+
+/// A volume whose driver or options change. An engine would keep using the existing volume as it is.
+pub fn redefined_volume<'s>(old: &'s SubmittedSpec, new: &SubmittedSpec) -> Option<&'s str> {
+    // The mount of an external volume has neither labels nor a definition.
+    let definition = |mount: &Mount| {
+        let (labels, driver) = (&mount.volume_options.labels, &mount.volume_options.driver_config);
+        let name = if driver.name.is_empty() { "local" } else { &driver.name };
+        if labels.is_empty() { None } else { Some((name.to_owned(), driver.options.clone())) }
+    };
+    let redefined = old.container().mounts.iter().find(|before| {
+        let same = new.container().mounts.iter().filter(|after| after.source == before.source);
+        same.filter_map(definition)
+            .any(|after| definition(before).is_some_and(|before| before != after))
+    });
+    redefined.map(|mount| mount.source.as_str())
+}
+
+impl Stack {
+    /// Describes the data that a service would no longer see after an update. `is_moving`: a replica changes its host.
+    pub fn left_behind(
+        &self,
+        old: &SubmittedSpec,
+        new: &SubmittedSpec,
+        is_moving: bool,
+    ) -> Vec<String> {
+        let (old_host, new_host) = (pinned_host(old), pinned_host(new));
+        let changes_host =
+            is_moving || old_host.is_some() && new_host.is_some() && old_host != new_host;
+        let mut losses = Vec::new();
+        for Mount { source, target, .. } in written_mounts(old) {
+            let mounts = &new.container().mounts;
+            let replacement =
+                mounts.iter().find(|mount| mount.target == *target && mount.source != *source);
+            let stays_on_host =
+                !is_replicated(new, source) && !self.shared_sources.contains(source);
+            if let Some(other) = replacement {
+                let other =
+                    if other.source.is_empty() { "temporary storage" } else { &other.source };
+                losses.push(format!("{target} changes from {source} to {other}, and the data is not copied. A renamed volume keeps it with `name`"));
+            } else if !mounts.iter().any(|mount| mount.source == *source) {
+                losses.push(format!("{source} is no longer mounted"));
+            } else if stays_on_host && is_replicated(old, source) && new_host.is_some() {
+                losses.push(format!("the pin ends the replication and the backups of {source}. The volume label {COPIES}: \"1\" keeps them"));
+            } else if stays_on_host && changes_host {
+                losses.push(format!(
+                    "the service moves to another host, but {source} is not replicated"
+                ));
+            }
+        }
+        losses
+    }
+
+    /// Like [`Self::left_behind`], for a new service that may be a renamed `orphan`, because it has other data at the same path.
+    pub fn left_by_rename(&self, orphan: &SubmittedSpec, new: &SubmittedSpec) -> Vec<String> {
+        let is_kept = |source: &str| {
+            self.services.iter().any(|service| {
+                service.fields().container().mounts.iter().any(|mount| mount.source == source)
+            })
+        };
+        let lost = written_mounts(orphan).filter(|old| {
+            !is_kept(&old.source) && written_mounts(new).any(|mount| mount.target == old.target)
+        });
+        lost.map(|old| format!("it does not get {}, which {} mounts at {}. A renamed volume keeps its data with `name`", old.source, orphan.name, old.target)).collect()
+    }
+}

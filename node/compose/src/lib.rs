@@ -1,0 +1,113 @@
+//! Translates a Compose project into the services, networks, secrets and configs of a stack, without IO.
+//!
+//! The input is the output of `docker compose config --format json`, in which Compose has resolved variables, profiles and
+//! override files. Each key is translated, has no effect in a cluster, or is refused with a remedy. Where `docker stack deploy`
+//! supports a key, the task template is the same, so a stack can switch between the two commands without a restart.
+
+mod assets;
+mod container;
+pub mod data;
+mod json;
+mod keys;
+mod mounts;
+mod networks;
+mod order;
+mod service;
+mod storage;
+#[cfg(test)]
+mod tests;
+mod translator;
+mod update;
+
+use std::collections::BTreeSet;
+
+use serde_json::Value;
+use shoal_model::spec::files::{AssetKind, RedactedBytes};
+
+pub use translator::translate;
+pub use update::set_image;
+
+#[derive(Clone, Debug, Default)]
+pub struct Stack {
+    pub name: String,
+    /// Each service follows its dependencies.
+    pub services: Vec<Service>,
+    pub networks: Vec<Network>,
+    pub assets: Vec<Asset>,
+    /// The volumes and host paths whose data every host can reach.
+    pub shared_sources: BTreeSet<String>,
+    /// The file accepts that a restart deletes anonymous volumes.
+    pub discards_anonymous_volumes: bool,
+}
+
+impl Stack {
+    /// A key may have dots, unlike the name of a service. It remains the service's DNS alias.
+    pub fn service_name(&self, key: &str) -> String {
+        format!("{}_{}", self.name, key.replace('.', "-"))
+    }
+}
+
+#[derive(Clone, Debug, Default)]
+pub struct Service {
+    /// The name in the Compose file.
+    pub key: String,
+    /// The name in the cluster.
+    pub name: String,
+    /// Refers to networks, secrets and configs by name until they are bound.
+    pub spec: Value,
+    /// The keys of the services that must be available first, including indirect dependencies.
+    pub dependencies: BTreeSet<String>,
+    pub is_built: bool,
+    pub always_pulls: bool,
+    /// The paths at which the image has a `VOLUME` and the service mounts nothing. The caller fills it if it knows the image.
+    pub image_volumes: Vec<String>,
+    /// Explains where the service behaves differently than under Compose.
+    pub notes: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Network {
+    pub name: String,
+    /// `None` for an external network.
+    pub spec: Option<Value>,
+}
+
+/// A secret or a config.
+#[derive(Clone, Debug)]
+pub struct Asset {
+    pub kind: AssetKind,
+    pub name: String,
+    /// Without `Data`.
+    pub spec: Value,
+    /// `None` if it is external.
+    pub content: Option<RedactedBytes>,
+}
+
+#[derive(Clone, Debug)]
+pub struct ProjectFile {
+    /// Relative to the directory that was read, with a leading slash. Empty if a single file was read.
+    pub path: String,
+    pub content: RedactedBytes,
+    /// The permission bits.
+    pub mode: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum VolumeScope {
+    /// The data is on the disk of the host with this name.
+    Local(String),
+    /// The data is on a storage server.
+    Shared,
+}
+
+/// The inputs of a translation other than the Compose file. An error is a reason for the user.
+pub trait Environment {
+    fn project_directory(&self) -> &str;
+    /// The host of the cluster that has the project directory, if any.
+    fn project_host(&self) -> Option<&str>;
+    /// Reads a file, or all files below a small directory.
+    fn read_files(&self, path: &str) -> Result<Vec<ProjectFile>, String>;
+    fn read_variable(&self, name: &str) -> Result<String, String>;
+    /// Looks up an existing volume.
+    fn find_volume(&self, name: &str) -> Option<VolumeScope>;
+}

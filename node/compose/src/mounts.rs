@@ -1,0 +1,264 @@
+//! Translates volumes, tmpfs mounts and bind mounts.
+//!
+//! After a failover, a bind mount would show another host's directory. Read-only project files are therefore copied into the
+//! cluster, and a service that writes to a host's directory must be pinned to that host.
+
+use serde_json::{Value, json};
+use shoal_model::spec::files::AssetKind;
+use shoal_model::units::parse_size;
+
+use crate::assets::parse_mode;
+use crate::data::{is_below, is_system_path, pinned_host};
+use crate::json::{entries, items, push, scalar, text};
+use crate::translator::Translator;
+use crate::{ProjectFile, Service};
+
+impl Translator<'_> {
+    pub(crate) fn add_mounts(&mut self, source: &Value, service: &mut Service) {
+        for volume in items(&source["volumes"]) {
+            let result = self.add_mount(source, volume, service);
+            self.report(&service.key, result.map_err(|reason| format!("volumes: {reason}")));
+        }
+        let shared_memory =
+            source.get("shm_size").map(|size| format!("/dev/shm:size={}", scalar(size)));
+        for entry in items(&source["tmpfs"]).map(scalar).chain(shared_memory) {
+            let result =
+                parse_tmpfs(&entry).map(|mount| push(&mut service.container()["Mounts"], mount));
+            self.report(&service.key, result);
+        }
+    }
+
+    fn add_mount(
+        &mut self,
+        source: &Value,
+        volume: &Value,
+        service: &mut Service,
+    ) -> Result<(), String> {
+        let (origin, target) = (text(&volume["source"]), text(&volume["target"]));
+        let mut mount = json!({
+            "Type": volume["type"],
+            "Source": volume["source"],
+            "Target": target,
+            "ReadOnly": volume["read_only"],
+            "Consistency": volume["consistency"],
+        });
+        match text(&volume["type"]) {
+            "volume" => {
+                let mut options = json!({"NoCopy": volume["volume"]["nocopy"], "Subpath": volume["volume"]["subpath"]});
+                let definition = &self.project["volumes"][origin];
+                if origin.is_empty() {
+                    if !self.stack.discards_anonymous_volumes {
+                        return Err(format!(
+                            "every restart would delete the anonymous volume at {target}. Name it, or accept that with the top-level setting `x-shoal: {{anonymous_volumes: discard}}`"
+                        ));
+                    }
+                } else {
+                    mount["Source"] = json!(self.name_of(origin, definition));
+                    if definition["external"] != true {
+                        options["Labels"] = self.labels(&definition["labels"]);
+                    }
+                    if !definition["driver"].is_null() || !definition["driver_opts"].is_null() {
+                        let driver = definition["driver"].as_str().unwrap_or("local");
+                        options["DriverConfig"] =
+                            json!({"Name": driver, "Options": definition["driver_opts"]});
+                    }
+                    // The local driver can mount a host's directory or disk.
+                    let device = text(&definition["driver_opts"]["device"]);
+                    if device.starts_with('/')
+                        && !device.starts_with("//")
+                        && !self.is_declared_host_path(device)
+                    {
+                        self.require_pin(
+                            service,
+                            device,
+                            "Remove the volume's driver_opts to have it replicated",
+                        )?;
+                    }
+                }
+                mount["VolumeOptions"] = options;
+            }
+            "tmpfs" => {
+                let options = &volume["tmpfs"];
+                mount["TmpfsOptions"] = json!({"SizeBytes": parse_size::<u64>(&scalar(&options["size"])), "Mode": parse_mode(&options["mode"])});
+            }
+            "bind" => {
+                if self.is_declared_host_path(origin) {
+                    self.stack.shared_sources.insert(origin.to_owned());
+                }
+                if let Some(files) =
+                    self.check_bind(origin, volume["read_only"] == true, service)?
+                {
+                    self.attach_files(source, (origin, target), files, service);
+                    return Ok(());
+                }
+                if !volume["bind"]["selinux"].is_null() {
+                    service.notes.push(format!(
+                        "{origin} is not relabelled: on a host with SELinux, label it with chcon"
+                    ));
+                }
+                if let Some(propagation) = volume["bind"].get("propagation") {
+                    mount["BindOptions"] = json!({"Propagation": propagation});
+                }
+            }
+            other => {
+                return Err(format!(
+                    "the type {other} is not supported. Use volume, bind or tmpfs"
+                ));
+            }
+        }
+        push(&mut service.container()["Mounts"], mount);
+        Ok(())
+    }
+
+    /// Returns the files that replace a bind mount, or `None` if the host's path is mounted.
+    fn check_bind(
+        &self,
+        path: &str,
+        is_read_only: bool,
+        service: &mut Service,
+    ) -> Result<Option<Vec<ProjectFile>>, String> {
+        let is_in_project = self.environment.project_directory() != "/"
+            && is_below(path, self.environment.project_directory());
+        if self.is_declared_host_path(path) || is_system_path(path) && !is_in_project {
+            return Ok(None);
+        }
+        let alternative = if is_read_only && !self.is_written(path) {
+            if !is_in_project && self.project["x-shoal"]["pin"].is_null() {
+                service
+                    .notes
+                    .push(format!("{path} must exist on every host that may run the service"));
+                return Ok(None);
+            }
+            match self.read_project_files(path, is_in_project) {
+                Ok(files) => return Ok(Some(files)),
+                Err(reason)
+                    if pinned_host(&service.fields()).is_none()
+                        && self.project["x-shoal"]["pin"].is_null()
+                        && is_in_project =>
+                {
+                    return Err(format!(
+                        "cannot copy a read-only mount into the cluster: {reason}. Correct that, put the files in the image, or pin the service with `x-shoal: {{pin: HOST}}`"
+                    ));
+                }
+                Err(reason) => {
+                    format!("It cannot be copied into the cluster ({reason}). Put it in the image")
+                }
+            }
+        } else if is_in_project && !is_read_only {
+            "Add :ro to have it copied into the cluster, use a named volume to have data replicated"
+                .to_owned()
+        } else {
+            "Use a named volume to have the data replicated".to_owned()
+        };
+        self.require_pin(service, path, &alternative)?;
+        let host = pinned_host(&service.fields());
+        if is_in_project && (host.is_none() || host.as_deref() != self.environment.project_host()) {
+            return Err(format!(
+                "{path} is in the project directory, which is not on the service's host. {alternative}, or mount an absolute path of that host"
+            ));
+        }
+        Ok(None)
+    }
+
+    fn read_project_files(
+        &self,
+        path: &str,
+        is_in_project: bool,
+    ) -> Result<Vec<ProjectFile>, String> {
+        if !is_in_project {
+            return Err("it is outside the project directory".to_owned());
+        }
+        let mut files = self.environment.read_files(path)?;
+        files.retain(|file| !file.path.ends_with("/.gitkeep"));
+        let limit = AssetKind::Secret.limit();
+        match files.iter().find(|file| !(1..limit).contains(&file.content.bytes().len())) {
+            Some(file) => Err(format!("{path}{} must have 1 to {} bytes", file.path, limit - 1)),
+            None if files.is_empty() => Err(format!("{path} has no files")),
+            None => Ok(files),
+        }
+    }
+
+    fn attach_files(
+        &mut self,
+        source: &Value,
+        (origin, target): (&str, &str),
+        files: Vec<ProjectFile>,
+        service: &mut Service,
+    ) {
+        let targets = items(&source["volumes"]).map(|other| text(&other["target"]));
+        let nested = Vec::from_iter(targets.filter(|other| !is_below(target, other)));
+        for file in files {
+            let [from, to] =
+                [origin, target].map(|base| format!("{}{}", base.trim_end_matches('/'), file.path));
+            if !nested.iter().any(|mount| is_below(&to, mount)) {
+                self.attach_file(service, &from, &to, file);
+            }
+        }
+    }
+
+    fn is_declared_host_path(&self, path: &str) -> bool {
+        items(&self.project["x-shoal"]["host_paths"]).any(|declared| is_below(path, text(declared)))
+    }
+
+    /// Whether a service can change something at or below this path, so that a copy would become outdated.
+    fn is_written(&self, path: &str) -> bool {
+        let mut volumes =
+            entries(&self.project["services"]).flat_map(|(_, service)| items(&service["volumes"]));
+        volumes.any(|volume| {
+            let other = text(&volume["source"]);
+            volume["type"] == "bind"
+                && volume["read_only"] != true
+                && (is_below(path, other) || is_below(other, path))
+        })
+    }
+
+    fn require_pin(
+        &self,
+        service: &mut Service,
+        path: &str,
+        alternative: &str,
+    ) -> Result<(), String> {
+        let fields = service.fields();
+        if pinned_host(&fields).is_some() || fields.mode.kind().is_global() {
+            return Ok(());
+        }
+        let Some(host) = self.project["x-shoal"]["pin"].as_str() else {
+            return Err(format!(
+                "{path} would be missing or different after a failover. {alternative}, or add a top-level setting: `x-shoal: {{pin: {}}}` keeps such services on that host, and `x-shoal: {{host_paths: [PATH]}}` declares that every host has the path",
+                self.environment.project_host().unwrap_or("HOST")
+            ));
+        };
+        service.add_constraint(&format!("node.hostname=={host}"));
+        service
+            .notes
+            .push(format!("runs only on {host} and does not fail over, because it mounts {path}"));
+        Ok(())
+    }
+}
+
+/// Parses `PATH[:OPTION,...]`.
+fn parse_tmpfs(entry: &str) -> Result<Value, String> {
+    let (target, options) = entry.split_once(':').unwrap_or((entry, ""));
+    let mut mount = json!({"Type": "tmpfs", "Target": target});
+    for option in options.split(',') {
+        let refusal = || {
+            format!(
+                "tmpfs: the option {option} is not supported. Use size=BYTES, mode=OCTAL, exec or ro"
+            )
+        };
+        match option.split_once('=').unwrap_or((option, "")) {
+            ("" | "rw" | "noexec" | "nosuid" | "nodev", _) => {}
+            ("ro", _) => mount["ReadOnly"] = json!(true),
+            ("exec", _) => mount["TmpfsOptions"]["Options"] = json!([["exec"]]),
+            ("size", size) => {
+                mount["TmpfsOptions"]["SizeBytes"] =
+                    json!(parse_size::<u64>(size).ok_or_else(refusal)?)
+            }
+            ("mode", mode) => {
+                mount["TmpfsOptions"]["Mode"] = json!(parse_mode(&json!(mode)).ok_or_else(refusal)?)
+            }
+            _ => return Err(refusal()),
+        }
+    }
+    Ok(mount)
+}

@@ -1,0 +1,148 @@
+//! Translates networks, DNS aliases and published ports.
+
+use std::collections::BTreeMap;
+
+use serde_json::{Value, json};
+
+use crate::json::{entries, field, items, push, remove_nulls, scalar, text};
+use crate::translator::Translator;
+use crate::{Network, Service};
+
+impl Translator<'_> {
+    pub(crate) fn attach_networks(
+        &mut self,
+        source: &Value,
+        service: &mut Service,
+    ) -> Result<(), String> {
+        let mut attachments = BTreeMap::new();
+        match text(&source["network_mode"]) {
+            "" => {}
+            mode @ ("host" | "bridge") => {
+                _ = attachments.insert(mode.to_owned(), json!({"Target": mode}))
+            }
+            "none" => {
+                return Err(
+                    "network_mode: none is not supported. Use a network with `internal: true`"
+                        .to_owned(),
+                );
+            }
+            other => {
+                return Err(format!(
+                    "network_mode: {other} is not supported. Use `networks`, or make this container a sidecar with the labels shoal.sidecar.NAME.*"
+                ));
+            }
+        }
+        for (key, settings) in entries(&source["networks"]) {
+            let name = self.add_network(key);
+            let mut attachment = json!({"Target": name, "DriverOpts": settings["driver_opts"]});
+            if !is_predefined(&name) {
+                attachment["Aliases"] = json!(self.aliases(&service.key, source, settings));
+            }
+            attachments.insert(name, attachment);
+        }
+        service.spec["TaskTemplate"]["Networks"] = attachments.into_values().collect();
+        Ok(())
+    }
+
+    /// The names under which Compose's other containers would find this one.
+    fn aliases(&self, key: &str, source: &Value, settings: &Value) -> Vec<String> {
+        let mut aliases = Vec::from_iter(items(&settings["aliases"]).map(scalar));
+        aliases.push(key.to_owned());
+        let links =
+            entries(&self.project["services"]).flat_map(|(_, other)| items(&other["links"]));
+        let linked = links.filter_map(|link| text(link).strip_prefix(key)?.strip_prefix(':'));
+        for name in
+            linked.chain(source["container_name"].as_str()).chain(source["hostname"].as_str())
+        {
+            if !name.contains("{{") && !aliases.iter().any(|alias| alias == name) {
+                aliases.push(name.to_owned());
+            }
+        }
+        aliases
+    }
+
+    /// Returns the network's name in the cluster.
+    fn add_network(&mut self, key: &str) -> String {
+        let definition = &self.project["networks"][key];
+        let name = self.name_of(key, definition);
+        if is_predefined(&name) || self.stack.networks.iter().any(|network| network.name == name) {
+            return name;
+        }
+        let ipam = &definition["ipam"];
+        let is_overlay = matches!(text(&definition["driver"]), "" | "bridge" | "overlay")
+            && matches!(text(&ipam["driver"]), "" | "default")
+            && !entries(&definition["driver_opts"]).any(|(option, _)| option.contains(".bridge."));
+        if !is_overlay {
+            self.refusals.push(format!(
+                "networks.{key}: an overlay network cannot have this driver or these options. Remove them, or create the network with `docker network create --scope swarm` and declare it as external"
+            ));
+        }
+        let mut spec = json!({
+            "Name": name,
+            "Driver": "overlay",
+            "Labels": self.labels(&definition["labels"]),
+            "Options": definition["driver_opts"],
+            "Internal": definition["internal"],
+            "Attachable": definition["attachable"],
+        });
+        for range in items(&ipam["config"]) {
+            push(field(&mut spec, "IPAM.Config"), json!({"Subnet": range["subnet"]}));
+        }
+        remove_nulls(&mut spec);
+        let spec = if definition["external"] == true { None } else { Some(spec) };
+        self.stack.networks.push(Network { name: name.clone(), spec });
+        name
+    }
+
+    /// The cluster compares a service's ports only with those of stored services.
+    pub(crate) fn check_ports(&mut self) {
+        let mut owners = BTreeMap::new();
+        for service in &self.stack.services {
+            for port in service.fields().endpoint_spec.ports {
+                let (number, is_ingress) = (port.published_port, port.publish_mode != "host");
+                if let Some((other, was_ingress)) =
+                    owners.insert((number, port.protocol), (&service.key, is_ingress))
+                    && number != 0
+                    && (is_ingress || was_ingress)
+                {
+                    self.refusals.push(format!("services.{}.ports: service {other} already publishes port {number}. Choose another", service.key));
+                }
+            }
+        }
+    }
+}
+
+fn is_predefined(network: &str) -> bool {
+    matches!(network, "host" | "bridge")
+}
+
+pub(crate) fn publish_ports(source: &Value, service: &mut Service) -> Result<(), String> {
+    if source["network_mode"] == "host" {
+        // The engine ignores them too: the container listens on the host's own ports.
+        return Ok(());
+    }
+    let mut ports = Vec::new();
+    for port in items(&source["ports"]) {
+        let (address, published) = (text(&port["host_ip"]), scalar(&port["published"]));
+        if !matches!(address, "" | "0.0.0.0" | "::") {
+            return Err(format!(
+                "ports: a published port is open on all addresses, not only on {address}. Remove the port if only other services use it, or else remove the address"
+            ));
+        }
+        let number = if published.is_empty() { Ok(0) } else { published.parse::<u16>() };
+        let number = number.map_err(|_| format!("ports: all replicas share one published port, so replace {published} with one number"))?;
+        let translated = json!({
+            "Protocol": port["protocol"].as_str().unwrap_or("tcp"),
+            "TargetPort": port["target"],
+            "PublishedPort": number,
+            "PublishMode": port["mode"].as_str().unwrap_or("ingress"),
+        });
+        if !ports.contains(&translated) {
+            ports.push(translated);
+        }
+    }
+    ports.sort_by_key(|port| port["PublishedPort"].as_u64());
+    // An empty list would give the template another id than a missing one.
+    ports.into_iter().for_each(|port| push(&mut service.spec["EndpointSpec"]["Ports"], port));
+    Ok(())
+}

@@ -1,0 +1,168 @@
+//! Translates a service: its mode, restart policy, placement and labels.
+
+use serde_json::{Value, json};
+use shoal_model::spec::schema::SubmittedSpec;
+
+use crate::json::{entries, field, items, push, scalar, text};
+use crate::translator::Translator;
+use crate::{Service, container, keys, networks};
+
+impl Service {
+    pub fn fields(&self) -> SubmittedSpec {
+        SubmittedSpec::of(&self.spec)
+    }
+
+    pub fn add_constraint(&mut self, constraint: &str) {
+        push(field(&mut self.spec, "TaskTemplate.Placement.Constraints"), json!(constraint));
+    }
+
+    pub(crate) fn container(&mut self) -> &mut Value {
+        field(&mut self.spec, "TaskTemplate.ContainerSpec")
+    }
+}
+
+impl Translator<'_> {
+    pub(crate) fn add_service(&mut self, key: &str, source: &Value) {
+        let name = self.stack.service_name(key);
+        let image = source["image"]
+            .as_str()
+            .map_or_else(|| format!("{}-{key}", self.stack.name), str::to_owned);
+        let mut spec = json!({
+            "Name": name,
+            "Labels": self.labels(&source["deploy"]["labels"]),
+            "TaskTemplate": {"ContainerSpec": {"Image": image, "Labels": self.labels(&source["labels"])}},
+            "EndpointSpec": {},
+        });
+        spec["Labels"]["com.docker.stack.image"] = json!(image);
+        let policy = text(&source["pull_policy"]);
+        let mut service = Service {
+            key: key.to_owned(),
+            name,
+            spec,
+            is_built: !source["build"].is_null(),
+            always_pulls: !matches!(policy, "" | "missing" | "if_not_present" | "never" | "build"),
+            ..Service::default()
+        };
+        let results = [
+            keys::copy_fields(source, &mut service.spec),
+            set_mode(source, self.must_complete(key), &mut service),
+            set_restart_policy(source, &mut service),
+            set_resources(source, &mut service.spec["TaskTemplate"]["Resources"]),
+            set_placement(source, &mut service),
+            container::translate(source, service.container()),
+            networks::publish_ports(source, &mut service),
+            self.attach_networks(source, &mut service),
+            self.attach_assets(source, &mut service),
+        ];
+        results.into_iter().for_each(|result| self.report(key, result));
+        self.add_mounts(source, &mut service);
+        self.add_dependencies(source, &mut service);
+        copy_routes(source, &mut service);
+        for config in ["UpdateConfig", "RollbackConfig"] {
+            if let Some(Value::Object(config)) = service.spec.get_mut(config) {
+                config.entry("Parallelism").or_insert(json!(1));
+            }
+        }
+        self.stack.services.push(service);
+    }
+}
+
+pub(crate) fn replicas(source: &Value) -> u64 {
+    source["deploy"]["replicas"].as_u64().or(source["scale"].as_u64()).unwrap_or(1)
+}
+
+fn set_mode(source: &Value, must_complete: bool, service: &mut Service) -> Result<(), String> {
+    let count = replicas(source);
+    service.spec["Mode"] = match (text(&source["deploy"]["mode"]), must_complete) {
+        ("" | "replicated", false) => json!({"Replicated": {"Replicas": count}}),
+        ("" | "replicated" | "replicated-job", _) => {
+            json!({"ReplicatedJob": {"MaxConcurrent": count, "TotalCompletions": count}})
+        }
+        ("global", false) => json!({"Global": {}}),
+        ("global" | "global-job", _) => json!({"GlobalJob": {}}),
+        (other, _) => {
+            return Err(format!(
+                "deploy.mode: expected replicated, global, replicated-job or global-job, not {other}"
+            ));
+        }
+    };
+    Ok(())
+}
+
+/// Without a policy a service is always restarted, as in a stack. A job that `depends_on` implies gets one attempt, as in Compose.
+fn set_restart_policy(source: &Value, service: &mut Service) -> Result<(), String> {
+    if !source["deploy"]["restart_policy"].is_null() {
+        return Ok(());
+    }
+    let is_implied_job =
+        service.fields().mode.kind().is_job() && !text(&source["deploy"]["mode"]).ends_with("-job");
+    let restart = text(&source["restart"]);
+    let (name, attempts) = restart.split_once(':').unwrap_or((restart, "0"));
+    service.spec["TaskTemplate"]["RestartPolicy"] = match (name, attempts.parse::<u32>()) {
+        ("", _) if !is_implied_job => return Ok(()),
+        ("" | "no", _) => json!({"Condition": "none"}),
+        ("always" | "unless-stopped", _) => json!({"Condition": "any"}),
+        ("on-failure", Ok(attempts)) => json!({"Condition": "on-failure", "MaxAttempts": attempts}),
+        _ => {
+            return Err(format!(
+                "restart: expected no, always, unless-stopped or on-failure[:COUNT], not {restart}"
+            ));
+        }
+    };
+    Ok(())
+}
+
+fn set_resources(source: &Value, resources: &mut Value) -> Result<(), String> {
+    for resource in items(&source["deploy"]["resources"]["reservations"]["generic_resources"]) {
+        let discrete = &resource["discrete_resource_spec"];
+        let reserved =
+            json!({"DiscreteResourceSpec": {"Kind": discrete["kind"], "Value": discrete["value"]}});
+        push(field(resources, "Reservations.GenericResources"), reserved);
+    }
+    // Compose limits the sum of memory and swap.
+    if let Ok(total) = scalar(&source["memswap_limit"]).parse::<i64>() {
+        resources["SwapBytes"] =
+            match resources["Limits"]["MemoryBytes"].as_i64() {
+                Some(_) if total == -1 => json!(-1),
+                Some(memory) if (0..=total).contains(&memory) => json!(total - memory),
+                _ => return Err(
+                    "memswap_limit: it includes the memory, so set a mem_limit that is not larger"
+                        .to_owned(),
+                ),
+            };
+    }
+    Ok(())
+}
+
+fn set_placement(source: &Value, service: &mut Service) -> Result<(), String> {
+    let placement = &mut service.spec["TaskTemplate"]["Placement"];
+    for preference in items(&source["deploy"]["placement"]["preferences"]) {
+        push(
+            &mut placement["Preferences"],
+            json!({"Spread": {"SpreadDescriptor": preference["spread"]}}),
+        );
+    }
+    match Vec::from_iter(text(&source["platform"]).split('/'))[..] {
+        ["" | "linux"] => {}
+        ["linux", architecture, ..] => {
+            placement["Platforms"] = json!([{"OS": "linux", "Architecture": architecture}])
+        }
+        _ => {
+            return Err(
+                "platform: hosts run only Linux containers. Use a value such as linux/amd64"
+                    .to_owned(),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Under Compose, Traefik's labels are on the container. In a cluster, they are read from the service.
+fn copy_routes(source: &Value, service: &mut Service) {
+    let is_route = |(name, _): &(&String, &Value)| name.starts_with("traefik.");
+    if !entries(&source["deploy"]["labels"]).any(|label| is_route(&label)) {
+        for (name, value) in entries(&source["labels"]).filter(is_route) {
+            service.spec["Labels"][name] = value.clone();
+        }
+    }
+}

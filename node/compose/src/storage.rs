@@ -1,0 +1,112 @@
+//! Keeps each named volume with its services. Under Compose a volume is always there, but in a cluster a service that fails
+//! over would find an empty one. Unless the file decides otherwise, the volume is therefore replicated.
+
+use serde_json::{Value, json};
+use shoal_model::spec::scale::SCALE_LABEL;
+use shoal_model::spec::volumes::{COPIES, is_writable};
+
+use crate::data::{copies, is_remote_device, pin_constraint, pinned_host};
+use crate::json::{entries, text};
+use crate::translator::Translator;
+use crate::{Service, VolumeScope};
+
+impl Translator<'_> {
+    pub(crate) fn protect_volumes(&mut self) {
+        let mut undecided = Vec::new();
+        for (key, definition) in entries(&self.project["volumes"]) {
+            let name = self.name_of(key, definition);
+            let device = text(&definition["driver_opts"]["device"]);
+            if !matches!(text(&definition["driver"]), "" | "local")
+                || is_remote_device(device)
+                || self.environment.find_volume(&name) == Some(VolumeScope::Shared)
+            {
+                self.stack.shared_sources.insert(name);
+            } else if self.needs_decision(key, &name, definition) {
+                undecided.push((key, name));
+            }
+        }
+        // A pin spreads through shared volumes, until no further service gets one.
+        while undecided.iter().any(|(_, name)| self.share_pin(name)) {}
+        for (key, name) in undecided {
+            for service in self.stack.services.iter_mut().filter(|service| mounts(service, &name)) {
+                if let Err(reason) = replicate(service, &name) {
+                    self.refusals.push(format!(
+                        "volumes.{key}: {reason}. Pin the service with the constraint node.hostname==HOST, put the volume on shared storage with driver_opts, or accept a separate volume on each host with the volume label {COPIES}: \"0\""
+                    ));
+                }
+            }
+        }
+    }
+
+    fn needs_decision(&mut self, key: &str, name: &str, definition: &Value) -> bool {
+        let users = self.stack.services.iter().filter(|service| mounts(service, name));
+        let users = Vec::from_iter(users.map(Service::fields));
+        if users.iter().all(|user| user.mode.kind().is_global())
+            || users.iter().any(|user| copies(user, name).is_some())
+        {
+            return false;
+        }
+        let scope = self.environment.find_volume(name);
+        if definition["external"] == true && scope.is_none() {
+            self.refusals.push(format!(
+                "volumes.{key}: this node does not know the external volume {name}. Create it, or if it is on another host, set {COPIES}.{name} to 1 or 0 in deploy.labels"
+            ));
+        }
+        if let (true, Some(VolumeScope::Local(host))) = (definition["external"] == true, scope)
+            && let Some(pin) = users.iter().filter_map(pinned_host).find(|pin| *pin != host)
+        {
+            self.refusals.push(format!(
+                "volumes.{key}: the external volume {name} is on {host}, but a service that mounts it is pinned to {pin}. Change the pin, or if that host has the volume too, set {COPIES}.{name} to 0 in deploy.labels"
+            ));
+        }
+        entries(&definition["driver_opts"]).next().is_none()
+    }
+
+    /// Gives the pin of one user of a volume to the others. Returns whether it changed any.
+    fn share_pin(&mut self, volume: &str) -> bool {
+        let mut users = Vec::from_iter(
+            self.stack.services.iter_mut().filter(|service| mounts(service, volume)),
+        );
+        let pinned = users
+            .iter()
+            .find_map(|user| Some((user.key.clone(), pin_constraint(&user.fields())?.to_owned())));
+        let Some((owner, constraint)) = pinned else { return false };
+        users.retain(|user| {
+            pin_constraint(&user.fields()).is_none() && !user.fields().mode.kind().is_global()
+        });
+        for user in &mut users {
+            user.add_constraint(&constraint);
+            user.notes.push(format!(
+                "runs only on the host of {owner}, because both mount volume {volume}"
+            ));
+        }
+        !users.is_empty()
+    }
+}
+
+fn mounts(service: &Service, volume: &str) -> bool {
+    service.fields().task_template.volume_names().any(|name| name == volume)
+}
+
+/// Uses the service's label instead of the volume's, which would change the task template.
+fn replicate(service: &mut Service, volume: &str) -> Result<(), String> {
+    let fields = service.fields();
+    if pin_constraint(&fields).is_some() {
+        service.notes.push(format!(
+            "volume {volume} is neither replicated nor backed up, because the service is pinned"
+        ));
+        return Ok(());
+    }
+    let has_several = fields.mode.count().is_some_and(|count| count > 1)
+        || fields.label(SCALE_LABEL).is_some_and(|range| !range.ends_with("..1"));
+    if fields.mode.kind().is_global()
+        || has_several && !volume.contains(".Task.") && is_writable(&fields.task_template, volume)
+    {
+        return Err(format!("the replicas of {} cannot share it between hosts", service.key));
+    }
+    service.spec["Labels"][format!("{COPIES}.{volume}")] = json!("1");
+    service.notes.push(format!(
+        "volume {volume} is replicated if there is a second host; a crash loses its latest writes"
+    ));
+    Ok(())
+}

@@ -1,0 +1,247 @@
+//! Scheduled backups: decides which backup this host takes next, and records the result.
+//!
+//! Every member derives the same `series` from the records, and the same order of hosts for each. The first host records
+//! that it has begun, and the others wait for as long as it is alive. After a failure it is the next host's turn. Two hosts
+//! may take the same backup while their views differ, which is harmless because each attempt writes its own objects.
+
+pub(crate) mod series;
+pub(crate) mod stored;
+mod timing;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use membership::feature::Feature;
+use membership::id::ServiceId;
+use membership::record::{Key, Kind};
+use membership::time::{Instant, Millis, Now, Wall};
+use rand::RngExt;
+use shoal_model::io::Effect;
+use shoal_model::io::backups::{BackupJob, BackupSource, StoredBackup};
+use shoal_model::slot::truncate_middle;
+use shoal_model::spec::files::RedactedBytes;
+
+use self::series::Series;
+pub use self::stored::BackupTarget;
+use self::stored::{Attempt, Failure, Progress, Success};
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::records::Records;
+
+const POLL_INTERVAL: Millis = Millis::from_secs(5);
+/// The changes within this time are handled in one pass.
+const DEBOUNCE: Millis = Millis(250);
+/// How long a host waits for each host before it that is alive but does not begin.
+const TAKEOVER_DELAY: Millis = Millis::from_secs(900);
+/// The age at which the progress of a series that no longer exists is deleted.
+const PROGRESS_EXPIRY: Millis = Millis::from_secs(3_600);
+const MAX_ERROR_BYTES: usize = 600;
+const INTERRUPTED: &str = "it was interrupted, because shoal restarted or the target was paused";
+
+#[derive(Debug, Default)]
+pub(crate) struct BackupScheduler {
+    /// `None` until they are read, and after a change.
+    targets: Option<Arc<[BackupTarget]>>,
+    next_pass: Option<Instant>,
+    /// A host takes one backup at a time.
+    current: Option<LocalAttempt>,
+    /// Since when each series has been waiting for an attempt that this host could make.
+    waiting_since: BTreeMap<Key, Instant>,
+}
+
+/// An attempt of this host. It lasts until its result is stored, so that a host whose disk fails does not repeat backups.
+#[derive(Debug)]
+struct LocalAttempt {
+    key: Key,
+    attempt: Attempt,
+    result: Option<Result<StoredBackup, String>>,
+}
+
+impl BackupScheduler {
+    pub(crate) fn next_wake(&self) -> Option<Instant> {
+        self.next_pass
+    }
+
+    /// Notes that a target, a request or the progress of a series may have changed.
+    pub(crate) fn note_change(&mut self, at: Instant) {
+        self.targets = None;
+        self.next_pass = self.next_pass.map(|next| next.min(at + DEBOUNCE));
+    }
+
+    pub(crate) fn on_result(&mut self, id: u64, result: Result<StoredBackup, String>, at: Instant) {
+        if let Some(current) = self.current.as_mut().filter(|current| current.attempt.id == id) {
+            current.result = Some(result);
+            self.next_pass = Some(at);
+        }
+    }
+
+    pub(crate) fn advance(&mut self, env: &mut Env, peers: &Peers, store: &mut Records, now: Now) {
+        if self.next_pass.is_some_and(|next| now.at < next) {
+            return;
+        }
+        let targets =
+            self.targets.get_or_insert_with(|| BackupTarget::all(env.view.registers()).into());
+        if targets.is_empty() && self.current.is_none() {
+            self.next_pass = None;
+            return;
+        }
+        let targets = Arc::clone(targets);
+        self.next_pass = Some(now.at + POLL_INTERVAL);
+        if peers.in_initial_sync()
+            || peers.is_clone(env, now.at)
+            || store.has_pending(Kind::Hosts, &(1..=u128::MAX))
+        {
+            return;
+        }
+        let wall = peers.schedule_time(env, now);
+        let mut pass = Pass { env, peers, store, now, wall };
+        let mut all = BTreeMap::new();
+        for target in targets.iter().filter(|target| !target.is_paused) {
+            let series = Series::all(&pass.env.view, target, wall).into_iter();
+            all.extend(series.map(|series| (target.progress_key(&series.name), series)));
+            pass.delete_unused_progress(target, &all);
+        }
+        self.conclude_attempt(&mut pass, &all);
+        self.begin_next_attempt(&mut pass, &all);
+    }
+
+    /// Stores the result of this host's attempt, or cancels the attempt if its series is gone.
+    fn conclude_attempt(&mut self, pass: &mut Pass<'_>, all: &BTreeMap<Key, Series<'_>>) {
+        if self.current.is_none() {
+            self.current = all.iter().find_map(|(key, series)| {
+                let attempt =
+                    series.progress.running.filter(|attempt| attempt.host == pass.env.me)?;
+                Some(LocalAttempt { key: *key, attempt, result: Some(Err(INTERRUPTED.to_owned())) })
+            });
+        }
+        let Some(LocalAttempt { key, attempt, result }) = &self.current else { return };
+        let progress = all.get(key).map(|series| &series.progress);
+        match (progress.filter(|progress| !progress.has_result_of(attempt)), result) {
+            (Some(_), None) => {}
+            (Some(progress), Some(result)) => {
+                pass.write(*key, &progress.with_result(*attempt, result, pass.wall));
+            }
+            (None, _) => {
+                self.current = None;
+                pass.env.out.push(Effect::Backup(None));
+            }
+        }
+    }
+
+    /// Begins the backup that has waited longest, among those for which it is this host's turn.
+    fn begin_next_attempt(&mut self, pass: &mut Pass<'_>, all: &BTreeMap<Key, Series<'_>>) {
+        let (before, at) = (std::mem::take(&mut self.waiting_since), pass.now.at);
+        let mut ready = Vec::new();
+        for (key, series) in all {
+            let Some((rank, source)) = series.turn(&pass.env.view, pass.env.me, pass.wall) else {
+                continue;
+            };
+            let since = before.get(key).copied().unwrap_or(at);
+            self.waiting_since.insert(*key, since);
+            if at.since(since) >= TAKEOVER_DELAY * rank {
+                ready.push((since, series, source));
+            }
+        }
+        if self.current.is_none()
+            && let Some((_, series, source)) = ready.into_iter().min_by_key(|(since, ..)| *since)
+            && pass.store.ensure_caught_up(pass.env, pass.peers, pass.now)
+        {
+            self.current = Some(pass.begin(series, source.clone()));
+        }
+    }
+}
+
+/// The context of one pass over all series.
+struct Pass<'a> {
+    env: &'a mut Env,
+    peers: &'a Peers,
+    store: &'a mut Records,
+    now: Now,
+    /// The time that schedules follow.
+    wall: Wall,
+}
+
+impl Pass<'_> {
+    fn write(&mut self, key: Key, progress: &Progress) {
+        self.store.write_own(self.env, self.peers, key.kind, key.id, progress, self.now);
+    }
+
+    fn begin(&mut self, series: &Series<'_>, source: BackupSource) -> LocalAttempt {
+        let attempt = Attempt {
+            id: self.env.rng.random(),
+            host: self.env.me,
+            started: self.wall,
+            tick: series.tick(self.wall),
+            request: series.request,
+            follows: series.follows.map_or(0, |(checksum, _)| checksum),
+        };
+        let key = series.target.progress_key(&series.name);
+        self.write(key, &Progress { v: 1, running: Some(attempt), ..series.progress.clone() });
+        self.env.out.push(Effect::Backup(Some(Arc::new(BackupJob {
+            id: attempt.id,
+            target: series.target.settings.name.clone(),
+            credentials: RedactedBytes::new(series.target.credentials.clone()),
+            series: series.name.clone(),
+            tick: attempt.tick,
+            // The other members may be writing the same series.
+            keep: self.env.view.members().has_majority().then_some(series.keep),
+            source,
+        }))));
+        LocalAttempt { key, attempt, result: None }
+    }
+
+    fn delete_unused_progress(&mut self, target: &BackupTarget, used: &BTreeMap<Key, Series<'_>>) {
+        let view = &self.env.view;
+        let seed = ServiceId(target.id.into());
+        if view.members().coordinator(seed, Some(Feature::Backups)) != Some(self.env.me) {
+            return;
+        }
+        let records = view.registers().live_within(Kind::Hosts, target.record_ids());
+        let unused: BTreeSet<Key> = records
+            .filter(|record| self.wall.since(Wall(record.stamp.ms)) > PROGRESS_EXPIRY)
+            .map(|record| record.key)
+            .filter(|key| *key != target.request_key() && !used.contains_key(key))
+            .collect();
+        for Key { kind, id } in unused {
+            // The next pass tries again after an error.
+            if let Ok(Some(record)) =
+                self.store.draft(self.env, self.peers, kind, id, None, self.now)
+            {
+                self.store.push_own(vec![record]);
+            }
+        }
+    }
+}
+
+impl Progress {
+    fn has_result_of(&self, attempt: &Attempt) -> bool {
+        self.success.as_ref().is_some_and(|success| success.attempt == *attempt)
+            || self.failure.as_ref().is_some_and(|failure| failure.attempt == *attempt)
+    }
+
+    fn with_result(
+        &self,
+        attempt: Attempt,
+        result: &Result<StoredBackup, String>,
+        ended: Wall,
+    ) -> Self {
+        let shorten = |text: &str| truncate_middle(text, MAX_ERROR_BYTES);
+        let (success, failure) = match result {
+            Ok(stored) => {
+                let retention_error = stored.retention_error.as_deref().map(shorten);
+                (Some(Success { attempt, ended, bytes: stored.bytes, retention_error }), None)
+            }
+            Err(error) => {
+                let earlier = self.failure.as_ref();
+                let earlier = earlier.filter(|failure| failure.attempt.request == attempt.request);
+                let count = earlier.map_or(1, |failure| failure.count.saturating_add(1));
+                (
+                    self.success.clone(),
+                    Some(Failure { attempt, ended, count, error: shorten(error) }),
+                )
+            }
+        };
+        let running = self.running.filter(|other| other.host != attempt.host);
+        Self { v: 1, running, success, failure }
+    }
+}

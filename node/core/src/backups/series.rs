@@ -1,0 +1,223 @@
+//! Derives the series of a target from the view: what is backed up, with which settings, and which hosts can do it.
+
+use std::collections::BTreeMap;
+use std::slice::from_ref;
+
+use membership::feature::Feature;
+use membership::id::{NodeId, ServiceId};
+use membership::member::MemberState;
+use membership::time::{Millis, Wall};
+use shoal_model::io::backups::BackupSource;
+use shoal_model::slot::{Slot, SlotId};
+use shoal_model::spec::backup::{BackupPolicy, DumpHook, MAX_DUMPED_REPLICAS};
+use shoal_model::spec::schedule::Schedule;
+
+use super::stored::{BackupTarget, Progress, RunRequest, read_or_default};
+use crate::desired::groups::ReplicationGroup;
+use crate::desired::services::Service;
+use crate::desired::writer_terms::WriterTerm;
+use crate::view::View;
+
+const CLUSTER_SERIES: &str = "cluster";
+/// A new service gets this long to initialise its data before its first unscheduled backup.
+const STARTUP_GRACE: Millis = Millis::from_secs(300);
+
+/// The hosts that can take a backup, in order of preference, or the reason why there is none.
+type Candidates = Result<Vec<(NodeId, BackupSource)>, String>;
+
+/// The successive backups of one source on one target.
+#[derive(Debug)]
+pub(crate) struct Series<'a> {
+    pub target: &'a BackupTarget,
+    pub name: String,
+    pub subject: String,
+    /// One for each service that uses the source. Empty if this version cannot read them.
+    pub schedules: Vec<Schedule>,
+    pub keep: u32,
+    /// When the source came into existence, as far as the records tell.
+    pub created: Wall,
+    pub request: Wall,
+    pub progress: Progress,
+    pub candidates: Candidates,
+    /// For the cluster state: the checksum and the end of the other backups, unless one of them is running.
+    pub follows: Option<(u64, Wall)>,
+}
+
+impl<'a> Series<'a> {
+    /// The cluster state comes last.
+    pub(crate) fn all(view: &View, target: &'a BackupTarget, wall: Wall) -> Vec<Self> {
+        let mut all = Vec::new();
+        let mut groups = BTreeMap::new();
+        for (service, policy) in selected_services(view, target) {
+            all.extend(Self::of_dumps(view, target, service, &policy));
+            if policy.skips_volumes {
+                continue;
+            }
+            for group in service.groups.values() {
+                groups.entry(&group.volumes).or_insert((group, Vec::new())).1.push(policy.clone());
+            }
+        }
+        for (group, policies) in groups.into_values() {
+            // Without a term, nothing has been written yet.
+            let Some(term) = group.term() else { continue };
+            let name = format!("volume/{}", group.volumes.join(","));
+            all.push(Self {
+                subject: term.volume.clone(),
+                created: Wall(term.since_ms),
+                ..Self::new(view, target, name, &policies, volume_candidates(view, group))
+            });
+        }
+        all.push(Self::of_cluster_state(view, target, &all, wall));
+        all
+    }
+
+    /// No service's policy weakens that of another: all schedules apply, with the largest retention.
+    fn new(
+        view: &View,
+        target: &'a BackupTarget,
+        name: String,
+        policies: &[BackupPolicy],
+        candidates: Candidates,
+    ) -> Self {
+        let (settings, registers) = (&target.settings, view.registers());
+        let expressions =
+            policies.iter().map(|policy| policy.schedule.as_ref().unwrap_or(&settings.schedule));
+        let schedules: Result<Vec<_>, _> =
+            expressions.map(|expression| Schedule::in_zone(expression, &settings.zone)).collect();
+        let candidates = schedules.clone().and(candidates);
+        Self {
+            target,
+            subject: String::new(),
+            candidates: candidates.and_then(|all| retain_available(view, all)),
+            schedules: schedules.unwrap_or_default(),
+            keep: policies
+                .iter()
+                .map(|policy| policy.keep.unwrap_or(settings.keep))
+                .fold(1, u32::max),
+            created: Wall(0),
+            request: read_or_default::<RunRequest>(registers, target.request_key()).at,
+            progress: read_or_default(registers, target.progress_key(&name)),
+            follows: None,
+            name,
+        }
+    }
+
+    fn of_dumps(
+        view: &View,
+        target: &'a BackupTarget,
+        service: &Service,
+        policy: &BackupPolicy,
+    ) -> Vec<Self> {
+        let (Some(hook), Some(spec)) = (&policy.dump, service.active()) else { return Vec::new() };
+        let of_slot = |index: u32| {
+            let task = format!("{}.{index}", service.name());
+            let slot_id = SlotId { service: service.id, slot: Slot::Index(index) };
+            let candidates = dump_candidates(view, slot_id, &task, hook);
+            Self {
+                subject: service.name().to_owned(),
+                created: Wall(service.created.ms),
+                ..Self::new(view, target, format!("dump/{task}"), from_ref(policy), candidates)
+            }
+        };
+        spec.gaps.slots(spec.replicas.min(MAX_DUMPED_REPLICAS)).map(of_slot).collect()
+    }
+
+    /// The state is backed up again after the other series, so that it has the services and secrets of the newest data.
+    fn of_cluster_state(
+        view: &View,
+        target: &'a BackupTarget,
+        others: &[Self],
+        wall: Wall,
+    ) -> Self {
+        let hosts = view.members().iter().map(|(id, _)| (id, BackupSource::ClusterState));
+        let name = CLUSTER_SERIES.to_owned();
+        let mut state =
+            Self::new(view, target, name, &[BackupPolicy::default()], Ok(hosts.collect()));
+        state.keep = others.iter().map(|series| series.keep).fold(state.keep, u32::max);
+        if others.iter().all(|series| series.running(view, wall).is_none()) {
+            let complete = others.iter().filter_map(|series| series.progress.success.as_ref());
+            state.follows = complete
+                .map(|success| (success.attempt.id, success.ended))
+                .reduce(|a, b| (a.0 ^ b.0, a.1.max(b.1)));
+        }
+        state
+    }
+
+    /// When the first backup is due: at once for a source that is older than the target.
+    pub(super) fn first_due(&self) -> Wall {
+        if self.created <= self.target.since {
+            return self.target.since;
+        }
+        let after_startup = Wall(self.created.0.saturating_add(STARTUP_GRACE.0));
+        self.next_tick(self.created).min(after_startup)
+    }
+}
+
+/// The services that are backed up to a target.
+pub(crate) fn selected_services<'v>(
+    view: &'v View,
+    target: &BackupTarget,
+) -> Vec<(&'v Service, BackupPolicy)> {
+    let mut selected = Vec::new();
+    for service in view.services().iter().filter(|service| service.origin.is_none()) {
+        // An older release may have stored invalid labels. They are reported as an outage.
+        let policy = BackupPolicy::parse(&service.submitted).unwrap_or_default();
+        let named = policy.targets.as_ref().map(|names| names.contains(&target.settings.name));
+        if named.unwrap_or(!target.settings.opt_in) {
+            selected.push((service, policy));
+        }
+    }
+    selected
+}
+
+/// Standbys come first, because a snapshot on the writer's host freezes the containers.
+fn volume_candidates(view: &View, group: &ReplicationGroup) -> Candidates {
+    let is_held = |id: &ServiceId| {
+        view.services().get(*id).is_some_and(|service| service.body.hold.is_some())
+    };
+    if group.services.iter().all(is_held) {
+        return Err("its service is held after a restore".to_owned());
+    }
+    let (Some(writer), true) = (group.writer(), group.terms.len() == group.volumes.len()) else {
+        return Err("its volumes are not on one host yet".to_owned());
+    };
+    // Only the writer can confirm that a standby copy is current.
+    if !view.members().holds_claims(writer) {
+        return Err(format!("its writer, {}, is down or has been removed", view.node_name(writer)));
+    }
+    if group.terms.iter().any(|term| term.missing) {
+        return Err(format!("its data is missing on {}", view.node_name(writer)));
+    }
+    let standbys = WriterTerm::in_sync_for_all(&group.terms).into_iter();
+    let hosts = standbys.filter(|host| *host != writer).chain([writer]);
+    let source = |is_standby| BackupSource::Volumes { names: group.volumes.clone(), is_standby };
+    Ok(hosts.map(|host| (host, source(host != writer))).collect())
+}
+
+fn dump_candidates(view: &View, slot_id: SlotId, task: &str, hook: &DumpHook) -> Candidates {
+    for (host, claim) in view.claims().on(slot_id) {
+        if claim.is_running()
+            && view.members().holds_claims(*host)
+            && let Some(container) = claim.task.container.clone()
+        {
+            let source =
+                BackupSource::Dump { task: task.to_owned(), container, hook: hook.clone() };
+            return Ok(vec![(*host, source)]);
+        }
+    }
+    Err(format!("task {task} is not running"))
+}
+
+fn retain_available(view: &View, mut candidates: Vec<(NodeId, BackupSource)>) -> Candidates {
+    candidates.retain(|(host, _)| {
+        view.members().get(*host).is_some_and(|member| {
+            member.is_member()
+                && matches!(member.state, MemberState::Alive | MemberState::Draining)
+                && member.profile.as_ref().is_some_and(|profile| profile.supports(Feature::Backups))
+        })
+    });
+    if candidates.is_empty() {
+        return Err("the hosts that have the data are unstable or run an older shoal".to_owned());
+    }
+    Ok(candidates)
+}

@@ -1,0 +1,125 @@
+//! The records of backups: targets, requests to run, and the progress of each series.
+//!
+//! They use kinds that members of every version store and forward, under ids that those members do not read. A target is a
+//! `Kind::Cluster` record, so a concurrent edit is kept as a conflict. The others are `Kind::Hosts` records, which cause no
+//! conflicts and which a restore drops. Restricted hosts receive neither.
+
+use std::ops::RangeInclusive;
+
+use membership::id::NodeId;
+use membership::record::{Digest, Key, Kind, Record};
+use membership::registers::Registers;
+use membership::time::Wall;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use shoal_model::io::backups::TargetSettings;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackupTarget {
+    pub(crate) v: u16,
+    /// Random and not 0, so that a new target inherits no progress from an earlier one of the same name.
+    pub(crate) id: u64,
+    pub settings: TargetSettings,
+    pub location: String,
+    /// Encrypted like a secret.
+    pub credentials: Vec<u8>,
+    /// When it was added or last resumed.
+    pub(crate) since: Wall,
+    pub is_paused: bool,
+}
+
+impl BackupTarget {
+    /// The id is even, unlike those of namespaces.
+    pub(crate) fn key(name: &str) -> Key {
+        let digest = Digest::of_bytes(format!("backup target {name}").as_bytes());
+        Key { kind: Kind::Cluster, id: digest.0 & !1 }
+    }
+
+    pub(crate) fn of(record: &Record) -> Option<Self> {
+        if record.key.kind != Kind::Cluster {
+            return None;
+        }
+        decode::<Self>(record).filter(|target| record.key == Self::key(&target.settings.name))
+    }
+
+    pub(crate) fn named(registers: &Registers, name: &str) -> Option<Self> {
+        Self::of(registers.get(&Self::key(name))?)
+    }
+
+    /// Sorted by name.
+    pub(crate) fn all(registers: &Registers) -> Vec<Self> {
+        let records = registers.live(Kind::Cluster);
+        let mut targets: Vec<Self> = records.filter_map(|(_, record)| Self::of(record)).collect();
+        targets.sort_by(|a, b| a.settings.name.cmp(&b.settings.name));
+        targets
+    }
+
+    /// The ids of its request and progress records.
+    pub(crate) fn record_ids(&self) -> RangeInclusive<u128> {
+        let first = self.request_key().id;
+        first..=(first | u128::from(u64::MAX))
+    }
+
+    pub(crate) fn request_key(&self) -> Key {
+        Key { kind: Kind::Hosts, id: u128::from(self.id) << 64 }
+    }
+
+    pub(crate) fn progress_key(&self, series: &str) -> Key {
+        let suffix = (Digest::of_bytes(series.as_bytes()).0 >> 64).max(1);
+        Key { kind: Kind::Hosts, id: self.request_key().id | suffix }
+    }
+}
+
+/// The latest `shoal backup run`. Its time also identifies it, and rises with each request.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct RunRequest {
+    pub v: u16,
+    pub at: Wall,
+}
+
+/// The latest attempts of a series. Losing an update of this record only causes an extra backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    pub v: u16,
+    pub running: Option<Attempt>,
+    pub success: Option<Success>,
+    /// Cleared by a success.
+    pub failure: Option<Failure>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Attempt {
+    pub id: u64,
+    pub host: NodeId,
+    pub started: Wall,
+    pub tick: Wall,
+    /// The latest request that its host knew.
+    pub request: Wall,
+    /// For the cluster state: a checksum of the other backups that were complete.
+    pub follows: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Success {
+    pub attempt: Attempt,
+    pub ended: Wall,
+    pub bytes: u64,
+    pub retention_error: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Failure {
+    pub attempt: Attempt,
+    pub ended: Wall,
+    /// The number of failures since the last success or request.
+    pub count: u32,
+    pub error: String,
+}
+
+fn decode<T: DeserializeOwned>(record: &Record) -> Option<T> {
+    serde_json::from_slice(record.body.as_deref()?).ok()
+}
+
+pub(crate) fn read_or_default<T: DeserializeOwned + Default>(registers: &Registers, key: Key) -> T {
+    registers.get(&key).and_then(decode).unwrap_or_default()
+}

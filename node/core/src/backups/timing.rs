@@ -1,0 +1,167 @@
+//! When a series is due, whose turn it is, and what operators are told about it.
+
+use membership::id::NodeId;
+use membership::time::{Millis, Wall};
+use shoal_model::io::backups::{BackupInfo, BackupSource, MAX_DURATION, SeriesInfo, SeriesState};
+use shoal_model::rfc3339::with_seconds;
+
+use super::series::Series;
+use super::stored::{Attempt, Failure};
+use crate::view::View;
+
+/// The delay after the first failure. It doubles with each further one.
+const FIRST_RETRY: Millis = Millis::from_secs(5);
+const MAX_RETRY: Millis = Millis::from_secs(1_800);
+/// A series counts as failed once this many hosts have tried, or all that can.
+const HOSTS_TO_TRY: usize = 3;
+/// A backup counts as missed if it has not begun, or not finished, this long after it was due.
+const START_DEADLINE: Millis = Millis::from_secs(3_600);
+const FINISH_DEADLINE: Millis = Millis::from_secs(6 * 3_600);
+/// A recorded time that is further ahead came from a wrong clock, and must not postpone backups.
+const CLOCK_TOLERANCE: Millis = Millis::from_secs(600);
+
+fn is_in_future(time: Wall, wall: Wall) -> bool {
+    time.since(wall) > CLOCK_TOLERANCE
+}
+
+impl Series<'_> {
+    /// An unreadable schedule is always due, so that it is reported.
+    pub(super) fn next_tick(&self, after: Wall) -> Wall {
+        self.schedules
+            .iter()
+            .filter_map(|schedule| schedule.next_after(after))
+            .min()
+            .unwrap_or(after)
+    }
+
+    /// The attempt that other hosts wait for.
+    pub(super) fn running(&self, view: &View, wall: Wall) -> Option<Attempt> {
+        self.progress.running.filter(|attempt| {
+            view.members().holds_claims(attempt.host)
+                && wall.0.abs_diff(attempt.started.0) < MAX_DURATION.0
+        })
+    }
+
+    fn last_success(&self) -> Option<Attempt> {
+        self.progress.success.as_ref().map(|success| success.attempt)
+    }
+
+    /// A new request ends the backoff.
+    fn current_failure(&self) -> Option<&Failure> {
+        self.progress.failure.as_ref().filter(|failure| failure.attempt.request >= self.request)
+    }
+
+    fn is_requested(&self) -> bool {
+        match self.last_success() {
+            Some(last) => self.request > last.request,
+            // A request does not concern sources that appear long after it.
+            None => self.request > Wall(0) && !is_in_future(self.created, self.request),
+        }
+    }
+
+    /// When the next backup is or was due.
+    fn due(&self, wall: Wall) -> Wall {
+        let last = self.last_success();
+        let scheduled = match last {
+            Some(last) if is_in_future(last.started, wall) => wall,
+            Some(last) => self.next_tick(last.started),
+            None if is_in_future(self.first_due(), wall) => wall,
+            None => self.first_due(),
+        };
+        let requested = self.is_requested().then_some(self.request);
+        let failed = self.progress.failure.as_ref().map(|failure| failure.attempt.started);
+        let outdated =
+            self.follows.filter(|(sum, _)| last.is_some_and(|last| last.follows != *sum));
+        let causes = [requested, failed, outdated.map(|(_, ended)| ended)];
+        causes.into_iter().flatten().map(|since| since.min(wall)).fold(scheduled, Wall::min)
+    }
+
+    /// The tick of an attempt that begins now: the latest scheduled time. Repeated and requested backups share it, so they
+    /// displace no older tick from the retention.
+    pub(super) fn tick(&self, wall: Wall) -> Wall {
+        let last = self.last_success().filter(|last| !is_in_future(last.started, wall));
+        let Some(last) = last else { return wall };
+        let ticks = self.schedules.iter().filter_map(|schedule| {
+            let next = schedule.next_after(last.started)?;
+            (next <= wall).then(|| schedule.last_until(next, wall))
+        });
+        ticks.max().unwrap_or(last.tick)
+    }
+
+    /// The data of a minority may be outdated, and its backups would displace those of the majority.
+    fn eligible_hosts(&self, view: &View) -> Result<&[(NodeId, BackupSource)], &str> {
+        let (alive, total) = view.members().quorum();
+        if alive * 2 < total && !self.is_requested() {
+            return Err(
+                "fewer than half of the members are reachable, so this data may be outdated. `shoal backup run` backs it up regardless",
+            );
+        }
+        self.candidates.as_deref().map_err(String::as_str)
+    }
+
+    /// If an attempt should begin and `me` can make it, returns how many hosts come before `me`, and what it would read.
+    pub(super) fn turn(&self, view: &View, me: NodeId, wall: Wall) -> Option<(u64, &BackupSource)> {
+        let failure = self.current_failure();
+        let is_backing_off = failure.is_some_and(|failure| {
+            let delay = FIRST_RETRY * 2_u64.saturating_pow(failure.count.saturating_sub(1));
+            wall.since(failure.ended) < delay.min(MAX_RETRY) && !is_in_future(failure.ended, wall)
+        });
+        if is_backing_off || self.due(wall) > wall || self.running(view, wall).is_some() {
+            return None;
+        }
+        let hosts = self.eligible_hosts(view).ok()?;
+        let position = |wanted: NodeId| hosts.iter().position(|(host, _)| *host == wanted);
+        let failed = failure.and_then(|failure| position(failure.attempt.host));
+        let (own, first) = (position(me)?, failed.map_or(0, |failed| failed + 1));
+        Some((((own + hosts.len() - first) % hosts.len()) as u64, &hosts[own].1))
+    }
+
+    fn state(&self, view: &View, wall: Wall) -> SeriesState {
+        let failures = self.current_failure().map_or(0, |failure| failure.count as usize);
+        match self.eligible_hosts(view) {
+            _ if self.target.is_paused => SeriesState::Paused,
+            _ if self.running(view, wall).is_some() => SeriesState::Running,
+            _ if self.due(wall) > wall => SeriesState::Idle,
+            Err(_) => SeriesState::Blocked,
+            Ok(hosts) if failures >= hosts.len().min(HOSTS_TO_TRY) => SeriesState::Failed,
+            Ok(_) => SeriesState::Pending,
+        }
+    }
+
+    fn problem(&self, view: &View, state: SeriesState, wall: Wall) -> Option<String> {
+        if let (SeriesState::Blocked, Err(reason)) = (state, self.eligible_hosts(view)) {
+            return Some(format!("cannot be taken: {reason}"));
+        }
+        if let Some(Failure { attempt, error, .. }) = &self.progress.failure {
+            let host = view.node_name(attempt.host);
+            return Some(format!("failed on {host}, and will be retried: {error}"));
+        }
+        let due = self.due(wall).max(self.target.since.min(wall));
+        let (deadline, step) = match state {
+            SeriesState::Running => (FINISH_DEADLINE, "finished"),
+            _ => (START_DEADLINE, "begun"),
+        };
+        if wall.since(due) > deadline {
+            return Some(format!("was due at {}, and has not {step}", with_seconds(due)));
+        }
+        let error = self.progress.success.as_ref()?.retention_error.as_ref()?;
+        Some(format!("is complete, but older backups could not be deleted: {error}"))
+    }
+
+    pub(crate) fn info(&self, view: &View, wall: Wall) -> SeriesInfo {
+        let (state, is_active) = (self.state(view, wall), !self.target.is_paused);
+        SeriesInfo {
+            target: self.target.settings.name.clone(),
+            series: self.name.clone(),
+            subject: self.subject.clone(),
+            last: self.progress.success.as_ref().map(|success| BackupInfo {
+                started: success.attempt.started,
+                host: view.node_name(success.attempt.host),
+                bytes: success.bytes,
+            }),
+            due: is_active.then(|| self.due(wall)),
+            state,
+            problem: if is_active { self.problem(view, state, wall) } else { None },
+        }
+    }
+}

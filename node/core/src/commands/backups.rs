@@ -1,0 +1,180 @@
+//! Commands that change backup targets, and the admission of a service's backup labels.
+
+use std::collections::BTreeSet;
+
+use membership::feature::Feature;
+use membership::record::{Kind, Record};
+use membership::time::{Now, Wall};
+use rand::RngExt;
+use shoal_model::io::backups::{TargetChange, TargetSettings};
+use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, invalid, not_found};
+use shoal_model::spec::backup::{BackupPolicy, DUMP, MAX_DUMPED_REPLICAS, TARGETS};
+use shoal_model::spec::{Mode, ServiceSpec};
+
+use crate::backups::series::selected_services;
+use crate::backups::stored::{BackupTarget, RunRequest, read_or_default};
+use crate::commands::drafter::Drafter;
+use crate::commands::limits::peak_replicas;
+use crate::commands::require_feature;
+use crate::desired::services::Service;
+use crate::records::json_body;
+use crate::view::View;
+
+const MAX_TARGETS: usize = 16;
+
+impl Drafter<'_> {
+    pub(super) fn change_backup_target(&mut self, change: TargetChange, now: Now) -> Outcome {
+        let (view, wall) = (&self.env.view, self.peers.schedule_time(self.env, now));
+        let (mut writes, mut warnings) = (Vec::new(), Vec::new());
+        match change {
+            TargetChange::Validate(settings) => check_new_target(view, &settings)?,
+            TargetChange::Add { settings, location, credentials } => {
+                check_new_target(view, &settings)?;
+                let target = BackupTarget {
+                    v: 1,
+                    id: self.env.rng.random::<u64>().max(1),
+                    settings,
+                    location,
+                    credentials: credentials.bytes().to_vec(),
+                    since: wall,
+                    is_paused: false,
+                };
+                let services = selected_services(view, &target).into_iter();
+                let specs = services.filter_map(|(service, _)| service.active());
+                warnings
+                    .extend(specs.filter_map(|spec| omission_warning(spec, &spec.plain_volumes())));
+                writes.push((BackupTarget::key(&target.settings.name), json_body(&target)?));
+            }
+            TargetChange::Remove { name } => {
+                let ids = find_target(view, &name)?.record_ids();
+                let progress = view.registers().live_within(Kind::Hosts, ids);
+                writes.push((BackupTarget::key(&name), None));
+                writes.extend(progress.map(|record| (record.key, None)));
+            }
+            TargetChange::SetPaused { name, is_paused } => {
+                let target = BackupTarget { is_paused, since: wall, ..find_target(view, &name)? };
+                writes.push((BackupTarget::key(&name), json_body(&target)?));
+            }
+            TargetChange::Run { name } => {
+                let target = find_target(view, &name)?;
+                if target.is_paused {
+                    return Err(conflict(format!(
+                        "backup target {name} is paused: run `shoal backup target resume {name}` first"
+                    )));
+                }
+                let last: RunRequest = read_or_default(view.registers(), target.request_key());
+                let request = RunRequest { v: 1, at: wall.max(Wall(last.at.0.saturating_add(1))) };
+                writes.push((target.request_key(), json_body(&request)?));
+            }
+        }
+        let mut records = Vec::new();
+        for (key, body) in writes {
+            records.extend(self.draft(key.kind, key.id, body, now)?);
+        }
+        Ok((records, Reply::Done { warnings }))
+    }
+}
+
+fn find_target(view: &View, name: &str) -> Result<BackupTarget, CommandError> {
+    BackupTarget::named(view.registers(), name).ok_or_else(|| {
+        not_found(format!(
+            "there is no backup target {name:?}: `shoal backup target ls` lists them"
+        ))
+    })
+}
+
+fn check_new_target(view: &View, settings: &TargetSettings) -> Result<(), CommandError> {
+    settings.check().map_err(invalid)?;
+    require_feature(view, Feature::Backups, "a backup target")?;
+    if BackupTarget::named(view.registers(), &settings.name).is_some() {
+        return Err(conflict(format!(
+            "backup target {0} already exists. To change it, save the output of `shoal backup target key {0}`, remove the target, and add it again with --key-file",
+            settings.name
+        )));
+    }
+    if BackupTarget::all(view.registers()).len() >= MAX_TARGETS {
+        return Err(conflict(format!("a cluster can have at most {MAX_TARGETS} backup targets")));
+    }
+    Ok(())
+}
+
+fn omission_warning(spec: &ServiceSpec, volumes: &[&str]) -> Option<String> {
+    (!volumes.is_empty()).then(|| {
+        format!(
+            "volume {} of service {} is not backed up, because it is not replicated: give it the label shoal.copies=1",
+            volumes.join(", "),
+            spec.name
+        )
+    })
+}
+
+/// Checks the backup labels of a spec, and returns a warning if they leave volumes out. `replicated` has the sources of its
+/// replicated mounts.
+pub(super) fn check_backup_labels(
+    view: &View,
+    old: Option<&Service>,
+    spec: &ServiceSpec,
+    replicated: &[String],
+) -> Result<Option<String>, CommandError> {
+    let policy = BackupPolicy::parse(&spec.submitted);
+    if policy.as_ref().is_ok_and(|policy| policy.dump.is_some())
+        && (spec.mode != Mode::Replicated
+            || spec.submitted.pool().is_some()
+            || peak_replicas(view, spec) > u64::from(MAX_DUMPED_REPLICAS))
+    {
+        return Err(invalid(format!(
+            "label {DUMP}: only a replicated service with up to {MAX_DUMPED_REPLICAS} replicas, outside a pool, can have a dump"
+        )));
+    }
+    // A service can still be updated after its target was removed.
+    if old.is_some_and(|old| BackupPolicy::parse(&old.submitted) == policy) {
+        return Ok(None);
+    }
+    let policy = policy?;
+    if policy == BackupPolicy::default() || policy.targets.as_ref().is_some_and(BTreeSet::is_empty)
+    {
+        return Ok(None);
+    }
+    require_feature(view, Feature::Backups, &format!("a service with {TARGETS} labels"))?;
+    if policy.dump.is_none() && (policy.skips_volumes || replicated.is_empty()) {
+        return Err(invalid(format!(
+            "the {TARGETS} labels select nothing to back up: replicate a volume with shoal.copies=1, set {DUMP}, or set {TARGETS}=none"
+        )));
+    }
+    check_targets_exist(&policy, &BackupTarget::all(view.registers())).map_err(invalid)?;
+    let mut omitted = spec.plain_volumes();
+    omitted.retain(|name| policy.dump.is_none() && !replicated.iter().any(|other| other == name));
+    Ok(omission_warning(spec, &omitted))
+}
+
+/// # Errors
+/// The labels ask for backups that no target would take.
+pub(crate) fn check_targets_exist(
+    policy: &BackupPolicy,
+    targets: &[BackupTarget],
+) -> Result<(), String> {
+    let is_missing = |name: &&String| targets.iter().all(|target| target.settings.name != **name);
+    if let Some(name) = policy.targets.iter().flatten().find(is_missing) {
+        return Err(format!(
+            "label {TARGETS}: there is no backup target {name}. An admin adds it with `shoal backup target add`"
+        ));
+    }
+    let needs_default = policy.targets.is_none() && *policy != BackupPolicy::default();
+    if needs_default && targets.iter().all(|target| target.settings.opt_in) {
+        return Err(format!(
+            "no backup target applies to the service: add one with `shoal backup target add`, or name one in the label {TARGETS}"
+        ));
+    }
+    Ok(())
+}
+
+/// Pauses the targets among restored records. The new cluster may be a drill, or may lack data yet, and its backups would
+/// displace the good ones.
+pub(super) fn pause_targets(records: &mut [Record]) -> Result<(), CommandError> {
+    for record in records {
+        if let Some(target) = BackupTarget::of(record) {
+            record.body = json_body(&BackupTarget { is_paused: true, ..target })?;
+        }
+    }
+    Ok(())
+}

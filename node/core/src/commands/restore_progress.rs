@@ -1,0 +1,74 @@
+//! Derives from a cluster's records what a restore from a backup target has left to do, so that it can be repeated.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::{NodeId, ServiceId};
+use membership::record::{Kind, Record};
+use membership::time::Wall;
+
+use crate::commands::holds::view_of;
+use crate::desired::service_records::Hold;
+use crate::view::members::{Admission, AdmissionBody};
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RestoreProgress {
+    /// The time that an unfinished restore goes back to.
+    pub until: Option<Wall>,
+    /// The services that wait for the end of that restore.
+    pub held: Vec<ServiceId>,
+    /// Whether any of them starts then, instead of staying held for another reason.
+    pub starts_services: bool,
+    /// The volumes of the services that start then.
+    pub required: BTreeSet<String>,
+    /// The replicated volumes that may lack their data, and that no task has written to since the restore began.
+    pub pending: BTreeSet<String>,
+    /// For each replicated volume that has had a writer, the volumes of its group, including itself.
+    pub groups: BTreeMap<String, BTreeSet<String>>,
+    /// The members that have not been removed.
+    pub members: BTreeSet<NodeId>,
+}
+
+fn is_admitted(record: &Record) -> bool {
+    record.key.kind == Kind::Admission
+        && serde_json::from_slice::<AdmissionBody>(record.body.as_deref().unwrap_or_default())
+            .is_ok_and(|body| body.state == Admission::Admitted)
+}
+
+impl RestoreProgress {
+    pub fn read(records: &[Record], wall: Wall) -> Self {
+        let admissions = records.iter().filter(|record| is_admitted(record));
+        let members = admissions.map(|record| NodeId(record.key.id)).collect();
+        let mut progress = Self { members, ..Self::default() };
+        let view = view_of(records, wall);
+        let mut writable = BTreeSet::new();
+        for service in view.services().iter().filter(|service| service.origin.is_none()) {
+            let volumes = service.groups.values().flat_map(|group| group.volumes.iter().cloned());
+            if let Some(Hold::Restore { until, next }) = &service.body.hold {
+                progress.until = Some(*until);
+                if next.is_none() {
+                    progress.starts_services = true;
+                    progress.required.extend(service.groups.keys().cloned());
+                }
+                progress.held.push(service.id);
+                progress.pending.extend(volumes);
+            } else {
+                writable.extend(volumes);
+            }
+        }
+        for term in view.writer_terms().iter() {
+            let has_data = progress.members.iter().any(|member| term.has_data_on(*member));
+            // The first import gives the whole group a writer, so the records do not show whether the others followed.
+            let may_be_partial = progress.until.is_some()
+                && !term.group.is_empty()
+                && !writable.contains(&term.volume);
+            if has_data && !may_be_partial {
+                progress.pending.remove(&term.volume);
+            } else {
+                progress.pending.insert(term.volume.clone());
+            }
+            let group = term.group.iter().chain([&term.volume]).cloned().collect();
+            progress.groups.insert(term.volume.clone(), group);
+        }
+        progress
+    }
+}

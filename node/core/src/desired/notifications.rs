@@ -1,0 +1,49 @@
+//! The records of notifications: targets, their delivery logs, and silences.
+//!
+//! Like those of backups, they use kinds that members of every version store and forward, and that restricted hosts do not
+//! receive. Logs and silences are `Kind::Hosts` records, which cause no conflicts and which a restore drops.
+
+use membership::record::{Digest, Key, Kind, Record};
+use membership::registers::Registers;
+use serde::de::DeserializeOwned;
+use shoal_model::io::notifications::{DeliveryLog, NotificationTarget, Silence};
+
+/// The id is even, unlike those of namespaces.
+pub(crate) fn target_key(name: &str) -> Key {
+    let digest = Digest::of_bytes(format!("notification target {name}").as_bytes());
+    Key { kind: Kind::Cluster, id: digest.0 & !1 }
+}
+
+pub(crate) fn log_key(target: u64) -> Key {
+    Key { kind: Kind::Hosts, id: u128::from(target) << 64 }
+}
+
+/// The id is below those of logs and backups.
+pub(crate) fn silence_key(subject: &str) -> Key {
+    Key { kind: Kind::Hosts, id: (Digest::of_bytes(subject.as_bytes()).0 >> 64).max(1) }
+}
+
+pub(crate) fn decode_target(record: &Record) -> Option<NotificationTarget> {
+    if record.key.kind != Kind::Cluster {
+        return None;
+    }
+    let target: NotificationTarget = decode(record)?;
+    (record.key == target_key(&target.settings.name)).then_some(target)
+}
+
+pub(crate) fn read_targets(registers: &Registers) -> Vec<NotificationTarget> {
+    registers.live(Kind::Cluster).filter_map(|(_, record)| decode_target(record)).collect()
+}
+
+pub(crate) fn read_log(registers: &Registers, target: u64) -> DeliveryLog {
+    registers.get(&log_key(target)).and_then(decode).unwrap_or_default()
+}
+
+/// Includes those that have expired.
+pub(crate) fn read_silences(registers: &Registers) -> Vec<Silence> {
+    registers.live_within(Kind::Hosts, 1..=u128::from(u64::MAX)).filter_map(decode).collect()
+}
+
+fn decode<T: DeserializeOwned>(record: &Record) -> Option<T> {
+    serde_json::from_slice(record.body.as_deref()?).ok()
+}

@@ -1,0 +1,286 @@
+//! Turns outages into alerts: gives each a stable identity, tells failures from planned changes, and adds consequences.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::NodeId;
+use membership::member::{EngineState, MemberState};
+use membership::time::{Millis, Now, Wall};
+use shoal_model::io::answers::{Availability, MemberInfo};
+use shoal_model::io::notifications::{Alert, AlertKey, AlertKind, Urgency};
+use shoal_model::slot::{Phase, Slot, SlotId, TaskState, TaskStatus};
+use shoal_model::spec::{Mode, ServiceSpec};
+
+use super::outages::{Outage, OutageKind};
+use crate::desired::derived::PredeployState;
+use crate::desired::services::Service;
+use crate::desired::writer_terms::WriterTerm;
+use crate::node::Node;
+use crate::tasks::history::CRASH_LOOP_WINDOW;
+use crate::view::occupancy::is_desired;
+
+/// How long a drain explains replicas that are starting, and volumes without a standby.
+const DRAIN_WINDOW: Millis = Millis::from_secs(600);
+/// How long a new service may pull its image and wait for its migration, its dependencies and its probes.
+const FIRST_START_WINDOW: Millis = Millis::from_secs(600);
+/// While all replicas run, each crash counts for this long towards the delay of a crash loop's alert.
+const CRASH_WEIGHT: Millis = Millis::from_secs(10);
+/// An older failover is not reported to a new target.
+const DATA_LOSS_WINDOW: Millis = Millis::from_secs(7_200);
+
+impl Node {
+    /// Returns the alerts that apply, and the keys of those that are undecided.
+    pub(super) fn alerts(&self, now: Now) -> (Vec<Alert>, BTreeSet<AlertKey>) {
+        let view = &self.env.view;
+        let moving = self.urgency_of_moves(now);
+        let mut alerts =
+            Vec::from_iter(self.members().iter().filter_map(|host| self.host_alert(host)));
+        let services = BTreeMap::from_iter(
+            view.services()
+                .iter()
+                .filter_map(|service| Some((service.name(), (service, service.active()?)))),
+        );
+        for Outage { kind, subject, text } in self.service_outages(now.wall) {
+            let class = match (kind, services.get(subject.as_str())) {
+                (OutageKind::ServiceDown | OutageKind::ServiceDegraded, Some((service, spec))) => {
+                    self.classify_outage(service, spec, moving, now.wall)
+                }
+                (OutageKind::Held, _) => Some((AlertKind::Held, Urgency::Failure)),
+                (OutageKind::UpdatePaused, Some((service, _))) if is_updating(service) => {
+                    Some((AlertKind::UpdatePaused, Urgency::Planned))
+                }
+                (OutageKind::UpdatePaused, _) => Some((AlertKind::UpdatePaused, Urgency::Failure)),
+                _ => None,
+            };
+            let Some((kind, urgency)) = class else { continue };
+            alerts.push(Alert::new(AlertKey::new(kind, &subject), urgency, &text));
+        }
+        alerts.extend(
+            services.values().filter_map(|(job, spec)| self.retry_alert(job, spec, now.wall)),
+        );
+        alerts.extend(
+            view.writer_terms().iter().filter_map(|term| self.data_loss_alert(term, now.wall)),
+        );
+        alerts.extend(self.protection_alerts(now));
+        let is_between_crashes = |alert: &Alert| {
+            alert.key.kind == AlertKind::CrashLoop
+                && services
+                    .get(alert.key.subject.as_str())
+                    .is_some_and(|(service, _)| self.is_running_again(service, now.wall))
+        };
+        let (quiet, alerts): (Vec<_>, Vec<_>) = alerts.into_iter().partition(is_between_crashes);
+        let mut undecided = self.undecided_alerts(&alerts);
+        undecided.extend(quiet.into_iter().map(|alert| alert.key));
+        (alerts, undecided)
+    }
+
+    /// The alerts about backups, standby copies and certificates. No event of a task or a host reveals these problems.
+    pub fn protection_alerts(&self, now: Now) -> Vec<Alert> {
+        let (mut alerts, moving) = (Vec::new(), self.urgency_of_moves(now));
+        for Outage { subject, text, .. } in self.backup_outages(now.wall) {
+            // The text begins with the series and the target.
+            let key = AlertKey::new(AlertKind::Backup, &subject)
+                .with_instance(text.split(": ").next().unwrap_or_default());
+            alerts.push(Alert::new(key, Urgency::Transient, &text));
+        }
+        for term in self.replicated_volumes().iter().filter(|term| term.is_unprotected(|_| false)) {
+            let key = AlertKey::new(AlertKind::UnprotectedVolume, &term.volume);
+            let text = format!(
+                "volume {}: no standby copy could take over from {}",
+                term.volume, term.writer
+            );
+            alerts.push(Alert::new(key, moving, &text));
+        }
+        for certificate in self.certificates(now.wall) {
+            let key = AlertKey::new(AlertKind::Certificate, &certificate.name);
+            alerts.extend(certificate.error.map(|text| Alert::new(key, Urgency::Transient, &text)));
+        }
+        alerts
+    }
+
+    fn urgency_of_moves(&self, now: Now) -> Urgency {
+        let is_draining = self.env.view.members().iter().any(|(_, member)| {
+            member.settings.availability == Availability::Drain
+                && now.at.since(member.since) < DRAIN_WINDOW
+        });
+        if is_draining { Urgency::Planned } else { Urgency::Transient }
+    }
+
+    /// Many programs exit a few times until their database is up, and then run.
+    fn is_running_again(&self, service: &Service, now: Wall) -> bool {
+        let (running, ended, desired) = self.count(service);
+        running > 0
+            && running + ended >= desired
+            && self.ended_tasks(service.id).all(|(_, task)| now.since(task.since) > CRASH_WEIGHT)
+    }
+
+    /// Whether the service is new, and none of its tasks has run or failed yet.
+    fn is_first_start(&self, service: &Service, now: Wall) -> bool {
+        now.0.abs_diff(service.created.ms) < FIRST_START_WINDOW.0
+            && self.reported_tasks(service.id).all(|(_, task)| task.state < TaskState::Running)
+    }
+
+    /// A problem has not ended if a worse one hides it, or if the next attempt is still running.
+    fn undecided_alerts(&self, alerts: &[Alert]) -> BTreeSet<AlertKey> {
+        let view = &self.env.view;
+        let jobs = view.services().iter().filter(|job| job.job.is_some() && view.is_executing(job));
+        let mut keys =
+            BTreeSet::from_iter(jobs.map(|job| AlertKey::new(AlertKind::Job, job.name())));
+        for Alert { key, .. } in alerts {
+            let hidden: &[AlertKind] = match key.kind {
+                AlertKind::Host => &[AlertKind::Engine],
+                AlertKind::ServiceDown => &[AlertKind::CrashLoop, AlertKind::ServiceDegraded],
+                AlertKind::CrashLoop => &[AlertKind::ServiceDown, AlertKind::ServiceDegraded],
+                _ => &[],
+            };
+            keys.extend(hidden.iter().map(|kind| AlertKey { kind: *kind, ..key.clone() }));
+        }
+        keys
+    }
+
+    fn host_alert(&self, host: &MemberInfo) -> Option<Alert> {
+        let health = host.health.as_ref();
+        let (kind, state, reason) = match (host.state, health.map(|health| &health.engine)) {
+            (MemberState::Left, _) => return None,
+            (MemberState::Down, _) => (AlertKind::Host, "is down", &host.reason),
+            (_, Some(EngineState::Unavailable { reason, .. })) => {
+                (AlertKind::Engine, "has no container engine", reason)
+            }
+            (MemberState::Unstable, _) => (AlertKind::Host, "is unstable", &host.reason),
+            (MemberState::Alive | MemberState::Draining, _) => return None,
+        };
+        let urgency = if host.availability == Availability::Drain {
+            Urgency::Planned
+        } else if health.is_some_and(|health| health.leaving) {
+            Urgency::Transient
+        } else {
+            Urgency::Failure
+        };
+        let mut text = format!("host {} {state}: {reason}", host.name);
+        if let (moved, total @ 1..) = self.count_moved_replicas(host.id) {
+            text += &format!("; {moved} of {total} replicas moved to other hosts");
+        }
+        let key = AlertKey::new(kind, &host.name).with_instance(&host.id.to_string());
+        Some(Alert::new(key, urgency, &text))
+    }
+
+    /// Returns how many of the replicas that a host last claimed run elsewhere, and how many there are.
+    fn count_moved_replicas(&self, host: NodeId) -> (usize, usize) {
+        let view = &self.env.view;
+        let slots = BTreeSet::from_iter(view.claims().slots_of(host).filter(|slot_id| {
+            view.services().active_spec(slot_id.service).is_some_and(|spec| {
+                spec.mode == Mode::Replicated && !spec.runs_once() && is_desired(spec, slot_id.slot)
+            })
+        }));
+        let has_moved = |slot_id: &&SlotId| {
+            view.claims().on(**slot_id).iter().any(|(owner, claim)| {
+                *owner != host && view.members().holds_claims(*owner) && claim.is_running()
+            })
+        };
+        (slots.iter().filter(has_moved).count(), slots.len())
+    }
+
+    /// `moving` is the urgency of replicas that are starting while others run.
+    fn classify_outage(
+        &self,
+        service: &Service,
+        spec: &ServiceSpec,
+        moving: Urgency,
+        now: Wall,
+    ) -> Option<(AlertKind, Urgency)> {
+        if service.job.is_some() {
+            let is_waiting = service.ended().failed.is_empty();
+            return Some((
+                AlertKind::Job,
+                if is_waiting { Urgency::Transient } else { Urgency::Failure },
+            ));
+        }
+        let (running, ended, desired) = self.count(service);
+        let has_given_up = self.abandoned_slots(service, spec) > 0;
+        if !has_given_up && self.repeated_failure(service, spec, now).is_some() {
+            return Some((AlertKind::CrashLoop, Urgency::Failure));
+        }
+        if !has_given_up && running > 0 && running + ended >= desired {
+            return None;
+        }
+        let is_placed = self.count_placed(service, spec) + ended >= desired;
+        let is_migrating = service.predeploy == Some(PredeployState::Pending);
+        let urgency = if (is_placed || is_migrating) && self.is_first_start(service, now) {
+            Urgency::Planned
+        } else if has_given_up || !is_placed {
+            Urgency::Failure
+        } else if running == 0 {
+            Urgency::Transient
+        } else if is_updating(service) {
+            Urgency::Planned
+        } else {
+            moving
+        };
+        Some((
+            if running == 0 { AlertKind::ServiceDown } else { AlertKind::ServiceDegraded },
+            urgency,
+        ))
+    }
+
+    /// Counts the slots that a live host is running or starting.
+    fn count_placed(&self, service: &Service, spec: &ServiceSpec) -> u64 {
+        let view = &self.env.view;
+        let placed = view.claims().slots(service.id).filter(|(slot, holders)| {
+            is_desired(spec, *slot)
+                && holders.iter().any(|(owner, claim)| {
+                    view.members().holds_claims(*owner)
+                        && claim.phase != Phase::Complete
+                        && claim.task.freeze_reason().is_none()
+                })
+        });
+        placed.count() as u64
+    }
+
+    /// Finds a task whose slot has recently failed more than once. A reboot fails many slots, but each only once.
+    fn repeated_failure(
+        &self,
+        service: &Service,
+        spec: &ServiceSpec,
+        now: Wall,
+    ) -> Option<&TaskStatus> {
+        let mut first = BTreeMap::<Slot, _>::new();
+        self.ended_tasks(service.id).map(|(_, task)| task).find(|task| {
+            matches!(task.state, TaskState::Failed | TaskState::Rejected)
+                && task.template == spec.template
+                && now.since(task.since) <= CRASH_LOOP_WINDOW
+                && !service.ended().done.contains(task.slot)
+                && *first.entry(task.slot).or_insert(task.id) != task.id
+        })
+    }
+
+    /// A job without a limit on its attempts never counts as failed.
+    fn retry_alert(&self, job: &Service, spec: &ServiceSpec, now: Wall) -> Option<Alert> {
+        if job.job.is_none() || !self.env.view.is_executing(job) {
+            return None;
+        }
+        let task = self.repeated_failure(job, spec, now)?;
+        let reason = task.error.as_ref().unwrap_or(&task.message);
+        let text = format!("service {}: a task of the job keeps failing: {reason}", job.name());
+        Some(Alert::new(AlertKey::new(AlertKind::Job, job.name()), Urgency::Transient, &text))
+    }
+
+    fn data_loss_alert(&self, term: &WriterTerm, now: Wall) -> Option<Alert> {
+        let loss = term.loss?;
+        if now.since(Wall(term.since_ms)) > DATA_LOSS_WINDOW || loss.at_most == Some(Millis::ZERO) {
+            return None;
+        }
+        let amount =
+            loss.at_most.map_or("an unknown span".to_owned(), |span| format!("up to {span}"));
+        let [from, to] = [loss.writer, term.writer].map(|host| self.env.view.node_name(host));
+        let text = format!(
+            "volume {}: failed over from {from} to {to}, and lost {amount} of writes",
+            term.volume
+        );
+        let key =
+            AlertKey::new(AlertKind::DataLoss, &term.volume).with_instance(&term.epoch.to_string());
+        Some(Alert::new(key, Urgency::Failure, &text))
+    }
+}
+
+fn is_updating(service: &Service) -> bool {
+    service.rollout.as_ref().is_some_and(|rollout| rollout.is_running())
+}

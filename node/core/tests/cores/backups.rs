@@ -1,0 +1,205 @@
+//! Scheduled backups on a single node: when they run, how they are retried and reported, and which labels are admitted.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use membership::record::{Digest, Kind};
+use serde_json::{Value, json};
+use shoal_model::access::AccessChange;
+use shoal_model::io::backups::{BackupJob, StoredBackup, TargetChange, TargetSettings};
+use shoal_model::io::command::Command;
+use shoal_model::spec::files::RedactedBytes;
+
+use crate::harness::{id, now, record};
+use crate::host::Host;
+use crate::older_members::refusal;
+
+const HOUR: u64 = 3_600_000;
+
+fn database(name: &str, labels: &Value) -> Value {
+    let mounts = ["data", "wal"].map(|volume| {
+        let options = json!({ "Labels": { "shoal.copies": "1" } });
+        json!({ "Type": "volume", "Source": format!("{name}_{volume}"), "Target": format!("/{volume}"), "VolumeOptions": options })
+    });
+    let task = json!({ "ContainerSpec": { "Image": "db", "Mounts": mounts } });
+    json!({ "Name": name, "Labels": labels, "TaskTemplate": task })
+}
+
+fn add_target() -> Command {
+    let settings = TargetSettings {
+        name: "s3".into(),
+        schedule: "@hourly".into(),
+        zone: "UTC".into(),
+        keep: 7,
+        opt_in: false,
+    };
+    let credentials = RedactedBytes::new(vec![1]);
+    Command::BackupTarget(TargetChange::Add { settings, location: "/b".into(), credentials })
+}
+
+fn host_with_target(labels: &Value) -> Host {
+    let mut host = Host::new(&database("db", labels));
+    host.command(add_target());
+    host
+}
+
+fn fail(host: &mut Host) {
+    let id = host.backup.as_ref().expect("a backup is running").id;
+    host.command(Command::BackupResult { id, result: Err("the bucket is full".into()) });
+}
+
+/// Completes jobs until none is due, and returns the last one of each series.
+fn complete_all(host: &mut Host) -> BTreeMap<String, Arc<BackupJob>> {
+    let mut jobs = BTreeMap::new();
+    host.advance(20_000);
+    for _ in 0..10 {
+        let Some(job) = host.backup.clone() else { return jobs };
+        host.command(Command::BackupResult { id: job.id, result: Ok(StoredBackup::default()) });
+        jobs.insert(job.series.clone(), job);
+    }
+    panic!("the backups do not end: {jobs:?}");
+}
+
+fn complete_series(host: &mut Host) -> Vec<String> {
+    complete_all(host).into_keys().collect()
+}
+
+fn problems(host: &Host) -> String {
+    let outages = host.node.outages(now(host.at).wall).into_iter().map(|outage| outage.text);
+    Vec::from_iter(outages.filter(|text| text.starts_with("backup"))).join("\n")
+}
+
+#[test]
+fn a_target_covers_everything_at_once_and_makes_up_for_missed_ticks_with_one_backup() {
+    let mut host = host_with_target(&json!({}));
+    assert_eq!(complete_series(&mut host), ["cluster", "volume/db_data,db_wal"]);
+    let mut host = host.restart();
+    assert_eq!((complete_all(&mut host).len(), problems(&host)), (0, String::new()));
+    host.at += 5 * HOUR;
+    assert!(problems(&host).contains("and has not begun"), "{}", problems(&host));
+    let ticks = Vec::from_iter(complete_all(&mut host).values().map(|job| job.tick));
+    assert_eq!(ticks, [now(5 * HOUR).wall; 2]);
+    assert_eq!(problems(&host), "");
+}
+
+#[test]
+fn the_state_follows_a_frequent_dump_without_using_up_its_retention() {
+    let mut host = host_with_target(&json!({
+        "shoal.backup.dump": "pg_dumpall", "shoal.backup.volumes": "false",
+        "shoal.backup.schedule": "*/10 * * * *", "shoal.backup.keep": "30",
+    }));
+    let first = complete_all(&mut host);
+    host.at += HOUR / 6;
+    let second = complete_all(&mut host);
+    assert_eq!(Vec::from_iter(second.keys()), ["cluster", "dump/db.1"]);
+    assert_eq!(
+        (second["dump/db.1"].tick, second["dump/db.1"].keep),
+        (now(HOUR / 6).wall, Some(30))
+    );
+    assert_eq!(second["cluster"].tick, first["cluster"].tick);
+}
+
+#[test]
+fn neither_a_request_nor_a_companion_shortens_the_history_of_a_volume() {
+    let mut host = host_with_target(&json!({}));
+    let mut spec =
+        database("db", &json!({ "shoal.backup.keep": "1", "shoal.backup.schedule": "@yearly" }));
+    spec["Name"] = "companion".into();
+    host.command(Command::CreateService { spec, auth: None });
+    assert_eq!(host.node.services().len(), 2, "{:?}", host.replies);
+    complete_all(&mut host);
+    host.at += HOUR;
+    let scheduled = complete_all(&mut host);
+    host.command(Command::BackupTarget(TargetChange::Run { name: "s3".into() }));
+    for jobs in [scheduled, complete_all(&mut host)] {
+        let job = &jobs["volume/db_data,db_wal"];
+        assert_eq!((job.tick, job.keep), (now(HOUR).wall, Some(7)));
+    }
+}
+
+#[test]
+fn a_failure_is_reported_and_retried_with_a_backoff_that_a_request_ends() {
+    let mut host = host_with_target(&json!({ "shoal.backup": "none" }));
+    for delay in [5_000, 10_000, 20_000, 40_000] {
+        fail(&mut host);
+        host.advance(delay - 3_000);
+        assert!(host.backup.is_none() && problems(&host).contains("the bucket is full"));
+        host.advance(7_000);
+    }
+    fail(&mut host);
+    host.command(Command::BackupTarget(TargetChange::Run { name: "s3".into() }));
+    assert_eq!(complete_series(&mut host), ["cluster"]);
+    assert_eq!(problems(&host), "");
+}
+
+#[test]
+fn a_restart_repeats_a_running_backup_and_removing_the_target_cancels_it() {
+    let mut host = host_with_target(&json!({ "shoal.backup": "none" })).restart();
+    assert!(host.backup.is_some() && problems(&host).contains("interrupted"));
+    host.command(Command::BackupTarget(TargetChange::Remove { name: "s3".into() }));
+    assert_eq!((host.backup.clone(), problems(&host)), (None, String::new()));
+    assert!(host.node.live_records().iter().all(|record| record.key.kind != Kind::Hosts));
+}
+
+#[test]
+fn a_restored_cluster_backs_up_nothing_until_resumed_and_then_no_missing_volume() {
+    let old = host_with_target(&json!({}));
+    let (records, secret) = (old.node.live_records(), RedactedBytes::default());
+    let records = shoal_core::restored_records(records, id(1), &secret, now(HOUR).wall).unwrap();
+    let disk = records.into_iter().map(|record| (record.key, record)).collect();
+    let mut host = Host::boot(1, disk, BTreeMap::new(), HOUR, 1);
+    assert!(host.backup.is_none() && problems(&host).contains("`shoal backup target resume s3`"));
+    let resume = TargetChange::SetPaused { name: "s3".into(), is_paused: false };
+    host.command(Command::BackupTarget(resume));
+    assert_eq!(complete_series(&mut host), ["cluster"]);
+    assert!(problems(&host).contains("db_wal to s3: cannot be taken"), "{}", problems(&host));
+}
+
+#[test]
+fn stored_records_stay_readable_and_a_time_from_a_wrong_clock_postpones_nothing() {
+    for (started, is_due) in [(now(0).wall, false), (now(900 * HOUR).wall, true)] {
+        let settings =
+            json!({ "name": "s3", "schedule": "@daily", "zone": "UTC", "keep": 7, "opt_in": true });
+        let target = json!({ "v": 1, "id": 9, "settings": settings, "location": "/b", "credentials": [1], "since": 1, "is_paused": false });
+        let attempt = json!({ "id": 1, "host": 256, "started": started, "tick": started, "request": 0, "follows": 0 });
+        let progress =
+            json!({ "v": 1, "success": { "attempt": attempt, "ended": started, "bytes": 3 } });
+        let mut host = Host::new(&database("db", &json!({})));
+        let records = [
+            record(Kind::Cluster, Digest::of_bytes(b"backup target s3").0 & !1, &target),
+            record(Kind::Hosts, (9 << 64) | (Digest::of_bytes(b"cluster").0 >> 64), &progress),
+        ];
+        host.disk.extend(records.map(|record| (record.key, record)));
+        assert_eq!(host.restart().backup.is_some(), is_due);
+    }
+}
+
+#[test]
+fn labels_that_would_back_up_nothing_or_exceed_a_namespace_are_refused() {
+    let mut host = host_with_target(&json!({ "shoal.backup": "s3" }));
+    let namespace = AccessChange::AddNamespace { name: "shop".into(), allow: [].into() };
+    host.command(Command::Access(namespace));
+    for (name, label, value, expected) in [
+        ("a", "shoal.backup", "s4", "there is no backup target s4"),
+        ("a", "shoal.backups", "s3", "did you mean shoal.backup?"),
+        ("a", "shoal.backup.retention", "3", "one of the shoal.backup labels"),
+        ("a", "shoal.backup.keep", "0", "from 1 to 1000"),
+        ("a", "shoal.backup.schedule", "0 0 30 2 *", "matches no date"),
+        ("a", "shoal.backup.volumes", "false", "select nothing"),
+        ("a", "shoal.backup.dump.timeout", "1h", "no effect without"),
+        ("shop_a", "shoal.backup.keep", "1", "--allow backup"),
+    ] {
+        let spec = database(name, &json!({ label: value }));
+        host.command(Command::CreateService { spec, auth: None });
+        let reply = host.replies.pop().unwrap_or_default();
+        assert!(reply.contains(expected), "{label}: {reply}");
+    }
+    host.command(Command::BackupTarget(TargetChange::Remove { name: "s3".into() }));
+    assert!(problems(&host).contains("there is no backup target s3"));
+}
+
+#[test]
+fn a_target_waits_for_the_last_upgrade() {
+    assert!(refusal(16, add_target()).unwrap().contains("upgrade host-1"));
+    assert_eq!(refusal(17, add_target()), None);
+}

@@ -1,0 +1,29 @@
+//! The outcome and the schedule of each job. Every member reports the same values.
+
+use shoal_model::io::answers::{JobInfo, JobState, ServiceInfo};
+
+use super::text::{Kind, Page};
+
+pub(super) fn write(page: &mut Page, services: &[ServiceInfo]) {
+    let mut write = |name, help, value: fn(JobInfo) -> Option<u64>| {
+        let mut family = page.family(Kind::Gauge, name, help);
+        for service in services {
+            if let Some(value) = service.job.and_then(value) {
+                family.sample(&[("service", &service.name)], value);
+            }
+        }
+    };
+    write(
+        "shoal_job_failed",
+        "Whether a job's latest run has failed or is being retried (1) or not (0).",
+        |job| Some(matches!(job.state, JobState::Failed | JobState::Retrying).into()),
+    );
+    write(
+        "shoal_job_last_success_timestamp_seconds",
+        "When a job's last successful run ended, or 0 if there is none.",
+        |job| Some(job.last_success.map_or(0, |at| at.0 / 1_000)),
+    );
+    write("shoal_job_next_run_timestamp_seconds", "When a scheduled job runs next.", |job| {
+        Some(job.next?.0 / 1_000)
+    });
+}

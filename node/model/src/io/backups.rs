@@ -1,0 +1,152 @@
+//! The interface between the core, which decides which host takes which backup when, and the driver that takes it.
+
+use membership::time::{Millis, Wall};
+use serde::{Deserialize, Serialize};
+
+use crate::spec::backup::{DumpHook, check_keep, check_schedule, check_target_name};
+use crate::spec::files::RedactedBytes;
+
+/// The driver abandons a backup after this long, and other hosts stop waiting for it.
+pub const MAX_DURATION: Millis = Millis::from_secs(24 * 3_600);
+/// How long a standby waits for the writes that preceded its job.
+pub const CATCH_UP_TIMEOUT: Millis = Millis::from_secs(60);
+
+/// The settings of a backup target. They are stored, and are part of the API.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TargetSettings {
+    pub name: String,
+    /// A cron expression in the time zone `zone`.
+    pub schedule: String,
+    pub zone: String,
+    /// The number of backups to keep of each series.
+    pub keep: u32,
+    /// Only services that name the target are backed up to it.
+    #[serde(default)]
+    pub opt_in: bool,
+}
+
+impl TargetSettings {
+    /// # Errors
+    /// Describes the first invalid setting.
+    pub fn check(&self) -> Result<(), String> {
+        check_target_name(&self.name)?;
+        check_keep(self.keep)?;
+        check_schedule(&self.schedule, &self.zone)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TargetChange {
+    /// `location` is for listings. `credentials` has all that a driver needs to use the target, encrypted.
+    Add {
+        settings: TargetSettings,
+        location: String,
+        credentials: RedactedBytes,
+    },
+    /// Fails if `Add` would, and changes nothing.
+    Validate(TargetSettings),
+    Remove {
+        name: String,
+    },
+    SetPaused {
+        name: String,
+        is_paused: bool,
+    },
+    /// Makes all backups of the target due.
+    Run {
+        name: String,
+    },
+}
+
+/// One attempt to take a backup on this host.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupJob {
+    pub id: u64,
+    pub target: String,
+    pub credentials: RedactedBytes,
+    /// Names the successive backups of one source, to which the retention applies.
+    pub series: String,
+    /// The time that the backup is for. Backups with the same tick count once in the retention.
+    pub tick: Wall,
+    /// The number of ticks to keep. `None` if no backup may be deleted.
+    pub keep: Option<u32>,
+    pub source: BackupSource,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum BackupSource {
+    ClusterState,
+    /// The sorted volumes of a replication group.
+    Volumes {
+        names: Vec<String>,
+        is_standby: bool,
+    },
+    /// `task` has the form `SERVICE.SLOT`.
+    Dump {
+        task: String,
+        container: String,
+        hook: DumpHook,
+    },
+}
+
+/// Whether a standby copy has every write from before its job began. The record that calls it in sync allows minutes of lag.
+pub fn has_caught_up(lag: Option<Millis>, job_age: Millis) -> bool {
+    lag.is_some_and(|lag| lag < job_age)
+}
+
+/// A backup that is complete on its target.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoredBackup {
+    /// The size before compression.
+    pub bytes: u64,
+    /// Why older backups could not be deleted.
+    pub retention_error: Option<String>,
+}
+
+/// The state of one series on one target.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SeriesInfo {
+    pub target: String,
+    pub series: String,
+    /// The volume or service whose name decides who may see the series. Empty for the cluster state.
+    pub subject: String,
+    pub last: Option<BackupInfo>,
+    /// When the next backup is or was due.
+    pub due: Option<Wall>,
+    pub state: SeriesState,
+    pub problem: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BackupInfo {
+    pub started: Wall,
+    pub host: String,
+    pub bytes: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SeriesState {
+    /// No backup is due.
+    Idle,
+    /// A backup is due, and some host has yet to try it.
+    Pending,
+    Running,
+    /// The hosts have tried and failed. They keep retrying.
+    Failed,
+    /// No host can take the backup that is due.
+    Blocked,
+    Paused,
+}
+
+impl SeriesState {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Idle => "idle",
+            Self::Pending => "pending",
+            Self::Running => "running",
+            Self::Failed => "failed",
+            Self::Blocked => "blocked",
+            Self::Paused => "paused",
+        }
+    }
+}

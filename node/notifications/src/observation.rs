@@ -1,0 +1,114 @@
+//! One poll from the perspective of one target: which alerts concern it, and how long they must last.
+
+use std::collections::BTreeSet;
+
+use membership::time::{Instant, Millis};
+use shoal_model::io::notifications::{
+    Alert, AlertKey, AlertKind, AlertSnapshot, NotificationTarget, Silence, Urgency,
+};
+
+/// A minority lets the majority report first, and a node in its initial sync may not know the state yet.
+const UNCERTAIN_DELAY: Millis = Millis::from_secs(60);
+
+/// The problems that only their hosts know.
+#[derive(Clone, Debug, Default)]
+pub struct Survey {
+    pub alerts: Vec<Alert>,
+    /// The names of the hosts without a report.
+    pub missing: BTreeSet<String>,
+}
+
+pub(crate) struct Observation<'a> {
+    pub snapshot: &'a AlertSnapshot,
+    pub survey: Option<&'a Survey>,
+    pub target: &'a NotificationTarget,
+    pub at: Instant,
+    /// The time since the previous poll.
+    pub step: Millis,
+}
+
+impl Observation<'_> {
+    pub(crate) fn concerns_target(&self, key: &AlertKey) -> bool {
+        match &self.target.settings.namespace {
+            Some(namespace) => self.namespace_of(key) == Some(namespace.as_str()),
+            None => key.kind != AlertKind::Notification || key.subject != self.target.settings.name,
+        }
+    }
+
+    pub(crate) fn is_silenced(&self, key: &AlertKey) -> bool {
+        let names = [Silence::EVERYTHING, key.subject.as_str(), origin_of(key)];
+        self.snapshot
+            .silences
+            .iter()
+            .map(|silence| silence.subject.as_str())
+            .any(|subject| names.contains(&subject) || self.namespace_of(key) == Some(subject))
+    }
+
+    pub(crate) fn delay(&self, alert: &Alert) -> Millis {
+        let delay = Millis::from_secs(match alert.urgency {
+            Urgency::Failure => 30,
+            Urgency::Transient => 75,
+            Urgency::Planned => 600,
+        });
+        if self.is_uncertain() { delay.max(UNCERTAIN_DELAY) } else { delay }
+    }
+
+    /// Whether the absence of the alert on this member shows that it has ended.
+    pub(crate) fn can_resolve(&self, key: &AlertKey) -> bool {
+        let AlertSnapshot { me, senders, is_syncing, .. } = self.snapshot;
+        match key.kind {
+            // A host always considers itself up.
+            AlertKind::Host if key.instance == me.to_string() => {
+                senders.len() == 1 && !self.is_uncertain()
+            }
+            AlertKind::Host => !is_syncing,
+            _ if self.is_uncertain() => false,
+            AlertKind::Disk | AlertKind::HostWarning => {
+                self.survey.is_some_and(|survey| !survey.missing.contains(&key.subject))
+            }
+            AlertKind::UnprotectedImage => {
+                self.survey.is_some_and(|survey| !survey.missing.contains(&key.instance))
+            }
+            AlertKind::UnprotectedVolume => self.survey.is_some(),
+            AlertKind::Unknown => false,
+            _ => true,
+        }
+    }
+
+    /// Without a majority, a failed request more likely means that this host is cut off than that the target is down.
+    pub(crate) fn has_majority(&self) -> bool {
+        self.snapshot.quorum.0 * 2 > self.snapshot.quorum.1
+    }
+
+    fn is_uncertain(&self) -> bool {
+        self.snapshot.is_minority() || self.snapshot.is_syncing
+    }
+
+    fn namespace_of(&self, key: &AlertKey) -> Option<&str> {
+        let object = match key.kind {
+            AlertKind::Host
+            | AlertKind::Engine
+            | AlertKind::Disk
+            | AlertKind::HostWarning
+            | AlertKind::Certificate
+            | AlertKind::Notification
+            | AlertKind::Unknown => return None,
+            AlertKind::DataLoss | AlertKind::UnprotectedVolume | AlertKind::Backup => {
+                key.subject.as_str()
+            }
+            AlertKind::ServiceDown
+            | AlertKind::CrashLoop
+            | AlertKind::ServiceDegraded
+            | AlertKind::Held
+            | AlertKind::UpdatePaused
+            | AlertKind::Job
+            | AlertKind::UnprotectedImage => origin_of(key),
+        };
+        Some(&self.snapshot.namespaces.owner(object)?.name)
+    }
+}
+
+/// The service to which a canary or a predeploy job belongs, or else the subject itself.
+fn origin_of(key: &AlertKey) -> &str {
+    key.subject.trim_end_matches(".canary").trim_end_matches(".predeploy")
+}

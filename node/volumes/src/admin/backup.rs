@@ -1,0 +1,131 @@
+//! Reads a replication group for a scheduled backup. Unlike an export, it must have the current data.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use membership::time::Millis;
+use shoal_model::io::backups::{CATCH_UP_TIMEOUT, has_caught_up};
+use shoal_model::io::volumes::VolumeRole;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+use super::VolumeAdmin;
+use super::export::Purpose;
+use super::messages::Failure;
+use super::transfers::Event;
+use crate::PUBLISH_INTERVAL;
+
+const QUEUED_CHUNKS: usize = 4;
+/// The published lag can be this much out of date.
+const STATUS_AGE: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub enum ArchivePart {
+    /// The archive of this volume begins.
+    Start(String),
+    Data(Bytes),
+}
+
+/// The archives of a group's volumes, all of one moment. Dropping it cancels the export.
+#[derive(Debug)]
+pub struct GroupArchives {
+    /// No volume of the group has a file.
+    pub is_empty: bool,
+    names: std::vec::IntoIter<String>,
+    first: Option<Event>,
+    events: mpsc::Receiver<Event>,
+    export: JoinHandle<Result<u64, Failure>>,
+}
+
+impl GroupArchives {
+    /// The archives are valid only once this has returned `None`. It must not be called after that.
+    ///
+    /// # Errors
+    /// The export has failed.
+    pub async fn next_part(&mut self) -> Result<Option<ArchivePart>, String> {
+        let event = if self.first.is_some() { self.first.take() } else { self.events.recv().await };
+        match event {
+            Some(Event::Data(data)) => Ok(Some(ArchivePart::Data(data))),
+            Some(Event::Status(_)) => {
+                let name = self.names.next().ok_or("the export has more archives than volumes")?;
+                Ok(Some(ArchivePart::Start(name)))
+            }
+            None => {
+                let result = (&mut self.export).await.map_err(|error| error.to_string())?;
+                result.map(|_| None).map_err(|failure| failure.message)
+            }
+        }
+    }
+}
+
+impl VolumeAdmin {
+    /// Takes a snapshot of a group that has every write from before the call.
+    ///
+    /// # Errors
+    /// This host does not have the expected role throughout, or its standby copy does not catch up.
+    pub async fn archive_group(
+        self: &Arc<Self>,
+        names: &[String],
+        is_standby: bool,
+    ) -> Result<GroupArchives, String> {
+        let epoch = self.epoch_in_role(names, is_standby);
+        if epoch.is_none() {
+            return Err("the volume is being moved or promoted".to_owned());
+        }
+        if is_standby {
+            self.wait_until_caught_up(names).await?;
+        }
+        let was_empty = self.are_empty(names).await?;
+        let (sender, mut events) = mpsc::channel(QUEUED_CHUNKS);
+        let (admin, group) = (Arc::clone(self), names.to_vec());
+        let export =
+            tokio::spawn(async move { admin.export(&group, Purpose::Backup, &sender).await });
+        // The first event follows the snapshot.
+        let first = events.recv().await;
+        if self.epoch_in_role(names, is_standby) != epoch {
+            return Err("the volume was moved or replaced during the snapshot".to_owned());
+        }
+        let is_empty = was_empty || self.are_empty(names).await?;
+        Ok(GroupArchives { is_empty, names: Vec::from(names).into_iter(), first, events, export })
+    }
+
+    /// The group's term, if this host has the expected role in it.
+    fn epoch_in_role(&self, names: &[String], is_standby: bool) -> Option<u64> {
+        let assignments = self.assignments.borrow();
+        let assignment = assignments.get(names.first()?)?;
+        let has_role = match assignment.role {
+            VolumeRole::Primary { .. } => !is_standby,
+            VolumeRole::Secondary { .. } => is_standby,
+            _ => false,
+        };
+        (has_role && assignment.names() == names).then_some(assignment.epoch)
+    }
+
+    async fn wait_until_caught_up(&self, names: &[String]) -> Result<(), String> {
+        let started = Instant::now();
+        loop {
+            let age = Millis(started.elapsed().saturating_sub(STATUS_AGE).as_millis() as u64);
+            let states = self.status.all().0;
+            let lag = |name: &String| states.get(name)?.behind_ms.map(Millis);
+            if names.iter().all(|name| has_caught_up(lag(name), age)) {
+                return Ok(());
+            }
+            if age > CATCH_UP_TIMEOUT {
+                return Err(format!(
+                    "the standby copy did not catch up within {CATCH_UP_TIMEOUT}: `shoal volume ls` shows why"
+                ));
+            }
+            tokio::time::sleep(PUBLISH_INTERVAL).await;
+        }
+    }
+
+    async fn are_empty(&self, names: &[String]) -> Result<bool, String> {
+        for name in names {
+            if self.engine.volume(name).await?.is_some_and(|volume| !volume.is_empty()) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}

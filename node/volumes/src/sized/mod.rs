@@ -1,0 +1,229 @@
+//! Sized volumes: replicated volumes that each host keeps in a btrfs [`Image`], so that rounds can read snapshots.
+//!
+//! Whether a copy is in an image is local to its host, and replication works between both kinds. A host that cannot create
+//! an image therefore keeps a plain directory and warns, instead of holding up a task or leaving a volume without a copy.
+//! An image that exists but cannot be mounted is an error in every job.
+
+mod conversion;
+mod draft;
+mod image;
+mod tools;
+
+use std::collections::BTreeMap;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use membership::time::Millis;
+use nix::sys::statvfs::{FsFlags, statvfs};
+use shoal_model::io::volumes::{GroupVolume, VolumeAssignment, VolumeRole};
+use shoal_model::spec::volume_size::SIZE;
+use shoal_model::units::format_size;
+use shoal_replication::Snapshot;
+use shoal_system::lock::locked;
+use shoal_system::problems::Problems;
+use tracing::debug;
+
+use self::draft::Draft;
+pub(crate) use self::image::Image;
+use crate::disk::Disks;
+use crate::engine::Engine;
+use crate::{AssignmentWatch, SharedStatus};
+
+/// The checks read only this host's disk.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// A size is suggested for a large volume after this many long freezes in a row. A small one freezes long only on an
+/// overloaded host.
+const LONG_FREEZES: u32 = 3;
+const LONG_FREEZE: Millis = Millis(250);
+const LARGE_VOLUME: u64 = 256 << 20;
+
+/// Creates, converts and grows this host's images, and reports their problems.
+#[derive(Debug)]
+pub(crate) struct SizedVolumes {
+    engine: Engine,
+    disks: Arc<Disks>,
+    status: SharedStatus,
+    /// Why the last attempt to give a volume an image failed.
+    failures: Mutex<BTreeMap<String, String>>,
+    /// The number of consecutive long freezes of each volume.
+    long_freezes: Mutex<BTreeMap<String, u32>>,
+    pub(crate) problems: Problems,
+}
+
+/// Returns the size that the volume's services ask for.
+pub(crate) fn size_of(assignments: &AssignmentWatch, name: &str) -> Option<u64> {
+    let all = assignments.borrow();
+    all.values().flat_map(|group| &group.volumes).find(|volume| volume.name == name)?.size
+}
+
+impl SizedVolumes {
+    pub(crate) fn new(engine: Engine, disks: Arc<Disks>, status: SharedStatus) -> Self {
+        let (failures, long_freezes, problems) = Default::default();
+        Self { engine, disks, status, failures, long_freezes, problems }
+    }
+
+    /// Returns `None` until replication has found the engine's directory.
+    fn image_of(&self, volume: &str) -> Option<Image> {
+        Some(Image { dir: self.disks.root()?.join(volume) })
+    }
+
+    /// The size of the data at the last inspection.
+    fn bytes_of(&self, volume: &str) -> u64 {
+        self.status.all().0.get(volume).and_then(|state| state.bytes).unwrap_or(0)
+    }
+
+    /// Keeps the reason why a staging volume has no image for the volume that it is about to become.
+    pub(crate) fn transfer_failure(&self, staging: &str, volume: &str) {
+        let mut failures = locked(&self.failures);
+        if let Some(failure) = failures.remove(staging) {
+            failures.insert(volume.to_owned(), failure);
+        }
+    }
+
+    pub(crate) fn record_freeze(&self, volumes: &[String], snapshot: &Snapshot) {
+        let is_long = match snapshot {
+            Snapshot::TooLarge => true,
+            Snapshot::Taken { frozen } => *frozen > LONG_FREEZE,
+            _ => false,
+        };
+        let mut counts = locked(&self.long_freezes);
+        for volume in volumes {
+            let count = counts.entry(volume.clone()).or_default();
+            *count = if is_long { count.saturating_add(1) } else { 0 };
+        }
+    }
+
+    /// Grows images and updates the warnings, until the core stops.
+    pub(crate) async fn maintain(&self, mut assignments: AssignmentWatch) {
+        loop {
+            let all = Arc::clone(&assignments.borrow());
+            let is_kept = |group: &&VolumeAssignment| {
+                !matches!(group.role, VolumeRole::Idle { .. } | VolumeRole::Removed)
+            };
+            let kept = Vec::from_iter(all.values().filter(is_kept));
+            let mut warnings = Vec::new();
+            for group in &kept {
+                warnings.extend(check_group(group));
+                for volume in &group.volumes {
+                    let image =
+                        self.image_of(&volume.name).filter(|image| image.device().is_some());
+                    self.status.set_image_problem(
+                        &volume.name,
+                        image.as_ref().and_then(find_write_problem),
+                    );
+                    let problem = self.check(volume, &group.role).await;
+                    warnings.extend(problem.map(|text| format!("volume {}: {text}", volume.name)));
+                }
+            }
+            self.problems.set("sized volumes", warnings);
+            let names = Vec::from_iter(kept.iter().flat_map(|group| group.names()));
+            // During an import, this host has no role for the volume yet.
+            let known = Vec::from_iter(all.values().flat_map(VolumeAssignment::names));
+            locked(&self.failures).retain(|name, _| known.contains(name));
+            locked(&self.long_freezes).retain(|name, _| names.contains(name));
+            if all.is_empty() && assignments.changed().await.is_err() {
+                return;
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn check(&self, volume: &GroupVolume, role: &VolumeRole) -> Option<String> {
+        let image = self.image_of(&volume.name).filter(|image| image.dir.exists())?;
+        if image.exists()
+            && let Err(problem) = check_image(&image, volume.size).await
+        {
+            return Some(problem);
+        }
+        // This host's storage may be larger than the image that a new standby would get.
+        if let Some(size) = volume.size
+            && self.bytes_of(&volume.name) > size / 5 * 4
+        {
+            return Some(format!(
+                "its data is too large for a new standby copy of {}: raise the label {SIZE}",
+                format_size(size)
+            ));
+        }
+        if image.exists() {
+            return None;
+        }
+        let is_writer = matches!(role, VolumeRole::Primary { .. });
+        if volume.size.is_none() {
+            return if is_writer { self.suggest_size(&volume.name) } else { None };
+        }
+        let reason = match locked(&self.failures).get(&volume.name) {
+            Some(failure) if is_writer => format!("{failure}. Correct that, and move the service to another host"),
+            Some(failure) => failure.clone(),
+            None if is_writer => "the writer is not converted in place. Once no standby has this warning, move the service, for example with `shoal node drain`".to_owned(),
+            None => "the standby copy has not been converted yet".to_owned(),
+        };
+        Some(format!("it has a size, but is a plain directory on this host: {reason}"))
+    }
+
+    fn suggest_size(&self, volume: &str) -> Option<String> {
+        if *locked(&self.long_freezes).get(volume)? < LONG_FREEZES {
+            return None;
+        }
+        let bytes = self.bytes_of(volume);
+        (bytes >= LARGE_VOLUME).then(|| format!(
+            "it has outgrown replication with short freezes. To replicate it from snapshots, give the service a label such as {SIZE}={}g",
+            bytes.div_ceil(1 << 30) * 3
+        ))
+    }
+
+    /// Frees the space of interrupted conversions, and of volumes that were removed on the engine's own socket.
+    pub(crate) async fn remove_leftovers(&self) {
+        let Some(Ok(entries)) = self.disks.root().map(std::fs::read_dir) else { return };
+        for entry in entries.flatten() {
+            let image = Image { dir: entry.path() };
+            Draft::remove_stale(&image);
+            if let Err(error) = image.remove_if_emptied().await {
+                debug!(%error, directory = %image.dir.display(), "cannot remove an emptied image");
+            }
+        }
+    }
+}
+
+/// Returns a warning if a plain volume keeps the sized volumes of its group from using snapshots.
+fn check_group(group: &VolumeAssignment) -> Option<String> {
+    if !matches!(group.role, VolumeRole::Primary { .. }) {
+        return None;
+    }
+    let sized = &group.volumes.iter().find(|volume| volume.size.is_some())?.name;
+    let plain = &group.volumes.iter().find(|volume| volume.size.is_none())?.name;
+    Some(format!(
+        "volume {sized}: it is not replicated from snapshots, because volume {plain} of its group has no size. Add that to the label {SIZE}"
+    ))
+}
+
+/// Mounts and grows an image. The error is a warning for the operator.
+async fn check_image(image: &Image, size: Option<u64>) -> Result<(), String> {
+    image.mount().await?;
+    let stats = statvfs(&image.dir).map_err(|error| io::Error::from(error).to_string())?;
+    if let Some(size) = size {
+        let grown = image.grow(size).await;
+        grown
+            .map_err(|error| format!("its image cannot grow to {}: {error}", format_size(size)))?;
+    }
+    if stats.blocks_available() < stats.blocks() / 5 {
+        return Err(format!(
+            "its image is more than 80% full: raise the label or annotation {SIZE}"
+        ));
+    }
+    Ok(())
+}
+
+/// Returns why a mounted image does not accept writes.
+fn find_write_problem(image: &Image) -> Option<String> {
+    let stats = statvfs(&image.dir).ok()?;
+    if stats.flags().contains(FsFlags::ST_RDONLY) {
+        return Some("its image has become read-only: correct the fault that `dmesg` shows, and reboot the host".to_owned());
+    }
+    if stats.blocks_available() < stats.blocks() / 100 {
+        return Some(format!(
+            "its image is full, so writes fail: raise the label or annotation {SIZE}"
+        ));
+    }
+    None
+}

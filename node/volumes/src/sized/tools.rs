@@ -1,0 +1,94 @@
+//! The host's programs and its mount table, as far as images need them.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+
+use tokio::process::Command;
+
+/// A mount may have to replay a log.
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Runs a program with `options` and then `paths`. A failure has the program's own message.
+/// Dropping the future kills the program.
+pub(super) async fn run(program: &str, options: &[&str], paths: &[&Path]) -> io::Result<()> {
+    let output = Command::new(program)
+        .args(options)
+        .args(paths)
+        .stdin(Stdio::null())
+        .kill_on_drop(true)
+        .output();
+    let reason = match tokio::time::timeout(TIMEOUT, Box::pin(output)).await {
+        Ok(Ok(output)) if output.status.success() => return Ok(()),
+        Ok(Ok(output)) => {
+            let text = String::from_utf8_lossy(&output.stderr);
+            format!(
+                "{program} failed ({}): {:.300}",
+                output.status,
+                text.lines().next().unwrap_or_default()
+            )
+        }
+        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound && program.contains("btrfs") => {
+            format!("{program} was not found: install the package btrfs-progs")
+        }
+        Ok(Err(error)) => format!("cannot run {program}: {error}"),
+        Err(_) => format!("{program} did not finish within {} s", TIMEOUT.as_secs()),
+    };
+    Err(io::Error::other(reason))
+}
+
+/// A line of `/proc/self/mountinfo`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Mount {
+    pub(super) point: PathBuf,
+    pub(super) source: PathBuf,
+    /// Mounts below it do not propagate back to the namespace that it came from.
+    pub(super) is_slave: bool,
+}
+
+impl Mount {
+    /// Returns the mount that has the file at `path`.
+    pub(super) fn containing(path: &Path) -> Option<Self> {
+        let table = std::fs::read("/proc/self/mountinfo").ok()?;
+        Self::find(&String::from_utf8_lossy(&table), &path.canonicalize().ok()?)
+    }
+
+    fn find(table: &str, path: &Path) -> Option<Self> {
+        let above =
+            table.lines().filter_map(Self::parse).filter(|mount| path.starts_with(&mount.point));
+        above.max_by_key(|mount| mount.point.as_os_str().len())
+    }
+
+    fn parse(line: &str) -> Option<Self> {
+        let (mount, file_system) = line.split_once(" - ")?;
+        let mut fields = mount.split(' ');
+        Some(Self {
+            point: fields.nth(4)?.replace("\\040", " ").replace("\\134", "\\").into(),
+            source: file_system.split(' ').nth(1)?.into(),
+            is_slave: fields.any(|field| field.starts_with("master:")),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_innermost_and_latest_mount_has_the_file() {
+        let table = "21 1 8:1 / / rw shared:9 master:1 - ext4 /dev/sda1 rw\n\
+            30 21 0:40 / /my\\040disk/db rw - tmpfs none rw\n\
+            31 30 0:41 / /my\\040disk/db rw shared:5 - btrfs /dev/loop3 rw";
+        let find =
+            |path| Mount::find(table, Path::new(path)).map(|mount| (mount.source, mount.is_slave));
+        assert_eq!(find("/my disk/db/_data"), Some(("/dev/loop3".into(), false)));
+        assert_eq!(find("/my disk/db2"), Some(("/dev/sda1".into(), true)));
+    }
+
+    #[tokio::test]
+    async fn a_missing_btrfs_tool_names_its_package() {
+        let error = run("/nonexistent/mkfs.btrfs", &[], &[]).await.unwrap_err();
+        assert!(error.to_string().ends_with("install the package btrfs-progs"), "{error}");
+    }
+}

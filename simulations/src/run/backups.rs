@@ -1,0 +1,72 @@
+//! Adds a backup target, and checks that backups continue after healing without an operator's help.
+
+use shoal_model::io::backups::{BackupSource, TargetChange, TargetSettings};
+use shoal_model::io::command::Command;
+use shoal_model::spec::files::RedactedBytes;
+
+use super::Run;
+use crate::checks::Invariant;
+use crate::kernel::time::{At, Span};
+
+const TARGET: &str = "store";
+const FAILURES_PER_MILLE: u32 = 150;
+/// Covers the backoff that the faults of a run can cause. It is shorter than the delay after which another host steps in
+/// for one that does nothing.
+const TIMEOUT: Span = Span::secs(600);
+
+impl Run {
+    /// Backs everything up once a minute, to a target that sometimes fails.
+    pub fn add_backup_target(&mut self) {
+        let settings = TargetSettings {
+            name: TARGET.into(),
+            schedule: "* * * * *".into(),
+            zone: "UTC".into(),
+            keep: 3,
+            opt_in: false,
+        };
+        let (location, credentials) = ("/backups".into(), RedactedBytes::default());
+        self.change_backup_target(TargetChange::Add { settings, location, credentials });
+        self.world.backups.failure_rate = FAILURES_PER_MILLE;
+    }
+
+    /// Removes the target afterwards, so that the cluster can go quiet.
+    pub fn require_backups(&mut self) {
+        // The target may have been refused, or lost with all disks.
+        if self.active_hosts().all(|host| self.core(host).node().backup_targets().is_empty()) {
+            self.add_backup_target();
+        }
+        self.world.backups.failure_rate = 0;
+        let since = self.world.now;
+        self.run_until(TIMEOUT, |run| run.check_backed_up(since).is_ok());
+        self.verify(Invariant::ScheduledBackups, self.check_backed_up(since));
+        self.change_backup_target(TargetChange::Remove { name: TARGET.into() });
+        self.pass(Span::secs(5));
+    }
+
+    fn change_backup_target(&mut self, change: TargetChange) {
+        if let Some(host) = self.first_active_host() {
+            self.operators.command(&mut self.world, host, Command::BackupTarget(change));
+        }
+    }
+
+    fn check_backed_up(&self, since: At) -> Result<(), String> {
+        let recent = self.world.backups.stored.iter().filter(|backup| backup.started >= since);
+        let sources = Vec::from_iter(recent.map(|backup| &backup.job.source));
+        if !sources.contains(&&BackupSource::ClusterState) {
+            return Err("the cluster state is not backed up".to_owned());
+        }
+        let writers = self.active_hosts().flat_map(|host| self.world.writers(host).into_values());
+        for (volumes, ..) in writers {
+            let has_all = |source: &&BackupSource| match source {
+                BackupSource::Volumes { names, .. } => {
+                    volumes.iter().all(|name| names.contains(name))
+                }
+                _ => false,
+            };
+            if !sources.iter().any(has_all) {
+                return Err(format!("the group {volumes:?} is not backed up"));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,104 @@
+//! The driver of scheduled backups, and their target. A job takes its snapshot, uploads for a random time, and may fail.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use shoal_model::io::backups::{BackupJob, BackupSource, CATCH_UP_TIMEOUT, StoredBackup};
+use shoal_model::io::command::Command;
+use shoal_model::io::{CommandId, Input};
+
+use super::{Event, World};
+use crate::kernel::rng::SimRng;
+use crate::kernel::time::{At, Span};
+use crate::models::engine::Boot;
+use crate::models::links::HostIx;
+
+/// The ID of the command that reports a job's result to the node.
+pub(super) const BACKUP_RESULT: CommandId = CommandId(u64::MAX - 3);
+const POLL: Span = Span::ms(500);
+const UPLOAD_TIME: (Span, Span) = (Span::secs(1), Span::secs(10));
+
+#[derive(Clone, Debug)]
+pub struct BackupAttempt {
+    pub host: HostIx,
+    pub job: Arc<BackupJob>,
+    pub started: At,
+    is_uploading: bool,
+}
+
+#[derive(Debug)]
+pub struct Backups {
+    /// Failed uploads per thousand.
+    pub failure_rate: u32,
+    /// The hosts whose uploads all fail.
+    pub unreachable_from: BTreeSet<HostIx>,
+    /// The latest job of each host, which may have ended with its process.
+    pub running: BTreeMap<HostIx, BackupAttempt>,
+    /// In order of completion.
+    pub stored: Vec<BackupAttempt>,
+    rng: SimRng,
+}
+
+impl Backups {
+    pub(super) fn new(rng: SimRng) -> Self {
+        Self {
+            failure_rate: 0,
+            unreachable_from: BTreeSet::new(),
+            running: BTreeMap::new(),
+            stored: Vec::new(),
+            rng,
+        }
+    }
+}
+
+impl World {
+    pub(super) fn set_backup_job(&mut self, host: HostIx, boot: Boot, job: Option<Arc<BackupJob>>) {
+        self.backups.running.remove(&host);
+        let Some(job) = job else { return };
+        self.later(POLL, Event::Backup { host, boot, id: job.id });
+        let attempt = BackupAttempt { host, job, started: self.now, is_uploading: false };
+        self.backups.running.insert(host, attempt);
+    }
+
+    pub(super) fn advance_backup(&mut self, host: HostIx, boot: Boot, id: u64) {
+        let Some(attempt) = self.backups.running.get(&host).cloned() else { return };
+        if attempt.job.id != id || !self.hosts[host.i()].runs(boot) {
+            return;
+        }
+        let (age, next) = (self.now.since(attempt.started), Event::Backup { host, boot, id });
+        if !self.hosts[host.i()].is_awake() {
+            self.later(POLL, next);
+        } else if attempt.is_uploading {
+            let fails = self.backups.unreachable_from.contains(&host)
+                || self.backups.rng.per_mille(self.backups.failure_rate);
+            self.finish_backup(attempt, fails.then_some("the target is unavailable"));
+        } else if let BackupSource::Volumes { names, is_standby: true } = &attempt.job.source
+            && self.snapshot_standby(host, names, age).is_none()
+        {
+            if age.as_ms() > CATCH_UP_TIMEOUT.0 {
+                self.finish_backup(attempt, Some("the standby copy did not catch up"));
+            } else {
+                self.later(POLL, next);
+            }
+        } else {
+            self.backups.running.insert(host, BackupAttempt { is_uploading: true, ..attempt });
+            let after = self.backups.rng.span(UPLOAD_TIME.0, UPLOAD_TIME.1);
+            self.later(after, next);
+        }
+    }
+
+    fn finish_backup(&mut self, attempt: BackupAttempt, error: Option<&str>) {
+        let (host, id) = (attempt.host, attempt.job.id);
+        self.log(format_args!(
+            "{host} backup of {}: {}",
+            attempt.job.series,
+            error.unwrap_or("done")
+        ));
+        if error.is_none() {
+            self.backups.stored.push(attempt);
+        }
+        let result = error.map_or(Ok(StoredBackup::default()), |error| Err(error.to_owned()));
+        let command = Command::BackupResult { id, result };
+        self.feed(host, Input::Command { id: BACKUP_RESULT, command });
+    }
+}

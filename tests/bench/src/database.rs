@@ -1,0 +1,329 @@
+//! `bench database`: PostgreSQL on a sized volume, through load, drains, crashes and the loss of all hosts.
+//!
+//! The database may run on h0 and h1, h2 completes the majority, and h3 is the new host for the restore.
+
+use std::fs;
+use std::process::Command;
+use std::thread;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, anyhow, ensure};
+use clap::{Parser, ValueEnum};
+use tests::postgres::POSTGRES;
+use tests::watch::now;
+use tests::{Options, Testbed, require, secs, wait_for, words};
+
+use crate::support::{Setup, median};
+use crate::volumes::frozen_ms;
+
+const TIMEOUT: Duration = secs(1_800);
+const OBSERVER: usize = 2;
+const SPARE: usize = 3;
+const PASSWORD: &str = "hunter2";
+
+/// Measure PostgreSQL on a sized volume
+#[derive(Parser)]
+pub(crate) struct Arguments {
+    /// The database's size in 10^6 bytes
+    #[arg(long, default_value_t = 10_000)]
+    megabytes: u64,
+    /// The volume's size. The disk must hold two such images and a plain copy of the database
+    #[arg(long, default_value = "20g")]
+    volume_size: String,
+    /// How full the tables' pages are, in percent. With a low value, a large database is quick to load and check
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(10..=100))]
+    fillfactor: u64,
+    /// The phases to run. Their order is fixed
+    #[arg(long, value_delimiter = ',', default_value = "load,drain,crash,restore")]
+    phases: Vec<Phase>,
+    /// The length of each of the load phase's six pgbench runs
+    #[arg(long, default_value_t = 30)]
+    seconds: u64,
+    /// Transactions per second in the other phases
+    #[arg(long, default_value_t = 100)]
+    rate: u32,
+    #[arg(long, default_value_t = 2)]
+    drains: usize,
+    #[arg(long, default_value_t = 20)]
+    crashes: usize,
+    /// No further crash begins after the crash phase has taken this long
+    #[arg(long, default_value_t = 600)]
+    crash_minutes: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Phase {
+    /// Lag, freezes, and throughput relative to a volume that is not replicated
+    Load,
+    Drain,
+    Crash,
+    /// A backup under load, restored on a new host
+    Restore,
+}
+
+pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
+    let env = vec![("SHOAL_LOG".to_owned(), "info,shoal_volumes=debug".to_owned())];
+    let mut bed = Testbed::with(Options { env, ..setup.options(4) })?;
+    (POSTGRES.load_image)(&bed)?;
+    bed.shoal_up(3)?;
+    let (dir, size) = (bed.directory().display().to_string(), &arguments.volume_size);
+    fs::create_dir(format!("{dir}/clients"))?;
+    fs::write(format!("{dir}/password"), PASSWORD)?;
+    docker(&bed, &format!("secret create password {dir}/password"))?;
+    let flags = format!(
+        "--secret password --constraint node.hostname!=h2 --mount type=bind,source={dir}/clients,target=/log --label shoal.copies.db=1 --label shoal.copies.size={size}"
+    );
+    create(&bed, "db", &flags, &arguments)?;
+    let has = |phase| arguments.phases.contains(&phase);
+    if has(Phase::Load) {
+        measure_load(&bed, &arguments)?;
+    }
+    docker(&bed, &format!("service update --detach --env-add RATE={} db", arguments.rate))?;
+    wait_for_commit(&bed, now())?;
+    if has(Phase::Drain) {
+        (1..=arguments.drains).try_for_each(|number| drain(&bed, number))?;
+    }
+    if has(Phase::Crash) {
+        let deadline = Instant::now() + secs(arguments.crash_minutes * 60);
+        (1..=arguments.crashes)
+            .take_while(|_| Instant::now() < deadline)
+            .try_for_each(|number| crash(&mut bed, number))?;
+    }
+    if has(Phase::Restore) {
+        restore(&mut bed)?;
+    }
+    bed.done()
+}
+
+fn create(bed: &Testbed, name: &str, flags: &str, arguments: &Arguments) -> Result<()> {
+    let (started, image, fillfactor) = (Instant::now(), POSTGRES.image, arguments.fillfactor);
+    docker(
+        bed,
+        &format!(
+            "service create --detach --name {name} --stop-grace-period 2m --mount source={name},target=/data {flags} {image}"
+        ),
+    )?;
+    poll("the database to start", || exec(bed, name, "pg_isready"))?;
+    // Each unit of the scale factor has 13.4 MB of full pages.
+    let scale = (arguments.megabytes * fillfactor).div_ceil(1_340);
+    exec(bed, name, &format!("pgbench -i -q -s {scale} -F {fillfactor} && psql -c checkpoint"))?;
+    let megabytes = query(bed, name, "select pg_database_size('postgres') / 1000000")?;
+    println!("{name}: loaded {megabytes} MB at scale {scale} in {:.0?}", started.elapsed());
+    Ok(())
+}
+
+fn measure_load(bed: &Testbed, arguments: &Arguments) -> Result<()> {
+    let writer = bed.host(bed.wait_host_of("db", TIMEOUT)?);
+    create(bed, "plain", &format!("--constraint node.hostname=={}", writer.name()), arguments)?;
+    wait_caught_up(bed)?;
+    println!("load: the standby has caught up");
+    let log_start = fs::read_to_string(writer.log("shoal"))?.lines().count();
+    let pgbench = |service| -> Result<f64> {
+        let output = exec(bed, service, &format!("pgbench -n -c 4 -T {}", arguments.seconds))?;
+        let rate = output
+            .lines()
+            .find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
+        rate.context(output)
+    };
+    let (mut ratios, mut lags) = (Vec::new(), Vec::new());
+    for _ in 0..3 {
+        let plain = pgbench("plain")?;
+        // One database's deferred work must not slow down the other.
+        query(bed, "plain", "checkpoint")?;
+        let sized = sample_lag(bed, &mut lags, || pgbench("db"))?;
+        sample_lag(bed, &mut lags, || {
+            query(bed, "db", "checkpoint").and_then(|_| wait_caught_up(bed))
+        })?;
+        println!("load: {sized:.0} transactions per second, and {plain:.0} on a plain volume");
+        ratios.push(sized / plain);
+    }
+    println!("load: relative throughput {:.2} (median)", median(ratios.into_iter()));
+    println!("load: lag in s: {}", summarise(lags));
+    let log = fs::read_to_string(writer.log("shoal"))?;
+    println!(
+        "load: freezes in ms: {}",
+        summarise(log.lines().skip(log_start).filter_map(frozen_ms).collect())
+    );
+    let image = writer.directory().join("docker/volumes/db").display().to_string();
+    let used = writer.tool(&["df", "--block-size=MB", "--output=used", &image])?;
+    println!("load: the image holds {}", used.lines().last().unwrap_or_default().trim());
+    docker(bed, "service rm plain")?;
+    poll("the plain volume to be removed", || {
+        writer.docker(["volume", "rm", "--force", "plain"]).map(drop)
+    })
+}
+
+fn drain(bed: &Testbed, number: usize) -> Result<()> {
+    wait_caught_up(bed)?;
+    let (writer, since) = (bed.wait_host_of("db", TIMEOUT)?, wait_for_commit(bed, now())?);
+    docker(bed, &format!("node update --availability drain h{writer}"))?;
+    let (downtime, lost) = wait_moved(bed, writer, since)?;
+    ensure!(lost.is_none(), "the drain lost {lost:?} s of commits");
+    println!("drain {number}: took {:.0?}, down for {downtime:.1} s, lost nothing", now() - since);
+    docker(bed, &format!("node update --availability active h{writer}"))
+}
+
+fn crash(bed: &mut Testbed, number: usize) -> Result<()> {
+    let since = wait_for_commit(bed, now())?;
+    wait_caught_up(bed)?;
+    // The crash must not always follow a round.
+    thread::sleep(Duration::from_millis(number as u64 * 1_700 % 5_000));
+    let writer = bed.wait_host_of("db", TIMEOUT)?;
+    bed.crash(writer)?;
+    let (downtime, lost) = wait_moved(bed, writer, since)?;
+    // As a conflict copy, the crashed writer's image would need disk space for a third one.
+    fs::remove_dir_all(bed.host(writer).directory().join("docker/volumes/db"))?;
+    let restarted = Instant::now();
+    bed.restart(writer)?;
+    check(bed)?;
+    wait_caught_up(bed)?;
+    println!(
+        "crash {number}: down for {downtime:.1} s, lost {:.1} s, pg_amcheck passed, standby rebuilt within {:.0?}",
+        lost.unwrap_or_default(),
+        restarted.elapsed()
+    );
+    Ok(())
+}
+
+fn restore(bed: &mut Testbed) -> Result<()> {
+    let dir = bed.directory().display().to_string();
+    fs::create_dir(format!("{dir}/backups"))?;
+    fs::write(format!("{dir}/key"), "k".repeat(32))?;
+    let location = format!("{dir}/backups --key-file {dir}/key");
+    wait_caught_up(bed)?;
+    let (since, mut lags) = (wait_for_commit(bed, now())?, Vec::new());
+    // A new target gets its first backups at once.
+    shoal(bed, OBSERVER, &format!("backup target add nas {location}"))?;
+    sample_lag(bed, &mut lags, || {
+        poll("the backup", || {
+            let listed = shoal(bed, OBSERVER, "backup ls")?;
+            require(listed.contains("volume db") && listed.contains("state"), listed)
+        })
+    })?;
+    println!("backup: took {:.0?}; lag in s: {}", now() - since, summarise(lags));
+    bed.crash_together(&[0, 1, OBSERVER])?;
+    for host in [0, 1] {
+        fs::remove_dir_all(bed.host(host).directory().join("docker/volumes"))?;
+    }
+    bed.host_mut(SPARE).start_shoal()?;
+    let started = now();
+    shoal(bed, SPARE, &format!("restore --from {location}"))?;
+    let took = wait_for_commit(bed, started)? - started;
+    check(bed)?;
+    ensure!(exec(bed, "db", "cat /run/secrets/password")? == PASSWORD, "the secret is wrong");
+    ensure!(!lost_commits(bed, since)?.contains(&since), "the backup lacks an earlier commit");
+    println!("restore: first commit after {took:.0?}, pg_amcheck passed, the secret is back");
+    Ok(())
+}
+
+/// Waits for commits on the other host. Returns the longest pause and the span of the lost commits, in seconds.
+fn wait_moved(bed: &Testbed, writer: usize, since: Duration) -> Result<(f64, Option<f64>)> {
+    poll("the database to move", || bed.running_on(&[1 - writer], "db").is_exactly(1))?;
+    wait_for_commit(bed, now())?;
+    let downtime =
+        commits(bed, since)?.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).max();
+    let lost = lost_commits(bed, since)?;
+    let span = lost.first().zip(lost.last()).map(|(first, last)| (*last - *first).as_secs_f64());
+    Ok((downtime.unwrap_or_default().as_secs_f64(), span))
+}
+
+fn parse_times(text: &str) -> impl Iterator<Item = Duration> {
+    text.lines().filter_map(|line| line.parse().ok()).map(Duration::from_secs_f64)
+}
+
+/// The times of the commits that a client in the container has logged outside the volume.
+fn commits(bed: &Testbed, since: Duration) -> Result<Vec<Duration>> {
+    let log = fs::read_to_string(bed.directory().join("clients/acknowledged"))?;
+    Ok(parse_times(&log).filter(|time| *time >= since).collect())
+}
+
+fn wait_for_commit(bed: &Testbed, since: Duration) -> Result<Duration> {
+    poll("a commit", || commits(bed, since)?.first().copied().context("there is none"))
+}
+
+fn lost_commits(bed: &Testbed, since: Duration) -> Result<Vec<Duration>> {
+    let mut commits = commits(bed, since)?;
+    let history = query(
+        bed,
+        "db",
+        "select extract(epoch from mtime::timestamptz) from pgbench_history where delta = 0 order by 1",
+    )?;
+    let history = Vec::from_iter(parse_times(&history));
+    commits.retain(|time| history.binary_search(time).is_err());
+    Ok(commits)
+}
+
+fn check(bed: &Testbed) -> Result<()> {
+    let sums = "select (select sum(abalance) from pgbench_accounts) - (select sum(delta) from pgbench_history)";
+    ensure!(query(bed, "db", sums)? == "0", "the accounts do not match their history");
+    exec(bed, "db", "pg_amcheck --install-missing --heapallindexed postgres").map(drop)
+}
+
+/// The standby's own upper bound in seconds, which is infinite without a valid copy.
+fn lag(bed: &Testbed) -> Result<f64> {
+    let volumes = bed.host(OBSERVER).shoal_json(["volume", "ls"])?;
+    Ok(volumes[0]["copies"][0]["behind_ms"].as_f64().map_or(f64::INFINITY, |lag| lag / 1e3))
+}
+
+/// Waits until the standby has everything that was written before the call.
+pub(crate) fn wait_caught_up(bed: &Testbed) -> Result<()> {
+    let started = Instant::now();
+    poll("the standby to catch up", || {
+        let (waited, lag) = (started.elapsed().as_secs_f64(), lag(bed)?);
+        require(lag < waited, lag)
+    })
+}
+
+pub(crate) fn sample_lag<T: Send>(
+    bed: &Testbed,
+    lags: &mut Vec<f64>,
+    work: impl FnOnce() -> Result<T> + Send,
+) -> Result<T> {
+    thread::scope(|scope| {
+        let worker = scope.spawn(work);
+        while !worker.is_finished() {
+            lags.push(lag(bed)?);
+            thread::sleep(secs(1));
+        }
+        worker.join().map_err(|_| anyhow!("the measured work panicked"))?
+    })
+}
+
+pub(crate) fn summarise(mut values: Vec<f64>) -> String {
+    values.sort_by(f64::total_cmp);
+    let [median, p99, max] = [50, 99, 100].map(|percent| {
+        let rank = (values.len() * percent).div_ceil(100);
+        values.get(rank.saturating_sub(1)).copied().unwrap_or(f64::NAN)
+    });
+    format!("median {median:.1}, 99% {p99:.1}, maximum {max:.1} ({} samples)", values.len())
+}
+
+/// Checks only once a second, to leave the CPU to the hosts.
+fn poll<T>(description: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
+    wait_for(description, TIMEOUT, || check().inspect_err(|_| thread::sleep(secs(1))))
+}
+
+pub(crate) fn docker(bed: &Testbed, line: &str) -> Result<()> {
+    bed.host(OBSERVER).docker_by_shoal_with(&words(line, &[])).map(drop)
+}
+
+fn shoal(bed: &Testbed, host: usize, line: &str) -> Result<String> {
+    let output = bed.host(host).shoal_try(&words(line, &[]), TIMEOUT)?;
+    ensure!(output.status.success(), "shoal {line}: {}", output.error_text());
+    Ok(output.stdout)
+}
+
+fn query(bed: &Testbed, service: &str, query: &str) -> Result<String> {
+    exec(bed, service, &format!("psql -XAtq -c \"{query}\""))
+}
+
+fn exec(bed: &Testbed, service: &str, script: &str) -> Result<String> {
+    let running = bed.running(service);
+    let (host, container) = running.first()?;
+    let api = bed.host(host).shoal_api().url();
+    let arguments = words(
+        "-H {} exec --user postgres --env PGHOST=/tmp {} sh -c {}",
+        &[&api, &container.id, script],
+    );
+    Ok(tests::run::succeed(Command::new("docker").args(arguments), b"", TIMEOUT)?.trim().to_owned())
+}
