@@ -1,0 +1,33 @@
+# A tag such as v0.5.0 builds the release files and attaches them to a draft release.
+name: release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: write
+
+jobs:
+  release:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Check that the tag is the version in Cargo.toml
+        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+      - name: Install the tools
+        run: |
+          sudo apt-get update
+          sudo apt-get install -y --no-install-recommends crossbuild-essential-arm64 libc6-dev-arm64-cross dpkg-dev qemu-user
+          rustup target add aarch64-unknown-linux-gnu
+      - name: Build
+        run: node/cli/packaging/build-release target/dist
+      - name: Try the install script
+        run: sh target/dist/install.sh --client "$RUNNER_TEMP/bin" target/dist
+      - name: Create the draft release
+        env:
+          GH_TOKEN: ${{ github.token }}
+        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." target/dist/*
