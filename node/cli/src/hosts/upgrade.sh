@@ -43,9 +43,14 @@ stage() {
     is_running shoal || echo "staged=$version"
 }
 
-# Replaces the file $2 with a copy of $1. A power failure leaves one of the two.
+# Replaces the file $2 with $1. A power failure leaves one of the two. With a hard link, a rollback needs neither time nor
+# disk space. A running binary that has been deleted can only be copied.
 replace() {
-    install -m 755 "$1" "$staged/copy" && sync "$staged/copy" && mv -f "$staged/copy" "$2"
+    # shellcheck disable=SC3013 # dash, bash and busybox have -ef, and so has POSIX since 2024.
+    [ ! "$1" -ef "$2" ] || return 0
+    rm -f "$staged/copy"
+    ln -L "$1" "$staged/copy" 2>/dev/null || install -m 755 "$1" "$staged/copy" || return
+    sync "$staged/copy" && mv -f "$staged/copy" "$2"
 }
 
 # Succeeds when the node has responded three times. Fails as soon as it exits, so that a rollback comes before a failover.
