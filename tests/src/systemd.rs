@@ -84,12 +84,17 @@ impl Host {
 }
 
 impl Testbed {
-    /// Builds the Debian package of the binary under test, in a directory that the hosts can read.
+    /// Builds the Debian package of the binary under test. The hosts can read it, and its binary as `shoal-stripped` in the
+    /// testbed's directory.
     pub fn build_package(&self) -> Result<PathBuf> {
         let dir = self.directory().join("package");
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/cli/packaging/build-deb");
+        // Symbols are much of a test binary, and the tests compress, send and unpack it many times.
+        let binary = find_binary().context("no shoal binary")?;
+        let stripped = self.directory().join("shoal-stripped");
+        run::succeed(Command::new("strip").arg("-o").arg(&stripped).arg(binary), b"", secs(180))?;
         let mut build = Command::new(script);
-        build.arg(find_binary().context("no shoal binary")?).arg(&dir);
+        build.arg(&stripped).arg(&dir);
         run::succeed(build.args(["--fast", "--compress-type=gz"]), b"", secs(180))?;
         let mut made = fs::read_dir(&dir)?.flatten().map(|entry| entry.path());
         made.find(|path| path.extension().is_some_and(|end| end == "deb")).context("no package")

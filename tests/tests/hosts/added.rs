@@ -45,9 +45,11 @@ fn package_install_and_host_add_form_a_cluster_idempotently() -> Result<()> {
     first.install(&package)?;
     ensure!(pid()? != old_process, "the upgrade did not restart shoal");
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
+    ensure!(bed.running("web").ids() == before, "an upgrade touched a container");
     let removed = first.tool(&["dpkg", "--remove", "shoal"])?;
     ensure!(removed.contains("Its containers keep running"), "{removed}");
-    ensure!(bed.running("web").ids() == before, "a container was touched");
+    // The other nodes may already have started a replacement.
+    ensure!(bed.running("web").ids().is_superset(&before), "the removal stopped a container");
 
     first.install(&package)?;
     bed.wait_members(&[0, 1, 2], TIMEOUT).context("after reinstalling")?;
@@ -124,9 +126,7 @@ fn add_over_ssh(bed: &Testbed) -> Result<()> {
         serve_ssh(host, &dir)?;
     }
     bed.host(1).tool(&["install", "/bin/false", "/usr/local/bin/shoal"])?;
-    let unpack =
-        format!("dpkg-deb --fsys-tarfile '{dir}'/package/*.deb | tar -xC / ./usr/bin/shoal");
-    bed.host(2).tool(&["sh", "-c", &unpack])?;
+    bed.host(2).tool(&["cp", &format!("{dir}/shoal-stripped"), "/usr/bin/shoal"])?;
     bed.host(2).tool(&["sh", "-ec", HIDE_DOCKER])?;
     let settings = format!("{dir}/shoal.toml");
     fs::write(&settings, "zone = 'added'")?;
@@ -160,7 +160,11 @@ fn serve_ssh(host: &Host, dir: &str) -> Result<()> {
     );
     host.tool(&["sh", "-ec", &setup])?;
     let server = ["dropbear", "-F", "-E", "-s", "-r", "/run/dropbear.key", "-p", "22"];
-    host.spawn("dropbear", &server.map(str::to_owned), &[]).map(drop)
+    host.spawn("dropbear", &server.map(str::to_owned), &[])?;
+    wait_for("the ssh server to listen", TIMEOUT, || {
+        let sockets = host.tool(&["ss", "--no-header", "--listening", "--tcp", "sport = :22"])?;
+        require(!sockets.trim().is_empty(), "port 22 is closed")
+    })
 }
 
 /// Each host has the package installed and its node running, like a clone of a cloud image.
