@@ -109,10 +109,9 @@ impl Tasks {
         now: Now,
     ) {
         if let Some(stopping) = self.stopping.get_mut(&task) {
-            // The task was cancelled while it was starting.
+            // The task was cancelled while it was starting, or events have overtaken this response and it is draining.
             stopping.starting = false;
             stopping.status.container = Some(found.container.clone());
-            stopping.retry_at = now.at;
             self.issue_stops(now.at);
             return;
         }
@@ -131,7 +130,6 @@ impl Tasks {
         if let Some(stopping) = self.stopping.get_mut(&task) {
             // Nothing runs, but a container may have been created: the stop finds it by name.
             stopping.starting = false;
-            stopping.retry_at = now.at;
             self.issue_stops(now.at);
             return;
         }

@@ -27,6 +27,8 @@ pub(crate) mod prepare;
 pub(crate) mod refresh;
 pub(crate) mod restart;
 pub(crate) mod start;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
