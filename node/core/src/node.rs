@@ -377,7 +377,7 @@ impl Node {
             self.networking.advance(&mut self.env, &mut self.tasks, &mut self.peers, now);
         }
         self.networking.emit_config(&mut self.env, &self.tasks, now);
-        self.drain_reporter.advance(&mut self.env, &self.peers, self.networking.config(), now.at);
+        self.drain_reporter.advance(&mut self.env, self.networking.config(), now.at);
         self.issuing.advance(&mut self.env, &self.peers, &mut self.store, now);
         self.backups.advance(&mut self.env, &self.peers, &mut self.store, now);
         self.volume_reconciler().advance_leases(now);

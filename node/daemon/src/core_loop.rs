@@ -23,7 +23,7 @@ use shoal_model::io::command::{Command, CommandError, Reply};
 use shoal_model::io::hosts::{CapacityReport, HostLists};
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::volumes::{Leases, VolumeAssignments};
-use shoal_model::io::{CommandId, Effect, Input, Measured, Notice, PersistId};
+use shoal_model::io::{BusyReplicas, CommandId, Effect, Input, Measured, Notice, PersistId};
 use shoal_runtime::{Report, Runtime};
 use shoal_store::Store;
 use shoal_system::clock::Clocks;
@@ -324,7 +324,11 @@ impl CoreLoop {
             Completion::Measured(measured) => self.feed(Input::Measured(measured), state),
             Completion::CountRequests => self.feed(self.request_counters(), state),
             Completion::ListBusyReplicas => {
-                self.feed(Input::BusyReplicas(self.gauges.requests.replicas.busy()), state)
+                let busy = BusyReplicas {
+                    with_requests: self.gauges.requests.replicas.busy(),
+                    in_rules: Arc::clone(&self.reporter.networks.borrow().targets),
+                };
+                self.feed(Input::BusyReplicas(busy), state);
             }
             Completion::Capacity(capacity) => self.feed(Input::Capacity(capacity), state),
         }

@@ -50,10 +50,7 @@ pub(super) struct LiveReplicas {
 
 impl LiveReplicas {
     pub(super) fn from_config(config: &DesiredNetworkConfig) -> Self {
-        let attached = config.networks.values().flat_map(|network| network.services.values());
-        let on_networks = attached.flat_map(|service| &service.backends);
-        let published = config.ingress.iter().flat_map(|ingress| &ingress.backends);
-        let replicas = on_networks.chain(published).map(|backend| backend.address).collect();
+        let replicas = config.balanced_backends().map(|backend| backend.address).collect();
         let networks = config.networks.values();
         Self { replicas, subnets: networks.map(|n| (n.subnet, n.standalone_range)).collect() }
     }

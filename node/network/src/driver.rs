@@ -1,7 +1,7 @@
 //! The loop that reconciles the kernel with the desired network config.
 
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
@@ -65,6 +65,8 @@ pub struct DriverStatus {
     pub connections: BTreeMap<String, u64>,
     /// The confinement that the loaded packet rules enforce.
     pub confinement: Arc<Confinement>,
+    /// The replicas to which the loaded packet rules may send new connections.
+    pub targets: Arc<BTreeSet<Ipv4Addr>>,
     /// The MTU in bytes of each network whose bridge exists.
     pub mtus: BTreeMap<NetworkId, u32>,
 }

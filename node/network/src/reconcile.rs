@@ -1,6 +1,7 @@
 //! One reconciliation of the kernel's network state with the desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use gossip::GossipHandle;
@@ -38,6 +39,8 @@ pub(super) struct NetworkDriver {
     tables: Tables,
     /// The confinement that the tables enforce. Empty after they could not be loaded.
     confinement: Arc<Confinement>,
+    /// The ready replicas in the tables. A failed load leaves the previous tables in place.
+    targets: Arc<BTreeSet<Ipv4Addr>>,
     /// The input of the task that maintains the firewall rules.
     pub(super) openings: watch::Sender<Option<Openings>>,
     /// The MTU of each network whose bridge was in the last scan.
@@ -78,6 +81,7 @@ impl NetworkDriver {
             encrypted,
             tables: Tables::default(),
             confinement: Arc::default(),
+            targets: Arc::default(),
             openings: watch::Sender::new(None),
             mtus: BTreeMap::new(),
             socket_owners: SocketOwners::default(),
@@ -106,6 +110,7 @@ impl NetworkDriver {
             transports: transports(config, &self.host, &self.wireguard),
             connections: self.tables.connections().clone(),
             confinement: Arc::clone(&self.confinement),
+            targets: Arc::clone(&self.targets),
             mtus: self.mtus.clone(),
         }
     }
@@ -149,11 +154,14 @@ impl NetworkDriver {
         if all {
             self.failed_rules.clear();
             self.reconcile_rules(&desired).await;
-            self.confinement = if self.tables.is_loaded() {
-                Arc::clone(&config.confinement)
+            if self.tables.is_loaded() {
+                self.confinement = Arc::clone(&config.confinement);
+                let ready =
+                    config.balanced_backends().filter(|backend| backend.ready && !backend.draining);
+                self.targets = Arc::new(ready.map(|backend| backend.address).collect());
             } else {
-                Arc::default()
-            };
+                self.confinement = Arc::default();
+            }
             self.delete_stale_connections(config).await;
         }
         for failure in self.failed.union(&self.failed_rules).filter(|one| !before.contains(*one)) {

@@ -1,7 +1,11 @@
-//! Updates or scales down a service while requests are open, and checks when its replicas get the stop signal.
+//! Updates or scales down a service while a request is open and packet rules are late, and checks when its replicas get the
+//! stop signal.
+
+use std::sync::Arc;
 
 use membership::id::{ServiceId, TaskId};
 use serde_json::json;
+use shoal_model::io::BusyReplicas;
 use shoal_model::io::network::config::Backend;
 
 use super::Run;
@@ -54,15 +58,16 @@ impl Run {
         }
     }
 
-    /// Opens a request to each of the service's two replicas.
+    /// Opens a request to the service's first replica, and keeps the second in the host's packet rules.
     fn open_requests(&mut self, host: HostIx, id: ServiceId) -> Option<[Backend; 2]> {
         self.run_until(SETUP_TIMEOUT, |run| run.ready_backends(host, id).len() == 2)?;
-        let replicas = self.ready_backends(host, id);
-        self.world
-            .requests
-            .open
-            .insert(host, replicas.iter().map(|replica| replica.address).collect());
-        replicas.try_into().ok()
+        let replicas: [Backend; 2] = self.ready_backends(host, id).try_into().ok()?;
+        let busy = BusyReplicas {
+            with_requests: [replicas[0].address].into(),
+            in_rules: Arc::new([replicas[1].address].into()),
+        };
+        self.world.requests.open.insert(host, busy);
+        Some(replicas)
     }
 
     fn judge_stops(
@@ -71,10 +76,15 @@ impl Run {
         [finishing, hanging]: &[Backend; 2],
     ) -> Result<(), &'static str> {
         self.pass(REQUEST_TIME);
-        if self.is_signalled(finishing.task) || self.is_signalled(hanging.task) {
+        if self.is_signalled(finishing.task) {
             return Err("a replica was stopped with a request open");
         }
-        self.world.requests.open.insert(host, [hanging.address].into());
+        if self.is_signalled(hanging.task) {
+            return Err("a replica was stopped while packet rules sent connections to it");
+        }
+        let busy =
+            BusyReplicas { with_requests: [hanging.address].into(), ..BusyReplicas::default() };
+        self.world.requests.open.insert(host, busy);
         self.run_until(REQUEST_TIME, |run| run.is_signalled(finishing.task))
             .ok_or("a draining replica is not stopped after its last request")?;
         self.run_until(GRACE, |run| run.is_signalled(hanging.task))

@@ -1,10 +1,9 @@
 //! HTTP requests to the nodes' ingresses: long ones, and those for services that have a canary or scale to zero.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::collections::BTreeMap;
 
 use membership::id::ServiceId;
-use shoal_model::io::{Input, RouteCounters};
+use shoal_model::io::{BusyReplicas, Input, RouteCounters};
 
 use super::{Event, World};
 use crate::kernel::time::{At, Span};
@@ -26,8 +25,8 @@ pub struct Requests {
     sequence: u64,
     /// The number of single requests that a replica has served.
     pub served: u64,
-    /// The replicas to which each host's ingress has a long request open.
-    pub open: BTreeMap<HostIx, BTreeSet<Ipv4Addr>>,
+    /// The replicas to which each host's ingress has a long request open, or that its packet rules still name.
+    pub open: BTreeMap<HostIx, BusyReplicas>,
 }
 
 impl World {

@@ -226,6 +226,7 @@ fn the_checks_of_the_random_workload_detect_its_mutants() {
         (Mutation::SkipsInitContainers, &["without a successful init container"]),
         (Mutation::IgnoresDeployLabels, &["before its predeploy job", "was never ready"]),
         (Mutation::IgnoresOpenRequests, &["with a request open"]),
+        (Mutation::IgnoresLateRules, &["while packet rules"]),
         (Mutation::IgnoresCanaryErrors, &["fails every request"]),
         (Mutation::IgnoresHeldRequests, &["lost the request"]),
         (Mutation::SleepsThroughUpdates, &["does not start the version"]),

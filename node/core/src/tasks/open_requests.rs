@@ -1,4 +1,4 @@
-//! Postpones the stop of a draining task while any node's ingress has requests open to it.
+//! Postpones the stop of a draining task while any node still sends traffic to it.
 //!
 //! A report is a lease, so a node that fails cannot hold a task. The wait ends after the task's stop grace period at the
 //! latest. The task then has that period again after the signal, because a slow client must not cost it a clean exit.
@@ -38,7 +38,7 @@ impl RequestWait {
 }
 
 impl Tasks {
-    /// Notes that the ingress of `from` has open requests to the tasks in `busy`, and to no other draining task.
+    /// Notes that `from` still sends traffic to the tasks in `busy`, and to no other draining task.
     pub(crate) fn on_open_requests(
         &mut self,
         services: &Services,

@@ -1,5 +1,6 @@
-//! Tells the owners of draining tasks that this node's ingress still has requests open to them, which
-//! [postpones their stop](crate::tasks::open_requests). A node without such requests sends nothing.
+//! Tells the owners of draining tasks that this node still sends traffic to them, which
+//! [postpones their stop](crate::tasks::open_requests). Either its ingress has open requests, or its packet rules are late.
+//! Other nodes send nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -9,25 +10,49 @@ use membership::feature::Feature;
 use membership::id::{NodeId, TaskId};
 use membership::message::Message;
 use membership::time::{Instant, Millis};
-use shoal_model::io::Effect;
 use shoal_model::io::network::config::DesiredNetworkConfig;
-use shoal_model::spec::routes::PORTS_LABEL;
+use shoal_model::io::{BusyReplicas, Effect};
 
 use crate::env::Env;
-use crate::peers::state::Peers;
 use crate::tasks::Tasks;
 
 /// Several reports fit into the shortest drain period, so that the loss of one does not cut a request.
 const REPORT_INTERVAL: Millis = Millis(300);
 /// Maximum number of tasks in a report.
 const MAX_REPORTED: usize = 1_024;
+/// The time that the last connections get after a replica was last seen in the packet rules.
+const CONNECTION_MARGIN: Millis = Millis(1_000);
+
+#[derive(Clone, Copy, Debug)]
+struct DrainingReplica {
+    owner: NodeId,
+    task: TaskId,
+    /// When this node learned that the replica drains.
+    since: Instant,
+    /// Until this time, it may have connections from late packet rules.
+    connected_until: Instant,
+}
+
+impl DrainingReplica {
+    fn new(owner: NodeId, task: TaskId, at: Instant) -> Self {
+        Self { owner, task, since: at, connected_until: at }
+    }
+
+    /// The drain period covers the usual time to load new rules, which spares the owner a message from every node at every
+    /// stop. The owner's own report costs no message.
+    fn note_in_rules(&mut self, me: NodeId, at: Instant) {
+        if self.owner == me || at >= self.since + REPORT_INTERVAL {
+            self.connected_until = at + CONNECTION_MARGIN;
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct DrainReporter {
     /// The config from which `draining` was derived.
     config: Arc<DesiredNetworkConfig>,
-    draining: BTreeMap<Ipv4Addr, (NodeId, TaskId)>,
-    /// The owners whose last report named a task. They are also told when no request is left.
+    draining: BTreeMap<Ipv4Addr, DrainingReplica>,
+    /// The owners whose last report named a task. They are also told when no traffic is left.
     waiting_owners: BTreeSet<NodeId>,
     wake: Option<Instant>,
 }
@@ -37,23 +62,25 @@ impl DrainReporter {
         self.wake
     }
 
-    /// Polls the ingress for as long as a route has a draining replica.
+    /// Polls the ingress and the network driver for as long as the config has a draining replica.
     pub(crate) fn advance(
         &mut self,
         env: &mut Env,
-        peers: &Peers,
         config: Arc<DesiredNetworkConfig>,
         at: Instant,
     ) {
-        if !peers.profile().labels.contains_key(PORTS_LABEL) {
-            return;
-        }
         if !Arc::ptr_eq(&config, &self.config) {
-            let backends = config.routes.iter().flat_map(|route| &route.backends);
-            self.draining = backends
-                .filter(|backend| backend.draining)
-                .map(|backend| (backend.address, (backend.node, backend.task)))
-                .collect();
+            let before = std::mem::take(&mut self.draining);
+            let routed = config.routes.iter().flat_map(|route| &route.backends);
+            for backend in
+                routed.chain(config.balanced_backends()).filter(|backend| backend.draining)
+            {
+                let replica = match before.get(&backend.address) {
+                    Some(known) if known.task == backend.task => *known,
+                    _ => DrainingReplica::new(backend.node, backend.task, at),
+                };
+                self.draining.insert(backend.address, replica);
+            }
             self.config = config;
         }
         if self.draining.is_empty() {
@@ -69,17 +96,25 @@ impl DrainReporter {
         &mut self,
         env: &mut Env,
         tasks: &mut Tasks,
-        busy: &BTreeSet<Ipv4Addr>,
+        busy: &BusyReplicas,
         at: Instant,
     ) {
         let waiting = std::mem::take(&mut self.waiting_owners);
         let mut reports: BTreeMap<NodeId, Vec<TaskId>> =
             waiting.into_iter().map(|owner| (owner, Vec::new())).collect();
-        for (owner, task) in busy.iter().filter_map(|address| self.draining.get(address)) {
-            reports.entry(*owner).or_default().push(*task);
-            self.waiting_owners.insert(*owner);
+        for (address, replica) in &mut self.draining {
+            if busy.in_rules.contains(address) {
+                replica.note_in_rules(env.me, at);
+            }
+            if busy.with_requests.contains(address) || at < replica.connected_until {
+                reports.entry(replica.owner).or_default().push(replica.task);
+                self.waiting_owners.insert(replica.owner);
+            }
         }
         for (owner, mut busy) in reports {
+            // A task has an address on each of its networks.
+            busy.sort_unstable();
+            busy.dedup();
             busy.truncate(MAX_REPORTED);
             let profile = env.view.members().get(owner).and_then(|member| member.profile.as_ref());
             if owner == env.me {

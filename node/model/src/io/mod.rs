@@ -98,7 +98,7 @@ pub enum Input {
     /// The counters of the HTTP ingress: the result of [`Effect::CountRequests`], and sent at once when it holds a request.
     RequestCounters(BTreeMap<ServiceId, RouteCounters>),
     /// The result of [`Effect::ListBusyReplicas`].
-    BusyReplicas(BTreeSet<Ipv4Addr>),
+    BusyReplicas(BusyReplicas),
     /// The result of [`Effect::AssessCapacity`].
     Capacity(CapacityReport),
     /// chitchat's node state was lost or restarted, so all facts must be published again.
@@ -165,8 +165,7 @@ pub enum Effect {
     Measure(MeasureRequest),
     /// Read the counters of the HTTP ingress. Answered by [`Input::RequestCounters`].
     CountRequests,
-    /// List the replicas to which the HTTP ingress has open requests, apart from endless ones such as WebSockets.
-    /// Answered by [`Input::BusyReplicas`].
+    /// List the replicas that get traffic from this host. Answered by [`Input::BusyReplicas`].
     ListBusyReplicas,
     /// The lists with which to call the provisioning hook repeatedly. `None` if this node is not the provisioner.
     Hosts(Option<Arc<HostLists>>),
@@ -233,6 +232,15 @@ pub struct Measured {
     pub gauges: BTreeMap<TaskId, u64>,
     /// Number of requests received.
     pub requests: BTreeMap<ServiceId, u64>,
+}
+
+/// The addresses of the replicas that get traffic from this host.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BusyReplicas {
+    /// The HTTP ingress has open requests to these, apart from endless ones such as WebSockets.
+    pub with_requests: BTreeSet<Ipv4Addr>,
+    /// The loaded packet rules send new connections to these. On a busy host, the rules lag behind the desired config.
+    pub in_rules: Arc<BTreeSet<Ipv4Addr>>,
 }
 
 /// The HTTP requests of this node for a service that scales to zero or has a canary. Requests that a middleware rejects are

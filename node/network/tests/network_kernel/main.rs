@@ -218,7 +218,12 @@ fn connections_are_balanced_across_ready_replicas() {
     let web = next.networks.get_mut(&FRONT).unwrap().services.get_mut(&WEB).unwrap();
     web.backends[0].ready = false;
     web.backends[1].draining = true;
+    let draining = web.backends[1].address;
+    next.ingress[0].backends[1].draining = true;
+    let is_target = || testbed.hosts[0].status.borrow().targets.contains(&draining);
+    eventually("the rules are reported", || if is_target() { Ok(()) } else { Err(draining) });
     testbed.hosts[0].set_config(next);
+    eventually("the new rules are reported", || if is_target() { Err(draining) } else { Ok(()) });
     eventually("connections are counted", || {
         forwarded().filter(|now| *now >= before + 40).ok_or(forwarded()).map(drop)
     });

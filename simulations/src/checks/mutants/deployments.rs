@@ -23,8 +23,10 @@ pub(super) fn strip_lifecycle(mutation: Mutation, start: &mut StartTask) {
 }
 
 pub(super) fn mutate_counters(mutation: Mutation, input: &mut Input) {
-    if let (Mutation::IgnoresOpenRequests, Input::BusyReplicas(busy)) = (mutation, &mut *input) {
-        busy.clear();
+    match (mutation, &mut *input) {
+        (Mutation::IgnoresOpenRequests, Input::BusyReplicas(busy)) => busy.with_requests.clear(),
+        (Mutation::IgnoresLateRules, Input::BusyReplicas(busy)) => busy.in_rules = Arc::default(),
+        _ => {}
     }
     let Input::RequestCounters(counters) = input else { return };
     for route in counters.values_mut() {

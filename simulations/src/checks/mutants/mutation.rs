@@ -157,6 +157,8 @@ pub enum Mutation {
     LeaksHeldUpdates,
     /// Does not report the requests that its ingress has open to draining replicas.
     IgnoresOpenRequests,
+    /// Does not report that its packet rules still send connections to draining replicas.
+    IgnoresLateRules,
     /// Counts no errors of a canary.
     IgnoresCanaryErrors,
     /// Does not notice the requests that its ingress holds.

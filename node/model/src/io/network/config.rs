@@ -47,6 +47,16 @@ impl DesiredNetworkConfig {
     pub fn needs_rules(&self) -> bool {
         !self.networks.is_empty() || !self.confinement.namespaces.is_empty()
     }
+
+    /// The replicas behind all virtual IPs and published ports. A replica may appear more than once.
+    pub fn balanced_backends(&self) -> impl Iterator<Item = &Backend> {
+        let services = self.networks.values().flat_map(|network| network.services.values());
+        let endpoints = self.networks.values().flat_map(|network| &network.endpoints);
+        services
+            .flat_map(|service| &service.backends)
+            .chain(endpoints.flat_map(|endpoint| &endpoint.backends))
+            .chain(self.ingress.iter().flat_map(|port| &port.backends))
+    }
 }
 
 /// One network, as this host sees it.
