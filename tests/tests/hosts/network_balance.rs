@@ -15,6 +15,12 @@ const TIMEOUT: Duration = secs(60);
 const PUBLISHED: u16 = 8080;
 /// A web server that responds with its container's host name.
 const SERVER: &str = "mkdir -p /www; hostname > /www/index.html; exec httpd -f -p 80 -h /www";
+/// Makes a host take longer than the drain period to load packet rules. The mount is visible only on that host.
+const SLOW_DOWN_NFT: &str = r#"set -e
+cp "$(command -v nft)" /run/nft
+printf '#!/bin/sh\n[ "$1" != -f ] || sleep 3\nexec /run/nft "$@"\n' >/run/slow-nft
+chmod +x /run/slow-nft
+mount --bind /run/slow-nft "$(command -v nft)""#;
 
 /// Starts a cluster with a network, a service with a published port, and a client container on the first host. Returns
 /// the testbed and the client's pid.
@@ -25,7 +31,7 @@ fn up(hosts: usize, replicas: usize) -> Result<(Testbed, i32)> {
     bed.host(0).docker_by_shoal_with(&words(
         "service create --detach --name web --network app --publish 8080:80 \
          --publish 8081:81/udp --replicas {} --stop-signal SIGKILL --health-cmd {} \
-         --health-interval 500ms --health-retries 5 {} sh -c {}",
+         --health-interval 3s --stop-grace-period 1m {} sh -c {}",
         &[&replicas_text, "wget -q -O /dev/null http://127.0.0.1/", BUSYBOX, SERVER],
     ))?;
     bed.wait_running("web", replicas, TIMEOUT)?;
@@ -304,6 +310,7 @@ fn rolling_update_fails_no_requests_and_crash_fails_few() -> Result<()> {
     let address = virtual_address(&bed)?;
     wait_balanced(&bed, client, address, REPLICAS)?;
     let targets = [published(bed.host(1))?, address];
+    bed.host(1).tool(&["sh", "-c", SLOW_DOWN_NFT])?;
     let load = Load::start(client, &targets, 2)?;
     let before = bed.running("web").ids();
     bed.host(0).docker_by_shoal_with(&words(
@@ -315,6 +322,7 @@ fn rolling_update_fails_no_requests_and_crash_fails_few() -> Result<()> {
         require(now.len() == REPLICAS && now.is_disjoint(&before), format!("{now:?}"))
     })?;
     no_errors("during a rolling update", &load.stop()?)?;
+    bed.host(1).tool(&["sh", "-c", "umount --lazy $(command -v nft)"])?;
 
     let load = Load::start(client, &targets, 2)?;
     for replicas in [2 * REPLICAS, REPLICAS] {
