@@ -125,6 +125,8 @@ invariants! {
     Images: "images", floor(5, 50), "an image on a reachable member is found, and two hosts back up each pinned image";
     HostProvisioning: "hosts", None, "provisioning respects the maximum, and deletes only empty hosts";
     Admission: "admission", floor(3, 50), "a rollback is refused like an update to the same spec";
+    StackDeploys: "deploy", floor(5, 100),
+        "after healing a repeated deploy completes its stack, and a plan names the tasks that restart";
     RestoreHolds: "holds", floor(3, 50),
         "after a restore no schedule runs and no task starts on an empty volume until an operator resumes it";
     UnaskedRebalancing: "rebalancing", floor(20, 100),

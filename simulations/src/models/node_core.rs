@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use membership::id::{Incarnation, NodeId};
+use membership::id::{Incarnation, NodeId, ServiceId};
 use membership::member::Profile;
 use membership::record::Record;
-use membership::time::{Instant, Now};
+use membership::time::{Instant, Now, Wall};
 use shoal_core::Node;
 use shoal_core::images::backup::ImageCatalog;
+use shoal_core::query::deploy::{DeployPreview, ServiceDraft};
 use shoal_core::query::networks::NetworkInfo;
 use shoal_core::what_if::Snapshot;
 use shoal_model::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo, TaskInfo};
@@ -78,6 +79,15 @@ pub trait Core: std::fmt::Debug {
 
     fn snapshot(&self) -> Snapshot {
         self.node().snapshot()
+    }
+
+    fn preview_deploy(
+        &self,
+        drafts: Vec<ServiceDraft>,
+        removed: &[ServiceId],
+        wall: Wall,
+    ) -> DeployPreview {
+        self.node().preview_deploy(drafts, removed, wall)
     }
 
     fn excluded_slots(&self) -> BTreeSet<SlotId> {

@@ -20,6 +20,7 @@ mod restore;
 mod revocation;
 mod sharing;
 pub mod snapshot;
+mod stacks;
 mod step;
 mod users;
 mod volumes;
@@ -321,6 +322,7 @@ impl Run {
                     watcher.second(&self.snapshot(&mut cursor));
                     (self.watcher, self.cursor) = (Some(watcher), cursor);
                 }
+                self.operators.continue_deploys(&mut self.world, &self.replies);
                 self.plan(self.world.now + Span::secs(1), RunnerEvent::Tick);
             }
             RunnerEvent::Operator => {
@@ -395,6 +397,7 @@ impl Run {
     pub fn heal(&mut self) {
         self.world.log(format_args!("heal"));
         self.set_operators_enabled(false);
+        self.operators.abort_deploys();
         self.set_fault_mix(None);
         self.healed = true;
         self.world.links.set_base(Quality::default());

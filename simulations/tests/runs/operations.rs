@@ -1,5 +1,5 @@
-//! The operations that random runs include catch their mutants: forced removal, joins during a partition, autoscaling
-//! and image backups.
+//! The operations that random runs include catch their mutants: forced removal, joins during a partition, autoscaling,
+//! image backups and deploys.
 
 use simulations::checks::mutants::Mutation;
 use simulations::run::StepAction;
@@ -29,6 +29,18 @@ fn checker_detects_wrong_scaling_and_missing_image_backups() {
         (Mutation::KeepsOneImageBackup, "1 hosts back up"),
     ];
     assert_mutants_detected(&operation(Workload::Workers), &mutants);
+}
+
+#[test]
+fn checker_detects_a_wrong_plan_and_a_deploy_that_never_completes() {
+    let mutants = [
+        (Mutation::UnderstatesRestarts, "planned to restart"),
+        (Mutation::ForcesUpdates, "plans a further change"),
+    ];
+    assert_mutants_detected(
+        &Schedule::generate(1, &Profile::only(Workload::Stack, 3, 30)),
+        &mutants,
+    );
 }
 
 #[test]

@@ -22,11 +22,12 @@ use membership::id::{Incarnation, NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::message::Message;
 use membership::record::{Kind, Record};
-use membership::time::{Instant, Millis, Now};
+use membership::time::{Instant, Millis, Now, Wall};
 use membership::wire;
 use serde_json::{Value, json};
 use shoal_core::desired::schedule::TickRecord;
 use shoal_core::images::backup::ImageCatalog;
+use shoal_core::query::deploy::{DeployPreview, ServiceDraft};
 use shoal_core::{Node, Settings};
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::io::command::{Command, Maintenance};
@@ -328,6 +329,11 @@ impl Core for Mutant {
             if self.mutation == Mutation::RollsBackUnchecked {
                 admission::skip_rollback_checks(self.core.node(), command);
             }
+            if self.mutation == Mutation::ForcesUpdates
+                && let Command::UpdateService { spec, .. } = command
+            {
+                spec["TaskTemplate"]["ForceUpdate"] = json!(1);
+            }
             members::mutate_access(self.mutation, command);
             if self.mutation == Mutation::SleepsThroughUpdates {
                 deployments::skip_sleeping_update(&*self.core, command);
@@ -412,6 +418,21 @@ impl Core for Mutant {
         } else {
             self.core.pending(maintenance)
         }
+    }
+
+    fn preview_deploy(
+        &self,
+        drafts: Vec<ServiceDraft>,
+        removed: &[ServiceId],
+        wall: Wall,
+    ) -> DeployPreview {
+        let mut preview = self.core.preview_deploy(drafts, removed, wall);
+        if self.mutation == Mutation::UnderstatesRestarts {
+            for service in preview.services.iter_mut().flatten() {
+                service.outdated.pop();
+            }
+        }
+        preview
     }
 
     fn image_catalog(&self) -> Option<ImageCatalog> {

@@ -169,6 +169,10 @@ pub enum Mutation {
     TruncatesEndpoints,
     /// Does not check the labels of the spec that it rolls back to.
     RollsBackUnchecked,
+    /// Leaves one restart of each service out of the plan of a deploy.
+    UnderstatesRestarts,
+    /// Stores every update as a forced one.
+    ForcesUpdates,
     /// Ignores the holds of a restore.
     IgnoresHolds,
     /// Rebalances databases and only replicas without being asked to.

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use shoal_model::access::namespace::ShareChange;
 
 use super::kubernetes::Kubectl;
+use super::stacks::StackService;
 use super::{Features, SharingParams, service};
 use crate::kernel::rng::SimRng;
 use crate::models::volumes::{mount, mount_log};
@@ -29,6 +30,7 @@ impl fmt::Display for OperatorAction {
             Self::ContinueRelease { service } => write!(f, "continue the release of s{service}"),
             Self::Request { service } => write!(f, "request to s{service}"),
             Self::Share { service, .. } => write!(f, "set the share of s{service}"),
+            Self::Deploy { file, .. } => write!(f, "deploy a stack of {} services", file.len()),
             Self::Kubectl(request) => write!(f, "kubectl {request:?}"),
             Self::QueueDrain { host } => write!(f, "queue h{host} to drain"),
             Self::Drain { host } => write!(f, "drain h{host}"),
@@ -335,6 +337,11 @@ pub enum OperatorAction {
         change: ShareChange,
     },
     Kubectl(Kubectl),
+    /// Plans a stack and applies the plan. The operator dies after `max_writes` changes.
+    Deploy {
+        file: Vec<StackService>,
+        max_writes: usize,
+    },
     /// Queues a host to drain in turn.
     QueueDrain {
         host: u32,

@@ -7,6 +7,7 @@ mod deployments;
 pub mod kubernetes;
 pub mod networks;
 mod sharing;
+pub mod stacks;
 
 use std::collections::BTreeMap;
 
@@ -59,6 +60,7 @@ pub struct Operators {
     /// Networks, by their numbers in operator actions.
     networks: BTreeMap<u32, NetworkId>,
     generator: ActionGenerator,
+    deploys: stacks::Deploys,
     /// The shares that operators asked for.
     pub shares: BTreeMap<String, Share>,
     pub refused: u64,
@@ -76,6 +78,7 @@ impl Operators {
             assets: BTreeMap::new(),
             networks: BTreeMap::new(),
             generator: ActionGenerator::new(max_services, max_replicas, 1),
+            deploys: BTreeMap::new(),
             shares: BTreeMap::new(),
             refused: 0,
             acknowledged: 0,
@@ -288,6 +291,9 @@ impl Operators {
             }
             OperatorAction::Label { host, on: with } => {
                 self.set_label(world, on, HostIx(*host), ("lab", with.then_some("on")))
+            }
+            OperatorAction::Deploy { file, max_writes } => {
+                self.begin_deploy(world, on, file, *max_writes)
             }
             OperatorAction::Kubectl(request) => self.kubectl(world, on, *request),
             OperatorAction::QueueDrain { host } => {

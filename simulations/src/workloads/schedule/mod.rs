@@ -12,6 +12,7 @@ mod kubernetes;
 mod profile;
 mod sharing;
 pub mod shrink;
+mod stacks;
 
 use std::collections::BTreeMap;
 
@@ -28,6 +29,7 @@ use crate::models::links::HostIx;
 use crate::models::node_core::CoreFactory;
 use crate::run::faults::{KINDS, Kind};
 use crate::run::operators::ActionGenerator;
+use crate::run::operators::stacks::StackService;
 
 use crate::run::{Run, RunSpec, Step, StepAction};
 
@@ -100,6 +102,9 @@ pub struct Schedule {
     /// Whether a notification target is added before the faults begin.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub notifications: bool,
+    /// The stack file that is deployed again after healing, if any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stack: Vec<StackService>,
     /// When healing begins, relative to the start.
     pub heal_ms: u64,
     #[serde(default)]
@@ -168,6 +173,7 @@ impl Schedule {
             Workload::Workers => self.draw_workers(rng),
             Workload::Sharing => self.draw_sharing(rng),
             Workload::Migrations => self.draw_migrations(rng),
+            Workload::Stack => self.draw_stack(rng),
             Workload::Rollback => self.rollback = true,
             Workload::Restore => self.restore = true,
             Workload::Backups => self.backups = true,
@@ -294,6 +300,9 @@ impl Schedule {
         }
         if self.sharing {
             run.require_sharing();
+        }
+        if !self.stack.is_empty() {
+            run.require_deploys(&self.stack);
         }
         if self.rollback {
             run.require_one_admission();

@@ -55,6 +55,8 @@ pub enum Workload {
     Backups,
     /// A notification target, and an outage that lasts throughout the faults.
     Notifications,
+    /// Deploys of a stack that are interrupted and repeated.
+    Stack,
 }
 
 /// The number of runs in a thousand that have each workload.
@@ -86,6 +88,7 @@ const SHARES: &[(Workload, u32)] = &[
     (Workload::Restore, 100),
     (Workload::Backups, 150),
     (Workload::Notifications, 100),
+    (Workload::Stack, 100),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
