@@ -14,13 +14,13 @@ use crate::run;
 use crate::testbed::Testbed;
 use crate::wait::{require, secs, wait_for};
 
-/// Timeout for loading an image of about 100 MB, and for commands that scan a whole database.
-pub(crate) const LONG_TIMEOUT: Duration = secs(180);
+/// Timeout for commands that scan a whole database.
+const LONG_TIMEOUT: Duration = secs(180);
 
 /// A database system: how to run, query and check it.
 pub struct Dbms {
     pub image: &'static str,
-    /// Builds the image on the first host and loads it into all engines.
+    /// Builds the image and loads it into all engines.
     pub load_image: fn(&Testbed) -> Result<()>,
     /// The names and mount points of its volumes.
     pub(crate) volumes: &'static [(&'static str, &'static str)],

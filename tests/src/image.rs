@@ -14,6 +14,7 @@ use sha2::{Digest, Sha256};
 
 use crate::engine::Engine;
 use crate::run;
+use crate::wait::secs;
 
 /// Plain busybox; does nothing by itself.
 pub const BUSYBOX: &str = "shoal/busybox:1";
@@ -52,30 +53,45 @@ pub fn make_tarball(directory: &Path) -> Result<PathBuf> {
 
 /// Builds an archive of both images in `docker save` format and returns its path.
 pub fn make_archive(directory: &Path, tarball: &Path) -> Result<PathBuf> {
-    let layer = digest(&fs::read(tarball)?);
     let second = 1_000_000_000_u64;
     let check = json!({
         "Test": ["CMD-SHELL", "test ! -e /sick"],
-        "Interval": second, "Timeout": 2 * second, "Retries": 2,
+        "Interval": second, "Timeout": 30 * second, "Retries": 2,
     });
     let images = [
         (BUSYBOX, json!({ "Cmd": ["sh"] })),
         (HEALTHY, json!({ "Cmd": ["sleep", "1000000"], "Healthcheck": check })),
     ];
+    write_archive(directory, &[tarball], &images)
+}
+
+/// Writes images, each a name and a configuration, in `docker save` format. They share the layers, which are tarballs in
+/// `directory`.
+pub(crate) fn write_archive(
+    directory: &Path,
+    layers: &[&Path],
+    images: &[(&str, Value)],
+) -> Result<PathBuf> {
+    let (mut layer_files, mut layer_ids) = (Vec::new(), Vec::new());
+    for layer in layers {
+        layer_files.push(layer.strip_prefix(directory)?.display().to_string());
+        layer_ids.push(format!("sha256:{}", digest(&fs::read(layer)?)));
+    }
     let mut manifest = Vec::new();
-    let mut files = vec!["manifest.json".to_owned(), "image.tar".to_owned()];
+    let mut files = vec!["manifest.json".to_owned()];
+    files.extend_from_slice(&layer_files);
     for (name, config) in images {
         let image = json!({
             "architecture": architecture(),
             "os": "linux",
             "created": "2026-01-01T00:00:00Z",
             "config": config,
-            "rootfs": { "type": "layers", "diff_ids": [format!("sha256:{layer}")] },
+            "rootfs": { "type": "layers", "diff_ids": layer_ids },
         });
         let image = image.to_string();
         let file = format!("{}.json", digest(image.as_bytes()));
         fs::write(directory.join(&file), image)?;
-        manifest.push(json!({ "Config": file, "RepoTags": [name], "Layers": ["image.tar"] }));
+        manifest.push(json!({ "Config": file, "RepoTags": [name], "Layers": layer_files }));
         files.push(file);
     }
     fs::write(directory.join("manifest.json"), Value::from(manifest).to_string())?;
@@ -101,9 +117,11 @@ fn digest(bytes: &[u8]) -> String {
     hash.iter().fold(String::new(), |text, byte| format!("{text}{byte:02x}"))
 }
 
-/// Loads both images into an engine.
+/// Loads an archive into an engine.
 pub fn load(engine: &Engine, archive: &Path) -> Result<()> {
     let archive = archive.to_string_lossy();
-    run::tool(["docker", "-H", &engine.url(), "load", "--quiet", "--input", &archive])?;
+    let mut command = Command::new("docker");
+    command.args(["-H", &engine.url(), "load", "--quiet", "--input", &archive]);
+    run::succeed(&mut command, b"", secs(180))?;
     Ok(())
 }

@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use anyhow::Result;
+use serde_json::json;
 
-use crate::database::LONG_TIMEOUT;
-use crate::image::BUSYBOX;
+use crate::image;
 use crate::run;
 use crate::testbed::Testbed;
 
@@ -22,12 +21,13 @@ pub(crate) struct LocalImage {
     pub data: BTreeSet<PathBuf>,
     /// The script that a container runs.
     pub start: &'static str,
-    /// Extra Dockerfile lines.
-    pub lines: String,
+    /// The directory that is on the `PATH` beside `/bin`.
+    pub bin_dir: PathBuf,
+    pub stop_signal: &'static str,
 }
 
 impl LocalImage {
-    /// Builds the image on the first host and loads it into all engines.
+    /// Builds the image and loads it into all engines.
     pub(crate) fn load(&self, bed: &Testbed) -> Result<()> {
         let dir = bed.directory().join("packed");
         let root = dir.join("root");
@@ -38,18 +38,13 @@ impl LocalImage {
         let users = "root:x:0:0::/root:/bin/sh\npostgres:x:70:70::/tmp:/bin/sh\n";
         fs::write(root.join("etc/passwd"), users)?;
         fs::write(root.join("etc/group"), "root:x:0:\npostgres:x:70:\n")?;
-        let lines = format!("FROM {BUSYBOX}\nCOPY root /\n{}\nCMD [\"/start\"]\n", self.lines);
-        fs::write(dir.join("Dockerfile"), lines)?;
-        let docker = |host: usize, args: &[&str]| {
-            let mut command = Command::new("docker");
-            command.env("DOCKER_BUILDKIT", "0").args(["-H", &bed.host(host).engine().url()]);
-            run::succeed(command.args(args), b"", LONG_TIMEOUT)
-        };
-        docker(0, &["build", "--quiet", "--tag", self.name, &dir.to_string_lossy()])?;
-        let archive = dir.join("image.tar").to_string_lossy().into_owned();
-        docker(0, &["save", "--output", &archive, self.name])?;
-        for host in 1..bed.hosts().len() {
-            docker(host, &["load", "--quiet", "--input", &archive])?;
+        let (base, layer) = (image::make_tarball(&dir)?, dir.join("layer.tar"));
+        run::tool(["tar", "-C", &root.to_string_lossy(), "-cf", &layer.to_string_lossy(), "."])?;
+        let path = format!("PATH=/bin:{}", self.bin_dir.display());
+        let config = json!({ "Cmd": ["/start"], "Env": [path], "StopSignal": self.stop_signal });
+        let archive = image::write_archive(&dir, &[&base, &layer], &[(self.name, config)])?;
+        for host in bed.hosts() {
+            image::load(&host.engine(), &archive)?;
         }
         fs::remove_dir_all(&dir)?;
         Ok(())

@@ -37,7 +37,7 @@ as_postgres() { su -s /bin/sh postgres -c "$*"; }
 chmod 1777 /tmp; mkdir -p /data/pg && chown postgres /data/pg && chmod 700 /data/pg || exit 1
 if ! [ -e /data/pg/ready ]; then
     rm -rf /data/pg/*
-    as_postgres initdb -D /data/pg --locale=C -E UTF8 -A trust && as_postgres touch /data/pg/ready || exit 1
+    as_postgres initdb -N -D /data/pg --locale=C -E UTF8 -A trust && as_postgres touch /data/pg/ready || exit 1
 fi
 [ -z "$RATE" ] || while :; do
     as_postgres pgbench -n -h /tmp -c 4 -j 2 -R "$RATE" -T 86400 >/dev/null 2>&1
@@ -93,8 +93,8 @@ fn load(bed: &Testbed, name: &'static str, start: &'static str) -> Result<()> {
     all.extend(opened.map(|name| home.join("lib").join(name)));
     let data = [Path::new("/usr/share/postgresql").join(version), "/usr/share/zoneinfo/UTC".into()];
     // On SIGTERM, PostgreSQL would wait for its clients to disconnect.
-    let lines = format!("ENV PATH=/bin:{}\nSTOPSIGNAL SIGINT", bin_dir.display());
-    LocalImage { name, binaries: all, data: data.into(), start, lines }.load(bed)
+    let stop_signal = "SIGINT";
+    LocalImage { name, binaries: all, data: data.into(), start, bin_dir, stop_signal }.load(bed)
 }
 
 /// Each unit of pgbench's scale factor adds about 15 MB.

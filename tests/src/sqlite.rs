@@ -52,16 +52,23 @@ exec sleep 1000000
 
 fn load_image(bed: &Testbed) -> Result<()> {
     let program = prerequisites::find("sqlite3").context("apt-get install sqlite3")?;
-    let lines = "ENV PATH=/bin:/usr/bin\nSTOPSIGNAL SIGKILL".to_owned();
-    LocalImage { name: IMAGE, binaries: [program].into(), data: [].into(), start: START, lines }
-        .load(bed)
+    LocalImage {
+        name: IMAGE,
+        binaries: [program].into(),
+        data: [].into(),
+        start: START,
+        bin_dir: "/usr/bin".into(),
+        stop_signal: "SIGKILL",
+    }
+    .load(bed)
 }
 
 /// Creates accounts with 1 kB of filler each.
 fn fill(database: &Database<'_>, megabytes: u32) -> Result<()> {
+    database.wait_query("select 1", |output| output == "1")?;
     let rows = megabytes * 1000;
     database.query(&format!(
-        "begin; create table h.history (delta integer, mtime real); \
+        "begin immediate; create table h.history (delta integer, mtime real); \
          create table accounts (id integer primary key, balance integer, filler blob); \
          with recursive n(i) as (select 0 union all select i + 1 from n where i < {rows}) \
          insert into accounts select i, 0, randomblob(1000) from n; \
