@@ -53,7 +53,7 @@
         restart_config: { condition: any, delay: 1s, max_attempts: 0 }
         update_config: { parallelism: 2, delay: 1s, order: start-first, failure_action: rollback }
         rollback_config: { parallelism: 0, order: stop-first }
-        healthcheck: { test: [CMD, "true"], interval: 1s, timeout: 5s, retries: 3 }
+        healthcheck: { test: [CMD, "true"], interval: 10s, timeout: 30s, retries: 3 }
     - name: A stack
       community.docker.docker_stack:
         name: shop

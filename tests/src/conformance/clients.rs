@@ -78,7 +78,7 @@ pub fn python_with(dir: &Path, packages: &[&str]) -> Result<PathBuf> {
     make.args(["-m", "venv"]).arg(dir);
     run::succeed(&mut make, b"", INSTALL_TIMEOUT).with_context(advice)?;
     let mut install = Command::new(&python);
-    // Compiling all of Ansible's collections would take minutes.
+    // Most of the modules are never imported, so they are not compiled.
     install.args([
         "-m",
         "pip",

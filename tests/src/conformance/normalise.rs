@@ -1,6 +1,7 @@
 //! Masks the parts of a command's output that vary between runs: ids, times, addresses, host names and column widths.
 
-use std::sync::OnceLock;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, OnceLock, PoisonError};
 
 use regex_lite::{Captures, Regex};
 use serde_json::Value;
@@ -48,8 +49,19 @@ fn short_id() -> &'static Regex {
     COMPILED.get_or_init(|| Regex::new(r"\b[0-9a-z]{12}\b").expect("valid pattern"))
 }
 
-/// Normalises one line.
+/// Normalises one line. Results are cached, because most lines recur and unoptimised regular expressions are slow.
 pub fn line(text: &str) -> String {
+    static CACHE: Mutex<BTreeMap<String, String>> = Mutex::new(BTreeMap::new());
+    let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(masked) = cache().get(text) {
+        return masked.clone();
+    }
+    let masked = mask(text);
+    cache().insert(text.to_owned(), masked.clone());
+    masked
+}
+
+fn mask(text: &str) -> String {
     let mut text = text.trim_end().to_owned();
     for (regex, to) in rules() {
         text = regex.replace_all(&text, *to).into_owned();
