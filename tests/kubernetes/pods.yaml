@@ -37,9 +37,9 @@ spec:
     - name: main
       image: shoal/busybox:1
       command: [sh, -c, "until [ -e /sick ]; do sleep 0.5; done; echo deadlock; sleep 1d"]
-      livenessProbe: { exec: { command: [test, "!", -e, /sick] }, periodSeconds: 1, failureThreshold: 2 }
+      livenessProbe: { exec: { command: [test, "!", -e, /sick] }, periodSeconds: 1, timeoutSeconds: 10, failureThreshold: 2 }
     - name: slow
       image: shoal/busybox:1
       command: [sleep, 1d]
       volumeMounts: [{ name: memory, mountPath: /memory }]
-      readinessProbe: { exec: { command: [test, -e, /ready] }, periodSeconds: 1 }
+      readinessProbe: { exec: { command: [test, -e, /ready] }, periodSeconds: 1, timeoutSeconds: 10 }

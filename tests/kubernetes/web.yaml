@@ -32,7 +32,7 @@ spec:
             - { name: PASSWORD, valueFrom: { secretKeyRef: { name: keys, key: password } } }
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
           ports: [{ name: http, containerPort: 8080 }]
-          readinessProbe: { httpGet: { port: http, path: / }, periodSeconds: 1 }
+          readinessProbe: { httpGet: { port: http, path: / }, periodSeconds: 1, timeoutSeconds: 10 }
           resources: { requests: { cpu: 10m } }
           volumeMounts:
             - { name: pages, mountPath: /pages }

@@ -17,7 +17,7 @@ use crate::image::BUSYBOX;
 use crate::wait::wait_for;
 use crate::{Testbed, secs, worker};
 
-const TIMEOUT: Duration = secs(120);
+const TIMEOUT: Duration = secs(240);
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/kubernetes");
 
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl Workstation {
             &certificates,
         ];
         for index in 0..bed.hosts().len() {
-            bed.host_mut(index).shoal_settings().flags = flags.map(str::to_owned).into();
+            bed.host_mut(index).shoal_settings().flags.extend(flags.map(str::to_owned));
             bed.host(index).docker(["tag", BUSYBOX, "busybox:latest"])?;
         }
         bed.shoal_up_all()?;

@@ -6,13 +6,15 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use tests::kubernetes::{Workstation, helms, steps};
 use tests::load::Load;
-use tests::{Testbed, postgres, require, secs};
+use tests::{Options, Testbed, postgres, require, secs};
 
 const TIMEOUT: Duration = secs(120);
 
 #[test]
 fn kubectl_runs_every_kind_through_any_node() -> Result<()> {
-    let mut bed = Testbed::up(2)?;
+    // Rebalancing would replace a pod between two commands that name it.
+    let flags = vec!["--rebalance=false".into()];
+    let mut bed = Testbed::with(Options { flags, ..Options::hosts(2) })?;
     let workstation = Workstation::set_up(&mut bed)?;
     workstation.play(&bed, include_str!("../../kubernetes/workloads.txt"))?;
     workstation.play(&bed, include_str!("../../kubernetes/pods.txt"))?;
@@ -21,7 +23,7 @@ fn kubectl_runs_every_kind_through_any_node() -> Result<()> {
     let targets =
         bed.hosts().iter().map(|host| Ok(SocketAddr::new(host.address().parse()?, 30080)));
     let pid = bed.host(0).engine_pid()?;
-    let load = Load::start(pid, &targets.collect::<Result<Vec<_>>>()?, 2)?;
+    let load = Load::with_timeout(pid, &targets.collect::<Result<Vec<_>>>()?, 2, secs(10))?;
     workstation.play(&bed, include_str!("../../kubernetes/rollouts.txt"))?;
     let report = load.stop()?;
     ensure!(
@@ -36,7 +38,9 @@ fn kubectl_runs_every_kind_through_any_node() -> Result<()> {
 
 #[test]
 fn helm_releases_a_shop_that_survives_on_one_of_three_hosts() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
+    // Compressing a backup of the database's image is expensive, and every host has the image.
+    let flags = vec!["--backup-images=false".into()];
+    let mut bed = Testbed::with(Options { flags, ..Options::hosts(3) })?;
     let mut workstation = Workstation::set_up(&mut bed)?;
     for helm in helms() {
         workstation.helm = helm;

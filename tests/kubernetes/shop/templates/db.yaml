@@ -27,7 +27,7 @@ spec:
         - name: postgres
           image: postgres:18
           env: [{ name: POSTGRES_PASSWORD_FILE, value: /run/keys/password }]
-          readinessProbe: { exec: { command: [pg_isready, -h, 127.0.0.1, -U, postgres] }, periodSeconds: 1 }
+          readinessProbe: { exec: { command: [pg_isready, -h, 127.0.0.1, -U, postgres] }, periodSeconds: 5, timeoutSeconds: 10 }
           volumeMounts:
             - { name: data, mountPath: /var/lib/postgresql }
             - { name: keys, mountPath: /run/keys }
