@@ -100,6 +100,10 @@ impl<'a> EnduranceTest<'a> {
         let since = now() - CRASH_WINDOW;
         let earlier = self.missing_since(since)?;
         let started = self.wait_acknowledged(now())?;
+        let may_lose = matches!(operation, Operation::Crash | Operation::Partition);
+        if may_lose {
+            self.wait_recent_copy(standby)?;
+        }
         match operation {
             Operation::Drain => self.drain(writer, &others)?,
             Operation::Reboot | Operation::Crash => {
@@ -164,7 +168,6 @@ impl<'a> EnduranceTest<'a> {
         let downtime = log.iter().zip(log.iter().skip(1)).map(|(one, next)| *next - *one).max();
         let (lost, downtime) = (lost.unwrap_or_default(), downtime.unwrap_or_default());
         let outcome = Outcome { operation, missing: missing.len(), lost, downtime };
-        let may_lose = matches!(operation, Operation::Crash | Operation::Partition);
         ensure!(missing.is_empty() || may_lose && lost < CRASH_WINDOW, "h{writer}: {outcome}");
         Ok(outcome)
     }
@@ -225,6 +228,16 @@ impl<'a> EnduranceTest<'a> {
     fn wait_acknowledged(&self, since: Duration) -> Result<Duration> {
         let first = || self.acknowledged_since(since)?.first().copied().context("there is none");
         wait_for("a new transaction", TIMEOUT, first)
+    }
+
+    /// A slow freeze postpones the next round by twenty times its length, so even a copy that is in sync can be old.
+    fn wait_recent_copy(&self, standby: usize) -> Result<()> {
+        wait_for("a recent standby copy", TIMEOUT, || {
+            let volumes = self.bed.host(standby).shoal_json(["volume", "ls"])?;
+            let copies = volumes[0]["copies"].as_array().into_iter().flatten();
+            let age = copies.filter_map(|copy| copy["behind_ms"].as_u64()).max();
+            require(age.is_some_and(|age| Duration::from_millis(age) < CRASH_WINDOW / 2), &volumes)
+        })
     }
 
     fn missing_since(&self, since: Duration) -> Result<BTreeSet<Duration>> {

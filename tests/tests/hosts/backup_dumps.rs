@@ -14,7 +14,7 @@ fn only_a_complete_dump_becomes_a_backup() -> Result<()> {
     let shoal = |line: &str| host.shoal_try(&Vec::from_iter(line.split(' ')), secs(120));
     let create = format!("service create --detach --name db --stop-signal KILL {BUSYBOX} sleep 1d");
     host.docker_by_shoal_with(&Vec::from_iter(create.split(' ')))?;
-    bed.wait_running("db", 1, secs(120))?;
+    bed.wait_output(0, &["service", "ls"], "1/1", secs(120))?;
     fs::create_dir(&target)?;
     ensure!(shoal(&format!("backup target add nas {}", target.display()))?.status.success());
     for (command, timeout, error) in [

@@ -102,19 +102,22 @@ fn one_order_serves_all_hosts_and_survives_loss_of_the_ordering_host() -> Result
     bed.crash_together(&survivors)?;
     bed.restart_together(&[0, 1, 2])?;
     wait_served(&bed, &ca, &[0, 1, 2], "shop.example", |now| now == first)?;
-    wait_served(&bed, &ca, &[0, 1, 2], "late.example", |_| true)?;
+    let late = wait_served(&bed, &ca, &[0, 1, 2], "late.example", |_| true)?;
     ensure!(ca.orders()? == 2, "a restart caused a new order");
+    expiring_certificates_are_renewed_once(
+        &mut bed,
+        &ca,
+        [("shop.example", first), ("late.example", late)],
+    )?;
     bed.done()
 }
 
-#[test]
-fn expiring_certificate_is_renewed_once() -> Result<()> {
-    let (mut bed, ca) = up()?;
-    let address = bed.host(0).address().to_owned();
-    ca.set_dns("shop.example", &[&address])?;
-    serve(&bed, "shop", "shop.example")?;
-    let first = wait_served(&bed, &ca, &[0, 1, 2], "shop.example", |_| true)?;
-    // The certificate is valid for five years. Advance shoal's clock by four, but not the CA's.
+fn expiring_certificates_are_renewed_once(
+    bed: &mut Testbed,
+    ca: &AcmeCa,
+    issued: [(&str, Vec<u8>); 2],
+) -> Result<()> {
+    // A certificate is valid for five years. Advance shoal's clock by four, but not the CA's.
     let library = faketime_library()?;
     for index in 0..HOSTS {
         let host = bed.host_mut(index);
@@ -130,13 +133,14 @@ fn expiring_certificate_is_renewed_once() -> Result<()> {
     for index in 0..HOSTS {
         bed.host_mut(index).start_shoal()?;
     }
-    wait_served(&bed, &ca, &[0, 1, 2], "shop.example", |now| now != first)?;
-    // By that clock the new certificate is due for renewal too, which must not cause a loop.
-    tests::holds_for("one renewal", secs(15), || match ca.orders() {
-        Ok(2) => Ok(()),
+    for (name, old) in issued {
+        wait_served(bed, ca, &[0, 1, 2], name, |now| now != old)?;
+    }
+    // By that clock the new certificates are due for renewal too, which must not cause a loop.
+    tests::holds_for("one renewal of each", secs(15), || match ca.orders() {
+        Ok(4) => Ok(()),
         other => bail!("{other:?} orders"),
-    })?;
-    bed.done()
+    })
 }
 
 /// Returns the path of libfaketime.

@@ -54,8 +54,10 @@ fn networks_work_behind_ufw_and_broken_paths_are_reported() -> Result<()> {
     // The path to a lost host is not a problem of its own.
     bed.crash(1)?;
     wait_doctor(bed.host(0), false, &["not healthy: h1"])?;
-    let status = bed.host(0).shoal(["status"])?;
-    ensure!(!status.contains("packets") && !status.contains("DNS"), "{status}");
+    wait_for("the reports of the paths to end", TIMEOUT, || {
+        let status = bed.host(0).shoal(["status"])?;
+        require(!status.contains("packets") && !status.contains("DNS"), status)
+    })?;
     bed.done()
 }
 

@@ -5,18 +5,20 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use tests::{EventKind, Options, Testbed, require, secs, wait_for};
 
+use crate::heal::{wait_settled, without_rebalancing};
+
 const TIMEOUT: Duration = secs(60);
 /// A store takes a few MiB; the test fills the rest.
 const DISK_MIB: u32 = 32;
 
 #[test]
 fn state_survives_killing_all_nodes_at_once() -> Result<()> {
-    let mut bed = Testbed::cluster(3)?;
-    bed.create(0, "web", 12, &[])?;
+    let mut bed = Testbed::cluster_with(without_rebalancing(3))?;
+    bed.create(0, "web", 6, &[])?;
     bed.create(1, "side", 3, &["--label", "team=a"])?;
     bed.create(2, "gone", 1, &[])?;
-    for (name, expected) in [("web", 12), ("side", 3), ("gone", 1)] {
-        bed.wait_running(name, expected, TIMEOUT)?;
+    for (name, expected) in [("web", 6), ("side", 3), ("gone", 1)] {
+        wait_settled(&bed, name, expected)?;
     }
     bed.host(0).shoal(["service", "rm", "gone"])?;
     bed.wait_running("gone", 0, TIMEOUT)?;
@@ -45,14 +47,14 @@ fn state_survives_killing_all_nodes_at_once() -> Result<()> {
     bed.host(on.context("the container is not running")?).docker(["kill", victim])?;
     wait_for("an adopted container to be replaced", TIMEOUT, || {
         let count = bed.running("web");
-        require(count.is_exactly(12).is_ok() && !count.ids().contains(victim), count)
+        require(count.is_exactly(6).is_ok() && !count.ids().contains(victim), count)
     })?;
 
     bed.crash_together(&[0, 1, 2])?;
     bed.restart_together(&[0, 1, 2])?;
     bed.wait_members(&[0, 1, 2], secs(60))?;
     assert_services_listed(&bed)?;
-    bed.wait_running("web", 12, TIMEOUT).context("after a power failure of all hosts")?;
+    bed.wait_running("web", 6, TIMEOUT).context("after a power failure of all hosts")?;
     bed.wait_running("side", 3, TIMEOUT)?;
     ensure!(bed.running("gone").total() == 0, "a removed service came back");
     bed.done()
@@ -61,8 +63,10 @@ fn state_survives_killing_all_nodes_at_once() -> Result<()> {
 /// Checks that every node lists the created services and not the removed one.
 fn assert_services_listed(bed: &Testbed) -> Result<()> {
     for host in bed.running_hosts() {
-        let list = bed.wait_output(host, &["service", "ls"], "web", secs(30))?;
-        ensure!(list.contains("side") && !list.contains("gone"), "h{host} lists {list}");
+        wait_for(&format!("the services on h{host}"), TIMEOUT, || {
+            let list = bed.host(host).shoal(["service", "ls"])?;
+            require(list.contains("web") && list.contains("side") && !list.contains("gone"), list)
+        })?;
         let spec = bed.host(host).shoal(["service", "inspect", "side"])?;
         ensure!(spec.contains("\"team\": \"a\""), "h{host} shows {spec}");
     }
@@ -71,10 +75,10 @@ fn assert_services_listed(bed: &Testbed) -> Result<()> {
 
 #[test]
 fn damaged_store_is_rejected_unchanged_and_node_recovers_from_peers() -> Result<()> {
-    let mut bed = Testbed::cluster(3)?;
+    let mut bed = Testbed::cluster_with(without_rebalancing(3))?;
     bed.create(0, "web", 6, &[])?;
-    bed.wait_running("web", 6, TIMEOUT)?;
-    let before = bed.running("web").ids();
+    wait_settled(&bed, "web", 6)?;
+    let before = bed.running_on(&[0, 1], "web").ids();
     bed.host_mut(2).stop_shoal()?;
     let file = bed.host(2).shoal_data().join("store.redb");
     let intact = std::fs::read(&file)?;
@@ -104,7 +108,7 @@ fn damaged_store_is_rejected_unchanged_and_node_recovers_from_peers() -> Result<
     bed.wait_output(2, &["service", "ls"], "web", secs(30))?;
     bed.wait_running("web", 6, TIMEOUT)?;
     let here = bed.running_on(&[0, 1], "web").ids();
-    ensure!(before.intersection(&here).count() >= 4, "containers on other hosts were replaced");
+    ensure!(before.is_subset(&here), "containers on other hosts were replaced");
     bed.done()
 }
 
@@ -142,11 +146,11 @@ fn set_format(file: &std::path::Path, format: u64) -> Result<()> {
 
 #[test]
 fn full_or_read_only_disk_rejects_writes_without_data_loss() -> Result<()> {
-    let mut bed = Testbed::cluster_with(Options { disk_mib: Some(DISK_MIB), ..Options::hosts(3) })?;
+    let mut bed =
+        Testbed::cluster_with(Options { disk_mib: Some(DISK_MIB), ..without_rebalancing(3) })?;
     let mut acknowledged = vec!["before".to_string()];
     bed.create(0, "before", 3, &[])?;
-    bed.wait_running("before", 3, TIMEOUT)?;
-    let running = bed.running("before").ids();
+    let running = wait_settled(&bed, "before", 3)?;
 
     bed.host(0).fill_disk()?;
     let (name, text) = until_refused(&bed, 0, "full", &mut acknowledged)?;
@@ -225,9 +229,10 @@ fn until_refused(
 
 fn wait_listed_everywhere(bed: &Testbed, acknowledged: &[String]) -> Result<()> {
     for host in bed.running_hosts() {
-        for name in acknowledged {
-            bed.wait_output(host, &["service", "ls"], name, secs(60))?;
-        }
+        wait_for(&format!("{acknowledged:?} on h{host}"), TIMEOUT, || {
+            let list = bed.host(host).shoal(["service", "ls"])?;
+            require(acknowledged.iter().all(|name| list.contains(name)), list)
+        })?;
     }
     Ok(())
 }

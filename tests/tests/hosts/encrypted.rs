@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::load::requests;
+use tests::load::{get, requests};
 use tests::tap::Tap;
 use tests::{Options, Testbed, require, secs, wait_for, words};
 
@@ -24,7 +24,7 @@ fn encrypted_network_hides_payload_on_the_wire() -> Result<()> {
     here.docker_by_shoal(open)?;
     wait_options(&bed, "open", false)?;
     here.docker_by_shoal_with(&words(
-        "service create --detach --name web --network secret --publish 8080:80 --replicas 2 \
+        "service create --detach --name web --network secret --publish 8080:80 --mode global \
          --stop-signal SIGKILL {} sh -c {}",
         &[BUSYBOX, SERVER],
     ))?;
@@ -53,11 +53,11 @@ fn encrypted_network_hides_payload_on_the_wire() -> Result<()> {
     // The marker is visible on the TUN device, but not on the wire, which carries the same traffic.
     let device = Tap::on_host(here, "shoal0", &[MARKER])?;
     let wire = Tap::on_host(here, "eth0", &[MARKER])?;
-    let report = requests(client, target, 5)?;
-    ensure!(report.errors.is_empty(), "{:?}", report.errors);
-    let complete =
-        report.responses.keys().all(|body| body.len() > 1_000_000 && body.contains(MARKER));
-    ensure!(complete && report.responses.len() == 1, "a response was incomplete");
+    let page = format!("{MARKER}\n").repeat(50_000);
+    for _ in 0..3 {
+        let (status, body) = get(client, target, "web", "/")?;
+        ensure!(status == "200" && body == page[..1 << 20], "{status}, with {} bytes", body.len());
+    }
     let (device, wire) = (device.close()?, wire.close()?);
     ensure!(device.matches[0] > 0, "nothing was seen on the device: {device:?}");
     ensure!(wire.bytes > 1_000_000, "nothing was seen on the wire: {wire:?}");

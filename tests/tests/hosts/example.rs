@@ -7,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, load, postgres, require, secs, wait_for, worker};
+use tests::{Options, Testbed, load, postgres, require, secs, wait_for, worker};
 
 use crate::tutorial::blocks;
 
@@ -20,20 +20,21 @@ const NEW: &str = "2|tea|3";
 
 #[test]
 fn the_shop_is_released_through_a_crash_at_each_stage() -> Result<()> {
-    let mut bed = Testbed::up(3)?;
+    // Compressing a backup of the database's image is expensive, and every host has the image.
+    let flags = vec!["--backup-images=false".into(), worker::INGRESS_FLAG.into()];
+    let mut bed = Testbed::with(Options { flags, ..Options::hosts(3) })?;
     for index in 0..3 {
-        bed.host_mut(index).shoal_settings().flags = vec![worker::INGRESS_FLAG.into()];
         bed.host(index).docker(["tag", BUSYBOX, "busybox:1.37"])?;
     }
     bed.shoal_up_all()?;
     postgres::load_like_official(&bed, "postgres:18-alpine")?;
     fs::write(bed.directory().join("db.env"), blocks(PAGE, "ini").next().context("no db.env")?)?;
-    // The job runs every minute, and migrations last long enough to be interrupted.
+    // The job runs every minute, and a migration waits for `release_migrations`, so that it can be interrupted.
     let stack = blocks(PAGE, "yaml")
         .next()
         .context("no stack file")?
         .replace("0 3 * * *", "* * * * *")
-        .replace("until pg_isready", "sleep 3; until pg_isready");
+        .replace("until pg_isready", "until test -e /tmp/go; do sleep 0.2; done; until pg_isready");
 
     deploy(&bed, &stack)?;
     bed.wait_output(1, &["explain", "shop_web.1"], "waiting for", TIMEOUT)?;
@@ -135,9 +136,17 @@ fn get(bed: &Testbed, host: usize, name: &str) -> Result<String> {
     Ok(body.trim().to_owned())
 }
 
-/// Waits until twenty requests to each running host all succeed, with exactly these pages.
+fn release_migrations(bed: &Testbed) -> Result<()> {
+    for (host, container) in bed.running("shop_web.predeploy").containers() {
+        bed.host(host).exec(&container.id, "touch /tmp/go")?;
+    }
+    Ok(())
+}
+
+/// Lets migrations run, and waits until twenty requests to each running host all succeed, with exactly these pages.
 fn wait_pages(bed: &Testbed, name: &str, expected: &[&str]) -> Result<()> {
     wait_for(&format!("the pages {expected:?}"), TIMEOUT, || {
+        release_migrations(bed)?;
         let requests = bed.running_hosts().repeat(20).into_iter().map(|host| get(bed, host, name));
         let pages: BTreeSet<String> = requests.collect::<Result<_>>()?;
         require(pages.iter().eq(expected), format!("{pages:?}"))

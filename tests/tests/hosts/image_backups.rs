@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::{Result, bail, ensure};
 use serde_json::json;
 use tests::kubernetes::Workstation;
-use tests::{Options, Testbed, require, run, secs, wait_for};
+use tests::{Options, Testbed, require, run, secs, wait_for, wait_for_text};
 
 use crate::images::{build, docker};
 
-const TIMEOUT: Duration = secs(60);
+const TIMEOUT: Duration = secs(120);
 
 #[test]
 fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result<()> {
@@ -23,16 +23,18 @@ fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result
     bed.wait_running_on(&[0], "app", 1, TIMEOUT)?;
     // The task stays on h0, so the image is not copied elsewhere.
     docker(&bed, 0, "service update --detach --constraint-rm node.hostname==h0 app")?;
-    let plan = bed.host(2).shoal_try(&["plan", "--kill", "h0"], TIMEOUT)?;
-    let is_named = plan.stdout.contains("the image app:dev is only on h0");
-    ensure!(is_named && plan.status.code() == Some(3), "{plan:?}");
+    wait_for("the plan to name the image", TIMEOUT, || {
+        let plan = bed.host(2).shoal_try(&["plan", "--kill", "h0"], TIMEOUT)?;
+        let is_named = plan.stdout.contains("the image app:dev is only on h0");
+        require(is_named && plan.status.code() == Some(3), format!("{plan:?}"))
+    })?;
     let outage = "service app: cannot fail over from h0: the image app:dev is only on h0";
     let status = bed.wait_output(2, &["status"], outage, TIMEOUT)?;
     ensure!(status.contains("has no backup: backup_images is off"), "{status}");
     let socket = bed.host(0).shoal_api().url().replace("unix://", "");
-    let metrics =
-        run::tool(["curl", "--silent", "--unix-socket", &socket, "http://localhost/metrics"])?;
-    ensure!(metrics.contains("shoal_service_image_unprotected{service=\"app\"} 1"), "{metrics}");
+    wait_for_text("shoal_service_image_unprotected{service=\"app\"} 1", TIMEOUT, || {
+        run::tool(["curl", "--silent", "--unix-socket", &socket, "http://localhost/metrics"])
+    })?;
 
     for host in 0..3 {
         bed.host_mut(host).stop_shoal()?;

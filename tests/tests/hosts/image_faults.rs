@@ -8,15 +8,15 @@ use tests::{Options, Testbed, require, secs, wait_for, wait_for_text};
 
 use crate::images::{build_in, docker};
 
-/// Transfer rate in MB/s. With [`SIZE`] bytes, a transfer takes several seconds, so a fault can be injected in the
-/// middle.
-const RATE: &str = "4";
-const SIZE: u64 = 24_000_000;
+/// At 1 MB/s, a transfer lasts long enough to inject a fault in the middle, even on a machine that stalls for seconds.
+const MEGABYTES: u64 = 14;
+const SIZE: u64 = MEGABYTES * 1_000_000;
 const TRANSFER_TIMEOUT: std::time::Duration = secs(90);
 
-fn bed(hosts: usize) -> Result<Testbed> {
+/// `rate` limits transfers, in MB/s.
+fn bed(hosts: usize, rate: &str) -> Result<Testbed> {
     // Backups would copy images to more hosts than the tests intend.
-    let flags = ["--image-rate", RATE, "--backup-images", "false"].map(str::to_owned).to_vec();
+    let flags = ["--image-rate", rate, "--backup-images", "false"].map(str::to_owned).to_vec();
     Testbed::cluster_with(Options { flags, disk_mib: Some(400), ..Options::current(hosts) })
 }
 
@@ -51,14 +51,14 @@ fn transfer_source(bed: &Testbed, via: usize, service: &str, state: &str) -> Res
             .with_context(|| task_state.clone())?;
         let received = after.split(' ').next().and_then(|number| number.parse::<u64>().ok());
         let from = before.rsplit('h').next().and_then(|number| number.parse::<usize>().ok());
-        from.filter(|_| received.is_some_and(|received| (3..24).contains(&received)))
+        from.filter(|_| received.is_some_and(|received| (3..MEGABYTES).contains(&received)))
             .context(task_state)
     })
 }
 
 #[test]
 fn transfer_fails_over_when_source_crashes_freezes_or_is_partitioned() -> Result<()> {
-    let mut bed = bed(4)?;
+    let mut bed = bed(4, "1")?;
     build_large(&bed, "large:1")?;
     old_task_reports_update_waiting_for_image(&bed)?;
     create_on(&bed, 0, 2, "second", "large:1")?;
@@ -96,7 +96,7 @@ fn old_task_reports_update_waiting_for_image(bed: &Testbed) -> Result<()> {
 
 #[test]
 fn lost_image_is_reported_and_arrives_when_its_host_returns() -> Result<()> {
-    let mut bed = bed(3)?;
+    let mut bed = bed(3, "1")?;
     build_large(&bed, "lost:1")?;
     create_on(&bed, 0, 1, "lost", "lost:1")?;
     let source = transfer_source(&bed, 1, "lost", "Preparing")?;
@@ -105,6 +105,7 @@ fn lost_image_is_reported_and_arrives_when_its_host_returns() -> Result<()> {
     wait_for_text("No such image: lost:1", TRANSFER_TIMEOUT, || {
         docker(&bed, 1, "service ps --no-trunc --format {{.Error}} lost")
     })?;
+    bed.host_mut(0).shoal_settings().flags = vec!["--backup-images=false".into()];
     bed.restart(0)?;
     bed.wait_running_on(&[1], "lost", 1, TRANSFER_TIMEOUT)?;
     bed.done()
@@ -112,7 +113,7 @@ fn lost_image_is_reported_and_arrives_when_its_host_returns() -> Result<()> {
 
 #[test]
 fn transfer_survives_full_disks_corruption_and_pruning() -> Result<()> {
-    let bed = bed(3)?;
+    let bed = bed(3, "2")?;
     build_large(&bed, "hard:1")?;
     // The builder has no disk space to export the image.
     bed.host(0).fill_disk()?;
@@ -132,7 +133,7 @@ fn transfer_survives_full_disks_corruption_and_pruning() -> Result<()> {
     bed.host(1).free_disk()?;
     corrupt_cached_layer(&bed)?;
     create_on(&bed, 0, 2, "again", "hard:1")?;
-    transfer_source(&bed, 0, "again", "Preparing")?;
+    transfer_source(&bed, 2, "again", "Preparing")?;
     bed.host(2).docker(["image", "prune", "-af"])?;
     bed.wait_running_on(&[2], "again", 1, TRANSFER_TIMEOUT)?;
     bed.done()

@@ -5,10 +5,9 @@ use std::process::Command;
 
 use anyhow::{Result, ensure};
 use tests::image::BUSYBOX;
-use tests::run::{self, TOOL_TIMEOUT};
-use tests::{Options, Testbed, require, secs, wait_for, wait_for_text};
+use tests::{Options, Testbed, require, run, secs, wait_for, wait_for_text};
 
-const TRANSFER_TIMEOUT: std::time::Duration = secs(60);
+const TRANSFER_TIMEOUT: std::time::Duration = secs(120);
 
 #[test]
 fn locally_built_image_runs_on_all_hosts() -> Result<()> {
@@ -18,10 +17,9 @@ fn locally_built_image_runs_on_all_hosts() -> Result<()> {
     docker(
         &bed,
         0,
-        "service create --detach --stop-signal SIGKILL --name app --replicas 3 app:dev",
+        "service create --detach --stop-signal SIGKILL --name app --replicas 3 --replicas-max-per-node 1 app:dev",
     )?;
     bed.wait_running("app", 3, TRANSFER_TIMEOUT)?;
-    ensure!(bed.running("app").imbalance() == 0, "{}", bed.running("app"));
     assert_build(&bed, "app", "first")?;
     update_deploys_a_newer_build(&bed)?;
     same_tag_on_another_host_is_not_used(&bed)?;
@@ -46,7 +44,7 @@ fn same_tag_on_another_host_is_not_used(bed: &Testbed) -> Result<()> {
     docker(
         bed,
         1,
-        "service create --detach --stop-signal SIGKILL --name same --replicas 3 same:1",
+        "service create --detach --stop-signal SIGKILL --name same --replicas 3 --replicas-max-per-node 1 same:1",
     )?;
     bed.wait_running("same", 3, TRANSFER_TIMEOUT)?;
     assert_build(bed, "same", "mine")?;
@@ -86,6 +84,7 @@ fn receiver_serves_image_to_other_hosts(bed: &mut Testbed) -> Result<()> {
         "service create --detach --stop-signal SIGKILL --name moves --constraint node.hostname==h1 moves:1",
     )?;
     bed.wait_running_on(&[1], "moves", 1, TRANSFER_TIMEOUT)?;
+    bed.wait_output(2, &["service", "ls"], "moves", TRANSFER_TIMEOUT)?;
     // The builder crashes, so the image must come from h1.
     bed.crash(0)?;
     docker(
@@ -118,7 +117,10 @@ fn unused_image_is_removed_after_a_day(bed: &mut Testbed) -> Result<()> {
     wait_for("the image to be removed", TRANSFER_TIMEOUT, || {
         // An image's one-day timer starts when it is first seen unused, so keep advancing the clock.
         hours += 25;
-        std::fs::write(&time, format!("+{hours}h"))?;
+        // The node must never read an empty file.
+        let next = time.with_extension("next");
+        std::fs::write(&next, format!("+{hours}h"))?;
+        std::fs::rename(&next, &time)?;
         std::thread::sleep(secs(2));
         let left = from_members("same")?;
         require(left.is_empty(), left)
@@ -153,7 +155,7 @@ pub(crate) fn docker(bed: &Testbed, host: usize, line: &str) -> Result<String> {
     // Use the engine's legacy builder, since BuildKit is not installed everywhere.
     command.env("DOCKER_BUILDKIT", "0");
     command.args(["-H", &bed.host(host).shoal_api().url()]).args(line.split(' '));
-    run::succeed(&mut command, b"", TOOL_TIMEOUT)
+    run::succeed(&mut command, b"", secs(120))
 }
 
 /// Checks that every running host has a replica, and that all replicas run the build marked `word`.

@@ -3,7 +3,9 @@
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Options, Testbed, secs, wait_for};
+use tests::{Options, Testbed, require, secs, wait_for, wait_for_text};
+
+use crate::heal::wait_balanced;
 
 /// Serves a published and an unpublished port.
 const SERVER: &str =
@@ -28,6 +30,15 @@ impl Task<'_> {
     /// Returns nslookup's output, regardless of its exit code.
     fn look_up(&self, arguments: &str) -> Result<String> {
         self.run(&format!("nslookup -type=a {arguments} 2>&1; true"))
+    }
+
+    /// Like [`Task::look_up`], but repeats a query that timed out.
+    fn wait_dns_response(&self, arguments: &str) -> Result<String> {
+        wait_for("a DNS response", secs(60), || {
+            let output = self.look_up(arguments)?;
+            ensure!(!output.contains("timed out"), "{output}");
+            Ok(output)
+        })
     }
 
     pub(crate) fn inspect(&self, format: &str) -> Result<String> {
@@ -75,40 +86,37 @@ fn services_on_different_networks_are_isolated() -> Result<()> {
     wait_for("the routing mesh", secs(60), || blog.fetch(bed.host(0).address(), 8083))?;
 
     let query = format!("tasks.far {}", near.inspect("{{index .HostConfig.Dns 0}}")?);
-    let (own, foreign) = (near.look_up(&query)?, blog.look_up(&query)?);
-    ensure!(own.contains(&far.address("shop")?), "{own}");
+    wait_for_text(&far.address("shop")?, secs(60), || near.look_up(&query))?;
+    let foreign = blog.wait_dns_response(&query)?;
     ensure!(foreign.contains("REFUSED"), "{foreign}");
 
     // Nothing listens at this upstream resolver, so a forwarded query fails.
     let dns = format!("--dns {}", bed.host(1).address());
     let inner = start(&bed, "inner", 0, &format!("--network inner {dns}"))?;
     let both = start(&bed, "both", 0, &format!("--network inner --network blog {dns}"))?;
+    wait_for("names on an internal network", secs(60), || inner.fetch("both", 5432))?;
     let query = format!("outside.example {}", inner.inspect("{{index .HostConfig.Dns 0}}")?);
-    let (kept, forwarded) = (inner.look_up(&query)?, both.look_up(&query)?);
+    let (kept, forwarded) = (inner.wait_dns_response(&query)?, both.look_up(&query)?);
     ensure!(kept.contains("NXDOMAIN"), "{kept}");
     // The node may wait longer for that resolver than nslookup waits for the node.
     ensure!(["SERVFAIL", "timed out"].iter().any(|error| forwarded.contains(error)), "{forwarded}");
-    wait_for("names on an internal network", secs(60), || inner.fetch("both", 5432))?;
     bed.done()
 }
 
 #[test]
 fn force_removed_host_stops_its_tasks_and_stays_out() -> Result<()> {
     let bed = Testbed::cluster(3)?;
-    let create =
-        "service create --detach --no-resolve-image --stop-signal SIGKILL --name web --replicas 6";
-    bed.host(0).docker_by_shoal_with(
-        &create.split(' ').chain([BUSYBOX, "sleep", "1d"]).collect::<Vec<_>>(),
-    )?;
-    bed.wait_running("web", 6, secs(60))?;
-    ensure!(bed.running("web").on(2) > 0, "nothing runs on the host to remove");
+    bed.create(0, "web", 3, &[])?;
+    wait_balanced(&bed, "web", 3)?;
 
     bed.host(0).docker_by_shoal(["node", "rm", "--force", "h2"])?;
-    bed.wait_running_on(&[0, 1], "web", 6, secs(60))?;
+    bed.wait_running_on(&[0, 1], "web", 3, secs(60))?;
     bed.wait_running_on(&[2], "web", 0, secs(60))?;
     let token = |host: usize| bed.host(host).shoal(["token"]);
+    wait_for("h1 to know of the removal", secs(60), || {
+        let listed = bed.host(1).docker_by_shoal(["node", "ls", "--format", "{{.Hostname}}"])?;
+        require(!listed.contains("h2") && token(1)? == token(0)?, listed)
+    })?;
     ensure!(token(1)? != token(2)?, "the removed host has the new token");
-    let listed = bed.host(1).docker_by_shoal(["node", "ls", "--format", "{{.Hostname}}"])?;
-    ensure!(!listed.contains("h2"), "{listed}");
     bed.done()
 }

@@ -8,45 +8,51 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, require, secs, wait_for};
+use tests::{Testbed, holds_for, require, secs, wait_for};
 
 const JOB_TIMEOUT: Duration = secs(120);
-const SLOTS: usize = 12;
-/// Runs long enough that a newly started task is still running when its host crashes.
-const WORK: &str = "echo begun $SLOT $ON >> /w/log; sleep 4; echo done $SLOT $ON >> /w/log";
+const SLOTS: usize = 9;
+/// Slots after the third wait for the file `go`, so that they are running when a host crashes.
+const WORK: &str = "echo begun $SLOT $ON >> /w/log; \
+    until [ $SLOT -le 3 ] || [ -e /w/go ]; do sleep 0.2; done; echo done $SLOT $ON >> /w/log";
 
 #[test]
 fn job_slots_complete_once_despite_a_host_crash() -> Result<()> {
     let mut bed = Testbed::cluster(3)?;
     let log = Log::in_directory(bed.directory())?;
     let job = ["service", "create", "--detach", "--name", "job", "--mode", "replicated-job"];
-    let amounts = ["--replicas", "12", "--max-concurrent", "3"];
+    let amounts = ["--replicas", "9", "--max-concurrent", "3"];
     create(&bed, &[job.as_slice(), &amounts].concat(), &log, WORK)?;
 
-    // Wait until a task has just started on the host that will crash.
-    wait_for("a task to start on h2 after others have completed", JOB_TIMEOUT, || {
-        let (started, done) = (log.count("begun", Some("h2")), log.count("done", Some("h2")));
-        let all = log.count("done", None);
-        require(all >= 3 && started == done + 1, log.text())
+    wait_completed(&bed, "job", "(3/9 completed)")?;
+    wait_for("the next three tasks", JOB_TIMEOUT, || {
+        require(log.count("begun", None) >= 6, log.text())
     })?;
-    let before = log.done();
-    bed.crash(2)?;
-    wait_completed(&bed, "job", "(12/12 completed)")?;
+    bed.wait_running("job", 3, JOB_TIMEOUT)?;
+    let (before, running) = (log.done(), bed.running("job"));
+    let victim = running.first()?.0;
+    bed.crash(victim)?;
+    fs::write(log.directory.join("go"), "")?;
+    wait_completed(&bed, "job", "(9/9 completed)")?;
     let after = log.done();
     ensure!(after.len() == SLOTS, "{}", log.text());
     ensure!(after.values().all(|times| *times == 1), "a slot completed twice: {}", log.text());
     ensure!(before.keys().all(|slot| after.contains_key(slot)), "{}", log.text());
     let lost = log.count("begun", None) - SLOTS;
-    ensure!(lost == 1, "expected only h2's task to be restarted: {}", log.text());
+    ensure!(
+        lost == running.on(victim),
+        "expected only h{victim}'s tasks to be restarted: {}",
+        log.text()
+    );
 
-    bed.restart(2)?;
+    bed.restart(victim)?;
     bed.wait_members(&[0, 1, 2], secs(60))?;
-    assert_no_starts(&bed, &log)?;
+    assert_no_starts(&log, SLOTS + lost)?;
     bed.kill_and_restart_all()?;
-    assert_no_starts(&bed, &log)?;
+    assert_no_starts(&log, SLOTS + lost)?;
     for host in 0..3 {
         let ls = bed.host(host).docker_by_shoal(["service", "ls"])?;
-        ensure!(ls.contains("0/3 (12/12 completed)"), "h{host}: {ls}");
+        ensure!(ls.contains("0/3 (9/9 completed)"), "h{host}: {ls}");
         let ps = bed.host(host).docker_by_shoal(["service", "ps", "job"])?;
         let complete = ps.lines().filter(|line| line.contains("Complete "));
         ensure!(complete.count() == SLOTS, "h{host}: {ps}");
@@ -73,15 +79,11 @@ fn global_job_runs_once_per_host_and_failing_job_honours_max_attempts() -> Resul
         require(admitted == 3, years)
     })?;
     let job = ["service", "create", "--name", "all", "--mode", "global-job"];
-    let output = create(&bed, &job, &log, WORK)?;
+    let output = create(&bed, &job, &log, "echo begun $ON >> /w/log; echo done $ON >> /w/log")?;
     ensure!(output.contains("job complete"), "{output}");
     for host in ["h0", "h1", "h2"] {
         ensure!(log.count("done", Some(host)) == 1, "{}", log.text());
     }
-    bed.crash(1)?;
-    bed.restart(1)?;
-    bed.wait_members(&[0, 1, 2], secs(60))?;
-    assert_no_starts(&bed, &log)?;
 
     let before = log.count("begun", None);
     let job = ["service", "create", "--detach", "--name", "fails", "--mode", "replicated-job"];
@@ -92,7 +94,14 @@ fn global_job_runs_once_per_host_and_failing_job_honours_max_attempts() -> Resul
         3 => Ok(()),
         attempts => bail!("{attempts} attempts"),
     })?;
-    assert_no_starts(&bed, &log)?;
+
+    // Neither job runs again, although a host that ran only the global one reboots.
+    let idle = (0..3).find(|host| log.count("begun", Some(&format!("h{host}"))) == 1);
+    let idle = idle.with_context(|| log.text())?;
+    bed.crash(idle)?;
+    bed.restart(idle)?;
+    bed.wait_members(&[0, 1, 2], secs(60))?;
+    assert_no_starts(&log, before + 3)?;
     let ps = bed.host(2).docker_by_shoal(["service", "ps", "--no-trunc", "fails"])?;
     ensure!(ps.contains("task: non-zero exit (5)"), "{ps}");
     for host in 0..3 {
@@ -143,27 +152,22 @@ fn create(bed: &Testbed, flags: &[&str], log: &Log, work: &str) -> Result<String
     let rest =
         ["--env", "SLOT={{.Task.Slot}}", "--env", "ON={{.Node.Hostname}}", "--mount", &mount];
     let run = [BUSYBOX, "sh", "-c", work];
-    let api = bed.host(0).shoal_api().url();
-    let argv = [["docker", "-H", &api].as_slice(), flags, &rest, &run].concat();
-    tests::run::tool_with_input(&argv, b"").context("creating the job")
+    bed.host(0).docker_by_shoal_with(&[flags, &rest, &run].concat())
 }
 
+/// Waits until every running node reports this progress.
 fn wait_completed(bed: &Testbed, name: &str, expected: &str) -> Result<()> {
-    wait_for(&format!("{name}: {expected}"), JOB_TIMEOUT, || {
-        let ls = bed.host(0).docker_by_shoal(["service", "ls"])?;
-        require(ls.lines().any(|line| line.contains(name) && line.contains(expected)), ls)
+    bed.running_hosts().into_iter().try_for_each(|host| {
+        wait_for(&format!("{name} on h{host}: {expected}"), JOB_TIMEOUT, || {
+            let ls = bed.host(host).docker_by_shoal(["service", "ls"])?;
+            require(ls.lines().any(|line| line.contains(name) && line.contains(expected)), ls)
+        })
     })
 }
 
-/// Checks that no task starts for longer than any takeover delay for a job's slot.
-fn assert_no_starts(bed: &Testbed, log: &Log) -> Result<()> {
-    let before = log.count("begun", None);
-    let until = std::time::Instant::now() + secs(20);
-    while std::time::Instant::now() < until {
-        std::thread::sleep(Duration::from_millis(500));
-        let now = log.count("begun", None);
-        ensure!(now == before, "{} tasks started: {}", now - before, log.text());
-    }
-    ensure!(!bed.running_hosts().is_empty());
-    Ok(())
+/// Checks that the number of started tasks stays at `begun` for longer than any takeover delay for a job's slot.
+fn assert_no_starts(log: &Log, begun: usize) -> Result<()> {
+    holds_for("the number of started tasks", secs(20), || {
+        require(log.count("begun", None) == begun, log.text())
+    })
 }

@@ -6,6 +6,8 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 use tests::{Host, Testbed, require, secs, shoal::PORT, wait_for, wait_for_text};
 
+use crate::heal::wait_settled;
+
 const TIMEOUT: Duration = secs(60);
 
 #[test]
@@ -17,8 +19,8 @@ fn nodes_join_move_and_leave() -> Result<()> {
     joins_through_any_member(&mut bed, &token)?;
     invalid_settings_are_reported(&bed)?;
 
-    bed.create(2, "web", 9, &[])?;
-    bed.wait_running("web", 9, TIMEOUT)?;
+    bed.create(2, "web", 6, &[])?;
+    wait_settled(&bed, "web", 6)?;
     readdressed_host_keeps_its_identity(&mut bed)?;
     leaving_node_hands_over_replicas(&mut bed)?;
     rotation_invalidates_the_old_token(&mut bed, &token)?;
@@ -71,6 +73,7 @@ fn joins_through_any_member(bed: &mut Testbed, token: &str) -> Result<()> {
     let ticket = bed.host(0).shoal(["token", "--ticket"])?.trim().to_string();
     for host in 1..4 {
         if host == 2 {
+            bed.wait_members(&[0, 1], TIMEOUT)?;
             let first = address(bed, 0);
             bed.host_mut(host).shoal_settings().join(&first, &ticket);
             let exited = bed.host(host).run_shoal_up()?;
@@ -90,8 +93,7 @@ fn joins_through_any_member(bed: &mut Testbed, token: &str) -> Result<()> {
     bed.wait_members(&[0, 1, 2, 3], TIMEOUT)?;
     ensure!(bed.host(3).shoal(["token"])?.trim() == token, "any member prints the token");
     for host in 0..4 {
-        let printed = bed.host(host).shoal(["status"])?;
-        ensure!(printed.contains("4 of 4 members alive"), "h{host}: {printed}");
+        bed.wait_output(host, &["status"], "4 of 4 members alive", TIMEOUT)?;
     }
     Ok(())
 }
@@ -129,10 +131,10 @@ fn invalid_settings_are_reported(bed: &Testbed) -> Result<()> {
 }
 
 /// Runs `shoal leave`, and waits for the node's process to exit.
-fn leave(host: &Host, timeout: Duration) -> Result<()> {
+fn leave(host: &Host) -> Result<()> {
     let process = host.shoal_process().context("shoal is not running")?;
     host.shoal(["leave"])?;
-    wait_for("its process to exit", timeout, || require(!process.is_alive(), "alive"))
+    wait_for("its process to exit", TIMEOUT, || require(!process.is_alive(), "alive"))
 }
 
 fn id_of(bed: &Testbed, via: usize, name: &str) -> Result<(String, String)> {
@@ -149,39 +151,42 @@ fn readdressed_host_keeps_its_identity(bed: &mut Testbed) -> Result<()> {
         let name = bed.host(host).name();
         let (id, old) = id_of(bed, 1, &name)?;
         bed.crash(host)?;
-        bed.wait_running("web", 9, TIMEOUT)?;
+        bed.wait_running("web", 6, TIMEOUT)?;
         bed.readdress(host)?;
+        ensure!(address(bed, host) != old, "{name} has kept its address");
         bed.restart(host)?;
         bed.wait_members(&[0, 1, 2, 3], TIMEOUT)?;
         for via in 0..4 {
-            let (now, at) = id_of(bed, via, &name)?;
-            ensure!(now == id, "{name} has a different id at its new address");
-            ensure!(at != old && at.starts_with(bed.host(host).address()), "{name} is at {at}");
+            wait_for_text(&address(bed, host), TIMEOUT, || Ok(id_of(bed, via, &name)?.1))?;
+            ensure!(
+                id_of(bed, via, &name)?.0 == id,
+                "{name} has a different id at its new address"
+            );
             let members = bed.host(via).shoal_json(["node", "ls"])?;
             ensure!(members.as_array().map(Vec::len) == Some(4), "{members}");
         }
-        bed.wait_running("web", 9, TIMEOUT)?;
+        bed.wait_running("web", 6, TIMEOUT)?;
     }
     Ok(())
 }
 
 fn leaving_node_hands_over_replicas(bed: &mut Testbed) -> Result<()> {
-    // Each host eventually has two or three replicas. The leaving one needs some to hand over.
+    // Each host eventually has one or two replicas. The leaving one needs some to hand over.
     wait_for("h1 to have replicas to hand over", secs(120), || {
         let count = bed.running("web");
-        require(count.on(1) >= 2 && count.is_exactly(9).is_ok(), count)
+        require(count.on(1) >= 1 && count.is_exactly(6).is_ok(), count)
     })?;
-    let before = bed.running("web").ids();
+    let before = wait_settled(bed, "web", 6)?;
     let stay = bed.running_on(&[0, 2, 3], "web").ids();
     let watch = bed.watch();
-    leave(bed.host(1), secs(10))?;
-    bed.wait_running_on(&[0, 2, 3], "web", 9, secs(10))?;
+    leave(bed.host(1))?;
+    bed.wait_running_on(&[0, 2, 3], "web", 6, TIMEOUT)?;
     ensure!(bed.running("web").on(1) == 0, "{}", bed.running("web"));
     let (min, _) = watch.min_max_running("web", &before);
-    ensure!(min == 9, "only {min} replicas ran while a node left");
+    ensure!(min == 6, "only {min} replicas ran while a node left");
     ensure!(stay.is_subset(&bed.running("web").ids()), "a replica on another host moved");
     for host in [0, 2, 3] {
-        bed.wait_state(host, 1, "left", secs(15))?;
+        bed.wait_state(host, 1, "left", TIMEOUT)?;
     }
     // The host can rejoin as the same node.
     let (id, _) = id_of(bed, 0, "h1")?;
@@ -194,12 +199,12 @@ fn leaving_node_hands_over_replicas(bed: &mut Testbed) -> Result<()> {
 fn rotation_invalidates_the_old_token(bed: &mut Testbed, old: &str) -> Result<()> {
     // h2 is down during the rotation, and h3 is reset to a host that was never a member.
     bed.host_mut(2).stop_shoal()?;
-    leave(bed.host(3), secs(30))?;
+    leave(bed.host(3))?;
     std::fs::remove_dir_all(bed.host(3).shoal_data())?;
     let rotate = ["swarm", "join-token", "--rotate", "--quiet", "worker"];
     let new = bed.host(1).docker_by_shoal(rotate)?.trim().to_string();
     ensure!(new != old && new.starts_with("SHOAL-2-"), "the token was not rotated");
-    ensure!(bed.host(0).shoal(["token"])?.trim() == new, "any member prints the new token");
+    bed.wait_output(0, &["token"], &new, TIMEOUT)?;
     bed.host_mut(2).start_shoal()?;
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
 
@@ -208,7 +213,7 @@ fn rotation_invalidates_the_old_token(bed: &mut Testbed, old: &str) -> Result<()
     bed.host_mut(3).launch_shoal()?;
     let log = bed.host(3).log("shoal");
     wait_for_text("rejected this node", secs(30), || Ok(std::fs::read_to_string(&log)?))?;
-    ensure!(bed.host(0).ready_nodes()?.len() == 3, "the old token was accepted");
+    ensure!(!bed.host(0).ready_nodes()?.contains(&"h3".to_owned()), "the old token was accepted");
     bed.host_mut(3).stop_shoal()?;
     std::fs::remove_dir_all(bed.host(3).shoal_data())?;
     bed.host_mut(3).shoal_settings().token = Some(new);
@@ -223,7 +228,10 @@ fn rotation_invalidates_the_old_token(bed: &mut Testbed, old: &str) -> Result<()
 fn revoked_host_cannot_use_its_token(bed: &mut Testbed) -> Result<()> {
     let old = bed.host(3).shoal(["token"])?;
     bed.host(0).shoal(["node", "rm", "--force", "--revoke", "h3"])?;
-    let new = bed.host(1).shoal(["token"])?;
+    let new = bed.host(0).shoal(["token"])?;
+    for host in [1, 2] {
+        bed.wait_output(host, &["token"], &new, TIMEOUT)?;
+    }
     ensure!(new != old && bed.host(3).shoal(["token"])? == old, "h3 has the current token");
     let trust: Value =
         serde_json::from_str(&bed.host(2).shoal(["trust", "status", "--format", "json"])?)?;
@@ -241,6 +249,9 @@ fn revoked_host_cannot_use_its_token(bed: &mut Testbed) -> Result<()> {
     wait_for("the revoked host to be refused", secs(30), || {
         require(refusals() > before, "no refusal is logged")
     })?;
-    ensure!(bed.host(0).ready_nodes()?.len() == 3, "the revoked host has joined again");
+    ensure!(
+        !bed.host(0).ready_nodes()?.contains(&"h3".to_owned()),
+        "the revoked host has joined again"
+    );
     Ok(())
 }

@@ -12,7 +12,7 @@ const TIMEOUT: Duration = secs(120);
 const WRITE: &str = "cd /d; put() { echo $n | dd of=table bs=4k seek=$1 conv=notrunc,sync 2>/dev/null; }; \
     [ -f table ] && (head -c 4096 table; tail -c 4096 table) | tr -d '\\000' >found; \
     until [ -f table ]; do sleep 0.1; done; \
-    while :; do n=$((n+1)); put 0; put 131071; usleep 5000; done";
+    while :; do n=$((n+1)); put 0; put 65535; usleep 5000; done";
 
 #[test]
 fn the_last_copy_stays_usable_and_its_lag_becomes_an_outage() -> Result<()> {
@@ -37,7 +37,7 @@ fn the_last_copy_stays_usable_and_its_lag_becomes_an_outage() -> Result<()> {
     };
 
     // Half of the table is preallocated. It appears at once, so that no round has a part of it.
-    in_volume(&bed, writer, "(yes | head -c 256M; head -c 256M /dev/zero) >../table")?;
+    in_volume(&bed, writer, "(yes | head -c 128M; head -c 128M /dev/zero) >../table")?;
     set_limits(&bed, "10ms", "30s")?;
     in_volume(&bed, writer, "mv ../table table")?;
     bed.wait_output(standby, &["status"], "volume big: no standby copy could take over", TIMEOUT)?;
@@ -57,6 +57,6 @@ fn the_last_copy_stays_usable_and_its_lag_becomes_an_outage() -> Result<()> {
     let found = on_standby(&bed, "test -s found && cat found")?;
     let counters = found.lines().map(str::parse).collect::<Result<Vec<u64>, _>>()?;
     ensure!(matches!(counters[..], [first, last] if (last..=last + 1).contains(&first)), "{found}");
-    in_volume(&bed, standby, "test $(du -m table | cut -f 1) -ge 512")?;
+    in_volume(&bed, standby, "test $(du -m table | cut -f 1) -ge 256")?;
     bed.done()
 }

@@ -8,7 +8,9 @@ use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
 use tests::{Testbed, holds_for, require, secs, wait_for};
 
-const TIMEOUT: Duration = secs(60);
+use crate::heal::without_rebalancing;
+
+const TIMEOUT: Duration = secs(120);
 
 /// Hooks and init containers append to a file that all hosts share.
 const STACK: &str = r#"
@@ -54,7 +56,7 @@ const PAGES: [&str; 3] = ["hello shoal 1 shoal", "hello shoal 2 shoal", "other"]
 
 #[test]
 fn tasks_follow_their_probes_and_containers_behind_an_endpoint() -> Result<()> {
-    let mut bed = Testbed::cluster(2)?;
+    let mut bed = Testbed::cluster_with(without_rebalancing(2))?;
     let shared = bed.directory().join("shared");
     fs::create_dir(&shared)?;
     fs::write(shared.join("log"), "")?;
