@@ -214,6 +214,7 @@ fn own_routes() -> Vec<Route> {
         post("/shoal/v1/conflict-copies/{id}/promote", ADMIN, backup::promote).change("conflict copy promote"),
         post("/shoal/v1/plan", CLUSTER_VIEWER, what_if::plan).audit(Audit::Never, ""),
         post("/shoal/v1/stacks/{name}/plan", DEPLOYER, own::stacks::plan).audit(Audit::Never, ""),
+        post("/shoal/v1/stacks/{name}/image-volumes", DEPLOYER, own::stacks::image_volumes).audit(Audit::Never, ""),
         get("/shoal/v1/explain/{what}", VIEWER, what_if::explain),
         get("/shoal/v1/queue", VIEWER, what_if::queue),
         get("/shoal/v1/members", DISCOVERY, own::members),

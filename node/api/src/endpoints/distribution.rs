@@ -16,7 +16,7 @@ use shoal_core::images::resolve::{HostImage, resolve_digest};
 use shoal_images::{has_unknown_origin, is_valid_name, was_pulled};
 use shoal_model::access::role::Role;
 
-use crate::endpoints::{passthrough, user_images};
+use crate::endpoints::{local_images, passthrough, user_images};
 use crate::error::ApiError;
 use crate::state::{Api, read_body, read_json};
 
@@ -37,7 +37,7 @@ pub(crate) async fn inspect(
         request = user_images::lookup_request(name, request.headers())?;
         let mut namespaces = api.caller.permissions.namespaces_with(Role::Deployer);
         may_use_hosts = !name.contains('@')
-            && namespaces.any(|namespace| namespace.owns_image(user_images::repository(name)));
+            && namespaces.any(|namespace| namespace.owns_image(local_images::repository(name)));
     }
     Ok(match name.filter(|_| may_use_hosts) {
         Some(name) => resolve(&api, name, request).await,

@@ -8,6 +8,7 @@ pub(super) mod containers;
 pub(super) mod distribution;
 pub(super) mod events;
 pub(super) mod exec;
+pub(super) mod local_images;
 pub(super) mod logs;
 pub(super) mod network_ids;
 pub(super) mod networks;

@@ -8,31 +8,19 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, Method};
-use http_body_util::BodyExt;
-use membership::member::MemberState;
 use shoal_core::images::ImageDigest;
-use shoal_images::is_valid_name;
 use shoal_model::access::allowance::AllowanceKind;
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::spec::schema::SubmittedSpec;
 
+use crate::endpoints::local_images::{
+    PULL_TIMEOUT, is_reference, pull, registry_request, repository,
+};
 use crate::endpoints::passthrough;
 use crate::error::ApiError;
 use crate::state::Api;
 
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(30);
-const PULL_TIMEOUT: Duration = Duration::from_secs(300);
-
-/// An image reference without its tag and digest.
-pub(super) fn repository(image: &str) -> &str {
-    let name = image.split('@').next().unwrap_or_default();
-    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
-}
-
-/// Whether the name can be a part of a URL without changing its meaning.
-fn is_reference(image: &str) -> bool {
-    is_valid_name(image) && !image.split('/').any(|part| matches!(part, "" | "." | ".."))
-}
 
 /// A request for the engine to look an image up in its registry, with only the caller's credentials.
 pub(crate) fn lookup_request(image: &str, headers: &HeaderMap) -> Result<Request, ApiError> {
@@ -40,16 +28,6 @@ pub(crate) fn lookup_request(image: &str, headers: &HeaderMap) -> Result<Request
         return Err(ApiError::bad_request("invalid reference format"));
     }
     registry_request(Method::GET, &format!("/distribution/{image}/json"), headers)
-}
-
-fn registry_request(method: Method, path: &str, headers: &HeaderMap) -> Result<Request, ApiError> {
-    let mut head = Request::new(()).into_parts().0;
-    head.method = method;
-    let mut request = passthrough::rebuild(head, path, None)?;
-    if let Some(credentials) = headers.get("x-registry-auth") {
-        request.headers_mut().insert("x-registry-auth", credentials.clone());
-    }
-    Ok(request)
 }
 
 /// Checks the images of all containers of a new spec.
@@ -66,7 +44,7 @@ pub(crate) async fn check(
 }
 
 /// Accepts an image that `current` has, or had before its last update.
-async fn check_image(
+pub(crate) async fn check_image(
     api: &Api,
     spec: &SubmittedSpec,
     image: &str,
@@ -89,7 +67,7 @@ async fn check_image(
         Some((tagged, digest)) => {
             is_own && ids_on_hosts(api, tagged).await.iter().any(|id| id == digest)
                 || is_in_registry(api, image, headers).await?
-                    && verify_digest(api, image, headers).await?
+                    && verify_digest(api, spec, image, headers).await?
         }
     };
     if is_allowed {
@@ -127,36 +105,31 @@ async fn ids_on_hosts(api: &Api, name: &str) -> Vec<String> {
 }
 
 /// Hosts find a pinned image by its digest under any name, and an engine's lookup believes a registry that claims a digest.
-/// If the cluster knows the digest only from other repositories, the image is therefore pulled, which checks its content.
-async fn verify_digest(api: &Api, image: &str, headers: &HeaderMap) -> Result<bool, ApiError> {
+/// The image is therefore pulled, which checks its content, unless the cluster has the digest from this repository. It is not
+/// enough that no host reports the image: a host may fail to respond, or get the image later.
+async fn verify_digest(
+    api: &Api,
+    spec: &SubmittedSpec,
+    image: &str,
+    headers: &HeaderMap,
+) -> Result<bool, ApiError> {
     let Some(digest) = ImageDigest::pinned(image) else { return Ok(false) };
     let name = repository(image);
     let services = api.node.services().await;
-    let mut pinning = Vec::from_iter(services.iter().flat_map(images_of));
-    pinning.retain(|other| ImageDigest::pinned(other) == Some(digest));
-    // A host that is down cannot say whether it has the image.
-    let are_all_up =
-        api.node.members().await.iter().all(|member| member.state != MemberState::Down);
-    let pinned = format!("{name}@{digest}");
-    if pinning.iter().any(|other| repository(other) == name)
-        || pinning.is_empty() && are_all_up && api.node.image_holders(digest).await.is_empty()
-        || !ids_on_hosts(api, &pinned).await.is_empty()
-    {
+    let is_in_use = services
+        .iter()
+        .flat_map(images_of)
+        .any(|other| ImageDigest::pinned(other) == Some(digest) && repository(other) == name);
+    if is_in_use || !ids_on_hosts(api, &format!("{name}@{digest}")).await.is_empty() {
         return Ok(true);
     }
-    let request = registry_request(
-        Method::POST,
-        &format!("/images/create?fromImage={name}&tag={digest}"),
-        headers,
-    )?;
-    let pull = async {
-        let mut progress = passthrough::forward_or_refuse(api.clone(), request).await.into_body();
-        while let Some(Ok(_)) = progress.frame().await {}
-    };
-    tokio::time::timeout(PULL_TIMEOUT, pull).await.map_err(|_| {
-        ApiError::unavailable(format!(
-            "a host may have {image} under another name, and the pull that verifies it took more than {PULL_TIMEOUT:?}. Try again, or ask an admin to pull it. Nothing was changed"
-        ))
-    })?;
-    Ok(!ids_on_hosts(api, &pinned).await.is_empty())
+    match tokio::time::timeout(PULL_TIMEOUT, Box::pin(pull(api, image, spec, headers))).await {
+        Ok(Ok(_)) => Ok(true),
+        Ok(Err(reason)) => Err(ApiError::forbidden(format!(
+            "the namespace refuses the image {image}, because the pull that verifies its digest has failed: {reason}. Nothing was changed"
+        ))),
+        Err(_) => Err(ApiError::unavailable(format!(
+            "the pull that verifies the digest of {image} took more than {PULL_TIMEOUT:?}. Try again, or ask an admin to pull it. Nothing was changed"
+        ))),
+    }
 }

@@ -8,7 +8,7 @@ use gossip::{CallError, Session};
 use membership::id::{NodeId, ServiceId, TaskId};
 use shoal_core::Node;
 use shoal_core::images::ImageDigest;
-use shoal_images::{ImageHolder, PlannedStarts, RemoteImage};
+use shoal_images::{ImageHolder, Images, PlannedStarts, RemoteImage};
 use shoal_metrics::{HostLoad, Scrape, ServiceHour};
 use shoal_model::io::Notice;
 use shoal_model::io::answers::{MemberInfo, WriterTermInfo};
@@ -175,6 +175,11 @@ impl NodeView {
             ReplicatedVolume { term: view, size, writer, copies }
         });
         with_copies.collect()
+    }
+
+    /// The handlers check the caller's right to an image before they fetch it.
+    pub(crate) fn images(&self) -> Option<&Arc<Images>> {
+        self.handles.images.as_ref()
     }
 
     /// The handlers check an image's name before they ask for it.

@@ -1,4 +1,4 @@
-//! `POST /shoal/v1/stacks/{name}/plan`: the consequences of a deploy. It changes nothing, and returns no confidential value.
+//! `/shoal/v1/stacks/{name}`: the consequences of a deploy. These requests write no record, and return no confidential value.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::template_id;
 use shoal_secrets::credentials;
 
-use crate::endpoints::{auxiliary_images, networks};
+use crate::endpoints::{auxiliary_images, local_images, networks, user_images};
 use crate::error::ApiError;
 use crate::own::what_if::{PLANNERS, run_blocking};
 use crate::read::normalise::normalise;
@@ -27,7 +27,7 @@ use crate::read::unsupported::refuse_networks;
 use crate::read::validate::validate;
 use crate::read::{asset, drafts, no_effect};
 use crate::show::spec_changes;
-use crate::state::{Api, read_typed};
+use crate::state::{Api, read_json, read_typed};
 use crate::v1::{
     AssetRequest, AssetVersion, ServiceChange, StackPlan, StackPlanRequest, VERSION_OF_LABEL,
 };
@@ -66,6 +66,26 @@ pub(crate) async fn plan(
         plan_services(&api, &stack, request, &mut plan).await?;
     }
     Ok(Json(plan))
+}
+
+/// Returns the paths of the `VOLUME`s in the image of a service spec. Only the image itself has them, so the node may fetch it.
+pub(crate) async fn image_volumes(
+    api: Api,
+    Path(stack): Path<String>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<Vec<String>>, ApiError> {
+    api.claim(&stack)?;
+    let spec = SubmittedSpec::of(&read_json(&body)?);
+    let current = find_in_stack(&api, &stack, &spec.name).await?;
+    if !api.engine.exists() {
+        return Ok(Json(Vec::new()));
+    }
+    user_images::check_image(&api, &spec, &spec.container().image, current.as_ref(), &headers)
+        .await?;
+    let image = local_images::inspect(&api, &spec, &headers).await?;
+    let volumes = image["Config"]["Volumes"].as_object().into_iter().flatten();
+    Ok(Json(volumes.map(|(path, _)| path.clone()).collect()))
 }
 
 /// Finds the stored version with the requested content, or else names the next one. The names are numbered, because a hash

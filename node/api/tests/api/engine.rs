@@ -1,6 +1,7 @@
 //! Proxying to the engine: bytes in both directions, hijacked connections, and an engine that is missing or hangs.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use serde_json::{Value, json};
@@ -15,8 +16,8 @@ pub(crate) const BACKING_ID: &str =
     "c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00c0ffee00";
 
 /// A fake engine with a few canned responses. It hijacks connections under `/exec`, and echoes any unknown request with
-/// status 418.
-async fn serve(stream: UnixStream, node: Arc<TestNode>) {
+/// status 418. It has the image `served` only after a pull.
+async fn serve(stream: UnixStream, node: Arc<TestNode>, is_pulled: Arc<AtomicBool>) {
     let mut stream = BufReader::new(stream);
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
@@ -46,8 +47,15 @@ async fn serve(stream: UnixStream, node: Arc<TestNode>) {
         stream.write_all(json_response(response).as_bytes()).await.unwrap();
     } else if first.contains("/distribution/known:1/json")
         || first.contains("/distribution/claimed@")
+        || first.contains("/distribution/served@")
     {
         stream.write_all(json_response(json!({ "by": "its registry" })).as_bytes()).await.unwrap();
+    } else if first.contains("/images/create?fromImage=served&") {
+        is_pulled.store(true, Ordering::SeqCst);
+        stream.write_all(json_response(json!({"status": "Downloaded"})).as_bytes()).await.unwrap();
+    } else if first.contains("/images/served@") && is_pulled.load(Ordering::SeqCst) {
+        let response = json!({"Id": "sha256:5e", "Config": {"Volumes": {"/db": {}}}});
+        stream.write_all(json_response(response).as_bytes()).await.unwrap();
     } else if first.starts_with("GET") && first.contains("/networks") {
         let response = list_networks(&node);
         stream.write_all(json_response(response).as_bytes()).await.unwrap();
@@ -130,9 +138,10 @@ pub(crate) async fn with_engine_on(cluster: Cluster) -> (Server, tempfile::TempD
     let listener = UnixListener::bind(&path).unwrap();
     let server = Server::new(cluster, Some(path)).await;
     let node = Arc::clone(&server.node);
+    let is_pulled = Arc::new(AtomicBool::new(false));
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(serve(stream, Arc::clone(&node)));
+            tokio::spawn(serve(stream, Arc::clone(&node), Arc::clone(&is_pulled)));
         }
     });
     (server, dir)

@@ -135,6 +135,20 @@ async fn the_services_of_a_plan_compete_for_capacity() {
 }
 
 #[tokio::test]
+async fn an_image_is_pulled_to_find_its_volumes() {
+    let (server, _dir) = crate::engine::with_engine().await;
+    let ask = async |repository: &str| {
+        let image = format!("{repository}:1@sha256:{}", "2".repeat(64));
+        server
+            .post("/shoal/v1/stacks/shop/image-volumes", &service_spec("shop_db", &image, 1))
+            .await
+    };
+    assert_eq!(ask("served").await.expect(200).json(), json!(["/db"]));
+    ask("absent").await.expect_error(503, "cannot get the image");
+    ask("../containers/a").await.expect(400);
+}
+
+#[tokio::test]
 async fn a_plan_obeys_namespaces_and_hides_values() {
     let server = with_teams().await;
     let ann = server.add_user("ann", "deployer:shop").await;

@@ -135,12 +135,13 @@ async fn every_change_that_is_declared_for_deployers_reaches_the_core() {
     let volume = json!({"Name": "shop_a", "Labels": {"shoal.shared": "true"}, "Driver": "nfs"});
     server.cluster().execute(ALPHA, Command::CreateVolume { spec: volume }).unwrap();
     let mut routes = declared_routes();
-    // An exec goes to the engine, and a plan changes nothing.
+    // An exec goes to the engine, and planning changes nothing.
     routes.retain(|(method, path, need)| {
         *need == Need::Role(Role::Deployer)
             && !method.is_safe()
             && !path.contains("/exec")
             && !path.ends_with("/plan")
+            && !path.ends_with("/image-volumes")
     });
     routes.sort_by_key(|(method, ..)| method == "DELETE");
     for (method, pattern, _) in routes {
@@ -171,13 +172,15 @@ async fn a_registry_that_claims_the_digest_of_a_foreign_image_is_not_believed() 
         service_spec(name, &format!("{repository}@sha256:{}", digit.repeat(64)), 0)
     };
     server.post("/services/create", &spec("finance", "finance/app:1", "1")).await.expect(201);
-    ann.post("/services/create", &spec("shop_a", "claimed", "1"))
-        .await
-        .expect_error(403, "refuses the image");
-    // A new digest can come only from the registry, and then belongs to its repository.
-    for name in ["shop_b", "shop_c"] {
-        ann.post("/services/create", &spec(name, "claimed", "2")).await.expect(201);
+    // No host reports the second digest, which does not prove that none has it.
+    for digit in ["1", "2"] {
+        for path in ["/services/create", "/shoal/v1/stacks/shop/image-volumes"] {
+            ann.post(path, &spec("shop_a", "claimed", digit))
+                .await
+                .expect_error(403, "refuses the image");
+        }
     }
+    ann.post("/services/create", &spec("shop_a", "served", "2")).await.expect(201);
 }
 
 #[tokio::test]
