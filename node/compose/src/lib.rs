@@ -36,8 +36,6 @@ pub struct Stack {
     pub assets: Vec<Asset>,
     /// The volumes and host paths whose data every host can reach.
     pub shared_sources: BTreeSet<String>,
-    /// The file accepts that a restart deletes anonymous volumes.
-    pub discards_anonymous_volumes: bool,
 }
 
 impl Stack {
@@ -59,8 +57,8 @@ pub struct Service {
     pub dependencies: BTreeSet<String>,
     pub is_built: bool,
     pub always_pulls: bool,
-    /// The paths at which the image has a `VOLUME` and the service mounts nothing. The caller fills it if it knows the image.
-    pub image_volumes: Vec<String>,
+    /// The file accepts that a restart deletes its anonymous volumes.
+    pub discards_anonymous_volumes: bool,
     /// Explains where the service behaves differently than under Compose.
     pub notes: Vec<String>,
 }

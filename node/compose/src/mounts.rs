@@ -47,9 +47,10 @@ impl Translator<'_> {
                 let mut options = json!({"NoCopy": volume["volume"]["nocopy"], "Subpath": volume["volume"]["subpath"]});
                 let definition = &self.project["volumes"][origin];
                 if origin.is_empty() {
-                    if !self.stack.discards_anonymous_volumes {
+                    if !service.discards_anonymous_volumes {
                         return Err(format!(
-                            "every restart would delete the anonymous volume at {target}. Name it, or accept that with the top-level setting `x-shoal: {{anonymous_volumes: discard}}`"
+                            "every restart would delete the anonymous volume at {target}. Name it, or accept that with the top-level setting `x-shoal: {{anonymous_volumes: {{{}: discard}}}}`",
+                            service.key
                         ));
                     }
                 } else {

@@ -35,12 +35,14 @@ impl Translator<'_> {
         });
         spec["Labels"]["com.docker.stack.image"] = json!(image);
         let policy = text(&source["pull_policy"]);
+        let anonymous = &self.project["x-shoal"]["anonymous_volumes"];
         let mut service = Service {
             key: key.to_owned(),
             name,
             spec,
             is_built: !source["build"].is_null(),
             always_pulls: !matches!(policy, "" | "missing" | "if_not_present" | "never" | "build"),
+            discards_anonymous_volumes: anonymous == "discard" || anonymous[key] == "discard",
             ..Service::default()
         };
         let results = [

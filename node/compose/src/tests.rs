@@ -131,6 +131,25 @@ fn each_refusal_names_the_key_and_a_remedy() {
 }
 
 #[test]
+fn anonymous_volumes_are_discarded_only_for_the_services_that_the_file_names() {
+    let service = json!({"volumes": [volume("")]});
+    let mut project = project(json!({"cache": service, "db": service}));
+    for (setting, expected) in [
+        (json!("discard"), ""),
+        (json!({"cache": "discard"}), "services.db.volumes"),
+        (
+            json!({"cache": "discard", "db": "keep"}),
+            "x-shoal.anonymous_volumes services.db.volumes",
+        ),
+    ] {
+        project["x-shoal"] = json!({"anonymous_volumes": setting});
+        let refusals = translate(&project, &Laptop).err().unwrap_or_default();
+        let keys: Vec<&str> = refusals.iter().filter_map(|text| text.split(':').next()).collect();
+        assert_eq!(keys.join(" "), expected);
+    }
+}
+
+#[test]
 fn a_volume_is_replicated_unless_the_file_decides_otherwise() {
     let is_replicated = |service: Value| {
         stack(json!({"db": service})).services[0].spec["Labels"]

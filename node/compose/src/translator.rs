@@ -16,11 +16,7 @@ pub(crate) struct Translator<'a> {
 /// # Errors
 /// One message for each refused key, with its path and a remedy.
 pub fn translate(project: &Value, environment: &dyn Environment) -> Result<Stack, Vec<String>> {
-    let stack = Stack {
-        name: text(&project["name"]).to_owned(),
-        discards_anonymous_volumes: project["x-shoal"]["anonymous_volumes"] == "discard",
-        ..Stack::default()
-    };
+    let stack = Stack { name: text(&project["name"]).to_owned(), ..Stack::default() };
     let mut translator = Translator { project, environment, stack, refusals: keys::check(project) };
     translator.check_settings();
     for (key, source) in entries(&project["services"]) {
@@ -48,6 +44,14 @@ impl Translator<'_> {
             && (pin.is_null() || !text(pin).is_empty())
             && (paths.is_null() || paths.is_array())
             && items(paths).all(|path| text(path).starts_with('/'));
+        let anonymous = &settings["anonymous_volumes"];
+        let is_per_service =
+            anonymous.is_object() && entries(anonymous).all(|(_, choice)| choice == "discard");
+        if !(anonymous.is_null() || anonymous == "discard" || is_per_service) {
+            self.refusals.push(
+                "x-shoal.anonymous_volumes: expected discard, or {SERVICE: discard}".to_owned(),
+            );
+        }
         if !is_valid {
             self.refusals.push(
                 "x-shoal: expected {pin: HOST, host_paths: [/ABSOLUTE/PATH]}, or a part of that"

@@ -86,7 +86,21 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
         "updating",
     )?;
     serves("v3 two kept")?;
-    expect("export PORT=8081; shoal deploy -y --no-build", 1, "shop_web: /db")?;
+    expect(
+        "export PORT=8081; shoal deploy -y --no-build",
+        1,
+        "restore it. Nothing was changed.\n- web: /db",
+    )?;
+    expect(
+        "shoal deploy -yd --no-build",
+        0,
+        "the next restart of shop_web deletes its data in /db",
+    )?;
+    expect(
+        "echo 'services: {db: {image: shop-web}}' >db.yaml; shoal deploy -y -f db.yaml -p new",
+        1,
+        "- db: /db",
+    )?;
     expect(
         "sed -i 's|volumes: .\"|&data:/db\", \"|' compose.yaml; shoal deploy -y --no-build",
         1,

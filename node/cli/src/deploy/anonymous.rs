@@ -1,14 +1,24 @@
-//! Finds the anonymous volumes of running tasks. Compose passes them on to a new container, but a task's are deleted with it.
+//! Finds the anonymous volumes of images and of running tasks. Compose passes them on to a new container, but a task's are deleted
+//! with it, also after a crash. The file must therefore name them or give them up before the first task writes there.
 
 use std::path::Path;
+use std::time::Duration;
 
+use hyper::Method;
 use serde_json::{Value, json};
 use shoal_model::spec::schema::SubmittedSpec;
 
 use super::environment::ask_engine;
-use crate::client::{Client, filters};
-use crate::exit::Failure;
+use super::plan::Plan;
+use super::{refuse, registry};
+use crate::client::{Client, decode, filters, url_encode};
+use crate::escape;
+use crate::exit::{Failure, Outcome};
 use crate::json::{items, service_spec, text};
+use crate::output::note;
+
+/// A longer wait for an image is explained to the user.
+const SILENT_WAIT: Duration = Duration::from_secs(2);
 
 /// Whether the spec mounts something other than an anonymous volume at this path.
 pub(super) fn is_covered(spec: &SubmittedSpec, path: &str) -> bool {
@@ -19,7 +29,71 @@ pub(super) fn is_covered(spec: &SubmittedSpec, path: &str) -> bool {
     })
 }
 
-/// Returns their paths. It inspects a container, because the spec lacks the image's `VOLUME`s and the node may lack the image.
+/// Refuses to create or change a service whose image has a `VOLUME` that the file neither mounts nor gives up.
+pub(super) async fn check_images(
+    client: &Client,
+    plan: &Plan,
+    with_registry_auth: bool,
+) -> Outcome {
+    let route = format!("/shoal/v1/stacks/{}/image-volumes", url_encode(&plan.stack.name));
+    let mut undecided = Vec::new();
+    for (service, _) in plan.changed() {
+        let (key, spec) = (&service.key, service.fields());
+        if service.discards_anonymous_volumes || spec.mode.kind().is_job() {
+            continue;
+        }
+        let image = &spec.container().image;
+        let auth = if with_registry_auth { registry::credentials(image)? } else { None };
+        let mut request = Box::pin(client.send_with_registry_auth(
+            Method::POST,
+            &route,
+            Some(&service.spec),
+            auth.as_deref(),
+        ));
+        let response = if let Ok(response) = tokio::time::timeout(SILENT_WAIT, &mut request).await {
+            response
+        } else {
+            note(format!("fetching the image of {}", service.name));
+            request.await
+        };
+        let mut paths: Vec<String> = response.and_then(decode).map_err(|error| {
+            Failure::failed(format!(
+                "cannot check the image of {} for volumes, so nothing was changed: {error}",
+                service.name
+            ))
+        })?;
+        paths.retain(|path| !is_covered(&spec, path));
+        undecided.extend(paths.iter().map(|path| format!("{key}: {path}")));
+    }
+    if undecided.is_empty() {
+        return Ok(());
+    }
+    Err(refuse(
+        "these images keep data in anonymous volumes, which every restart would delete. Mount a named volume at each path or, if the data is temporary, add the top-level setting `x-shoal: {anonymous_volumes: {SERVICE: discard}}`",
+        &undecided,
+    ))
+}
+
+/// Warns of the anonymous volumes of the services that the deploy leaves running as they are.
+pub(super) async fn warn_of_unchanged(client: &Client, plan: &Plan) {
+    for (service, change) in plan.stack.services.iter().zip(&plan.changes.services) {
+        if change.is_changed || service.discards_anonymous_volumes {
+            continue;
+        }
+        match find_paths(client, plan.cluster.service(&service.name)).await {
+            Ok(paths) if paths.is_empty() => {}
+            Ok(paths) => note(format!(
+                "warning: the next restart of {} deletes its data in {}. Save it and mount a named volume there, or set `x-shoal: {{anonymous_volumes: {{{}: discard}}}}`",
+                service.name,
+                escape::line(&paths.join(", ")),
+                service.key
+            )),
+            Err(failure) => note(format!("warning: {failure}")),
+        }
+    }
+}
+
+/// Returns the paths of the anonymous volumes of one of the service's running containers.
 pub(super) async fn find_paths(client: &Client, service: &Value) -> Result<Vec<String>, Failure> {
     let spec = service_spec(service);
     if spec.mode.kind().is_job() || ask_engine(client, "/volumes").await?.is_null() {

@@ -3,8 +3,6 @@
 //! As with `docker compose up`, a tag that is already running is not resolved again. A deploy therefore does not upgrade a
 //! database by accident.
 
-use std::path::Path;
-
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_compose::{Service, set_image};
@@ -141,7 +139,7 @@ async fn is_same_build(client: &Client, tag: &str, stored: &Value) -> bool {
     running.is_some() && running == read_content(tag).await
 }
 
-fn compare_with_local_image(service: &mut Service, tag: &str, local: &Value) {
+fn compare_with_local_image(service: &Service, tag: &str, local: &Value) {
     let fields = service.fields();
     let (name, container) = (&fields.name, fields.container());
     if let Some((_, digest)) = container.image.split_once('@')
@@ -153,11 +151,6 @@ fn compare_with_local_image(service: &mut Service, tag: &str, local: &Value) {
         note(format!(
             "{name} uses another version of {tag} than the node's host has; `shoal service pull {name}` looks for the latest"
         ));
-    }
-    for (path, _) in local["Config"]["Volumes"].as_object().into_iter().flatten() {
-        if !container.mounts.iter().any(|mount| Path::new(&mount.target) == Path::new(path)) {
-            service.image_volumes.push(path.clone());
-        }
     }
 }
 

@@ -160,7 +160,8 @@ pub(crate) async fn diff(target: &Target, flags: &DiffFlags) -> Outcome {
         report::print(&plan)?;
     }
     let containers = OldProject::find(&target.client, &plan.stack, &plan.cluster, false).await;
-    for refusal in [containers.err(), check_data(&plan, None, false).err()].into_iter().flatten() {
+    let data = check_data(&target.client, &plan, None, &flags.project, false).await;
+    for refusal in [containers.err(), data.err()].into_iter().flatten() {
         note(format!("warning: a deploy would be refused: {refusal}"));
     }
     for (name, service) in &plan.cluster.services {
@@ -217,7 +218,7 @@ async fn plan_and_apply(client: &Client, mut project: Project<'_>, flags: &Deplo
     if let Some(old) = &old {
         print_line(old.describe())?;
     }
-    check_data(&plan, old.as_ref(), flags.leave_data)?;
+    check_data(client, &plan, old.as_ref(), &flags.project, flags.leave_data).await?;
     if (!plan.is_empty() || old.is_some()) && !flags.yes {
         confirm()?;
     }
@@ -228,11 +229,18 @@ async fn plan_and_apply(client: &Client, mut project: Project<'_>, flags: &Deplo
     }
 }
 
-fn check_data(plan: &Plan, old: Option<&OldProject>, may_leave_data: bool) -> Outcome {
+async fn check_data(
+    client: &Client,
+    plan: &Plan,
+    old: Option<&OldProject>,
+    flags: &ProjectFlags,
+    may_leave_data: bool,
+) -> Outcome {
+    anonymous::warn_of_unchanged(client, plan).await;
     let deleted = plan.data_deleted();
     if !deleted.is_empty() {
         return Err(refuse(
-            "restarts would delete these anonymous volumes. If their data is temporary, set `x-shoal: {anonymous_volumes: discard}`. Otherwise save it with `docker cp` or a dump, mount a named volume there, and restore it",
+            "restarts would delete these anonymous volumes. If their data is temporary, set `x-shoal: {anonymous_volumes: {SERVICE: discard}}`. Otherwise save it with `docker cp` or a dump, mount a named volume there, and restore it",
             &deleted,
         ));
     }
@@ -245,7 +253,7 @@ fn check_data(plan: &Plan, old: Option<&OldProject>, may_leave_data: bool) -> Ou
         ));
     }
     losses.iter().for_each(|loss| note(format!("warning: {loss}")));
-    Ok(())
+    anonymous::check_images(client, plan, flags.with_registry_auth).await
 }
 
 fn confirm() -> Outcome {

@@ -292,12 +292,12 @@ impl Plan {
     /// Names the anonymous volumes that are replaced by empty ones, unless the file accepts that.
     pub(super) fn data_deleted(&self) -> Vec<String> {
         let mut deleted = Vec::new();
-        if !self.stack.discards_anonymous_volumes {
-            for (service, _) in self.changed() {
+        for (service, _) in self.changed() {
+            if !service.discards_anonymous_volumes {
                 let paths = self
                     .anonymous_paths(service)
                     .filter(|path| !anonymous::is_covered(&service.fields(), path));
-                deleted.extend(paths.map(|path| format!("{}: {path}", service.name)));
+                deleted.extend(paths.map(|path| format!("{}: {path}", service.key)));
             }
         }
         deleted

@@ -21,14 +21,6 @@ pub(super) fn print(plan: &Plan) -> Outcome {
     }
     for (service, change) in plan.changed() {
         print_service(service, change)?;
-        if !plan.stack.discards_anonymous_volumes {
-            for path in &service.image_volumes {
-                let warning = format!(
-                    "warning: every restart deletes the image's anonymous volume at {path}; lasting data needs a named volume"
-                );
-                print_wrapped("    ", &escape::line(&warning))?;
-            }
-        }
     }
     for name in &plan.removals {
         heading(Colour::Red, &format!("- service {name}"))?;
