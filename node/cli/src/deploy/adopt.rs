@@ -157,12 +157,16 @@ impl OldProject {
 
     /// Keeps the images that have written the data, even if their tags have moved since.
     pub(super) async fn keep_images(&self, client: &Client, stack: &mut Stack) -> Outcome {
-        for service in stack.services.iter_mut().filter(|service| !service.is_built) {
-            let tag = service.fields().container().image.clone();
+        let tag_of = |service: &Service| service.fields().container().image.clone();
+        let built: Vec<String> =
+            stack.services.iter().filter(|service| service.is_built).map(tag_of).collect();
+        for service in &mut stack.services {
+            let tag = tag_of(service);
             if let Some(Container(old)) =
                 self.containers.iter().find(|container| container.belongs_to(service))
                 && familiar_image(text(&old["Config"]["Image"])) == tag
                 && !tag.contains('@')
+                && !built.contains(&tag)
             {
                 PinnedImage::from_engine(client, &tag, text(&old["Image"]))
                     .await?

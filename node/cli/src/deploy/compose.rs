@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
+use tempfile::NamedTempFile;
 
 use super::git::Checkout;
 use super::{ProjectFlags, Target};
@@ -71,6 +72,16 @@ impl<'a> Compose<'a> {
         command
     }
 
+    /// A command for another Compose file in the project's directory. The file exists until it is dropped.
+    fn command_for(&self, text: &str) -> Result<(Command, NamedTempFile), Failure> {
+        let file = NamedTempFile::new()
+            .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file))
+            .map_err(|error| Failure::failed(format!("cannot write a temporary file: {error}")))?;
+        let mut command = self.base_command();
+        command.arg("--project-directory").arg(&self.directory).arg("--file").arg(file.path());
+        Ok((command, file))
+    }
+
     pub(super) fn load(&self) -> Result<Value, Failure> {
         let (output, warnings) = run(self.command().args(["config", "--format", "json"]))?;
         // In a cluster, an empty password or path would be rolled out with nobody there to read a warning.
@@ -98,12 +109,7 @@ impl<'a> Compose<'a> {
     /// Compose omits the values of secrets from its output, so it gets a file that has only this variable.
     pub(super) fn read_variable(&self, name: &str) -> Result<String, Failure> {
         let model = json!({"name": "variable", "services": {"only": {"image": "none", "user": format!("${{{name}:?set it in the environment or in .env}}")}}});
-        let file = tempfile::NamedTempFile::new()
-            .and_then(|mut file| file.write_all(model.to_string().as_bytes()).map(|()| file));
-        let file = file
-            .map_err(|error| Failure::failed(format!("cannot write a temporary file: {error}")))?;
-        let mut command = self.base_command();
-        command.arg("--project-directory").arg(&self.directory).arg("--file").arg(file.path());
+        let (mut command, _file) = self.command_for(&model.to_string())?;
         let (output, _) = run(command.args(["config", "--format", "json"])).map_err(|_| {
             Failure::failed(format!(
                 "the variable {name} has no value. Set it in the environment or in .env"
@@ -114,7 +120,16 @@ impl<'a> Compose<'a> {
 
     /// Builds on the node's engine, which has the cluster's architecture and the cache of earlier deploys.
     pub(super) fn build(&self) -> Outcome {
-        let mut command = self.command();
+        self.run_build(self.command())
+    }
+
+    /// Builds a project that is derived from the result of [`Self::load`].
+    pub(super) fn build_model(&self, model: &Value) -> Outcome {
+        let (command, _file) = self.command_for(&model.to_string().replace('$', "$$"))?;
+        self.run_build(command)
+    }
+
+    fn run_build(&self, mut command: Command) -> Outcome {
         self.target.configure(&mut command);
         // Without BuildKit, parallel builds of one Dockerfile leave two cache entries, and the next build may pick the other.
         command.arg("--parallel=1");

@@ -3,6 +3,8 @@
 //! As with `docker compose up`, a tag that is already running is not resolved again. A deploy therefore does not upgrade a
 //! database by accident.
 
+use std::collections::BTreeMap;
+
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_compose::{Service, set_image};
@@ -14,6 +16,9 @@ use crate::client::{Client, ClientError, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::json::{items, text};
 use crate::output::note;
+
+/// Its tags stay, because removing the last tag of an image deletes it even if a rollback needs it.
+const PREVIEW_REPOSITORY: &str = "shoal.invalid/diff";
 
 pub(super) struct PinnedImage {
     pub(super) reference: String,
@@ -86,14 +91,55 @@ fn platform(os: &Value, architecture: &Value) -> Value {
     json!({"Architecture": if architecture == "arm" { "" } else { text(architecture) }, "OS": os})
 }
 
+/// The tags that a build sets.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BuildTags {
+    FromFile,
+    /// Tags that no service follows, so that the build cannot be rolled out by accident.
+    Preview,
+}
+
+/// Builds the project's images. Returns the name of each in the node's engine, by its tag in the file.
+fn build(
+    project: &Project<'_>,
+    flags: &ProjectFlags,
+    tags: BuildTags,
+) -> Result<BTreeMap<String, String>, Failure> {
+    let mut names = BTreeMap::new();
+    let mut preview = json!({"name": project.stack.name});
+    for service in project.stack.services.iter().filter(|service| service.is_built) {
+        let tag = service.fields().container().image.clone();
+        let name = match tags {
+            BuildTags::FromFile => tag.clone(),
+            BuildTags::Preview => format!("{PREVIEW_REPOSITORY}:{}", service.name),
+        };
+        let mut source =
+            project.model["services"][&service.key].as_object().cloned().unwrap_or_default();
+        source.retain(|key, _| key == "build" || key == "platform");
+        let entry = &mut preview["services"][&service.key];
+        *entry = Value::Object(source);
+        entry["image"] = json!(names.entry(tag).or_insert(name));
+        entry["build"]["tags"] = json!([]);
+        entry["build"]["cache_to"] = json!([]);
+    }
+    if let Some(secrets) = project.model.get("secrets") {
+        preview["secrets"] = secrets.clone();
+    }
+    match tags {
+        _ if flags.no_build || names.is_empty() => {}
+        BuildTags::FromFile => project.compose.build()?,
+        BuildTags::Preview => project.compose.build_model(&preview)?,
+    }
+    Ok(names)
+}
+
 pub(super) async fn pin_all(
     client: &Client,
     project: &mut Project<'_>,
     flags: &ProjectFlags,
+    tags: BuildTags,
 ) -> Outcome {
-    if !flags.no_build && project.stack.services.iter().any(|service| service.is_built) {
-        project.compose.build()?;
-    }
+    let builds = build(project, flags, tags)?;
     for service in &mut project.stack.services {
         let stored = project.cluster.spec_of(&service.name);
         let tag = service.fields().container().image.clone();
@@ -102,9 +148,11 @@ pub(super) async fn pin_all(
         if !is_refreshed {
             service.keep_auxiliary_images(stored);
         }
-        if service.is_built && !flags.no_build {
-            if !(is_same_build(client, &tag, stored).await && service.keep_image(stored)) {
-                PinnedImage::from_engine(client, &tag, &tag).await?.write_to(&mut service.spec);
+        // A worker often has no `build`, and names the image that another service builds.
+        service.is_built = builds.contains_key(&tag);
+        if let (Some(built), false) = (builds.get(&tag), flags.no_build) {
+            if !(is_same_build(client, built, stored).await && service.keep_image(stored)) {
+                PinnedImage::from_engine(client, &tag, built).await?.write_to(&mut service.spec);
             }
         } else if is_pinned {
             service.keep_image(stored);

@@ -30,6 +30,7 @@ use self::attempts::LastAttempt;
 use self::compose::Compose;
 use self::environment::LocalEnvironment;
 use self::git::Checkout;
+use self::images::BuildTags;
 use self::plan::{Cluster, Plan};
 pub(crate) use self::target::Target;
 use crate::client::Client;
@@ -58,7 +59,7 @@ struct ProjectFlags {
     /// Resolve all image tags again, instead of keeping the digests that are running
     #[arg(long)]
     pull: bool,
-    /// Use the latest existing images for the services that have `build`; a build moves their tags on the node's host
+    /// Use the latest existing images for the services that have `build`
     #[arg(long)]
     no_build: bool,
     /// The default; accepted for the habit of `docker compose up --build`
@@ -118,6 +119,8 @@ impl DeployFlags {
 struct Project<'a> {
     compose: Compose<'a>,
     checkout: Option<Checkout>,
+    /// Compose's description of the project.
+    model: Value,
     stack: Stack,
     cluster: Cluster,
 }
@@ -139,7 +142,7 @@ impl<'a> Project<'a> {
             shoal_compose::set_image(&mut service.spec, &image, &Value::Null);
         }
         let cluster = Cluster::read(&target.client, &stack, &compose).await?;
-        Ok(Self { compose, checkout, stack, cluster })
+        Ok(Self { compose, checkout, model, stack, cluster })
     }
 
     async fn plan(&self, client: &Client, prune: bool) -> Result<Plan, Failure> {
@@ -149,7 +152,7 @@ impl<'a> Project<'a> {
 
 pub(crate) async fn diff(target: &Target, flags: &DiffFlags) -> Outcome {
     let mut project = Project::load(target, &flags.project).await?;
-    images::pin_all(&target.client, &mut project, &flags.project).await?;
+    images::pin_all(&target.client, &mut project, &flags.project, BuildTags::Preview).await?;
     let plan = project.plan(&target.client, flags.project.prune).await?;
     if flags.format == Format::Json {
         let mut document = json!(plan.changes);
@@ -212,7 +215,7 @@ async fn plan_and_apply(client: &Client, mut project: Project<'_>, flags: &Deplo
     if let (Some(old), false) = (&old, flags.project.pull) {
         old.keep_images(client, &mut project.stack).await?;
     }
-    images::pin_all(client, &mut project, &flags.project).await?;
+    images::pin_all(client, &mut project, &flags.project, BuildTags::FromFile).await?;
     let plan = project.plan(client, flags.project.prune).await?;
     report::print(&plan)?;
     if let Some(old) = &old {
