@@ -133,6 +133,7 @@ impl<'a> Project<'a> {
         };
         let compose = Compose::find(target, flags, checkout.as_ref())?;
         let model = compose.load()?;
+        plan::check_node(&target.client, crate::json::text(&model["name"])).await?;
         let is_on_host = target.is_local() && checkout.is_none();
         let environment = LocalEnvironment::new(&target.client, &compose, is_on_host).await?;
         let mut stack = shoal_compose::translate(&model, &environment)

@@ -35,8 +35,6 @@ impl Cluster {
         stack: &Stack,
         compose: &Compose<'_>,
     ) -> Result<Self, Failure> {
-        // An empty plan checks the node's version and the user's role before anything is built.
-        request(client, &stack.name, &StackPlanRequest::default()).await?;
         let listed = client.get(&format!("/services?{}", stack_filter(&stack.name))).await?;
         let services = BTreeMap::from_iter(
             items(&listed).map(|service| (service_name(service).to_owned(), service.clone())),
@@ -85,16 +83,24 @@ async fn request(
     stack: &str,
     request: &StackPlanRequest,
 ) -> Result<StackPlan, Failure> {
-    match client
-        .post(&format!("/shoal/v1/stacks/{}/plan", url_encode(stack)), &json!(request))
-        .await
+    let path = format!("/shoal/v1/stacks/{}/plan", url_encode(stack));
+    Ok(decode(client.post(&path, &json!(request)).await?)?)
+}
+
+/// Checks the node's version and the user's role with an empty plan.
+pub(super) async fn check_node(client: &Client, stack: &str) -> Outcome {
+    let Err(failure) = request(client, stack, &StackPlanRequest::default()).await else {
+        return Ok(());
+    };
+    // A node takes an unknown path for one of its engine, which only an admin may use.
+    if failure.message.starts_with("page not found")
+        || failure.message.contains("/plan needs the role admin")
     {
-        Ok(response) => Ok(decode(response)?),
-        Err(error) if error.to_string().starts_with("page not found") => Err(Failure::failed(
-            "this node runs an older shoal, which cannot plan a deploy: use an upgraded member, or `docker stack deploy`",
-        )),
-        Err(error) => Err(error.into()),
+        return Err(Failure::failed(
+            "this is an older shoal or a plain Docker engine, which cannot plan a deploy: use an upgraded member, or `docker stack deploy`. Nothing was changed",
+        ));
     }
+    Err(failure)
 }
 
 impl Plan {

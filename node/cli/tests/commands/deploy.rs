@@ -5,13 +5,15 @@ use std::fs;
 use serde_json::{Value, json};
 use shoal_model::io::command::Command as CoreCommand;
 use shoal_model::spec::files::AssetKind;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixListener;
 use tokio::process::Command;
 
 use crate::run::{Output, Server, output_of, words};
 
 const COMPOSE: &str = r#"case "$*" in
 version*) echo "${VERSION:-2.30.0}" ;;
-*--services) echo debug ;;
+*--services) eval "$MEANWHILE" >&2; echo debug ;;
 *) printf %s "$PROJECT" ;;
 esac"#;
 
@@ -151,6 +153,45 @@ async fn a_failed_one_shot_service_is_run_again() {
     expect(&server, "deploy -yd", &project, 0, "1 to update").await;
     server.cluster().exit("shop_seed.1", 0, None);
     expect(&server, "deploy", &project, 0, "up to date").await;
+}
+
+#[tokio::test]
+async fn a_concurrent_change_stops_a_deploy_and_the_next_one_completes_the_stack() {
+    let server = Server::start().await;
+    let old = json!({"name": "shop", "services": {"web": {"image": "web:1"}, "debug": {"image": "debug"}}});
+    expect(&server, "deploy -yd", &old, 0, "2 to create").await;
+    // Compose is asked about the missing service after the deploy has read the others.
+    let new = json!({"name": "shop", "services": {"web": {"image": "web:2"}}});
+    let scale = format!(
+        "'{}' --host '{}' service scale -d shop_web=3",
+        env!("CARGO_BIN_EXE_shoal"),
+        server.socket.display()
+    );
+    let output = output_of(command(&server, "deploy -yd", &new).env("MEANWHILE", scale)).await;
+    assert!(output.code == 1 && output.err.contains("has changed since the plan"), "{output:?}");
+    expect(&server, "deploy -yd", &new, 0, "web:1 -> web:2").await;
+    expect(&server, "diff", &new, 0, "up to date").await;
+}
+
+#[tokio::test]
+async fn an_older_node_is_named_as_the_cause() {
+    let mut server = Server::start().await;
+    server.socket = server.dir().join("older.sock");
+    let listener = UnixListener::bind(&server.socket).unwrap();
+    for (status, message) in [
+        (404, "page not found"),
+        (403, "permission denied: POST /shoal/v1/stacks/shop/plan needs the role admin"),
+    ] {
+        let respond = async {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            while stream.read_u8().await.unwrap() != b'}' {}
+            let response =
+                format!("HTTP/1.1 {status} Refused\r\n\r\n{}", json!({"message": message}));
+            stream.write_all(response.as_bytes()).await.unwrap();
+        };
+        let project = json!({"name": "shop"});
+        tokio::join!(respond, expect(&server, "deploy -y", &project, 1, "an older shoal"));
+    }
 }
 
 #[tokio::test]
