@@ -77,7 +77,7 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
 
     let commit = "git init -q; git add -f .; git -c user.name=ann -c user.email=ann@shop.example commit --no-gpg-sign -qm v2";
     expect(&format!("echo v2 >version; echo two >page; {commit}"), 0, "")?;
-    expect("shoal diff; shoal service pull shop_web", 0, "shop_web is up to date")?;
+    expect("shoal diff | grep Image: && shoal service pull shop_web", 0, "shop_web is up to date")?;
     expect("shoal deploy -y --git . --if-new", 0, "restarts shop_web.1")?;
     serves("v2 two kept")?;
 

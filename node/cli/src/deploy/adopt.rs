@@ -23,8 +23,8 @@ use crate::exit::{Failure, Outcome};
 use crate::json::{items, text};
 use crate::output::note;
 
-/// The cluster releases a removed service's ports within a few seconds.
-const START_ATTEMPTS: usize = 15;
+/// The cluster releases a removed service's ports within a few seconds, unless the host is overloaded.
+const START_ATTEMPTS: usize = 60;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 
