@@ -16,6 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::cgroup::Cgroup;
 use crate::disk::Disk;
 use crate::engine::Engine;
+use crate::engine_files;
 use crate::namespace::Namespaces;
 use crate::options::Options;
 use crate::platform;
@@ -56,6 +57,8 @@ pub struct Host {
     /// See [`Options::current_hosts`].
     #[serde(default)]
     is_current: bool,
+    #[serde(default)]
+    engine_in_memory: bool,
     live_restore: bool,
     dockerd: Option<Process>,
     disk: Option<Disk>,
@@ -91,6 +94,7 @@ impl Host {
             power: Power::Off,
             namespaces: None,
             is_current: index < options.current_hosts && !options.systemd,
+            engine_in_memory: options.engines_in_memory && !options.systemd,
             live_restore: options.live_restore,
             dockerd: None,
             disk,
@@ -282,7 +286,11 @@ impl Host {
             setup.push_str(platform::MOUNT_CGROUP_V2);
             fs::write(etc.join("daemon.json"), platform::CONTAINERD_STORE)?;
         }
-        let inside = Namespaces::make(&group, "host", &self.directory, &setup)?;
+        if self.engine_in_memory {
+            setup.push_str(&engine_files::host_setup(&self.directory, &self.name()));
+        }
+        let inside =
+            Namespaces::make(&group, Some(&switch.namespaces), "host", &self.directory, &setup)?;
         self.namespaces = Some(inside.clone());
         self.power = Power::On;
         if let Some(disk) = &self.disk {

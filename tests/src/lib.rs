@@ -31,6 +31,7 @@ pub mod database;
 pub mod disk;
 pub mod endurance;
 pub mod engine;
+mod engine_files;
 pub mod engine_proxy;
 pub mod guard;
 pub mod host;

@@ -26,14 +26,23 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
-    /// Creates a new set and runs the shell script `setup` in it as root. The log goes to `directory`.
-    pub fn make(group: &Cgroup, name: &str, directory: &Path, setup: &str) -> Result<Namespaces> {
+    /// Creates a new set and runs the shell script `setup` in it as root. The log goes to `directory`. The set
+    /// starts with the mounts of `parent`, or else with the machine's.
+    pub fn make(
+        group: &Cgroup,
+        parent: Option<&Namespaces>,
+        name: &str,
+        directory: &Path,
+        setup: &str,
+    ) -> Result<Namespaces> {
         let log = directory.join(format!("{name}.log"));
         let ready = directory.join(format!(".{name}.ready"));
         let _ = std::fs::remove_file(&ready);
         let script = format!("set -e; {setup}\n: > '{}'; exec sleep infinity", ready.display());
-        let argv = ["unshare", "--net", "--mount", "--uts", "--propagation", "private", "sh", "-c"];
-        let mut argv: Vec<String> = argv.map(String::from).to_vec();
+        let unshare =
+            ["unshare", "--net", "--mount", "--uts", "--propagation", "private", "sh", "-c"];
+        let mut argv = parent.map(Namespaces::enter).unwrap_or_default();
+        argv.extend(unshare.map(String::from));
         argv.push(script);
         let holder = run::detach(group, name, &argv, &[], &log)?;
         wait_for(&format!("the namespaces {name}"), secs(15), || {

@@ -15,6 +15,8 @@ pub struct Options {
     pub name: Option<String>,
     /// Size in MiB of a separate disk for shoal's data on each host, for injecting disk faults.
     pub disk_mib: Option<u32>,
+    /// Keep the engines' images and containers in memory. This is the default in tests, but not in benchmarks.
+    pub engines_in_memory: bool,
     /// Start engines with `--live-restore`: their containers outlive them.
     pub live_restore: bool,
     /// Boot each host with systemd, which starts the engine. shoal is then installed as a package, and the settings below do not apply.
@@ -40,6 +42,7 @@ impl Default for Options {
             current_hosts: 0,
             name: None,
             disk_mib: None,
+            engines_in_memory: cfg!(feature = "real-hosts"),
             live_restore: false,
             systemd: false,
             profile: None,

@@ -10,6 +10,7 @@ use anyhow::Result;
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Cgroup;
+use crate::engine_files;
 use crate::namespace::Namespaces;
 use crate::rules::{Faults, port};
 
@@ -38,7 +39,8 @@ impl Switch {
             ip link set br0 up; \
             if [ -e /proc/sys/net/bridge/bridge-nf-call-iptables ]; then \
             echo 0 > /proc/sys/net/bridge/bridge-nf-call-iptables; fi";
-        let namespaces = Namespaces::make(&group, "switch", directory, setup)?;
+        let setup = format!("{setup}; {}", engine_files::switch_setup(directory));
+        let namespaces = Namespaces::make(&group, None, "switch", directory, &setup)?;
         let first = if public { PUBLIC } else { PRIVATE };
         Ok(Switch { namespaces, first, subnet, faults: Faults::default() })
     }

@@ -213,7 +213,8 @@ fn assert_no_plaintext(bed: &Testbed) -> Result<()> {
 /// restarted host removes containers that others have taken over.
 fn search(bed: &Testbed, bytes: &str) -> Result<String> {
     let mut grep = Command::new("grep");
-    let found = grep.args(["-rlF", bytes]).arg(bed.directory()).output()?;
+    let found =
+        grep.args(["-rlF", bytes]).arg(bed.directory()).arg(bed.engine_files()?).output()?;
     let files = String::from_utf8_lossy(&found.stdout).into_owned();
     if files.is_empty() && found.status.code() != Some(1) {
         bail!(String::from_utf8_lossy(&found.stderr).into_owned());

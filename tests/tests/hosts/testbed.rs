@@ -112,7 +112,7 @@ fn crashed_host_keeps_only_its_disk() -> Result<()> {
     ensure!(other.iter().all(Process::is_alive), "the crash reached the other host");
     for container in count.containers().filter(|(on, _)| *on == 0).map(|(_, item)| item) {
         // The engine had no time to notice that its containers died, as when power fails.
-        let file = bed.host(0).directory().join("docker/containers").join(&container.id);
+        let file = bed.engine_files()?.join("h0/containers").join(&container.id);
         let state = std::fs::read_to_string(file.join("config.v2.json"))?;
         ensure!(
             state.contains("\"Running\":true"),
