@@ -439,6 +439,6 @@ impl Host {
 
 fn docker(api: &Engine, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new("docker");
-    command.args(["-H", &api.url()]).args(arguments);
+    command.env("GOGC", run::GOGC).args(["-H", &api.url()]).args(arguments);
     run::succeed(&mut command, b"", secs(120))
 }

@@ -19,6 +19,10 @@ use crate::wait::wait_for;
 /// Timeout for ordinary tools, which finish within milliseconds on an idle machine.
 pub const TOOL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The garbage collection target of Go programs. Collection otherwise takes nearly a third of the startup time of the docker CLI,
+/// and of the engine, which re-executes itself several times per container.
+pub(crate) const GOGC: &str = "400";
+
 /// Splits a command line at whitespace, and replaces each word `{}` with the next of `values`, which is not split.
 ///
 /// # Panics
@@ -178,13 +182,10 @@ pub fn wait_until_ready(
 }
 
 /// Returns the environment for processes on a host. It omits anything that could point docker or shoal elsewhere.
-///
-/// `GOGC` is raised because the engine re-executes itself several times per container, and garbage collection accounts
-/// for nearly a third of that startup time.
 pub fn inherited_environment() -> Vec<(String, String)> {
     const KEPT: [&str; 5] = ["PATH", "HOME", "LANG", "RUST_LOG", "RUST_BACKTRACE"];
     let kept = KEPT.iter().filter_map(|key| Some((key.to_string(), std::env::var(key).ok()?)));
-    kept.chain([("GOGC".to_owned(), "400".to_owned())]).collect()
+    kept.chain([("GOGC".to_owned(), GOGC.to_owned())]).collect()
 }
 
 /// The last lines of a file; empty when it cannot be read.

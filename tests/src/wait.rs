@@ -28,6 +28,7 @@ pub fn wait_for<T>(
 ) -> Result<T> {
     let start = Instant::now();
     loop {
+        let poll = Instant::now();
         let state = match check() {
             Ok(found) => return Ok(found),
             Err(state) => state,
@@ -35,7 +36,7 @@ pub fn wait_for<T>(
         if start.elapsed() >= timeout {
             bail!("waited {:.1} s for {description}; last seen: {state:#}", timeout.as_secs_f64());
         }
-        std::thread::sleep(pause(start.elapsed()).min(timeout));
+        std::thread::sleep(pause(start.elapsed(), poll.elapsed()).min(timeout));
     }
 }
 
@@ -58,9 +59,10 @@ pub fn require(is_met: bool, state: impl Display) -> Result<()> {
     Ok(())
 }
 
-/// Returns 5% of the time waited so far, so that measured waits are accurate to 5% or 100 ms.
-fn pause(waited: Duration) -> Duration {
-    (waited / 20).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
+/// Returns 5% of the time waited so far, so that measured waits are accurate to 5% or 100 ms. A slow `poll` gets a
+/// longer pause, because it competes for the CPU with the work that it waits for.
+fn pause(waited: Duration, poll: Duration) -> Duration {
+    (waited / 20).max(poll * 2).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)
 }
 
 /// Polls `check` for the whole `duration` and fails on the first `Err`.
@@ -71,6 +73,7 @@ pub fn holds_for(
 ) -> Result<()> {
     let start = Instant::now();
     while start.elapsed() < duration {
+        let poll = Instant::now();
         if let Err(state) = check() {
             bail!(
                 "{description} held for {:.1} s only, not {:.1} s: {state:#}",
@@ -78,7 +81,7 @@ pub fn holds_for(
                 duration.as_secs_f64()
             );
         }
-        std::thread::sleep(MIN_POLL_INTERVAL);
+        std::thread::sleep(pause(Duration::ZERO, poll.elapsed()));
     }
     Ok(())
 }
@@ -101,9 +104,10 @@ mod tests {
 
     #[test]
     fn poll_interval_backs_off_up_to_a_limit() {
-        assert_eq!(pause(Duration::ZERO), MIN_POLL_INTERVAL);
-        assert_eq!(pause(secs(4)), Duration::from_millis(200));
-        assert_eq!(pause(secs(600)), MAX_POLL_INTERVAL);
+        assert_eq!(pause(Duration::ZERO, Duration::ZERO), MIN_POLL_INTERVAL);
+        assert_eq!(pause(secs(4), Duration::ZERO), Duration::from_millis(200));
+        assert_eq!(pause(secs(4), Duration::from_millis(150)), Duration::from_millis(300));
+        assert_eq!(pause(secs(600), Duration::ZERO), MAX_POLL_INTERVAL);
     }
 
     #[test]
