@@ -16,6 +16,7 @@ use bollard::query_parameters::{ListContainersOptionsBuilder, ListNodesOptions};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::{Builder, Runtime};
 
+use crate::conformance::http;
 use crate::wait::secs;
 
 /// Timeout of one request. Busy engines on two cores respond within a second or two.
@@ -94,6 +95,12 @@ impl Engine {
             });
         let list = list.with_context(|| format!("listing the containers of {}", self.url()))?;
         Ok(list.into_iter().map(Container::from).collect())
+    }
+
+    /// Returns the JSON array at `path`.
+    pub fn list(&self, path: &str) -> Result<Vec<serde_json::Value>> {
+        let (status, body) = http::request(&self.socket, "GET", path, "")?;
+        serde_json::from_str(&body).with_context(|| format!("GET {path}: {status} {body}"))
     }
 
     /// The nodes as this manager (Swarm) or node (shoal) sees them.

@@ -25,6 +25,7 @@ pub mod acme_ca;
 pub mod browser;
 pub mod cgroup;
 pub mod conformance;
+mod convergence;
 pub mod count;
 pub mod dashboard;
 pub mod database;

@@ -23,7 +23,7 @@ const JOIN_BATCH: usize = 3;
 
 impl Testbed {
     /// Starts shoal on every host. The first host creates the cluster and the others join with its token. Waits until
-    /// every node reports all nodes as ready.
+    /// every node reports all nodes as ready and past their initial sync.
     pub fn shoal_up_all(&mut self) -> Result<()> {
         self.shoal_up(self.hosts().len())
     }
@@ -47,7 +47,8 @@ impl Testbed {
             self.wait_seen(&[0, joined - 1], &members, JOIN_TIMEOUT)?;
         }
         self.save()?;
-        self.wait_members(&(0..hosts).collect::<Vec<_>>(), JOIN_TIMEOUT)
+        self.wait_members(&(0..hosts).collect::<Vec<_>>(), JOIN_TIMEOUT)?;
+        self.wait_initial_sync()
     }
 
     /// Kills shoal on all hosts before starting any again, and waits until they are one cluster.
@@ -200,8 +201,11 @@ impl Testbed {
 
     /// Waits until the service runs exactly one container, and returns the index of its host.
     pub fn wait_host_of(&self, service: &str, timeout: Duration) -> Result<usize> {
-        self.wait_running(service, 1, timeout)?;
-        Ok(self.running(service).first()?.0)
+        wait_for(&format!("one container of {service}"), timeout, || {
+            let running = self.running(service);
+            running.is_exactly(1)?;
+            Ok(running.first()?.0)
+        })
     }
 
     /// The index of the running host that coordinates the service.

@@ -7,13 +7,14 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use bollard::models::EventMessage;
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::StreamExt;
 use tokio::task::JoinHandle;
 
 use crate::engine::{Engine, SERVICE_LABEL, TASK_LABEL, runtime, slot_of};
+use crate::wait::{secs, wait_for};
 
 /// The kind of a container event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +79,15 @@ impl Watch {
     /// Returns the start events of a service's containers.
     pub fn starts(&self, service: &str) -> Vec<ContainerEvent> {
         self.of(service, EventKind::Started)
+    }
+
+    /// Waits for exactly `expected` start events of a service. An engine may list a container before its event arrives.
+    pub fn wait_starts(&self, service: &str, expected: usize) -> Result<()> {
+        wait_for(&format!("{expected} starts of {service}"), secs(30), || {
+            let starts = self.starts(service);
+            ensure!(starts.len() == expected, "{starts:?}");
+            Ok(())
+        })
     }
 
     /// Returns a service's events of one kind.

@@ -9,7 +9,7 @@ use anyhow::{Context, Result};
 use crate::wait::secs;
 
 /// Returns the status code and body. Uses HTTP/1.0, so the response ends when the connection closes.
-pub(super) fn request(
+pub(crate) fn request(
     socket: &Path,
     method: &str,
     path: &str,

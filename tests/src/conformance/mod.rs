@@ -8,7 +8,7 @@
 
 pub mod clients;
 pub mod compare;
-mod http;
+pub(crate) mod http;
 pub mod listed;
 pub mod normalise;
 pub mod parts;

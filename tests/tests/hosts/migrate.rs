@@ -31,11 +31,15 @@ fn swarm_migrates_host_by_host() -> Result<()> {
     let token = bed.host(2).shoal(["token"])?.trim().to_owned();
     let join = format!("{}:{}", bed.host(2).address(), shoal::PORT);
     for index in [1, 0] {
-        bed.host_mut(index).shoal_settings().join(&join, &token);
+        let settings = bed.host_mut(index).shoal_settings();
+        settings.join(&join, &token);
+        // Rebalancing would replace containers while the test runs commands in them.
+        settings.flags.push("--rebalance=false".to_owned());
     }
     leave_the_swarm(&bed, 1)?;
     bed.host_mut(1).start_shoal()?;
     bed.wait_members(&[1, 2], STEP_TIMEOUT)?;
+    bed.wait_synced()?;
     bed.host(1).shoal(["service", "scale", &format!("web={REPLICAS}")])?;
     // Once the new replicas run, the Swarm's last host is no longer needed.
     wait_for("all of them outside", STEP_TIMEOUT, || spread(&bed, &[4, REPLICAS]))?;

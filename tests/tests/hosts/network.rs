@@ -15,7 +15,9 @@ const SERVER: &str = "hostname > /www/index.html; exec httpd -f -p 80 -h /www";
 
 #[test]
 fn overlay_connects_containers_across_hosts() -> Result<()> {
-    let mut bed = Testbed::with(Options::current(3))?;
+    // Rebalancing would replace containers while the test runs commands in them.
+    let flags = vec!["--rebalance=false".to_owned()];
+    let mut bed = Testbed::with(Options { flags, ..Options::current(3) })?;
     // Containers that join a network later need this setting. Nothing listens at the address.
     let resolver = bed.host(1).address().to_owned();
     bed.host_mut(2).stop_engine()?;
@@ -30,6 +32,7 @@ fn overlay_connects_containers_across_hosts() -> Result<()> {
     for name in ["web", "other"] {
         bed.wait_running(name, 6, TIMEOUT)?;
     }
+    bed.wait_settled()?;
     addresses_are_unique(&bed)?;
     only_members_of_a_network_are_reachable(&bed)?;
     network_in_use_cannot_be_removed(&bed)?;
@@ -49,6 +52,7 @@ fn six_servers(create: &str) -> Vec<&str> {
 
 fn networks_are_visible_on_all_nodes(bed: &Testbed) -> Result<()> {
     bed.host(0).docker_by_shoal(["network", "create", "-d", "overlay", "back"])?;
+    bed.wait_synced()?;
     bed.host(1).shoal(["network", "create", "--attachable", "front"])?;
     wait_for("all hosts to show both networks", TIMEOUT, || {
         for host in bed.running_hosts() {
@@ -237,6 +241,7 @@ fn macvlan_uses_per_host_ranges(bed: &Testbed) -> Result<()> {
     }
     let argv = "network create -d macvlan --scope swarm --config-from part lan";
     bed.host(0).docker_by_shoal_with(&argv.split(' ').collect::<Vec<_>>())?;
+    bed.wait_synced()?;
     let hub = "service create --detach --name hub --mode global --network lan";
     let rest = ["--stop-signal", "SIGKILL", BUSYBOX, "sh", "-c", SERVER];
     bed.host(1).docker_by_shoal_with(&hub.split(' ').chain(rest).collect::<Vec<_>>())?;
@@ -284,6 +289,7 @@ fn dns_drops_addresses_of_a_lost_host(bed: &mut Testbed) -> Result<()> {
     wait_for("DNS to match the replicas after a crash", TIMEOUT, || dns_matches_replicas(bed))?;
     check_unique_addresses(bed)?;
     bed.restart(2)?;
+    bed.wait_members(&[0, 1, 2], TIMEOUT)?;
     bed.wait_running("web", 6, TIMEOUT)?;
     wait_for("DNS to match the replicas after a restart", TIMEOUT, || dns_matches_replicas(bed))
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use tests::image::BUSYBOX;
 use tests::tap::Tap;
-use tests::{Options, Testbed, require, secs, wait_for, words};
+use tests::{Options, Testbed, require, secs, wait_for, wait_for_text, words};
 
 const TIMEOUT: Duration = secs(60);
 /// Plaintext that must not be found anywhere.
@@ -23,8 +23,8 @@ const PLAINTEXT: &str = "this-is-for-everybody-51c2";
 
 #[test]
 fn secrets_and_configs_reach_containers_without_leaking() -> Result<()> {
-    // Log at the most verbose level, to catch leaks.
-    let flags = ["--log", "trace"].map(str::to_owned).to_vec();
+    // Log at the most verbose level, to catch leaks. Rebalancing would replace containers that must stay.
+    let flags = ["--log", "trace", "--rebalance=false"].map(str::to_owned).to_vec();
     let mut bed = Testbed::with(Options { live_restore: true, flags, ..Options::hosts(3) })?;
     let secrets = [SECRET, SECRET_64, ROTATED, ROTATED_64];
     let tap = Tap::between_hosts(&bed, &[secrets.as_slice(), &[PLAINTEXT]].concat())?;
@@ -41,6 +41,7 @@ fn secrets_and_configs_reach_containers_without_leaking() -> Result<()> {
     let greeting = file(&dir, "greeting", greeting)?;
     let made = ["config", "create", "--template-driver", "golang", "greeting", &greeting];
     bed.host(2).docker_by_shoal(made)?;
+    bed.wait_synced()?;
 
     files_match_the_spec(&bed)?;
     templates_are_expanded_or_rejected(&bed)?;
@@ -175,8 +176,9 @@ fn a_config_is_replaced_in_place(bed: &Testbed, dir: &Path) -> Result<()> {
         Ok(())
     })?;
     for (host, container) in bed.running("web").containers() {
-        let greeting = bed.host(host).docker(["exec", &container.id, "cat", "/srv/greeting"])?;
-        ensure!(greeting.contains("edition two"), "a template sees the old config: {greeting}");
+        wait_for_text("edition two", TIMEOUT, || {
+            bed.host(host).exec(&container.id, "cat /srv/greeting")
+        })?;
     }
     ensure!(bed.running("web").ids() == before, "a container was replaced");
     Ok(())
@@ -249,6 +251,7 @@ fn a_secret_is_rotated(bed: &Testbed, dir: &Path) -> Result<()> {
     let secret = file(dir, "secret", ROTATED)?;
     bed.host(1).docker_by_shoal(["secret", "create", "key2", &secret])?;
     fs::remove_file(&secret)?;
+    bed.wait_synced()?;
     bed.host(2).docker_by_shoal_with(&words(
         "service update --quiet --update-parallelism 3 --secret-rm key \
          --secret-add source=key2,target=key web",

@@ -37,6 +37,10 @@ fn dashboard_shows_cluster_state_and_what_if_plans() -> Result<()> {
     );
     bed.host(1).docker_by_shoal_with(&never)?;
     bed.wait_running("web", 3, TIMEOUT)?;
+    wait_for("one replica on each host", TIMEOUT, || {
+        (0..3).try_for_each(|host| bed.running_on(&[host], "web").is_exactly(1))
+    })?;
+    bed.wait_settled()?;
 
     let binary = shoal::find_binary().context("no shoal binary")?;
     let dashboard = Dashboard::open(&binary, &bed.host(0).shoal_api().url())?;
@@ -110,9 +114,9 @@ fn dashboard_shows_cluster_state_and_what_if_plans() -> Result<()> {
     wait_text(&browser, "#events", "h2 failed; web.")?;
     wait_text(&browser, "#events", "h2 joined the cluster")?;
     wait_text(&browser, "#summary", "1 of 2 services healthy")?;
+    wait_text(&browser, "#events", " restarted on h")?;
     // The other node serves the same events, including their times.
     let events = browser.text("#events")?;
-    ensure!(events.contains(" restarted on h"), "{events}");
     let other = Dashboard::open(&binary, &bed.host(1).shoal_api().url())?;
     browser.navigate(&other.address)?;
     wait_text(&browser, "#summary", "via h1")?;

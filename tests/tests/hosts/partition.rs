@@ -22,6 +22,13 @@ fn both_sides_keep_running_and_merge_after_healing() -> Result<()> {
     bed.wait_running("web", 10, TIMEOUT)?;
     bed.wait_running("ledger", 5, TIMEOUT)?;
     bed.wait_running("lone", 5, TIMEOUT)?;
+    // A host that claims late gets its share through rebalancing.
+    for (service, each) in [("web", 2), ("ledger", 1), ("lone", 1)] {
+        wait_for("an even spread", TIMEOUT, || {
+            ALL.iter().try_for_each(|&host| bed.running_on(&[host], service).is_exactly(each))
+        })?;
+    }
+    bed.wait_settled()?;
     one_way_partition_moves_nothing(&mut bed)?;
 
     let watch = bed.watch();
@@ -87,6 +94,7 @@ fn changes_on_both_sides(bed: &Testbed) -> Result<()> {
     update(0, "larger")?;
     update(3, "smaller")?;
     // The replica count is a separate register, so scaling does not conflict with the spec edits.
+    bed.wait_output(1, &["service", "inspect", "web"], "larger", TIMEOUT)?;
     bed.host(1).shoal(["service", "scale", "--detach", "web=12"])?;
     bed.create(2, "made-in-larger", 3, &[])?;
     bed.create(4, "made-in-smaller", 3, &[])?;

@@ -211,7 +211,8 @@ impl Client {
         self.succeed(&format!("run -d --name talks {BUSYBOX} sh -c '{script}'"))?;
         let mut follow = Streamed::start(self.command(&["logs", "-f", "talks"]))?;
         let mut lines = vec![follow.line()?];
-        self.succeed("exec talks touch /go")?;
+        // The container may exit, and kill the command, before the command has exited itself.
+        self.succeed("exec -d talks touch /go")?;
         lines.extend(follow.rest()?);
         ensure!(lines == ["first", "last"], "{lines:?}");
         self.succeed("rm -f talks")?;

@@ -15,12 +15,16 @@ const HOSTS: usize = 4;
 /// The host of each slot.
 type SlotHosts = BTreeMap<(String, u64), usize>;
 
+/// A plan predicts only the immediate moves.
+fn without_rebalancing(hosts: usize) -> Options {
+    Options { flags: vec!["--rebalance=false".to_owned()], ..Options::hosts(hosts) }
+}
+
 #[test]
 fn crash_drain_and_scale_match_the_plan() -> Result<()> {
-    // With the `lan` profile, rebalancing waits for 30 s of quiet, so it does not interfere with the immediate moves.
     let mut bed = Testbed::cluster_with(Options {
         zones: ["a", "a", "b", "b"].map(String::from).to_vec(),
-        ..Options::hosts(HOSTS)
+        ..without_rebalancing(HOSTS)
     })?;
     bed.create(0, "web", 18, &[])?;
     // Use several services: placement must not depend on the order in which nodes learn of each other's claims.
@@ -31,6 +35,7 @@ fn crash_drain_and_scale_match_the_plan() -> Result<()> {
     bed.wait_running("db", 5, TIMEOUT)?;
     bed.wait_running("cache", 7, TIMEOUT)?;
     bed.wait_running("mail", 4, TIMEOUT)?;
+    bed.wait_settled()?;
     check_explain(&bed)?;
     check_scale(&bed)?;
     check_drain(&bed)?;
@@ -41,12 +46,13 @@ fn crash_drain_and_scale_match_the_plan() -> Result<()> {
 /// For a job, the plan covers the slots that are due. They restart from the beginning on other hosts.
 #[test]
 fn due_job_slots_restart_where_planned() -> Result<()> {
-    let mut bed = Testbed::cluster(3)?;
+    let mut bed = Testbed::cluster_with(without_rebalancing(3))?;
     let job = ["--mode", "replicated-job", "--replicas", "9", "--max-concurrent", "6"];
     let create = ["service", "create", "--detach", "--name", "work", "--stop-signal", "SIGKILL"];
     let command = [BUSYBOX, "sleep", "1d"];
     bed.host(0).shoal_with(&[&create[..], &job, &command].concat())?;
     bed.wait_running("work", 6, TIMEOUT)?;
+    bed.wait_settled()?;
     let name = bed.host(1).name();
 
     let plan = bed.host(2).shoal_json(["plan", "--drain", &name])?;
@@ -73,6 +79,7 @@ fn due_job_slots_restart_where_planned() -> Result<()> {
         require(replaced, format!("{now:?} run"))
     })?;
 
+    bed.wait_settled()?;
     let plan = bed.host(0).shoal_json(["plan", "--kill", &bed.host(2).name()])?;
     let expected = predicted(&bed, &plan)?;
     bed.crash(2)?;
@@ -137,7 +144,8 @@ fn wait_placement(bed: &Testbed, expected: &SlotHosts) -> Result<()> {
         bail!(lines.join("; "))
     };
     wait_for("the predicted placement", TIMEOUT, check)?;
-    tests::holds_for("the predicted placement", secs(5), check)
+    tests::holds_for("the predicted placement", secs(5), check)?;
+    bed.wait_settled()
 }
 
 fn check_explain(bed: &Testbed) -> Result<()> {

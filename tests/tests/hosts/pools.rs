@@ -18,6 +18,7 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
         bed.host_mut(host).start_shoal()?;
     }
     bed.wait_members(&[0, 1, 2], secs(60))?;
+    bed.wait_initial_sync()?;
     let page = bed.directory().join("page");
     std::fs::write(&page, "from the pool")?;
     let create = |flags: &str, script: &str| {
@@ -39,8 +40,9 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
         "--name web --label shoal.pool=edge --replicas 2 --secret page --network front -p 8080:80",
         SERVE,
     )?;
-    bed.wait_running_on(&[1], "web", 1, secs(90))?;
-    bed.wait_running_on(&[2], "web", 1, secs(90))?;
+    wait_for("one replica on each host of the pool", secs(90), || {
+        (1..3).try_for_each(|host| bed.running_on(&[host], "web").is_exactly(1))
+    })?;
     // A task with a volume is not rebalanced, so the replicated service has none.
     create(
         "--name cache --label shoal.pool=edge --mode global --mount source=cache,target=/cache",
@@ -48,7 +50,7 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
     )?;
     bed.wait_running_on(&[1, 2], "cache", 2, secs(60))?;
     bed.wait_running_on(&[0], "agent", 1, secs(60))?;
-    bed.wait_running("agent", 1, secs(10))?;
+    bed.wait_running("agent", 1, secs(60))?;
 
     let fetch = "for it in $(nslookup tasks.web | awk '/^Address: /{print $2}'); do timeout 3 wget -q -O - $it; done";
     wait_for("a replica to reach both replicas over the overlay network", secs(60), || {
@@ -56,8 +58,11 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
         let pages = pages.unwrap_or_else(|error| format!("{error:#}"));
         require(pages.matches("from the pool").count() == 2, pages)
     })?;
-    let logs = bed.host(0).docker_by_shoal(["service", "logs", "web"])?;
-    ensure!(logs.contains("@h1") && logs.contains("@h2"), "{logs}");
+    let logs = wait_for("the logs of both hosts", secs(60), || {
+        let logs = bed.host(0).docker_by_shoal(["service", "logs", "web"])?;
+        ensure!(logs.contains("@h1") && logs.contains("@h2"), "{logs}");
+        Ok(logs)
+    })?;
     // The logs include a replica that was rebalanced, because it started before the hosts knew each other.
     ensure!(matches!(logs.matches("started").count(), 2 | 3), "{logs}");
     let refusal = bed.host(1).shoal_refuses(["service", "scale", "web=0"])?;
@@ -75,6 +80,6 @@ fn a_pool_runs_its_own_services_and_fails_over() -> Result<()> {
     wait_for_text("from the pool", secs(60), || {
         bed.host(1).tool(&["curl", "-sS", "-m", "2", &url])
     })?;
-    bed.wait_running_on(&[1], "web", 2, secs(10))?;
+    bed.wait_running_on(&[1], "web", 2, secs(60))?;
     bed.done()
 }

@@ -20,6 +20,7 @@ fn prometheus_finds_nodes_services_and_tasks() -> Result<()> {
     let publish = ["--publish", "mode=host,target=80,published=8080", "--label", "team=a"];
     bed.create(0, "web", 3, &publish)?;
     bed.wait_running("web", 3, secs(60))?;
+    bed.wait_settled()?;
     ensure!(bed.host(0).docker_by_shoal(["service", "ls"])?.contains(BUSYBOX));
 
     let nodes = discover(&bed, "nodes")?;
@@ -122,9 +123,12 @@ fn discover(bed: &Testbed, role: &str) -> Result<Vec<Value>> {
         command.args(["check", "service-discovery", "--timeout", "4s"]).arg(&config).arg("shoal");
         let output = run::succeed(&mut command, b"", secs(30))?;
         let list = output.find('[').map_or("[]", |at| &output[at..]);
-        serde_json::from_str::<Vec<Value>>(list).context(output)
+        let targets = serde_json::from_str::<Vec<Value>>(list).context(output)?;
+        // promtool also succeeds if its timeout ends before the first response.
+        ensure!(!targets.is_empty(), "no targets");
+        Ok(targets)
     };
-    wait_for(&format!("promtool to discover {role}"), secs(30), poll)
+    wait_for(&format!("promtool to discover {role}"), secs(60), poll)
 }
 
 /// Returns the sorted values of one label across all targets.

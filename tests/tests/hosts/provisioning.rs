@@ -56,8 +56,11 @@ fn hosts_are_provisioned_and_least_loaded_is_deprovisioned() -> Result<()> {
     bed.host_mut(0).shoal_settings().flags = flags.to_vec();
     bed.host_mut(0).start_shoal()?;
     let requested = wait_requested(&cloud, 2)?;
-    let listed = bed.host(1).shoal_json(["host", "ls"])?;
-    ensure!(listed["hosts"][0]["state"] == "ordered", "{listed}");
+    let listed = wait_for("the other member to list the order", TIMEOUT, || {
+        let listed = bed.host(1).shoal_json(["host", "ls"])?;
+        ensure!(listed["hosts"][0]["state"] == "ordered", "{listed}");
+        Ok(listed)
+    })?;
     ensure!(
         listed["hosts"][0]["why"].as_str().is_some_and(|reason| reason.contains("4 replicas wait")),
         "{listed}"

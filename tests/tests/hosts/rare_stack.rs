@@ -20,7 +20,7 @@ services:
     command: sh -c "hostname > /www/index.html; exec httpd -f -p 80 -h /www"
     hostname: "web-{{.Task.Slot}}"
     stop_signal: SIGKILL
-    deploy: { replicas: 3, resources: { limits: { pids: -1 } } }
+    deploy: { replicas: 3, placement: { max_replicas_per_node: 1 }, resources: { limits: { pids: -1 } } }
     networks: [few, open]
     secrets: [key]
     ports: ["38412:2905/sctp", { published: 8080, target: 80, protocol: TCP }]
@@ -37,7 +37,7 @@ services:
     image: shoal/busybox:1
     command: sh -c "echo here > /www/index.html; exec httpd -f -p 80 -h /www"
     stop_signal: SIGKILL
-    deploy: { replicas: 3 }
+    deploy: { replicas: 3, placement: { max_replicas_per_node: 1 } }
     networks: { taken: { aliases: [one] }, plugged: { aliases: [two] } }
 networks:
   taken: { ipam: { config: [{ subnet: 10.77.1.0/24 }] } }
@@ -55,6 +55,7 @@ fn a_stack_with_a_secret_driver_tiny_subnets_and_sctp_runs() -> Result<()> {
     for host in [0, 1] {
         bed.host(host).deploy_stack(&file, "rare")?;
         bed.wait_running("rare_web", 3, TIMEOUT)?;
+        bed.wait_synced()?;
     }
     tasks_get_secrets_from_the_plugin(&bed)?;
     all_reach_each_other_within_their_subnets(&bed)?;
@@ -151,7 +152,7 @@ fn all_reach_each_other_within_their_subnets(bed: &Testbed) -> Result<()> {
         })?;
         let plain =
             ["run", "--rm", "--network", "rare_open", BUSYBOX, "wget", "-qO-", "http://web"];
-        ensure!(bed.host(host).docker_by_shoal(plain)?.starts_with("web-"));
+        wait_for_text("web-", TIMEOUT, || bed.host(host).docker_by_shoal(plain))?;
         // Actual SCTP traffic is tested by `tests/run --kernel`.
         let ports =
             bed.host(host).tool(&["nft", "-n", "list", "map", "ip", "shoal", "published"])?;

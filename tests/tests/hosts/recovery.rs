@@ -186,7 +186,9 @@ impl Site {
         let writer = self.bed.wait_host_of("shop_db", TIMEOUT)?;
         let standby = wait_for("a single standby", TIMEOUT, || {
             let standbys = self.bed.wait_copied("shop_data", 1, TIMEOUT)?;
-            require(standbys.len() == 1, format!("{standbys:?}")).map(|()| standbys[0])
+            // The node that lists the copies may not know of the last move yet.
+            require(standbys.len() == 1 && standbys[0] != writer, format!("{standbys:?}"))
+                .map(|()| standbys[0])
         })?;
         let third = self.installed.iter().find(|host| ![writer, standby].contains(host));
         self.roles = [writer, standby, *third.context("no third member")?];
@@ -239,11 +241,15 @@ impl Site {
     #[expect(clippy::print_stdout, reason = "diagnostics for a failed test")]
     fn run(&mut self, steps: impl IntoIterator<Item = Step>, host: usize) -> Result<()> {
         for Step { command, output } in steps {
+            if let Some(names) = command.strip_prefix("shoal node rm ") {
+                self.wait_down(host, names)?;
+            }
             if let Some(added) = command.strip_prefix("shoal host add ") {
                 for _ in added.split(' ') {
                     self.install(Some(host))?;
                 }
                 self.bed.wait_members(&Vec::from_iter(self.installed.clone()), TIMEOUT)?;
+                self.bed.wait_initial_sync()?;
             } else if let Some(remote) = command.strip_prefix("ssh h") {
                 let (index, command) = remote.split_once(' ').context("no remote command")?;
                 self.shell(index.parse()?, command)?;
@@ -262,6 +268,17 @@ impl Site {
             }
         }
         Ok(())
+    }
+
+    /// Waits until `host` has noticed that these nodes are gone, which takes less time than a reader needs for the next step.
+    fn wait_down(&self, host: usize, names: &str) -> Result<()> {
+        wait_for(&format!("{names} to be down"), TIMEOUT, || {
+            for node in self.bed.host(host).shoal_api().list("/nodes")? {
+                let is_named = names.split(' ').any(|name| node["Description"]["Hostname"] == name);
+                ensure!(!is_named || node["Status"]["State"] == "down", "{node}");
+            }
+            Ok(())
+        })
     }
 
     fn shell(&self, host: usize, command: &str) -> Result<String> {

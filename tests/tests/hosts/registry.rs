@@ -163,7 +163,7 @@ fn create(bed: &Testbed, name: &str, image: &str, flags: &[&str]) -> Result<()> 
 fn image_is_fetched_once(bed: &Testbed, registry: &Registry) -> Result<()> {
     let image = format!("{}/team/app:1", registry.address());
     // The CLI resolves the tag to a digest through the local engine, and pins it.
-    create(bed, "app", &image, &["--with-registry-auth"])?;
+    create(bed, "app", &image, &["--with-registry-auth", "--replicas-max-per-node=1"])?;
     bed.wait_running("app", 3, PULL_TIMEOUT)?;
     ensure!(bed.running("app").imbalance() == 0, "{}", bed.running("app"));
     let fetched = registry.fetched("team/app");
@@ -192,6 +192,7 @@ fn missing_credentials_are_reported_until_provided(
         bed,
         &["service", "update", "--detach", "--no-resolve-image", "--env-add", "A=1", "other"],
     )?;
+    bed.wait_synced()?;
     bed.host(1).docker_by_shoal(["service", "rm", "other"])?;
     bed.wait_running("other", 0, PULL_TIMEOUT)
 }

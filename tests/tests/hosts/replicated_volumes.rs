@@ -100,8 +100,9 @@ fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
     let third = writer(&bed)?;
     let after = last_number(&bed, third, "numbers")?;
     ensure!(after + MAX_LOST > before, "{after} is left of {before}");
-    let output = bed.host(third).docker_by_shoal(["service", "ps", "--no-trunc", "db"])?;
-    ensure!(output.contains("continues as it was up to"), "{output}");
+    wait_for_text("continues as it was up to", TIMEOUT, || {
+        bed.host(third).docker_by_shoal(["service", "ps", "--no-trunc", "db"])
+    })?;
 
     // Writes that only the crashed host has become a conflict copy there.
     bed.restart(second)?;
@@ -139,6 +140,7 @@ fn pruned_volume_is_restored(bed: &mut Testbed, host: usize) -> Result<()> {
         let pause = ["node", "update", "--availability", "pause", &format!("h{other}")];
         bed.host(host).docker_by_shoal(pause)?;
     }
+    bed.wait_synced()?;
     bed.host(host).scale("db", 1)?;
     bed.wait_running_on(&[host], "db", 1, TIMEOUT)?;
     wait_for("the counter to advance", TIMEOUT, || is_advancing(bed, host, before))?;
@@ -155,7 +157,9 @@ fn fenced_volume_has_one_writer_and_fails_over_quickly() -> Result<()> {
     let mut bed = Testbed::cluster_with(Options::current(3))?;
     create(&bed, 1, &[])?;
     let first = writer(&bed)?;
-    bed.wait_copied("numbers", 1, TIMEOUT)?;
+    let standby = bed.wait_copied("numbers", 1, TIMEOUT)?[0];
+    // The first round may precede the first write.
+    wait_for("the standby to have numbers", TIMEOUT, || last_number(&bed, standby, "numbers"))?;
     let container = bed.running("db").ids();
 
     // Without shoal, a host cannot know whether another has taken over, so the container is frozen until shoal returns.
@@ -230,6 +234,7 @@ fn copy_that_does_not_fit_is_discarded() -> Result<()> {
     bed.shoal_up_all()?;
     let drain = ["node", "update", "--availability", "drain", "h1"];
     bed.host(0).docker_by_shoal(drain)?;
+    bed.wait_synced()?;
     let mount = "type=volume,source=numbers,target=/data,volume-label=shoal.copies=1";
     // Highly compressible, so the transfer is far smaller than the file.
     let fill = "cd /data; yes shoal | head -c 100000000 >text; touch written; exec sleep 1d";
@@ -295,6 +300,7 @@ fn fencing_works_when_shoal_runs_in_a_container() -> Result<()> {
     host.docker_with(&run)?;
     wait_for("shoal to respond", TIMEOUT, || host.shoal(["status"]))?;
     create(&bed, 1, &["shoal.partition=fenced"])?;
+    wait_for("the first number", TIMEOUT, || is_advancing(&bed, 0, 0))?;
     let container = bed.running("db").ids();
     host.docker(["stop", "--time", "1", "shoal"])?;
     wait_for("the container to be frozen", TIMEOUT, || is_frozen(&bed, 0))?;

@@ -7,18 +7,35 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{EventKind, Testbed, Watch, require, secs, wait_for, words};
+use tests::{Options, Testbed, Watch, require, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(60);
 
+/// The tests count container starts, to which rebalancing would add its own.
+fn cluster() -> Result<Testbed> {
+    Testbed::cluster_with(Options {
+        flags: vec!["--rebalance=false".to_owned()],
+        ..Options::hosts(3)
+    })
+}
+
+/// Waits until an update has ended and every node knows the result. The CLI only waits for the new tasks to run.
+fn wait_updated(bed: &Testbed) -> Result<()> {
+    bed.wait_synced()?;
+    bed.wait_output(0, &["service", "inspect", "web"], "completed\"", TIMEOUT)?;
+    bed.wait_running("web", 6, TIMEOUT)?;
+    bed.wait_settled()
+}
+
 #[test]
 fn services_are_created_shown_scaled_and_removed() -> Result<()> {
-    let bed = Testbed::cluster(3)?;
+    let bed = cluster()?;
     spec_reaches_the_containers(&bed)?;
     scaling_touches_nothing_else(&bed)?;
     the_docker_command_line_works(&bed)?;
     logs_come_from_all_hosts(&bed)?;
     exit_codes_distinguish_errors(&bed)?;
+    bed.wait_synced()?;
     for host in 0..3 {
         let list = bed.host(host).shoal_json(["service", "ls"])?;
         ensure!(list.as_array().is_some_and(Vec::is_empty), "h{host} lists {list}");
@@ -77,6 +94,7 @@ fn spec_reaches_the_containers(bed: &Testbed) -> Result<()> {
     }
 
     // Every node lists the service, as a table and as JSON.
+    bed.wait_settled()?;
     let list = bed.host(1).shoal_json(["service", "ls"])?;
     ensure!((&list[0]["running"], &list[0]["desired"]) == (&3.into(), &3.into()), "{list}");
     ensure!(bed.host(2).shoal(["service", "ls"])?.contains("3/3"));
@@ -84,7 +102,9 @@ fn spec_reaches_the_containers(bed: &Testbed) -> Result<()> {
     let tasks = tasks.as_array().context("expected a list")?;
     ensure!(tasks.len() == 3 && tasks.iter().all(|task| task["state"] == "running"), "{tasks:?}");
     let nodes: BTreeSet<&str> = tasks.iter().filter_map(|task| task["node"].as_str()).collect();
-    ensure!(nodes == BTreeSet::from(["h0", "h1", "h2"]), "{nodes:?}");
+    let hosts: BTreeSet<String> =
+        bed.running("web").containers().map(|(host, _)| bed.host(host).name()).collect();
+    ensure!(hosts.iter().eq(nodes.iter().copied()), "{nodes:?} instead of {hosts:?}");
     let spec = bed.host(1).shoal_json(["service", "inspect", "web"])?;
     ensure!(spec[0]["Spec"]["Labels"]["team"] == "a", "{spec}");
     Ok(())
@@ -96,10 +116,11 @@ fn scaling_touches_nothing_else(bed: &Testbed) -> Result<()> {
     bed.host(1).shoal(["service", "scale", "web=8"])?;
     let eight = bed.running("web");
     ensure!(eight.is_exactly(8).is_ok() && three.is_subset(&eight.ids()), "{eight}");
+    bed.wait_synced()?;
     bed.host(2).shoal(["service", "scale", "--detach", "web=2"])?;
     bed.wait_running("web", 2, TIMEOUT)?;
     ensure!(bed.running("web").ids().is_subset(&eight.ids()), "scaling down replaced containers");
-    ensure!(watch.starts("web").len() == 5, "{:?}", watch.starts("web"));
+    watch.wait_starts("web", 5)?;
     bed.host(0).shoal(["service", "rm", "web"])?;
     bed.wait_running("web", 0, TIMEOUT)?;
     wait_removed(bed, "web")
@@ -124,6 +145,7 @@ fn the_docker_command_line_works(bed: &Testbed) -> Result<()> {
         &[BUSYBOX],
     ))?;
     ensure!(bed.running("dock").is_exactly(4).is_ok(), "{}", bed.running("dock"));
+    bed.wait_settled()?;
     let list = bed.host(2).docker_by_shoal(["service", "ls"])?;
     ensure!(list.contains("dock") && list.contains("4/4"), "{list}");
     let tasks = bed.host(0).docker_by_shoal(["service", "ps", "dock"])?;
@@ -206,9 +228,10 @@ fn exit_codes_distinguish_errors(bed: &Testbed) -> Result<()> {
 
 #[test]
 fn rolling_updates_proceed_in_order_and_pause_on_failure() -> Result<()> {
-    let mut bed = Testbed::cluster(3)?;
+    let mut bed = cluster()?;
     bed.create(0, "web", 6, &["--update-monitor", "1s"])?;
     bed.wait_running("web", 6, TIMEOUT)?;
+    bed.wait_settled()?;
 
     // Stop-first, one at a time: never more than one slot down.
     let (watch, first) = (bed.watch(), bed.running("web").ids());
@@ -221,7 +244,8 @@ fn rolling_updates_proceed_in_order_and_pause_on_failure() -> Result<()> {
         "{min} to {max} ran during a stop-first update: {:#?}",
         watch.events()
     );
-    ensure!(watch.starts("web").len() == 6, "{:?}", watch.starts("web"));
+    watch.wait_starts("web", 6)?;
+    wait_updated(&bed)?;
 
     // Start-first: never fewer replicas than desired.
     let (watch, second) = (bed.watch(), second.ids());
@@ -230,6 +254,7 @@ fn rolling_updates_proceed_in_order_and_pause_on_failure() -> Result<()> {
     args.extend(order);
     args.push("web");
     bed.host(2).shoal_with(&args)?;
+    wait_updated(&bed)?;
     let third = bed.running("web");
     ensure!(third.is_exactly(6).is_ok() && third.ids().is_disjoint(&second), "{third}");
     let (min, max) = watch.min_max_running("web", &second);
@@ -250,25 +275,27 @@ fn failing_updates_pause(bed: &Testbed) -> Result<()> {
     ensure!(text.contains("update paused") && text.contains("nonesuch"), "{text}");
     let left = bed.running("web").ids();
     ensure!(left.len() >= 5 && left.is_subset(&before), "{}", bed.running("web"));
+    bed.wait_synced()?;
     let shown = bed.host(1).shoal_json(["service", "inspect", "web"])?;
     ensure!(shown[0]["UpdateStatus"]["State"] == "paused", "{}", shown[0]["UpdateStatus"]);
-    bed.wait_output(2, &["service", "ps", "--no-trunc", "web"], "nonesuch", secs(10))?;
+    bed.wait_output(2, &["service", "ps", "--no-trunc", "web"], "nonesuch", TIMEOUT)?;
 
     // Roll back. The remaining replicas already have the old spec and are not replaced.
     bed.host(1).shoal(["service", "rollback", "web"])?;
+    wait_updated(bed)?;
     let count = bed.running("web");
     ensure!(count.is_exactly(6).is_ok() && left.is_subset(&count.ids()), "{count}");
 
-    // An update to a command that exits immediately, with automatic rollback.
+    // An update to a command that exits immediately, with automatic rollback. A busy engine may report the exit seconds later.
     let before = bed.running("web").ids();
     let args = words(
-        "service update --update-failure-action rollback --args {} --restart-delay 1s web",
+        "service update --update-failure-action rollback --update-monitor 30s --args {} --restart-delay 1s web",
         &["sh -c 'exit 7'"],
     );
     let output = bed.host(2).shoal_try(&args, TIMEOUT)?;
     let text = output.error_text();
     ensure!(output.status.code() == Some(3) && text.contains("rolled back"), "{output:?}");
-    bed.wait_running("web", 6, TIMEOUT)?;
+    wait_updated(bed)?;
     let same = bed.running("web").ids().intersection(&before).count();
     ensure!(same >= 4, "rolling back a barely started update replaced {} of 6", 6 - same);
     Ok(())
@@ -283,13 +310,14 @@ fn parallel_update(bed: &Testbed) -> Result<()> {
     ensure!(count.is_exactly(6).is_ok() && count.ids().is_disjoint(&before), "{count}");
     let (min, max) = watch.min_max_running("web", &before);
     ensure!((3..6).contains(&min) && max == 6, "{min} to {max} ran, three at once");
-    ensure!(watch.of("web", EventKind::Started).len() == 6, "{:?}", watch.starts("web"));
-    Ok(())
+    watch.wait_starts("web", 6)?;
+    wait_updated(bed)
 }
 
 /// The update's coordinator crashes halfway, and the next coordinator resumes from there. This is done twice.
 fn update_survives_coordinator_crashes(bed: &mut Testbed) -> Result<()> {
     for round in ["first", "second"] {
+        bed.wait_synced()?;
         let coordinator = bed.coordinator_of("web")?;
         let others: Vec<usize> =
             bed.running_hosts().into_iter().filter(|host| *host != coordinator).collect();

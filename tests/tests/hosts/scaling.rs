@@ -36,11 +36,14 @@ fn autoscaling_tracks_request_load() -> Result<()> {
     clients.set_active(30);
     wait_for("more replicas", TIMEOUT, || at_least(&bed, 3))?;
     // Three times this load would exceed the maximum replica count.
-    let plan = bed.host(2).shoal(["plan", "--load", "3x"])?;
-    ensure!(plan.contains("web would need") && plan.contains("but its maximum is 6"), "{plan}");
+    let plan = bed.wait_output(2, &["plan", "--load", "3x"], "but its maximum is 6", TIMEOUT)?;
+    ensure!(plan.contains("web would need"), "{plan}");
     // A deploy that specifies one replica does not undo the scale-up.
     let update = ["service", "update", "--detach", "--replicas", "1", "--env-add", "V=2", "web"];
-    let text = bed.host(1).docker_by_shoal(update)?;
+    bed.wait_synced()?;
+    // The update is out of sequence if the autoscaler writes between the CLI's two requests.
+    let text = wait_for("the update", TIMEOUT, || bed.host(1).docker_by_shoal(update))?;
+    bed.wait_synced()?;
     ensure!(desired_replicas(&bed, 2)? >= 3, "{text}: {}", explain(&bed)?);
     ensure!(
         explain(&bed)?.contains("it autoscales between 1 and 6 replicas"),
@@ -49,6 +52,7 @@ fn autoscaling_tracks_request_load() -> Result<()> {
     );
     // Neither does a network partition, on either side.
     let before = desired_replicas(&bed, 1)?;
+    bed.wait_synced()?;
     bed.partition(&[&[0, 1], &[2]])?;
     for index in 0..3 {
         let lowered = || {

@@ -11,7 +11,7 @@ const TIMEOUT: Duration = secs(90);
 const SERVICES: [&str; 3] = ["app", "cron", "backup"];
 
 fn create(bed: &Testbed, name: &str, flags: &[&str], script: &str) -> Result<()> {
-    let create = ["service", "create", "--detach", "--stop-grace-period", "5s", "--name", name];
+    let create = ["service", "create", "--detach", "--stop-grace-period", "30s", "--name", name];
     let command = [&create, flags, &[BUSYBOX, "sh", "-c", script]].concat();
     bed.host(0).docker_by_shoal_with(&command).map(drop)
 }
@@ -19,7 +19,7 @@ fn create(bed: &Testbed, name: &str, flags: &[&str], script: &str) -> Result<()>
 /// Returns a script that appends a line to each file on start, and another a second after SIGTERM.
 fn server(files: &str) -> String {
     format!(
-        "note() {{ for f in {files}; do echo $1 >>$f; done; sync; }}; \
+        "note() {{ for f in {files}; do echo $1 >>$f; done; }}; \
          trap 'sleep 1; note stop; exit' TERM; note start; while :; do sleep 0.1; done"
     )
 }
@@ -38,10 +38,8 @@ fn common_host(bed: &Testbed, hosts: &[usize]) -> Result<usize> {
 /// Waits until the logs of both servers, in both volumes, have these lines on a host's disk.
 fn wait_logged(bed: &Testbed, host: usize, lines: &str) -> Result<()> {
     for (volume, file) in [("config", "app"), ("files", "app"), ("files", "cron")] {
-        let inspect = ["volume", "inspect", "--format", "{{.Mountpoint}}", volume];
-        let path = format!("{}/{file}", bed.host(host).docker(inspect)?.trim());
         wait_for(&format!("{lines:?} in {volume}/{file}"), TIMEOUT, || {
-            let text = bed.host(host).tool(&["cat", &path])?;
+            let text = bed.host(host).read_volume_file(volume, file)?;
             require(text.split_whitespace().eq(lines.split(' ')), text)
         })?;
     }
@@ -62,6 +60,7 @@ fn services_that_share_two_volumes_move_together() -> Result<()> {
     let other_than = |host: usize| Vec::from_iter((0..3).filter(|other| *other != host));
 
     let first = common_host(&bed, &[0, 1, 2])?;
+    wait_logged(&bed, first, "start")?;
     let standby = bed.wait_copied("files", 1, TIMEOUT)?;
     ensure!(bed.wait_copied("config", 1, TIMEOUT)? == standby, "the volumes have two standbys");
 

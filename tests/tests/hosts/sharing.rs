@@ -18,11 +18,13 @@ fn a_database_preempts_the_planned_victims_and_keeps_its_neighbors() -> Result<(
         (members[0]["capacity"]["memory_bytes"].as_u64().context("no capacity")? / 2).to_string();
     bed.create(0, "db", 1, &words("--reserve-memory {} --label shoal.priority=100", &[&half]))?;
     bed.wait_running("db", 1, TIMEOUT)?;
+    bed.wait_settled()?;
     bed.create(1, "batch", 5, &words("--reserve-memory {} --label shoal.priority=-50", &[&half]))?;
     bed.create(1, "exporter", 1, &["--constraint", "service.name==db"])?;
     bed.create(2, "web", 2, &["--constraint", "service.name!=db"])?;
     bed.wait_running("batch", 5, TIMEOUT)?;
     let lost = wait_placed(&bed)?;
+    bed.wait_settled()?;
     // A machine that is itself a container may not allow negative OOM scores.
     for (service, expected) in [("db", &["11264 -100", "11264 0"][..]), ("batch", &["170 50"])] {
         let running = bed.running(service);

@@ -34,6 +34,7 @@ fn every_replica_count_is_balanced(bed: &Testbed) -> Result<()> {
         bed.wait_running(&name, count, TIMEOUT)?;
         let running = bed.running(&name);
         ensure!(running.imbalance() <= 1, "{running}");
+        bed.wait_settled()?;
     }
     // Zones take priority: three replicas land in three zones, although one zone has half of the hosts.
     let three = bed.running("even-3");
@@ -127,7 +128,10 @@ fn global_service_runs_on_every_host(bed: &Testbed) -> Result<()> {
 
 fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
     bed.create(0, "steady", 12, &[])?;
-    bed.wait_running("steady", 12, TIMEOUT)?;
+    wait_for("three replicas on each host", TIMEOUT, || {
+        (0..HOSTS).try_for_each(|host| bed.running_on(&[host], "steady").is_exactly(3))
+    })?;
+    bed.wait_settled()?;
     let before = bed.running("steady").ids();
     let stay: BTreeSet<String> = bed.running_on(&[0, 1, 3], "steady").ids();
 
@@ -144,7 +148,7 @@ fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
     })?;
     let (min, _) = watch.min_max_running("steady", &before);
     ensure!(min == 12, "only {min} replicas ran while a host was drained");
-    ensure!(watch.starts("steady").len() == before.len() - stay.len(), "{:?}", watch.events());
+    watch.wait_starts("steady", before.len() - stay.len())?;
     ensure!(stay.is_subset(&bed.running("steady").ids()), "a replica on another host moved");
     ensure!(bed.running("agent").total() == 3, "{}", bed.running("agent"));
     let nodes = bed.wait_output(1, &["node", "ls"], "draining", secs(10))?;
@@ -152,6 +156,7 @@ fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
 
     // A paused host keeps its replicas and accepts no new ones.
     bed.host(3).shoal(["node", "update", "--availability", "pause", "h3"])?;
+    bed.wait_synced()?;
     let kept = bed.running_on(&[3], "steady").ids();
     bed.create(3, "fresh", 4, &[])?;
     bed.wait_running("fresh", 4, TIMEOUT)?;
@@ -177,11 +182,12 @@ fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
 }
 
 fn remove(bed: &Testbed, names: &[&str]) -> Result<()> {
+    bed.wait_synced()?;
     for name in names {
         bed.host(0).shoal(["service", "rm", name])?;
     }
     for name in names {
         bed.wait_running(name, 0, TIMEOUT)?;
     }
-    Ok(())
+    bed.wait_settled()
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use tests::image::BUSYBOX;
 use tests::{Testbed, holds_for, require, secs, wait_for, wait_for_text};
 
@@ -67,8 +67,7 @@ fn stack_starts_in_order_and_its_schedule_outlives_the_coordinator() -> Result<(
     wait_for("the next tick", secs(150), || {
         later().first().copied().with_context(|| read("minutes"))
     })?;
-    let explanation = bed.host((lost + 1) % 3).shoal(["explain", "shop_report"])?;
-    ensure!(explanation.contains("IST; last run at"), "{explanation}");
+    bed.wait_output((lost + 1) % 3, &["explain", "shop_report"], "IST; last run at", secs(60))?;
     holds_for("one run per tick", secs(5), || {
         require(later().is_sorted_by(|a, b| a < b), read("minutes"))
     })?;

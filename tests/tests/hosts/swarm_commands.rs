@@ -31,8 +31,10 @@ fn swarm_init_and_join_form_a_cluster() -> Result<()> {
     bed.wait_members(&[0, 1, 2], secs(60))?;
     let again = refused(&bed, 2, &["swarm", "join", "--token", token, &first])?;
     ensure!(again.contains("This node is already part of a swarm"), "{again}");
+    bed.wait_initial_sync()?;
     bed.create(2, "web", 6, &[])?;
     bed.wait_running("web", 6, secs(60))?;
+    bed.wait_settled()?;
 
     // Membership survives a restart of all processes without further configuration.
     let before = bed.running("web").ids();
@@ -50,7 +52,7 @@ fn swarm_init_and_join_form_a_cluster() -> Result<()> {
     bed.host(2).docker_by_shoal(["swarm", "leave", "--force"])?;
     bed.wait_members(&[0, 1], secs(60))?;
     bed.wait_running_on(&[0, 1], "web", 6, secs(60))?;
-    ensure!(bed.running_on(&[2], "web").total() == 0, "containers were left on the host");
+    bed.wait_running_on(&[2], "web", 0, secs(60))?;
 
     let state = ["info", "--format", "{{.Swarm.LocalNodeState}}"];
     let state = bed.host(2).docker_by_shoal(state)?;

@@ -100,7 +100,7 @@ fn crashed_host_keeps_only_its_disk() -> Result<()> {
     bed.wait_running("web", 4, secs(20))?;
     let count = bed.running("web");
     ensure!((count.on(0), count.on(1), count.imbalance()) == (3, 1, 2), "counted {count}");
-    ensure!(watch.starts("web").len() == 4, "engine events: {:?}", watch.events());
+    watch.wait_starts("web", 4)?;
 
     let before = bed.host(0).processes();
     // dockerd, containerd, three shims, three containers and the namespaces' holder at least.
@@ -180,10 +180,7 @@ fn an_engine_killed_under_live_restore_finds_its_containers_again() -> Result<()
     ensure!(bed.running("web").ids() == before);
     run_replica(bed.host(0), 2)?;
     // Event recording continues across the engine restart, and shows that the first container was not restarted.
-    wait_for("the second start", secs(10), || match watch.starts("web").len() {
-        2 => Ok(()),
-        other => bail!("{other} starts"),
-    })?;
+    watch.wait_starts("web", 2)?;
     ensure!(watch.of("web", EventKind::Died).is_empty(), "{:?}", watch.events());
     bed.done()
 }

@@ -35,6 +35,7 @@ fn run_on(bed: &Testbed, host: usize) -> Result<()> {
         let update = ["node", "update", "--availability", availability, &format!("h{other}")];
         bed.host(0).docker_by_shoal(update)?;
     }
+    bed.wait_synced()?;
     bed.host(0).scale("wiki", 1)?;
     bed.wait_running_on(&[host], "wiki", 1, TIMEOUT)
 }
@@ -107,6 +108,7 @@ fn a_host_with_an_empty_data_directory_stops_its_old_tasks_and_keeps_their_write
     bed.wait_running("wiki", 1, TIMEOUT)?;
     bed.wait_copied("pages", 1, TIMEOUT)?;
     let writer = bed.running("wiki").first()?.0;
+    wait_content(&bed, writer, "pages", "running")?;
     let host = bed.host_mut(writer);
     let old = host.docker(["ps", "--quiet"])?;
     // A user's container that inherits the task's labels must stay.

@@ -20,7 +20,12 @@ fn a_volume_defined_once_is_the_same_on_every_host() -> Result<()> {
         &[&device],
     );
     bed.host(0).docker_by_shoal_with(&define)?;
-    ensure!(bed.host(2).docker_by_shoal(["volume", "ls", "--quiet"])?.trim() == "data");
+    for host in bed.hosts() {
+        wait_for("the volume to be listed", TIMEOUT, || {
+            let listed = host.docker_by_shoal(["volume", "ls", "--quiet"])?;
+            require(listed.trim() == "data", listed)
+        })?;
+    }
     let url = bed.host(1).shoal_api().url();
     let create = words(
         "--host {} service create --detach --name web --replicas 3 --replicas-max-per-node 1 \
