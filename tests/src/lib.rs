@@ -70,6 +70,7 @@ pub use engine::{Container, Engine};
 pub use host::{Host, Power};
 pub use options::Options;
 pub use run::words;
+pub use steps::HOST_NETWORK;
 pub use testbed::Testbed;
 pub use wait::{holds_for, require, secs, wait_for, wait_for_text};
 pub use watch::{ContainerEvent, EventKind, Watch};

@@ -15,6 +15,9 @@ use crate::testbed::{Testbed, on_all};
 use crate::wait::{holds_for, require, secs, wait_for, wait_for_text};
 use crate::watch::Watch;
 
+/// A flag for services whose network does not matter. It spares the engine a network namespace for each container.
+pub const HOST_NETWORK: &str = "--network=host";
+
 /// Timeout for members to discover each other after startup.
 const JOIN_TIMEOUT: Duration = secs(60);
 /// In clusters larger than this, hosts join in batches.

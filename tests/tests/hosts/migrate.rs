@@ -85,7 +85,7 @@ fn start_swarm(bed: &Testbed) -> Result<()> {
     docker(
         bed,
         &format!(
-            "service create --detach --no-resolve-image --name agent --mode global {BUSYBOX} sleep 1d"
+            "service create --detach --no-resolve-image --name agent --mode global --stop-signal SIGKILL {BUSYBOX} sleep 1d"
         ),
     )?;
     bed.wait_running("web", REPLICAS, STEP_TIMEOUT)?;

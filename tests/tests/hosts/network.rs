@@ -127,15 +127,15 @@ fn addresses_are_unique(bed: &Testbed) -> Result<()> {
 fn only_members_of_a_network_are_reachable(bed: &Testbed) -> Result<()> {
     let web = addresses(bed, "web", "back")?;
     let expected: BTreeSet<String> = web.iter().map(|(_, _, address)| address.clone()).collect();
+    let targets = Vec::from_iter(expected.iter().map(String::as_str)).join(" ");
+    let script = format!(
+        "set -ex; for at in {targets} web; do timeout 5 wget -q -O /dev/null http://$at/; done; nslookup tasks.web"
+    );
     wait_for("all containers to reach all others, by address and by name", TIMEOUT, || {
         for (host, id, _) in &web {
             let run =
                 |line: &str| bed.host(*host).exec(id, line).with_context(|| format!("h{host}"));
-            for (_, _, address) in &web {
-                run(&format!("timeout 5 wget -q -O /dev/null http://{address}/"))?;
-            }
-            run("timeout 5 wget -q -O /dev/null http://web/")?;
-            let names = run("nslookup tasks.web")?;
+            let names = run(&script)?;
             let found: BTreeSet<String> = expected
                 .iter()
                 .filter(|address| names.contains(address.as_str()))

@@ -44,6 +44,7 @@ fn secrets_and_configs_reach_containers_without_leaking() -> Result<()> {
     bed.wait_synced()?;
 
     files_match_the_spec(&bed)?;
+    bed.wait_settled()?;
     templates_are_expanded_or_rejected(&bed)?;
     objects_in_use_cannot_be_removed(&bed)?;
     a_config_is_replaced_in_place(&bed, &dir)?;
@@ -80,11 +81,11 @@ fn file(dir: &Path, name: &str, content: &str) -> Result<String> {
 
 fn files_match_the_spec(bed: &Testbed) -> Result<()> {
     bed.host(0).docker_by_shoal_with(&words(
-        "service create --quiet --name web --replicas 6 --stop-signal SIGKILL \
+        "service create --detach --name web --replicas 6 --stop-signal SIGKILL \
          --env WHO=web-{{.Task.Slot}} --secret source=key,target=key,uid=7,gid=8,mode=0400 \
          --config source=site,target=/etc/site --config source=greeting,target=/srv/greeting {} \
          sh -c {}",
-        &[BUSYBOX, "trap 'cat /etc/site > /tmp/heard' HUP; while true; do sleep 0.1; done"],
+        &[BUSYBOX, "trap 'cat /etc/site > /tmp/heard' HUP; sleep 1d & while true; do wait; done"],
     ))?;
     bed.wait_running("web", 6, TIMEOUT)?;
     for (host, container) in bed.running("web").containers() {
@@ -108,7 +109,7 @@ fn files_match_the_spec(bed: &Testbed) -> Result<()> {
 
 fn templates_are_expanded_or_rejected(bed: &Testbed) -> Result<()> {
     bed.host(1).docker_by_shoal_with(&words(
-        "service create --quiet --name words --replicas 2 --label com.example.tier=front \
+        "service create --detach --name words --replicas 2 --stop-signal SIGKILL --label com.example.tier=front \
          --hostname {{.Service.Name}}-{{.Task.Slot}} --env {} --env {} \
          --mount type=volume,source=v{{.Task.Slot}},target=/data/{{.Task.Slot}} {} sleep 1d",
         &[
@@ -186,10 +187,8 @@ fn a_config_is_replaced_in_place(bed: &Testbed, dir: &Path) -> Result<()> {
 
 /// Checks that the secrets are in no file of any host (data, engine, logs) and in no output of an engine or shoal.
 fn assert_no_plaintext(bed: &Testbed) -> Result<()> {
-    for bytes in [SECRET, SECRET_64, ROTATED, ROTATED_64] {
-        let files = wait_for("a search that sees every file", TIMEOUT, || search(bed, bytes))?;
-        ensure!(files.is_empty(), "{bytes} is in {files}");
-    }
+    let files = wait_for("a search that sees every file", TIMEOUT, || search(bed))?;
+    ensure!(files.is_empty(), "a secret is in {files}");
     for host in bed.running_hosts() {
         let host = bed.host(host);
         let store = fs::read(host.shoal_data().join("store.redb"))?;
@@ -211,12 +210,12 @@ fn assert_no_plaintext(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-/// Returns the testbed's files that contain `bytes`. Fails if `grep` could not read every file, which happens while a
+/// Returns the testbed's files that contain a secret. Fails if `grep` could not read every file, which happens while a
 /// restarted host removes containers that others have taken over.
-fn search(bed: &Testbed, bytes: &str) -> Result<String> {
+fn search(bed: &Testbed) -> Result<String> {
     let mut grep = Command::new("grep");
-    let found =
-        grep.args(["-rlF", bytes]).arg(bed.directory()).arg(bed.engine_files()?).output()?;
+    grep.env("LC_ALL", "C").arg("-rlF").arg([SECRET, SECRET_64, ROTATED, ROTATED_64].join("\n"));
+    let found = grep.arg(bed.directory()).arg(bed.engine_files()?).output()?;
     let files = String::from_utf8_lossy(&found.stdout).into_owned();
     if files.is_empty() && found.status.code() != Some(1) {
         bail!(String::from_utf8_lossy(&found.stderr).into_owned());
@@ -253,7 +252,7 @@ fn a_secret_is_rotated(bed: &Testbed, dir: &Path) -> Result<()> {
     fs::remove_file(&secret)?;
     bed.wait_synced()?;
     bed.host(2).docker_by_shoal_with(&words(
-        "service update --quiet --update-parallelism 3 --secret-rm key \
+        "service update --quiet --update-parallelism 3 --update-monitor 1s --secret-rm key \
          --secret-add source=key2,target=key web",
         &[],
     ))?;

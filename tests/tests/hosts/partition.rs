@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
-use tests::{EventKind, Options, Testbed, secs, wait_for};
+use tests::{EventKind, HOST_NETWORK, Options, Testbed, secs, wait_for};
 
 const TIMEOUT: std::time::Duration = secs(60);
 const ALL: [usize; 5] = [0, 1, 2, 3, 4];
@@ -16,7 +16,7 @@ const SMALLER: [usize; 2] = [3, 4];
 fn both_sides_keep_running_and_merge_after_healing() -> Result<()> {
     let mut bed =
         Testbed::cluster_with(Options { profile: Some("local".into()), ..Options::hosts(5) })?;
-    bed.create(0, "web", 10, &[])?;
+    bed.create(0, "web", 10, &[HOST_NETWORK])?;
     bed.create(1, "ledger", 5, &["--partition", "majority"])?;
     bed.create(2, "lone", 5, &["--label", "shoal.partition=fenced"])?;
     bed.wait_running("web", 10, TIMEOUT)?;
@@ -96,8 +96,8 @@ fn changes_on_both_sides(bed: &Testbed) -> Result<()> {
     // The replica count is a separate register, so scaling does not conflict with the spec edits.
     bed.wait_output(1, &["service", "inspect", "web"], "larger", TIMEOUT)?;
     bed.host(1).shoal(["service", "scale", "--detach", "web=12"])?;
-    bed.create(2, "made-in-larger", 3, &[])?;
-    bed.create(4, "made-in-smaller", 3, &[])?;
+    bed.create(2, "made-in-larger", 3, &[HOST_NETWORK])?;
+    bed.create(4, "made-in-smaller", 3, &[HOST_NETWORK])?;
     bed.wait_running_on(&LARGER, "made-in-larger", 3, TIMEOUT)?;
     bed.wait_running_on(&SMALLER, "made-in-smaller", 3, TIMEOUT)?;
     bed.wait_running_on(&LARGER, "web", 12, TIMEOUT)

@@ -19,11 +19,12 @@ use tests::{Engine, Testbed, run, secs, words};
 /// Far longer than any of these commands takes.
 const TIMEOUT: Duration = secs(90);
 
-/// Command lines and their stdin. Later commands remove what earlier ones create.
+/// Command lines and their stdin. Later commands remove what earlier ones create. Where the network does not matter,
+/// containers use the host's, with which they start faster.
 const LINES: &[(&str, &str)] = &[
     ("version --format '{{.Server.Version}} {{.Server.APIVersion}} {{.Server.Os}}'", ""),
-    ("run --rm -i shoal/busybox:1 cat", "typed into it\nto the end\n"),
-    ("run --rm shoal/busybox:1 sh -c 'echo out; echo err >&2; exit 5'", ""),
+    ("run --rm -i --network host shoal/busybox:1 cat", "typed into it\nto the end\n"),
+    ("run --rm --network host shoal/busybox:1 sh -c 'echo out; echo err >&2; exit 5'", ""),
     ("run -d --name one --label a=b -p 127.0.0.1:18099:80 shoal/busybox:1 sleep 1d", ""),
     ("run -d --name one shoal/busybox:1 true", ""),
     ("ps --filter label=a=b", ""),
@@ -39,7 +40,7 @@ const LINES: &[(&str, &str)] = &[
     ("exec nobody true", ""),
     ("exec one nosuchprogram", ""),
     ("exec -e A=1 -w /tmp -u 7 one sh -c 'echo $A; pwd; id -u'", ""),
-    ("cp here/big one:/tmp/big", ""),
+    ("cp big one:/tmp/big", ""),
     ("exec one sha256sum /tmp/big", ""),
     ("cp one:/tmp/big back", ""),
     ("cp here one:/tmp/folder", ""),
@@ -60,7 +61,10 @@ const LINES: &[(&str, &str)] = &[
     ("wait two", ""),
     ("rm two", ""),
     ("rm two", ""),
-    ("create -i --name kept shoal/busybox:1 sh -c 'read word; echo $word; exit 3'", ""),
+    (
+        "create -i --name kept --network host shoal/busybox:1 sh -c 'read word; echo $word; exit 3'",
+        "",
+    ),
     ("start -ai kept", "said\n"),
     ("logs kept", ""),
     ("logs --tail 0 kept", ""),
@@ -83,8 +87,8 @@ const LINES: &[(&str, &str)] = &[
     ("volume create --label k=w keep", ""),
     ("volume ls --filter label=k=w", ""),
     ("volume inspect keep", ""),
-    ("run --rm -v keep:/data shoal/busybox:1 sh -c 'echo stays > /data/file'", ""),
-    ("run --rm -v keep:/data:ro shoal/busybox:1 cat /data/file", ""),
+    ("run --rm --network host -v keep:/data shoal/busybox:1 sh -c 'echo stays > /data/file'", ""),
+    ("run --rm -v keep:/data:ro --network host shoal/busybox:1 cat /data/file", ""),
     ("volume rm keep nothing", ""),
     ("network create --subnet 172.29.7.0/24 --label k=w local", ""),
     ("network create local", ""),
@@ -144,8 +148,8 @@ impl Client {
         fs::create_dir_all(directory.join("config"))?;
         fs::create_dir_all(directory.join("here"))?;
         // Larger than any buffer along the path.
-        let big: Vec<u8> = (0..12_u32 << 20).map(|at| (at.wrapping_mul(31) >> 7) as u8).collect();
-        fs::write(directory.join("here/big"), big)?;
+        let big = Vec::from_iter(0..=250_u8).repeat(50_000);
+        fs::write(directory.join("big"), big)?;
         fs::write(directory.join("here/small"), "small")?;
         let (from, to) = (directory.join("here"), directory.join("tree.tar"));
         run::tool(["tar", "-C", &from.to_string_lossy(), "-cf", &to.to_string_lossy(), "small"])?;
@@ -188,7 +192,7 @@ impl Client {
             .map(|(line, input)| self.run_line(line, input).with_context(|| (*line).to_owned()))
             .collect::<Result<Vec<_>>>()?;
         ensure!(
-            fs::read(self.directory.join("back"))? == fs::read(self.directory.join("here/big"))?,
+            fs::read(self.directory.join("back"))? == fs::read(self.directory.join("big"))?,
             "a file changed in a `docker cp` round trip"
         );
         let entry = |name: &str, lines: Vec<String>| CommandOutput {
@@ -208,7 +212,7 @@ impl Client {
     /// Log lines are streamed as they are written, not when the container exits.
     fn logs_are_followed(&self) -> Result<Vec<String>> {
         let script = "echo first; until test -e /go; do sleep 0.1; done; echo last";
-        self.succeed(&format!("run -d --name talks {BUSYBOX} sh -c '{script}'"))?;
+        self.succeed(&format!("run -d --name talks --network host {BUSYBOX} sh -c '{script}'"))?;
         let mut follow = Streamed::start(self.command(&["logs", "-f", "talks"]))?;
         let mut lines = vec![follow.line()?];
         // The container may exit, and kill the command, before the command has exited itself.
@@ -222,7 +226,7 @@ impl Client {
     /// Input reaches the running process, and closing the client's stdin closes the process's.
     fn attached(&self) -> Result<Vec<String>> {
         let script = "while read word; do echo \"heard $word\"; done; echo over";
-        self.succeed(&format!("create -i --name hears {BUSYBOX} sh -c '{script}'"))?;
+        self.succeed(&format!("create -i --name hears --network host {BUSYBOX} sh -c '{script}'"))?;
         self.succeed("start hears")?;
         let mut attach = Streamed::start(self.command(&["attach", "hears"]))?;
         let mut lines = Vec::new();
@@ -245,7 +249,7 @@ impl Client {
         let since = since.trim();
         let args = [&["events", "--since", since, "--format", format][..], &filters].concat();
         let mut events = Streamed::start(self.command(&args))?;
-        self.succeed(&format!("create --name told {BUSYBOX} true"))?;
+        self.succeed(&format!("create --name told --network host {BUSYBOX} true"))?;
         self.succeed("start -a told")?;
         self.succeed("rm told")?;
         let mut live = Vec::new();
@@ -267,7 +271,7 @@ impl Client {
 
     /// Runs `exec -it`, which needs a terminal. `script` provides one.
     fn with_a_terminal(&self) -> Result<CommandOutput> {
-        self.succeed(&format!("run -d --name screen {BUSYBOX} sleep 1d"))?;
+        self.succeed(&format!("run -d --name screen --network host {BUSYBOX} sleep 1d"))?;
         let inner = "exec -it screen sh -c 'test -t 0 && test -t 1 && read word && echo \"seen $word\"; exit 4'";
         let line = format!("{} -H {} {inner}", self.cli.path.display(), self.url);
         let mut command = Command::new("script");
@@ -350,13 +354,15 @@ impl Client {
              CMD [\"cat\", \"/srv/made\"]\n"
         );
         fs::write(dir.join("Dockerfile"), dockerfile)?;
-        for file in ["big", "small"] {
-            fs::copy(self.directory.join("here").join(file), dir.join(file))?;
+        for (from, to) in [("big", "big"), ("here/small", "small")] {
+            fs::copy(self.directory.join(from), dir.join(to))?;
         }
         let mut all = Vec::new();
         for buildkit in ["0", "1"] {
-            let args =
-                words("build --no-cache --build-arg WHO=somebody -t shoal/built:1 build", &[]);
+            let args = words(
+                "build --network host --no-cache --build-arg WHO=somebody -t shoal/built:1 build",
+                &[],
+            );
             let mut command = self.command(&args);
             command.env("DOCKER_BUILDKIT", buildkit).env("BUILDKIT_PROGRESS", "plain");
             let mut built = self.capture(&format!("build {buildkit}"), &mut command, "")?;
@@ -371,7 +377,7 @@ impl Client {
             if buildkit == "1" {
                 all.push(self.build_with_secret()?);
             }
-            let made = self.run_line("run --rm shoal/built:1", "")?;
+            let made = self.run_line("run --rm --network host shoal/built:1", "")?;
             ensure!(made.lines.contains(&"smallsomebody".to_owned()), "{made:?}");
             all.push(made);
             self.succeed("rmi shoal/built:1")?;

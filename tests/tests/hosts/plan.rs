@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{Options, Testbed, require, secs, wait_for};
+use tests::{HOST_NETWORK, Options, Testbed, require, secs, wait_for};
 
 /// Covers a verdict (2 s), the takeover delays and the container starts on two busy cores.
 const TIMEOUT: Duration = secs(60);
@@ -26,10 +26,10 @@ fn crash_drain_and_scale_match_the_plan() -> Result<()> {
         zones: ["a", "a", "b", "b"].map(String::from).to_vec(),
         ..without_rebalancing(HOSTS)
     })?;
-    bed.create(0, "web", 18, &[])?;
+    bed.create(0, "web", 18, &[HOST_NETWORK])?;
     // Use several services: placement must not depend on the order in which nodes learn of each other's claims.
     bed.create(1, "db", 5, &["--reserve-memory", "16m"])?;
-    bed.create(2, "cache", 7, &[])?;
+    bed.create(2, "cache", 7, &[HOST_NETWORK])?;
     bed.create(3, "mail", 4, &["--reserve-cpu", "0.01"])?;
     bed.wait_running("web", 18, TIMEOUT)?;
     bed.wait_running("db", 5, TIMEOUT)?;

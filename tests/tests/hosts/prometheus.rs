@@ -120,7 +120,7 @@ fn discover(bed: &Testbed, role: &str) -> Result<Vec<Value>> {
     )?;
     let poll = || {
         let mut command = Command::new("promtool");
-        command.args(["check", "service-discovery", "--timeout", "4s"]).arg(&config).arg("shoal");
+        command.args(["check", "service-discovery", "--timeout", "2s"]).arg(&config).arg("shoal");
         let output = run::succeed(&mut command, b"", secs(30))?;
         let list = output.find('[').map_or("[]", |at| &output[at..]);
         let targets = serde_json::from_str::<Vec<Value>>(list).context(output)?;

@@ -26,8 +26,6 @@ mv gone.new gone
 #[test]
 fn hosts_are_provisioned_and_least_loaded_is_deprovisioned() -> Result<()> {
     let mut bed = Testbed::up(4)?;
-    bed.crash(2)?;
-    bed.crash(3)?;
     let cloud = bed.host(0).directory().join("cloud");
     let hook = write_hook(&bed, &cloud)?;
     let flags = ["--hosts=2..4".into(), format!("--hosts-hook={hook}"), "--hosts-calm=1m".into()];
@@ -67,7 +65,6 @@ fn hosts_are_provisioned_and_least_loaded_is_deprovisioned() -> Result<()> {
     );
     let first = format!("{}:{PORT}", bed.host(0).address());
     for (host, (name, ticket)) in [2, 3].into_iter().zip(&requested) {
-        bed.restart(host)?;
         let settings = bed.host_mut(host).shoal_settings();
         (settings.name, settings.token, settings.joins) =
             (Some(name.clone()), Some(ticket.clone()), vec![first.clone()]);

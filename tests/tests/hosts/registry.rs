@@ -93,8 +93,7 @@ fn other_architecture_is_not_used_as_source(bed: &Testbed, registry: &Registry) 
     registry.publish(1, &ARCHITECTURES);
     let image = format!("{}/team/multi:1", registry.address());
     pull(bed, 2, &["--platform", &format!("linux/{}", ARCHITECTURES[1]), &image])?;
-    let flags =
-        ["--with-registry-auth", "--constraint", "node.hostname==h1", "--stop-signal", "KILL"];
+    let flags = ["--with-registry-auth", "--constraint", "node.hostname==h1"];
     create(bed, "multi", &image, &flags)?;
     bed.wait_running("multi", 3, PULL_TIMEOUT)?;
     let container = bed.running("multi").ids().pop_first().unwrap_or_default();
@@ -154,6 +153,7 @@ fn docker_command(bed: &Testbed, args: &[&str]) -> Command {
 
 fn create(bed: &Testbed, name: &str, image: &str, flags: &[&str]) -> Result<()> {
     let mut args = vec!["service", "create", "--detach", "--name", name, "--replicas", "3"];
+    args.extend(["--stop-signal", "KILL"]);
     args.extend(flags);
     args.extend([image, "sleep", "1000000"]);
     docker(bed, &args)?;

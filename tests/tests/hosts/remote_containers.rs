@@ -26,7 +26,7 @@ fn prints(bed: &Testbed, script: &str, code: i32, expected: &str) -> Result<()> 
 #[test]
 fn container_commands_reach_a_task_on_another_host() -> Result<()> {
     let mut bed = Testbed::cluster(2)?;
-    let main = "echo hello; until [ -e /tmp/go ]; do sleep 0.1; done; echo later; exec sleep 1d";
+    let main = "echo hello; until [ -e /tmp/go ]; do sleep 0.5; done; echo later; exec sleep 1d";
     let create = ["service", "create", "--detach", "--name", "web", "--replicas", "2"];
     let flags = ["--constraint", "node.hostname==h1", "--hostname", "slot{{.Task.Slot}}"];
     bed.host(0).shoal_with(&[&create[..], &flags, &[BUSYBOX, "sh", "-c", main]].concat())?;

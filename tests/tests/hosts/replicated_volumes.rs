@@ -259,14 +259,14 @@ fn copy_that_does_not_fit_is_discarded() -> Result<()> {
     bed.done()
 }
 
-/// Builds an image from the shoal binary and its shared libraries.
+/// Builds an image with the shared libraries of the shoal binary. The binary is large, so the container mounts it.
 fn import_shoal(bed: &Testbed, program: &str) -> Result<()> {
     let root = bed.directory().join("own");
     let linked = std::process::Command::new("ldd").arg(program).output()?;
     let linked = String::from_utf8(linked.stdout)?;
     let libraries = linked.split_whitespace().filter(|word| word.starts_with('/'));
-    for (from, to) in libraries.map(|path| (path, path)).chain([(program, "/shoal")]) {
-        let to = root.join(to.trim_start_matches('/'));
+    for from in libraries {
+        let to = root.join(from.trim_start_matches('/'));
         std::fs::create_dir_all(to.parent().context("no parent directory")?)?;
         std::fs::copy(from, to)?;
     }
@@ -287,6 +287,7 @@ fn fencing_works_when_shoal_runs_in_a_container() -> Result<()> {
     import_shoal(&bed, &up[0])?;
     let dir = host.directory().display().to_string();
     let dir = format!("{dir}:{dir}");
+    let binary = format!("{}:/shoal:ro", up[0]);
     let mut run = vec!["run", "--detach", "--name", "shoal", "--network", "host", "--pid", "host"];
     run.extend(["--cgroupns", "host", "--security-opt", "seccomp=unconfined"]);
     // Not every test machine can grant everything that `--privileged` implies.
@@ -295,7 +296,7 @@ fn fencing_works_when_shoal_runs_in_a_container() -> Result<()> {
             .iter()
             .flat_map(|item| ["--cap-add", *item]),
     );
-    run.extend(["-v", &dir, "-v", "/sys/fs/cgroup:/sys/fs/cgroup", "shoal:own"]);
+    run.extend(["-v", &binary, "-v", &dir, "-v", "/sys/fs/cgroup:/sys/fs/cgroup", "shoal:own"]);
     run.extend(up[1..].iter().map(String::as_str));
     host.docker_with(&run)?;
     wait_for("shoal to respond", TIMEOUT, || host.shoal(["status"]))?;

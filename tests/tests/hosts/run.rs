@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{Options, Testbed, Watch, require, secs, wait_for, words};
+use tests::{HOST_NETWORK, Options, Testbed, Watch, require, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(60);
 
@@ -229,7 +229,7 @@ fn exit_codes_distinguish_errors(bed: &Testbed) -> Result<()> {
 #[test]
 fn rolling_updates_proceed_in_order_and_pause_on_failure() -> Result<()> {
     let mut bed = cluster()?;
-    bed.create(0, "web", 6, &["--update-monitor", "1s"])?;
+    bed.create(0, "web", 6, &["--update-monitor", "1s", HOST_NETWORK])?;
     bed.wait_running("web", 6, TIMEOUT)?;
     bed.wait_settled()?;
 

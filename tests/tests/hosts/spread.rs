@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use tests::{Options, Testbed, require, secs, wait_for, words};
+use tests::{HOST_NETWORK, Options, Testbed, require, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(60);
 const HOSTS: usize = 4;
@@ -30,7 +30,7 @@ fn every_replica_count_is_balanced(bed: &Testbed) -> Result<()> {
     const COUNTS: [usize; 6] = [1, 2, 3, 5, 7, 10];
     for (nth, count) in COUNTS.into_iter().enumerate() {
         let name = format!("even-{count}");
-        bed.create(nth % HOSTS, &name, count, &[])?;
+        bed.create(nth % HOSTS, &name, count, &[HOST_NETWORK])?;
         bed.wait_running(&name, count, TIMEOUT)?;
         let running = bed.running(&name);
         ensure!(running.imbalance() <= 1, "{running}");
@@ -49,7 +49,7 @@ fn every_replica_count_is_balanced(bed: &Testbed) -> Result<()> {
     // Services created concurrently through different nodes are placed without knowledge of each other. Rebalancing
     // corrects the resulting imbalance.
     for (nth, count) in COUNTS.into_iter().enumerate() {
-        bed.create(nth % HOSTS, &format!("even-{count}"), count, &[])?;
+        bed.create(nth % HOSTS, &format!("even-{count}"), count, &[HOST_NETWORK])?;
     }
     wait_for("all six services to be balanced", TIMEOUT, || {
         for count in COUNTS {
@@ -127,7 +127,7 @@ fn global_service_runs_on_every_host(bed: &Testbed) -> Result<()> {
 }
 
 fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
-    bed.create(0, "steady", 12, &[])?;
+    bed.create(0, "steady", 12, &[HOST_NETWORK])?;
     wait_for("three replicas on each host", TIMEOUT, || {
         (0..HOSTS).try_for_each(|host| bed.running_on(&[host], "steady").is_exactly(3))
     })?;
@@ -158,7 +158,7 @@ fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
     bed.host(3).shoal(["node", "update", "--availability", "pause", "h3"])?;
     bed.wait_synced()?;
     let kept = bed.running_on(&[3], "steady").ids();
-    bed.create(3, "fresh", 4, &[])?;
+    bed.create(3, "fresh", 4, &[HOST_NETWORK])?;
     bed.wait_running("fresh", 4, TIMEOUT)?;
     let fresh = bed.running("fresh");
     ensure!((fresh.on(0), fresh.on(1), fresh.on(2), fresh.on(3)) == (2, 2, 0, 0), "{fresh}");

@@ -10,6 +10,7 @@ services:
     image: shoal/busybox:1
     command: sh -c 'echo started; mkdir /www; cp /run/secrets/team /www/index.html; exec httpd -f -h /www'
     secrets: [team]
+    stop_signal: SIGKILL
     networks: [default, proxy]
     volumes: ["data:/data"]
     deploy: { replicas: 2, placement: { max_replicas_per_node: 1 } }
@@ -169,13 +170,13 @@ fn each_refusal_is_audited(bed: &Testbed) -> Result<()> {
         let (succeeded, text) = run_as(bed, "ann", command)?;
         ensure!(!succeeded && text.contains(reason), "{command}: {text}");
     }
-    for (command, reason) in flags.iter().chain(&commands) {
-        wait_for(&format!("an entry about `{command}`"), secs(30), || {
-            let log =
-                bed.host(1).shoal(["audit", "--user", "ann", "--denied", "--format", "json"])?;
-            require(log.contains(reason), log)
-        })?;
-    }
+    wait_for("an entry for each refusal", secs(60), || {
+        let log = bed.host(1).shoal(["audit", "--user", "ann", "--denied", "--format", "json"])?;
+        for (command, reason) in flags.iter().chain(&commands) {
+            ensure!(log.contains(reason), "none for `{command}`: {log}");
+        }
+        Ok(())
+    })?;
 
     // The docker CLI cannot name a foreign object, so these requests carry its id.
     let id =
