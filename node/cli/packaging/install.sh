@@ -25,9 +25,26 @@ has() {
     command -v "$1" >/dev/null 2>&1
 }
 
+# Succeeds if apt can install the package $1, in a version that starts with the pattern $2.
+apt_offers() {
+    LC_ALL=C apt-cache policy "$1" 2>/dev/null | grep -q "Candidate: ${2:-[0-9]}"
+}
+
+# A new cloud server may still be running its first unattended upgrade. apt can wait for dpkg's lock, but not for that of its lists.
+update_apt_lists() {
+    for attempt in $(seq 90); do
+        if errors="$(LC_ALL=C apt-get update -qq 2>&1)"; then break; fi
+        # One broken source fails the update, although the others may have the packages.
+        case "$errors" in *'Could not get lock'*) ;; *) break ;; esac
+        [ "$attempt" != 1 ] || echo "Waiting for another apt process"
+        sleep 2
+    done
+    [ -z "$errors" ] || echo "$errors" >&2
+}
+
 install_packages() {
+    echo "Installing $*"
     if has apt-get; then
-        # A new cloud server may still be running its first unattended upgrade.
         DEBIAN_FRONTEND=noninteractive apt-get -o DPkg::Lock::Timeout=180 install -qq -y --no-remove "$@"
     elif has dnf; then
         dnf install -q -y "$@"
@@ -40,13 +57,16 @@ install_packages() {
 install_docker() {
     if has apt-get; then
         set -- docker.io
+        # docker.io at most recommends these three, and many cloud images install no recommended packages.
+        ! apt_offers docker-cli || set -- "$@" docker-cli
+        ! apt_offers docker-buildx || set -- "$@" docker-buildx
+        ! grep -qs Y /sys/module/apparmor/parameters/enabled || set -- "$@" apparmor
         # `shoal deploy` needs Compose 2. Before Debian 13, the package docker-compose is version 1.
-        for package in docker-compose-v2 docker-compose; do
-            if apt-cache show "$package" 2>/dev/null | grep -q '^Version: [2-9]'; then
-                set -- docker.io "$package"
-                break
-            fi
-        done
+        if apt_offers docker-compose-v2; then
+            set -- "$@" docker-compose-v2
+        elif apt_offers docker-compose '[2-9]'; then
+            set -- "$@" docker-compose
+        fi
     elif has dnf; then
         set -- moby-engine
     elif has zypper; then
@@ -61,7 +81,7 @@ install_docker() {
 
 install_missing() {
     if [ -S /var/run/docker.sock ] && has nft && has iptables; then return; fi
-    ! has apt-get || apt-get update -qq || fail "cannot install packages, because 'apt-get update' failed"
+    ! has apt-get || update_apt_lists
     if [ -S /var/run/docker.sock ]; then
         install_packages nftables iptables ca-certificates || fail "install nftables and iptables yourself, then try again"
     else
