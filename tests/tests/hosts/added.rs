@@ -66,10 +66,15 @@ fn package_install_and_host_add_form_a_cluster_idempotently() -> Result<()> {
     bed.done()
 }
 
+/// The package's dependencies are present on a test host, but not in its package database.
+const REGISTER_DEPENDENCIES: &str = r"
+for name in $(dpkg-query --show --showformat '${Depends}' shoal | sed 's/([^)]*)//g; s/,/ /g'); do
+    printf 'Package: %s\nStatus: install ok installed\nVersion: 999\nArchitecture: all\n\n' $name
+done >>/var/lib/dpkg/status";
+
 /// h0 has the package, h1 a plain binary, and h2 already runs the new build.
 fn upgrade_over_ssh(bed: &Testbed, package: &Path) -> Result<()> {
     let first = bed.host(0);
-    first.tool(&["sh", "-ec", "mkdir -p /etc/dpkg; echo force-depends >/etc/dpkg/dpkg.cfg"])?;
     let ssh = format!("ssh -F {}/ssh_config", bed.directory().display());
     let upgrade = |from: &Path, hosts: &[&str]| {
         let from = from.display().to_string();
@@ -91,6 +96,9 @@ fn upgrade_over_ssh(bed: &Testbed, package: &Path) -> Result<()> {
     }
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
 
+    let output = upgrade(package, &["h0"])?;
+    ensure!(!output.status.success() && output.stderr.contains("run 'apt install"), "{output:?}");
+    first.tool(&["sh", "-ec", REGISTER_DEPENDENCIES])?;
     let output = upgrade(package, &[])?;
     let results = output.stdout.lines().filter_map(|line| line.split(" runs ").next());
     ensure!(

@@ -22,6 +22,16 @@ is_running() {
     cmp -s "$1" "/proc/$(main_pid)/exe"
 }
 
+# dpkg notices a missing dependency only after it has unpacked the package, and apt then refuses to work.
+check_dependencies() {
+    # A host without the package gets only the binary.
+    dpkg-query --search "$binary" >/dev/null 2>&1 || return 0
+    for name in $(dpkg-deb --field "$1" Depends | sed 's/([^)]*)//g; s/,/ /g'); do
+        dpkg-query --show --showformat '${db:Status-Status}\n' "$name" 2>/dev/null | grep -qx installed ||
+            fail "the new package depends on $name: run 'apt install $name' there"
+    done
+}
+
 stage() {
     rm -rf "$staged"
     mkdir -m 700 "$staged"
@@ -30,6 +40,7 @@ stage() {
     cat >input
     [ -z "$checksum" ] || [ "$(sha256sum <input | cut -d ' ' -f 1)" = "$checksum" ] ||
         fail "the $kind does not match its checksum in SHA256SUMS: download it again"
+    [ "$kind" != package ] || check_dependencies input
     case "$kind" in
     archive) tar -xzf input --strip-components 1 ;;
     package) dpkg-deb --fsys-tarfile input | tar -xO ./usr/bin/shoal >shoal ;;
