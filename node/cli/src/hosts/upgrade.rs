@@ -63,7 +63,10 @@ struct Host {
 
 impl Host {
     async fn probe(login: &SshTarget, members: &[Member]) -> Result<Self, String> {
-        let probe = HostProbe::parse(&login.run("sh -s", PROBE_SCRIPT.as_bytes()).await?);
+        let facts = login.run("sh -s", PROBE_SCRIPT.as_bytes()).await.map_err(|reason| {
+            format!("{reason}\nTo log in differently, pass --user, or list each host as USER@HOST")
+        })?;
+        let probe = HostProbe::parse(&facts);
         let installed = probe.installation()?;
         let member = members.iter().find(|member| member.id == installed.node);
         let member = member.ok_or("its node is not a member of this cluster")?.clone();
