@@ -8,6 +8,8 @@ use serde_json::Value;
 use tests::image::BUSYBOX;
 use tests::{HOST_NETWORK, Options, Testbed, require, secs, wait_for};
 
+use crate::heal::without_rebalancing;
+
 /// Covers a verdict (2 s), the takeover delays and the container starts on two busy cores.
 const TIMEOUT: Duration = secs(60);
 const HOSTS: usize = 4;
@@ -15,13 +17,9 @@ const HOSTS: usize = 4;
 /// The host of each slot.
 type SlotHosts = BTreeMap<(String, u64), usize>;
 
-/// A plan predicts only the immediate moves.
-fn without_rebalancing(hosts: usize) -> Options {
-    Options { flags: vec!["--rebalance=false".to_owned()], ..Options::hosts(hosts) }
-}
-
 #[test]
 fn crash_drain_and_scale_match_the_plan() -> Result<()> {
+    // A plan predicts only the immediate moves.
     let mut bed = Testbed::cluster_with(Options {
         zones: ["a", "a", "b", "b"].map(String::from).to_vec(),
         ..without_rebalancing(HOSTS)

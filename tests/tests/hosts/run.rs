@@ -7,17 +7,11 @@ use anyhow::{Context, Result, bail, ensure};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use tests::image::BUSYBOX;
-use tests::{HOST_NETWORK, Options, Testbed, Watch, require, secs, wait_for, words};
+use tests::{HOST_NETWORK, Testbed, Watch, require, secs, wait_for, words};
+
+use crate::heal::without_rebalancing;
 
 const TIMEOUT: Duration = secs(60);
-
-/// The tests count container starts, to which rebalancing would add its own.
-fn cluster() -> Result<Testbed> {
-    Testbed::cluster_with(Options {
-        flags: vec!["--rebalance=false".to_owned()],
-        ..Options::hosts(3)
-    })
-}
 
 /// Waits until an update has ended and every node knows the result. The CLI only waits for the new tasks to run.
 fn wait_updated(bed: &Testbed) -> Result<()> {
@@ -29,7 +23,7 @@ fn wait_updated(bed: &Testbed) -> Result<()> {
 
 #[test]
 fn services_are_created_shown_scaled_and_removed() -> Result<()> {
-    let bed = cluster()?;
+    let bed = Testbed::cluster_with(without_rebalancing(3))?;
     spec_reaches_the_containers(&bed)?;
     scaling_touches_nothing_else(&bed)?;
     the_docker_command_line_works(&bed)?;
@@ -228,7 +222,7 @@ fn exit_codes_distinguish_errors(bed: &Testbed) -> Result<()> {
 
 #[test]
 fn rolling_updates_proceed_in_order_and_pause_on_failure() -> Result<()> {
-    let mut bed = cluster()?;
+    let mut bed = Testbed::cluster_with(without_rebalancing(3))?;
     bed.create(0, "web", 6, &["--update-monitor", "1s", HOST_NETWORK])?;
     bed.wait_running("web", 6, TIMEOUT)?;
     bed.wait_settled()?;
