@@ -127,7 +127,8 @@ fn a_backup_restores_services_secrets_and_users_on_a_new_node() {
     assert!(new.ok("namespace ls").contains("ports=80"));
     assert!(new.ok("token") != token && new.ok("trust ca") == ca);
     assert_eq!([ann, eve].map(|token| new.open(&token, "GET /services", "").0), [200, 401]);
-    new.add_member("second").ok("service inspect web");
+    let second = new.add_member("second");
+    wait_for("the service to reach a new member", || second.run("service inspect web").code == 0);
 }
 
 #[test]

@@ -1,38 +1,36 @@
 //! Tests of jobs on a real node with the process runtime, through both the docker CLI and the shoal CLI.
 
-use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
 use tokio::process::{Child, Command};
 
+use crate::real_node::free_address;
 use crate::run::{Output, output, words};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Node {
     dir: tempfile::TempDir,
-    port: u16,
+    listen: String,
     process: Child,
 }
 
 impl Node {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        // Bound only briefly, to find a free port.
-        let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let process = Self::up(dir.path(), port);
-        let node = Self { dir, port, process };
+        let listen = free_address().to_string();
+        let process = Self::up(dir.path(), &listen);
+        let node = Self { dir, listen, process };
         node.wait("the node responds", || async { node.docker(&["info"]).await.code == 0 }).await;
         node
     }
 
-    fn up(dir: &Path, port: u16) -> Child {
-        let listen = format!("127.0.0.1:{port}");
+    fn up(dir: &Path, listen: &str) -> Child {
         Command::new(env!("CARGO_BIN_EXE_shoal"))
             .args(["up", "--name", "alone", "--runtime", "process", "--profile", "local"])
-            .args(["--listen", &listen, "--advertise", &listen, "--config", "/dev/null"])
+            .args(["--listen", listen, "--advertise", listen, "--config", "/dev/null"])
             .args(["--api", &format!("unix://{}", Self::socket_in(dir).display())])
             .arg("--data-dir")
             .arg(dir.join("data"))
@@ -51,7 +49,7 @@ impl Node {
     async fn restart(&mut self) {
         self.process.kill().await.unwrap();
         let _ = std::fs::remove_file(Self::socket_in(self.dir.path()));
-        self.process = Self::up(self.dir.path(), self.port);
+        self.process = Self::up(self.dir.path(), &self.listen);
         self.wait("the node responds", || async { self.docker(&["info"]).await.code == 0 }).await;
     }
 

@@ -26,6 +26,14 @@ pub(crate) fn wait_for(condition: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
+/// Returns a port on a loopback address of its own. On 127.0.0.1, other tests' connections may hold the same port for TCP.
+pub(crate) fn free_address() -> SocketAddr {
+    static NEXT: AtomicU8 = AtomicU8::new(1);
+    let [.., high, low] = std::process::id().to_be_bytes();
+    let ip = Ipv4Addr::new(127, high | 1, low, NEXT.fetch_add(1, Ordering::Relaxed));
+    UdpSocket::bind((ip, 0)).unwrap().local_addr().unwrap()
+}
+
 pub(crate) struct RealNode {
     name: &'static str,
     dir: tempfile::TempDir,
@@ -48,11 +56,8 @@ impl Drop for RealNode {
 
 impl RealNode {
     pub(crate) fn new(name: &'static str, flags: &str) -> Self {
-        static NEXT: AtomicU8 = AtomicU8::new(1);
-        let [.., high, low] = std::process::id().to_be_bytes();
-        let ip = Ipv4Addr::new(127, high | 1, low, NEXT.fetch_add(1, Ordering::Relaxed));
-        let gossip = UdpSocket::bind((ip, 0)).unwrap().local_addr().unwrap();
-        let tls = TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap();
+        let gossip = free_address();
+        let tls = TcpListener::bind((gossip.ip(), 0)).unwrap().local_addr().unwrap();
         let dir = tempfile::tempdir().unwrap();
         let mut node = Self { name, dir, gossip, tls, process: None, client: OnceLock::new() };
         node.start(flags);

@@ -1,6 +1,5 @@
 //! Socket activation: an API socket held by systemd survives restarts, so containers that mount it keep working.
 
-use std::net::UdpSocket;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixListener;
@@ -9,6 +8,7 @@ use std::time::Duration;
 
 use tokio::process::{Child, Command};
 
+use crate::real_node::free_address;
 use crate::run::output;
 
 /// Shorter than the command timeout, so that a failure prints the node's log.
@@ -41,10 +41,9 @@ async fn activated_socket_survives_a_restart() {
     let socket = path.to_str().unwrap().to_owned();
     let listener = UnixListener::bind(&path).unwrap();
     let mounted = std::fs::metadata(&path).unwrap().ino();
-    // Bound only briefly, to find a free port.
-    let port = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let listen = free_address().to_string();
     for _ in 0..2 {
-        let mut node = up(&listener, dir.path(), &socket, &format!("127.0.0.1:{port}"));
+        let mut node = up(&listener, dir.path(), &socket, &listen);
         // No need to wait for startup: early connections are queued until the node accepts them.
         let host = format!("unix://{socket}");
         let read_log = || std::fs::read_to_string(dir.path().join("log")).unwrap_or_default();

@@ -41,7 +41,8 @@ async fn hung_engine_is_detected_and_blocks_no_action() {
     );
     harness.event("loss", is_lost).await;
     let noticed = started.elapsed();
-    assert!(noticed < Duration::from_secs(11), "noticed after {noticed:?}");
+    // The heartbeat has ended the actions, before any call timed out.
+    assert!(noticed < shoal_engine::READ_TIMEOUT, "noticed after {noticed:?}");
     // While the engine is lost, actions fail immediately.
     let again = Instant::now();
     let (reason, _) = harness.start_fails(&task(&["sleep", "1000"])).await;

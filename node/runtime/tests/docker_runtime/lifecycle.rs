@@ -90,12 +90,14 @@ async fn health_is_reported_from_starting_to_unhealthy() {
     let second = 1_000_000_000u64;
     let task = task_of(json!({"ContainerSpec": {
         "Image": IMAGE,
-        "Command": ["sh", "-c", "touch /tmp/well; sleep 1000"],
-        "Healthcheck": {"Test": ["CMD-SHELL", "test -f /tmp/well"], "Interval": second / 2, "Retries": 2}
+        "Command": ["sleep", "1000"],
+        "Healthcheck": {"Test": ["CMD-SHELL", "test -f /tmp/well"], "Interval": second / 2, "Retries": 2,
+                        "StartPeriod": 600 * second}
     }}));
     let found = harness.start(&task).await;
     let health = |expected| move |s| s == ContainerState::Running { health: expected };
     assert!(health(ContainerHealth::Starting)(found.state), "{:?}", found.state);
+    docker(&["exec", &found.container, "touch", "/tmp/well"]);
     harness.state(task.task, health(ContainerHealth::Healthy)).await;
     docker(&["exec", &found.container, "rm", "/tmp/well"]);
     harness.state(task.task, health(ContainerHealth::Unhealthy)).await;
@@ -143,9 +145,13 @@ async fn stop_uses_the_specs_signal_and_the_grace_period() {
 #[tokio::test]
 async fn logs_are_filtered_by_stream_tail_and_time() {
     let mut harness = Harness::new();
-    let script = "echo one; echo two >&2; echo three; sleep 0.2; echo four";
+    let script = "echo one; echo two >&2; echo three; until [ -e /go ]; do sleep 0.1; done; sleep 0.2; echo four";
     let task = task(&["sh", "-c", script]);
-    harness.start(&task).await;
+    let found = harness.start(&task).await;
+    // The engine stamps a line when it reads it, so the pause must begin after that.
+    let first = harness.runtime.logs(task.task, FOLLOW_ALL).take(3).count();
+    assert_eq!(tokio::time::timeout(TIMEOUT, first).await.unwrap(), 3);
+    docker(&["exec", "--detach", &found.container, "touch", "/go"]);
     harness.state(task.task, |s| matches!(s, ContainerState::Exited { .. })).await;
     let all = LogOptions { follow: false, ..FOLLOW_ALL };
     let read = async |options: LogOptions| {
@@ -174,7 +180,7 @@ async fn logs_are_filtered_by_stream_tail_and_time() {
         ["one", "three", "four"]
     );
     assert_eq!(text(&read(LogOptions { tail: Some(1), ..all.clone() }).await), ["four"]);
-    // The third and fourth lines are 200 ms apart, so this checks sub-second filtering.
+    // The third and fourth lines are at least 200 ms apart, so this checks sub-second filtering.
     let stamp = &frames.iter().find(|f| f.line == b"four\n").unwrap().timestamp;
     let ms = date_ms(stamp) - 100;
     let later = LogOptions { since: Some(membership::time::Wall(ms)), ..all.clone() };

@@ -2,9 +2,10 @@
 
 use std::time::Instant;
 
+use serde_json::json;
 use shoal_model::io::runtime::{ActionResult, RuntimeAction};
 
-use crate::harness::{Harness, task};
+use crate::harness::{Harness, IMAGE, task, task_of};
 use membership::time::Millis;
 
 /// Starts thirty containers that ignore the stop signal and stops them all at once. A start in the meantime must not
@@ -14,7 +15,10 @@ async fn many_stops_do_not_delay_a_start() {
     const COUNT: usize = 30;
     let mut harness = Harness::new();
     // PID 1 without a handler ignores SIGTERM, so each stop takes the full grace period.
-    let tasks = (0..COUNT).map(|_| task(&["sleep", "1000"])).collect::<Vec<_>>();
+    let container = json!({"Image": IMAGE, "Command": ["sleep", "1000"]});
+    // A busy engine needs much of a grace period to remove this many network namespaces.
+    let template = json!({"ContainerSpec": container, "Networks": [{"Target": "host"}]});
+    let tasks = (0..COUNT).map(|_| task_of(template.clone())).collect::<Vec<_>>();
     let starts = tasks.iter().map(|t| harness.act(RuntimeAction::Start(Box::new(t.clone()))));
     let starts = starts.collect::<Vec<_>>();
     let mut found = Vec::new();

@@ -42,6 +42,14 @@ fn shoal_killed_after_starting(dir: &Path, script: &str) -> u32 {
     pid.expect("the other shoal started nothing")
 }
 
+/// Waits until a task's output ends with `end`, and returns all of it.
+async fn wait_output(harness: &Harness, found: &ObservedContainer, end: &str) -> String {
+    let path = harness.dir_of(found.task).join("stdout.log");
+    let read = || std::fs::read_to_string(&path).unwrap();
+    until("the task has written its output", || read().ends_with(end)).await;
+    read()
+}
+
 async fn adopted(harness: &mut Harness) -> ObservedContainer {
     let mut all = harness.list().await;
     assert_eq!(all.len(), 1, "{all:?}");
@@ -57,7 +65,7 @@ async fn tasks_survive_kill_9_and_are_adopted_and_stopped() {
     let mut harness = Harness::at(dir.path());
     let found = adopted(&mut harness).await;
     assert_eq!((found.pid, found.state), (Some(pid), RUNNING));
-    let log = std::fs::read_to_string(harness.dir_of(found.task).join("stdout.log")).unwrap();
+    let log = wait_output(&harness, &found, "before\n").await;
     assert_eq!(log, "token=\nbefore\n", "shoal's environment is not inherited");
     assert_eq!(harness.stop(&found, 5_000).await, ActionResult::Stopped);
     assert!(!alive(pid));
@@ -68,10 +76,14 @@ async fn tasks_survive_kill_9_and_are_adopted_and_stopped() {
 #[tokio::test]
 async fn start_time_and_pending_stop_survive_adoption() {
     let dir = tempfile::tempdir().unwrap();
-    let pid = shoal_killed_after_starting(dir.path(), "trap '' TERM; while :; do sleep 0.1; done");
+    let pid = shoal_killed_after_starting(
+        dir.path(),
+        "trap '' TERM; echo ready; while :; do sleep 0.1; done",
+    );
     let mut harness = Harness::at(dir.path());
     let found = adopted(&mut harness).await;
     assert!(!found.stopping);
+    wait_output(&harness, &found, "ready\n").await;
     let started = found.started.expect("the start time was recorded");
     let since = std::time::SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis();
     assert!(u128::from(started.0) <= since && since - u128::from(started.0) < 60_000);
