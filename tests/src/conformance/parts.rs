@@ -30,7 +30,8 @@ impl Part {
 
     /// Estimates the relative duration. Commands are quick; waits are not.
     fn weight(&self) -> usize {
-        let Part::Section(section, _) = self else { return 100 };
+        // The SDK runs late, so that no testbed waits for its installation.
+        let Part::Section(section, _) = self else { return 20 };
         let of = |step: &Step| match step {
             Step::Wait { .. } | Step::Until { .. } => 4,
             // Without -d, the CLI spends five seconds verifying that the service is stable.
