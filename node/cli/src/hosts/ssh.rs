@@ -67,7 +67,8 @@ impl SshTarget {
         Err(if stderr.is_empty() {
             format!("`{line}` failed ({})", output.status)
         } else {
-            stderr.to_owned()
+            // OpenSSH ends its own messages with CRLF.
+            stderr.replace("\r\n", "\n")
         })
     }
 }

@@ -90,6 +90,13 @@ switch_to() {
     replace "$1" "$binary" && { is_running "$1" || systemctl restart shoal.service; } && wait_for_node
 }
 
+# Prints the end of the unit's log since the time $1. The lease keeper outlives the node on purpose, so systemd's warnings
+# about it are left out.
+print_log() {
+    journalctl --unit shoal.service --since "@$1" --output cat --no-pager |
+        grep -vE 'left-over process|indicates unclean termination|remains running after' | tail -n 10 | sed 's/^/  /'
+}
+
 activate() {
     # An interrupted command or a lost connection must not prevent the rollback.
     trap '' HUP INT PIPE
@@ -98,7 +105,7 @@ activate() {
     if cause="$(install_staged 2>&1)"; then
         if wait_for_node && is_running "$staged/shoal"; then return; fi
         cause="the new version did not start:
-$(journalctl --unit shoal.service --since "@$began" --output cat --no-pager | tail -n 10 | sed 's/^/  /')"
+$(print_log "$began")"
     fi
     if switch_to "$binary.previous"; then
         result="The previous binary is running again"
