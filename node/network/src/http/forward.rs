@@ -38,7 +38,7 @@ const MAX_ATTEMPTS: usize = 3;
 /// How long a request for a service that scales to zero waits for a ready replica.
 const MAX_HOLD: Duration = Duration::from_secs(60);
 /// How long after the start requests wait for the node's first routes. Later requests fail at once.
-const STARTUP_HOLD: Duration = Duration::from_secs(10);
+pub(super) const STARTUP_HOLD: Duration = Duration::from_secs(10);
 
 pub(super) struct Forwarder {
     configs: watch::Receiver<Arc<DesiredNetworkConfig>>,

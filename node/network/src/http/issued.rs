@@ -62,15 +62,17 @@ impl AcmeCertificates {
         provided.get(&name).or(usable.get(&name).map(|(_, key)| key)).or_else(wildcard).cloned()
     }
 
+    /// Makes the core's latest certificates available to handshakes.
+    pub(super) fn load(&mut self, provider: &CryptoProvider) {
+        let latest = self.latest.borrow_and_update().clone();
+        self.apply(&latest, provider);
+        self.apply_provided(&latest, provider);
+    }
+
     /// Applies certificate updates from the core until the channel closes.
     pub(super) async fn watch_updates(mut self, provider: Arc<CryptoProvider>) {
-        loop {
-            let latest = self.latest.borrow_and_update().clone();
-            self.apply(&latest, &provider);
-            self.apply_provided(&latest, &provider);
-            if self.latest.changed().await.is_err() {
-                return;
-            }
+        while self.latest.changed().await.is_ok() {
+            self.load(&provider);
         }
     }
 

@@ -107,8 +107,8 @@ impl HttpIngress {
     /// [`StartError`]. No listener remains open in that case.
     pub async fn start(
         settings: &HttpSettings,
-        configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
-        acme: AcmeCertificates,
+        mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+        mut acme: AcmeCertificates,
     ) -> Result<Self, StartError> {
         let dir = settings.certificates.as_deref();
         let certificates = match (&settings.secure, dir) {
@@ -122,7 +122,7 @@ impl HttpIngress {
         let mut workers = Arc::<[Worker]>::default();
         if plain.is_some() || secure.is_some() {
             let forwarder = Forwarder::new(
-                configs,
+                configs.clone(),
                 acme.clone(),
                 Arc::clone(&requests),
                 settings,
@@ -141,8 +141,17 @@ impl HttpIngress {
         if let (Some(listener), Some(certificates)) = (secure, certificates) {
             let acceptor = TlsAcceptor::from(certificates.config());
             let provider = certificates.config().crypto_provider().clone();
-            http.tasks.spawn(acme.watch_updates(provider));
-            http.tasks.spawn(accept(listener, Some(acceptor), workers, admission));
+            http.tasks.spawn(async move {
+                // Connections wait in the backlog until the node has its state. A handshake would fail or get the wrong
+                // certificate, and browsers retry neither.
+                let _ = timeout(forward::STARTUP_HOLD, configs.wait_for(|config| config.is_synced))
+                    .await;
+                acme.load(&provider);
+                tokio::join!(
+                    acme.watch_updates(provider),
+                    accept(listener, Some(acceptor), workers, admission)
+                );
+            });
             http.tasks.spawn(certificates::watch_directory(certificates));
         }
         Ok(http)

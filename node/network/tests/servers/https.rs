@@ -195,6 +195,24 @@ async fn acme_challenges_and_certificates_are_served_and_files_take_precedence()
     timeout(TIMEOUT, tls_connect(secure, "b.example", &from_file)).await.unwrap().unwrap();
 }
 
+#[tokio::test]
+async fn a_handshake_waits_for_the_certificates_of_a_starting_node() {
+    let (config_tx, configs) = watch::channel(Arc::default());
+    let (certificates_tx, latest) = watch::channel(Arc::default());
+    let vault = Arc::new(Vault::new(&[7; 32]));
+    let (certificate, der) = issued(&vault, "a.example");
+    let settings = HttpSettings { secure: ANY, acme: true, ..HttpSettings::default() };
+    let acme = AcmeCertificates::new(latest, vault, Problems::default());
+    let http = HttpIngress::start(&settings, configs, acme).await.unwrap();
+
+    let mut handshake = Box::pin(tls_connect(http.secure().unwrap(), "a.example", &der));
+    assert!(timeout(Duration::from_millis(200), &mut handshake).await.is_err(), "it did not wait");
+    let issued = [("a.example".to_owned(), certificate)].into();
+    certificates_tx.send(Arc::new(Certificates { issued, ..Certificates::default() })).unwrap();
+    config_tx.send(config(Vec::new())).unwrap();
+    timeout(TIMEOUT, handshake).await.unwrap().unwrap();
+}
+
 pub(crate) async fn wait_for_problem(problems: &Problems, text: &str, is_reported: bool) {
     let reached = async {
         while problems.list().concat().contains(text) != is_reported {
