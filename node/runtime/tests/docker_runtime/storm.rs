@@ -1,11 +1,11 @@
 //! Many concurrent actions.
 
-use std::time::Instant;
-
+use futures_util::StreamExt;
 use serde_json::json;
 use shoal_model::io::runtime::{ActionResult, RuntimeAction};
+use shoal_runtime::Runtime;
 
-use crate::harness::{Harness, IMAGE, task, task_of};
+use crate::harness::{FOLLOW_ALL, Harness, IMAGE, TIMEOUT, docker, task, task_of};
 use membership::time::Millis;
 
 /// Starts thirty containers that ignore the stop signal and stops them all at once. A start in the meantime must not
@@ -14,9 +14,8 @@ use membership::time::Millis;
 async fn many_stops_do_not_delay_a_start() {
     const COUNT: usize = 30;
     let mut harness = Harness::new();
-    // PID 1 without a handler ignores SIGTERM, so each stop takes the full grace period.
-    let container = json!({"Image": IMAGE, "Command": ["sleep", "1000"]});
-    // A busy engine needs much of a grace period to remove this many network namespaces.
+    let script = "trap 'echo signalled' TERM; echo ready; sleep 1d & while :; do wait; done";
+    let container = json!({"Image": IMAGE, "Command": ["sh", "-c", script]});
     let template = json!({"ContainerSpec": container, "Networks": [{"Target": "host"}]});
     let tasks = (0..COUNT).map(|_| task_of(template.clone())).collect::<Vec<_>>();
     let starts = tasks.iter().map(|t| harness.act(RuntimeAction::Start(Box::new(t.clone()))));
@@ -29,23 +28,29 @@ async fn many_stops_do_not_delay_a_start() {
         }
     }
     assert_eq!(harness.list().await.len(), COUNT);
-    let grace = Millis(20_000);
+    let mut logs =
+        Vec::from_iter(tasks.iter().map(|task| harness.runtime.logs(task.task, FOLLOW_ALL)));
+    let mut wait_all_print = async |line: &str| {
+        for log in &mut logs {
+            let frame = tokio::time::timeout(TIMEOUT, log.next()).await.expect(line);
+            assert_eq!(frame.unwrap().unwrap().line, line.as_bytes());
+        }
+    };
+    wait_all_print("ready\n").await;
+    // Longer than the test, so no stop ends by itself.
+    let grace = Millis(3_600_000);
     let stops = found.iter().map(|f| {
         let (task, container) = (f.task, f.container.clone());
         harness.act(RuntimeAction::Stop { task, container, grace, retain: false })
     });
     let stops = stops.collect::<Vec<_>>();
-    let started = Instant::now();
+    wait_all_print("signalled\n").await;
     let quick = harness.start(&task(&["sleep", "1000"])).await;
-    assert!(started.elapsed().as_millis() < u128::from(grace.0), "waited {:?}", started.elapsed());
+    let mut kill = vec!["kill"];
+    kill.extend(found.iter().map(|found| found.container.as_str()));
+    docker(&kill);
     for id in stops {
         assert_eq!(harness.done(id).await, ActionResult::Stopped);
     }
-    // The stops run concurrently, not one grace period after another.
-    assert!(
-        started.elapsed().as_millis() < 2 * u128::from(grace.0),
-        "took {:?}",
-        started.elapsed()
-    );
     assert_eq!(harness.containers(), [quick.container]);
 }
