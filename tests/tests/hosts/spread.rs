@@ -8,11 +8,13 @@ use tests::{HOST_NETWORK, Options, Testbed, require, secs, wait_for, words};
 
 const TIMEOUT: Duration = secs(60);
 const HOSTS: usize = 4;
+const COUNTS: [usize; 6] = [1, 2, 3, 5, 7, 10];
 
 #[test]
 fn placement_respects_capacity_and_constraints() -> Result<()> {
     let mut bed = Testbed::with(Options {
-        profile: Some("local".into()),
+        // A host loses its slots to the next candidate if it is late by the takeover delay, which is longest in this profile.
+        profile: Some("wan".into()),
         zones: ["a", "a", "b", "c"].map(String::from).to_vec(),
         ..Options::hosts(HOSTS)
     })?;
@@ -22,12 +24,20 @@ fn placement_respects_capacity_and_constraints() -> Result<()> {
     constraints_hold(&bed)?;
     capacity_is_respected(&bed)?;
     global_service_runs_on_every_host(&bed)?;
-    drained_and_paused(&mut bed)?;
+    drained_and_paused(&bed)?;
+
+    // This profile rebalances soonest.
+    for host in 0..HOSTS {
+        bed.host_mut(host).shoal_settings().profile = Some("local".into());
+    }
+    bed.kill_and_restart_all()?;
+    bed.wait_initial_sync()?;
+    reactivated_hosts_get_their_share(&bed)?;
+    concurrent_services_are_rebalanced(&bed)?;
     bed.done()
 }
 
 fn every_replica_count_is_balanced(bed: &Testbed) -> Result<()> {
-    const COUNTS: [usize; 6] = [1, 2, 3, 5, 7, 10];
     for (nth, count) in COUNTS.into_iter().enumerate() {
         let name = format!("even-{count}");
         bed.create(nth % HOSTS, &name, count, &[HOST_NETWORK])?;
@@ -44,10 +54,12 @@ fn every_replica_count_is_balanced(bed: &Testbed) -> Result<()> {
     bed.wait_running("even-1", 9, TIMEOUT)?;
     ensure!(bed.running("even-1").imbalance() <= 1, "{}", bed.running("even-1"));
     let names = COUNTS.map(|count| format!("even-{count}"));
-    remove(bed, &names.each_ref().map(String::as_str))?;
+    remove(bed, &names.each_ref().map(String::as_str))
+}
 
-    // Services created concurrently through different nodes are placed without knowledge of each other. Rebalancing
-    // corrects the resulting imbalance.
+/// Services created concurrently through different nodes are placed without knowledge of each other. Rebalancing corrects the
+/// resulting imbalance.
+fn concurrent_services_are_rebalanced(bed: &Testbed) -> Result<()> {
     for (nth, count) in COUNTS.into_iter().enumerate() {
         bed.create(nth % HOSTS, &format!("even-{count}"), count, &[HOST_NETWORK])?;
     }
@@ -60,8 +72,7 @@ fn every_replica_count_is_balanced(bed: &Testbed) -> Result<()> {
             }
         }
         Ok(())
-    })?;
-    remove(bed, &names.each_ref().map(String::as_str))
+    })
 }
 
 fn constraints_hold(bed: &Testbed) -> Result<()> {
@@ -126,7 +137,7 @@ fn global_service_runs_on_every_host(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
-fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
+fn drained_and_paused(bed: &Testbed) -> Result<()> {
     bed.create(0, "steady", 12, &[HOST_NETWORK])?;
     wait_for("three replicas on each host", TIMEOUT, || {
         (0..HOSTS).try_for_each(|host| bed.running_on(&[host], "steady").is_exactly(3))
@@ -163,8 +174,13 @@ fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
     let fresh = bed.running("fresh");
     ensure!((fresh.on(0), fresh.on(1), fresh.on(2), fresh.on(3)) == (2, 2, 0, 0), "{fresh}");
     ensure!(bed.running_on(&[3], "steady").ids() == kept, "pausing changed running replicas");
+    Ok(())
+}
 
-    // Once active again, both hosts get their share by start-first moves, and the global service gets its task back.
+/// Once active again, both hosts get their share by start-first moves, and the global service gets its task back.
+fn reactivated_hosts_get_their_share(bed: &Testbed) -> Result<()> {
+    bed.wait_running("steady", 12, TIMEOUT)?;
+    bed.wait_settled()?;
     let (watch, before) = (bed.watch(), bed.running("steady").ids());
     for name in ["h2", "h3"] {
         bed.host(1).shoal(["node", "update", "--availability", "active", name])?;
@@ -178,7 +194,7 @@ fn drained_and_paused(bed: &mut Testbed) -> Result<()> {
     .context("drained and paused hosts are active again")?;
     let (min, _) = watch.min_max_running("steady", &before);
     ensure!(min == 12, "only {min} replicas ran during rebalancing");
-    Ok(())
+    remove(bed, &["steady", "fresh", "agent"])
 }
 
 fn remove(bed: &Testbed, names: &[&str]) -> Result<()> {
