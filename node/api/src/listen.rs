@@ -159,7 +159,7 @@ impl ApiSocket {
         let permits = Arc::new(Semaphore::new(limit));
         // Set after a wait for a permit timed out, so that later connections are rejected immediately.
         let mut saturated = false;
-        while let Some(stream) = stop.run_until_cancelled(self.accept()).await {
+        while let Some(stream) = accept_until(stop, self.accept()).await {
             let free = Arc::clone(&permits).acquire_owned();
             let wait = if saturated { Duration::ZERO } else { PERMIT_TIMEOUT };
             let Ok(Ok(permit)) = tokio::time::timeout(wait, free).await else {
@@ -236,7 +236,7 @@ impl Listeners {
             accept_sessions(&*backend, &dispatcher, &tasks, &stop),
             self.socket.accept_all(Identity::Local, &dispatcher, &tasks, &stop),
             OptionFuture::from(read_only),
-            OptionFuture::from(tls.map(|tls| stop.run_until_cancelled(tls))),
+            OptionFuture::from(tls.map(|tls| accept_until(&stop, tls))),
         );
         let own = self.read_only.iter().chain([&self.socket]).filter(|socket| !socket.inherited);
         for socket in own.filter(|_| !keep_sockets.load(Ordering::Relaxed)) {
@@ -249,6 +249,16 @@ impl Listeners {
             tracing::debug!(open = tasks.len(), "closing API connections that are still busy");
         }
         self
+    }
+}
+
+/// Unlike `run_until_cancelled`, this prefers the stop to a connection that is ready too. That connection would be closed without
+/// a response, whereas in the backlog it waits for the restarted node.
+async fn accept_until<T>(stop: &CancellationToken, accept: impl Future<Output = T>) -> Option<T> {
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => None,
+        accepted = accept => Some(accepted),
     }
 }
 
@@ -377,5 +387,23 @@ fn give_to_docker_group(path: &Path) {
     let Ok(Some(group)) = nix::unistd::Group::from_name("docker") else { return };
     if let Err(error) = nix::unistd::chown(path, None, Some(group.gid)) {
         tracing::debug!(%error, "cannot change the API socket's group to docker");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_that_follows_the_stop_is_not_accepted() {
+        let stop = CancellationToken::new();
+        let (connect, backlog) = tokio::sync::oneshot::channel();
+        let mut accepting = Box::pin(accept_until(&stop, backlog));
+        assert!(accepting.as_mut().now_or_never().is_none());
+        stop.cancel();
+        connect.send(()).unwrap();
+        assert!(accepting.await.is_none());
     }
 }
