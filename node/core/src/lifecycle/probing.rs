@@ -17,6 +17,10 @@ const MIN_REQUEST_INTERVAL: Millis = Millis(20);
 const MIN_COMMAND_INTERVAL: Millis = Millis(200);
 /// The probes of a host are aligned to a tenth of their period, so that many share one wakeup.
 const ALIGNMENT_DIVISOR: u64 = 10;
+/// The result of a [routine](Prober::is_routine) check may be collected this late.
+pub const ROUTINE_DELAY: Millis = Millis(20);
+/// With at least this period and timeout, the alignment absorbs the delays of both probes.
+const MIN_ROUTINE_TIME: Millis = Millis::from_secs(1);
 const HOOK_TIMEOUT: Millis = Millis::from_secs(300);
 /// The delay after a check that could not be run.
 const SKIP_DELAY: Millis = Millis(500);
@@ -136,6 +140,20 @@ impl Prober {
                 readiness.into_iter().chain(liveness).min_by_key(|(due, _)| *due)
             }
         }
+    }
+
+    /// Whether the task is ready and stays so even if each probe fails next time, so that no result is urgent.
+    pub fn is_routine(&self) -> bool {
+        let has_slack = |probe: &Option<Probe>, streak: Streak| {
+            probe.as_ref().is_none_or(|probe| {
+                streak.failures == 0
+                    && probe.failures > 1
+                    && probe.period.min(probe.timeout) >= MIN_ROUTINE_TIME
+            })
+        };
+        self.progress == Progress::Ready
+            && has_slack(&self.lifecycle.readiness, self.gate)
+            && has_slack(&self.lifecycle.liveness, self.liveness)
     }
 
     /// Applies the result of the check that [`Self::next`] returned.
@@ -297,6 +315,31 @@ mod tests {
             prober.problem(),
             Some(&Problem::Failed("its liveness probe failed: no".into()))
         );
+    }
+
+    #[test]
+    fn late_results_of_routine_checks_do_not_delay_a_verdict() {
+        for setting in [
+            ("probe.ready.period", "1s"),
+            ("probe.ready.period", "100ms"),
+            ("probe.ready.failures", "1"),
+            ("probe.live.failures", "1"),
+        ] {
+            let verdict_time = |delay: Millis| {
+                let mut prober = prober(&[ALL[2], ALL[3], setting], Progress::Ready);
+                let mut at = Instant(0);
+                while let (None, Some((due, check))) = (prober.problem(), prober.next()) {
+                    at = at.max(due) + if prober.is_routine() { delay } else { Millis::ZERO };
+                    let outcome =
+                        if due.0 < 20_000 { Outcome::Passed } else { Outcome::Failed("no".into()) };
+                    prober.record(check, outcome, at);
+                }
+                at
+            };
+            assert_eq!(verdict_time(ROUTINE_DELAY), verdict_time(Millis::ZERO), "{setting:?}");
+        }
+        assert!(prober(&ALL, Progress::Ready).is_routine());
+        assert!(!prober(&ALL, Progress::Unready).is_routine());
     }
 
     #[test]

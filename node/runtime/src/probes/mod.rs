@@ -1,5 +1,6 @@
 //! Runs the hooks and probes of a task, for both runtimes. [`shoal_core::lifecycle::probing`] decides what runs when.
 
+mod connection;
 mod redirect;
 mod request;
 
@@ -11,7 +12,7 @@ use async_trait::async_trait;
 use membership::id::TaskId;
 use membership::time::Instant;
 use shoal_core::lifecycle::Problem;
-use shoal_core::lifecycle::probing::{Outcome, Prober, Progress};
+use shoal_core::lifecycle::probing::{Outcome, Prober, Progress, ROUTINE_DELAY};
 use shoal_model::io::runtime::ObservedContainer;
 use shoal_model::spec::lifecycle::{Action, Lifecycle};
 use shoal_system::lock::locked;
@@ -73,7 +74,9 @@ impl Probing {
             while let Some((due, check)) = prober.next() {
                 tokio::time::sleep_until(*EPOCH + Duration::from_millis(due.0)).await;
                 let Some((action, timeout)) = check.action(&lifecycle) else { return };
-                let outcome = match run(&target, action, Duration::from_millis(timeout.0)).await {
+                let timeout = Duration::from_millis(timeout.0);
+                let read_at = prober.is_routine().then(next_read_tick);
+                let outcome = match run(&target, action, timeout, read_at).await {
                     Outcome::Failed(_) if target.is_suspended() => Outcome::Skipped,
                     outcome => outcome,
                 };
@@ -117,6 +120,11 @@ pub(super) fn now() -> Instant {
     Instant(u64::try_from(EPOCH.elapsed().as_millis()).unwrap_or(u64::MAX))
 }
 
+/// The responses to all routine probes that were sent together are read in one wakeup.
+fn next_read_tick() -> tokio::time::Instant {
+    *EPOCH + Duration::from_millis((now().0 + 1).next_multiple_of(ROUTINE_DELAY.0))
+}
+
 pub(super) fn timed_out(timeout: Duration) -> Outcome {
     Outcome::Failed(format!("no result within {timeout:?}"))
 }
@@ -130,7 +138,12 @@ pub(super) fn exited(code: i64) -> Outcome {
     }
 }
 
-async fn run(target: &impl Target, action: &Action, timeout: Duration) -> Outcome {
+async fn run(
+    target: &impl Target,
+    action: &Action,
+    timeout: Duration,
+    read_at: Option<tokio::time::Instant>,
+) -> Outcome {
     if let Action::Exec(argv) = action {
         return target.exec(argv, timeout).await;
     }
@@ -141,7 +154,8 @@ async fn run(target: &impl Target, action: &Action, timeout: Duration) -> Outcom
     let Some(address) = target.address() else {
         return Outcome::Failed("the task has no address that its host can reach".to_owned());
     };
-    tokio::time::timeout(timeout, request::send(address, action, target.follows_redirects()))
+    let options = request::Options { follows_redirects: target.follows_redirects(), read_at };
+    tokio::time::timeout(timeout, request::send(address, action, options))
         .await
         .unwrap_or_else(|_| timed_out(timeout))
 }
@@ -157,7 +171,7 @@ pub(super) async fn run_pre_stop(
         return grace;
     };
     let began = tokio::time::Instant::now();
-    if let Outcome::Failed(reason) = run(target, action, grace).await {
+    if let Outcome::Failed(reason) = run(target, action, grace, None).await {
         tracing::warn!(%task, reason, "the pre-stop hook failed");
     }
     grace.saturating_sub(began.elapsed()).max(MIN_GRACE.min(grace))

@@ -15,8 +15,10 @@ use shoal_model::spec::lifecycle::Action;
 use shoal_network::task_tls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
+use super::connection::Connection;
 use super::redirect;
 
 const MAX_REDIRECTS: usize = 10;
@@ -24,11 +26,19 @@ const MAX_REDIRECTS: usize = 10;
 const STATUS_BYTES: usize = 12;
 /// This much of a response is read, because closing a connection with unread data resets it, which servers log.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024;
+const USUAL_RESPONSE_BYTES: usize = 1024;
 /// gRPC's framing of a `HealthCheckResponse` with the status `SERVING`.
 const SERVING: [u8; 7] = [0, 0, 0, 0, 2, 8, 1];
 
-pub(super) async fn send(address: IpAddr, action: &Action, follows_redirects: bool) -> Outcome {
-    match follow(address, action, follows_redirects).await {
+#[derive(Clone, Copy, Default)]
+pub(super) struct Options {
+    pub(super) follows_redirects: bool,
+    /// A plain HTTP response is not read before this time.
+    pub(super) read_at: Option<Instant>,
+}
+
+pub(super) async fn send(address: IpAddr, action: &Action, options: Options) -> Outcome {
+    match follow(address, action, options).await {
         Ok(()) => Outcome::Passed,
         // This process has run out of sockets or memory.
         Err(error)
@@ -50,11 +60,12 @@ pub(super) async fn send(address: IpAddr, action: &Action, follows_redirects: bo
     }
 }
 
-async fn follow(address: IpAddr, first: &Action, follows_redirects: bool) -> io::Result<()> {
+async fn follow(address: IpAddr, first: &Action, options: Options) -> io::Result<()> {
+    let Options { follows_redirects, mut read_at } = options;
     let mut redirected = None;
     for _ in 0..MAX_REDIRECTS {
         let action = redirected.as_ref().unwrap_or(first);
-        let location = exchange(address, action).await?;
+        let location = exchange(address, action, read_at.take()).await?;
         redirected = location.and_then(|location| redirect::follow(action, address, &location));
         if !follows_redirects || redirected.is_none() {
             return Ok(());
@@ -64,7 +75,11 @@ async fn follow(address: IpAddr, first: &Action, follows_redirects: bool) -> io:
 }
 
 /// Returns the target of a redirect.
-async fn exchange(address: IpAddr, action: &Action) -> io::Result<Option<String>> {
+async fn exchange(
+    address: IpAddr,
+    action: &Action,
+    read_at: Option<Instant>,
+) -> io::Result<Option<String>> {
     let connect = |port: &u16| TcpStream::connect((address, *port));
     match action {
         Action::Exec(_) | Action::Sleep(_) => Err(io::Error::other("this is not a request")),
@@ -74,7 +89,6 @@ async fn exchange(address: IpAddr, action: &Action) -> io::Result<Option<String>
             Box::pin(check_grpc(connect(port).await?, service)).await.map(|()| None)
         }
         Action::Http { is_tls, host, port, path, headers } => {
-            let stream = connect(port).await?;
             let authority =
                 host.clone().unwrap_or_else(|| SocketAddr::new(address, *port).to_string());
             let mut request = format!("GET {path} HTTP/1.1\r\nHost: {authority}\r\n");
@@ -90,12 +104,13 @@ async fn exchange(address: IpAddr, action: &Action) -> io::Result<Option<String>
             }
             request.push_str("\r\n");
             if !is_tls {
-                return get(stream, &request).await;
+                return get(Connection::open((address, *port).into())?, &request, read_at).await;
             }
+            let stream = connect(port).await?;
             let name = host.clone().and_then(|host| ServerName::try_from(host).ok());
             let secure =
                 task_tls::connector()?.connect(name.unwrap_or_else(|| address.into()), stream);
-            Box::pin(async { get(secure.await?, &request).await }).await
+            Box::pin(async { get(secure.await?, &request, None).await }).await
         }
     }
 }
@@ -104,9 +119,13 @@ async fn exchange(address: IpAddr, action: &Action) -> io::Result<Option<String>
 async fn get(
     mut stream: impl AsyncRead + AsyncWrite + Unpin,
     request: &str,
+    read_at: Option<Instant>,
 ) -> io::Result<Option<String>> {
     stream.write_all(request.as_bytes()).await?;
-    let mut response = Vec::with_capacity(MAX_RESPONSE_BYTES);
+    if let Some(at) = read_at {
+        tokio::time::sleep_until(at).await;
+    }
+    let mut response = Vec::with_capacity(USUAL_RESPONSE_BYTES);
     let status = loop {
         match final_status(&response) {
             Some(status) => break status?,
@@ -240,7 +259,8 @@ mod tests {
             ("", failed("the connection closed without a response")),
         ] {
             let server = async { respond(listener.accept().await.unwrap().0, response).await };
-            let (outcome, request) = tokio::join!(send(LOOPBACK, &action, false), server);
+            let (outcome, request) =
+                tokio::join!(send(LOOPBACK, &action, Options::default()), server);
             assert_eq!(outcome, expected);
             assert!(
                 request.starts_with("GET /ok HTTP/1.1\r\nHost: shop\r\naccept: text/plain\r\n"),
@@ -256,9 +276,13 @@ mod tests {
             .await;
             respond(listener.accept().await.unwrap().0, "HTTP/1.1 500 No\r\n\r\n").await
         };
-        let (outcome, request) = tokio::join!(send(LOOPBACK, &action, true), server);
+        let options = Options { follows_redirects: true, read_at: Some(Instant::now()) };
+        let (outcome, request) = tokio::join!(send(LOOPBACK, &action, options), server);
         assert_eq!((outcome, &request[..8]), (failed("HTTP status 500"), "GET /db "));
-        assert_eq!(send(LOOPBACK, &Action::Tcp { port }, false).await, Outcome::Passed);
+        assert_eq!(
+            send(LOOPBACK, &Action::Tcp { port }, Options::default()).await,
+            Outcome::Passed
+        );
     }
 
     #[tokio::test]
@@ -281,7 +305,10 @@ mod tests {
         };
         let action =
             Action::Http { is_tls: true, host: None, port, path: "/".into(), headers: Vec::new() };
-        assert_eq!(tokio::join!(send(LOOPBACK, &action, false), server).0, Outcome::Passed);
+        assert_eq!(
+            tokio::join!(send(LOOPBACK, &action, Options::default()), server).0,
+            Outcome::Passed
+        );
     }
 
     #[tokio::test]
@@ -321,7 +348,8 @@ mod tests {
             ("typo", failed("the server does not know the gRPC service")),
         ] {
             assert_eq!(
-                send(LOOPBACK, &Action::Grpc { port, service: service.into() }, false).await,
+                send(LOOPBACK, &Action::Grpc { port, service: service.into() }, Options::default())
+                    .await,
                 expected
             );
         }
