@@ -83,11 +83,18 @@ impl Node {
         self.env.view.services().iter().map(|service| self.service_view(service)).collect()
     }
 
-    /// The services whose id and name pass a filter. The tasks of the others are not counted.
-    pub fn services_matching(&self, filter: impl Fn(ServiceId, &str) -> bool) -> Vec<ServiceInfo> {
-        let all = self.env.view.services().iter();
-        let matching = all.filter(|service| filter(service.id, service.name()));
-        matching.map(|service| self.service_view(service)).collect()
+    /// The services whose id and name each begin with one of the prefixes, ordered by id. An empty list allows any.
+    pub fn services_with_prefixes(&self, ids: &[String], names: &[String]) -> Vec<ServiceInfo> {
+        let services = self.env.view.services();
+        let by_id = BTreeSet::from_iter(ids.iter().flat_map(|id| services.with_id_prefix(id)));
+        let by_name = names.iter().flat_map(|name| services.index().with_name_prefix(name));
+        let matching = match (ids, names) {
+            ([], []) => return self.services(),
+            (_, []) => by_id,
+            ([], _) => by_name.collect(),
+            _ => by_name.filter(|id| by_id.contains(id)).collect(),
+        };
+        matching.into_iter().filter_map(|id| self.service(id)).collect()
     }
 
     pub fn service(&self, id: ServiceId) -> Option<ServiceInfo> {

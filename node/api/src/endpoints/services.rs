@@ -5,7 +5,6 @@ use axum::extract::Path;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
-use membership::id::ServiceId;
 use serde_json::{Value, json};
 use shoal_model::access::fields;
 use shoal_model::io::answers::ServiceInfo;
@@ -43,17 +42,13 @@ pub(crate) async fn list(
         defaults: false,
         legacy_networks: is_old_client(&api, &uri),
     };
-    let prefixes = filters.clone();
-    let has_prefixes = move |id: ServiceId, name: &str| {
-        prefixes.has_prefix_of("name", name) && prefixes.has_prefix_of("id", id)
-    };
-    let mut services = api.backend.services_matching(has_prefixes).await;
+    let [ids, names] = ["id", "name"].map(|key| filters.values(key).map(str::to_owned).collect());
+    let mut services = api.backend.services_with_prefixes(ids, names).await;
     services.retain(|view| {
         filters.any("mode", |mode| mode == view.spec.fields().mode.kind().name())
             && filters.any("runtime", |runtime| runtime == "container")
             && filters.labels("label", |name| view.spec.fields().label(name))
     });
-    services.sort_by_key(|view| view.id);
     let addresses = addresses_of(&api, &services).await;
     let response = json_stream::respond("[", |mut writer| async move {
         for view in services {

@@ -1,6 +1,7 @@
 //! `/tasks`: list with Swarm's filters, inspect one.
 
 use std::collections::BTreeSet;
+use std::iter::once;
 
 use axum::Json;
 use axum::extract::Path;
@@ -32,11 +33,15 @@ pub(crate) async fn list(api: Api, params: Params) -> Result<Response, ApiError>
     tasks.distinct.sort_by_cached_key(TaskInfo::id);
     let attachments = attachments_of(&api, &tasks.distinct).await;
     let response = json_stream::respond("[", |mut writer| async move {
-        for view in tasks.expand() {
-            let is_selected = filters.any("id", |id| view.id().to_string().starts_with(id))
-                && filters.any("name", |name| full_name(&view).starts_with(name));
-            let item = if is_selected { Some(task(&view, &attachments)) } else { None };
-            writer.push(item).await?;
+        for view in &tasks.distinct {
+            let mut item = task(view, &attachments);
+            for (slot, id) in once((view.slot(), view.id())).chain(tasks.repeated_slots(view)) {
+                item.set_identity(slot, id);
+                let container_name = || format!("{}.{slot}.{id}", view.service_name);
+                let is_selected = filters.any("id", |prefix| id.to_string().starts_with(prefix))
+                    && filters.any("name", |prefix| container_name().starts_with(prefix));
+                writer.push(is_selected.then_some(&item)).await?;
+            }
         }
         writer.finish("]").await
     });
@@ -92,11 +97,6 @@ async fn labelled_services(api: &Api, filters: &Filters) -> Option<BTreeSet<Serv
         .iter()
         .filter(|service| filters.labels("label", |name| service.spec.fields().label(name)));
     Some(with_labels.map(|service| service.id).collect())
-}
-
-/// The container name, such as `web.3.<task id>`.
-fn full_name(view: &TaskInfo) -> String {
-    format!("{}.{}.{}", view.service_name, view.slot(), view.id())
 }
 
 pub(crate) async fn find(api: &Api, reference: &str) -> Result<TaskInfo, ApiError> {

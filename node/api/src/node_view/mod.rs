@@ -145,15 +145,17 @@ impl NodeView {
     }
 
     pub(crate) async fn services(&self) -> Vec<ServiceInfo> {
-        self.services_matching(|_, _| true).await
+        self.services_with_prefixes(Vec::new(), Vec::new()).await
     }
 
-    /// The services whose id and name pass a filter, which runs in the core's thread.
-    pub(crate) async fn services_matching(
+    /// See [`Node::services_with_prefixes`].
+    pub(crate) async fn services_with_prefixes(
         &self,
-        filter: impl Fn(ServiceId, &str) -> bool + Send + 'static,
+        ids: Vec<String>,
+        names: Vec<String>,
     ) -> Vec<ServiceInfo> {
-        let services = self.read(move |node| node.services_matching(filter)).await.into_iter();
+        let services =
+            self.read(move |node| node.services_with_prefixes(&ids, &names)).await.into_iter();
         services.filter_map(|service| self.scope.restrict_service(service)).collect()
     }
 

@@ -111,17 +111,6 @@ impl Filters {
         !self.has(key) || self.values(key).any(passes)
     }
 
-    /// True if there is no filter on the key, or one of its values is a prefix of `text`. A request may have thousands of
-    /// values, which are then not tried one by one.
-    pub(crate) fn has_prefix_of(&self, key: &str, text: impl std::fmt::Display) -> bool {
-        let Some(values) = self.0.get(key).filter(|values| !values.is_empty()) else { return true };
-        let text = text.to_string();
-        if values.len() <= text.len() {
-            return values.iter().any(|prefix| text.starts_with(prefix.as_str()));
-        }
-        (0..=text.len()).filter_map(|end| text.get(..end)).any(|prefix| values.contains(prefix))
-    }
-
     /// True if every requested label, `key` or `key=value`, is present.
     pub(crate) fn labels<'a>(&self, key: &str, get: impl Fn(&str) -> Option<&'a str>) -> bool {
         self.values(key).all(|filter| match filter.split_once('=') {
@@ -141,17 +130,6 @@ mod tests {
     use super::*;
 
     const KNOWN: &[&str] = &["name", "label"];
-
-    #[test]
-    fn prefixes_match_among_few_and_many_values() {
-        let filters = Filters::parse(r#"{"name":["a","bc","d","e"]}"#, KNOWN).unwrap();
-        for (name, matches) in
-            [("ab", true), ("bc", true), ("b", false), ("bcdef", true), ("bbcde", false)]
-        {
-            assert_eq!(filters.has_prefix_of("name", name), matches, "{name}");
-            assert!(filters.has_prefix_of("label", name));
-        }
-    }
 
     #[test]
     fn map_and_list_forms_are_equivalent() {

@@ -1,6 +1,9 @@
 //! Renders a task in Docker's format. A list may have tens of thousands, so no JSON tree is built.
 
-use serde::Serialize;
+use std::fmt::Display;
+
+use membership::id::TaskId;
+use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 use shoal_model::io::answers::TaskInfo;
 use shoal_model::rfc3339;
@@ -15,8 +18,8 @@ use crate::show::service_json::Version;
 #[derive(Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub(crate) struct Task<'a> {
-    #[serde(rename = "ID")]
-    id: String,
+    #[serde(rename = "ID", serialize_with = "serialize_text")]
+    id: TaskId,
     version: Version,
     created_at: String,
     updated_at: String,
@@ -34,6 +37,20 @@ pub(crate) struct Task<'a> {
     networks_attachments: Option<&'a Vec<Attachment>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     job_iteration: Option<Version>,
+}
+
+impl Task<'_> {
+    /// Turns a placeholder into one of its repeats.
+    pub(crate) fn set_identity(&mut self, slot: Slot, id: TaskId) {
+        self.id = id;
+        if let Slot::Index(index) = slot {
+            self.slot = Some(index);
+        }
+    }
+}
+
+fn serialize_text<S: Serializer>(value: &impl Display, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(value)
 }
 
 #[derive(Serialize)]
@@ -78,7 +95,7 @@ pub(crate) fn task<'a>(view: &'a TaskInfo, attachments: &'a Attachments) -> Task
     };
     let status = task_status(view);
     Task {
-        id: view.id().to_string(),
+        id: view.id(),
         version: Version { index: view.version },
         created_at: rfc3339::from_wall(view.status.created),
         updated_at: status.timestamp.clone(),

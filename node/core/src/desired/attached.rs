@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
+use std::sync::OnceLock;
 
 use membership::id::{NetworkId, ServiceId};
 use membership::record::Digest;
@@ -39,6 +40,8 @@ pub(crate) struct AttachmentIndex {
     requests: BTreeMap<ServiceId, Request>,
     /// Whether any service did not get a port or its stored address. The outcome then depends on the other services.
     contested: bool,
+    /// See [`Self::ingress_addresses`].
+    ingress_addresses: OnceLock<BTreeMap<ServiceId, Ipv4Addr>>,
 }
 
 /// The networks, addresses and ports that a service asks for.
@@ -113,6 +116,7 @@ impl AttachmentIndex {
         services: &Services,
         networks: &Networks,
     ) -> IndexUpdate {
+        self.ingress_addresses.take();
         let new = services.get(id).and_then(|service| Request::of(service, networks));
         if new.as_ref() == self.requests.get(&id) {
             return if new.is_some() { IndexUpdate::Applied } else { IndexUpdate::Unaffected };
@@ -287,6 +291,21 @@ impl AttachmentIndex {
         probe(network, service, &self.taken)
     }
 
+    /// [`Self::addresses_on`] the cluster's ingress network. Each depends on those of all older services, so they are cached
+    /// until a service changes.
+    pub(crate) fn ingress_addresses(
+        &self,
+        services: &Services,
+        networks: &Networks,
+    ) -> &BTreeMap<ServiceId, Ipv4Addr> {
+        self.ingress_addresses.get_or_init(|| {
+            networks
+                .ingress()
+                .map(|ingress| self.addresses_on(ingress, services))
+                .unwrap_or_default()
+        })
+    }
+
     /// The virtual IPs on a network. On the ingress network, each service that publishes a port is shown with one
     /// because clients expect it. Nothing listens on it: published ports forward directly to the replicas.
     pub(crate) fn addresses_on(
@@ -402,6 +421,7 @@ mod tests {
                 }
                 prop_assert_eq!(&index, &rebuilt);
                 prop_assert_eq!(index.taken.len(), index.by_network.get(&BACK).map_or(0, BTreeSet::len));
+                prop_assert_eq!(index.ingress_addresses(&services, &networks), rebuilt.ingress_addresses(&services, &networks));
                 for service in services.iter() {
                     let namesakes = services.iter().filter(|other| other.name() == service.name());
                     let oldest = namesakes.min_by_key(|other| other.created).map(|other| other.id);

@@ -62,6 +62,14 @@ impl ServiceIndex {
         from.take_while(move |(other, ..)| other == name).map(|(.., id)| *id)
     }
 
+    pub(crate) fn with_name_prefix<'a>(
+        &'a self,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = ServiceId> + 'a {
+        let from = self.names.range((prefix.to_owned(), Stamp::default(), ServiceId(0))..);
+        from.take_while(move |(name, ..)| name.starts_with(prefix)).map(|(.., id)| *id)
+    }
+
     /// The services that publish this port.
     pub(crate) fn publishing(
         &self,

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::clock::Stamp;
-use membership::id::ServiceId;
+use membership::id::{ID_CHARS, ServiceId};
 use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::Wall;
@@ -517,6 +517,13 @@ impl Services {
 
     pub(crate) fn ids(&self) -> impl Iterator<Item = ServiceId> + '_ {
         self.all.keys().copied()
+    }
+
+    /// Ids sort like their text, so those with a common prefix are adjacent.
+    pub(crate) fn with_id_prefix(&self, prefix: &str) -> impl Iterator<Item = ServiceId> {
+        let first = format!("{prefix:0<ID_CHARS$}").parse::<ServiceId>().into_iter();
+        let from = first.flat_map(|first| self.all.range(first..)).map(|(id, _)| *id);
+        from.take_while(move |id| id.to_string().starts_with(prefix))
     }
 
     /// The global services that mount a replicated volume, as pairs of service name and volume name.

@@ -95,19 +95,21 @@ impl Node {
 
     /// The networks of these services, with their virtual IPs and no other addresses.
     pub fn service_networks(&self, services: &BTreeSet<ServiceId>) -> Vec<NetworkInfo> {
-        let attached = self.env.view.attached();
+        let view = &self.env.view;
         let mut networks = Vec::new();
         for (network, on) in self.attachments_of(services) {
-            let mut info = self.network_view(network);
-            if network.is_ingress() {
-                // These addresses are not stored, and depend on those of the older services.
-                info.services = attached.addresses_on(network, self.env.view.services());
-                info.services.retain(|id, _| services.contains(id));
-            } else {
-                let address = |id: ServiceId| Some((id, attached.address(network.id, id)?));
-                info.services = on.into_iter().filter_map(address).collect();
-            }
-            networks.push(info);
+            let address = |id: ServiceId| {
+                if network.is_ingress() {
+                    view.attached()
+                        .ingress_addresses(view.services(), view.networks())
+                        .get(&id)
+                        .copied()
+                } else {
+                    view.attached().address(network.id, id)
+                }
+            };
+            let services = on.into_iter().filter_map(|id| Some((id, address(id)?))).collect();
+            networks.push(NetworkInfo { services, ..self.network_view(network) });
         }
         networks
     }

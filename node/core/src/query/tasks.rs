@@ -34,14 +34,18 @@ pub struct TaskList {
 impl TaskList {
     /// The placeholders that were left out after `task`.
     pub fn repeats_of<'a>(&self, task: &'a TaskInfo) -> impl Iterator<Item = TaskInfo> + use<'a> {
-        self.repeats.get(&task.id()).cloned().unwrap_or_default().map(move |index| {
-            let slot = Slot::Index(index);
+        self.repeated_slots(task).map(move |(slot, id)| {
             let mut repeat = task.clone();
-            repeat.status.slot = slot;
-            repeat.status.id =
-                placeholder_id(SlotId { service: task.service, slot }, task.iteration);
+            (repeat.status.slot, repeat.status.id) = (slot, id);
             repeat
         })
+    }
+
+    /// The slots and ids of those placeholders, which equal `task` in everything else.
+    pub fn repeated_slots(&self, task: &TaskInfo) -> impl Iterator<Item = (Slot, TaskId)> + use<> {
+        let (service, iteration) = (task.service, task.iteration);
+        let slots = self.repeats.get(&task.id()).cloned().unwrap_or_default().map(Slot::Index);
+        slots.map(move |slot| (slot, placeholder_id(SlotId { service, slot }, iteration)))
     }
 
     /// Whether `task` is in this slot, or stands for a placeholder in it.

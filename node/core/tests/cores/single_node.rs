@@ -1,9 +1,11 @@
 //! A core whose peers and engine are played by the test.
 
 use crate::harness::{core, now, records};
+use crate::host::Host;
 use membership::id::TaskId;
 use membership::message::Message;
 use membership::record::Record;
+use serde_json::json;
 use shoal_core::{Effect, Input, Node, Notice, Settings};
 use shoal_model::io::runtime::{
     ActionId, ActionResult, ObservedContainer, RuntimeAction, StartTask,
@@ -78,5 +80,26 @@ impl SingleNode {
             self.feed(Input::Tick);
         }
         self.at = end;
+    }
+}
+
+#[test]
+fn services_are_found_by_prefixes_of_their_id_and_name() {
+    let host =
+        Host::new(&json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": "x" } } }));
+    let id = host.view().id.to_string();
+    let split = |list: &str| Vec::from_iter(list.split_terminator(',').map(str::to_owned));
+    for (ids, names, expected) in [
+        ("", "", 1),
+        (",", ",", 1),
+        ("", "a,w,web", 1),
+        ("", "wa,web1", 0),
+        (id.as_str(), "", 1),
+        (&id[..24], "we", 1),
+        (&id[..24], "db", 0),
+        ("1,z,ä,0000000000000000000000000", "web", 0),
+    ] {
+        let found = host.node.services_with_prefixes(&split(ids), &split(names));
+        assert_eq!(found.len(), expected, "{ids} {names}");
     }
 }
