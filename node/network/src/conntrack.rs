@@ -21,21 +21,13 @@ use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
 use shoal_model::io::network::config::{DesiredNetworkConfig, Subnet};
 
 use super::NetworkError;
+use super::nfnetlink::{
+    ACK, DONE, DUMP, ERROR, FAMILY, HEADER, HEADERS, REQUEST, attributes, message, messages,
+};
 
-/// NETLINK_NETFILTER.
-const FAMILY: isize = 12;
 /// The two request types used from the conntrack subsystem.
 const GET: u16 = (1 << 8) | 1;
 const DELETE: u16 = (1 << 8) | 2;
-const ERROR: u16 = 2;
-const DONE: u16 = 3;
-const REQUEST: u16 = 1;
-const ACK: u16 = 4;
-const DUMP: u16 = 0x300;
-/// Header sizes: the netlink header alone, and with the netfilter header (family, version, resource).
-const HEADER: usize = 16;
-const HEADERS: usize = HEADER + 4;
-const INET: u8 = 2;
 
 /// Attributes.
 const TUPLE_ORIG: u16 = 1;
@@ -135,46 +127,6 @@ pub(super) async fn delete_stale(live: &LiveReplicas) -> Result<usize, NetworkEr
     Ok(deleted)
 }
 
-fn message(kind: u16, flags: u16, attributes: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADERS + attributes.len()).unwrap_or(u32::MAX);
-    let mut bytes = Vec::with_capacity(HEADERS + attributes.len());
-    bytes.extend(length.to_ne_bytes());
-    bytes.extend(kind.to_ne_bytes());
-    bytes.extend(flags.to_ne_bytes());
-    // Sequence number and sender: requests are sequential, and the kernel fills in the sender.
-    bytes.extend([0; 8]);
-    bytes.extend([INET, 0, 0, 0]);
-    bytes.extend(attributes);
-    bytes
-}
-
-/// Splits a received buffer into messages: the type and the payload after the netlink header.
-fn messages(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
-    let mut rest = bytes;
-    std::iter::from_fn(move || {
-        let length = usize::try_from(u32::from_ne_bytes(*rest.first_chunk()?)).ok()?;
-        let kind = u16::from_ne_bytes(*rest.get(4..)?.first_chunk()?);
-        let body = rest.get(HEADER..length)?;
-        rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
-        Some((kind, body))
-    })
-}
-
-/// Splits a buffer into attributes: the type, the value, and the padded bytes of the entire attribute.
-fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8], &[u8])> {
-    let mut rest = bytes;
-    std::iter::from_fn(move || {
-        let length = usize::from(u16::from_ne_bytes(*rest.first_chunk()?));
-        // The top two bits are encoding flags.
-        let kind = u16::from_ne_bytes(*rest.get(2..)?.first_chunk()?) & 0x3fff;
-        let value = rest.get(4..length)?;
-        let padded = length.next_multiple_of(4).min(rest.len());
-        let (raw, after) = rest.split_at(padded);
-        rest = after;
-        Some((kind, value, raw))
-    })
-}
-
 /// Returns the attributes that identify a conntrack entry, if it is to be deleted.
 ///
 /// The entry is identified by its reply tuple, which contains the replica's address. By the time of the deletion, the
@@ -210,20 +162,13 @@ fn source(tuple: &[u8]) -> Option<Ipv4Addr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
-        let mut bytes = u16::try_from(4 + value.len()).unwrap().to_ne_bytes().to_vec();
-        bytes.extend(kind.to_ne_bytes());
-        bytes.extend(value);
-        bytes.resize(bytes.len().next_multiple_of(4), 0);
-        bytes
-    }
+    use crate::nfnetlink::attribute;
 
     fn connection(replica: [u8; 4], status: u32) -> Vec<u8> {
         let nested = 1 << 15;
         let ip = attribute(IP_SOURCE, &replica);
         let reply = attribute(TUPLE_IP | nested, &ip);
-        let mut body = vec![INET, 0, 0, 0];
+        let mut body = vec![0; HEADERS - HEADER];
         body.extend(attribute(TUPLE_ORIG | nested, b"who asked"));
         body.extend(attribute(TUPLE_REPLY | nested, &reply));
         body.extend(attribute(STATUS, &status.to_be_bytes()));

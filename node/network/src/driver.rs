@@ -149,7 +149,10 @@ pub async fn drive(
                 }
                 true
             }
-            _ = ticker.tick() => true,
+            _ = ticker.tick() => {
+                driver.tables.expire_listing();
+                true
+            }
             Some(_) = changes.next() => {
                 sleep(DEBOUNCE).await;
                 while changes.next().now_or_never().flatten().is_some() {}
@@ -195,7 +198,7 @@ pub async fn clear() -> Result<(), NetworkError> {
     for step in repair(&DesiredKernelState::default(), &found) {
         first = first.and(kernel.apply(&step, &scan).await);
     }
-    let tables = Tables::default().ensure(None).await.map(drop);
+    let tables = <Tables>::default().ensure(None).await.map(drop);
     first.and(tables).and(firewall::clear().await)
 }
 

@@ -37,7 +37,7 @@ pub(super) struct NetworkDriver {
     kernel: Kernel,
     gossip: Option<GossipHandle>,
     encrypted: Option<EncryptedDevice>,
-    tables: Tables,
+    pub(super) tables: Tables,
     /// The confinement that the tables enforce. Empty after they could not be loaded.
     confinement: Arc<Confinement>,
     /// Likewise, the network policies.

@@ -3,20 +3,26 @@
 //! The listing differs from the loaded script in order and in the use of names for numbers. External changes are
 //! therefore detected by comparing with the listing taken right after loading. Counter values are stripped from the
 //! listing and accumulated.
+//!
+//! The time for a listing grows with the number of services. It is skipped while the kernel's generation shows that no rule
+//! has changed since the last one, except in the periodic check, which needs all counters.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use futures_util::future::join_all;
-use shoal_core::network::kernel::reload::in_place;
-use shoal_core::network::kernel::rules::{FAMILIES, TABLE, no_rules, service_of};
+use shoal_core::network::kernel::reload::{RuleUpdate, in_place};
+use shoal_core::network::kernel::rules::{TABLE, no_rules, service_of};
 
 use super::NetworkError;
+use super::ruleset::{Generation, KernelRuleset, Ruleset};
 use super::tool::run;
 
 /// The last loaded script and the listing that it produced.
 #[derive(Debug, Default)]
-pub(super) struct Tables {
+pub(super) struct Tables<R = KernelRuleset> {
+    ruleset: R,
     loaded: Option<(String, Vec<String>)>,
+    /// The generation just before the last listing.
+    generation: Option<Generation>,
     /// New connections per chain as of the last listing. New chains start at zero.
     counted: BTreeMap<String, u64>,
     connections: Connections,
@@ -38,7 +44,7 @@ pub(super) enum LoadOutcome {
     Repaired,
 }
 
-impl Tables {
+impl<R: Ruleset> Tables<R> {
     /// Ensures that the kernel has these rules, or none of shoal's if `desired` is `None`.
     pub(super) async fn ensure(
         &mut self,
@@ -48,30 +54,33 @@ impl Tables {
         let mut done = LoadOutcome::New;
         let mut update = None;
         if let Some((loaded, listed)) = self.loaded.take() {
-            // This also collects the counters, which are lost with the old rules.
-            let is_intact = self.list(&FAMILIES).await.is_ok_and(|now| now == listed);
-            match (loaded == script, is_intact) {
-                (true, true) => {
+            update = (loaded != script).then(|| in_place(&loaded, script));
+            // Both checks collect the counters that are lost with the old rules.
+            let is_intact = self.verify_generation(update.as_ref()).await
+                || self.list().await.is_ok_and(|now| now == listed);
+            match (&update, is_intact) {
+                (None, true) => {
                     self.loaded = Some((loaded, listed));
                     return Ok(LoadOutcome::Unchanged);
                 }
-                (true, false) => done = LoadOutcome::Repaired,
-                (false, true) => update = Some(in_place(&loaded, script)),
-                (false, false) => {}
+                (None, false) => done = LoadOutcome::Repaired,
+                (Some(_), true) => {}
+                (Some(_), false) => update = None,
             }
         }
         if let Some(update) = update
-            && load(&update.script).await.is_ok()
+            && self.ruleset.load(&update.script).await.is_ok()
         {
             self.counted.retain(|chain, _| update.kept_chains.contains(chain));
         } else {
-            load(script).await?;
+            self.ruleset.load(script).await?;
             self.counted.clear();
         }
-        self.loaded = Some((script.to_owned(), self.list(&FAMILIES).await?));
+        self.loaded = Some((script.to_owned(), self.list().await?));
         if self.connections.len() > MAX_TRACKED_SERVICES {
-            let here = &self.counted;
-            self.connections.retain(|id, _| here.keys().any(|chain| service_of(chain) == Some(id)));
+            let here =
+                BTreeSet::from_iter(self.counted.keys().filter_map(|chain| service_of(chain)));
+            self.connections.retain(|id, _| here.contains(id.as_str()));
         }
         Ok(done)
     }
@@ -85,25 +94,42 @@ impl Tables {
         &self.connections
     }
 
+    /// Makes the next [`Self::ensure`] list the tables.
+    pub(super) fn expire_listing(&mut self) {
+        self.generation = None;
+    }
+
+    /// Collects the counters that `update` deletes. Returns whether that worked and the last listing is still current.
+    async fn verify_generation(&mut self, update: Option<&RuleUpdate>) -> bool {
+        if self.generation.is_none() || self.ruleset.read_generation().await != self.generation {
+            return false;
+        }
+        let Some(update) = update else { return true };
+        let deleted = self.counted.keys().filter(|chain| !update.kept_chains.contains(*chain));
+        for chain in Vec::from_iter(deleted.cloned()) {
+            let Some(count) = self.ruleset.read_counter(&chain).await else { return false };
+            self.accumulate(&chain, count);
+            self.counted.insert(chain, count);
+        }
+        true
+    }
+
+    fn accumulate(&mut self, chain: &str, count: u64) {
+        let before = self.counted.get(chain).copied().unwrap_or(0);
+        if let Some(service) = service_of(chain) {
+            *self.connections.entry(service.to_owned()).or_default() +=
+                count.checked_sub(before).unwrap_or(count);
+        }
+    }
+
     /// Lists the tables as tokens and accumulates their counters. The tokens are sorted because hash maps list their
     /// elements in arbitrary order.
-    async fn list(&mut self, families: &[&str]) -> Result<Vec<String>, NetworkError> {
+    async fn list(&mut self) -> Result<Vec<String>, NetworkError> {
+        self.generation = self.ruleset.read_generation().await;
         let mut listing = Listing::default();
-        let mut calls = Vec::new();
-        for &family in families {
-            calls.push(
-                async move { run("nft", &["-n", "list", "table", family, TABLE], None).await },
-            );
-        }
-        for text in join_all(calls).await {
-            listing.read(&text?);
-        }
+        listing.read(&self.ruleset.list().await?);
         for (chain, count) in &listing.counted {
-            let before = self.counted.get(chain).copied().unwrap_or(0);
-            if let Some(service) = service_of(chain) {
-                *self.connections.entry(service.to_owned()).or_default() +=
-                    count.checked_sub(before).unwrap_or(*count);
-            }
+            self.accumulate(chain, *count);
         }
         self.counted = listing.counted;
         listing.words.sort_unstable();
@@ -116,14 +142,9 @@ impl Tables {
         if !tables.lines().any(|line| line.split(' ').next_back() == Some(TABLE)) {
             return Ok(LoadOutcome::Unchanged);
         }
-        load(&no_rules()).await?;
+        self.ruleset.load(&no_rules()).await?;
         Ok(LoadOutcome::New)
     }
-}
-
-/// Runs a script as one transaction.
-async fn load(script: &str) -> Result<(), NetworkError> {
-    run("nft", &["-f", "-"], Some(script)).await.map(drop)
 }
 
 #[derive(Debug, Default)]
@@ -160,6 +181,57 @@ impl Listing {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Lists the script that it has loaded last.
+    #[derive(Default)]
+    struct FakeRuleset {
+        text: String,
+        generation: Option<u32>,
+        listings: usize,
+    }
+
+    impl Ruleset for FakeRuleset {
+        async fn load(&mut self, script: &str) -> Result<(), NetworkError> {
+            self.text = script.replace("counter", "counter packets 0 bytes 0");
+            self.generation = self.generation.map(|number| number + 1);
+            Ok(())
+        }
+
+        async fn list(&mut self) -> Result<String, NetworkError> {
+            self.listings += 1;
+            Ok(self.text.clone())
+        }
+
+        async fn read_generation(&mut self) -> Option<Generation> {
+            self.generation.map(Generation)
+        }
+
+        async fn read_counter(&mut self, _: &str) -> Option<u64> {
+            Some(7)
+        }
+    }
+
+    /// Also returns the number of listings.
+    async fn ensure(tables: &mut Tables<FakeRuleset>, replica: u8) -> (LoadOutcome, usize) {
+        let script = format!("\tchain v_web_sh1 {{\n\t\tcounter dnat to 10.1.9.{replica}\n\t}}\n");
+        (tables.ensure(Some(&script)).await.unwrap(), std::mem::take(&mut tables.ruleset.listings))
+    }
+
+    #[tokio::test]
+    async fn only_a_known_and_unchanged_generation_saves_a_listing() {
+        let mut tables = Tables::<FakeRuleset>::default();
+        assert_eq!(ensure(&mut tables, 1).await, (LoadOutcome::New, 1));
+        assert_eq!(ensure(&mut tables, 1).await, (LoadOutcome::Unchanged, 1));
+        tables.ruleset.generation = Some(1);
+        assert_eq!(ensure(&mut tables, 1).await, (LoadOutcome::Unchanged, 1));
+        assert_eq!(ensure(&mut tables, 1).await, (LoadOutcome::Unchanged, 0));
+        assert_eq!(ensure(&mut tables, 2).await, (LoadOutcome::New, 1));
+        assert_eq!(tables.connections()["web"], 7);
+        tables.expire_listing();
+        assert_eq!(ensure(&mut tables, 2).await, (LoadOutcome::Unchanged, 1));
+        tables.ruleset.load("").await.unwrap();
+        assert_eq!(ensure(&mut tables, 2).await, (LoadOutcome::Repaired, 2));
+    }
 
     #[test]
     fn counter_values_are_not_a_rule_change() {
