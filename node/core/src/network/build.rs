@@ -1,6 +1,8 @@
 //! Builds the desired network config for this host's network driver and name server from the view.
+//!
+//! The entries of unchanged services are copied from the previous config, which is much faster than deriving them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -38,6 +40,11 @@ use crate::view::networks::{Endpoint, EndpointPhase};
 
 /// Minimum interval between rebuilds, so that a burst of changes produces one config.
 const MIN_REBUILD_INTERVAL: Millis = Millis(20);
+/// Debug builds compare each config with one from scratch, unless the cluster has more services than this.
+const MAX_VERIFIED_SERVICES: usize = 100;
+
+/// The services whose entries cannot be copied. `None` stands for all.
+type Outdated<'a> = Option<&'a BTreeSet<ServiceId>>;
 
 impl Networking {
     /// Rebuilds the config if it is stale, and emits it if it changed.
@@ -53,7 +60,14 @@ impl Networking {
         }
         self.stale = false;
         self.built_at = now.at;
-        let mut config = self.build_network_config(env, tasks);
+        let outdated = env.view.take_outdated_services();
+        let mut config = self.build_network_config(env, tasks, outdated.as_ref());
+        debug_assert!(
+            outdated.is_none()
+                || env.view.services().ids().nth(MAX_VERIFIED_SERVICES).is_some()
+                || config == self.build_network_config(env, tasks, None),
+            "a service's network entry changed without being invalidated"
+        );
         config.policies = self.build_policy_rules(env, tasks, &config);
         if config != *self.config {
             let config = Arc::new(config);
@@ -67,16 +81,22 @@ impl Networking {
         Arc::clone(&self.config)
     }
 
-    fn build_network_config(&self, env: &Env, tasks: &Tasks) -> DesiredNetworkConfig {
+    fn build_network_config(
+        &self,
+        env: &Env,
+        tasks: &Tasks,
+        outdated: Outdated,
+    ) -> DesiredNetworkConfig {
         let here = self.own_blocks.keys();
-        let networks: BTreeMap<NetworkId, Network> =
-            here.filter_map(|id| Some((*id, self.config_for_network(env, *id)?))).collect();
+        let networks: BTreeMap<NetworkId, Network> = here
+            .filter_map(|id| Some((*id, self.config_for_network(env, *id, outdated)?)))
+            .collect();
         let ingress = env.view.networks().ingress().map(|network| network.id);
         let ingress = ingress.filter(|id| networks.contains_key(id));
         let mut config = DesiredNetworkConfig {
             is_synced: true,
             ingress_network: ingress,
-            ingress: ingress.map(|id| config_for_ports(env, id)).unwrap_or_default(),
+            ingress: ingress.map(|id| self.config_for_ports(env, id, outdated)).unwrap_or_default(),
             routes: config_for_routes(env, ingress),
             standalone: self.config_for_containers(env, &networks),
             confinement: Arc::new(confinement::build(env, tasks, &networks)),
@@ -89,15 +109,12 @@ impl Networking {
         config
     }
 
-    fn config_for_network(&self, env: &Env, id: NetworkId) -> Option<Network> {
+    fn config_for_network(&self, env: &Env, id: NetworkId, outdated: Outdated) -> Option<Network> {
         let network = env.view.networks().get(id)?;
         let engine = self.engine_network(&env.view, id)?;
         let is_ingress = network.is_ingress();
         let on = if is_ingress { None } else { env.view.attached().by_network.get(&id) };
-        let services = on.into_iter().flatten().filter_map(|service| {
-            let service = env.view.services().get(*service)?;
-            Some((service.id, config_for_service(env, id, service)?))
-        });
+        let services = on.map(|on| self.config_for_services(env, id, on, outdated));
         Some(Network {
             name: network.name.clone(),
             subnet: network.subnet,
@@ -110,7 +127,7 @@ impl Networking {
             gateway: engine.gateway,
             standalone_range: engine.standalone_range,
             peers: config_for_peers(env, id),
-            services: services.collect(),
+            services: services.unwrap_or_default(),
             endpoints: config_for_endpoints(env, id),
             domain: network
                 .spec
@@ -119,6 +136,43 @@ impl Networking {
                 .get(DOMAIN_LABEL)
                 .map(|name| name.to_ascii_lowercase()),
         })
+    }
+
+    fn config_for_services(
+        &self,
+        env: &Env,
+        network: NetworkId,
+        attached: &BTreeSet<ServiceId>,
+        outdated: Outdated,
+    ) -> BTreeMap<ServiceId, AttachedService> {
+        let entry = |id: &ServiceId| {
+            Some((*id, config_for_service(env, network, env.view.services().get(*id)?)?))
+        };
+        let Some((previous, outdated)) = self.config.networks.get(&network).zip(outdated) else {
+            return attached.iter().filter_map(entry).collect();
+        };
+        let mut services = previous.services.clone();
+        for id in outdated {
+            services.remove(id);
+        }
+        services.extend(outdated.intersection(attached).filter_map(entry));
+        services
+    }
+
+    fn config_for_ports(&self, env: &Env, ingress: NetworkId, outdated: Outdated) -> Vec<Ingress> {
+        let outdated = if self.config.ingress_network == Some(ingress) { outdated } else { None };
+        // Both lists are sorted by port, so one pass finds all entries.
+        let mut previous = self.config.ingress.iter();
+        let ports = env.view.attached().published.iter().filter_map(|(port, id)| {
+            if outdated.is_some_and(|outdated| !outdated.contains(id))
+                && let Some(entry) =
+                    previous.find(|entry| (entry.protocol, entry.published) == *port)
+            {
+                return Some(entry.clone());
+            }
+            config_for_port(env, ingress, env.view.services().get(*id)?, *port)
+        });
+        ports.collect()
     }
 }
 
@@ -202,28 +256,25 @@ fn config_for_endpoints(env: &Env, network: NetworkId) -> Vec<AttachedEndpoint> 
     attached.endpoints_on(network).filter_map(endpoint).collect()
 }
 
-fn config_for_ports(env: &Env, ingress: NetworkId) -> Vec<Ingress> {
-    let published = env.view.attached().published.iter();
-    published
-        .filter_map(|((protocol, published), id)| {
-            let service = env.view.services().get(*id)?;
-            let spec = service.active()?;
-            let port = spec
-                .ingress_ports
-                .iter()
-                .find(|port| (port.protocol, port.published) == (*protocol, *published))?;
-            Some(Ingress {
-                service: *id,
-                protocol: *protocol,
-                published: *published,
-                target: port.target,
-                prefer_local: spec.locality == Locality::Host,
-                on_other_networks: !spec.networks.is_empty(),
-                proxy: if *protocol == Protocol::Tcp { spec.proxy } else { None },
-                backends: backends(env, ingress, service),
-            })
-        })
-        .collect()
+fn config_for_port(
+    env: &Env,
+    ingress: NetworkId,
+    service: &Service,
+    (protocol, published): (Protocol, u16),
+) -> Option<Ingress> {
+    let spec = service.active()?;
+    let mut ports = spec.ingress_ports.iter();
+    let port = ports.find(|port| (port.protocol, port.published) == (protocol, published))?;
+    Some(Ingress {
+        service: service.id,
+        protocol,
+        published,
+        target: port.target,
+        prefer_local: spec.locality == Locality::Host,
+        on_other_networks: !spec.networks.is_empty(),
+        proxy: if protocol == Protocol::Tcp { spec.proxy } else { None },
+        backends: backends(env, ingress, service),
+    })
 }
 
 /// The tasks of `id`, which is the service or its canary, on live nodes. Sorted by slot and node.

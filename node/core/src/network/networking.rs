@@ -482,6 +482,8 @@ impl Networking {
         now: Now,
     ) {
         self.request_in_flight = false;
+        // Every resync leads here, so no entry of the config is copied forever.
+        env.view.invalidate_service_entries();
         self.stale = true;
         self.wake = Some(now.at);
         match result {

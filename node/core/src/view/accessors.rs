@@ -146,11 +146,6 @@ impl View {
         self.fact_expiries.values().map(|(_, at)| *at).chain(self.returns.next_wake()).min()
     }
 
-    /// Returns whether any network state has changed since the last call.
-    pub(crate) fn take_network_changed(&mut self) -> bool {
-        std::mem::take(&mut self.network_changed)
-    }
-
     pub(crate) fn take_contested_slots(&mut self) -> BTreeSet<SlotId> {
         std::mem::take(&mut self.contested_slots)
     }

@@ -234,6 +234,10 @@ impl View {
 
     /// Stores the fact if it is newer than the known one, and returns whether it was.
     pub(crate) fn keep_if_newer(&mut self, fact: &SignedFact) -> bool {
+        // `predates_outage` reads the fact's incarnation even if its value is not applied.
+        if let FactKey::Endpoints { service, .. } = fact.key {
+            self.service_entries.invalidate(service);
+        }
         self.facts.keep_if_newer(fact)
     }
 
@@ -344,6 +348,8 @@ impl View {
         for id in self.members.read_records(&self.registers, &self.trust, now) {
             self.host_changed(id);
         }
+        // Only admitted members get traffic.
+        self.invalidate_service_entries();
         self.note_pools();
         if self.members.is_owner_removed() && !self.access.is_removed {
             self.access = Arc::new(Access::read(&self.registers, true));

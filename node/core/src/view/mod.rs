@@ -23,6 +23,7 @@ mod jobs;
 pub(crate) mod losses;
 mod member_state;
 pub(crate) mod members;
+mod network_changes;
 pub mod networks;
 pub(crate) mod occupancy;
 mod paths;
@@ -104,8 +105,9 @@ pub(crate) struct View {
     containers: BTreeMap<(NetworkId, NodeId), Vec<NamedContainer>>,
     /// The task addresses that members have published.
     endpoints: BTreeMap<(ServiceId, NodeId, u16), Vec<Endpoint>>,
-    /// Whether any network state has changed since the last check.
+    /// Whether network state that may concern any service has changed since the last check.
     network_changed: bool,
+    service_entries: network_changes::ServiceEntries,
     members: Members,
     /// Whether any known host is or was restricted.
     has_pools: bool,
@@ -229,6 +231,7 @@ impl View {
             containers: BTreeMap::new(),
             endpoints: BTreeMap::new(),
             network_changed: true,
+            service_entries: Default::default(),
             registers,
             services,
             members,
@@ -282,7 +285,7 @@ impl View {
     /// Reloads services whose registers changed.
     pub(crate) fn services_changed(&mut self, ids: &[ServiceId]) {
         ids.iter().for_each(|id| self.note_removal(Key { kind: Kind::Service, id: id.0 }));
-        self.network_changed |= ids.iter().any(|id| self.affects_confinement(*id));
+        self.service_entries.needs_config |= ids.iter().any(|id| self.affects_confinement(*id));
         // This includes the services that gain or lose a name, and with it their attachments.
         let mut changed = self.services.refresh(ids, &self.registers);
         for id in &changed {
@@ -291,11 +294,12 @@ impl View {
             }
             match self.attached.update(*id, &self.services, &self.networks) {
                 IndexUpdate::Unaffected => {}
-                IndexUpdate::Applied => self.network_changed = true,
+                IndexUpdate::Applied => self.service_entries.needs_config = true,
                 IndexUpdate::NeedsRebuild => self.attached_changed = true,
             }
         }
-        self.network_changed |= changed.iter().any(|id| self.affects_confinement(*id));
+        changed.iter().for_each(|id| self.service_entries.invalidate(*id));
+        self.service_entries.needs_config |= changed.iter().any(|id| self.affects_confinement(*id));
         // An owner is placed by the constraints of its companions.
         let groups =
             ids.iter().filter_map(|id| self.services.get(*id)).map(|service| &service.groups);
@@ -340,10 +344,12 @@ impl View {
 
     /// Marks a service as changed.
     pub(crate) fn mark_updated(&mut self, id: ServiceId) {
-        self.network_changed |= self.has_host_ports(id) && self.affects_confinement(id);
+        self.service_entries.invalidate(id);
+        self.service_entries.needs_config |=
+            self.has_host_ports(id) && self.affects_confinement(id);
         // During an update, a task's claim tells which version's labels it has.
         let is_updating = self.services.get(id).is_some_and(|service| service.fallback.is_some());
-        self.network_changed |= is_updating && self.has_network_policies();
+        self.service_entries.needs_config |= is_updating && self.has_network_policies();
         self.updated_services.insert(id);
     }
 

@@ -173,7 +173,8 @@ impl View {
         } else {
             self.endpoints.insert(key, endpoints);
         }
-        self.network_changed = true;
+        self.service_entries.invalidate(service);
+        self.service_entries.needs_config = true;
     }
 
     /// Recomputes the attachments of services to networks if they are stale.
