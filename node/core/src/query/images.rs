@@ -1,6 +1,6 @@
 //! The images that services name, for the driver that keeps backups of them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use membership::member::MemberState;
@@ -41,14 +41,8 @@ impl Node {
             return None;
         }
         let mut catalog = ImageCatalog::default();
-        let terms = Vec::from_iter(self.env.view.writer_terms().iter());
-        let mounts = if terms.is_empty() { Vec::new() } else { self.service_mounts() };
+        let standbys = self.standbys_by_service();
         for service in self.env.view.services().iter() {
-            let mut standbys = BTreeSet::<NodeId>::new();
-            for mount in mounts.iter().filter(|mount| mount.service == service.name()) {
-                let mounted = terms.iter().filter(|term| mount.names(&term.volume));
-                standbys.extend(mounted.flat_map(|term| &term.copies));
-            }
             let claims =
                 self.env.view.claims().slots(service.id).flat_map(|(_, holders)| holders.iter());
             let ready = claims.filter(|(_, claim)| claim.phase == Phase::Ready);
@@ -58,7 +52,7 @@ impl Node {
                 name.clone_into(&mut image.name);
                 image.lacks_credentials |= service.body.registry_auth.is_none();
                 if service.task_template.images().any(|current| current == name) {
-                    image.standbys.extend(&standbys);
+                    image.standbys.extend(standbys.get(service.name()).into_iter().flatten());
                     image.runners.extend(&runners);
                     image
                         .services
@@ -73,6 +67,26 @@ impl Node {
         let is_draining = |id| self.env.view.members().state(id) == Some(MemberState::Draining);
         catalog.hosts = hosts.map(|id| (id, is_draining(id))).collect();
         Some(catalog)
+    }
+
+    /// The hosts with standby copies of each service's volumes, by the service's name.
+    fn standbys_by_service(&self) -> BTreeMap<String, BTreeSet<NodeId>> {
+        let mut by_volume = BTreeMap::<&str, BTreeSet<NodeId>>::new();
+        for term in self.env.view.writer_terms().iter() {
+            by_volume.entry(term.volume.as_str()).or_default().extend(&term.copies);
+        }
+        let mut by_service = BTreeMap::<String, BTreeSet<NodeId>>::new();
+        let mounts = if by_volume.is_empty() { Vec::new() } else { self.service_mounts() };
+        for mount in mounts {
+            // All names that a template yields begin with its literal text, from which `{{-` trims spaces.
+            let prefix = mount.source.split("{{").next().unwrap_or_default().trim_end();
+            let similar =
+                by_volume.range(prefix..).take_while(|(name, _)| name.starts_with(prefix));
+            for (_, hosts) in similar.filter(|(name, _)| mount.names(name)) {
+                by_service.entry(mount.service.clone()).or_default().extend(hosts);
+            }
+        }
+        by_service
     }
 
     /// Whether this host runs a task of the service that would fail over.
