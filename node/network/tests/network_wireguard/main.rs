@@ -212,7 +212,7 @@ const EXPECTED_TRANSPORTS: [OverlayTransport; 3] =
 fn encrypted_traffic_uses_wireguard_between_hosts_that_support_it() {
     let mut testbed = testbed();
     testbed.wait_for_transports("two of three use WireGuard", EXPECTED_TRANSPORTS);
-    for (from, to) in [(1, 2), (2, 1)] {
+    for (from, to) in [(1, 2), (2, 1), (1, 3), (3, 2)] {
         eventually("containers reach each other", || testbed.reaches(from, to));
     }
 
