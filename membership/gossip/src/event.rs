@@ -39,6 +39,7 @@ pub enum GossipEvent {
     /// A peer's request, to be answered on a dedicated stream.
     Call { from: NodeId, request: Bytes, response: CallWriter },
     /// Joining through a seed failed. The node retries indefinitely, and repeats this event only if the error changes.
+    /// A seed that is this node is reported with [`DialError::SelfDial`].
     SeedFailed { seed: String, error: DialError },
     /// Joining through a seed succeeded. Sent for the first success and after each recovery.
     SeedJoined { seed: String, peer: NodeId },

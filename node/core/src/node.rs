@@ -203,6 +203,11 @@ impl Node {
         self.pool_records.set_cipher(cipher);
     }
 
+    /// Sets whether this node was told to join through another host, and must therefore not take itself for a new cluster.
+    pub fn set_has_seeds(&mut self, has_seeds: bool) {
+        self.env.view.set_has_seeds(has_seeds);
+    }
+
     /// Handles one input and returns the resulting effects.
     pub fn handle(&mut self, now: Now, input: Input) -> Vec<Effect> {
         self.handle_all(now, [input])

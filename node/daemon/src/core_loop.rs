@@ -90,6 +90,8 @@ pub(crate) struct CoreLoop {
     pub(crate) node: Node,
     pub(crate) clocks: Clocks,
     pub(crate) gossip: GossipHandle,
+    /// The addresses to join through, without those that have turned out to be this node's own.
+    pub(super) seeds: Vec<String>,
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) images: Option<Arc<Images>>,
     pub(crate) store: Arc<Store>,
@@ -258,6 +260,11 @@ impl CoreLoop {
                     &request,
                     status,
                 );
+                return None;
+            }
+            GossipEvent::SeedFailed { seed, error: DialError::SelfDial { .. } } => {
+                self.seeds.retain(|other| *other != seed);
+                self.node.set_has_seeds(!self.seeds.is_empty());
                 return None;
             }
             GossipEvent::SeedFailed { seed, error } => {

@@ -78,10 +78,10 @@ impl Identity {
         &self,
         daemon: &Daemon,
         thread: &CoreThread,
+        seeds: Vec<String>,
         is_restart: bool,
     ) -> Result<(GossipHandle, mpsc::Receiver<GossipEvent>), RunError> {
-        let Daemon { settings, store, .. } = daemon;
-        let seeds = switch::seeds(settings, store, &self.token).await;
+        let settings = &daemon.settings;
         let (key, token, rotation) = (self.key.clone(), self.token.clone(), self.rotation.clone());
         let (listen, advertise, pool) = (settings.listen, settings.advertise, self.pool.clone());
         let (incarnation, profile) = (self.incarnation, gossip_timing(settings.profile));

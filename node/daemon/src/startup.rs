@@ -41,7 +41,7 @@ use super::pools::PoolKeys;
 use super::profile::{core_settings, host_info, member_profile};
 use super::saved_logs::{self, SavedLogs};
 use super::supervisor::Supervisor;
-use super::switch::{ClusterJoiner, LoopExit};
+use super::switch::{self, ClusterJoiner, LoopExit};
 use super::{Daemon, ExitReason, LocalNode, RunError, enrol, history, workers};
 
 /// Number of notices that a slow subscriber may lag before it loses the oldest.
@@ -96,7 +96,9 @@ impl RunningNode {
         let host = host_info(settings, runtime.as_ref()).await?;
         let wireguard = networking::wireguard(settings, &identity.key).await;
         let core_thread = CoreThread::start().map_err(RunError::Thread)?;
-        let (gossip, from_gossip) = identity.connect(daemon, &core_thread, is_restart).await?;
+        let seeds = switch::seeds(settings, store, &identity.token).await;
+        let (gossip, from_gossip) =
+            identity.connect(daemon, &core_thread, seeds.clone(), is_restart).await?;
 
         let (owner, profile) =
             (identity.owner(), member_profile(settings, &host, runtime.name(), &gossip));
@@ -122,6 +124,7 @@ impl RunningNode {
         };
         let (mut node, first_effects) = Node::new(init, enrol::signer(key.clone()));
         node.set_pool_cipher(Box::new(PoolKeys(token.clone())));
+        node.set_has_seeds(!seeds.is_empty());
 
         desired.access.send_replace(Arc::clone(node.access()));
         let (audit, audit_lines) = AuditLog::start(&settings.data_dir, &settings.name);
@@ -199,6 +202,7 @@ impl RunningNode {
             node,
             clocks,
             gossip: gossip.clone(),
+            seeds,
             runtime: Arc::clone(&runtime),
             images: local.images.clone(),
             store: Arc::clone(store),

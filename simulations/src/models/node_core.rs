@@ -33,6 +33,8 @@ pub struct StartArgs {
     pub incarnation: Incarnation,
     pub profile: Profile,
     pub records: Vec<Record>,
+    /// Whether the operator has told it to join through another host.
+    pub has_seeds: bool,
     pub seed: u64,
     pub now: Now,
 }

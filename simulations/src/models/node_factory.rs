@@ -44,7 +44,8 @@ pub(crate) fn with_signature(settings: Settings, signature: BlankSignature) -> C
             seed: args.seed,
             now: args.now,
         };
-        let (node, effects) = Node::new(start, Box::new(signature));
+        let (mut node, effects) = Node::new(start, Box::new(signature));
+        node.set_has_seeds(args.has_seeds);
         (Box::new(node) as Box<dyn Core>, effects)
     })
 }

@@ -289,6 +289,8 @@ pub struct World {
     gossip_wake: Option<At>,
     /// The seed hosts that every node joins.
     seeds: Vec<HostIx>,
+    /// The node that creates the cluster. All others are told to join it.
+    founder: Option<NodeId>,
     factory: CoreFactory,
     /// The last published claims, so that the trace prints only changes.
     claims: BTreeMap<
@@ -337,6 +339,7 @@ impl World {
             engine: spec.engine,
             by_addr: hosts.iter().map(|host| (host.addr, host.ix)).collect(),
             seeds: hosts.iter().map(|host| host.ix).take(3).collect(),
+            founder: hosts.first().map(|host| host.id),
             links: Links::new(spec.quality),
             paths: paths::Paths::default(),
             trace: Trace::new(spec.verbose),

@@ -51,6 +51,7 @@ impl World {
             incarnation,
             profile: profile_of(host, now.wall),
             records: host.disk.content().records.values().cloned().collect(),
+            has_seeds: Some(host.id) != self.founder,
             seed,
             now,
         };

@@ -119,10 +119,10 @@ pub(crate) async fn maintain_seed(net: Arc<Net>, text: String) {
                     }
                     failures = 0;
                 }
-                // The seed list may include this node.
-                Err(DialError::SelfDial { .. }) => failures = 0,
                 Err(error) => {
-                    failures += 1;
+                    // The seed list may include this node.
+                    let is_own = matches!(error, DialError::SelfDial { .. });
+                    failures = if is_own { 0 } else { failures + 1 };
                     if last_error.as_ref() != Some(&error) {
                         last_error = Some(error.clone());
                         let seed = text.clone();
@@ -143,9 +143,12 @@ async fn dial_by_name(net: &Arc<Net>, text: &str) -> Result<NodeId, DialError> {
         .map_err(|_| resolve_error(format!("no response within {} s", RESOLVE_TIMEOUT.as_secs())))?
         .map_err(|error| resolve_error(error.to_string()))?;
     let mut best_error = None;
+    let mut own_addr = None;
+    let mut has_other_hosts = false;
     for addr in found.take(ADDRESSES_PER_NAME) {
         if addr == net.advertised {
-            return Err(DialError::SelfDial { addr });
+            own_addr = Some(addr);
+            continue;
         }
         let connected =
             locked(&net.peers).all_live().find(|live| live.remote() == addr).map(|live| live.peer);
@@ -154,7 +157,9 @@ async fn dial_by_name(net: &Arc<Net>, text: &str) -> Result<NodeId, DialError> {
         }
         match dial_once(net, addr).await {
             Ok(node) => return Ok(node),
+            Err(DialError::SelfDial { .. }) => own_addr = Some(addr),
             Err(error) => {
+                has_other_hosts |= !matches!(error, DialError::AddressFamily { .. });
                 // Any other error is more informative than `Unreachable`.
                 let informative = !matches!(error, DialError::Unreachable { .. });
                 if best_error.is_none() || informative {
@@ -162,6 +167,12 @@ async fn dial_by_name(net: &Arc<Net>, text: &str) -> Result<NodeId, DialError> {
                 }
             }
         }
+    }
+    // A name may stand for all members, including this one.
+    if let Some(addr) = own_addr
+        && !has_other_hosts
+    {
+        return Err(DialError::SelfDial { addr });
     }
     Err(best_error.unwrap_or_else(|| resolve_error("it has no address".to_owned())))
 }

@@ -14,6 +14,7 @@ mod deploy;
 mod events;
 mod import;
 mod inputs;
+mod joining;
 mod notify;
 mod pools;
 mod profiles;

@@ -10,7 +10,7 @@ use serde_json::Value;
 use shoal_model::io::command::{CommandError, CommandErrorKind, conflict, invalid, refused};
 use shoal_model::spec::networks::{EndpointAllocation, Locality, PREFER_LABEL};
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_model::spec::{ServiceSpec, labels, rebalance, scale};
+use shoal_model::spec::{Partition, ServiceSpec, labels, rebalance, scale};
 
 use crate::commands::allow_from::check_allow_from;
 use crate::commands::autoscaled::{accept_count, check_autoscaling, keep_count};
@@ -126,6 +126,7 @@ pub(crate) fn check(
         ));
     }
     warnings.extend(accept_pool(view, old, &parsed)?);
+    check_joined(view, old, &parsed)?;
     let volumes = accept_volumes(view, id, &parsed, spec)?;
     if !matches!(operation, Operation::Rollback { .. }) {
         check_routes(view, old.map(|old| &old.submitted.labels), &parsed.submitted.labels)?;
@@ -146,6 +147,23 @@ pub(crate) fn check(
     warnings.extend(labels::warnings(&parsed.submitted));
     warnings.extend(scale::warning(&parsed.submitted));
     Ok(Admitted { parsed, chosen, partition: volumes.partition, warnings })
+}
+
+/// A node that has not reached its cluster would run a second instance of a service that exists there, and its empty volume
+/// would later replace the cluster's.
+fn check_joined(view: &View, old: Option<&Service>, new: &ServiceSpec) -> Result<(), CommandError> {
+    let is_exclusive =
+        |spec: &ServiceSpec| spec.replication.is_some() || spec.partition != Partition::Available;
+    if !is_exclusive(new)
+        || old.and_then(Service::active).is_some_and(is_exclusive)
+        || !view.is_joining()
+    {
+        return Ok(());
+    }
+    Err(conflict(format!(
+        "this node has not joined its cluster yet, so it cannot tell whether {} or its volumes exist there. Run the command on a member, or see `shoal status` for why the join fails. To run this node alone, remove the `join` setting, or undo `shoal join` with `shoal leave`",
+        new.name
+    )))
 }
 
 fn parse(spec: &Value) -> Result<ServiceSpec, CommandError> {

@@ -33,6 +33,19 @@ impl View {
         self.members.timing_profiles().fold(self.timing_profile, Ord::max).fence_timeouts()
     }
 
+    pub(crate) fn set_has_seeds(&mut self, has_seeds: bool) {
+        self.has_seeds = has_seeds;
+    }
+
+    /// Whether this node has yet to receive the records of the cluster that it was told to join. Until then it appears to be
+    /// a majority by itself.
+    pub(crate) fn is_joining(&self) -> bool {
+        let mut others = self.members.iter().filter(|(id, _)| Some(*id) != self.owner);
+        self.has_seeds
+            && self.members.tally().voters == 0
+            && others.all(|(_, member)| member.admission.is_none())
+    }
+
     pub(crate) fn minority_since(&self) -> Option<Instant> {
         self.majority.lost_at
     }

@@ -157,6 +157,8 @@ pub(crate) struct View {
     majority: fencing::MajorityTimes,
     /// This node's own profile.
     timing_profile: TimingProfile,
+    /// Whether this node was told to join through another host.
+    has_seeds: bool,
     /// The takeover delay between two ranks: [`crate::Settings::takeover_delay`].
     takeover_delay: Millis,
     /// Whether members joined, left, changed address or raised their incarnation.
@@ -264,6 +266,7 @@ impl View {
             suspect: None,
             majority: fencing::MajorityTimes::default(),
             timing_profile: TimingProfile::default(),
+            has_seeds: false,
             takeover_delay,
             member_list_changed: true,
             members_dirty: true,
