@@ -220,7 +220,7 @@ impl Node {
             nodes.sort_unstable();
             nodes.dedup();
             let before = self.node_settings_for(&nodes);
-            self.env.view.read_members(now);
+            self.env.view.read_members(&nodes, now);
             self.report_node_changes(before);
             self.members_changed(now);
             self.tasks.mark_all_dirty(&mut self.env);

@@ -308,8 +308,9 @@ impl View {
     pub(crate) fn apply_own_health(&mut self, health: &Health, now: Now) {
         let Some(me) = self.owner else { return };
         let member = self.members.entry(me, now);
-        if member.health.as_ref() != Some(health) {
-            member.health = Some(health.clone());
+        let before = member.health.replace(health.clone());
+        // Every record changes the root, and nothing in the view is derived from it.
+        if before.is_none_or(|before| *health != Health { root: health.root, ..before }) {
             self.members_dirty = true;
             self.host_changed(me);
         }
@@ -344,8 +345,9 @@ impl View {
         self.services_changed(&affected);
     }
 
-    pub(crate) fn read_members(&mut self, now: Now) {
-        for id in self.members.read_records(&self.registers, &self.trust, now) {
+    /// Updates the members after the records of `nodes`, the conflicts or the token rotations have changed.
+    pub(crate) fn read_members(&mut self, nodes: &[NodeId], now: Now) {
+        for id in self.members.read_records(nodes, &self.registers, &self.trust, now) {
             self.host_changed(id);
         }
         // Only admitted members get traffic.

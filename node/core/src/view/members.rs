@@ -4,6 +4,8 @@
 //! that a member publishes about itself), verdicts (the failure detector's result from its observers' reports), and
 //! node settings (records written by operators). The reason is worded for operators.
 
+mod records;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
@@ -13,7 +15,6 @@ use membership::feature::Feature;
 use membership::id::{CellId, Incarnation, NodeId, ServiceId};
 use membership::member::{EngineState, Fingerprint, Health, MemberState, Profile};
 use membership::record::{Key, Kind, Record};
-use membership::registers::Registers;
 use membership::time::{Instant, Millis, Now, Wall};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -21,10 +22,8 @@ use shoal_model::io::answers::Availability;
 use shoal_model::spec::objects::NodeSpec;
 use shoal_model::timing::TimingProfile;
 
-use crate::desired::trust::Trust;
 use crate::view::member_state::member_state;
 use crate::view::quorum::{Quorum, Suffrage};
-use crate::view::removals;
 
 /// The body of a `Kind::Admission` record: a node's membership state and last known address.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -269,6 +268,8 @@ pub(crate) struct Members {
     /// The node that owns this view. A node never considers itself down.
     owner: Option<NodeId>,
     all: BTreeMap<NodeId, MemberEntry>,
+    /// The entries that are new since [`Self::read_records`]. Their settings may have arrived before them.
+    unread: BTreeSet<NodeId>,
     engine_grace: Millis,
     /// How long a member's claims may lag behind the report that its initial sync has completed.
     claims_delay: Millis,
@@ -291,6 +292,7 @@ impl Members {
         Self {
             owner,
             all: BTreeMap::new(),
+            unread: BTreeSet::new(),
             engine_grace,
             claims_delay,
             totals: MemberTotals::default(),
@@ -308,6 +310,7 @@ impl Members {
     pub(crate) fn entry(&mut self, id: NodeId, now: Now) -> &mut MemberEntry {
         let totals = &mut self.totals;
         self.all.entry(id).or_insert_with(|| {
+            self.unread.insert(id);
             totals.quorum.total += 1;
             totals.unsynced.insert(id);
             MemberEntry::new(now)
@@ -480,70 +483,6 @@ impl Members {
             }
         }
         self.totals = totals;
-    }
-
-    /// Keeps a member's settings in memory, until [`Self::read_records`] finds them stored. Returns whether they are new.
-    pub(super) fn keep_unstored_settings(&mut self, record: &Record) -> bool {
-        let Some(member) = self.all.get_mut(&NodeId(record.key.id)) else { return false };
-        let is_new =
-            member.unstored_settings.as_ref().is_none_or(|known| known.order() < record.order());
-        if is_new {
-            member.unstored_settings = Some(Box::new(record.clone()));
-        }
-        is_new
-    }
-
-    /// Reloads admissions and settings, and returns the members whose pool or settings changed. With one entry per
-    /// member, this is cheap enough to do on every change.
-    pub(crate) fn read_records(
-        &mut self,
-        registers: &Registers,
-        trust: &Trust,
-        now: Now,
-    ) -> Vec<NodeId> {
-        let mut changed = Vec::new();
-        for (id, record) in registers.live(Kind::Admission) {
-            let body = record.body.as_deref().and_then(|b| serde_json::from_slice(b).ok());
-            if let Some(body @ AdmissionBody { .. }) = body {
-                let member = self.entry(NodeId(id), now);
-                if member.pool.is_none() && body.pool.is_some() {
-                    member.pool.clone_from(&body.pool);
-                    changed.push(NodeId(id));
-                }
-                member.admission = Some(body);
-            }
-        }
-        for (id, removal) in removals::overwritten(registers) {
-            self.entry(id, now).admission = Some(removal);
-        }
-        for id in trust.revoked() {
-            let member = self.entry(*id, now);
-            member.admission = Some(removals::of_revoked(member));
-        }
-        for (id, member) in &mut self.all {
-            let has_joined =
-                member.admission.as_ref().is_none_or(|a| a.state == Admission::Admitted);
-            member.is_pending = has_joined && Some(*id) != self.owner && !trust.is_approved(*id);
-            member.voter_since = member.is_voter().then(|| member.voter_since.unwrap_or(now.at));
-            let key = Key { kind: Kind::NodeSettings, id: id.0 };
-            let stored = registers.get(&key);
-            member.unstored_settings.take_if(|unstored| {
-                stored.is_some_and(|stored| stored.order() >= unstored.order())
-            });
-            let record = member.unstored_settings.as_deref().or(stored);
-            let settings = record
-                .and_then(|r| Some((r.stamp, r.body.as_deref()?)))
-                .and_then(|(stamp, body)| {
-                    Some((stamp, serde_json::from_slice::<Value>(body).ok()?))
-                })
-                .and_then(|(stamp, spec)| NodeSettings::parse(&spec, stamp).ok())
-                .unwrap_or_else(NodeSettings::unset);
-            if member.settings != settings {
-                member.settings = settings;
-                changed.push(*id);
-            }
-        }
-        changed
     }
 
     /// Recomputes all member states and returns the changes.

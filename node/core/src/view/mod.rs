@@ -194,7 +194,8 @@ impl View {
         if let Some(me) = owner {
             members.entry(me, now).pool.clone_from(&settings.restricted_to);
         }
-        members.read_records(&registers, &read_trust(&registers), now);
+        let recorded = Vec::from_iter(registers.live(Kind::Admission).map(|(id, _)| NodeId(id)));
+        members.read_records(&recorded, &registers, &read_trust(&registers), now);
         let aggregator = ReportAggregator::new(owner, &settings.timing);
         let mut view =
             Self::from_parts(owner, cell, registers, members, aggregator, settings.takeover_delay);

@@ -116,6 +116,7 @@ impl World {
                 let body = json!({"Availability": availability, "Labels": {"disk": disk}});
                 self.write(Kind::NodeSettings, node, Some(body));
                 let changed = self.view.members.read_records(
+                    &[NodeId(node)],
                     &self.view.registers,
                     &Default::default(),
                     now(ms),
@@ -303,8 +304,26 @@ fn a_host_is_placed_in_its_pool_when_its_admission_follows_its_profile() {
         "v": 1, "state": "admitted", "name": "h2", "addr": "10.0.0.2:7946", "since_ms": 0, "pool": "edge",
     });
     world.write(Kind::Admission, 2, Some(admission));
-    world.view.read_members(now(1));
+    world.view.read_members(&[NodeId(2)], now(1));
     world.view.refresh(Instant(1));
     let labels = &world.view.cluster.host(NodeId(2)).unwrap().engine_labels;
     assert_eq!(labels[shoal_model::spec::pool::POOL_LABEL], "edge");
+}
+
+#[test]
+fn only_the_records_of_changed_and_new_members_are_parsed() {
+    let mut world = World::new();
+    let read = |world: &mut World, changed: &[NodeId]| {
+        world.view.read_members(changed, now(1));
+        let members = world.view.members.iter();
+        let labelled = members.filter(|(_, member)| !member.settings.labels.is_empty());
+        Vec::from_iter(labelled.map(|(id, _)| id.0))
+    };
+    assert!(read(&mut world, &[]).is_empty());
+    for node in [2, 3, 99] {
+        world.write(Kind::NodeSettings, node, Some(json!({"Labels": {"disk": "ssd"}})));
+    }
+    assert_eq!(read(&mut world, &[NodeId(2), NodeId(99)]), [2]);
+    world.view.members.entry(NodeId(99), now(1));
+    assert_eq!(read(&mut world, &[]), [2, 99]);
 }

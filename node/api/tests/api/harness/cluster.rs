@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use membership::clock::Stamp;
 use membership::detector::PortStatus;
-use membership::fact::SignedFact;
+use membership::fact::{FactKey, SignedFact};
 use membership::id::{CellId, ClusterId, Incarnation, NodeId};
 use membership::member::{MemberState, Profile, Resources};
 use membership::record::{Key, Kind, Record};
@@ -297,6 +297,10 @@ impl Cluster {
                     self.send(to, Input::Message { from: member, message });
                 }
                 Effect::Publish(fact) => {
+                    // After a membership change, jobs wait until all members have published the same root.
+                    if fact.key == FactKey::Health {
+                        self.last_change = self.now.at;
+                    }
                     for peer in self.peers_of(member) {
                         self.send(peer, Input::Fact(fact.clone()));
                     }
