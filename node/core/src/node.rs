@@ -453,6 +453,7 @@ impl Node {
 
     fn run_periodic(&mut self, now: Now) {
         self.env.view.expire_earlier_facts(now.at);
+        self.peers.follow_up(&mut self.env, now.at);
         if now.at >= self.timers.sync {
             self.timers.sync =
                 now.at + self.env.settings.sync_interval * self.peers.slowdown(now.at);

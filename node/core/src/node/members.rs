@@ -85,6 +85,7 @@ impl Node {
     /// Completes the initial sync: publishes the new state and reconciles all services.
     pub(super) fn on_initial_sync_done(&mut self, now: Now) {
         self.store.start_catch_up(&mut self.env, &self.peers, now);
+        self.peers.schedule_follow_ups(&self.env, now.at);
         self.peers.publish_profile(&mut self.env, now);
         self.members_changed(now);
         self.peers.publish_health(&mut self.env, &self.tasks, now);
@@ -95,10 +96,13 @@ impl Node {
     pub(super) fn on_connected(&mut self, peer: NodeId, addr: SocketAddr, now: Now) {
         self.peers.set_connected(peer, self.env.view.pool_of(peer).is_none());
         self.refused_by.remove(&peer);
+        let needs_sync = self.peers.needs_sync_with(&self.env.view, peer);
         if self.env.view.set_peer_addr(peer, addr, now) {
             self.members_changed(now);
         }
-        self.peers.start_peer_sync(&mut self.env, peer, Connection::New);
+        if needs_sync {
+            self.peers.start_peer_sync(&mut self.env, peer, Connection::New);
+        }
     }
 
     /// Records this node's own removal. It would otherwise mistake the silence of the other nodes for their failure,

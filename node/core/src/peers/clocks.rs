@@ -73,8 +73,12 @@ impl Clocks {
 
     /// The median offset, if this clock is too far ahead of it.
     fn median(&self, now: Now, live: impl Iterator<Item = NodeId>) -> Option<i128> {
-        let median = self.median_offset(now, live);
-        (offset(now.wall, now) - median >= MAX_SKEW_MS).then_some(median)
+        let is_far_behind = |other: &i128| offset(now.wall, now) - other >= MAX_SKEW_MS;
+        // This runs for every message with records, and rarely needs to look up the members.
+        if !self.others.values().any(is_far_behind) {
+            return None;
+        }
+        Some(self.median_offset(now, live)).filter(is_far_behind)
     }
 
     /// The effective wall time.

@@ -8,6 +8,7 @@ mod clocks;
 mod endpoints;
 mod impostor;
 mod initial_sync;
+mod joining;
 mod paths;
 mod pods;
 mod probing;
@@ -16,7 +17,7 @@ mod restricted;
 pub(crate) mod state;
 mod watching;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use membership::fact::{FactKey, SignedFact};
 use membership::feature::Feature;
@@ -37,6 +38,7 @@ use crate::peers::restricted::{push_across_pools, request_missed_facts};
 use crate::peers::state::Peers;
 use crate::view::View;
 use crate::view::facts::checksums;
+use crate::view::members::MemberEntry;
 
 /// With up to this many peers, updates are sent directly to all of them and are not forwarded.
 const MAX_DIRECT_PEERS: usize = 16;
@@ -74,6 +76,10 @@ impl Peers {
         {
             return;
         }
+        self.send_fact_request(env, peer, connection);
+    }
+
+    fn send_fact_request(&self, env: &mut Env, peer: NodeId, connection: Connection) {
         let is_known = connection == Connection::Established;
         let request = if is_known && supports(&env.view, peer, Feature::IncrementalSync) {
             Message::Resync(
@@ -132,8 +138,7 @@ impl Peers {
         self.compare_facts_as_restricted(env);
         let peer = self.connected.iter().copied().choose(&mut env.rng);
         if let Some(peer) = peer {
-            let root = sync::start(env.view.registers());
-            env.send(peer, Message::Sync(root));
+            request_records(env, peer);
             send_time(env, peer, true, now);
             send_newer_incarnations(env, peer);
         }
@@ -145,25 +150,37 @@ impl Peers {
     }
 
     fn sample_targets(&self, env: &mut Env, except: Option<NodeId>, fanout: usize) -> Vec<NodeId> {
-        let live: BTreeSet<NodeId> = env
-            .view
-            .members()
-            .iter()
-            .filter(|(id, k)| *id != env.me && Some(*id) != except && k.is_member())
-            .filter(|(id, k)| k.state.holds_claims() || self.connected.contains(id))
-            .map(|(id, _)| id)
-            .collect();
-        if live.len() <= MAX_DIRECT_PEERS {
-            return live.into_iter().collect();
-        }
+        let (me, members) = (env.me, env.view.members());
+        let is_target = |id: &NodeId| {
+            *id != me && Some(*id) != except && members.get(*id).is_some_and(MemberEntry::is_member)
+        };
         // A message to an unconnected member would arrive late, and hasten a dial that its load may have timed out.
-        let connected = &live & &self.connected;
-        let mut candidates = if connected.len() >= fanout { connected } else { live };
+        let mut candidates = Vec::from_iter(self.connected.iter().copied());
+        // Every member forwards every update, so a well-connected one looks up only a few of the others.
+        let connected =
+            candidates.iter().copied().filter(is_target).take(MAX_DIRECT_PEERS + 1).count();
+        if connected <= MAX_DIRECT_PEERS {
+            let live = members
+                .iter()
+                .filter(|(id, member)| member.state.holds_claims() || self.connected.contains(id));
+            let live = Vec::from_iter(live.map(|(id, _)| id).filter(is_target));
+            if live.len() <= MAX_DIRECT_PEERS {
+                return live;
+            }
+            if connected < fanout {
+                candidates = live;
+            }
+        }
         // Random targets alone miss 1.5% of the members. The successors form a ring, which includes every member.
-        let successor = candidates.range(env.me..).chain(&candidates).next().copied();
-        candidates.retain(|id| Some(*id) != successor);
-        let others = candidates.into_iter().sample(&mut env.rng, fanout - 1);
-        successor.into_iter().chain(others).collect()
+        let (before, after) = candidates.split_at(candidates.partition_point(|id| *id < me));
+        let mut targets = Vec::from_iter(after.iter().chain(before).copied().find(is_target));
+        while targets.len() < fanout && !candidates.is_empty() {
+            let id = candidates.swap_remove(env.rng.random_range(0..candidates.len()));
+            if is_target(&id) && !targets.contains(&id) {
+                targets.push(id);
+            }
+        }
+        targets
     }
 
     /// Publishes this node's facts to chitchat and pushes them to peers immediately.
@@ -390,9 +407,13 @@ impl Peers {
     /// Requests a peer's facts and starts a record sync with it.
     pub(crate) fn start_peer_sync(&mut self, env: &mut Env, peer: NodeId, connection: Connection) {
         self.request_facts(env, peer, connection);
-        let root = sync::start(env.view.registers());
-        env.send(peer, Message::Sync(root));
+        request_records(env, peer);
     }
+}
+
+fn request_records(env: &mut Env, peer: NodeId) {
+    let root = sync::start(env.view.registers());
+    env.send(peer, Message::Sync(root));
 }
 
 pub(crate) fn forwards_updates(view: &View) -> bool {

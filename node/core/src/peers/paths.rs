@@ -95,10 +95,10 @@ impl Peers {
             }
         }
         let belongs = |id: NodeId| view.members().get(id).is_some_and(MemberEntry::belongs);
-        paths.latest.retain(|id, _| belongs(*id) || local.peers.contains_key(id));
+        paths.latest.retain(|id, _| local.peers.contains_key(id) || belongs(*id));
         let others = view.members().iter().map(|(id, _)| id).filter(|id| *id != env.me);
         let unconnected =
-            others.filter(|id| view.is_responding(*id) && !local.peers.contains_key(id));
+            others.filter(|id| !local.peers.contains_key(id) && view.is_responding(*id));
         paths.unconnected_since = carry_over(&paths.unconnected_since, unconnected, at);
         let peers = paths.unconnected_since.keys().chain(paths.latest.keys());
         let obstacles = peers.filter_map(|peer| Some((*peer, paths.obstacle(*peer, at)?)));

@@ -1,9 +1,6 @@
 //! Drives the failure detector: sends probes, publishes their results, and reports when failover is suspended because
 //! this node stalled or reaches few peers.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
-
 use membership::detector::{PortStatus, ProbeAction};
 use membership::id::{Incarnation, NodeId};
 use membership::message::Message;
@@ -78,26 +75,16 @@ impl Peers {
         self.detector.follow(env.view.aggregator_mut());
         self.forget_clocks(&env.view);
         emit_pool_policy(env);
-        let peers: BTreeMap<NodeId, SocketAddr> = env
-            .view
-            .members()
-            .iter()
-            .filter(|(id, k)| *id != env.me && k.belongs())
-            .filter_map(|(id, k)| Some((id, k.addr()?)))
-            .collect();
-        env.out.push(Effect::Peers(peers));
-        let refused: Vec<NodeId> = env
-            .view
-            .members()
-            .iter()
-            .filter(|(_, k)| {
-                k.admission
-                    .as_ref()
-                    .is_some_and(|a| a.state == crate::view::members::Admission::Removed)
-            })
-            .map(|(id, _)| id)
-            .collect();
-        env.out.push(Effect::Refuse(refused));
+        let members = env.view.members();
+        let others = members.iter().filter(|(id, member)| *id != env.me && member.belongs());
+        let addresses =
+            Vec::from_iter(others.filter_map(|(id, member)| Some((id, member.addr()?))));
+        if addresses != self.addresses {
+            env.out.push(Effect::Peers(addresses.iter().copied().collect()));
+            self.addresses = addresses;
+        }
+        let removed = members.iter().filter(|(_, member)| member.is_removed());
+        env.out.push(Effect::Refuse(removed.map(|(id, _)| id).collect()));
     }
 
     /// Handles a member that is back from down. Its earlier facts are treated as stale until it has had time to resend

@@ -1,6 +1,7 @@
 //! State about peers and about the facts published to them, with accessors for other modules.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 
 use membership::detector::{Detector, SilenceWatch};
 use membership::fact::SignedFact;
@@ -13,6 +14,7 @@ use crate::env::Env;
 use crate::peers::clocks::Clocks;
 use crate::peers::impostor::Impostor;
 use crate::peers::initial_sync::InitialSync;
+use crate::peers::joining::FollowUps;
 use crate::peers::paths::PathTracker;
 use crate::peers::pods::PodFacts;
 use crate::view::facts::{PublishedFacts, Sign};
@@ -41,6 +43,9 @@ pub(crate) struct Peers {
     pub(super) suspension_reason: Option<String>,
     /// The connected members, without restricted hosts.
     pub(super) connected: BTreeSet<NodeId>,
+    /// The peers that the driver was last told to connect to.
+    pub(super) addresses: Vec<(NodeId, SocketAddr)>,
+    pub(super) follow_ups: FollowUps,
     pub(super) profile: Profile,
     pub(super) wireguard: Option<Wireguard>,
     /// The members' wall clocks.
@@ -75,6 +80,8 @@ impl Peers {
             impostor: Impostor::default(),
             suspension_reason: None,
             connected: BTreeSet::new(),
+            addresses: Vec::new(),
+            follow_ups: FollowUps::default(),
             profile,
             wireguard,
             clocks: Clocks::new(now),
@@ -225,6 +232,7 @@ impl Peers {
         raise_at
             .into_iter()
             .chain(self.initial_sync.next_wake())
+            .chain(self.follow_ups.next_wake())
             .chain(self.silence.next_wake(&self.detector))
             .fold(self.detector.next_wake(), Instant::min)
     }

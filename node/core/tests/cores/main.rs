@@ -14,6 +14,7 @@ mod floating;
 mod harness;
 mod host;
 mod job_core;
+mod joins;
 mod lifecycle;
 mod nat;
 mod older_members;

@@ -18,6 +18,8 @@ pub(crate) struct SingleNode {
     pub(crate) starts: Vec<(ActionId, Box<StartTask>)>,
     pub(crate) stops: Vec<(ActionId, TaskId)>,
     pub(crate) warnings: Vec<String>,
+    /// The number of requests for missing facts.
+    pub(crate) resyncs: usize,
     /// The containers on its host.
     pub(crate) engine: Vec<ObservedContainer>,
     /// Whether the peer answers.
@@ -36,7 +38,8 @@ impl SingleNode {
     ) -> Self {
         let (node, effects) = core(0, 1, records, &Settings::lan(), 0);
         let (starts, stops, warnings) = Default::default();
-        let mut single = Self { node, at: 0, starts, stops, warnings, engine, answered };
+        let mut single =
+            Self { node, at: 0, starts, stops, warnings, resyncs: 0, engine, answered };
         single.run_effects(effects);
         single
     }
@@ -52,6 +55,7 @@ impl SingleNode {
                 Effect::Send { to, message: Message::Ping { seq } } if self.answered => {
                     self.feed(Input::Message { from: to, message: Message::Ack { seq } });
                 }
+                Effect::Send { message: Message::Resync(_), .. } => self.resyncs += 1,
                 Effect::Persist { id, .. } => self.feed(Input::Persisted { id, result: Ok(()) }),
                 Effect::Runtime { id, action: RuntimeAction::List } => {
                     let result = ActionResult::Listed(self.engine.clone());

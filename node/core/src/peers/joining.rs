@@ -1,0 +1,74 @@
+//! The syncs of a node that joins a larger cluster.
+//!
+//! A sync takes time linear in the number of members, so one on each new connection would make a join quadratic. Only a
+//! node's first connections start one. A new member also misses pushes until the others are connected to it, above all
+//! those of nodes that join at the same time. It therefore repeats its sync a few times, at doubling intervals.
+
+use membership::feature::Feature;
+use membership::id::NodeId;
+use membership::member::MemberState;
+use membership::time::{Instant, Millis};
+use rand::seq::IteratorRandom;
+
+use crate::env::Env;
+use crate::peers::state::Peers;
+use crate::peers::{Connection, MAX_DIRECT_PEERS, forwards_updates, request_records, supports};
+use crate::view::View;
+
+const FIRST_INTERVAL: Millis = Millis(250);
+const LAST_INTERVAL: Millis = Millis(8_000);
+
+/// The schedule of the syncs that follow a new member's initial sync.
+#[derive(Debug, Default)]
+pub(super) struct FollowUps {
+    due: Option<Instant>,
+    interval: Millis,
+}
+
+impl FollowUps {
+    fn after(interval: Millis, at: Instant) -> Self {
+        Self { due: (interval <= LAST_INTERVAL).then_some(at + interval), interval }
+    }
+
+    pub(super) fn next_wake(&self) -> Option<Instant> {
+        self.due
+    }
+}
+
+impl Peers {
+    /// Whether a new connection must start a sync. One that may end a partition always does. Call this before the view
+    /// learns of the connection.
+    pub(crate) fn needs_sync_with(&self, view: &View, peer: NodeId) -> bool {
+        let may_have_diverged = view
+            .members()
+            .get(peer)
+            .is_some_and(|member| member.seen_at.is_some() || member.state == MemberState::Down);
+        let is_restricted = view.own_pool().is_some() || view.pool_of(peer).is_some();
+        may_have_diverged
+            || is_restricted
+            || self.in_initial_sync()
+            || self.connected.len() <= MAX_DIRECT_PEERS
+    }
+
+    /// Schedules the follow-up syncs if this node is new in a larger cluster.
+    pub(crate) fn schedule_follow_ups(&mut self, env: &Env, at: Instant) {
+        let is_new = env.view.members().get(env.me).is_some_and(|me| me.admission.is_none());
+        if is_new && forwards_updates(&env.view) && !env.view.is_shared() {
+            self.follow_ups = FollowUps::after(FIRST_INTERVAL, at);
+        }
+    }
+
+    /// Syncs facts and records with one peer if that is due.
+    pub(crate) fn follow_up(&mut self, env: &mut Env, at: Instant) {
+        if self.follow_ups.due.is_none_or(|due| at < due) {
+            return;
+        }
+        self.follow_ups = FollowUps::after(self.follow_ups.interval * 2, at);
+        let capable =
+            self.responsive().filter(|peer| supports(&env.view, *peer, Feature::IncrementalSync));
+        if let Some(peer) = capable.choose(&mut env.rng) {
+            self.send_fact_request(env, peer, Connection::Established);
+            request_records(env, peer);
+        }
+    }
+}
