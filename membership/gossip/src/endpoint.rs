@@ -1,6 +1,7 @@
 //! The QUIC endpoint. Server and client share one UDP socket, so each node has a single address.
 
 mod coalescing;
+mod runtime;
 mod udp;
 
 use std::io;
@@ -19,6 +20,7 @@ use tokio_util::task::TaskTracker;
 use tracing::{debug, info};
 
 use self::coalescing::CoalescingSocket;
+use self::runtime::QuicRuntime;
 use self::udp::UdpSocket;
 use crate::config::{Config, NetworkProfile, StartError};
 use crate::counters::Counters;
@@ -224,7 +226,7 @@ fn create_endpoint(
     let ids = u64::from_be_bytes([a, b, c, d, e, f, g, h]);
     config.cid_generator(move || Box::new(HashedConnectionIdGenerator::from_key(ids)));
 
-    let runtime = Arc::new(quinn::TokioRuntime);
+    let runtime = Arc::new(QuicRuntime);
     let endpoint =
         quinn::Endpoint::new_with_abstract_socket(config, Some(server), socket, runtime)?;
     Ok((endpoint, client, swept_server))
