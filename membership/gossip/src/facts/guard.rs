@@ -17,11 +17,13 @@ use async_trait::async_trait;
 use chitchat::transport::{Socket, Transport};
 use chitchat::{ChitchatMessage, Deserializable, Serializable};
 use membership::id::{ID_CHARS, Incarnation, NodeId};
+use rand::seq::IteratorRandom;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::config::NetworkProfile;
 use crate::facts::digest::{self, DigestEntry, Generation, MAX_CHITCHAT_BYTES};
+use crate::facts::pacing::FULL_RATE_MEMBERS;
 use crate::facts::throttle::{LOCAL, Throttle};
 use crate::lock::locked;
 
@@ -127,10 +129,16 @@ impl Guard {
     }
 
     /// Requests exchanges with connected peers that chitchat does not know, in case their initial summaries were lost.
+    /// A large group asks only one, because digests are large and new members soon know each other.
     pub(crate) fn sync_with_strangers(&self) {
         let strangers: Vec<(NodeId, SocketAddr)> = {
             let state = self.lock();
-            state.throttle.connected().filter(|(peer, _)| state.newest(*peer).is_none()).collect()
+            let all = state.throttle.connected().filter(|(peer, _)| state.newest(*peer).is_none());
+            if state.members() > FULL_RATE_MEMBERS {
+                all.sample(&mut rand::rng(), 1)
+            } else {
+                all.collect()
+            }
         };
         for (_, addr) in strangers {
             self.throttle(|throttle, _| throttle.request_exchange(addr));

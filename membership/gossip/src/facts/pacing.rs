@@ -14,7 +14,7 @@ use std::time::Duration;
 use crate::facts::summary::Summary;
 
 /// Up to this many members, the interval between active rounds is the base interval.
-const FULL_RATE_MEMBERS: usize = 32;
+pub(crate) const FULL_RATE_MEMBERS: usize = 32;
 
 /// The maximum factor by which the interval grows.
 pub(crate) const MAX_SLOWDOWN: usize = 30;
@@ -40,7 +40,7 @@ const BURST_INTERVALS: u32 = 16;
 /// Maximum number of queued exchanges. The oldest is dropped, since any peer can supply the same updates.
 const MAX_QUEUED: usize = 4;
 
-/// Maximum number of new connections per base interval that get a summary. Rounds cover the others.
+/// Maximum number of new connections per active round that get a summary. Rounds cover the others.
 const MAX_INITIAL_SUMMARIES: u32 = 3;
 
 /// Returns the interval between rounds. An exchange carries two digests that list every member, so the interval of an
@@ -143,7 +143,7 @@ impl<P: Copy + Eq> Pacer<P> {
 
     /// Returns whether a newly connected peer gets a summary now, and counts it.
     pub fn allow_initial_summary(&mut self, now: Duration) -> bool {
-        if now >= self.initial_summaries.0 + self.base {
+        if now >= self.initial_summaries.0 + round_interval(self.base, self.members, true) {
             self.initial_summaries = (now, 0);
         }
         self.initial_summaries.1 = self.initial_summaries.1.saturating_add(1);
@@ -258,6 +258,15 @@ mod tests {
     }
 
     #[test]
+    fn a_larger_group_sends_fewer_initial_summaries() {
+        for (members, expected) in [(32, 20), (320, 6)] {
+            let mut pacer = pacer(members);
+            let sent = (0..20).filter(|tick| pacer.allow_initial_summary(BASE * *tick));
+            assert_eq!(sent.count(), expected);
+        }
+    }
+
+    #[test]
     fn interval_grows_with_group_size_up_to_a_cap() {
         let millis = |members, active| round_interval(BASE, members, active).as_millis();
         let sizes = [1, 32, 64, 960, 100_000];
@@ -320,7 +329,7 @@ mod tests {
     fn a_burst_of_connections_gets_few_initial_summaries() {
         let mut pacer = pacer(969);
         assert_eq!((0..968).filter(|_| pacer.allow_initial_summary(BASE)).count(), 3);
-        assert!(pacer.allow_initial_summary(BASE * 2));
+        assert!(pacer.allow_initial_summary(BASE + round_interval(BASE, 969, true)));
     }
 
     #[test]

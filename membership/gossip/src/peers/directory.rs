@@ -265,18 +265,20 @@ impl PeerTable {
     }
 
     fn prune(&mut self, now: Instant) {
+        let before = self.map.len();
         self.map.retain(|_, peer| peer.live.is_some() || peer.dialling || peer.is_retained(now));
-        self.by_addr.retain(|_, node| self.map.contains_key(node));
+        if self.map.len() < before {
+            self.by_addr.retain(|_, node| self.map.contains_key(node));
+        }
     }
 
     /// Replaces the set of removed nodes and returns the connections to close.
     pub(crate) fn set_refused(&mut self, refused: BTreeSet<NodeId>) -> Vec<Arc<Connection>> {
         self.refused = refused;
-        let refused = &self.refused;
-        self.map
+        self.refused
             .iter()
-            .filter(|(node, _)| refused.contains(node))
-            .flat_map(|(_, peer)| peer.connections())
+            .filter_map(|node| self.map.get(node))
+            .flat_map(Peer::connections)
             .collect()
     }
 
