@@ -87,6 +87,18 @@ impl Process {
         self.status_bytes("RssAnon:")
     }
 
+    /// How often the current threads have gone to sleep, and so how often they were woken.
+    pub fn wakeups(&self) -> u64 {
+        let count = |thread: fs::DirEntry| {
+            let status = fs::read_to_string(thread.path().join("status")).ok()?;
+            let count =
+                status.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+            count?.trim().parse::<u64>().ok()
+        };
+        let threads = fs::read_dir(format!("/proc/{}/task", self.pid));
+        threads.map_or(0, |threads| threads.flatten().filter_map(count).sum())
+    }
+
     fn status_bytes(&self, field: &str) -> u64 {
         let Ok(status) = fs::read_to_string(format!("/proc/{}/status", self.pid)) else { return 0 };
         let line = status.lines().find_map(|line| line.strip_prefix(field));

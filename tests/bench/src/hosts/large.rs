@@ -51,14 +51,22 @@ pub(crate) fn measure(mut bed: Testbed, members: usize, batch: usize) -> Result<
     let mut nodes: Vec<SharedNode> = Vec::new();
     while nodes.len() < members - 2 {
         let joining = nodes.len()..(nodes.len() + batch).min(members - 2);
+        let cpu_before = cpu_time(&nodes)?;
         for index in joining.clone() {
             nodes.push(start_shared(&bed, &runtime, index, &token)?);
         }
-        for node in &nodes[joining] {
+        for node in &nodes[joining.clone()] {
             wait_ready(&node.api, 1 + nodes.len())?;
         }
         wait_blocks(&[bed.host(FIRST)], &nodes)?;
-        println!("{:4} s: {} members", started.elapsed().as_secs(), 1 + nodes.len());
+        // This includes what the nodes would have used meanwhile without any join.
+        let join_ms = (cpu_time(&nodes)? - cpu_before).as_secs_f64() * 1e3 / joining.len() as f64;
+        println!(
+            "{:4} s: {} members; {join_ms:.0} ms of CPU time per join, {:.1} ms per join and member",
+            started.elapsed().as_secs(),
+            1 + nodes.len(),
+            join_ms / nodes.len() as f64
+        );
     }
     let seed = seed(&bed);
     bed.host_mut(LAST).shoal_settings().join(&seed, &token);
@@ -176,12 +184,15 @@ fn request_port(bed: &Testbed) -> Result<()> {
     Ok(())
 }
 
+fn cpu_time(nodes: &[SharedNode]) -> Result<Duration> {
+    nodes.iter().map(|node| node.process.cpu_time()).sum()
+}
+
 fn print_cost(nodes: &[SharedNode]) -> Result<()> {
-    let cpu_time = || nodes.iter().map(|node| node.process.cpu_time()).sum::<Result<Duration>>();
-    let before = cpu_time()?;
+    let before = cpu_time(nodes)?;
     std::thread::sleep(IDLE_SPAN);
     let count = nodes.len() as f64;
-    let percent = 100.0 * (cpu_time()? - before).div_duration_f64(IDLE_SPAN) / count;
+    let percent = 100.0 * (cpu_time(nodes)? - before).div_duration_f64(IDLE_SPAN) / count;
     let bytes: u64 = nodes.iter().map(|node| node.process.anonymous_bytes()).sum();
     println!(
         "mean of the next {IDLE_SPAN:?}: {percent:.2}% of a core and {:.1} MB of anonymous memory per node",
