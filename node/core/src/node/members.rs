@@ -86,9 +86,9 @@ impl Node {
     pub(super) fn on_initial_sync_done(&mut self, now: Now) {
         self.store.start_catch_up(&mut self.env, &self.peers, now);
         self.peers.schedule_follow_ups(&self.env, now.at);
-        self.peers.publish_profile(&mut self.env, now);
+        let profile = self.peers.update_profile(&mut self.env, now);
         self.members_changed(now);
-        self.peers.publish_health(&mut self.env, &self.tasks, now);
+        self.peers.publish_health_with(&mut self.env, &self.tasks, profile, now);
         self.store.ensure_admitted(&mut self.env, &self.peers, now);
         self.tasks.mark_all_dirty(&mut self.env);
     }

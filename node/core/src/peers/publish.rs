@@ -52,6 +52,12 @@ impl Peers {
     }
 
     pub(crate) fn publish_profile(&mut self, env: &mut Env, now: Now) {
+        let facts = self.update_profile(env, now);
+        self.push_facts(env, facts);
+    }
+
+    /// Applies this node's profile to its view, and returns the facts that must be pushed.
+    pub(crate) fn update_profile(&mut self, env: &mut Env, now: Now) -> Vec<SignedFact> {
         let profile = self.profile.clone();
         env.view.apply_own_profile(&profile, self.facts.incarnation(), now);
         let wireguard = self.wireguard;
@@ -59,17 +65,29 @@ impl Peers {
             self.publish(env, FactKey::Profile, &profile),
             wireguard.and_then(|wireguard| self.publish(env, FactKey::Wireguard, &wireguard)),
         ];
-        self.push_facts(env, facts.into_iter().flatten().collect());
+        facts.into_iter().flatten().collect()
     }
 
     pub(crate) fn publish_health(&mut self, env: &mut Env, tasks: &Tasks, now: Now) {
+        self.publish_health_with(env, tasks, Vec::new(), now);
+    }
+
+    /// Publishes the health in one message with `facts`. In a larger cluster, every member forwards each message.
+    pub(crate) fn publish_health_with(
+        &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
+        mut facts: Vec<SignedFact>,
+        now: Now,
+    ) {
         let health = self.health(&env.view, tasks);
         env.view.apply_own_health(&health, now);
         let fact = self.publish(env, FactKey::Health, &health);
         if fact.is_some() {
             self.published_health = Some((health, now.at));
         }
-        self.push_facts(env, fact.into_iter().collect());
+        facts.extend(fact);
+        self.push_facts(env, facts);
     }
 
     /// Publishes the health, unless only its root or reservations have changed and no member needs them yet. Every
