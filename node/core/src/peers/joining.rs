@@ -21,13 +21,16 @@ const LAST_INTERVAL: Millis = Millis(8_000);
 /// The schedule of the syncs that follow a new member's initial sync.
 #[derive(Debug, Default)]
 pub(super) struct FollowUps {
+    /// A new node may complete its initial sync before it knows any member. The schedule then starts when it does.
+    is_pending: bool,
     due: Option<Instant>,
     interval: Millis,
 }
 
 impl FollowUps {
     fn after(interval: Millis, at: Instant) -> Self {
-        Self { due: (interval <= LAST_INTERVAL).then_some(at + interval), interval }
+        let due = if interval <= LAST_INTERVAL { Some(at + interval) } else { None };
+        Self { is_pending: false, due, interval }
     }
 
     pub(super) fn next_wake(&self) -> Option<Instant> {
@@ -50,16 +53,17 @@ impl Peers {
             || self.connected.len() <= MAX_DIRECT_PEERS
     }
 
-    /// Schedules the follow-up syncs if this node is new in a larger cluster.
-    pub(crate) fn schedule_follow_ups(&mut self, env: &Env, at: Instant) {
+    /// Schedules the follow-up syncs if this node is new.
+    pub(crate) fn schedule_follow_ups(&mut self, env: &Env) {
         let is_new = env.view.members().get(env.me).is_some_and(|me| me.admission.is_none());
-        if is_new && forwards_updates(&env.view) && !env.view.is_shared() {
-            self.follow_ups = FollowUps::after(FIRST_INTERVAL, at);
-        }
+        self.follow_ups.is_pending |= is_new && !env.view.is_shared();
     }
 
     /// Syncs facts and records with one peer if that is due.
     pub(crate) fn follow_up(&mut self, env: &mut Env, at: Instant) {
+        if self.follow_ups.is_pending && forwards_updates(&env.view) {
+            self.follow_ups = FollowUps::after(FIRST_INTERVAL, at);
+        }
         if self.follow_ups.due.is_none_or(|due| at < due) {
             return;
         }

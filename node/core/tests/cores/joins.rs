@@ -22,8 +22,7 @@ fn pushed_profile(host: usize) -> Input {
 
 /// Returns a node that is connected to all members and has completed its initial sync.
 fn connected_node(is_new: bool) -> SingleNode {
-    let mut records = records(MEMBERS, 0);
-    records.retain(|record| !is_new || record.key.id != id(0).0);
+    let records = if is_new { Vec::new() } else { records(MEMBERS, 0) };
     let mut single = SingleNode::with(records, Vec::new(), true);
     for host in 1..MEMBERS {
         single.feed(connection(host));
