@@ -4,6 +4,7 @@
 //! node's first connections start one. A new member also misses pushes until the others are connected to it, above all
 //! those of nodes that join at the same time. It therefore repeats its sync a few times, at doubling intervals.
 
+use membership::fact::FactKey;
 use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
@@ -59,10 +60,21 @@ impl Peers {
         self.follow_ups.is_pending |= is_new && !env.view.is_shared();
     }
 
+    /// Pushes the facts that this node may have published before it had a peer. The members of a larger cluster do not
+    /// ask for them. The edge report is left to gossip, because it would double the fanout.
+    fn push_earlier_facts(&self, env: &mut Env) {
+        if env.view.own_pool().is_none() {
+            let own = self.facts.all().filter(|fact| fact.key != FactKey::Edges);
+            let facts = Vec::from_iter(own.map(|fact| (fact.owner, fact.clone())));
+            self.spread_facts(env, &facts);
+        }
+    }
+
     /// Syncs facts and records with one peer if that is due.
     pub(crate) fn follow_up(&mut self, env: &mut Env, at: Instant) {
         if self.follow_ups.is_pending && forwards_updates(&env.view) {
             self.follow_ups = FollowUps::after(FIRST_INTERVAL, at);
+            self.push_earlier_facts(env);
         }
         if self.follow_ups.due.is_none_or(|due| at < due) {
             return;
