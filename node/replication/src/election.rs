@@ -1,6 +1,7 @@
 //! Chooses the data that a task starts from. A pure function of the local data and the other hosts' descriptions of
 //! theirs.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use membership::id::NodeId;
@@ -174,6 +175,10 @@ impl Election<'_> {
     fn candidates(&self, responses: &Responses) -> Vec<Candidate> {
         let remote = responses.iter().filter_map(|(host, response)| {
             let (position, lost) = match response.as_ref()? {
+                // A former writer that has missed the latest term believes that its data is complete.
+                Response::Copy { position, lost_ms: 0 } if position.epoch < self.epoch => {
+                    (*position, None)
+                }
                 Response::Copy { position, lost_ms } => (*position, Some(Millis(*lost_ms))),
                 Response::UndatedCopy { position } => (*position, None),
                 Response::Missing { position } => ((*position)?, None),
@@ -300,8 +305,11 @@ impl Election<'_> {
         {
             return wait;
         }
-        // The newest copy is missing no more writes than any older one.
-        let known = candidates.iter().filter_map(|candidate| candidate.lost).min();
+        // The newest copy is missing no more writes than any older one. Later terms take precedence, because a standby that
+        // still follows a former writer underestimates its age.
+        let ages =
+            candidates.iter().filter_map(|copy| Some((Reverse(copy.position.epoch), copy.lost?)));
+        let known = ages.min().map(|(_, age)| age);
         let stops_waiting = forced || is_gone || self.uptime >= WRITER_TIMEOUT;
         match known.map(Loss::AtMost).or(stops_waiting.then_some(Loss::Unknown)) {
             Some(lost) => {
