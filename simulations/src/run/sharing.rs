@@ -31,9 +31,7 @@ impl Run {
         let shares = self.shares();
         for service in self.services() {
             if shares.contains_key(&service.name)
-                || self.active_hosts().count() >= 4
-                    && parse(&service)
-                        .is_some_and(|spec| !spec.constraints.is_empty() || spec.max_per_node > 0)
+                || self.active_hosts().count() >= 4 && !self.can_start_anywhere(&service)
                 || parse(&service)
                     .is_some_and(|spec| spec.reservation.cpu_milli > 0 && spec.priority.is_none())
             {
@@ -53,6 +51,13 @@ impl Run {
             self.require_turns(on);
             self.require_turn_behind_pinned_host(on);
         }
+    }
+
+    fn can_start_anywhere(&self, service: &ServiceInfo) -> bool {
+        let spec = service.spec.to_string();
+        parse(service).is_none_or(|spec| spec.constraints.is_empty() && spec.max_per_node == 0)
+            && !self.agreed_assets().is_ok_and(|assets| Self::waits_for_files(&spec, &assets))
+            && !self.agreed_networks().is_ok_and(|all| Self::waits_for_networks(&spec, &all))
     }
 
     fn require(&mut self, check: Invariant, condition: impl Fn(&Self) -> Result<(), String>) {
