@@ -67,14 +67,18 @@ impl Group {
 
     /// Whether the data belongs to a volume that an operator has removed, as opposed to later data under the same name.
     pub(super) fn is_removed(&self, volume: &VolumeState) -> bool {
-        let removed = self.assignment.as_ref().and_then(|assignment| assignment.removed);
+        let Some(assignment) = &self.assignment else { return false };
+        let adopted =
+            assignment.volumes.first().and_then(|first| first.history.last_rounds.get(&0));
         let marked = |epoch| match volume.mark {
             Some(VolumeMark::Filling) => true,
+            // Any other round at epoch 0 may be new data that is being adopted.
+            Some(VolumeMark::Copy(copy)) if copy.epoch == 0 => adopted == Some(&copy.round),
             mark => {
                 mark.and_then(VolumeMark::epoch).is_some_and(|marked| (1..=epoch).contains(&marked))
             }
         };
-        removed.is_some_and(marked) && !volume.is_modified()
+        assignment.removed.is_some_and(marked) && !volume.is_modified()
     }
 
     pub(super) fn advance_cleanup(&mut self, context: &mut Context) {

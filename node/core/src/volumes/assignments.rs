@@ -83,10 +83,11 @@ impl Volumes {
                 // A container that is still starting would create the volume again, and leave data in it.
                 let is_used = written.contains(&term.volume);
                 let role = if is_used { VolumeRole::InUse } else { VolumeRole::Removed };
-                let assignment = VolumeAssignment {
-                    removed: Some(term.epoch),
-                    ..new_assignment(&term.volume, role)
-                };
+                let mut assignment = new_assignment(&term.volume, role);
+                assignment.removed = Some(term.epoch);
+                // Copies of the data that the first term adopted are removed too.
+                let adopted = term.gaps.get(&0).map(|gap| (0, gap.after));
+                assignment.volumes[0].history.last_rounds.extend(adopted);
                 assignments.insert(term.volume.clone(), assignment);
                 continue;
             }
