@@ -7,6 +7,7 @@ use membership::id::{ServiceId, TaskId};
 use serde_json::Value;
 use shoal_kubernetes::json::Json;
 use shoal_kubernetes::{Resource, view};
+use shoal_model::io::command::Command;
 use shoal_model::io::network::config::{DesiredNetworkConfig, ServiceRoute};
 use shoal_model::spec::routes::middleware::Middleware;
 
@@ -22,6 +23,7 @@ use crate::models::volumes::NOTHING;
 const TIMEOUT: Span = Span::secs(1_200);
 /// The time between two requests.
 const PAUSE: Span = Span::secs(5);
+const PROMOTION_TIME: Span = Span::secs(30);
 const REPLICAS: u64 = 2;
 /// No earlier request has it.
 const TAG: u64 = 10;
@@ -112,6 +114,7 @@ impl Run {
         let mut requests = [apply; 2].into_iter().chain(deletions).chain([Kubectl::Sweep; 2]);
         requests.try_for_each(|request| self.kubectl(request))?;
         self.wait_for(|run| run.check_claim_count(MAX_CLAIMS))?;
+        self.promote_ambiguous_volumes();
         // As in `helm uninstall`, the volumes are removed while their pods are still stopping.
         for request in [Kubectl::Delete { kind: Kind::Database }, Kubectl::Sweep, Kubectl::Sweep] {
             self.send(request, Span::ms(200));
@@ -120,6 +123,22 @@ impl Run {
         let deleted_at = self.world.now;
         self.kubectl(apply)?;
         self.wait_for(|run| run.check_written_since(deleted_at))
+    }
+
+    /// Runs `force-promote` where a task asks for it. A removal keeps the data of writers that it did not know of, so several
+    /// hosts may have data for a claim that was deleted during a fault.
+    fn promote_ambiguous_volumes(&mut self) {
+        let Some(on) = self.first_active_host() else { return };
+        for task in self.core(on).tasks().into_iter().filter(|task| !task.state().is_terminal()) {
+            let reason = task.status.error.unwrap_or(task.status.message);
+            let copy = self.checks.truth.entries.last.iter().find(|((_, volume), last)| {
+                **last != NOTHING && reason.contains(&format!("different data in volume {volume}."))
+            });
+            if let Some((host, name)) = copy.map(|(key, _)| key.clone()) {
+                self.operators.command(&mut self.world, host, Command::TakeVolume { name });
+                self.pass(PROMOTION_TIME);
+            }
+        }
     }
 
     fn check_claim_count(&self, expected: u64) -> Result<(), String> {
