@@ -9,6 +9,7 @@ use shoal_model::access::AccessChange;
 use shoal_model::access::namespace::Share;
 use shoal_model::io::answers::{Availability, MemberInfo, ServiceInfo};
 use shoal_model::io::command::Command;
+use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
 
 use super::Run;
@@ -24,8 +25,9 @@ const TURN: Span = Span::secs(25);
 impl Run {
     pub fn require_sharing(&mut self) {
         self.dequeue_hosts();
-        self.require(Invariant::FairShares, Self::check_shares);
         self.require(Invariant::Affinity, Self::check_followers);
+        self.remove_idle_reservations();
+        self.require(Invariant::FairShares, Self::check_shares);
         // The remaining checks need free capacity, and services that can run on any host.
         let Some(on) = self.active_hosts().next() else { return };
         let shares = self.shares();
@@ -50,6 +52,22 @@ impl Run {
             self.require_dedication(on);
             self.require_turns(on);
             self.require_turn_behind_pinned_host(on);
+        }
+    }
+
+    /// Removes the services with a reservation that can never be used. They are still owed that capacity, and the weights
+    /// do not apply to the replicas that borrow it.
+    fn remove_idle_reservations(&mut self) {
+        let Some(on) = self.active_hosts().next() else { return };
+        for service in self.services() {
+            let spec = service.spec.to_string();
+            let lacks_data = self.slots_of(service.id, service.desired).into_iter().any(|index| {
+                self.waits_for_data(&spec, SlotId { service: service.id, slot: Slot::Index(index) })
+            });
+            let reserves = parse(&service).is_some_and(|spec| spec.reservation.cpu_milli > 0);
+            if reserves && (lacks_data || self.lacks_anchor(&spec)) {
+                self.operators.remove(&mut self.world, on, service.id);
+            }
         }
     }
 
