@@ -17,7 +17,8 @@ impl Agenda {
         self.dirty.extend(services);
     }
 
-    /// Schedules a service for `at`, unless it is already scheduled earlier.
+    /// Schedules a service for `at`, unless it is already scheduled earlier. Only the earliest deadline is kept, so
+    /// each pass must repeat this call for as long as it waits.
     pub(crate) fn at(&mut self, service: ServiceId, at: Instant) {
         self.deadlines.schedule(service, at);
     }

@@ -304,6 +304,21 @@ async fn registry_credentials_reach_the_core_and_are_never_returned() {
 }
 
 #[tokio::test]
+async fn a_job_starts_each_task_without_waiting_for_a_resync() {
+    let server = Server::start().await;
+    for concurrency in [2, 3, 5] {
+        let spec = json!({
+            "Name": format!("job{concurrency}"),
+            "TaskTemplate": {"ContainerSpec": {"Image": "busybox"}},
+            "Mode": {"ReplicatedJob": {"TotalCompletions": 20, "MaxConcurrent": concurrency}},
+        });
+        assert_eq!(server.post("/services/create", &spec).await.status, 201);
+        let services = server.cluster().core().services();
+        assert_eq!(services.iter().map(|service| service.completed).min(), Some(20));
+    }
+}
+
+#[tokio::test]
 async fn job_reports_its_iteration_and_rejects_an_update_config() {
     let server = Server::start().await;
     let spec = |update: Value| {

@@ -127,6 +127,10 @@ impl Reconciler<'_> {
             return;
         }
         self.decide_own(pass, slot_id, reopen);
+        let awaits_claims = self.tasks.slots().get(&slot_id).and_then(|own| own.await_claims_until);
+        if let Some(until) = awaits_claims.filter(|until| *until > pass.now.at) {
+            self.env.agenda.at(slot_id.service, until);
+        }
         let next = self.tasks.slots().get(&slot_id).and_then(|own| own.next.as_ref());
         if pass.spec.controller.is_some()
             && next.is_some_and(|next| {
