@@ -150,7 +150,7 @@ pub async fn drive(
                 true
             }
             _ = ticker.tick() => {
-                driver.tables.expire_listing();
+                driver.tables.count_connections().await;
                 true
             }
             Some(_) = changes.next() => {

@@ -357,6 +357,11 @@ impl NetworkDriver {
             Ok(LoadOutcome::Repaired) => {
                 warn!("packet rules repaired after an external change or deletion")
             }
+            Ok(LoadOutcome::Unverified) => {
+                info!(
+                    "packet rules loaded again, because the kernel dropped notifications of changes"
+                )
+            }
             // Without networks there was probably nothing to remove.
             Err(error) if desired.rules.is_none() => debug!(%error, "packet rules not removed"),
             Err(error) => {

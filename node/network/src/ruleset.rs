@@ -1,13 +1,16 @@
-//! Access to the kernel's nftables rules.
-//!
-//! `nft` loads and lists them. It fetches every map of a table even to list one chain, so the small queries use netlink
-//! (linux/netfilter/nf_tables.h).
+//! Access to the kernel's nftables rules. `nft` loads them, and netlink (linux/netfilter/nf_tables.h) reports their changes
+//! and counters.
 
+use std::io::{self, ErrorKind};
 use std::time::Duration;
 
-use futures_util::future::try_join_all;
-use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
-use shoal_core::network::kernel::rules::{FAMILIES, TABLE};
+use nix::libc::{
+    ENOBUFS, MSG_DONTWAIT, NFNLGRP_NFTABLES, NFPROTO_BRIDGE, NFPROTO_IPV4, NFPROTO_IPV6,
+};
+use nix::sys::socket::{setsockopt, sockopt};
+use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, Socket, SocketAddr, TokioSocket};
+use shoal_core::network::kernel::rules::TABLE;
+use tokio::time::timeout;
 
 use super::NetworkError;
 use super::nfnetlink::{
@@ -15,81 +18,158 @@ use super::nfnetlink::{
 };
 use super::tool::run;
 
-const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The size of the largest netlink datagram. The kernel fills smaller ones for a smaller buffer, and searches for its place in
+/// the table for each.
+const DATAGRAM_BYTES: usize = 32 * 1024;
+/// The limit for unread notifications, which include those of other programs' tables, such as large blocklists.
+const MAX_QUEUED_BYTES: usize = 32 << 20;
 
-/// Request types.
+/// Message types.
 const GET_RULE: u16 = (10 << 8) | 7;
+const NEW_GENERATION: u16 = (10 << 8) | 15;
 const GET_GENERATION: u16 = (10 << 8) | 16;
 
-/// Attributes.
+/// Attributes. The first is the same for all kinds of objects.
+const TABLE_NAME: u16 = 1;
 const GENERATION_ID: u16 = 1;
-const RULE_TABLE: u16 = 1;
 const RULE_CHAIN: u16 = 2;
 const RULE_EXPRESSIONS: u16 = 4;
 const EXPRESSION_NAME: u16 = 1;
 const EXPRESSION_DATA: u16 = 2;
 const COUNTER_PACKETS: u16 = 2;
 
-/// A number that the kernel raises with every transaction on any table of the network namespace.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Generation(pub(super) u32);
-
 pub(super) trait Ruleset {
     /// Runs a script as one transaction.
     async fn load(&mut self, script: &str) -> Result<(), NetworkError>;
 
-    /// Lists shoal's tables.
-    async fn list(&mut self) -> Result<String, NetworkError>;
+    /// The number of transactions on shoal's tables since the last call. `None` if notifications were lost.
+    fn take_transactions(&mut self) -> Result<Option<usize>, NetworkError>;
 
-    /// `None` if the query fails.
-    async fn read_generation(&mut self) -> Option<Generation>;
-
-    /// The packet count of the first rule in a chain of shoal's IPv4 table. `None` if the query fails.
-    async fn read_counter(&mut self, chain: &str) -> Option<u64>;
+    /// The packet counts by chain, for one chain of shoal's IPv4 table or for all.
+    async fn read_counters(&mut self, chain: Option<&str>) -> io::Result<Vec<(String, u64)>>;
 }
 
 #[derive(Debug, Default)]
-pub(super) struct KernelRuleset;
+pub(super) struct KernelRuleset {
+    /// The kernel queues notifications before `nft` exits. An async socket might not be marked as readable by then.
+    notifications: Option<Socket>,
+    /// The generation before the notifications were last read.
+    generation: u32,
+}
 
 impl Ruleset for KernelRuleset {
     async fn load(&mut self, script: &str) -> Result<(), NetworkError> {
         run("nft", &["-f", "-"], Some(script)).await.map(drop)
     }
 
-    async fn list(&mut self) -> Result<String, NetworkError> {
-        Ok(try_join_all(FAMILIES.map(list_table)).await?.concat())
+    fn take_transactions(&mut self) -> Result<Option<usize>, NetworkError> {
+        self.read_notifications().map_err(NetworkError::Netlink)
     }
 
-    async fn read_generation(&mut self) -> Option<Generation> {
-        let reply = query(&message(GET_GENERATION, REQUEST, &[])).await?;
-        Some(Generation(u32::from_be_bytes(*find(&reply, GENERATION_ID)?.first_chunk()?)))
-    }
-
-    async fn read_counter(&mut self, chain: &str) -> Option<u64> {
-        let filter = [(RULE_TABLE, TABLE), (RULE_CHAIN, chain)]
-            .map(|(kind, name)| attribute(kind, format!("{name}\0").as_bytes()));
-        let rule = query(&message(GET_RULE, REQUEST | DUMP, &filter.concat())).await?;
-        let (_, counter, _) = attributes(find(&rule, RULE_EXPRESSIONS)?)
-            .find(|(_, expression, _)| find(expression, EXPRESSION_NAME) == Some(b"counter\0"))?;
-        let packets = find(find(counter, EXPRESSION_DATA)?, COUNTER_PACKETS)?;
-        Some(u64::from_be_bytes(*packets.first_chunk()?))
+    async fn read_counters(&mut self, chain: Option<&str>) -> io::Result<Vec<(String, u64)>> {
+        let names = [(TABLE_NAME, TABLE)].into_iter().chain(chain.map(|name| (RULE_CHAIN, name)));
+        let filter = names.flat_map(|(kind, name)| attribute(kind, format!("{name}\0").as_bytes()));
+        let request = message(GET_RULE, REQUEST | DUMP, &Vec::from_iter(filter));
+        let socket = TokioSocket::new(FAMILY)?;
+        socket.send_to(&request, &SocketAddr::new(0, 0)).await?;
+        let (mut counters, mut datagram) = (Vec::new(), Vec::with_capacity(DATAGRAM_BYTES));
+        loop {
+            datagram.clear();
+            timeout(REPLY_TIMEOUT, socket.recv(&mut datagram)).await??;
+            for (kind, body) in messages(&datagram) {
+                if ![DONE, ERROR].contains(&kind) {
+                    counters.extend(parse_counter(attributes_of(body)));
+                    continue;
+                }
+                return match body.first_chunk().copied().map_or(0, i32::from_ne_bytes) {
+                    0 => Ok(counters),
+                    code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
+                };
+            }
+        }
     }
 }
 
-async fn list_table(family: &str) -> Result<String, NetworkError> {
-    run("nft", &["-n", "list", "table", family, TABLE], None).await
+impl KernelRuleset {
+    fn read_notifications(&mut self) -> io::Result<Option<usize>> {
+        let socket = match &mut self.notifications {
+            Some(socket) => socket,
+            none => none.insert(subscribe()?),
+        };
+        let since = std::mem::replace(&mut self.generation, read_generation()?);
+        let (count, is_complete) = count_transactions(socket)?;
+        // A large load of shoal's own may overflow the queue. That hides nothing if there was no other transaction.
+        let is_exact = is_complete || read_generation()?.wrapping_sub(since) as usize == count;
+        Ok(is_exact.then_some(count))
+    }
 }
 
-/// Returns the attributes of the first reply.
-async fn query(request: &[u8]) -> Option<Vec<u8>> {
-    let socket = TokioSocket::new(FAMILY).ok()?;
-    socket.send_to(request, &SocketAddr::new(0, 0)).await.ok()?;
-    let (bytes, _) =
-        tokio::time::timeout(QUERY_TIMEOUT, socket.recv_from_full()).await.ok()?.ok()?;
-    let (_, body) = messages(&bytes).next().filter(|(kind, _)| ![DONE, ERROR].contains(kind))?;
-    body.get(HEADERS - HEADER..).map(Vec::from)
+/// Returns the number that the kernel raises with each transaction on any table. It replies within the call that asks.
+fn read_generation() -> io::Result<u32> {
+    let (socket, mut reply) = (Socket::new(FAMILY)?, Vec::with_capacity(DATAGRAM_BYTES));
+    socket.send_to(&message(GET_GENERATION, REQUEST, &[]), &SocketAddr::new(0, 0), 0)?;
+    socket.recv(&mut reply, MSG_DONTWAIT)?;
+    let reply = messages(&reply).find(|(kind, _)| *kind == NEW_GENERATION);
+    let id = reply.and_then(|(_, body)| find(attributes_of(body), GENERATION_ID)?.first_chunk());
+    id.copied().map(u32::from_be_bytes).ok_or_else(|| io::Error::other("nftables is not available"))
+}
+
+fn subscribe() -> io::Result<Socket> {
+    let mut socket = Socket::new(FAMILY)?;
+    // In a user namespace, the system's limit cannot be exceeded.
+    setsockopt(&socket, sockopt::RcvBufForce, &MAX_QUEUED_BYTES)
+        .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &MAX_QUEUED_BYTES))?;
+    socket.bind_auto()?;
+    socket.add_membership(NFNLGRP_NFTABLES.cast_unsigned())?;
+    Ok(socket)
+}
+
+/// Reads all queued notifications, and also returns whether none was lost. Those of each transaction end with a new generation.
+fn count_transactions(socket: &Socket) -> io::Result<(usize, bool)> {
+    let (mut count, mut is_counted, mut is_complete) = (0, false, true);
+    let mut datagram = Vec::with_capacity(DATAGRAM_BYTES);
+    loop {
+        datagram.clear();
+        match socket.recv(&mut datagram, MSG_DONTWAIT) {
+            Ok(_) => {}
+            Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                return Ok((count, is_complete));
+            }
+            Err(error) if error.raw_os_error() == Some(ENOBUFS) => is_complete = false,
+            Err(error) => return Err(error),
+        }
+        for (kind, body) in messages(&datagram) {
+            if kind == NEW_GENERATION {
+                is_counted = false;
+            } else if !is_counted && is_in_own_table(body) {
+                (count, is_counted) = (count + 1, true);
+            }
+        }
+    }
+}
+
+fn is_in_own_table(body: &[u8]) -> bool {
+    let family = body.first().copied().map(i32::from);
+    matches!(family, Some(NFPROTO_IPV4 | NFPROTO_IPV6 | NFPROTO_BRIDGE))
+        && find_name(attributes_of(body), TABLE_NAME) == Some(TABLE)
+}
+
+fn parse_counter(rule: &[u8]) -> Option<(String, u64)> {
+    let (_, counter, _) = attributes(find(rule, RULE_EXPRESSIONS)?)
+        .find(|(_, expression, _)| find_name(expression, EXPRESSION_NAME) == Some("counter"))?;
+    let packets = find(find(counter, EXPRESSION_DATA)?, COUNTER_PACKETS)?;
+    Some((find_name(rule, RULE_CHAIN)?.to_owned(), u64::from_be_bytes(*packets.first_chunk()?)))
+}
+
+fn attributes_of(body: &[u8]) -> &[u8] {
+    body.get(HEADERS - HEADER..).unwrap_or_default()
 }
 
 fn find(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(kind, ..)| *kind == wanted).map(|(_, value, _)| value)
+}
+
+fn find_name(bytes: &[u8], wanted: u16) -> Option<&str> {
+    str::from_utf8(find(bytes, wanted)?).ok()?.strip_suffix('\0')
 }

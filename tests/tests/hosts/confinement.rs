@@ -99,7 +99,12 @@ fn start_mocks(bed: &Testbed) -> Result<()> {
 fn no_task_starts_before_its_rules(bed: &Testbed) -> Result<()> {
     let host = bed.host(0);
     // The mount is visible only on this host.
-    host.tool(&["sh", "-c", "mount --bind /bin/false $(command -v nft)"])?;
+    host.tool(&[
+        "sh",
+        "-c",
+        "cp $(command -v nft) /run; mount --bind /bin/false $(command -v nft)",
+    ])?;
+    host.tool(&["/run/nft", "flush chain ip shoal confine"])?;
     wait_for_text("confined namespaces cannot start", secs(60), || host.shoal(["status"]))?;
     host.docker_by_shoal_with(&words(
         "service create --detach --no-resolve-image --name blog_first --constraint node.hostname==h0 \

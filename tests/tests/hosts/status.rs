@@ -83,7 +83,9 @@ fn status_reports_the_problems_of_all_hosts() -> Result<()> {
     wait_status(&bed, 2, "shoal service rollback web")?;
     for host in bed.hosts() {
         let log = std::fs::read_to_string(host.log("shoal"))?;
-        ensure!(!log.contains("packet rules repaired"), "{}: {log}", host.name());
+        for text in ["packet rules repaired", "cannot update the packet rules in place"] {
+            ensure!(!log.contains(text), "{}: {log}", host.name());
+        }
     }
 
     bed.crash_together(&[0, 2])?;

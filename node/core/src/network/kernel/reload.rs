@@ -4,74 +4,152 @@
 //! before the commit and the old chain after it, and each is empty at that moment. A chain that stays in place applies
 //! either its old rules or its new ones.
 //!
-//! Load-balancing chains that have not changed stay too. Each has an anonymous map, and the kernel's time to replace such
-//! maps grows with the square of their number.
+//! Unchanged load-balancing chains and set elements stay too, so the update for one service does not grow with the
+//! number of services.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use crate::network::kernel::rules::{is_balancer, no_rules};
+use crate::network::kernel::rules::{declare, grows_with_services, is_balancer};
 
 /// The difference between two rule sets.
 #[derive(Debug)]
 pub struct RuleUpdate {
     /// An `nft` script.
     pub script: String,
-    /// The chains that keep their rules, and with them their counters.
-    pub kept_chains: BTreeSet<String>,
+    /// The load-balancing chains that lose their rules, and with them their counters.
+    pub flushed_balancers: Vec<String>,
 }
 
 /// Returns the update that turns the tables of the script `loaded` into those of the script `desired`. The
 /// kernel's tables must match `loaded` exactly.
 pub fn in_place(loaded: &str, desired: &str) -> RuleUpdate {
-    let balancers: BTreeMap<&str, &str> = split_blocks(loaded).filter_map(parse_balancer).collect();
-    let (mut additions, mut kept_chains) = (String::new(), BTreeSet::new());
-    for block in split_blocks(desired.strip_prefix(&no_rules()).unwrap_or(desired)) {
-        match parse_balancer(block) {
-            Some((name, body)) if balancers.get(name) == Some(&body) => {
-                kept_chains.insert(name.to_owned());
-            }
-            _ => additions.push_str(block),
+    let mut remaining = BTreeMap::from_iter(parse(loaded).map(|object| (object.key(), object)));
+    let mut commands = Commands::default();
+    for new in parse(desired) {
+        match remaining.remove(&new.key()) {
+            Some(old) => commands.replace(old, new),
+            None => commands.add(new, new.text),
         }
     }
-    // Rules refer to sets and maps, and maps refer to chains, so they are deleted in this order.
-    let [mut rules, mut sets, mut chains] = [const { String::new() }; 3];
+    remaining.into_values().for_each(|old| commands.delete(old));
+    commands.finish()
+}
+
+/// A chain, set or map in a script.
+#[derive(Clone, Copy)]
+struct Object<'a> {
+    /// The table's family and name.
+    table: &'a str,
+    kind: &'a str,
+    name: &'a str,
+    /// The whole declaration.
+    text: &'a str,
+}
+
+impl<'a> Object<'a> {
+    fn key(self) -> [&'a str; 3] {
+        [self.name, self.kind, self.table]
+    }
+
+    fn line_after(self, prefix: &str) -> &'a str {
+        self.text.lines().find_map(|line| line.strip_prefix(prefix)).unwrap_or_default()
+    }
+
+    fn element_type(self) -> &'a str {
+        self.line_after("\t\ttype ")
+    }
+
+    fn elements(self) -> BTreeSet<&'a str> {
+        self.line_after("\t\telements = { ").trim_end_matches(" }").split_terminator(", ").collect()
+    }
+}
+
+fn parse(script: &str) -> impl Iterator<Item = Object<'_>> {
     let mut table = "";
-    let mut lines = loaded.lines().peekable();
-    while let Some(line) = lines.next() {
-        let Some((kind, name)) =
-            line.strip_suffix(" {").and_then(|header| header.trim().split_once(' '))
-        else {
-            continue;
+    script.split_inclusive("\n\t}\n").filter_map(move |block| {
+        let (before, text) = block.split_at(block.find('\t')?);
+        if let Some((_, header)) = before.rsplit_once("table ") {
+            table = header.trim_end_matches(" {\n");
+        }
+        let mut words = text.split_whitespace();
+        Some(Object { table, kind: words.next()?, name: words.next()?, text })
+    })
+}
+
+/// Rules refer to sets and maps, and maps refer to chains, so they are deleted in this order.
+#[derive(Default)]
+struct Commands<'a> {
+    rule_deletions: String,
+    set_deletions: String,
+    chain_deletions: String,
+    additions_by_table: BTreeMap<&'a str, String>,
+    flushed_balancers: Vec<String>,
+}
+
+impl<'a> Commands<'a> {
+    fn add(&mut self, object: Object<'a>, declaration: &str) {
+        self.additions_by_table.entry(object.table).or_default().push_str(declaration);
+    }
+
+    fn replace(&mut self, old: Object, new: Object<'a>) {
+        if new.kind == "chain" {
+            if old.text != new.text || !is_balancer(new.name) {
+                self.flush_chain(old);
+                self.add(new, new.text);
+            }
+        } else if old.text == new.text || grows_with_services(new.name) {
+            self.replace_elements(old, new);
+        } else {
+            // If an address moved between two existing sets, a packet could find it in neither, and escape its confinement.
+            self.delete(old);
+            self.add(new, new.text);
+        }
+    }
+
+    fn replace_elements(&mut self, old: Object, new: Object<'a>) {
+        let Object { table, kind, name, .. } = new;
+        let [before, after] = if old.text == new.text {
+            Default::default()
+        } else {
+            [old, new].map(Object::elements)
         };
-        let is_hooked = lines.peek().is_some_and(|next| next.contains(" hook "));
+        let removed = before.difference(&after).filter_map(|element| element.split(" : ").next());
+        let keys = Vec::from_iter(removed).join(", ");
+        if !keys.is_empty() {
+            let _ = writeln!(self.set_deletions, "delete element {table} {name} {{ {keys} }}");
+        }
+        let added = after.difference(&before).map(ToString::to_string);
+        self.add(new, &declare(kind, name, new.element_type(), added));
+    }
+
+    fn flush_chain(&mut self, Object { table, name, .. }: Object) {
+        let _ = writeln!(self.rule_deletions, "flush chain {table} {name}");
+        if is_balancer(name) {
+            self.flushed_balancers.push(name.to_owned());
+        }
+    }
+
+    fn delete(&mut self, object: Object) {
+        let Object { table, kind, name, .. } = object;
         let _ = match kind {
-            "table" => {
-                table = name;
-                Ok(())
+            "chain" => {
+                self.flush_chain(object);
+                writeln!(self.chain_deletions, "delete chain {table} {name}")
             }
-            "set" => writeln!(sets, "delete set {table} {name}"),
             // Before Linux 6.4, the elements of a deleted map hold their chains until the commit.
-            "map" => writeln!(sets, "flush map {table} {name}\ndelete map {table} {name}"),
-            "chain" if !kept_chains.contains(name) => {
-                if !is_hooked || !additions.contains(line) {
-                    let _ = writeln!(chains, "delete chain {table} {name}");
-                }
-                writeln!(rules, "flush chain {table} {name}")
+            "map" => {
+                writeln!(self.set_deletions, "flush map {table} {name}\ndelete map {table} {name}")
             }
-            _ => Ok(()),
+            _ => writeln!(self.set_deletions, "delete set {table} {name}"),
         };
     }
-    RuleUpdate { script: [rules, sets, chains, additions].concat(), kept_chains }
-}
 
-/// Splits a script after each chain, set and map.
-fn split_blocks(script: &str) -> impl Iterator<Item = &str> {
-    script.split_inclusive("\n\t}\n")
-}
-
-/// Returns the name and the body of a block that is a load-balancing chain.
-fn parse_balancer(block: &str) -> Option<(&str, &str)> {
-    let (name, body) = block.strip_prefix("\tchain ")?.split_once(' ')?;
-    if is_balancer(name) { Some((name, body)) } else { None }
+    fn finish(self) -> RuleUpdate {
+        let mut script = [self.rule_deletions, self.set_deletions, self.chain_deletions].concat();
+        for (table, declarations) in self.additions_by_table {
+            let _ = writeln!(script, "table {table} {{\n{declarations}}}");
+        }
+        RuleUpdate { script, flushed_balancers: self.flushed_balancers }
+    }
 }

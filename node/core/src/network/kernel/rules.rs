@@ -46,6 +46,10 @@ const SCTP: &str = "132";
 /// over PPPoE. Larger packets arrive too, but as streams, which are slower.
 const NAT_MSS: u16 = 1200;
 
+/// Up to this many replicas are balanced with one rule each, and more with an anonymous map. The kernel's time to load such maps
+/// grows with the square of their number, so most services must do without one.
+const MAX_CASCADE: usize = 4;
+
 /// Returns the id of the service whose connections `chain` counts.
 pub fn service_of(chain: &str) -> Option<&str> {
     let (kind, rest) = chain.split_once('_')?;
@@ -56,6 +60,11 @@ pub fn service_of(chain: &str) -> Option<&str> {
 /// a [reload](super::reload).
 pub(super) fn is_balancer(chain: &str) -> bool {
     matches!(chain.split_once('_'), Some(("v" | "p" | "e", _)))
+}
+
+/// Whether a set or map has elements for each service, which a [reload](super::reload) changes one by one.
+pub(super) fn grows_with_services(set: &str) -> bool {
+    ["virtual", "virtual_here", "published", "served", "served_ports", "targets"].contains(&set)
 }
 
 /// Returns a script that deletes all of shoal's tables, whether or not they exist.
@@ -129,9 +138,12 @@ impl Script {
         for (service, attached) in &network.services {
             local.extend(attached.backends.iter().filter(|b| b.local).map(|b| b.address));
             let Some(address) = attached.address else { continue };
-            let Some(target) = target(&attached.backends, attached.prefer_local) else { continue };
+            let replicas = eligible(&attached.backends, attached.prefer_local);
+            if replicas.is_empty() {
+                continue;
+            }
             let chain = format!("v_{service}_{bridge}");
-            let _ = writeln!(self.chains, "\tchain {chain} {{\n\t\tcounter dnat to {target}\n\t}}");
+            self.add_counted_chain(&chain, &round_robin("", &replicas, ""));
             self.serve(address, bridge, &chain);
         }
         if network.domain.is_some() {
@@ -164,23 +176,25 @@ impl Script {
     }
 
     fn endpoint(&mut self, endpoint: &AttachedEndpoint, bridge: &str) {
-        let Some((address, target)) = endpoint.address.zip(target(&endpoint.backends, false))
-        else {
+        let Some(address) = endpoint.address else { return };
+        let replicas = eligible(&endpoint.backends, false);
+        if replicas.is_empty() {
             return;
-        };
-        let chain = format!("e_{}_{bridge}", address.to_bits());
-        let _ = writeln!(self.chains, "\tchain {chain} {{");
-        for MappedPort { protocol, port: published, target: port, backends, .. } in &endpoint.ports
-        {
-            let Some(target) = self::target(backends, false) else { continue };
-            let protocol = protocol_name(*protocol);
-            let _ = writeln!(
-                self.chains,
-                "\t\tmeta l4proto {protocol} th dport {published} dnat to {target}:{port}"
-            );
         }
-        let _ = writeln!(self.chains, "\t\tdnat to {target}\n\t}}");
+        let mut rules = String::new();
+        for MappedPort { protocol, port, target, backends, .. } in &endpoint.ports {
+            let matches = format!("meta l4proto {} th dport {port} ", protocol_name(*protocol));
+            rules += &round_robin(&matches, &eligible(backends, false), &format!(":{target}"));
+        }
+        rules += &round_robin("", &replicas, "");
+        let chain = format!("e_{}_{bridge}", address.to_bits());
+        self.chains += &regular_chain(&chain, &rules);
         self.serve(address, bridge, &chain);
+    }
+
+    /// Adds a chain whose first rule also counts all connections.
+    fn add_counted_chain(&mut self, name: &str, rules: &str) {
+        self.chains += &regular_chain(name, &format!("\t\tcounter {}", rules.trim_start()));
     }
 
     /// Sends new connections to a virtual address through a chain.
@@ -196,7 +210,10 @@ impl Script {
             // shoal's proxy accepts these connections and adds a PROXY protocol header.
             return;
         }
-        let Some(target) = target(&ingress.backends, ingress.prefer_local) else { return };
+        let replicas = eligible(&ingress.backends, ingress.prefer_local);
+        if replicas.is_empty() {
+            return;
+        }
         let (published, port) = (ingress.published, ingress.target);
         let chain = format!("p_{}_{protocol}_{published}", ingress.service);
         // Two services should never share a port. If the config has a duplicate anyway, the first service keeps it.
@@ -205,10 +222,8 @@ impl Script {
             return;
         }
         self.by_port.insert(key, chain.clone());
-        let _ = writeln!(
-            self.chains,
-            "\tchain {chain} {{\n\t\tmeta l4proto {protocol} counter dnat to {target}:{port}\n\t}}"
-        );
+        let matches = format!("meta l4proto {protocol} ");
+        self.add_counted_chain(&chain, &round_robin(&matches, &replicas, &format!(":{port}")));
     }
 
     fn finish(
@@ -387,21 +402,21 @@ fn bridge_table(overlays: &BTreeMap<String, Overlay>, policies: &str) -> String 
     )
 }
 
-/// Returns the nft DNAT target for new connections: round-robin over the eligible replicas.
-fn target(backends: &[Backend], prefer_local: bool) -> Option<String> {
-    let chosen = eligible(backends, prefer_local);
-    match chosen.as_slice() {
-        [] => None,
-        [only] => Some(only.address.to_string()),
-        all => {
-            let turns: Vec<String> = all
-                .iter()
-                .enumerate()
-                .map(|(turn, backend)| format!("{turn} : {}", backend.address))
-                .collect();
-            Some(format!("numgen inc mod {} map {{ {} }}", all.len(), turns.join(", ")))
-        }
+/// Returns the rules that send new connections to the replicas in turn. Each begins with `matches` and ends with `port`.
+fn round_robin(matches: &str, replicas: &[&Backend], port: &str) -> String {
+    let count = replicas.len();
+    let turns = replicas.iter().map(|replica| replica.address).enumerate();
+    if count > MAX_CASCADE {
+        let map = Vec::from_iter(turns.map(|(turn, address)| format!("{turn} : {address}")));
+        let map = map.join(", ");
+        return format!("\t\t{matches}dnat to numgen inc mod {count} map {{ {map} }}{port}\n");
     }
+    // Of three rules, the first takes every third connection, and the second takes every other one of the rest.
+    let rules = turns.map(|(turn, address)| match count - turn {
+        1 => format!("\t\t{matches}dnat to {address}{port}\n"),
+        left => format!("\t\t{matches}numgen inc mod {left} == 0 dnat to {address}{port}\n"),
+    });
+    rules.collect()
 }
 
 /// A protocol name that every `nft` accepts. Some need `/etc/protocols` for `sctp`, and one unknown word fails the
@@ -435,7 +450,7 @@ fn map(name: &str, kind: &str, elements: impl Iterator<Item = String>) -> String
     declare("map", name, kind, elements)
 }
 
-fn declare(
+pub(super) fn declare(
     keyword: &str,
     name: &str,
     kind: &str,

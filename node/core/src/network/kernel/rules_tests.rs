@@ -108,7 +108,7 @@ fn ready_replicas_are_balanced_round_robin() {
         backend(4, false, true, true),
     ]);
     assert!(
-        script.contains("dnat to numgen inc mod 2 map { 0 : 10.1.9.1, 1 : 10.1.9.2 }"),
+        script.contains("counter numgen inc mod 2 == 0 dnat to 10.1.9.1\n\t\tdnat to 10.1.9.2\n"),
         "{script}"
     );
     assert!(script.contains("\"sh000000000000\" . 10.1.0.5 : goto v_"), "{script}");
@@ -143,8 +143,8 @@ fn published_ports_lead_to_the_port_in_the_container() {
     let id = ServiceId(3);
     let ports = format!("tcp . 8080 : goto p_{id}_tcp_8080, udp . 8080 : goto p_{id}_udp_8080 }}");
     assert!(script.contains(&ports));
-    assert!(script.contains("meta l4proto udp counter dnat to 10.1.9.1:80"), "{script}");
-    assert!(script.contains("10.1.9.2 }:80"), "{script}");
+    assert!(script.contains("counter meta l4proto udp dnat to 10.1.9.1:80"), "{script}");
+    assert!(script.contains("dnat to 10.1.9.2:80"), "{script}");
     assert!(script.contains(&format!("132 . 8081 : goto p_{id}_132_8081")), "{script}");
     // Clients of the replica on this host keep their address.
     assert!(script.contains("elements = { 10.1.9.1 }"), "{script}");
@@ -164,7 +164,7 @@ fn local_replicas_are_preferred_if_requested() {
     config.ingress[0].prefer_local = true;
     let script = desired_for(&config, true).rules.unwrap();
     assert!(script.contains("\t\tcounter dnat to 10.1.9.1\n"), "{script}");
-    assert!(script.contains("meta l4proto tcp counter dnat to 10.1.9.1:80"), "{script}");
+    assert!(script.contains("counter meta l4proto tcp dnat to 10.1.9.1:80"), "{script}");
 }
 
 #[test]
@@ -246,22 +246,36 @@ fn without_networks_there_are_no_rules() {
 }
 
 #[test]
-fn a_reload_replaces_only_the_balancers_that_changed() {
+fn only_many_replicas_are_balanced_with_a_map() {
+    for (count, has_map) in [(4, false), (5, true)] {
+        let replicas = (1..=count).map(|last| backend(last, true, true, false)).collect();
+        let script = desired_for(&config(replicas, Vec::new()), true).rules.unwrap();
+        assert_eq!(script.contains(" map { 0 : 10.1.9.1, 1 : 10.1.9.2, "), has_map, "{script}");
+    }
+}
+
+#[test]
+fn a_reload_recreates_a_set_of_isolated_addresses() {
+    let [loaded, desired] = ["10.1.9.1", "10.1.9.2"].map(|address| {
+        let set = set("isolated_ingress", "ipv4_addr", [address.to_owned()].into_iter());
+        format!("table ip shoal {{\n{set}}}\n")
+    });
+    let update = in_place(&loaded, &desired).script;
+    assert_eq!(update, format!("delete set ip shoal isolated_ingress\n{desired}"));
+}
+
+#[test]
+fn a_reload_does_not_grow_with_the_unchanged_services() {
     let replica = |last| vec![backend(last, true, true, false)];
     let rules = |ports: &[Ingress]| desired_for(&config(replica(1), ports.to_vec()), true).rules;
-    let mut ports = Vec::from_iter((1..=50).map(|port| ingress(Protocol::Tcp, port, replica(1))));
-    let loaded = rules(&ports).unwrap();
-    ports[0].backends = replica(2);
-    ports[1].published = 99;
-    let update = in_place(&loaded, &rules(&ports).unwrap());
-    let ports_after = |prefix: &str| {
-        let prefix = format!("{prefix} p_{}_tcp_", ServiceId(3));
-        Vec::from_iter(update.script.lines().filter_map(|line| line.strip_prefix(prefix.as_str())))
-    };
-    assert_eq!(ports_after("delete chain ip shoal"), ["1", "2"]);
-    assert_eq!(ports_after("\tchain"), ["1 {", "99 {"]);
-    // 48 ports and the virtual IP. Every other chain is flushed, or it would have its rules twice.
-    assert_eq!(update.kept_chains.len(), 49);
-    let flushed = update.script.matches("flush chain ").count();
-    assert_eq!(flushed + 49, loaded.matches("chain ").count());
+    let [few, many] = [3, 300].map(|count| {
+        let ports = (1..=count).map(|port| ingress(Protocol::Tcp, port, replica(1)));
+        let mut ports = Vec::from_iter(ports);
+        let loaded = rules(&ports).unwrap();
+        ports[0].backends = replica(2);
+        ports[1].published = 999;
+        in_place(&loaded, &rules(&ports).unwrap())
+    });
+    assert_eq!(few.script, many.script);
+    assert_eq!(many.flushed_balancers, [1, 2].map(|port| format!("p_{}_tcp_{port}", ServiceId(3))));
 }
