@@ -21,9 +21,11 @@ jobs:
       - name: Install the tools
         run: |
           sudo apt-get update
-          sudo apt-get install -y --no-install-recommends crossbuild-essential-arm64 libc6-dev-arm64-cross dpkg-dev qemu-user
+          sudo apt-get install -y --no-install-recommends crossbuild-essential-arm64 libc6-dev-arm64-cross dpkg-dev qemu-user valgrind
           rustup target add aarch64-unknown-linux-gnu
       - name: Build
+        env:
+          PROFILING_ENGINE: unix:///var/run/docker.sock
         run: node/cli/packaging/build-release target/dist
       - name: Try the install script
         run: sh target/dist/install.sh --client "$RUNNER_TEMP/bin" target/dist
