@@ -29,6 +29,7 @@ mod proxied;
 mod reconcile;
 pub mod resolvers;
 mod ruleset;
+mod sock_diag;
 mod tables;
 pub mod task_tls;
 mod tool;
@@ -53,6 +54,8 @@ pub enum NetworkError {
     Kernel(#[from] rtnetlink::Error),
     #[error("WireGuard: {0}")]
     Wireguard(String),
+    #[error("another program keeps changing the packet rules while shoal loads its own")]
+    ContendedRules,
     #[error("the device {0} no longer exists")]
     Gone(String),
     #[error("{path} cannot be written: {source}")]

@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{BufRead, BufReader};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, SocketAddr};
 
 use shoal_core::network::kernel::withheld::Listener;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::slot::Protocol;
 use tokio::task::spawn_blocking;
+
+use super::sock_diag::list_tcp_listeners;
 
 /// The kernel's socket tables for this thread's network namespace, which tests change.
 const SOCKET_TABLES: [(&str, Protocol); 5] = [
@@ -38,20 +40,9 @@ impl SocketOwners {
     ) -> Vec<Listener> {
         let ports: BTreeSet<(Protocol, u16)> =
             config.ingress.iter().map(|ingress| (ingress.protocol, ingress.published)).collect();
-        let mut found: Vec<(u64, Listener)> = Vec::new();
-        for (path, protocol) in SOCKET_TABLES.into_iter().filter(|_| !ports.is_empty()) {
-            // The table is absent if the host lacks IPv6 or SCTP.
-            let Ok(file) = File::open(path) else { continue };
-            let lines = BufReader::new(file).lines().skip(1).map_while(Result::ok);
-            // The kernel lists listening sockets before connections, which can be very numerous.
-            let listening = lines.map_while(|line| match protocol {
-                Protocol::Sctp => Some(read_sctp(&line)),
-                _ => read(&line, protocol).map(Vec::from_iter),
-            });
-            found.extend(
-                listening.flatten().filter(|(_, one)| ports.contains(&(protocol, one.port))),
-            );
-        }
+        let protocols = BTreeSet::from_iter(ports.iter().map(|(protocol, _)| *protocol));
+        let mut found = Vec::from_iter(protocols.into_iter().flat_map(list_listeners));
+        found.retain(|(_, one)| ports.contains(&(one.protocol, one.port)));
         let sockets: BTreeSet<u64> = found.iter().map(|(socket, _)| *socket).collect();
         self.known.retain(|socket, _| sockets.contains(socket));
         if sockets.iter().any(|socket| !self.known.contains_key(socket)) {
@@ -72,6 +63,44 @@ impl SocketOwners {
     }
 }
 
+/// Returns all listeners with the inodes of their sockets.
+fn list_listeners(protocol: Protocol) -> Vec<(u64, Listener)> {
+    if protocol == Protocol::Tcp
+        && let Ok(sockets) = list_tcp_listeners()
+    {
+        let convert = |(socket, addr)| Some((socket, listener_at(addr, protocol)?));
+        return sockets.into_iter().filter_map(convert).collect();
+    }
+    read_socket_tables(protocol)
+}
+
+fn read_socket_tables(protocol: Protocol) -> Vec<(u64, Listener)> {
+    let mut found = Vec::new();
+    for (path, _) in SOCKET_TABLES.into_iter().filter(|(_, listed)| *listed == protocol) {
+        // The table is absent if the host lacks IPv6 or SCTP.
+        let Ok(file) = File::open(path) else { continue };
+        let lines = BufReader::new(file).lines().skip(1).map_while(Result::ok);
+        // The kernel lists listening sockets before connections, which can be very numerous.
+        let listening = lines.map_while(|line| match protocol {
+            Protocol::Sctp => Some(read_sctp(&line)),
+            _ => read(&line, protocol).map(Vec::from_iter),
+        });
+        found.extend(listening.flatten());
+    }
+    found
+}
+
+/// Returns `None` if IPv4 packets cannot reach the address.
+fn listener_at(addr: SocketAddr, protocol: Protocol) -> Option<Listener> {
+    let address = match addr.ip().to_canonical() {
+        // An IPv6 wildcard socket usually accepts IPv4 as well.
+        all if all.is_unspecified() => None,
+        IpAddr::V4(one) => Some(one),
+        IpAddr::V6(_) => return None,
+    };
+    Some(Listener { protocol, port: addr.port(), address, program: None })
+}
+
 /// Parses one line of a socket table. Returns `None` at the first TCP connection and `Some(None)` for an irrelevant
 /// line.
 fn read(line: &str, protocol: Protocol) -> Option<Option<(u64, Listener)>> {
@@ -84,9 +113,8 @@ fn read(line: &str, protocol: Protocol) -> Option<Option<(u64, Listener)>> {
         (Protocol::Tcp, _) => return None,
         _ => return Some(None),
     }
-    Some(parse_endpoint(local).and_then(|(address, port)| {
-        Some((socket.parse().ok()?, Listener { protocol, port, address, program: None }))
-    }))
+    let listener = parse_endpoint(local).and_then(|addr| listener_at(addr, protocol));
+    Some(socket.parse().ok().zip(listener))
 }
 
 /// Parses one line of the SCTP table, where a socket may have several addresses.
@@ -96,35 +124,24 @@ fn read_sctp(line: &str) -> Vec<(u64, Listener)> {
         return Vec::new();
     };
     let on = |address: &&str| {
-        let address = match address.trim_start_matches('*').parse::<IpAddr>().ok()?.to_canonical() {
-            all if all.is_unspecified() => None,
-            IpAddr::V4(one) => Some(one),
-            IpAddr::V6(_) => return None,
-        };
-        let (protocol, port) = (Protocol::Sctp, port.parse().ok()?);
-        Some((socket.parse().ok()?, Listener { protocol, port, address, program: None }))
+        let addr =
+            SocketAddr::new(address.trim_start_matches('*').parse().ok()?, port.parse().ok()?);
+        Some((socket.parse().ok()?, listener_at(addr, Protocol::Sctp)?))
     };
     addresses.iter().filter_map(on).collect()
 }
 
-/// Parses an address in native byte order, such as `0100007F:0016` for 127.0.0.1:22. Returns `None` if IPv4 packets
-/// cannot reach it.
-fn parse_endpoint(text: &str) -> Option<(Option<Ipv4Addr>, u16)> {
+/// Parses an address in native byte order, such as `0100007F:0016` for 127.0.0.1:22.
+fn parse_endpoint(text: &str) -> Option<SocketAddr> {
     let (address, port) = text.split_once(':')?;
     let words = (0..address.len() / 8)
         .map(|n| u32::from_str_radix(address.get(n * 8..n * 8 + 8)?, 16).ok().map(u32::to_ne_bytes))
         .collect::<Option<Vec<[u8; 4]>>>()?;
     let address = match words.as_slice() {
-        [four] => Ipv4Addr::from(*four),
-        [a, b, c, d] => {
-            let six = Ipv6Addr::from(<[u8; 16]>::try_from([*a, *b, *c, *d].concat()).ok()?);
-            // An IPv6 wildcard socket usually accepts IPv4 as well.
-            if six.is_unspecified() { Ipv4Addr::UNSPECIFIED } else { six.to_ipv4_mapped()? }
-        }
-        _ => return None,
+        [four] => IpAddr::from(*four),
+        _ => IpAddr::from(<[u8; 16]>::try_from(words.concat()).ok()?),
     };
-    let port = u16::from_str_radix(port, 16).ok()?;
-    Some((Some(address).filter(|address| !address.is_unspecified()), port))
+    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
 }
 
 /// Finds the process that owns each socket. Kernel sockets have no owner, and other users' processes may be hidden.
@@ -151,6 +168,8 @@ fn owners(sockets: &BTreeSet<u64>) -> BTreeMap<u64, Option<String>> {
 
 #[cfg(test)]
 mod tests {
+    use std::net::{Ipv4Addr, TcpListener};
+
     use super::*;
 
     fn line(local: &str, state: &str) -> String {
@@ -182,9 +201,25 @@ mod tests {
         assert_eq!(read(&line("00000000:0016", "01"), Protocol::Udp), Some(None));
     }
 
+    #[test]
+    fn netlink_lists_more_sockets_than_fit_in_one_datagram() {
+        // The host may lack IPv6.
+        let addresses = ["127.0.0.1:0"; 400].into_iter().chain(["[::1]:0"]);
+        let sockets = Vec::from_iter(addresses.flat_map(TcpListener::bind));
+        let listed = match list_tcp_listeners() {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return,
+            listed => listed.unwrap(),
+        };
+        // A dump can skip a socket if another process closes one meanwhile.
+        let listed = [listed, list_tcp_listeners().unwrap()].concat();
+        for addr in sockets.iter().map(|socket| socket.local_addr().unwrap()) {
+            assert!(listed.iter().any(|(_, found)| *found == addr), "{addr}");
+        }
+    }
+
     #[tokio::test]
     async fn a_socket_of_this_process_is_found_with_its_name() {
-        let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
         let ingress = shoal_model::io::network::config::Ingress {
             service: membership::id::ServiceId(1),

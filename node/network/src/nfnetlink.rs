@@ -1,4 +1,6 @@
-//! The netlink messages that netfilter's subsystems share (linux/netfilter/nfnetlink.h). All requests are about IPv4.
+//! Netlink's framing, and the messages that netfilter's subsystems share (linux/netfilter/nfnetlink.h).
+
+use std::io;
 
 /// NETLINK_NETFILTER.
 pub(super) const FAMILY: isize = 12;
@@ -12,6 +14,9 @@ pub(super) const DUMP: u16 = 0x300;
 /// Header sizes: the netlink header alone, and with the netfilter header (family, version, resource).
 pub(super) const HEADER: usize = 16;
 pub(super) const HEADERS: usize = HEADER + 4;
+/// The size of the largest netlink datagram. The kernel fills smaller ones for a smaller buffer, and searches for its place in
+/// the table for each.
+pub(super) const DATAGRAM_BYTES: usize = 32 * 1024;
 const INET: u8 = 2;
 
 pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
@@ -22,17 +27,30 @@ pub(super) fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
+/// Encodes a netfilter request about IPv4.
 pub(super) fn message(kind: u16, flags: u16, attributes: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(HEADERS + attributes.len()).unwrap_or(u32::MAX);
-    let mut bytes = Vec::with_capacity(HEADERS + attributes.len());
+    frame(kind, flags, &[&[INET, 0, 0, 0], attributes].concat())
+}
+
+/// Prefixes a payload with the netlink header.
+pub(super) fn frame(kind: u16, flags: u16, payload: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(HEADER + payload.len()).unwrap_or(u32::MAX);
+    let mut bytes = Vec::with_capacity(HEADER + payload.len());
     bytes.extend(length.to_ne_bytes());
     bytes.extend(kind.to_ne_bytes());
     bytes.extend(flags.to_ne_bytes());
     // Sequence number and sender: requests are sequential, and the kernel fills in the sender.
     bytes.extend([0; 8]);
-    bytes.extend([INET, 0, 0, 0]);
-    bytes.extend(attributes);
+    bytes.extend(payload);
     bytes
+}
+
+/// Reads the payload of a [`DONE`] or [`ERROR`] message.
+pub(super) fn read_status(payload: &[u8]) -> io::Result<()> {
+    match payload.first_chunk().copied().map_or(0, i32::from_ne_bytes) {
+        0 => Ok(()),
+        code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
+    }
 }
 
 /// Splits a received buffer into messages: the type and the payload after the netlink header.

@@ -14,14 +14,12 @@ use tokio::time::timeout;
 
 use super::NetworkError;
 use super::nfnetlink::{
-    DONE, DUMP, ERROR, FAMILY, HEADER, HEADERS, REQUEST, attribute, attributes, message, messages,
+    DATAGRAM_BYTES, DONE, DUMP, ERROR, FAMILY, HEADER, HEADERS, REQUEST, attribute, attributes,
+    message, messages, read_status,
 };
 use super::tool::run;
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The size of the largest netlink datagram. The kernel fills smaller ones for a smaller buffer, and searches for its place in
-/// the table for each.
-const DATAGRAM_BYTES: usize = 32 * 1024;
 /// The limit for unread notifications, which include those of other programs' tables, such as large blocklists.
 const MAX_QUEUED_BYTES: usize = 32 << 20;
 
@@ -82,10 +80,7 @@ impl Ruleset for KernelRuleset {
                     counters.extend(parse_counter(attributes_of(body)));
                     continue;
                 }
-                return match body.first_chunk().copied().map_or(0, i32::from_ne_bytes) {
-                    0 => Ok(counters),
-                    code => Err(io::Error::from_raw_os_error(code.saturating_neg())),
-                };
+                return read_status(body).map(|()| counters);
             }
         }
     }

@@ -18,8 +18,6 @@ pub(super) struct Tables<R = KernelRuleset> {
     ruleset: R,
     /// The script whose rules were loaded last.
     loaded: Option<String>,
-    /// Set if another program changed the tables during the last load, or may have.
-    race: Option<LoadOutcome>,
     /// The last reading of each chain's counter. New chains start at zero.
     counted: BTreeMap<String, u64>,
     /// Whether the last reading failed, so that a lasting failure is logged only once.
@@ -29,6 +27,8 @@ pub(super) struct Tables<R = KernelRuleset> {
 
 /// Above this number of chains, one query for all counters is faster than one for each.
 const MAX_SINGLE_QUERIES: usize = 16;
+/// How often the tables are replaced at once because another program changed them during a load, or may have.
+const MAX_RELOADS: usize = 2;
 /// Above this number of services, the counters of removed services are dropped.
 const MAX_TRACKED_SERVICES: usize = 4096;
 
@@ -55,8 +55,8 @@ impl<R: Ruleset + Default> Tables<R> {
     ) -> Result<LoadOutcome, NetworkError> {
         let Some(script) = desired else { return self.ensure_none().await };
         let loaded = self.loaded.take();
-        let damage = self.find_damage(0)?.or(self.race);
-        let outcome = match (loaded, damage) {
+        let damage = self.find_damage(0)?;
+        let mut outcome = match (loaded, damage) {
             (Some(loaded), None) if loaded == script => {
                 self.loaded = Some(loaded);
                 return Ok(LoadOutcome::Unchanged);
@@ -73,11 +73,19 @@ impl<R: Ruleset + Default> Tables<R> {
                 damage
             }
             (None, _) => {
-                self.load(script).await?;
+                self.ruleset.load(script).await?;
                 self.counted.clear();
                 LoadOutcome::New
             }
         };
+        let mut reloads = 0;
+        while let Some(damage) = self.find_damage(1)? {
+            if reloads == MAX_RELOADS {
+                return Err(NetworkError::ContendedRules);
+            }
+            self.replace(script).await?;
+            (outcome, reloads) = (damage, reloads + 1);
+        }
         self.loaded = Some(script.to_owned());
         Ok(outcome)
     }
@@ -90,7 +98,7 @@ impl<R: Ruleset + Default> Tables<R> {
                 self.collect_counters(Some(chain)).await;
             }
         }
-        self.load(&update.script).await?;
+        self.ruleset.load(&update.script).await?;
         for chain in &update.flushed_balancers {
             self.counted.remove(chain);
         }
@@ -99,14 +107,8 @@ impl<R: Ruleset + Default> Tables<R> {
 
     async fn replace(&mut self, script: &str) -> Result<(), NetworkError> {
         self.collect_counters(None).await;
-        self.load(script).await?;
-        self.counted.clear();
-        Ok(())
-    }
-
-    async fn load(&mut self, script: &str) -> Result<(), NetworkError> {
         self.ruleset.load(script).await?;
-        self.race = self.find_damage(1)?;
+        self.counted.clear();
         Ok(())
     }
 
@@ -179,7 +181,6 @@ mod tests {
     #[derive(Default)]
     struct FakeRuleset {
         script: String,
-        /// The transactions after the next load, and those before it.
         transactions: Vec<Option<usize>>,
     }
 
@@ -190,7 +191,7 @@ mod tests {
         }
 
         fn take_transactions(&mut self) -> Result<Option<usize>, NetworkError> {
-            Ok(self.transactions.pop().unwrap())
+            Ok(self.transactions.remove(0))
         }
 
         async fn read_counters(&mut self, _: Option<&str>) -> std::io::Result<Vec<(String, u64)>> {
@@ -201,24 +202,25 @@ mod tests {
     #[tokio::test]
     async fn tables_are_replaced_unless_they_are_known_to_be_intact() {
         let mut tables = Tables::<FakeRuleset>::default();
-        // The replica, the transactions before and after the load, the outcome, a full load, and the connections.
-        for (replica, before, after, expected) in [
-            (1, Some(0), Some(1), (LoadOutcome::New, true, 7)),
-            (1, Some(0), Some(0), (LoadOutcome::Unchanged, false, 7)),
-            (2, Some(0), Some(1), (LoadOutcome::New, false, 14)),
-            (3, Some(1), Some(2), (LoadOutcome::Repaired, true, 21)),
-            (3, Some(0), Some(1), (LoadOutcome::Repaired, true, 28)),
-            (3, None, None, (LoadOutcome::Unverified, true, 35)),
-            (3, Some(0), Some(1), (LoadOutcome::Unverified, true, 42)),
-            (3, Some(0), Some(0), (LoadOutcome::Unchanged, false, 42)),
+        // The replica, the transactions before and after each load, the outcome, a full load, and the connections.
+        for (replica, transactions, expected) in [
+            (1, vec![Some(0), Some(1)], (Some(LoadOutcome::New), true, 7)),
+            (1, vec![Some(0)], (Some(LoadOutcome::Unchanged), false, 7)),
+            (2, vec![Some(0), Some(1)], (Some(LoadOutcome::New), false, 14)),
+            (2, vec![Some(1), Some(1)], (Some(LoadOutcome::Repaired), true, 21)),
+            (3, vec![Some(0), Some(2), Some(1)], (Some(LoadOutcome::Repaired), true, 35)),
+            (3, vec![None, None, Some(1)], (Some(LoadOutcome::Unverified), true, 49)),
+            (3, vec![Some(0)], (Some(LoadOutcome::Unchanged), false, 49)),
+            (3, vec![Some(1), Some(2), None, Some(2)], (None, true, 63)),
+            (3, vec![Some(0), Some(1)], (Some(LoadOutcome::New), true, 70)),
         ] {
             let script = format!("\tchain v_web_sh1 {{\n\t\tdnat to 10.1.9.{replica}\n\t}}\n");
-            tables.ruleset =
-                FakeRuleset { script: String::new(), transactions: vec![after, before] };
-            let outcome = tables.ensure(Some(&script)).await.unwrap();
+            tables.ruleset = FakeRuleset { script: String::new(), transactions };
+            let outcome = tables.ensure(Some(&script)).await.ok();
             tables.count_connections().await;
             let is_full_load = tables.ruleset.script == script;
             assert_eq!((outcome, is_full_load, tables.connections()["web"]), expected);
+            assert_eq!(tables.is_loaded(), outcome.is_some());
         }
     }
 }
