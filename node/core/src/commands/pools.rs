@@ -89,8 +89,9 @@ pub(super) fn accept_pool(
         }
     }
     for network in new.networks.iter().map(|attachment| attachment.network) {
-        let users = view.attached().by_network.get(&network).into_iter().flatten();
-        let mut users = users.filter_map(|id| view.services().get(*id));
+        let Some(users) = view.attached().by_network.get(&network) else { continue };
+        let candidates = if pool.is_some() { users } else { &view.services().index().with_pool };
+        let mut users = users.intersection(candidates).filter_map(|id| view.services().get(*id));
         warnings.extend(users.find(|other| other.pool() != pool).map(|other| {
             format!(
                 "service {} cannot be reached over network {}: networks do not span pools. Publish a port instead",

@@ -21,6 +21,7 @@ pub(crate) struct ServiceIndex {
     pub scheduled: BTreeSet<ServiceId>,
     pub with_affinity: BTreeSet<ServiceId>,
     pub with_allow_from: BTreeSet<ServiceId>,
+    pub with_pool: BTreeSet<ServiceId>,
     pub with_priority: BTreeSet<ServiceId>,
     pub scaling_to_zero: BTreeSet<ServiceId>,
     /// The services whose canary is running.
@@ -45,6 +46,7 @@ impl ServiceIndex {
         self.volumes.set(service, present);
         let limits_clients = service.submitted.label(allow_from::LABEL).is_some();
         include(&mut self.with_allow_from, id, present && limits_clients);
+        include(&mut self.with_pool, id, present && service.pool().is_some());
         let Ok(spec) = &service.spec else { return };
         include(&mut self.autoscaled, id, present && spec.scale.is_some());
         include(&mut self.with_affinity, id, present && !spec.affinities.is_empty());

@@ -79,7 +79,10 @@ impl Node {
     fn renamed_stack_warnings(&self, wall: Wall) -> BTreeSet<String> {
         let mounts = self.service_mounts();
         let terms = self.env.view.writer_terms().iter();
-        let unused = terms.filter(|term| !mounts.iter().any(|mount| mount.names(&term.volume)));
+        let sources = BTreeSet::from_iter(mounts.iter().map(|mount| &mount.source));
+        let unused = terms.filter(|term| {
+            !sources.contains(&term.volume) && !mounts.iter().any(|mount| mount.names(&term.volume))
+        });
         let mut warnings = BTreeSet::new();
         for term in unused {
             let services = self.env.view.services();

@@ -15,7 +15,7 @@ use shoal_model::slot::SlotId;
 use shoal_model::spec::schema::TaskTemplate;
 use shoal_model::spec::volume_policy::VolumePolicy;
 
-use super::{groups_by_volume, may_mount, names, recorded_group};
+use super::{may_mount, mounted_group, names, recorded_group};
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::records::Records;
@@ -34,6 +34,9 @@ impl Volumes {
         let outdated = store.outdated_volumes(env.view.registers(), env.handled);
         self.stale |= outdated != self.outdated;
         self.outdated = outdated;
+        let moves = self.moves.len();
+        self.moves.retain(|_, planned| env.handled < planned.expiry());
+        self.stale |= self.moves.len() < moves;
         let changed_at = Some(env.view.member_state_changed_at());
         let stale = std::mem::take(&mut self.stale) || self.derived_for != changed_at;
         if !stale || env.view.is_shared() {
@@ -51,7 +54,7 @@ impl Volumes {
         let is_local =
             |slot_id: &SlotId| tasks.slots().contains_key(slot_id) || tasks.is_stopping(*slot_id);
         self.mounted.retain(|slot_id, _| is_local(slot_id));
-        self.moves.retain(|slot_id, planned| is_local(slot_id) && planned.is_active(env.handled));
+        self.moves.retain(|slot_id, _| is_local(slot_id));
         self.cancel_outdated_takeovers(env, tasks);
         self.forget_ended_terms(env, tasks);
         self.note_own_terms(env);
@@ -299,18 +302,18 @@ fn add_settings(view: &View, assignments: &mut VolumeAssignments) {
     if assignments.is_empty() {
         return;
     }
-    let groups = groups_by_volume(view);
     let older = view.members().iter().filter(|(_, member)| {
         member.profile.as_ref().is_some_and(|profile| !profile.supports(Feature::VolumeProtection))
     });
     let older: BTreeSet<NodeId> = older.map(|(id, _)| id).collect();
     for assignment in assignments.values_mut() {
-        let group = assignment.volumes.iter().find_map(|volume| groups.get(&volume.name));
+        let group = assignment.volumes.iter().find_map(|volume| mounted_group(view, &volume.name));
         assignment.policy = group.map(|group| group.policy).unwrap_or_default();
         assignment.older_members.clone_from(&older);
         for volume in &mut assignment.volumes {
-            volume.size =
-                groups.get(&volume.name).and_then(|group| group.sizes.get(&volume.name)).copied();
+            volume.size = mounted_group(view, &volume.name)
+                .and_then(|group| group.sizes.get(&volume.name))
+                .copied();
         }
     }
 }

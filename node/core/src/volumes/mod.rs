@@ -106,8 +106,9 @@ struct PlannedMove {
 }
 
 impl PlannedMove {
-    fn is_active(&self, at: Instant) -> bool {
-        at < self.requested_at + MOVE_EXPIRY
+    /// When the move counts as cancelled, unless it is requested again.
+    fn expiry(&self) -> Instant {
+        self.requested_at + MOVE_EXPIRY
     }
 }
 
@@ -134,7 +135,7 @@ impl Volumes {
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.leases.wake
+        self.moves.values().map(PlannedMove::expiry).chain(self.leases.wake).min()
     }
 
     /// Forgets confirmed terms that are already superseded: a later record may arrive after the confirmation, or
@@ -175,7 +176,7 @@ impl Volumes {
     /// so that this does not add to the downtime. The caller must repeat the call at least every few seconds.
     pub(crate) fn prepare_move(
         &mut self,
-        env: &mut Env,
+        env: &Env,
         tasks: &Tasks,
         slot_id: SlotId,
         now: Now,
@@ -194,8 +195,6 @@ impl Volumes {
         let planned = self.moves.entry(slot_id).or_insert(new);
         (planned.volume, planned.requested_at) = (volume, at);
         self.stale = true;
-        // Recheck at expiry, so that a cancelled move is dropped.
-        env.agenda.at(slot_id.service, at + MOVE_EXPIRY);
         planned.verified || at >= planned.since + VERIFICATION_TIMEOUT
     }
 
@@ -231,7 +230,6 @@ impl Volumes {
             let mut group = term.group.iter().chain([&term.volume]);
             group.any(|volume| self.takeovers.contains_key(volume))
         };
-        let groups = groups_by_volume(view);
         let is_up = |id: &NodeId| view.members().holds_claims(*id);
         // The record keeps a removed standby until another copy is in sync.
         let is_member = |id: &&NodeId| view.members().state(**id) != Some(MemberState::Left);
@@ -247,11 +245,10 @@ impl Volumes {
             restoring: is_restoring(term),
             in_sync: term.in_sync.clone(),
             usable: term.in_sync.iter().copied().filter(is_up).collect(),
-            desired_copies: groups
-                .get(&term.volume)
+            desired_copies: mounted_group(view, &term.volume)
                 .filter(|group| !awaits_first_start(view, group))
                 .map_or(0, |group| group.copies),
-            policy: groups.get(&term.volume).map(|group| group.policy).unwrap_or_default(),
+            policy: mounted_group(view, &term.volume).map(|group| group.policy).unwrap_or_default(),
             volume: term.volume.clone(),
         };
         let mut all: Vec<WriterTermInfo> = view.writer_terms().iter().map(info).collect();
@@ -270,9 +267,11 @@ fn awaits_first_start(view: &View, group: &ReplicationGroup) -> bool {
         && errors.any(|error| error.ends_with(UNREADY_PREDECESSOR))
 }
 
-/// The replication group of each volume that a service mounts.
-fn groups_by_volume(view: &View) -> BTreeMap<&String, &Arc<ReplicationGroup>> {
-    view.services().volume_users().flat_map(|service| service.groups.iter()).collect()
+/// The replication group of a volume, if a service mounts it.
+fn mounted_group<'a>(view: &'a View, volume: &str) -> Option<&'a Arc<ReplicationGroup>> {
+    let services = view.services();
+    let mut users = services.index().volumes.possible_users(WriterTerm::key(volume).id);
+    users.find_map(|id| services.get(id)?.groups.get(volume))
 }
 
 fn names(group: &[&WriterTerm]) -> Vec<String> {
