@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::orphans::assign_orphans;
 use super::report::EdgeReport;
 use super::verdict::{Evidence, ReceivedReport, Tally};
 use super::{Timing, Verdict};
@@ -56,7 +57,7 @@ pub struct ReportAggregator {
     /// Members have joined or left since the last evaluation.
     is_urgent: bool,
     last_evaluated: Instant,
-    batch_interval: Millis,
+    pub(super) batch_interval: Millis,
     gone_since: BTreeMap<NodeId, Instant>,
     /// Members that are declared down, either by the observers that this view trusts or by all observers.
     pub(super) declared_down: BTreeSet<NodeId>,
@@ -64,6 +65,8 @@ pub struct ReportAggregator {
     responding_hosts: BTreeSet<NodeId>,
     /// The witnesses that each member must probe as a stand-in.
     pub(super) stand_in_targets: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    /// The orphans that each member must probe.
+    pub(super) orphans: BTreeMap<NodeId, BTreeSet<NodeId>>,
     flaps: BTreeMap<NodeId, VecDeque<Instant>>,
 }
 
@@ -92,6 +95,7 @@ impl ReportAggregator {
             declared_down: BTreeSet::new(),
             responding_hosts: BTreeSet::new(),
             stand_in_targets: BTreeMap::new(),
+            orphans: BTreeMap::new(),
             flaps: BTreeMap::new(),
         }
     }
@@ -301,6 +305,7 @@ impl ReportAggregator {
             let up = |verdict: &Verdict| matches!(verdict, Verdict::Up | Verdict::Unstable { .. });
             self.up = verdicts.iter().filter(|(_, v)| up(v)).map(|(id, _)| *id).collect();
             self.up.retain(|id| !self.rings.is_passive(*id));
+            self.orphans = assign_orphans(&self.rings, &verdicts);
             self.verdicts = verdicts;
         }
     }

@@ -17,6 +17,9 @@ const MAX_CONSECUTIVE_DISCARDS: u32 = 3;
 /// that report nothing. It must be low because a partition is detected one layer of witnesses at a time.
 const STAND_IN_DOWN_AT: u32 = 3;
 
+/// The number of results that fit in the bit mask.
+const MAX_WINDOW: u32 = 31;
+
 /// A flapping edge needs up to 2^5 windows of successes before it is up again.
 const MAX_PROBATION_DOUBLINGS: u32 = 5;
 /// This many consecutive good results reset the flap count.
@@ -56,8 +59,7 @@ impl EdgeHistory {
     }
 
     pub(super) fn record(&mut self, failed: bool, timing: &Timing) {
-        // The bit mask limits the window to 31 results.
-        let window = timing.window.clamp(1, 31);
+        let window = timing.window.clamp(1, MAX_WINDOW);
         self.results = (self.results << 1 | u32::from(failed)) & ((1 << window) - 1);
         self.samples = (self.samples + 1).min(window);
         self.discards = 0;
@@ -191,6 +193,20 @@ impl EdgeHistory {
     pub(super) fn is_healthy(&self, timing: &Timing) -> bool {
         let flawless = self.results == 0 && self.good_streak >= timing.window;
         flawless && !self.down && self.recoveries == 0 && !self.is_stand_in
+    }
+
+    /// Returns true until the first window is full. The member may still be connecting or syncing.
+    pub(super) fn is_new(&self, timing: &Timing) -> bool {
+        self.samples < timing.window.min(MAX_WINDOW)
+    }
+
+    pub(super) fn is_stand_in(&self) -> bool {
+        self.is_stand_in
+    }
+
+    /// Returns true if the edge is up and the last probe succeeded.
+    pub(super) fn is_responsive(&self) -> bool {
+        !self.down && self.samples > 0 && self.results & 1 == 0
     }
 
     /// Returns the state to report, or `None` if the edge is up.

@@ -13,6 +13,7 @@ mod aggregator;
 mod confirmation;
 mod edge;
 mod health;
+mod orphans;
 mod probes;
 pub mod report;
 mod schedule;
@@ -117,6 +118,8 @@ pub struct Detector {
     assigned: BTreeSet<NodeId>,
     /// The witnesses that this node probes as a stand-in; see [`verdict`].
     stand_in_targets: BTreeSet<NodeId>,
+    /// The members that this node probes because they have no other observer; see [`orphans`].
+    orphans: BTreeSet<NodeId>,
     observed: BTreeMap<NodeId, EdgeHistory>,
     probes: Probes,
     confirmations: Confirmations,
@@ -127,6 +130,7 @@ pub struct Detector {
     next_round: Option<Instant>,
     suspicion: SelfSuspicion,
     published: EdgeReport,
+    published_at: Instant,
     /// Accusations of removed members, and the time until which they stay published (`None` until the next update sets
     /// it).
     removed: BTreeMap<NodeId, (Edge, Option<Instant>)>,
@@ -150,6 +154,7 @@ impl Detector {
             applied_versions: (0, 0),
             assigned: BTreeSet::new(),
             stand_in_targets: BTreeSet::new(),
+            orphans: BTreeSet::new(),
             observed: BTreeMap::new(),
             probes: Probes::default(),
             confirmations: Confirmations::default(),
@@ -158,6 +163,7 @@ impl Detector {
             next_round: None,
             suspicion: SelfSuspicion::default(),
             published: EdgeReport::default(),
+            published_at: Instant(0),
             removed: BTreeMap::new(),
             is_report_new: true,
             needs_tick: false,
@@ -223,6 +229,7 @@ impl Detector {
         let slowdown = self.slowdown(now);
         self.timing.probe_timeout = self.base_probe_timeout * slowdown;
         self.schedule.slowdown = slowdown - 1;
+        aggregator.batch_interval = self.timing.gathers * slowdown;
         let mut actions = Vec::new();
         for target in self.probes.expire(now, &self.timing) {
             if let Some(edge) = self.observed.get_mut(&target) {
@@ -253,9 +260,10 @@ impl Detector {
         if late.is_empty() {
             return;
         }
-        let is_considered_up =
-            |target| self.observed.get(target).is_some_and(|edge| !edge.is_down());
-        let was_idle = late.iter().any(|(_, target)| is_considered_up(target)) && self.wake(now);
+        // A new edge is probed in every round anyway. A slow join would otherwise wake the observers of all ten targets.
+        let is_unexpected = |edge: &EdgeHistory| !edge.is_down() && !edge.is_new(&self.timing);
+        let mut edges = late.iter().filter_map(|(_, target)| self.observed.get(target));
+        let was_idle = edges.any(is_unexpected) && self.wake(now);
         let mut others: Vec<NodeId> =
             aggregator.up.iter().copied().filter(|id| *id != self.me).collect();
         for (seq, target) in late {

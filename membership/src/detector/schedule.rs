@@ -6,7 +6,7 @@
 //! as without idling. An observer that misses this request notices by itself within [`MAX_PROBE_GAP`] rounds.
 //!
 //! An overloaded node stays idle and probes responsive members less often. It still probes a failing member in every
-//! round, so a crash is detected almost as fast.
+//! round, so a crash is detected almost as fast. A stand-in can have hundreds of targets, so it also probes silent ones less often.
 
 use super::Timing;
 use super::edge::EdgeHistory;
@@ -51,13 +51,19 @@ impl ProbeSchedule {
         observed: usize,
         timing: &Timing,
     ) -> bool {
+        let is_relaxed = self.is_idle() || self.slowdown > 0;
         let every = if edge.is_silent() {
             timing.down_probe_every.max(1)
-        } else if (self.is_idle() || self.slowdown > 0) && edge.is_healthy(timing) {
-            observed.div_ceil(IDLE_PROBES).min(MAX_PROBE_GAP) as u64 * (1 + self.slowdown)
+        } else if is_relaxed && edge.is_healthy(timing) {
+            observed.div_ceil(IDLE_PROBES).min(MAX_PROBE_GAP) as u64
+        } else if is_relaxed && edge.is_stand_in() && edge.is_responsive() {
+            MAX_PROBE_GAP as u64
         } else {
             1
         };
+        let is_settled = edge.is_responsive() || edge.is_silent() || edge.is_slow();
+        let can_wait = edge.is_healthy(timing) || edge.is_stand_in() && is_settled;
+        let every = if can_wait { every * (1 + self.slowdown) } else { every };
         // Offset by the node's id, so that nodes that started together do not probe the same member simultaneously.
         (u64::from(me.0 as u32) + self.round + nth as u64).is_multiple_of(every)
     }

@@ -4,6 +4,7 @@ use super::edge::EdgeHistory;
 use super::report::{Edge, EdgeReport, MAX_REPORTED_EDGES};
 use super::{Detector, ReportAggregator, Verdict};
 use crate::id::NodeId;
+use crate::observers::K;
 use crate::time::Instant;
 
 /// A node that is repeatedly declared down refutes at intervals of up to 2^5 times
@@ -33,6 +34,11 @@ impl Detector {
     /// Updates the published report. New accusations are withheld while this node suspects itself, and during a short stall of
     /// the member.
     fn publish(&mut self, aggregator: &mut ReportAggregator, now: Instant) {
+        // An overloaded node that accuses many members changes its mind constantly, and all members process each change.
+        let is_erratic = self.slowdown(now) > 1 && self.published.edges.len() > K;
+        if is_erratic && now < self.published_at + self.timing.probe_timeout {
+            return;
+        }
         let suspended = self.is_failover_suspended(now);
         let accusations = self.observed.iter().filter_map(|(id, edge)| {
             // The lack of an accusation would clear a member that the other observers have given up on.
@@ -50,21 +56,21 @@ impl Detector {
         let accusations = accusations.chain(removed).take(MAX_REPORTED_EDGES);
         let report = EdgeReport { edges: accusations.collect() };
         if report != self.published {
-            self.published = report;
+            (self.published, self.published_at) = (report, now);
             self.is_report_new = true;
             aggregator.set_local_report(self.me, &self.published);
         }
     }
 
-    /// Selects the members to probe: assigned ones, witnesses, and any whose edge is still down, since no other node
-    /// may be left to notice their recovery.
+    /// Selects the members to probe: assigned ones, witnesses, orphans, and any whose edge is still down, since no other
+    /// node may be left to notice their recovery.
     pub(super) fn update_targets(&mut self, aggregator: &ReportAggregator) {
-        let is_required =
-            |id: &NodeId| self.assigned.contains(id) || self.stand_in_targets.contains(id);
+        let required = [&self.assigned, &self.stand_in_targets, &self.orphans];
+        let is_required = |id: &NodeId| required.iter().any(|targets| targets.contains(id));
         self.observed.retain(|id, edge| is_required(id) || edge.is_down());
-        for id in self.assigned.union(&self.stand_in_targets) {
+        for id in required.into_iter().flatten() {
             if let Some(incarnation) = aggregator.members.get(id) {
-                let is_stand_in = !self.assigned.contains(id);
+                let is_stand_in = !self.assigned.contains(id) && self.stand_in_targets.contains(id);
                 self.observed
                     .entry(*id)
                     .or_insert_with(|| EdgeHistory::new(*incarnation, is_stand_in))
@@ -79,14 +85,28 @@ impl Detector {
         if self.applied_versions.1 != aggregator.evaluations {
             self.applied_versions.1 = aggregator.evaluations;
             self.is_declared_down = aggregator.declared_down.contains(&self.me);
-            let checks = aggregator.stand_in_targets.get(&self.me).cloned().unwrap_or_default();
-            if checks != self.stand_in_targets {
-                self.stand_in_targets = checks;
+            let orphans = aggregator.orphans.get(&self.me).cloned().unwrap_or_default();
+            if orphans != self.orphans {
+                self.orphans = orphans;
                 self.update_targets(aggregator);
             }
         }
+        let witnesses =
+            aggregator.stand_in_targets.get(&self.me).filter(|_| self.may_be_partitioned());
+        if !witnesses.into_iter().flatten().eq(&self.stand_in_targets) {
+            self.stand_in_targets = witnesses.cloned().unwrap_or_default();
+            self.update_targets(aggregator);
+        }
         // The refutation backoff may have expired.
         self.consider_refuting(now);
+    }
+
+    /// Returns whether a quarter of the assigned members fail to respond. Stand-ins are needed only if a member is lost with
+    /// all of its observers, and then that holds for most nodes. Without this condition, one member that accuses all others
+    /// would make all nodes probe each other.
+    fn may_be_partitioned(&self) -> bool {
+        let edges = self.assigned.iter().filter_map(|id| self.observed.get(id));
+        4 * edges.filter(|edge| edge.is_failing() || edge.is_down()).count() >= self.assigned.len()
     }
 
     /// Requests a refutation if this node is declared down: immediately the first time, then with exponential backoff.

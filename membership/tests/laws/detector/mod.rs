@@ -166,6 +166,18 @@ fn rack_failure_is_detected_exactly() {
 }
 
 #[test]
+fn a_member_that_crashes_with_all_its_observers_is_detected() {
+    for size in [14, 20, 30, 60, 100] {
+        let mut cluster = Cluster::new(size, Timing::lan(), 1);
+        let is_lost =
+            |n: &usize| *n == 0 || cluster.detector(*n).observed().any(|target| target == id(0));
+        let (gone, survivors): (Vec<_>, Vec<_>) = (0..size).partition(is_lost);
+        gone.iter().for_each(|n| cluster.crash(*n));
+        until_down(&mut cluster, survivors.into_iter(), &gone, 12_000);
+    }
+}
+
+#[test]
 fn hours_of_five_percent_loss_change_no_verdict() {
     for (size, minutes) in [(2, 60), (3, 120), (5, 60), (30, 5)] {
         let mut cluster = Cluster::new(size, Timing::lan(), 11);
@@ -397,6 +409,33 @@ fn probe_target_count_is_bounded() {
         let max = (0..size).map(|n| cluster.detector(n).observed().count()).max();
         assert!(max.is_some_and(|max| max <= 25), "{max:?}");
     }
+}
+
+#[test]
+fn a_member_that_accuses_all_others_does_not_make_them_probe_each_other() {
+    let mut cluster = Cluster::new(50, Timing::lan(), 1);
+    let before = Vec::from_iter((0..50).map(|n| Vec::from_iter(cluster.detector(n).observed())));
+    (1..50).for_each(|n| cluster.block_one_way(n, 0));
+    cluster.run_for(12_000);
+    assert_eq!(cluster.detector(0).report().edges.len(), 49);
+    for (n, before) in before.iter().enumerate().skip(1) {
+        assert_eq!(Vec::from_iter(cluster.detector(n).observed()), *before);
+    }
+    cluster.pings = 0;
+    cluster.run_for(5_000);
+    let rate = cluster.pings / 50 / 5;
+    assert!(rate <= 12, "{rate} probes per node and second");
+}
+
+#[test]
+fn a_slow_start_leaves_most_members_idle() {
+    let mut cluster = Cluster::new(100, Timing::lan(), 1);
+    cluster.slow_down(0, 450);
+    cluster.start_process(0);
+    cluster.pings = 0;
+    cluster.run_for(2_000);
+    let rate = cluster.pings / 100 / 2;
+    assert!(rate <= 10, "{rate} probes per node and second");
 }
 
 #[test]
