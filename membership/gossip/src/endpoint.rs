@@ -211,6 +211,8 @@ fn create_endpoint(
     swept
         .max_idle_timeout(IdleTimeout::try_from(keep_alive::BACKSTOP_TIMEOUT).ok())
         .keep_alive_interval(None)
+        // It would take more packets than the handshake, and bulk data has its own connections.
+        .mtu_discovery_config(None)
         .congestion_controller_factory(Arc::new(keep_alive::ProbingControllerFactory));
     let swept = Arc::new(swept);
     let mut swept_server = server.clone();

@@ -262,7 +262,13 @@ impl GossipHandle {
     /// [`CallError`] if the peer is not connected or does not accept the request.
     pub async fn call(&self, to: NodeId, request: &[u8]) -> Result<CallReader, CallError> {
         let quic = locked(&self.net().peers).live(to).map(|c| c.quic.clone());
-        calls::send_request(&quic.ok_or(CallError::NotConnected)?, request).await
+        let Some(quic) = quic else {
+            // Each side may be leaving the first dial to the other.
+            locked(&self.net().peers).expedite_dial(to, Instant::now());
+            self.net().dial.notify_one();
+            return Err(CallError::NotConnected);
+        };
+        calls::send_request(&quic, request).await
     }
 
     /// Opens the tunnel for container packets; see [`crate::peers::tunnel`]. The receiver yields each packet with its

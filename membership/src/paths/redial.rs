@@ -3,6 +3,7 @@
 //! Failed dials back off exponentially. Jitter shortens each delay by up to half, so that members do not all dial at once
 //! when a partition heals. Every `random` argument is a uniformly distributed number.
 
+use core::cmp::Reverse;
 use core::time::Duration;
 use std::net::SocketAddr;
 use std::ops::Add;
@@ -23,6 +24,11 @@ pub const YIELD_DELAY: Duration = Duration::from_millis(300);
 /// connection. The new member limits its own dials, whereas those of all members at once could time out on it repeatedly.
 const MAX_EAGER_CONNECTIONS: usize = 16;
 const NEWCOMER_DELAY: Duration = Duration::from_millis(200);
+/// An established node waits up to this many times as long, so that all of them together dial about once per second.
+const MAX_SENIORITY_FACTOR: u32 = 10;
+
+/// After more failures than this, waiting messages give a dial no priority.
+const MAX_URGENT_RETRIES: u32 = 2;
 
 /// A connection that lasted this long counts as stable, and resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
@@ -39,13 +45,21 @@ pub struct DialSchedule<T> {
     failures: u32,
     next_dial: Option<T>,
     last_failure: Option<T>,
+    /// The minimum backoff until the first connection.
+    deferral: Duration,
     /// The address at which this node last dialled the peer, if it is not the advertised one.
     reached: Option<SocketAddr>,
 }
 
 impl<T> Default for DialSchedule<T> {
     fn default() -> Self {
-        Self { failures: 0, next_dial: None, last_failure: None, reached: None }
+        Self {
+            failures: 0,
+            next_dial: None,
+            last_failure: None,
+            deferral: Duration::ZERO,
+            reached: None,
+        }
     }
 }
 
@@ -57,6 +71,13 @@ impl<T: Copy + Ord + Add<Duration, Output = T>> DialSchedule<T> {
 
     pub fn is_failing(&self) -> bool {
         self.failures > 0
+    }
+
+    /// Returns a key that orders due dials, lowest first. A new node must first reach the members for which it has `queued`
+    /// messages, or it would accuse those that it probes. Peers that keep failing take turns after all others.
+    pub fn rank(&self, queued: usize) -> impl Ord + use<T> {
+        let urgency = if self.failures <= MAX_URGENT_RETRIES { queued } else { 0 };
+        (Reverse(urgency), self.last_failure)
     }
 
     /// Returns the address for the next dial: the one that last worked, and after failures the `known` ones in turn.
@@ -73,6 +94,12 @@ impl<T: Copy + Ord + Add<Duration, Output = T>> DialSchedule<T> {
     /// Resets the backoff, and schedules the next dial.
     pub fn restart(&mut self, at: T) {
         (self.failures, self.next_dial) = (0, Some(at));
+    }
+
+    /// Leaves the dial to a new member for `delay`, and as long again after each failure.
+    pub fn defer(&mut self, now: T, delay: Duration) {
+        self.deferral = delay;
+        self.restart(now + delay);
     }
 
     /// Records that the peer advertises another address, which is dialled at once.
@@ -99,10 +126,11 @@ impl<T: Copy + Ord + Add<Duration, Output = T>> DialSchedule<T> {
         let shared = BACKOFF_PER_UNREACHABLE_PEER * u32::try_from(unreachable).unwrap_or(u32::MAX);
         self.last_failure = Some(now);
         self.back_off(now, max_backoff.max(shared), random);
+        self.next_dial = self.next_dial.max(Some(now + self.deferral));
     }
 
     pub fn connected(&mut self, ends: Endpoints) {
-        self.next_dial = None;
+        (self.next_dial, self.deferral) = (None, Duration::ZERO);
         if ends.is_dialler && ends.remote.is_some() {
             self.reached = ends.remote.filter(|addr| *addr != ends.advertised);
         }
@@ -167,7 +195,14 @@ pub fn yield_delay(me: NodeId, peer: NodeId) -> Duration {
     if me > peer { YIELD_DELAY } else { Duration::ZERO }
 }
 
-/// Returns how long a node with this many connections waits for a new member to dial first.
+/// Returns how long a node waits for a new member to dial first. `seniority` is the age of its oldest connection: a node
+/// that has just joined waits least, because the other may take it for the new member.
+pub fn first_dial_delay(connections: usize, seniority: Duration, random: u16) -> Duration {
+    let shortest = newcomer_delay(connections, u16::MAX);
+    jitter(seniority.clamp(shortest, shortest * MAX_SENIORITY_FACTOR), random)
+}
+
+/// Returns the [`first_dial_delay`] of a node that has just joined.
 pub fn newcomer_delay(connections: usize, random: u16) -> Duration {
     if connections <= MAX_EAGER_CONNECTIONS {
         return Duration::ZERO;

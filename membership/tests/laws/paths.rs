@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use membership::detector::Timing;
 use membership::id::{Incarnation, NodeId};
+use membership::paths::redial::{DialSchedule, Endpoints, first_dial_delay};
 use membership::paths::{Action, Link, Origin, Process, Route, Router, Signal, Step, Support};
 use membership::time::Instant;
 use membership::wire;
@@ -147,6 +149,22 @@ fn the_port_check_goes_only_to_the_members_own_host() {
     router.receive(NOW, FAR, Signal::Local(addr(200)));
     router.disconnected(FAR);
     assert_eq!(router.port_check_address(FAR, addr(99)), Some(addr(200)));
+}
+
+#[test]
+fn established_members_leave_dialling_to_a_new_one_until_it_has_connected() {
+    let secs = Duration::from_secs;
+    let delay = |(connections, age)| first_dial_delay(connections, secs(age), u16::MAX).as_secs();
+    assert_eq!([(16, 999), (100, 0), (100, 50), (100, 999)].map(delay), [0, 20, 50, 200]);
+
+    let mut schedule = DialSchedule::default();
+    schedule.defer(secs(0), secs(200));
+    assert!(schedule.expedite(secs(1)) && schedule.delayed_until(secs(1)).is_none());
+    schedule.dial_failed(secs(4), secs(5), 1, u16::MAX);
+    assert_eq!(schedule.delayed_until(secs(4)), Some(secs(204)));
+    schedule.connected(Endpoints::of(direct(1), false));
+    schedule.dial_failed(secs(9), secs(5), 1, u16::MAX);
+    assert_eq!(schedule.delayed_until(secs(10)), None);
 }
 
 #[test]

@@ -7,23 +7,22 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use membership::id::NodeId;
-use membership::paths::redial::{DialSchedule, newcomer_delay, yield_delay};
+use membership::paths::redial::{DialSchedule, first_dial_delay, yield_delay};
 use tokio::time::Instant;
 
 use crate::config::NetworkProfile;
 use crate::dial_error::DialError;
 use crate::facts::GRACE;
 use crate::peers::connection::Connection;
+use crate::peers::dial_limit::DialLimit;
 use crate::peers::tie_break::{TieBreak, break_tie};
 use crate::relay::Alias;
 use crate::trust::pool::PoolGate;
 use crate::trust::rotation::{RotationSecret, TokenRotation};
-
-/// Maximum concurrent dials, excluding seeds. Further dials wait.
-pub(crate) const MAX_DIALS: usize = 32;
 
 /// Per-peer limits on the messages and bytes queued during a dial. Further messages are dropped and counted.
 const MAX_QUEUED: usize = 64;
@@ -117,7 +116,7 @@ pub(crate) struct PeerTable {
     /// Peers that have proved knowledge of the rotation secret.
     proven: BTreeSet<NodeId>,
     pub(crate) pools: PoolGate,
-    dialling: usize,
+    dials: DialLimit,
 }
 
 impl PeerTable {
@@ -131,7 +130,7 @@ impl PeerTable {
             rotation: None,
             proven: BTreeSet::new(),
             pools: PoolGate::default(),
-            dialling: 0,
+            dials: DialLimit::default(),
         }
     }
 
@@ -240,16 +239,19 @@ impl PeerTable {
 
     /// Sets the members to stay connected to. Drops other peers unless they are connected or were recently gossiped.
     pub(crate) fn set_desired(&mut self, desired: &BTreeMap<NodeId, SocketAddr>, now: Instant) {
-        let first_dial = self.leave_to_newcomer(now);
+        let delay = self.newcomer_delay(now);
         for (node, addr) in desired {
             if *node == self.me {
                 continue;
             }
             let peer = self.map.entry(*node).or_default();
             if peer.desired != Some(*addr) {
+                let is_known = peer.addr().is_some();
                 match peer.desired.replace(*addr) {
                     Some(_) => peer.schedule.address_changed(now),
-                    None => peer.schedule.restart(first_dial),
+                    // A dial that is already scheduled must not be postponed.
+                    None if is_known && !delay.is_zero() => {}
+                    None => peer.schedule.defer(now, delay),
                 }
                 if !self.pools.is_restricted(*node) {
                     self.by_addr.insert(*addr, *node);
@@ -289,8 +291,8 @@ impl PeerTable {
         }
         let is_new = !self.map.contains_key(&node);
         if is_new {
-            let first_dial = self.leave_to_newcomer(now).max(now + yield_delay(self.me, node));
-            self.map.entry(node).or_default().schedule.restart(first_dial);
+            let delay = self.newcomer_delay(now).max(yield_delay(self.me, node));
+            self.map.entry(node).or_default().schedule.defer(now, delay);
         }
         let peer = self.map.entry(node).or_default();
         let changed = peer.gossiped.is_none_or(|(gossiped, _)| gossiped != addr);
@@ -301,9 +303,10 @@ impl PeerTable {
         is_new || changed
     }
 
-    /// Returns when to dial a new member that has not dialled first.
-    fn leave_to_newcomer(&self, now: Instant) -> Instant {
-        now + newcomer_delay(self.all_live().count(), rand::random())
+    /// Returns how long to wait for a new member to dial first.
+    fn newcomer_delay(&self, now: Instant) -> Duration {
+        let oldest = self.all_live().map(|live| live.since).min().unwrap_or(now);
+        first_dial_delay(self.all_live().count(), now - oldest, rand::random())
     }
 
     /// Admits a connection after its hello exchange. See [`break_tie`] for `last_seen`.
@@ -413,15 +416,14 @@ impl PeerTable {
             let (true, Some(addr)) = (desired, peer.next_dial_addr()) else { continue };
             match peer.schedule.delayed_until(now) {
                 Some(at) => next = Some(next.map_or(at, |next| next.min(at))),
-                None if self.dialling >= MAX_DIALS => break,
-                None => {
-                    peer.dialling = true;
-                    self.dialling += 1;
-                    due.push(DialTarget { node: *node, addr });
-                }
+                None => due.push((peer, DialTarget { node: *node, addr })),
             }
         }
-        (due, next)
+        due.sort_by_key(|(peer, _)| peer.schedule.rank(peer.queued.len()));
+        due.truncate(self.dials.start(due.len(), now));
+        due.iter_mut().for_each(|(peer, _)| peer.dialling = true);
+        let next = next.into_iter().chain(self.dials.next_start()).min();
+        (due.into_iter().map(|(_, target)| target).collect(), next)
     }
 
     /// Records the result of a dial. Returns the number of queued messages that were dropped.
@@ -431,7 +433,7 @@ impl PeerTable {
         result: Result<(), &DialError>,
         now: Instant,
     ) -> usize {
-        self.dialling = self.dialling.saturating_sub(1);
+        self.dials.finish();
         let unreachable = self.map.values().filter(|peer| peer.schedule.is_failing()).count();
         let longest = self.profile.max_backoff();
         let Some(peer) = self.map.get_mut(&node) else { return 0 };

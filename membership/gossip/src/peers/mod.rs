@@ -7,6 +7,7 @@ pub mod blobs;
 pub(crate) mod chitchat_transport;
 pub(crate) mod connection;
 pub mod dial;
+mod dial_limit;
 pub(crate) mod directory;
 pub(crate) mod hello;
 pub(crate) mod keep_alive;

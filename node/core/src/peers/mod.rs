@@ -339,6 +339,7 @@ impl Peers {
             Message::PingFor { seq, target } => {
                 if let Some(action) =
                     self.detector.on_ping_for(env.view.aggregator(), from, seq, target, now.at)
+                    && self.may_probe_for_others(&env.view, target)
                 {
                     probe_action(env, action);
                 }

@@ -10,6 +10,7 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::Fingerprint;
 use membership::message::Message;
+use membership::paths::redial::first_dial_delay;
 use membership::paths::{Path, Route};
 use membership::time::{Instant, Millis};
 use membership::wire;
@@ -48,12 +49,22 @@ pub(super) struct PathTracker {
 }
 
 impl PathTracker {
-    fn obstacle(&self, peer: NodeId, at: Instant) -> Option<Obstacle> {
-        if self
-            .unconnected_since
-            .get(&peer)
-            .is_some_and(|since| at.since(*since) >= UNREACHABLE_AFTER)
-        {
+    fn is_unreachable(&self, peer: NodeId, started: Instant, at: Instant) -> bool {
+        let Some(since) = self.unconnected_since.get(&peer) else { return false };
+        let mut limit = UNREACHABLE_AFTER;
+        if !self.latest.contains_key(&peer) {
+            // This node has not dialled a new member yet. All members would otherwise report a slow join.
+            let uptime = Duration::from_millis(since.since(started).0);
+            limit = limit
+                + Millis::from_secs(
+                    first_dial_delay(self.latest.len(), uptime, u16::MAX).as_secs(),
+                );
+        }
+        at.since(*since) >= limit
+    }
+
+    fn obstacle(&self, peer: NodeId, started: Instant, at: Instant) -> Option<Obstacle> {
+        if self.is_unreachable(peer, started, at) {
             return Some(Obstacle::Unreachable);
         }
         let path = self.latest.get(&peer)?;
@@ -101,7 +112,8 @@ impl Peers {
             others.filter(|id| !local.peers.contains_key(id) && view.is_responding(*id));
         paths.unconnected_since = carry_over(&paths.unconnected_since, unconnected, at);
         let peers = paths.unconnected_since.keys().chain(paths.latest.keys());
-        let obstacles = peers.filter_map(|peer| Some((*peer, paths.obstacle(*peer, at)?)));
+        let obstacles =
+            peers.filter_map(|peer| Some((*peer, paths.obstacle(*peer, env.started.at, at)?)));
         let is_behind_nat = paths.is_nat_confirmed || local.public_address.is_some();
         let report = PathReport {
             fingerprint: if is_behind_nat || view.has_nat() { local.fingerprint } else { None },

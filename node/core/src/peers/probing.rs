@@ -8,10 +8,11 @@ use membership::time::{Millis, Now};
 use shoal_model::io::{Effect, Notice};
 
 use crate::env::Env;
-use crate::peers::Connection;
 use crate::peers::restricted::emit_pool_policy;
 use crate::peers::state::Peers;
+use crate::peers::{Connection, MAX_DIRECT_PEERS};
 use crate::tasks::Tasks;
+use crate::view::View;
 use crate::view::losses::{THROTTLE_WINDOW, throttle_reason};
 
 impl Peers {
@@ -54,6 +55,14 @@ impl Peers {
             self.raise_incarnation(env, self.facts.incarnation());
         }
         self.watch_silent_members(env, now);
+    }
+
+    /// Whether to send an indirect probe. In a larger cluster it must not cause a dial, because helpers are chosen at
+    /// random, and all members would soon dial one that is slow to join.
+    pub(super) fn may_probe_for_others(&self, view: &View, target: NodeId) -> bool {
+        self.connected.len() <= MAX_DIRECT_PEERS
+            || self.connected.contains(&target)
+            || view.pool_of(target).is_some()
     }
 
     /// Notes that a member or its host has responded. Returns whether that needs further work.

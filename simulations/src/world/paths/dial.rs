@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use gossip::NetworkProfile;
 use membership::id::NodeId;
-use membership::paths::redial::{DialSchedule, Endpoints, newcomer_delay, seed_delay, yield_delay};
+use membership::paths::redial::{
+    DialSchedule, Endpoints, first_dial_delay, seed_delay, yield_delay,
+};
 use membership::paths::{Link, Process, Support};
 
 use super::{End, PathEvent, Transport};
@@ -149,7 +151,11 @@ impl World {
         for (&id, &addr) in &process.desired_peers {
             let peer = desired.entry(id).or_insert_with(|| {
                 let mut schedule = DialSchedule::default();
-                schedule.restart(now + newcomer_delay(ends.len(), random));
+                let oldest = ends.values().map(|end| end.opened_at).min().unwrap_or(now);
+                let seniority = Duration::from_micros(now.since(oldest).0);
+                if ends.values().all(|end| end.peer != id) {
+                    schedule.defer(now, first_dial_delay(ends.len(), seniority, random));
+                }
                 DesiredPeer { addr, schedule, is_dialling: false }
             });
             if peer.addr != addr {

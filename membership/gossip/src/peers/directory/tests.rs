@@ -5,6 +5,7 @@ use std::time::Duration;
 use membership::paths::redial::{EAGER_BACKOFF, YIELD_DELAY};
 
 use super::*;
+use crate::peers::dial_limit::MAX_DIALS;
 
 fn addr(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
@@ -54,6 +55,18 @@ async fn unreachable_peers_share_ten_dials_per_second() {
     }
     // Jitter shortens the backoff by a quarter on average.
     assert!((600..=1200).contains(&in_last_minute), "{in_last_minute}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn peers_with_waiting_messages_are_dialled_first() {
+    let (mut peers, now) = (peers(1), Instant::now());
+    peers.set_desired(&(2..100).map(|n| (NodeId(n), addr(n as u16))).collect(), now);
+    for node in [70, 90, 90] {
+        peers.send(NodeId(node), Bytes::from_static(b"x"), now);
+    }
+    let (due, next) = peers.take_due(now);
+    assert_eq!(Vec::from_iter(due.iter().map(|target| target.node.0)), [90, 70, 2, 3]);
+    assert_eq!(peers.take_due(next.unwrap()).0, [DialTarget { node: NodeId(4), addr: addr(4) }]);
 }
 
 #[tokio::test(start_paused = true)]
