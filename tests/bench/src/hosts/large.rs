@@ -5,11 +5,12 @@
 //! requested through the last, so the request depends on the block that is allocated after all others.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use tests::image::BUSYBOX;
 use tests::process::Process;
 use tests::shoal::PORT;
@@ -31,6 +32,8 @@ const PUBLISHED_PORT: &str = "8080";
 const SERVER: &str = "mkdir /www; echo served > /www/index.html; exec httpd -f -p 80 -h /www";
 const JOIN_TIMEOUT: Duration = secs(300);
 const IDLE_SPAN: Duration = secs(20);
+/// A joining node and its seed do work for every member, for which a real host has more than a 300th of two cores.
+const JOIN_NICENESS: i32 = -15;
 
 /// A node on the shared host.
 struct SharedNode {
@@ -40,13 +43,20 @@ struct SharedNode {
     log: PathBuf,
 }
 
-pub(crate) fn measure(mut bed: Testbed, members: usize, batch: usize) -> Result<()> {
+pub(crate) fn measure(
+    mut bed: Testbed,
+    members: usize,
+    batch: usize,
+    equal_shares: bool,
+) -> Result<()> {
     // Each mock engine holds several event streams open.
     let (pid, limit) =
         (std::process::id().to_string(), format!("--nofile={}:", 1024 + 10 * members));
     run::tool(["prlimit", "--pid", &pid, &limit])?;
     let runtime = start_runtime()?;
     let token = start_first(&mut bed)?;
+    let niceness = if equal_shares { 0 } else { JOIN_NICENESS };
+    set_niceness(bed.host(FIRST).shoal_process().context("shoal is not running")?, niceness)?;
     let started = Instant::now();
     let mut nodes: Vec<SharedNode> = Vec::new();
     while nodes.len() < members - 2 {
@@ -54,11 +64,14 @@ pub(crate) fn measure(mut bed: Testbed, members: usize, batch: usize) -> Result<
         let cpu_before = cpu_time(&nodes)?;
         for index in joining.clone() {
             nodes.push(start_shared(&bed, &runtime, index, &token)?);
+            set_niceness(nodes[index].process, niceness)?;
         }
         for node in &nodes[joining.clone()] {
+            wait_connected(node, 1 + joining.start)?;
             wait_ready(&node.api, 1 + nodes.len())?;
         }
         wait_blocks(&[bed.host(FIRST)], &nodes)?;
+        nodes[joining.clone()].iter().try_for_each(|node| set_niceness(node.process, 0))?;
         // This includes what the nodes would have used meanwhile without any join.
         let join_ms = (cpu_time(&nodes)? - cpu_before).as_secs_f64() * 1e3 / joining.len() as f64;
         println!(
@@ -71,6 +84,7 @@ pub(crate) fn measure(mut bed: Testbed, members: usize, batch: usize) -> Result<
     let seed = seed(&bed);
     bed.host_mut(LAST).shoal_settings().join(&seed, &token);
     bed.host_mut(LAST).start_shoal()?;
+    set_niceness(bed.host(LAST).shoal_process().context("shoal is not running")?, niceness)?;
     let hosts = [bed.host(FIRST), bed.host(LAST)];
     let apis = nodes.iter().map(|node| node.api.clone()).chain(hosts.map(Host::shoal_api));
     apis.rev().try_for_each(|api| wait_ready(&api, members))?;
@@ -149,6 +163,28 @@ fn start_shared(bed: &Testbed, runtime: &Runtime, index: usize, token: &str) -> 
     }
     let process = host.spawn(&name, &argv, &[("SHOAL_TOKEN".to_owned(), token.to_owned())])?;
     Ok(SharedNode { process, engine, api, log: host.log(&name) })
+}
+
+/// Sets the priority of all threads of a session leader.
+fn set_niceness(process: Process, niceness: i32) -> Result<()> {
+    let (pid, niceness) = (process.pid.to_string(), niceness.to_string());
+    run::tool(["renice", "--priority", &niceness, "--pgrp", &pid])?;
+    // A kernel with this file divides the CPU between sessions first.
+    let autogroup = format!("/proc/{pid}/autogroup");
+    if fs::exists(&autogroup)? {
+        fs::write(autogroup, niceness)?;
+    }
+    Ok(())
+}
+
+fn wait_connected(node: &SharedNode, peers: usize) -> Result<()> {
+    let check = || {
+        let log = fs::read_to_string(&node.log)?;
+        let ids = log.split(": connected peer=").skip(1).map(|rest| rest.split(' ').next());
+        let connected = BTreeSet::from_iter(ids).len();
+        require(connected >= peers, format!("{connected} are connected"))
+    };
+    wait_for(&format!("{peers} peers in {}", node.log.display()), JOIN_TIMEOUT, check)
 }
 
 fn wait_ready(api: &Engine, members: usize) -> Result<()> {

@@ -35,6 +35,9 @@ enum Benchmark {
         /// Number of nodes that join at the same time
         #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..))]
         batch: u16,
+        /// Do not give joining nodes and their seed priority, so that they starve in a large cluster
+        #[arg(long)]
+        equal_shares: bool,
     },
     /// Keep every core busy with replicas, and count verdicts and failovers
     Busy {
@@ -64,8 +67,8 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
         })
     };
     match benchmark {
-        Benchmark::Large { nodes, batch } => {
-            large::measure(testbed(large::HOSTS, "wan")?, nodes.into(), batch.into())
+        Benchmark::Large { nodes, batch, equal_shares } => {
+            large::measure(testbed(large::HOSTS, "wan")?, nodes.into(), batch.into(), equal_shares)
         }
         Benchmark::Busy { hosts, loops, seconds } => {
             busy::measure(testbed(hosts, "lan")?, loops, secs(seconds))
