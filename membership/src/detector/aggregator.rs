@@ -65,6 +65,8 @@ pub struct ReportAggregator {
     responding_hosts: BTreeSet<NodeId>,
     /// The witnesses that each member must probe as a stand-in.
     pub(super) stand_in_targets: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    /// Whether a tenth of the members are down or unstable, and their hosts are silent.
+    pub(super) has_mass_failure: bool,
     /// The orphans that each member must probe.
     pub(super) orphans: BTreeMap<NodeId, BTreeSet<NodeId>>,
     flaps: BTreeMap<NodeId, VecDeque<Instant>>,
@@ -95,6 +97,7 @@ impl ReportAggregator {
             declared_down: BTreeSet::new(),
             responding_hosts: BTreeSet::new(),
             stand_in_targets: BTreeMap::new(),
+            has_mass_failure: false,
             orphans: BTreeMap::new(),
             flaps: BTreeMap::new(),
         }
@@ -278,6 +281,8 @@ impl ReportAggregator {
             true => BTreeMap::new(),
             false => evidence.stand_in_targets(&down),
         };
+        let silent = tallies.values().filter(|tally| tally.is_unstable() && !tally.is_refused());
+        self.has_mass_failure = 10 * silent.count() >= self.members.len();
         self.observers = evidence.into_observers();
         self.gone_since.retain(|id, _| down.contains(id));
         let members: Vec<NodeId> = self.members.keys().copied().collect();

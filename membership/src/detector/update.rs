@@ -92,7 +92,7 @@ impl Detector {
             }
         }
         let witnesses =
-            aggregator.stand_in_targets.get(&self.me).filter(|_| self.may_be_partitioned());
+            aggregator.stand_in_targets.get(&self.me).filter(|_| self.should_stand_in(aggregator));
         if !witnesses.into_iter().flatten().eq(&self.stand_in_targets) {
             self.stand_in_targets = witnesses.cloned().unwrap_or_default();
             self.update_targets(aggregator);
@@ -101,12 +101,12 @@ impl Detector {
         self.consider_refuting(now);
     }
 
-    /// Returns whether a quarter of the assigned members fail to respond. Stand-ins are needed only if a member is lost with
-    /// all of its observers, and then that holds for most nodes. Without this condition, one member that accuses all others
-    /// would make all nodes probe each other.
-    fn may_be_partitioned(&self) -> bool {
+    /// Returns whether a quarter of the assigned members fail to respond, or any of them during a mass failure. If all nodes
+    /// stood in, one member that accuses all others would make them probe each other.
+    fn should_stand_in(&self, aggregator: &ReportAggregator) -> bool {
         let edges = self.assigned.iter().filter_map(|id| self.observed.get(id));
-        4 * edges.filter(|edge| edge.is_failing() || edge.is_down()).count() >= self.assigned.len()
+        let failing = edges.filter(|edge| edge.is_failing() || edge.is_down()).count();
+        4 * failing >= self.assigned.len() || failing > 0 && aggregator.has_mass_failure
     }
 
     /// Requests a refutation if this node is declared down: immediately the first time, then with exponential backoff.

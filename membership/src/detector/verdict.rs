@@ -16,7 +16,7 @@
 //! Clusters too large for all-to-all probing need one more rule. A small partition still holds stale reports from
 //! members that none of its nodes observes, and those reports vouch for others. Such *witnesses* are also probed by
 //! *stand-ins*: the nodes that would observe them if only unaccused members existed. A node acts as one only while
-//! several of its regular targets fail to respond.
+//! enough of its regular targets fail to respond.
 
 use std::collections::{BTreeMap, BTreeSet};
 
