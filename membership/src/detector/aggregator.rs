@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::flaps::{recent_flaps, record_flap};
 use super::orphans::assign_orphans;
 use super::report::EdgeReport;
 use super::verdict::{Evidence, ReceivedReport, Tally};
@@ -333,14 +334,14 @@ impl ReportAggregator {
         for (id, verdict) in verdicts {
             let was_down = self.verdicts.get(id) == Some(&Verdict::Down);
             if was_down && *verdict != Verdict::Down {
-                super::record_flap(self.flaps.entry(*id).or_default(), now);
+                record_flap(self.flaps.entry(*id).or_default(), now);
             }
         }
     }
 
     /// Returns how often `member` recovered from down within [`Timing::flap_memory`], up to 32.
     pub fn flaps(&self, member: NodeId, timing: &Timing, now: Instant) -> usize {
-        self.flaps.get(&member).map_or(0, |flaps| super::recent_flaps(flaps, timing, now))
+        self.flaps.get(&member).map_or(0, |flaps| recent_flaps(flaps, timing, now))
     }
 }
 

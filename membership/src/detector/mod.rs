@@ -12,6 +12,7 @@
 mod aggregator;
 mod confirmation;
 mod edge;
+mod flaps;
 mod health;
 mod orphans;
 mod probes;
@@ -43,8 +44,6 @@ pub use timing::Timing;
 use crate::id::{Incarnation, NodeId};
 use crate::time::{Instant, Millis};
 
-/// Maximum number of recoveries remembered per member.
-const MAX_FLAPS: usize = 32;
 /// Deprecated alias of [`ReportAggregator`].
 #[deprecated(note = "renamed to `ReportAggregator`")]
 pub type Jury = ReportAggregator;
@@ -90,17 +89,6 @@ pub enum Verdict {
         since: Instant,
     },
     Down,
-}
-
-fn record_flap(flaps: &mut VecDeque<Instant>, now: Instant) {
-    flaps.push_back(now);
-    if flaps.len() > MAX_FLAPS {
-        flaps.pop_front();
-    }
-}
-
-fn recent_flaps(flaps: &VecDeque<Instant>, timing: &Timing, now: Instant) -> usize {
-    flaps.iter().filter(|at| now.since(**at) < timing.flap_memory).count()
 }
 
 /// One node's own probes and observations of other members.

@@ -1,6 +1,7 @@
 //! Updates a detector from its own edges, its self-suspicion and the aggregated verdicts.
 
 use super::edge::EdgeHistory;
+use super::flaps::{recent_flaps, record_flap};
 use super::report::{Edge, EdgeReport, MAX_REPORTED_EDGES};
 use super::{Detector, ReportAggregator, Verdict};
 use crate::id::NodeId;
@@ -115,13 +116,13 @@ impl Detector {
         if !self.is_declared_down {
             self.refute = false;
         } else if !self.refute && !self.suspicion.is_isolated() {
-            let recent = super::recent_flaps(&self.refuted, &self.timing, now);
+            let recent = recent_flaps(&self.refuted, &self.timing, now);
             let last = self.refuted.back();
             let backoff = self.timing.self_suspect_hold * (1 << recent.min(MAX_REFUTE_DOUBLINGS));
             if recent == 0 || last.is_none_or(|last| now >= *last + backoff) {
                 self.refute = true;
                 self.health.worsen(now);
-                super::record_flap(&mut self.refuted, now);
+                record_flap(&mut self.refuted, now);
             }
         }
     }
