@@ -24,7 +24,7 @@ fn swarm_migrates_host_by_host() -> Result<()> {
     let (watch, before) = (bed.watch(), bed.running("web").ids());
 
     // The first host leaves the Swarm and starts a shoal cluster.
-    leave_the_swarm(&bed, 2)?;
+    leave_the_swarm(&mut bed, 2)?;
     bed.host_mut(2).start_shoal()?;
     import(&bed)?;
     bed.host(2).shoal(["service", "scale", "web=2"])?;
@@ -36,7 +36,7 @@ fn swarm_migrates_host_by_host() -> Result<()> {
     for index in [1, 0] {
         bed.host_mut(index).shoal_settings().join(&join, &token);
     }
-    leave_the_swarm(&bed, 1)?;
+    leave_the_swarm(&mut bed, 1)?;
     bed.host_mut(1).start_shoal()?;
     bed.wait_members(&[1, 2], STEP_TIMEOUT)?;
     bed.wait_synced()?;
@@ -46,7 +46,7 @@ fn swarm_migrates_host_by_host() -> Result<()> {
     bed.host(0).docker(["service", "rm", "web"])?;
     wait_for("none in the Swarm", STEP_TIMEOUT, || spread(&bed, &[0, REPLICAS]))?;
     bed.host(0).docker(["swarm", "leave", "--force"])?;
-    wait_port_free(&bed, 0)?;
+    release_port(&mut bed, 0)?;
     bed.host_mut(0).start_shoal()?;
     bed.wait_members(&[0, 1, 2], STEP_TIMEOUT)?;
 
@@ -100,7 +100,7 @@ fn docker(bed: &Testbed, line: &str) -> Result<String> {
 }
 
 /// Drains a host and removes it from the Swarm.
-fn leave_the_swarm(bed: &Testbed, index: usize) -> Result<()> {
+fn leave_the_swarm(bed: &mut Testbed, index: usize) -> Result<()> {
     let (manager, name) = (bed.host(0), bed.host(index).name());
     manager.docker(["node", "update", "--availability", "drain", &name])?;
     let elsewhere = |service: &str| bed.running(service).on(index);
@@ -111,13 +111,22 @@ fn leave_the_swarm(bed: &Testbed, index: usize) -> Result<()> {
         }
     })?;
     bed.host(index).docker(["swarm", "leave"])?;
-    wait_port_free(bed, index)
+    release_port(bed, index)
 }
 
-/// Waits until the engine releases the port that Swarm and shoal both use, shortly after it leaves the Swarm.
-fn wait_port_free(bed: &Testbed, index: usize) -> Result<()> {
+/// Frees the port that Swarm and shoal both use. An engine that took more than a second to announce its departure keeps
+/// the port until it is restarted.
+fn release_port(bed: &mut Testbed, index: usize) -> Result<()> {
+    if wait_port_free(bed, index, secs(10)).is_err() {
+        bed.host_mut(index).stop_engine()?;
+        bed.host_mut(index).start_engine()?;
+    }
+    wait_port_free(bed, index, STEP_TIMEOUT)
+}
+
+fn wait_port_free(bed: &Testbed, index: usize, timeout: Duration) -> Result<()> {
     let local = format!(":{:04X} ", shoal::PORT);
-    wait_for("the Swarm to release its port", STEP_TIMEOUT, || {
+    wait_for("the Swarm to release its port", timeout, || {
         let sockets = ["cat", "/proc/net/udp", "/proc/net/udp6", "/proc/net/tcp", "/proc/net/tcp6"];
         let open = bed.host(index).tool(&sockets)?;
         // Sockets in TIME_WAIT (06) do not block a listener.
