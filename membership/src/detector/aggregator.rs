@@ -268,7 +268,7 @@ impl ReportAggregator {
         let evidence =
             Evidence::gather(self.local_node, &self.members, &self.rings, observers, &self.reports);
         let down = evidence.down();
-        let tallies: BTreeMap<NodeId, Tally> =
+        let mut tallies: BTreeMap<NodeId, Tally> =
             evidence.accused().map(|id| (id, evidence.tally(id, &down))).collect();
         // Declared down either by the observers that this view trusts, or by all observers.
         let declared_down = evidence.accused().filter(|id| {
@@ -282,6 +282,11 @@ impl ReportAggregator {
             true => BTreeMap::new(),
             false => evidence.stand_in_targets(&down),
         };
+        for (id, tally) in &mut tallies {
+            if tally.is_unstable() && !down.contains(id) {
+                *tally = evidence.tally_credible(*id, &down);
+            }
+        }
         let silent = tallies.values().filter(|tally| tally.is_unstable() && !tally.is_refused());
         self.has_mass_failure = 10 * silent.count() >= self.members.len();
         self.observers = evidence.into_observers();

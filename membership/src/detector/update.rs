@@ -92,8 +92,10 @@ impl Detector {
                 self.update_targets(aggregator);
             }
         }
-        let witnesses =
-            aggregator.stand_in_targets.get(&self.me).filter(|_| self.should_stand_in(aggregator));
+        let witnesses = match aggregator.stand_in_targets.get(&self.me) {
+            Some(witnesses) if self.should_stand_in(aggregator) => Some(witnesses),
+            _ => None,
+        };
         if !witnesses.into_iter().flatten().eq(&self.stand_in_targets) {
             self.stand_in_targets = witnesses.cloned().unwrap_or_default();
             self.update_targets(aggregator);

@@ -168,9 +168,33 @@ impl<'a> Evidence<'a> {
 
     /// Tallies the edges of `target` whose observers are not in `down`.
     pub(super) fn tally(&self, target: NodeId, down: &BTreeSet<NodeId>) -> Tally {
+        self.tally_accusers(target, down, |_| true)
+    }
+
+    /// Like [`Self::tally`], without the stand-ins that are accused themselves. A member that reaches almost nobody stands
+    /// in for all others, so a few such members would make the whole cluster unstable.
+    pub(super) fn tally_credible(&self, target: NodeId, down: &BTreeSet<NodeId>) -> Tally {
+        let observers = self.observers.get(&target);
+        self.tally_accusers(target, down, |accuser| {
+            self.is_unaccused(accuser)
+                || observers.is_some_and(|regular| regular.contains(&accuser))
+        })
+    }
+
+    /// The local node counts as unaccused, because it knows that it is up.
+    fn is_unaccused(&self, id: NodeId) -> bool {
+        Some(id) == self.local_node || !self.accusations.contains_key(&id)
+    }
+
+    fn tally_accusers(
+        &self,
+        target: NodeId,
+        down: &BTreeSet<NodeId>,
+        counts: impl Fn(NodeId) -> bool,
+    ) -> Tally {
         let mut tally = Tally::default();
         let Some(accusers) = self.accusations.get(&target) else { return tally };
-        for (_, state) in accusers.iter().filter(|(id, _)| !down.contains(id)) {
+        for (_, state) in accusers.iter().filter(|(id, _)| !down.contains(id) && counts(**id)) {
             tally.total += 1;
             tally.down += 1;
             tally.refused += usize::from(*state == EdgeState::Refused);
@@ -201,8 +225,7 @@ impl<'a> Evidence<'a> {
             return stand_in_targets;
         }
         let mut fresh: BTreeMap<NodeId, usize> = BTreeMap::new();
-        let unaccused = |id| Some(id) == self.local_node || !self.accusations.contains_key(&id);
-        let stand_ins = self.rings.restricted_to(unaccused);
+        let stand_ins = self.rings.restricted_to(|id| self.is_unaccused(id));
         let isolated = self.isolated_members();
         for witness in witnesses {
             let mut probers = stand_ins.observers_of(witness);
