@@ -181,3 +181,15 @@ fn a_schedule_with_sites_replays_from_its_text() -> Result<(), Box<dyn std::erro
     assert_ne!(Schedule { sites: Vec::new(), ..loaded }.run(false, real()).trace, trace);
     Ok(())
 }
+
+#[test]
+fn a_path_that_is_not_yet_reported_as_missing_does_not_allow_a_removal() {
+    let mut script = Script::unformed(7_400, 3, real());
+    let sites = [1, 2].map(|host| Site { nat: Symmetric, subnet: 0, hosts: vec![host] });
+    script.run.world.set_sites(&sites);
+    script.run.pass(Span::ms(1));
+    inject(&mut script, Kind::RelayRefusal, 0);
+    script.pass(20);
+    let refusal = script.command(h(1), removal(&script, 0, false)).unwrap_err().message;
+    assert!(refusal.contains("would cut host-2 off"), "{refusal}");
+}

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::record::{Key, Kind};
-use membership::time::Now;
+use membership::time::{Instant, Now};
 use serde_json::Value;
 use shoal_model::io::command::{
     CommandError, Outcome, Reply, conflict, done, invalid, not_found, require_version,
@@ -88,7 +88,7 @@ impl Drafter<'_> {
             return Err(invalid(text));
         }
         if !allow_partition {
-            require_no_partition(&self.env.view, id)?;
+            require_no_partition(&self.env.view, id, now.at)?;
         }
         let mut remaining = Quorum::default();
         for (other, member) in self.env.view.members().iter().filter(|(other, _)| *other != id) {
@@ -109,8 +109,12 @@ impl Drafter<'_> {
 }
 
 /// Fails if members behind NAT would be cut off without `id`.
-pub(super) fn require_no_partition(view: &View, id: NodeId) -> Result<(), CommandError> {
-    let cut_off = view.cut_off_without(id);
+pub(super) fn require_no_partition(
+    view: &View,
+    id: NodeId,
+    at: Instant,
+) -> Result<(), CommandError> {
+    let cut_off = view.cut_off_without(id, at);
     if cut_off.is_empty() {
         return Ok(());
     }

@@ -55,7 +55,7 @@ impl Executor<'_> {
             self.env.out.push(Effect::Reply { id, result: Err(error) });
             return;
         }
-        if let Err(error) = require_no_partition(&self.env.view, self.env.me) {
+        if let Err(error) = require_no_partition(&self.env.view, self.env.me, self.env.handled) {
             self.env.out.push(Effect::Reply { id, result: Err(error) });
             return;
         }

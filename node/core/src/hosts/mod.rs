@@ -325,7 +325,7 @@ impl ProvisionerState {
                 let goes = known.settings.availability == Availability::Active && id != env.me;
                 let goes = goes
                     && !data::has_only_copy(&env.view, id)
-                    && env.view.cut_off_without(id).is_empty();
+                    && env.view.cut_off_without(id, now.at).is_empty();
                 goes.then_some((now.wall.0.saturating_sub(entry.since_ms), id))
             }));
             joined.sort_unstable();

@@ -20,9 +20,8 @@ use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::peers::supports;
 use crate::view::members::MemberEntry;
+use crate::view::paths::UNREACHABLE_AFTER;
 
-/// How long a live member may lack a connection before that is reported.
-const UNREACHABLE_AFTER: Millis = Millis(30_000);
 /// A node that joins through a load balancer looks translated until it has dialled the advertised address.
 const NAT_CONFIRMED_AFTER: Millis = Millis(3_000);
 /// Without NAT, a relay may be used for a moment after a partition. Container traffic should not follow it.

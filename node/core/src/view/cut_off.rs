@@ -4,15 +4,18 @@
 //! that member, but not the next restart. A member that is cut off also never learns of a revocation.
 
 use membership::id::NodeId;
+use membership::paths::redial::newcomer_delay;
+use membership::time::{Instant, Millis};
 use shoal_model::io::paths::Obstacle;
 
 use crate::desired::encryption::is_private;
 use crate::view::View;
 use crate::view::members::MemberEntry;
+use crate::view::paths::UNREACHABLE_AFTER;
 
 impl View {
     /// Returns the sorted names of the members, live or down, that need `removed` to reach this node's part of the cluster.
-    pub(crate) fn cut_off_without(&self, removed: NodeId) -> Vec<String> {
+    pub(crate) fn cut_off_without(&self, removed: NodeId, at: Instant) -> Vec<String> {
         if !self.has_nat() || !self.members.get(removed).is_some_and(MemberEntry::is_member) {
             return Vec::new();
         }
@@ -35,7 +38,7 @@ impl View {
         while let Some(from) = pending.pop() {
             let reached = unreached.extract_if(.., |to| {
                 let is_direct = self.obstacle(from, *to) == Some(Obstacle::Translated);
-                self.can_reconnect(from, *to) || (is_direct && !is_public)
+                self.can_reconnect(from, *to, at) || (is_direct && !is_public)
             });
             pending.extend(reached.filter(connects_others));
         }
@@ -45,16 +48,28 @@ impl View {
     }
 
     /// Whether a live member and another one can open a connection without the help of a third.
-    fn can_reconnect(&self, live: NodeId, other: NodeId) -> bool {
+    fn can_reconnect(&self, live: NodeId, other: NodeId, at: Instant) -> bool {
         if !self.may_be_behind_nat(other) {
             return true;
         }
         match self.obstacle(live, other).or(self.obstacle(other, live)) {
             Some(Obstacle::Translated) => !self.may_be_behind_nat(live),
             Some(Obstacle::Relayed | Obstacle::Unreachable) => false,
+            None if self.share_router(live, other) => true,
             // A member that is down may never have heard of the live one.
-            None => self.is_responding(other) || self.share_router(live, other),
+            None if !self.is_responding(other) => false,
+            None => {
+                !self.may_be_behind_nat(live)
+                    || [live, other].iter().all(|id| self.has_reported_paths(*id, at))
+            }
         }
+    }
+
+    /// Whether a member has been responding for so long that it would have reported a missing path.
+    fn has_reported_paths(&self, id: NodeId, at: Instant) -> bool {
+        let first_dial = newcomer_delay(self.members.count(), u16::MAX);
+        let delay = Millis::from_secs(first_dial.as_secs()) + UNREACHABLE_AFTER * 2;
+        self.members.get(id).is_some_and(|member| at >= member.since + delay)
     }
 
     /// This node may have no report from a member that went down before this node started.

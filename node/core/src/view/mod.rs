@@ -26,7 +26,7 @@ pub(crate) mod members;
 mod network_changes;
 pub mod networks;
 pub(crate) mod occupancy;
-mod paths;
+pub(crate) mod paths;
 pub(crate) mod plans;
 mod pods;
 mod pools;

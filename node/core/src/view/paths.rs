@@ -11,6 +11,7 @@ use std::net::SocketAddr;
 use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::{Fingerprint, MemberState};
+use membership::time::Millis;
 use membership::wire::{self, WireError};
 use shoal_model::io::paths::{Obstacle, PathReport};
 
@@ -18,6 +19,8 @@ use crate::desired::encryption::is_private;
 use crate::view::View;
 use crate::view::members::MemberEntry;
 
+/// How long a live member may lack a connection before that is reported.
+pub(crate) const UNREACHABLE_AFTER: Millis = Millis(30_000);
 /// The number of pairs without a path that get a warning each.
 const MAX_PAIR_WARNINGS: usize = 50;
 
