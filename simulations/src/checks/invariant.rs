@@ -58,6 +58,8 @@ invariants! {
     MinorityPartition: "minority", floor(100, 10), "a minority partition starts no replica that must not run twice";
     RemovedServices: "removed", floor(30, 70), "removed objects never reappear";
     FalseVerdicts: "verdicts", floor(3_000, 20), "no running, reachable node is declared down";
+    Observers: "observers", floor(3, 100),
+        "beyond all-to-all probing, exactly the lost members are declared down, and stuck ones disturb no others";
     Paths: "paths", floor(1_000, 15), "members behind NAT find a path if there is one, and a direct one if possible";
     PathWarnings: "path warnings", floor(1, 100), "a warning names two live members that have no path";
     Rerouting: "rerouting", floor(10, 100),

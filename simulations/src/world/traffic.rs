@@ -68,6 +68,10 @@ impl Traffic {
         self.gossip_bytes += bytes;
     }
 
+    pub fn probes(&self) -> Sent {
+        self.kinds[0]
+    }
+
     /// By kind, gossip last.
     pub fn kinds(&self) -> Vec<(&'static str, Sent)> {
         let gossip = Sent { messages: self.gossip_messages, bytes: self.gossip_bytes };

@@ -30,6 +30,7 @@ mod nat;
 mod network_paths;
 mod networks;
 mod notifications;
+mod observers;
 mod once_runs;
 mod operations;
 mod overload;

@@ -1,7 +1,11 @@
-//! Mutations that affect admissions and access.
+//! Mutations that affect admissions, access and failure detection.
 
+use membership::detector::EdgeReport;
+use membership::fact::SignedFact;
 use membership::message::Message;
+use membership::observers::Rings;
 use membership::record::{Key, Kind};
+use membership::wire;
 use shoal_core::{AdmissionBody, Effect, Input};
 use shoal_model::access::AccessChange;
 use shoal_model::io::command::Command;
@@ -64,4 +68,23 @@ pub(super) fn add_secrets(core: &dyn Core, effect: &mut Effect) {
         let all = core.node().live_records().into_iter();
         records.extend(all.filter(|record| record.key.kind == Kind::Secret));
     }
+}
+
+/// Keeps only the accusations that the report's owner makes as a regular observer.
+pub(super) fn drop_stand_in_edges(core: &dyn Core, fact: &mut SignedFact) {
+    let Some(Ok(mut report)) = fact.value.as_deref().map(wire::decode::<EdgeReport>) else {
+        return;
+    };
+    let rings = Rings::new(&core.members().iter().map(|member| member.id).collect());
+    report.edges.retain(|target, _| rings.observers_of(*target).contains(&fact.owner));
+    fact.value = wire::encode(&report).ok();
+}
+
+/// Returns a copy of a request for an indirect probe for each other member.
+pub(super) fn ask_all_to_probe(core: &dyn Core, effect: &Effect) -> Vec<Effect> {
+    let Effect::Send { message: message @ Message::PingFor { .. }, .. } = effect else {
+        return Vec::new();
+    };
+    let others = core.members().into_iter().filter(|member| !member.is_me);
+    others.map(|member| Effect::Send { to: member.id, message: message.clone() }).collect()
 }

@@ -175,6 +175,9 @@ impl Mutant {
             (Mutation::IgnoresClaims, FactKey::Claims { .. })
             | (Mutation::DropsProbeAcks, FactKey::Edges)
             | (Mutation::DropsAddressBlocks, FactKey::Blocks { .. }) => return false,
+            (Mutation::IgnoresStandIns, FactKey::Edges) => {
+                members::drop_stand_in_edges(&*self.core, fact)
+            }
             (Mutation::TreatsClaimsAsReady, FactKey::Claims { .. }) => rewrite(fact, |part| {
                 part.claims.iter_mut().for_each(|claim| claim.phase = Phase::Ready)
             }),
@@ -189,6 +192,9 @@ impl Mutant {
         let mut waiting: VecDeque<Effect> = effects.into();
         loop {
             while let Some(effect) = waiting.pop_front() {
+                if self.mutation == Mutation::AsksAllToProbe {
+                    mutated.extend(members::ask_all_to_probe(&*self.core, &effect));
+                }
                 mutated.extend(self.mutate_effect(effect));
             }
             let Some(input) = self.injected.pop_front() else { return mutated };

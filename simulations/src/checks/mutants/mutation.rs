@@ -131,6 +131,10 @@ pub enum Mutation {
     TrustsExitCodes,
     /// Takes a host whose kernel responds for a dead one.
     IgnoresPortChecks,
+    /// Ignores the accusations of other members than a target's regular observers.
+    IgnoresStandIns,
+    /// Sends each request for an indirect probe to all members.
+    AsksAllToProbe,
     /// Ignores deploy labels, so tasks start without waiting for dependencies, predecessors, predeploy jobs and promotions.
     IgnoresDeployLabels,
     /// Forgets at a restart which ticks of a schedule it has handled.

@@ -92,6 +92,9 @@ pub struct Schedule {
     /// Whether a second cluster, with wildcard certificates, is run from the same seed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub certificates: bool,
+    /// Whether a second cluster, too large for all-to-all probing, is run from the same seed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub observers: bool,
     /// Whether hosts serve HTTP, and releases must end after healing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deployments: bool,
@@ -204,6 +207,7 @@ impl Schedule {
             Workload::Controllers => self.controllers = true,
             Workload::Accounts => self.accounts = true,
             Workload::Certificates => self.certificates = true,
+            Workload::Observers => self.observers = true,
             Workload::Pools => self.pools = true,
             Workload::Policies => self.policies = true,
             Workload::TokenRevocation => self.misses_revocation = host,
@@ -363,6 +367,10 @@ impl Schedule {
         }
         if self.accounts {
             others.push(crate::run::run_with_accounts(self.seed, verbose, shared()));
+        }
+        if self.observers {
+            let fault = crate::run::ObserverFault::of_seed(self.seed);
+            others.push(fault.run(self.seed, verbose, shared()));
         }
         for second in others {
             outcome.count += second.count;

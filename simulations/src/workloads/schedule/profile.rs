@@ -71,6 +71,8 @@ pub enum Workload {
     Addresses,
     /// Hosts behind NAT, address changes, and the loss of mappings and relays.
     Nat,
+    /// A second cluster that is too large for all-to-all probing.
+    Observers,
 }
 
 /// The number of runs in a thousand that have each workload.
@@ -110,6 +112,7 @@ const SHARES: &[(Workload, u32)] = &[
     (Workload::Certificates, 50),
     (Workload::Addresses, 100),
     (Workload::Nat, 150),
+    (Workload::Observers, 50),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
