@@ -314,19 +314,16 @@ impl View {
 
     /// Reloads the services that depend on a volume's register.
     pub(crate) fn volume_changed(&mut self, key: &Key) {
-        let mounts = |service: &&Service| service.task_template.volume_names().next().is_some();
-        let all = Vec::from_iter(self.services.iter().filter(mounts).map(|service| service.id));
         let Some(volumes) = self.writer_terms.dependents(key.id) else {
             // It may be a definition, after which a mount refers to a different volume.
+            let mounts = |service: &&Service| service.task_template.volume_names().next().is_some();
+            let all = Vec::from_iter(self.services.iter().filter(mounts).map(|service| service.id));
             self.services_changed(&all);
             return;
         };
         let index = &self.services.index().volumes;
         let users = Vec::from_iter(volumes.into_iter().flat_map(|id| index.possible_users(id)));
         self.services_changed(&users);
-        // The others are only planned again, because the choice of standbys considers all groups.
-        self.updated_services.extend(&all);
-        self.changed_services.extend(all);
     }
 
     pub(crate) fn has_host_ports(&self, id: ServiceId) -> bool {

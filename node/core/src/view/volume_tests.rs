@@ -74,10 +74,13 @@ proptest! {
         let mut view = empty_view();
         for (ms, (key, body)) in (1..).zip(edits) {
             write(&mut view, key, ms, body);
+            view.refresh(Instant(ms));
             let rebuilt = Services::read(&view.registers);
             for (service, expected) in view.services.iter().zip(rebuilt.iter()) {
                 prop_assert_eq!(&service.spec, &expected.spec);
                 prop_assert_eq!(&service.groups, &expected.groups);
+                let desired = view.occupancy(service.id).map(|occupancy| &occupancy.desired);
+                prop_assert!(desired == view.desired_slots(expected).as_ref());
                 prop_assert_eq!(&service.writer_terms, &expected.writer_terms);
                 for group in service.groups.values() {
                     let terms = group.volumes.iter().filter_map(|name| view.writer_terms.get(name));
@@ -100,9 +103,11 @@ fn a_change_reads_only_the_services_that_share_its_volumes() {
     assert_eq!(Vec::from_iter(drafted.ids()), [14, 15, 40].map(ServiceId));
 
     let before = view.services.clone();
+    view.take_updated_services();
     write(&mut view, WriterTerm::key("v7"), 2, Some(term_body("v7", 1, &[])));
     let pairs = before.iter().zip(view.services.iter());
     let reloaded = pairs.filter(|(old, new)| !std::ptr::eq(*old, *new));
     let terms = Vec::from_iter(reloaded.map(|(_, new)| (new.id.0, new.writer_terms.len())));
     assert_eq!(terms, [(14, 1), (15, 1)]);
+    assert_eq!(Vec::from_iter(view.take_updated_services()), [14, 15].map(ServiceId));
 }

@@ -3,6 +3,7 @@
 //! A standby copy stays where it is, unless a host that suits the group's companions better is free or rebalancing needs the copy
 //! on its target. A new copy goes to another zone first, then to the host with the fewest standby copies, then by the slot's hash.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
@@ -88,7 +89,6 @@ impl Volumes {
         let candidates = StandbyCandidates {
             drained: term.copies.iter().copied().filter(is_drained).collect(),
             unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect(),
-            standbys: standbys_beside(env, slot_id),
             target: rebalancing_target(env, slot_id, now),
             open,
             full,
@@ -96,7 +96,8 @@ impl Volumes {
             writer: env.me,
             term,
         };
-        let chosen = choose(replication.copies as usize, &candidates, cluster, order);
+        let standbys = || standbys_beside(env, slot_id);
+        let chosen = choose(replication.copies as usize, &candidates, cluster, standbys, order);
         let full = self.full.values().map(|since| *since + DISK_FULL_RETRY);
         if let Some(until) = away.into_values().chain(full).min() {
             env.agenda.at(service.id, until);
@@ -147,7 +148,9 @@ fn standbys_beside(env: &Env, slot_id: SlotId) -> BTreeMap<NodeId, (usize, usize
 /// The host that rebalancing will move this slot to once it has a standby copy.
 fn rebalancing_target(env: &Env, slot_id: SlotId, now: Now) -> Option<NodeId> {
     let is_quiet = now.at.since(env.view.member_state_changed_at()) >= env.settings.rebalance_after;
-    if !is_quiet || env.settings.rebalance_every == Millis::ZERO {
+    let is_movable =
+        env.view.occupancy(slot_id.service).is_some_and(|occupancy| occupancy.desired.movable);
+    if !is_quiet || !is_movable || env.settings.rebalance_every == Millis::ZERO {
         return None;
     }
     let next = env.view.next_spreading_move(env.me);
@@ -165,43 +168,40 @@ struct StandbyCandidates<'t> {
     drained: BTreeSet<NodeId>,
     /// For each host, the number of companions whose constraints it does not satisfy.
     unsuited: BTreeMap<NodeId, usize>,
-    /// See [`standbys_beside`].
-    standbys: BTreeMap<NodeId, (usize, usize)>,
     /// See [`rebalancing_target`].
     target: Option<NodeId>,
     writer: NodeId,
     term: &'t WriterTerm,
 }
 
+/// `standbys` visits all groups, so it is called only if a new copy is needed.
 fn choose<O: Ord>(
     count: usize,
     candidates: &StandbyCandidates<'_>,
     cluster: &Cluster,
+    standbys: impl FnOnce() -> BTreeMap<NodeId, (usize, usize)>,
     order: impl Fn(NodeId) -> O,
 ) -> BTreeSet<NodeId> {
-    let StandbyCandidates { open, full, away, drained, unsuited, standbys, target, writer, term } =
+    let StandbyCandidates { open, full, away, drained, unsuited, target, writer, term } =
         candidates;
+    let standbys = LazyCell::new(standbys);
     let zone = |id: NodeId| cluster.host(id).map(|host| host.zone.clone()).unwrap_or_default();
     let mut zones = BTreeSet::from([zone(*writer)]);
     let mut chosen: Vec<NodeId> = Vec::new();
     while chosen.len() < count {
         let waited_for = away.iter().filter(|id| !full.contains(id));
         let free = open.iter().chain(waited_for).copied().filter(|id| !chosen.contains(id));
+        let has_copy = |id: &NodeId| term.copies.contains(id) && !full.contains(id);
         let rank = |id: &NodeId| {
-            let has_copy = term.copies.contains(id) && !full.contains(id);
             let fit = (full.contains(id), *target != Some(*id), unsuited.get(id));
-            let spread = (zones.contains(&zone(*id)), standbys.get(id));
-            let is_in_sync = has_copy && term.in_sync.contains(id);
-            (
-                fit,
-                !has_copy,
-                !is_in_sync,
-                away.contains(id),
-                (!has_copy).then_some(spread),
-                order(*id),
-            )
+            let is_in_sync = has_copy(id) && term.in_sync.contains(id);
+            (fit, !has_copy(id), !is_in_sync, away.contains(id))
         };
-        let Some(next) = free.min_by_key(rank) else { break };
+        let best_rank = free.clone().map(|id| rank(&id)).min();
+        let best = free.filter(|id| Some(rank(id)) == best_rank);
+        let spread =
+            |id: &NodeId| (!has_copy(id)).then(|| (zones.contains(&zone(*id)), standbys.get(id)));
+        let Some(next) = best.min_by_key(|id| (spread(id), order(*id))) else { break };
         zones.insert(zone(next));
         chosen.push(next);
     }
@@ -263,12 +263,19 @@ mod tests {
                     away: nodes(away),
                     drained: &term.copies - &(&nodes(open) | &nodes(away)),
                     unsuited: BTreeMap::new(),
-                    standbys: BTreeMap::new(),
                     target: None,
                     writer: NodeId(0),
                     term,
                 };
-                choose(count, &candidates, &cluster, |id| id).into_iter().map(|id| id.0).collect()
+                let mut has_counted = false;
+                let standbys = || {
+                    has_counted = true;
+                    BTreeMap::new()
+                };
+                let chosen = choose(count, &candidates, &cluster, standbys, |id| id);
+                let needs_copy = !chosen.is_subset(&term.copies) || !full.is_empty();
+                assert_eq!(has_counted, needs_copy, "only a new copy depends on other groups");
+                chosen.into_iter().map(|id| id.0).collect()
             };
         let none = term(&[], &[]);
         assert_eq!(pick(1, &[1, 2, 3, 4], &[], &[], &none), [2]);
