@@ -7,7 +7,8 @@ use membership::id::NodeId;
 use shoal_model::slot::{Slot, SlotId};
 
 use crate::desired::groups::ReplicationGroup;
-use crate::desired::services::Service;
+use crate::desired::services::{Service, Services};
+use crate::desired::writer_terms::WriterTerm;
 
 impl Service {
     /// The slots that wait for their volume's writer instead of failing over, with that writer.
@@ -65,5 +66,28 @@ impl Service {
         let is_guest =
             |group: &Arc<ReplicationGroup>| !owns(group) && (group.is_shared || self.job.is_some());
         !self.groups.is_empty() && self.groups.values().all(is_guest)
+    }
+}
+
+impl Services {
+    /// The replication group of a volume, if a service mounts it.
+    pub(crate) fn mounted_group(&self, volume: &str) -> Option<&Arc<ReplicationGroup>> {
+        let mut users = self.index().volumes.possible_users(WriterTerm::key(volume).id);
+        users.find_map(|id| self.get(id)?.groups.get(volume))
+    }
+
+    /// The global services that mount a replicated volume, as pairs of service name and volume name.
+    pub(crate) fn global_mounts(&self) -> Vec<(&str, &str)> {
+        let is_replicated = |name: &&String| {
+            let mut groups = self.volume_users().filter_map(|service| service.groups.get(*name));
+            groups.any(|group| group.copies > 0)
+        };
+        let specs = self.volume_users().filter_map(Service::active);
+        let global = specs.filter(|spec| spec.mode.is_global());
+        let mounts = global.flat_map(|spec| {
+            let volumes = spec.local_volumes.iter().filter(is_replicated);
+            volumes.map(|volume| (spec.name.as_str(), volume.as_str()))
+        });
+        mounts.collect()
     }
 }

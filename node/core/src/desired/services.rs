@@ -306,6 +306,7 @@ pub(crate) struct Services {
     /// By the name of the service.
     autoscalers: BTreeMap<String, Autoscaler>,
     has_pools: bool,
+    groups_version: u64,
 }
 
 impl Services {
@@ -430,6 +431,9 @@ impl Services {
     /// Resolves the groups that the changed services may affect, and adds the services whose groups changed.
     fn resolve_groups(&mut self, registers: &Registers, changed: &mut BTreeSet<ServiceId>) {
         let affected = self.index.volumes.take_affected(changed);
+        if affected.volumes.as_ref().is_none_or(|volumes| !volumes.is_empty()) {
+            self.groups_version += 1;
+        }
         let terms = match &affected.volumes {
             Some(volumes) => WriterTerms::read_subset(volumes, registers),
             None => WriterTerms::read(registers),
@@ -488,6 +492,11 @@ impl Services {
         self.namespaces.owner(name).map(|namespace| namespace.name.as_str())
     }
 
+    /// A number that increases whenever a replication group may have changed.
+    pub(crate) fn groups_version(&self) -> u64 {
+        self.groups_version
+    }
+
     pub(crate) fn index(&self) -> &ServiceIndex {
         &self.index
     }
@@ -524,21 +533,6 @@ impl Services {
         let first = format!("{prefix:0<ID_CHARS$}").parse::<ServiceId>().into_iter();
         let from = first.flat_map(|first| self.all.range(first..)).map(|(id, _)| *id);
         from.take_while(move |id| id.to_string().starts_with(prefix))
-    }
-
-    /// The global services that mount a replicated volume, as pairs of service name and volume name.
-    pub(crate) fn global_mounts(&self) -> Vec<(&str, &str)> {
-        let is_replicated = |name: &&String| {
-            let mut groups = self.volume_users().filter_map(|service| service.groups.get(*name));
-            groups.any(|group| group.copies > 0)
-        };
-        let specs = self.volume_users().filter_map(Service::active);
-        let global = specs.filter(|spec| spec.mode.is_global());
-        let mounts = global.flat_map(|spec| {
-            let volumes = spec.local_volumes.iter().filter(is_replicated);
-            volumes.map(|volume| (spec.name.as_str(), volume.as_str()))
-        });
-        mounts.collect()
     }
 
     /// Returns the service that owns this name.

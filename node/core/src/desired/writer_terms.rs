@@ -219,9 +219,15 @@ impl WriterTerm {
 pub(crate) struct WriterTerms {
     stored: BTreeMap<u128, (Stamp, WriterTerm)>,
     effective: BTreeMap<u128, WriterTerm>,
+    version: u64,
 }
 
 impl WriterTerms {
+    /// A number that increases whenever a term may have changed.
+    pub(crate) fn version(&self) -> u64 {
+        self.version
+    }
+
     pub(crate) fn read(registers: &Registers) -> Self {
         let mut terms = Self::default();
         registers.live(Kind::Volume).for_each(|(id, _)| terms.refresh(id, registers));
@@ -253,6 +259,7 @@ impl WriterTerms {
     }
 
     fn set(&mut self, id: u128, stored: Option<(Stamp, WriterTerm)>) {
+        self.version += 1;
         let before = self.stored.remove(&id);
         let groups = before.iter().chain(&stored).flat_map(|(_, term)| &term.group);
         let affected: BTreeSet<u128> =

@@ -73,7 +73,13 @@ proptest! {
     fn incremental_groups_match_a_rebuild(edits in prop::collection::vec(edit(), 1..20)) {
         let mut view = empty_view();
         for (ms, (key, body)) in (1..).zip(edits) {
+            let before = view.services.clone();
             write(&mut view, key, ms, body);
+            if before.groups_version() == view.services.groups_version() {
+                for volume in SOURCES {
+                    prop_assert_eq!(before.mounted_group(volume), view.services.mounted_group(volume));
+                }
+            }
             view.refresh(Instant(ms));
             let rebuilt = Services::read(&view.registers);
             for (service, expected) in view.services.iter().zip(rebuilt.iter()) {
@@ -110,4 +116,13 @@ fn a_change_reads_only_the_services_that_share_its_volumes() {
     let terms = Vec::from_iter(reloaded.map(|(_, new)| (new.id.0, new.writer_terms.len())));
     assert_eq!(terms, [(14, 1), (15, 1)]);
     assert_eq!(Vec::from_iter(view.take_updated_services()), [14, 15].map(ServiceId));
+}
+
+#[test]
+fn a_service_without_volumes_leaves_the_groups_unchanged() {
+    let mut view = empty_view();
+    write(&mut view, service_key(1), 1, Some(service_body(1, 1, &[("a", 1)])));
+    let before = view.services.groups_version();
+    write(&mut view, service_key(2), 2, Some(service_body(2, 1, &[])));
+    assert_eq!(view.services.groups_version(), before);
 }

@@ -1,4 +1,4 @@
-//! Derives this host's role for each replication group from the records and its own tasks.
+//! Keeps the replication state machine's assignments up to date with the records and this host's tasks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,14 +8,12 @@ use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Millis;
 use shoal_model::io::Effect;
-use shoal_model::io::volumes::{
-    GroupVolume, History, Labels, PromotionRequest, VolumeAssignment, VolumeAssignments, VolumeRole,
-};
+use shoal_model::io::volumes::{Labels, PromotionRequest, VolumeAssignment, VolumeRole};
 use shoal_model::slot::SlotId;
 use shoal_model::spec::schema::TaskTemplate;
-use shoal_model::spec::volume_policy::VolumePolicy;
 
-use super::{may_mount, mounted_group, names, recorded_group};
+use super::roles::RoleInputs;
+use super::{may_mount, names, recorded_group};
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::records::Records;
@@ -57,104 +55,71 @@ impl Volumes {
         self.moves.retain(|slot_id, _| is_local(slot_id));
         self.cancel_outdated_takeovers(env, tasks);
         self.forget_ended_terms(env, tasks);
-        self.note_own_terms(env);
-        let assignments = self.volume_assignments(env, tasks);
+        let inputs = self.role_inputs(env, tasks);
+        self.ready.retain(|task| {
+            inputs.promotions.values().any(|promotion| promotion.task == Some(*task))
+        });
+        self.update_assignments(env, inputs);
         let is_idle = |assignment: &VolumeAssignment| {
             matches!(assignment.role, VolumeRole::Primary { running: false, .. })
         };
-        self.flushed.retain(|volume, _| assignments.get(volume).is_some_and(is_idle));
-        let promoted = |assignment: &VolumeAssignment| match &assignment.role {
-            VolumeRole::Promoting(promotion) => promotion.task,
-            _ => None,
-        };
-        self.ready.retain(|task| {
-            assignments.values().any(|assignment| promoted(assignment) == Some(*task))
-        });
+        self.flushed.retain(|volume, _| self.assignments.get(volume).is_some_and(is_idle));
+    }
+
+    fn update_assignments(&mut self, env: &mut Env, inputs: RoleInputs) {
+        let derive = || inputs.assignments(env.view.writer_terms(), env.view.services());
+        if self.derived_from.as_ref() == Some(&inputs) {
+            debug_assert_eq!(derive(), *self.assignments);
+            return;
+        }
+        let assignments = derive();
+        self.derived_from = Some(inputs);
+        self.note_own_terms(env);
         if assignments != *self.assignments {
             self.assignments = Arc::new(assignments);
             env.out.push(Effect::Volumes(Arc::clone(&self.assignments)));
         }
     }
 
-    fn volume_assignments(&self, env: &Env, tasks: &Tasks) -> VolumeAssignments {
-        let mut assignments = VolumeAssignments::new();
+    fn role_inputs(&self, env: &Env, tasks: &Tasks) -> RoleInputs {
         let overwritten = self.overwritten_volumes(&env.view);
         let mut written = self.written_volumes(&env.view, tasks);
         written.extend(overwritten.iter().cloned());
-        for term in env.view.writer_terms().with_removed() {
-            if term.removed {
-                // A container that is still starting would create the volume again, and leave data in it.
-                let is_used = written.contains(&term.volume);
-                let role = if is_used { VolumeRole::InUse } else { VolumeRole::Removed };
-                let mut assignment = new_assignment(&term.volume, role);
-                assignment.removed = Some(term.epoch);
-                // Copies of the data that the first term adopted are removed too.
-                let adopted = term.gaps.get(&0).map(|gap| (0, gap.after));
-                assignment.volumes[0].history.last_rounds.extend(adopted);
-                assignments.insert(term.volume.clone(), assignment);
-                continue;
-            }
-            let group = env.view.writer_terms().group_of(term);
-            if group.first().is_some_and(|first| first.volume == term.volume) {
-                assignments
-                    .insert(term.volume.clone(), self.recorded_assignment(env, &group, &written));
-            }
-        }
         let for_tasks =
             tasks.slots().keys().flat_map(|slot_id| self.promotions_for(env, tasks, *slot_id));
-        for (volume, promotion) in for_tasks.chain(self.takeovers(env)) {
-            if overwritten.contains(&volume) || self.outdated.contains(&WriterTerm::key(&volume)) {
-                continue;
-            }
-            let role = VolumeRole::Promoting(promotion);
-            let assignment = match assignments.remove(&volume) {
-                Some(recorded) => VolumeAssignment { role, ..recorded },
-                None => new_assignment(&volume, role),
-            };
-            assignments.insert(volume, assignment);
+        let promotions = for_tasks.chain(self.takeovers(env)).filter(|(volume, _)| {
+            !overwritten.contains(volume) && !self.outdated.contains(&WriterTerm::key(volume))
+        });
+        let promotions = BTreeMap::from_iter(promotions);
+        let (mut live_members, mut older_members) = (BTreeSet::new(), BTreeSet::new());
+        // A large cluster without volumes should not visit its members.
+        if !promotions.is_empty() || env.view.writer_terms().with_removed().next().is_some() {
+            let members = || env.view.members().iter();
+            let live = members().filter(|(_, member)| member.state.holds_claims());
+            let older = members().filter(|(_, member)| {
+                member
+                    .profile
+                    .as_ref()
+                    .is_some_and(|profile| !profile.supports(Feature::VolumeProtection))
+            });
+            live_members = live.map(|(id, _)| id).collect();
+            older_members = older.map(|(id, _)| id).collect();
         }
-        add_settings(&env.view, &mut assignments);
-        assignments
-    }
-
-    /// `group` is not empty, and its records agree on the writer and the term.
-    fn recorded_assignment(
-        &self,
-        env: &Env,
-        group: &[&WriterTerm],
-        written: &BTreeSet<String>,
-    ) -> VolumeAssignment {
-        let (first, in_sync) = (group[0], WriterTerm::in_sync_for_all(group.iter().copied()));
-        let running = group.iter().any(|term| written.contains(&term.volume));
-        let copied = in_sync.iter().any(|member| *member != first.writer);
-        let role = if first.writer == env.me && self.is_clone && !running {
-            // A handover would roll the standbys and the successor back to the time of cloning.
-            VolumeRole::InUse
-        } else if first.writer == env.me {
-            let moving = self.moves.values().any(|planned| planned.volume == first.volume);
-            let recheck = self.rechecking.contains(&first.volume).then_some(self.last_recheck);
-            VolumeRole::Primary { copies: first.copies.clone(), in_sync, running, moving, recheck }
-        } else if running {
-            VolumeRole::InUse
-        } else if first.copies.contains(&env.me) {
-            VolumeRole::Secondary { writer: first.writer }
-        } else {
-            // The record may name only hosts that are gone, such as this one before its data directory was wiped.
-            let is_live = |id: &NodeId| env.view.members().holds_claims(*id);
-            let has_standby = first.copies.is_empty() || in_sync.iter().any(is_live);
-            VolumeRole::Idle { redundant: is_live(&first.writer) && !first.missing && has_standby }
-        };
-        let member = |term: &&WriterTerm| GroupVolume {
-            name: term.volume.clone(),
-            history: term.history(),
-            size: None,
-        };
-        let volumes = group.iter().map(member).collect();
-        VolumeAssignment {
-            volumes,
-            epoch: first.epoch,
-            copied,
-            ..new_assignment(&first.volume, role)
+        RoleInputs {
+            terms_version: env.view.writer_terms().version(),
+            groups_version: env.view.services().groups_version(),
+            me: env.me,
+            is_clone: self.is_clone,
+            live_members,
+            older_members,
+            written,
+            moving: self.moves.values().map(|planned| planned.volume.clone()).collect(),
+            rechecks: self
+                .rechecking
+                .iter()
+                .map(|volume| (volume.clone(), self.last_recheck))
+                .collect(),
+            promotions,
         }
     }
 
@@ -280,41 +245,6 @@ pub(super) fn promotion_params(
         in_sync: WriterTerm::in_sync_for_all(group.iter().copied()),
         takeover: None,
         labels: Labels::new(),
-    }
-}
-
-fn new_assignment(volume: &str, role: VolumeRole) -> VolumeAssignment {
-    let volumes =
-        vec![GroupVolume { name: volume.to_owned(), history: History::default(), size: None }];
-    VolumeAssignment {
-        volumes,
-        epoch: 0,
-        role,
-        copied: false,
-        removed: None,
-        policy: VolumePolicy::default(),
-        older_members: BTreeSet::new(),
-    }
-}
-
-/// Adds the settings that do not depend on this host's role.
-fn add_settings(view: &View, assignments: &mut VolumeAssignments) {
-    if assignments.is_empty() {
-        return;
-    }
-    let older = view.members().iter().filter(|(_, member)| {
-        member.profile.as_ref().is_some_and(|profile| !profile.supports(Feature::VolumeProtection))
-    });
-    let older: BTreeSet<NodeId> = older.map(|(id, _)| id).collect();
-    for assignment in assignments.values_mut() {
-        let group = assignment.volumes.iter().find_map(|volume| mounted_group(view, &volume.name));
-        assignment.policy = group.map(|group| group.policy).unwrap_or_default();
-        assignment.older_members.clone_from(&older);
-        for volume in &mut assignment.volumes {
-            volume.size = mounted_group(view, &volume.name)
-                .and_then(|group| group.sizes.get(&volume.name))
-                .copied();
-        }
     }
 }
 

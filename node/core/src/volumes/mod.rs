@@ -14,6 +14,7 @@ pub(crate) mod idle;
 mod leases;
 mod overwritten;
 mod reports;
+mod roles;
 mod stale_removals;
 mod stranded;
 mod takeover;
@@ -58,6 +59,7 @@ const MOVE_EXPIRY: Millis = Millis(20_000);
 pub(crate) struct Volumes {
     /// The assignments that were last sent to the state machine.
     assignments: Arc<VolumeAssignments>,
+    derived_from: Option<roles::RoleInputs>,
     /// Whether an input of the assignments may have changed.
     stale: bool,
     /// The membership change that the assignments were last derived for.
@@ -245,10 +247,16 @@ impl Volumes {
             restoring: is_restoring(term),
             in_sync: term.in_sync.clone(),
             usable: term.in_sync.iter().copied().filter(is_up).collect(),
-            desired_copies: mounted_group(view, &term.volume)
+            desired_copies: view
+                .services()
+                .mounted_group(&term.volume)
                 .filter(|group| !awaits_first_start(view, group))
                 .map_or(0, |group| group.copies),
-            policy: mounted_group(view, &term.volume).map(|group| group.policy).unwrap_or_default(),
+            policy: view
+                .services()
+                .mounted_group(&term.volume)
+                .map(|group| group.policy)
+                .unwrap_or_default(),
             volume: term.volume.clone(),
         };
         let mut all: Vec<WriterTermInfo> = view.writer_terms().iter().map(info).collect();
@@ -265,13 +273,6 @@ fn awaits_first_start(view: &View, group: &ReplicationGroup) -> bool {
     view.services().active_spec(owner.service).is_some_and(ServiceSpec::is_stateful_set)
         && group.terms.iter().all(|term| term.copies.is_empty())
         && errors.any(|error| error.ends_with(UNREADY_PREDECESSOR))
-}
-
-/// The replication group of a volume, if a service mounts it.
-fn mounted_group<'a>(view: &'a View, volume: &str) -> Option<&'a Arc<ReplicationGroup>> {
-    let services = view.services();
-    let mut users = services.index().volumes.possible_users(WriterTerm::key(volume).id);
-    users.find_map(|id| services.get(id)?.groups.get(volume))
 }
 
 fn names(group: &[&WriterTerm]) -> Vec<String> {

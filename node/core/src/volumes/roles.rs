@@ -1,0 +1,142 @@
+//! Derives this host's role for each replication group.
+//!
+//! This visits every volume of the cluster. Lease renewals and most task events change none of its inputs, so those are
+//! collected in a value that can be compared with the previous one.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::NodeId;
+use shoal_model::io::volumes::{
+    GroupVolume, History, PromotionRequest, VolumeAssignment, VolumeAssignments, VolumeRole,
+};
+use shoal_model::spec::volume_policy::VolumePolicy;
+
+use crate::desired::services::Services;
+use crate::desired::writer_terms::{WriterTerm, WriterTerms};
+
+/// Everything that the assignments depend on.
+#[derive(Debug, PartialEq)]
+pub(super) struct RoleInputs {
+    /// See [`WriterTerms::version`].
+    pub terms_version: u64,
+    /// See [`Services::groups_version`].
+    pub groups_version: u64,
+    pub me: NodeId,
+    pub is_clone: bool,
+    pub live_members: BTreeSet<NodeId>,
+    /// The members that do not support volume protection.
+    pub older_members: BTreeSet<NodeId>,
+    /// The volumes whose data must not be replaced.
+    pub written: BTreeSet<String>,
+    /// The first volumes of the groups that prepare a move.
+    pub moving: BTreeSet<String>,
+    /// By the group's first volume: the number of the recheck that it has yet to complete.
+    pub rechecks: BTreeMap<String, u64>,
+    /// By the group's first volume.
+    pub promotions: BTreeMap<String, PromotionRequest>,
+}
+
+impl RoleInputs {
+    pub(super) fn assignments(
+        &self,
+        terms: &WriterTerms,
+        services: &Services,
+    ) -> VolumeAssignments {
+        let mut assignments = VolumeAssignments::new();
+        for term in terms.with_removed() {
+            if term.removed {
+                assignments.insert(term.volume.clone(), self.removed_assignment(term));
+                continue;
+            }
+            let group = terms.group_of(term);
+            if group.first().is_some_and(|first| first.volume == term.volume) {
+                assignments.insert(term.volume.clone(), self.recorded_assignment(&group));
+            }
+        }
+        for (volume, promotion) in &self.promotions {
+            let role = VolumeRole::Promoting(promotion.clone());
+            let assignment = match assignments.remove(volume) {
+                Some(recorded) => VolumeAssignment { role, ..recorded },
+                None => new_assignment(volume, role),
+            };
+            assignments.insert(volume.clone(), assignment);
+        }
+        assignments.values_mut().for_each(|assignment| self.add_settings(services, assignment));
+        assignments
+    }
+
+    fn removed_assignment(&self, term: &WriterTerm) -> VolumeAssignment {
+        // A container that is still starting would create the volume again, and leave data in it.
+        let is_used = self.written.contains(&term.volume);
+        let role = if is_used { VolumeRole::InUse } else { VolumeRole::Removed };
+        let mut assignment = new_assignment(&term.volume, role);
+        assignment.removed = Some(term.epoch);
+        // Copies of the data that the first term adopted are removed too.
+        let adopted = term.gaps.get(&0).map(|gap| (0, gap.after));
+        assignment.volumes[0].history.last_rounds.extend(adopted);
+        assignment
+    }
+
+    /// `group` is not empty, and its records agree on the writer and the term.
+    fn recorded_assignment(&self, group: &[&WriterTerm]) -> VolumeAssignment {
+        let (first, in_sync) = (group[0], WriterTerm::in_sync_for_all(group.iter().copied()));
+        let running = group.iter().any(|term| self.written.contains(&term.volume));
+        let copied = in_sync.iter().any(|member| *member != first.writer);
+        let role = if first.writer == self.me && self.is_clone && !running {
+            // A handover would roll the standbys and the successor back to the time of cloning.
+            VolumeRole::InUse
+        } else if first.writer == self.me {
+            let moving = self.moving.contains(&first.volume);
+            let recheck = self.rechecks.get(&first.volume).copied();
+            VolumeRole::Primary { copies: first.copies.clone(), in_sync, running, moving, recheck }
+        } else if running {
+            VolumeRole::InUse
+        } else if first.copies.contains(&self.me) {
+            VolumeRole::Secondary { writer: first.writer }
+        } else {
+            // The record may name only hosts that are gone, such as this one before its data directory was wiped.
+            let is_live = |id: &NodeId| self.live_members.contains(id);
+            let has_standby = first.copies.is_empty() || in_sync.iter().any(is_live);
+            VolumeRole::Idle { redundant: is_live(&first.writer) && !first.missing && has_standby }
+        };
+        let member = |term: &&WriterTerm| GroupVolume {
+            name: term.volume.clone(),
+            history: term.history(),
+            size: None,
+        };
+        let volumes = group.iter().map(member).collect();
+        VolumeAssignment {
+            volumes,
+            epoch: first.epoch,
+            copied,
+            ..new_assignment(&first.volume, role)
+        }
+    }
+
+    /// Adds the settings that do not depend on this host's role.
+    fn add_settings(&self, services: &Services, assignment: &mut VolumeAssignment) {
+        let mut policy = None;
+        for volume in &mut assignment.volumes {
+            if let Some(group) = services.mounted_group(&volume.name) {
+                policy.get_or_insert(group.policy);
+                volume.size = group.sizes.get(&volume.name).copied();
+            }
+        }
+        assignment.policy = policy.unwrap_or_default();
+        assignment.older_members.clone_from(&self.older_members);
+    }
+}
+
+fn new_assignment(volume: &str, role: VolumeRole) -> VolumeAssignment {
+    let volumes =
+        vec![GroupVolume { name: volume.to_owned(), history: History::default(), size: None }];
+    VolumeAssignment {
+        volumes,
+        epoch: 0,
+        role,
+        copied: false,
+        removed: None,
+        policy: VolumePolicy::default(),
+        older_members: BTreeSet::new(),
+    }
+}
