@@ -60,6 +60,9 @@ mod volumes;
 /// Maximum number of worker threads, regardless of CPU count. Their work (the API, engine calls) is IO-bound, and the
 /// CPUs are meant for containers.
 const MAX_THREADS: usize = 4;
+/// Each volume transfer holds a thread while it waits for its peer. If transfers took all of tokio's default 512, leases would
+/// expire, and two hosts could wait for each other forever. Threads are started on demand.
+const MAX_BLOCKING_THREADS: usize = 8_192;
 
 fn main() -> ExitCode {
     #[cfg(target_env = "gnu")]
@@ -77,7 +80,8 @@ fn main() -> ExitCode {
     let cli = help::parse_arguments();
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let runtime = match builder.worker_threads(threads).enable_all().build() {
+    builder.worker_threads(threads).max_blocking_threads(MAX_BLOCKING_THREADS);
+    let runtime = match builder.enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
             output::note(format!("shoal cannot start its threads: {error}"));
