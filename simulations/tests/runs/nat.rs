@@ -191,5 +191,8 @@ fn a_path_that_is_not_yet_reported_as_missing_does_not_allow_a_removal() {
     inject(&mut script, Kind::RelayRefusal, 0);
     script.pass(20);
     let refusal = script.command(h(1), removal(&script, 0, false)).unwrap_err().message;
+    assert!(refusal.contains("not known yet whether host-2 can reach"), "{refusal}");
+    script.pass(45);
+    let refusal = script.command(h(1), removal(&script, 0, false)).unwrap_err().message;
     assert!(refusal.contains("would cut host-2 off"), "{refusal}");
 }

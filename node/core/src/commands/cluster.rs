@@ -119,6 +119,11 @@ pub(super) fn require_no_partition(
         return Ok(());
     }
     let (name, cut_off) = (view.node_name(id), cut_off.join(", "));
+    if view.cut_off_without(id, Instant(u64::MAX)).is_empty() {
+        return Err(conflict(format!(
+            "it is not known yet whether {cut_off} can reach the other members without {name}, so nothing was changed. Try again in a minute. To proceed anyway, run `shoal node rm --force --allow-partition {name}` on a member that stays"
+        )));
+    }
     Err(conflict(format!(
         "without {name}, NAT would cut {cut_off} off from the other members, so nothing was changed. First connect {cut_off} to another publicly reachable member, or remove the hosts that you no longer need. To proceed anyway, run `shoal node rm --force --allow-partition {name}` on a member that stays"
     )))
