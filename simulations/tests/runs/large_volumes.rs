@@ -3,7 +3,7 @@
 
 use membership::id::ServiceId;
 use serde_json::{Value, json};
-use shoal_model::io::volumes::VolumeMark;
+use shoal_model::io::volumes::{VolumeMark, VolumeRole};
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::models::volumes::{Entry, ReadCost, Volume};
@@ -150,6 +150,25 @@ fn a_volume_beyond_the_freeze_limit_is_drained_without_loss() {
     db.wait_running_on(db.standby, 30);
     db.script.pass(30);
     assert!(db.script.run.world.hosts[db.writer.i()].volumes.conflict_copies.is_empty());
+    db.done();
+}
+
+#[test]
+fn a_cancelled_drain_ends_the_preparation_of_its_move() {
+    let mut db = Database::with(json!({ "shoal.copies.max-lag": "10m" }));
+    let is_moving = |db: &Database| {
+        let process = db.script.run.world.hosts[db.writer.i()].process.as_ref().unwrap();
+        matches!(process.volumes.assignments["data"].role, VolumeRole::Primary { moving: true, .. })
+    };
+    let tasks = db.script.running(db.writer);
+    db.set_cost(db.writer, ReadCost { scan: Span::secs(60), ..ReadCost::default() });
+    db.script.availability(h(0), db.writer, "drain");
+    db.script.pass(5);
+    assert!(is_moving(&db));
+    db.script.availability(h(0), db.writer, "active");
+    db.script.pass(21);
+    assert!(!is_moving(&db));
+    assert_eq!(db.script.running(db.writer), tasks);
     db.done();
 }
 

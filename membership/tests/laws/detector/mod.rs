@@ -458,3 +458,23 @@ fn down_members_stay_down_while_others_are_removed() {
         assert_no_verdict_changes(&mut cluster, 20_000);
     }
 }
+
+#[test]
+fn an_overloaded_accuser_of_many_members_rarely_changes_its_report() {
+    let mut cluster = Cluster::new(40, Timing::lan(), 1);
+    (1..40).for_each(|n| cluster.block_one_way(n, 0));
+    cluster.run_for(12_000);
+    cluster.slow_down(0, 300);
+    cluster.run_for(10_000);
+    cluster.heal();
+    let mut changes = Vec::new();
+    for _ in 0..3_000 {
+        let before = cluster.detector(0).report().clone();
+        cluster.run_for(20);
+        if before.edges.len() > 10 && before != *cluster.detector(0).report() {
+            changes.push(cluster.now);
+        }
+    }
+    let shortest = changes.windows(2).map(|pair| pair[1] - pair[0]).min();
+    assert!(shortest >= Some(2 * Timing::lan().probe_timeout.0), "changes at {changes:?}");
+}

@@ -240,3 +240,18 @@ fn path_report_has_a_stable_encoding_and_fits_into_a_fact() {
         .collect();
     assert!(wire::encode(&report).is_ok());
 }
+
+#[test]
+fn an_indirect_probe_opens_a_connection_only_in_a_small_cluster() {
+    for (connected, dials) in [(16, true), (17, false)] {
+        let mut host = boot((1..=18).map(|peer| admission(peer, peer, ORIGINAL, false)));
+        publish(&mut host, 18, FactKey::Profile, &profile(18));
+        connect(&mut host, &Vec::from_iter(1..=connected));
+        let mut probes = |target| {
+            let message = Message::PingFor { seq: 1, target: id(target) };
+            let effects = host.node.handle(now(host.at), Input::Message { from: id(1), message });
+            effects.iter().any(|effect| matches!(effect, Effect::Send { to, message: Message::Ping { .. } } if *to == id(target)))
+        };
+        assert_eq!((probes(18), probes(2)), (dials, true), "with {connected} connections");
+    }
+}

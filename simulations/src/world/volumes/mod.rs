@@ -87,7 +87,7 @@ pub struct Driver {
     /// Created when it is first needed, so that runs without volumes cost nothing.
     replicator: Option<Replicator>,
     started: At,
-    assignments: Arc<VolumeAssignments>,
+    pub assignments: Arc<VolumeAssignments>,
     jobs: BTreeMap<JobId, Running>,
     streams: BTreeMap<StreamId, Endpoint>,
     /// The conflict copies that this process has made.
