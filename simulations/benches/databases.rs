@@ -1,6 +1,7 @@
 //! The cost of running services that each have a replicated volume, on five simulated hosts.
 //!
-//! `cargo bench -p simulations -- 300 3000` measures at those numbers of services. Only the time in the nodes' cores counts.
+//! `cargo bench -p simulations --bench databases -- 100 300` measures at those numbers of services.
+//! Only the time in the nodes' cores counts.
 
 use std::cell::Cell;
 use std::rc::Rc;
