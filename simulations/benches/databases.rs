@@ -2,6 +2,7 @@
 //!
 //! `cargo bench -p simulations --bench databases -- 100 300` measures at those numbers of services.
 //! Only the time in the nodes' cores counts.
+#![allow(clippy::print_stdout, reason = "a benchmark prints its results")]
 
 use std::cell::Cell;
 use std::rc::Rc;
