@@ -7,7 +7,7 @@ use crate::harness::{mutated, real};
 
 #[test]
 fn members_with_observers_agree_through_each_fault() {
-    let count = std::env::var("OBSERVER_RUNS").map_or(4, |count| count.parse().unwrap());
+    let count = std::env::var("OBSERVER_RUNS").map_or(8, |count| count.parse().unwrap());
     let violations = |seed| ObserverFault::of_seed(seed).run(seed, false, real()).violations;
     let failures = (0..count).filter_map(|seed| Some((seed, violations(seed).into_iter().next()?)));
     assert_eq!(Vec::from_iter(failures), []);
