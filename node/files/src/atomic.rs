@@ -28,9 +28,29 @@ impl AtomicFile {
     /// # Errors
     /// Returns any IO error; `target` is unchanged.
     pub fn new(target: &Path) -> io::Result<Self> {
-        let path = Self::temp_path(target);
         // A file left by a crash may have any content and permissions.
         Self::remove_stale(target)?;
+        Self::create(target, Self::temp_path(target))
+    }
+
+    /// Like [`AtomicFile::new`], in a directory where any existing file may be the user's. None is removed, so a crash leaves
+    /// the temporary file behind.
+    ///
+    /// # Errors
+    /// Returns any IO error; `target` is unchanged.
+    pub fn among_user_files(target: &Path) -> io::Result<Self> {
+        let mut path = Self::temp_path(target);
+        loop {
+            match Self::create(target, path.clone()) {
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                    path = Self::temp_path(&path);
+                }
+                result => return result,
+            }
+        }
+    }
+
+    fn create(target: &Path, path: PathBuf) -> io::Result<Self> {
         let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path)?;
         Ok(Self { target: target.to_owned(), path, file, committed: false })
     }

@@ -60,7 +60,7 @@ impl Destination {
                 path.display()
             )));
         }
-        let file = create_parent(path).and_then(|()| AtomicFile::new(path));
+        let file = create_parent(path).and_then(|()| AtomicFile::among_user_files(path));
         Ok(Self(
             path.to_owned(),
             file.map_err(|error| {

@@ -85,9 +85,11 @@ async fn redeem(
     let invitation = Invitation::parse(&text).map_err(Failure::usage)?;
     // The invitation is spent even if the key cannot be saved afterwards.
     let key_file = tls.join("key.pem");
-    create_parent(&key_file).and_then(|()| shoal_files::AtomicFile::new(&key_file)).map_err(
-        |error| Failure::failed(format!("cannot write {}: {error}", key_file.display())),
-    )?;
+    create_parent(&key_file)
+        .and_then(|()| shoal_files::AtomicFile::among_user_files(&key_file))
+        .map_err(|error| {
+            Failure::failed(format!("cannot write {}: {error}", key_file.display()))
+        })?;
     let failed =
         |error: shoal_secrets::credentials::CredentialError| Failure::failed(error.to_string());
     let anchor = to_pem("CERTIFICATE", &invitation.trust_anchor().map_err(failed)?);

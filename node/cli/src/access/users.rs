@@ -193,7 +193,7 @@ async fn write_key(
     let failed =
         |error: std::io::Error| Failure::failed(format!("cannot write {}: {error}", out.display()));
     let address = address.as_deref().map(parse_address).transpose()?.map(|(address, _)| address);
-    let mut file = AtomicFile::new(out).map_err(failed)?;
+    let mut file = AtomicFile::among_user_files(out).map_err(failed)?;
     let (context, id) = issue_key(client, &flags.name, flags.ttl, address).await?;
     context.archive().and_then(|archive| file.file().write_all(&archive)).map_err(failed)?;
     file.commit().map_err(failed)?;

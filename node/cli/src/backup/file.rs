@@ -65,39 +65,50 @@ fn read_backup(path: &Path) -> io::Result<Vec<u8>> {
     Ok(file)
 }
 
-/// Refuses to replace the backup of another cluster. A backup whose cluster is unknown is kept under another name.
+/// Refuses to replace anything but a backup of this cluster. The existing backup is kept under another name if its cluster is
+/// unknown, or if this cluster has been emptied since.
 fn protect_existing(path: &Path, state: &ClusterState, key: &SecretKey) -> io::Result<()> {
     let file = match read_backup(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         file => file?,
     };
-    let decrypted =
-        || Some(ClusterState::decode(&backup::decrypt(&file, key).ok()?).ok()?.origin());
+    let existing =
+        backup::decrypt(&file, key).ok().and_then(|bytes| ClusterState::decode(&bytes).ok());
     let origin = match backup::split_header(&file) {
-        Ok((origin, _)) => origin.or_else(decrypted),
-        Err(BackupError::NotABackup) => return Ok(()),
+        Ok((origin, _)) => origin.or_else(|| existing.as_ref().map(ClusterState::origin)),
+        Err(BackupError::NotABackup) if file.is_empty() => return Ok(()),
+        Err(BackupError::NotABackup) => {
+            return Err(io::Error::other("it exists and is not a backup: name another file"));
+        }
         Err(_) => None,
     };
     match origin {
-        Some(origin) if state.continues(&origin) => Ok(()),
-        Some(origin) => Err(io::Error::other(format!(
-            "it holds a backup of cluster {}, whose state this node does not have. Restore it, name another file, or delete it",
+        Some(origin) if !state.continues(&origin) => Err(io::Error::other(format!(
+            "it holds a backup of cluster {}, whose state this node does not have. Restore it, or name another file",
             short_id(&origin.cluster)
         ))),
-        None => {
-            let mut kept = path.to_owned();
-            while kept.exists() {
-                kept.as_mut_os_string().push(".old");
-            }
-            std::fs::copy(path, &kept)?;
-            File::open(&kept)?.sync_all()?;
-            note(format!(
-                "the existing backup may be of another cluster, and is kept as {}",
-                kept.display()
-            ));
-            Ok(())
+        Some(_) if !has_objects(state) && existing.as_ref().is_some_and(has_objects) => {
+            keep_copy(path, "has services or secrets, unlike the cluster")
         }
+        Some(_) => Ok(()),
+        None => keep_copy(path, "may be of another cluster"),
     }
+}
+
+fn has_objects(state: &ClusterState) -> bool {
+    let mut kinds = state.records.iter().filter_map(object_kind);
+    kinds.any(|kind| matches!(kind, Kind::Service | Kind::Secret))
+}
+
+fn keep_copy(path: &Path, reason: &str) -> io::Result<()> {
+    let mut kept = path.to_owned();
+    while kept.exists() {
+        kept.as_mut_os_string().push(".old");
+    }
+    std::fs::copy(path, &kept)?;
+    File::open(&kept)?.sync_all()?;
+    note(format!("the existing backup {reason}, and is kept as {}", kept.display()));
+    Ok(())
 }
 
 pub(super) async fn fetch_state(client: &Client) -> Result<ClusterState, Failure> {
@@ -137,7 +148,7 @@ pub(super) async fn create(
         Some(file) => read_key(file)?,
         None => SecretKey::generate(BACKUP_PREFIX).map_err(|error| failed(&error))?,
     };
-    let mut file = AtomicFile::new(backup_file).map_err(|error| failed(&error))?;
+    let mut file = AtomicFile::among_user_files(backup_file).map_err(|error| failed(&error))?;
     let state = fetch_state(client)
         .await
         .map_err(|error| Failure { code: error.code, ..failed(&error) })?;

@@ -162,6 +162,27 @@ fn a_backup_replaces_only_one_of_its_own_cluster_and_a_restore_holds_schedules()
 }
 
 #[test]
+fn a_backup_destroys_neither_other_files_nor_the_last_backup_with_services() {
+    let node = RealNode::new("alpha", "");
+    let read = |name| std::fs::read(node.path(name)).unwrap();
+    for name in ["db.tar", "file.new"] {
+        std::fs::write(node.path(name), "rows").unwrap();
+    }
+    node.refuses("backup db.tar", "is not a backup");
+    node.ok("service create --detach --replicas 0 --name web a");
+    std::fs::write(node.path("key"), node.ok("backup file")).unwrap();
+    assert_eq!([read("db.tar"), read("file.new")], [b"rows"; 2]);
+
+    let with_service = read("file");
+    node.ok("service rm web");
+    for _ in 0..2 {
+        node.ok("backup file --key-file key");
+    }
+    assert_eq!(read("file.old"), with_service);
+    assert!(!node.path("file.old.old").exists());
+}
+
+#[test]
 fn status_shows_the_audit_gap_of_another_member_and_says_when_it_is_silent() {
     let alpha = RealNode::new("alpha", "");
     let mut beta = alpha.add_member("beta");
