@@ -2,7 +2,8 @@
 //!
 //! [`ImageCatalog::backup_hosts`] chooses the hosts. A chosen host takes the layers from its engine or from members, and stores them in
 //! its [`Archive`](super::archive::Archive) without unpacking them. A host that is no longer chosen deletes its backup only after
-//! all chosen hosts have theirs.
+//! all chosen hosts have theirs. The backup of an image that no service names expires like an unused image, because a stack is often
+//! removed only to be deployed again.
 //!
 //! A name without a digest is resolved again periodically, so that its backups follow a rebuild.
 
@@ -21,6 +22,7 @@ use tracing::{debug, info, warn};
 
 use super::fetch_state::FetchState;
 use super::manifest::Manifest;
+use super::removal::Timers;
 use super::{Availability, FetchError, ImageQuery, Images};
 
 /// Minimum interval for reading the catalog from the core. The engine and members are not queried while all backups are
@@ -29,6 +31,7 @@ const INTERVAL: Duration = Duration::from_secs(3);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(600);
 /// How soon a backup follows a name that has moved to another image, if no service changes.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
+const MAX_UNUSED_TIME: Duration = Duration::from_secs(86_400);
 
 /// Why no backup was made.
 enum SkipReason {
@@ -53,8 +56,11 @@ enum Progress {
 }
 
 impl Images {
-    /// Reconciles this host's backups with the catalog until the core stops.
-    pub async fn reconcile_backups(self: Arc<Self>, enabled: bool) {
+    /// Reconciles this host's backups with the catalog until the core stops. Those that are unused are kept for `expiry`,
+    /// but no longer than a day.
+    pub async fn reconcile_backups(self: Arc<Self>, enabled: bool, expiry: Option<Duration>) {
+        let expiry = expiry.map_or(MAX_UNUSED_TIME, |expiry| expiry.min(MAX_UNUSED_TIME));
+        let mut timers = Timers::default();
         let mut retries: BTreeMap<ImageDigest, Retry> = BTreeMap::new();
         let mut catalog = ImageCatalog::default();
         let mut changes = self.core.changes();
@@ -77,8 +83,14 @@ impl Images {
             catalog = latest;
             locked(&self.backup_errors).retain(|key, _| catalog.images.contains_key(key));
             locked(&self.registry_lookups).retain(|key, _| catalog.images.contains_key(key));
+            let unused =
+                self.archive.keys().into_iter().filter(|key| !catalog.images.contains_key(key));
+            let mut expired = BTreeMap::from_iter(unused.map(|key| (key.to_string(), key)));
+            if enabled {
+                timers.retain_due(&mut expired, expiry, Instant::now());
+            }
             let keys: BTreeSet<_> =
-                catalog.images.keys().copied().chain(self.archive.keys()).collect();
+                catalog.images.keys().copied().chain(expired.into_values()).collect();
             for key in keys {
                 if retries.get(&key).is_some_and(|retry| Instant::now() < retry.at) {
                     continue;

@@ -83,11 +83,16 @@ fn unused(
 
 /// The time at which each image became unused. A restart resets the timers.
 #[derive(Debug, Default)]
-struct Timers(BTreeMap<String, Instant>);
+pub(super) struct Timers(BTreeMap<String, Instant>);
 
 impl Timers {
     /// Keeps the entries of `unused` that have been in it for `expiry` without interruption.
-    fn retain_due<T>(&mut self, unused: &mut BTreeMap<String, T>, expiry: Duration, now: Instant) {
+    pub(super) fn retain_due<T>(
+        &mut self,
+        unused: &mut BTreeMap<String, T>,
+        expiry: Duration,
+        now: Instant,
+    ) {
         self.0.retain(|id, _| unused.contains_key(id));
         unused.retain(|id, _| now - *self.0.entry(id.clone()).or_insert(now) >= expiry);
     }

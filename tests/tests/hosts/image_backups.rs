@@ -1,12 +1,14 @@
 //! Images without a registry are backed up on two hosts, and `shoal plan` knows when an image would be lost.
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
 use serde_json::json;
 use tests::kubernetes::Workstation;
-use tests::{Options, Testbed, require, run, secs, wait_for, wait_for_text};
+use tests::{Options, Testbed, holds_for, require, run, secs, wait_for, wait_for_text};
 
 use crate::images::{build, docker};
 
@@ -66,6 +68,15 @@ fn images_survive_a_prune_on_all_hosts_and_the_loss_of_their_builder() -> Result
     wait_for_word(&bed, "old")?;
 
     docker(&bed, 1, "service rm app")?;
+    holds_for("the backups to outlast their service", secs(8), || {
+        let counts = count_backups(&bed);
+        require(counts.len() == 2, format!("{counts:?}"))
+    })?;
+    for host in [1, 2] {
+        bed.host_mut(host).stop_shoal()?;
+        bed.host_mut(host).shoal_settings().flags.push("--image-expiry=1s".to_owned());
+        bed.host_mut(host).start_shoal()?;
+    }
     wait_for_backups(&bed, 0)?;
     bed.done()
 }
@@ -97,19 +108,23 @@ fn a_pod_with_unpinned_images_fails_over() -> Result<()> {
     bed.done()
 }
 
+/// By image: the number of running hosts that have a backup.
+fn count_backups(bed: &Testbed) -> BTreeMap<OsString, usize> {
+    let mut counts = BTreeMap::new();
+    for host in bed.running_hosts() {
+        let files = std::fs::read_dir(bed.host(host).shoal_data().join("image-backups"));
+        let files = files.into_iter().flatten().flatten();
+        for file in files.filter(|file| file.path().extension().is_some_and(|end| end == "json")) {
+            *counts.entry(file.file_name()).or_insert(0) += 1;
+        }
+    }
+    counts
+}
+
 /// Waits until exactly `images` images have backups, each on at least two running hosts.
 fn wait_for_backups(bed: &Testbed, images: usize) -> Result<()> {
     wait_for(&format!("backups of {images} images"), TIMEOUT, || {
-        let mut counts = std::collections::BTreeMap::new();
-        for host in bed.running_hosts() {
-            let files = std::fs::read_dir(bed.host(host).shoal_data().join("image-backups"));
-            let files = files.into_iter().flatten().flatten();
-            for file in
-                files.filter(|file| file.path().extension().is_some_and(|end| end == "json"))
-            {
-                *counts.entry(file.file_name()).or_insert(0) += 1;
-            }
-        }
+        let counts = count_backups(bed);
         let is_reached = counts.len() == images && counts.values().all(|count| *count >= 2);
         require(is_reached, format!("{counts:?}"))
     })
