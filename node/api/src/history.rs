@@ -249,6 +249,20 @@ mod tests {
     }
 
     #[test]
+    fn a_drain_is_described_by_a_host_that_saw_its_end() {
+        let draining = |observer, time, text| Event {
+            kind: EventKind::NodeDraining,
+            ..down(observer, time, text)
+        };
+        let merged = Event::merge([
+            draining("h2", 5, "h2 is draining; 1 replica not replaced"),
+            draining("h1", 9, "h2 is draining; db.1 moved to h1 after 8 s"),
+        ]);
+        let texts = Vec::from_iter(merged.iter().map(|event| event.text.as_str()));
+        assert_eq!(texts, ["h2 is draining; db.1 moved to h1 after 8 s"]);
+    }
+
+    #[test]
     fn observers_of_one_incident_are_merged_but_a_repetition_and_the_other_side_are_not() {
         let merged = Event::merge([
             down("h1", 1_000, "h2 failed; waiting"),

@@ -14,9 +14,11 @@ use shoal_model::io::event::{Event, EventKind, Level};
 use shoal_model::io::notifications::{Alert, AlertKey, AlertKind, Urgency};
 use shoal_model::rfc3339::with_seconds;
 use shoal_system::clock::Clocks;
+use shoal_volumes::{HostVolumes, ReplicationState};
 
 use crate::backend::{Backend, Handles};
 use crate::notifier::host_alerts;
+use crate::own::unprotected::describe_unwritable;
 
 /// Short enough for the observations of several members to be merged as one incident.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -31,7 +33,12 @@ pub async fn run(backend: Arc<dyn Backend>, clocks: Clocks) {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(report) = backend.host_report(me).await else { return };
         let now = clocks.now();
-        let mut changes = of_host.update(host_alerts(&history.journal.node, &report), now.wall);
+        let host = &history.journal.node;
+        let mut alerts = host_alerts(host, &report);
+        if let Some(volumes) = backend.host_volumes(me).await {
+            alerts.extend(image_alerts(host, &volumes));
+        }
+        let mut changes = of_host.update(alerts, now.wall);
         // A restricted host has only a part of the records.
         if pool.is_none()
             && let Some(Some(alerts)) = core.read(move |node| cluster_alerts(node, now)).await
@@ -45,6 +52,16 @@ pub async fn run(backend: Arc<dyn Backend>, clocks: Clocks) {
             }
         }
     }
+}
+
+/// One alert for each sized volume whose image on this host is full or read-only.
+fn image_alerts(host: &str, volumes: &HostVolumes) -> Vec<Alert> {
+    let unwritable = volumes.0.iter().filter(|(_, state)| state.rounds.is_unwritable);
+    let alert = |(volume, state): (&String, &ReplicationState)| {
+        let key = AlertKey::new(AlertKind::Disk, host).with_instance(volume);
+        Alert::new(key, Urgency::Failure, &describe_unwritable(volume, host, state))
+    };
+    unwritable.map(alert).collect()
 }
 
 /// Returns `None` while this node's records may be outdated.
@@ -176,6 +193,17 @@ mod tests {
         let events = observe(1, Urgency::Failure, ".abc.d..ef");
         let texts = Vec::from_iter(events.iter().map(|event| event.text.as_str()));
         assert_eq!(texts, ["b", "resolved: d; first seen at 1970-01-01T00:00:10Z", "f"]);
+    }
+
+    #[test]
+    fn a_full_image_is_a_problem_of_its_host() {
+        let mut full =
+            ReplicationState { reason: "its image is full".into(), ..Default::default() };
+        full.rounds.is_unwritable = true;
+        let volumes = HostVolumes([("db".into(), full), ("web".into(), Default::default())].into());
+        let texts =
+            Vec::from_iter(image_alerts("h1", &volumes).into_iter().map(|alert| alert.text));
+        assert_eq!(texts, ["volume db: not writable on h1: its image is full"]);
     }
 
     #[test]

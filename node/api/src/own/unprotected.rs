@@ -1,6 +1,7 @@
 //! The outages of a replicated volume: it would not survive the loss of its writer's host, or an image accepts no writes.
 
 use shoal_core::query::outages::{Outage, OutageKind};
+use shoal_volumes::ReplicationState;
 
 use super::volumes::copy_status;
 use crate::backend::ReplicatedVolume;
@@ -19,10 +20,14 @@ pub(crate) fn image_outages(volumes: &[ReplicatedVolume]) -> impl Iterator<Item 
         let standbys = copies.iter().map(|(host, state)| (host, state));
         [(&term.writer, writer)].into_iter().chain(standbys).find_map(|(host, state)| {
             let state = state.as_ref().filter(|state| state.rounds.is_unwritable)?;
-            let text = format!("volume {}: not writable on {host}: {}", term.volume, state.reason);
+            let text = describe_unwritable(&term.volume, host, state);
             Some(Outage { kind: OutageKind::Disk, subject: host.clone(), text })
         })
     })
+}
+
+pub(crate) fn describe_unwritable(volume: &str, host: &str, state: &ReplicationState) -> String {
+    format!("volume {volume}: not writable on {host}: {}", state.reason)
 }
 
 /// Returns why no standby could take over, or `None` if one could.

@@ -15,6 +15,7 @@ use shoal_model::slot::{Slot, TaskState};
 
 use crate::node::Node;
 use crate::query::tasks::TaskList;
+use crate::view::member_state::PENDING;
 
 /// Number of moves that an event names. The others are counted.
 const NAMED_MOVES: usize = 4;
@@ -41,7 +42,10 @@ impl Incidents {
     /// Returns the new and the revised events.
     pub fn note(&mut self, node: &Node, notice: Notice, now: Wall) -> Vec<Event> {
         let (kind, level, subject, text) = match notice {
-            Notice::Member { id, to, reason, .. } if to != MemberState::Unstable => {
+            // A host that awaits its approval has not left.
+            Notice::Member { id, to, reason, .. }
+                if to != MemberState::Unstable && reason != PENDING =>
+            {
                 return self.note_member(node, id, to, &reason, now);
             }
             Notice::Node { id, change: NodeChange::Removed, .. } => {

@@ -7,6 +7,12 @@ use shoal_model::io::answers::Availability;
 
 use crate::view::members::{Admission, MemberEntry};
 
+/// The facts of a host with the current token can arrive before its approval.
+pub(crate) const PENDING: &str =
+    "it is not approved yet: it is still joining, or its token had been replaced";
+const PROCESS_GONE: &str = "its host responds but its shoal process is gone or stalled; its containers are left alone until the grace period ends";
+const PROCESS_LOST: &str = "its shoal process stopped responding while the host was still up";
+
 pub(super) fn member_state(
     member: &MemberEntry,
     is_me: bool,
@@ -18,22 +24,17 @@ pub(super) fn member_state(
     match member.admission.as_ref().map(|a| a.state) {
         Some(Admission::Left) if !is_me => return (Left, "it left the cluster".to_owned()),
         Some(Admission::Removed) => return (Left, "an operator removed it".to_owned()),
-        _ if member.is_pending => {
-            // The facts of a host with the current token can arrive before its approval.
-            let text =
-                "it is not approved yet: it is still joining, or its token had been replaced";
-            return (Left, text.to_owned());
-        }
+        _ if member.is_pending => return (Left, PENDING.to_owned()),
         _ => {}
     }
     match verdict {
+        Some(Verdict::Down) if [PROCESS_GONE, PROCESS_LOST].contains(&member.reason.as_str()) => {
+            return (Down, PROCESS_LOST.to_owned());
+        }
         Some(Verdict::Down) => {
             return (Down, "its observers agree that it is not responding".to_owned());
         }
-        Some(Verdict::ProcessGone { .. }) => {
-            let text = "its host responds but its shoal process is gone or stalled; its containers are left alone until the grace period ends";
-            return (Unstable, text.to_owned());
-        }
+        Some(Verdict::ProcessGone { .. }) => return (Unstable, PROCESS_GONE.to_owned()),
         Some(Verdict::Unstable { down_edges, of }) => {
             let text = format!("{down_edges} of the {of} members that monitor it cannot reach it");
             return (Unstable, text);

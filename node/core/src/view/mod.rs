@@ -21,7 +21,7 @@ mod gates;
 pub(crate) mod intake;
 mod jobs;
 pub(crate) mod losses;
-mod member_state;
+pub(crate) mod member_state;
 pub(crate) mod members;
 mod network_changes;
 pub mod networks;

@@ -209,10 +209,18 @@ impl Event {
         distinct.sort_by_key(|(position, event)| (event.time, *position));
         let mut merged: Vec<Self> = Vec::new();
         for (_, event) in distinct {
-            let mut recent =
-                merged.iter().rev().take_while(|kept| event.time.since(kept.time) <= SAME_INCIDENT);
-            if !event.kind.is_observation() || !recent.any(|kept| event.is_duplicate_of(kept)) {
-                merged.push(event);
+            let mut recent = merged.iter_mut().rev().take_while(|kept| {
+                event.kind.is_observation() && event.time.since(kept.time) <= SAME_INCIDENT
+            });
+            match recent.find(|kept| event.is_duplicate_of(kept)) {
+                // A host that drains itself notices that first, but shuts down before it has seen all consequences.
+                Some(kept)
+                    if kept.kind == EventKind::NodeDraining && kept.observer == kept.subject =>
+                {
+                    kept.text = event.text;
+                }
+                Some(_) => {}
+                None => merged.push(event),
             }
         }
         merged
