@@ -125,7 +125,7 @@ impl Change {
 fn polls_to_start(urgency: Urgency) -> u32 {
     match urgency {
         Urgency::Failure => 2,
-        Urgency::Transient => 3,
+        Urgency::Transient | Urgency::Interruption => 3,
         Urgency::Planned => 60,
     }
 }

@@ -191,6 +191,7 @@ impl Channel {
             }
         }
         items.sort();
+        items.sort_by_key(|item| (item.transition, item.key.kind != AlertKind::DataLoss));
         let message = Message {
             id: message_id(target.id, self.log.sequence, &items),
             cluster: snapshot.cluster,

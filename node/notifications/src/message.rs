@@ -18,7 +18,7 @@ pub struct Message {
     /// The numbers of members that the sender reaches, and of all members.
     pub quorum: (usize, usize),
     pub is_test: bool,
-    /// Sorted.
+    /// Sorted by transition, with lost writes first.
     pub items: Vec<Item>,
 }
 
@@ -71,13 +71,16 @@ impl Message {
     }
 
     pub fn title(&self) -> String {
-        let mut changes = self.items.iter().filter(|item| item.transition != Transition::Ongoing);
+        let has_alarm = self.has_alarm();
+        let mut changes = self.items.iter().filter(|item| {
+            item.transition != Transition::Ongoing && item.transition.is_alarm() == has_alarm
+        });
         let Some(first) = changes.next() else {
             let title =
                 if self.is_test { "Test message" } else { "Notifications are delivered again" };
             return title.to_owned();
         };
-        let prefix = if self.has_alarm() { "Problem" } else { "Resolved" };
+        let prefix = if has_alarm { "Problem" } else { "Resolved" };
         match changes.count() {
             0 => format!("{prefix}: {}", first.summary()),
             more => format!("{prefix}: {}, and {more} more", first.summary()),
@@ -117,7 +120,8 @@ impl Item {
         match kind {
             AlertKind::Host => format!("host {subject} unavailable"),
             AlertKind::Engine => format!("no container engine on {subject}"),
-            AlertKind::Disk => format!("disk problem on {subject}"),
+            AlertKind::Disk if instance.is_empty() => format!("disk problem on {subject}"),
+            AlertKind::Disk => format!("volume {instance} not writable on {subject}"),
             AlertKind::DataLoss => format!("lost writes in volume {subject}"),
             AlertKind::ServiceDown => format!("service {subject} down"),
             AlertKind::CrashLoop => format!("service {subject} in a crash loop"),

@@ -47,7 +47,7 @@ impl Observation<'_> {
     pub(crate) fn delay(&self, alert: &Alert) -> Millis {
         let delay = Millis::from_secs(match alert.urgency {
             Urgency::Failure => 30,
-            Urgency::Transient => 75,
+            Urgency::Transient | Urgency::Interruption => 75,
             Urgency::Planned => 600,
         });
         if self.is_uncertain() { delay.max(UNCERTAIN_DELAY) } else { delay }

@@ -10,7 +10,7 @@ use crate::observation::Observation;
 
 /// An alert has ended when it has been absent for this long. Shorter gaps do not restart its delay.
 const RECOVERY_DELAY: Millis = Millis::from_secs(30);
-/// A change of this age is added to a message that another change has caused.
+/// A change of this age is added to a message that another change has caused. A recovery causes no alarm in this way.
 const GROUPING_DELAY: Millis = Millis::from_secs(10);
 /// An alert is flapping once it has fired this often, each time within `FLAP_WINDOW` of its recovery.
 const FLAP_OCCURRENCES: u32 = 3;
@@ -106,8 +106,9 @@ impl Tracker {
     /// Returns the content of a message, and the entries to log once it is delivered.
     pub(crate) fn changes(&self, wall: Wall) -> (Vec<Item>, Vec<LogEntry>) {
         let (mut items, mut entries, mut room) = (Vec::new(), Vec::new(), self.room());
+        let has_alarm = self.unannounced().next().is_some();
         for (key, history) in &self.0 {
-            let Some(mut transition) = history.transition() else { continue };
+            let Some(mut transition) = history.transition(has_alarm) else { continue };
             if transition == Transition::Firing {
                 let Some(left) = room.checked_sub(1) else { continue };
                 room = left;
@@ -119,11 +120,18 @@ impl Tracker {
                 }
                 entries.push(entry);
             }
-            if key.kind != AlertKind::DataLoss || !history.is_firing() {
-                let text = history.alert.as_ref().map(|alert| alert.text.clone());
-                items.push(Item { transition, key: key.clone(), text });
-            }
+            let text = history.alert.as_ref().map(|alert| alert.text.clone());
+            items.push(Item { transition, key: key.clone(), text });
         }
+        // Lost writes have no recovery. They are repeated when a host returns, because it may have brought them back.
+        let has_host_returned = items.iter().any(|item| {
+            item.key.kind == AlertKind::Host && item.transition == Transition::Resolved
+        });
+        items.retain(|item| match (item.key.kind, item.transition) {
+            (AlertKind::DataLoss, Transition::Resolved) => false,
+            (AlertKind::DataLoss, Transition::Ongoing) => has_host_returned,
+            _ => true,
+        });
         (items, entries)
     }
 
@@ -183,8 +191,8 @@ impl History {
         self.is_flapping() && self.recurrences > 0 && self.age >= FLAP_WINDOW
     }
 
-    /// How the alert appears in a message that is sent now.
-    fn transition(&self) -> Option<Transition> {
+    /// How the alert appears in a message that is sent now. `has_alarm` is set if that message announces a new problem.
+    fn transition(&self, has_alarm: bool) -> Option<Transition> {
         let is_due = self.overdue.is_some();
         match (&self.alert, self.is_firing()) {
             (Some(_), true) if is_due => Some(Transition::Flapping),
@@ -192,7 +200,8 @@ impl History {
             (Some(alert), false) => {
                 let is_settled =
                     self.present_for >= GROUPING_DELAY || alert.key.kind == AlertKind::DataLoss;
-                let joins = is_settled && !self.is_sampled && alert.urgency != Urgency::Planned;
+                let is_unplanned = matches!(alert.urgency, Urgency::Failure | Urgency::Transient);
+                let joins = has_alarm && is_settled && is_unplanned && !self.is_sampled;
                 (is_due || joins).then_some(Transition::Firing)
             }
             (None, true) => {

@@ -208,6 +208,8 @@ impl Node {
             Urgency::Planned
         } else if has_given_up || !is_placed {
             Urgency::Failure
+        } else if running == 0 && (moving == Urgency::Planned || is_updating(service)) {
+            Urgency::Interruption
         } else if running == 0 {
             Urgency::Transient
         } else if is_updating(service) {
@@ -235,19 +237,28 @@ impl Node {
         placed.count() as u64
     }
 
-    /// Finds a task whose slot has recently failed more than once. A reboot fails many slots, but each only once.
+    /// Finds a task whose slot has recently failed more than once. A reboot fails many slots, but each only once. Failures
+    /// are over if a later task of the slot has run until it was stopped, as in a drain.
     fn repeated_failure(
         &self,
         service: &Service,
         spec: &ServiceSpec,
         now: Wall,
     ) -> Option<&TaskStatus> {
+        let mut stopped = BTreeMap::<Slot, Wall>::new();
+        for (_, task) in self.ended_tasks(service.id) {
+            if task.state == TaskState::Shutdown {
+                let latest = stopped.entry(task.slot).or_default();
+                *latest = task.since.max(*latest);
+            }
+        }
         let mut first = BTreeMap::<Slot, _>::new();
         self.ended_tasks(service.id).map(|(_, task)| task).find(|task| {
             matches!(task.state, TaskState::Failed | TaskState::Rejected)
                 && task.template == spec.template
                 && now.since(task.since) <= CRASH_LOOP_WINDOW
                 && !service.ended().done.contains(task.slot)
+                && stopped.get(&task.slot).is_none_or(|stopped| *stopped <= task.since)
                 && *first.entry(task.slot).or_insert(task.id) != task.id
         })
     }

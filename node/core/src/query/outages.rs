@@ -147,9 +147,12 @@ impl Node {
         let (running, ended, desired) = self.count(service);
         let abandoned = self.abandoned_slots(service, spec);
         let expected = desired.saturating_sub(ended.saturating_sub(abandoned));
-        // While all replicas run, earlier rejections and failures on lost hosts do not predict another crash.
+        // While all replicas run, earlier rejections and failures on lost or drained hosts do not predict another crash.
         let may_recur = |host: Option<NodeId>, task: &TaskStatus| {
-            let is_up = host.is_none_or(|id| self.env.view.members().holds_claims(id));
+            let members = self.env.view.members();
+            let host = host.unwrap_or(self.env.me);
+            let is_up =
+                members.holds_claims(host) && members.state(host) != Some(MemberState::Draining);
             running < expected || is_up && task.state != TaskState::Rejected
         };
         let failures =

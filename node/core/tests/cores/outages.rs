@@ -10,6 +10,7 @@ use shoal_model::io::notifications::{
     AlertKind, NotificationChange, NotificationSettings, Urgency,
 };
 use shoal_model::io::runtime::{ActionResult, RuntimeEvent, StartFailure};
+use shoal_model::slot::{Slot, SlotId};
 
 use crate::harness::{addr, core, fact, now, profile, records};
 use crate::host::Host;
@@ -80,6 +81,27 @@ fn a_slow_first_start_and_crashes_that_have_stopped_are_no_urgent_alerts() {
     host.command(Command::CreateService { spec, auth: None });
     host.advance(90_000);
     assert_eq!(snapshot(&host).alerts[0].urgency, Urgency::Planned);
+}
+
+#[test]
+fn crashes_before_a_planned_stop_cause_no_later_alert() {
+    let mut host = Host::new(&web(1, Value::Null));
+    let settings = NotificationSettings { name: "ops".into(), ..NotificationSettings::default() };
+    let add = NotificationChange::Add { settings, origin: String::new(), url: Default::default() };
+    host.command(Command::Notification(add));
+    for _ in 0..2 {
+        host.exit_task(1, 1);
+        host.advance(45_000);
+    }
+    let slot = SlotId { service: host.view().id, slot: Slot::Index(1) };
+    host.slow_engine = Some(Vec::new());
+    host.command(Command::RestartSlot { slot });
+    host.advance(20_000);
+    let (id, _) = host.slow_engine.as_mut().unwrap().remove(0);
+    host.feed(Input::Done { id, result: ActionResult::Stopped });
+    host.advance(20_000);
+    let alerts = host.node.alert_snapshot(now(host.at)).unwrap().alerts;
+    assert_eq!(Vec::from_iter(alerts.iter().map(|alert| alert.key.kind)), [AlertKind::ServiceDown]);
 }
 
 #[test]

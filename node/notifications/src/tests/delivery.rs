@@ -20,7 +20,8 @@ fn an_incident_causes_one_message_and_one_on_recovery_even_across_restarts() {
     let mut cluster = with_outage(5);
     assert_eq!(cluster.pass(15), NONE);
     cluster.view.alerts.extend([alert(DataLoss, "data"), alert(Host, "h2")]);
-    assert_eq!(cluster.pass(20), ["0: firing h2, firing data, firing web"]);
+    assert_eq!(cluster.pass(20), ["0: firing data, firing h2, firing web"]);
+    assert_eq!(cluster.received[0].title(), "Problem: lost writes in volume data, and 2 more");
     cluster.notifiers.fill_with(Default::default);
     assert_eq!(cluster.pass(600), NONE);
     cluster.view.alerts.clear();
@@ -48,6 +49,46 @@ fn short_and_planned_outages_wait_and_a_minority_says_so() {
         let footer = cluster.received[0].footer();
         assert_eq!(footer[0].starts_with("0 has lost contact with 2 of 3 hosts"), alive == 1);
     }
+}
+
+#[test]
+fn a_recovery_takes_no_young_problem_along() {
+    let mut cluster = with_outage(1);
+    cluster.pass(60);
+    cluster.view.alerts.clear();
+    cluster.pass(15);
+    cluster.view.alerts = vec![Alert { urgency: Urgency::Transient, ..alert(ServiceDown, "db") }];
+    assert_eq!(cluster.pass(30), ["0: resolved web"]);
+}
+
+#[test]
+fn a_drain_does_not_join_the_message_of_a_failure() {
+    let mut cluster = with_outage(1);
+    cluster.view.alerts.push(Alert { urgency: Urgency::Interruption, ..alert(ServiceDown, "db") });
+    assert_eq!(cluster.pass(70), ["0: firing web"]);
+    assert_eq!(cluster.pass(10), ["0: firing db, ongoing web"]);
+}
+
+#[test]
+fn a_title_does_not_count_recoveries_as_problems() {
+    let mut cluster = with_outage(1);
+    cluster.pass(60);
+    cluster.view.alerts.push(alert(ServiceDown, "db"));
+    cluster.pass(10);
+    cluster.view.alerts.remove(0);
+    assert_eq!(cluster.pass(60), ["0: firing db, resolved web"]);
+    assert_eq!(cluster.received[1].title(), "Problem: service db down");
+}
+
+#[test]
+fn lost_writes_are_repeated_only_when_a_host_returns() {
+    let mut cluster = with_outage(1);
+    cluster.view.alerts.extend([alert(Host, "h2"), alert(DataLoss, "data")]);
+    cluster.pass(60);
+    cluster.view.alerts.remove(0);
+    assert_eq!(cluster.pass(60), ["0: resolved web, ongoing h2"]);
+    cluster.view.alerts.remove(0);
+    assert_eq!(cluster.pass(60), ["0: resolved h2, ongoing data"]);
 }
 
 #[test]

@@ -8,7 +8,7 @@ const MAX_SUBJECT_BYTES: usize = 255;
 const MAX_INSTANCE_BYTES: usize = 120;
 const MAX_TEXT_BYTES: usize = 600;
 
-/// Messages list alerts in this order, which puts causes before their consequences.
+/// Messages list lost writes first, and the other alerts in this order, which puts causes before their consequences.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AlertKind {
@@ -60,6 +60,9 @@ pub enum Urgency {
     Failure,
     /// Nothing has failed, and the state normally ends by itself, like a replica that is starting.
     Transient,
+    /// An update or a drain has stopped a service's only replicas. It waits as long as a transient state, also if another
+    /// message is sent meanwhile.
+    Interruption,
     /// An operator's update or drain explains it.
     Planned,
 }
