@@ -39,8 +39,9 @@ function renderSummary({ overview, updated, error, details, detailsError }) {
   const services = overview.services.filter((service) => !service.parent);
   const up = hosts.filter(isUp).length;
   const healthy = services.filter((service) => isHealthy(service, details)).length;
-  const level = details?.outages.length ? "error" : !details || up < hosts.length || healthy < services.length ? "warning" : "ok";
-  show(level, `${up} of ${hosts.length} hosts up, ${healthy} of ${services.length} services healthy`, ` · via ${me}`);
+  const hasLoss = details?.lost_writes.length > 0;
+  const level = details?.outages.length ? "error" : !details || hasLoss || up < hosts.length || healthy < services.length ? "warning" : "ok";
+  show(level, `${hasLoss ? "Writes were lost. " : ""}${up} of ${hosts.length} hosts up, ${healthy} of ${services.length} services healthy`, ` · via ${me}`);
 }
 
 function renderUser() {

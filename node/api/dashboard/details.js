@@ -159,7 +159,7 @@ function volumePanel(volume, state) {
   const backups = state.details.backups.filter(({ series }) => /^volume\/(.*)/.exec(series)?.[1].split(",").includes(volume.name));
   return {
     title: volumeName(volume.name),
-    badge: badge(...volumeState(volume)),
+    badge: badge(...volumeState(state, volume)),
     summary: [notices(state, (outage) => outage.subject === volume.name, `volume ${volume.name}: `), card(volumeTable(state, [volume]))],
     more: section("Backups", card(backups.length ? backupTable(state, backups) : empty("No scheduled backup copies this volume's files."))),
   };

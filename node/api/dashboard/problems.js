@@ -1,5 +1,5 @@
 // @ts-check
-// The current outages and warnings. Each opens the object that it is about.
+// The lost writes, outages and warnings. Each opens the object that it is about.
 
 /** @import { State } from "./types.d.ts" */
 import { allowsChanges } from "./api.js";
@@ -10,6 +10,7 @@ import { message } from "./names.js";
 /** @param {State} state */
 export function renderProblems(state) {
   const { overview, details } = state;
+  const losses = (details?.lost_writes ?? []).map((loss) => ({ ...loss, kind: "data-loss" }));
   const outages = details?.outages ?? [];
   const warnings = [...overview.conflicts, ...(details ?? overview).warnings];
   /** @param {{ text: string, kind?: string, subject?: string }} problem */
@@ -22,10 +23,11 @@ export function renderProblems(state) {
     }
     return html("li", { "data-action": cause?.action, "data-id": cause?.id }, html("i", `dot ${kind ? "error" : "warning"}`), content);
   };
-  const [shown, more] = bounded("problems", [...outages, ...warnings.map((text) => ({ text }))], 3);
+  const [shown, more] = bounded("problems", [...losses, ...outages, ...warnings.map((text) => ({ text }))], 3);
   byId("problems")?.toggleAttribute("hidden", shown.length === 0);
   render(byId("problems"),
     html("div", "heading", html("h2", "", "Problems"),
+      losses.length > 0 && badge("error", `lost writes in ${plural(losses.length, "volume")}`),
       outages.length > 0 && badge("error", plural(outages.length, "outage")),
       warnings.length > 0 && badge("warning", plural(warnings.length, "warning")),
       more),

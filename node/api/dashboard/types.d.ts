@@ -46,6 +46,7 @@ export interface Overview {
 }
 
 export interface Details {
+  lost_writes: { subject: string; text: string }[];
   outages: { kind: string; subject: string; text: string }[];
   warnings: string[];
   volumes: { name: string }[];

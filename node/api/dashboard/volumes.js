@@ -9,23 +9,22 @@ const CONFLICT_COLUMNS = [["Conflict copy", "name"], ["Host"], ["Size", "number"
 
 const copyLevel = (copy) => (!copy.healthy ? "warning" : copy.behind_ms === null ? "info" : "ok");
 
-export function volumeState({ problem, unprotected, copies }) {
+export function volumeState(state, { name, problem, unprotected, copies }) {
   const levels = copies.map(copyLevel);
   if (unprotected) return ["error", "unprotected"];
   if (problem) return ["error", "writer problem"];
+  if (state.details.lost_writes.some((loss) => loss.subject === name)) return ["warning", "lost writes"];
   if (levels.length === 0) return ["warning", "no standby"];
   if (levels.includes("warning")) return ["warning", "degraded"];
   return levels.includes("info") ? ["info", "syncing"] : ["ok", "in sync"];
 }
-
-const hasProblem = (volume) => volumeState(volume)[0] !== "ok";
 
 export function volumeTable(state, volumes) {
   const copy = (it) => html("div", "", html("i", `dot ${copyLevel(it)}`), it.host, " ", html("span", "dim", it.status));
   const volumeRow = (volume) => row(COLUMNS, volume.name, [
     [button("link", "showVolume", volume.name, volumeName(volume.name)),
       html("div", "reason", message(state, `used by ${volume.services.join(", ") || "no service"}`, { subject: volume.services[0] }))],
-    [badge(...volumeState(volume)), volume.problem && html("div", "reason", volume.problem)],
+    [badge(...volumeState(state, volume)), volume.problem && html("div", "reason", volume.problem)],
     volume.host,
     bytes(volume.bytes),
     volume.copies.length ? volume.copies.map(copy) : "none",
@@ -36,6 +35,7 @@ export function volumeTable(state, volumes) {
 export function renderVolumes(state) {
   const { details } = state;
   if (!details) return render(byId("volumes"), empty("Loading…"));
+  const hasProblem = (volume) => volumeState(state, volume)[0] !== "ok";
   const sorted = [...details.volumes].sort((a, b) => hasProblem(b) - hasProblem(a));
   const [volumes, moreVolumes] = bounded("volumes", sorted, 8);
   const [copies, moreCopies] = bounded("copies", details.conflict_copies.filter((it) => !it.removing), 3);

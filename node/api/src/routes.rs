@@ -202,6 +202,7 @@ fn own_routes() -> Vec<Route> {
         post("/shoal/v1/leave", ADMIN, own::leave).change("cluster leave"),
         post("/shoal/v1/shutdown", ADMIN, own::maintenance::shutdown).audit(Audit::Polled, "node handover"),
         post("/shoal/v1/restart", ADMIN, own::maintenance::restart).audit(Audit::Polled, "node restart"),
+        get("/shoal/v1/removal-losses", ADMIN, own::volumes::removal_losses),
         get("/shoal/v1/members/{id}/drain", ADMIN, own::maintenance::drain),
         get("/shoal/v1/doctor", ADMIN, own::doctor),
         get("/shoal/v1/hosts", ADMIN, own::hosts),

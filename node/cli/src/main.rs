@@ -44,6 +44,7 @@ mod notify;
 mod output;
 mod plan;
 mod plan_table;
+mod prompt;
 mod remote;
 mod secret_input;
 mod service;

@@ -1,6 +1,7 @@
 //! `shoal node`: lists members and changes their settings.
 
 use std::cell::Cell;
+use std::io::{self, IsTerminal};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use crate::exit::{Failure, Outcome};
 use crate::json::{items, text};
 use crate::output::{self, Colour, Palette, cores, print_line, short_id};
 use crate::service::{FormatFlag, label, print_tasks, timeout, try_each, value_name};
-use crate::{age, maintenance, trust};
+use crate::{age, escape, maintenance, prompt, trust};
 
 /// Maximum attempts of an update that conflicts with concurrent updates.
 const MAX_ATTEMPTS: usize = 5;
@@ -50,20 +51,7 @@ pub(crate) enum NodeCommand {
     },
     /// Remove nodes that are down or have left; their keys are rejected from then on
     #[command(visible_alias = "remove")]
-    Rm {
-        /// Also remove a running node, without handing over its replicas and volumes; this implies --revoke
-        #[arg(short, long)]
-        force: bool,
-        /// Also rotate the join token, so that nothing on the node's disk lets it join again
-        #[arg(long)]
-        revoke: bool,
-        /// Remove a node even if members behind NAT need it to reach the others
-        #[arg(long)]
-        allow_partition: bool,
-        /// Names, ids or id prefixes
-        #[arg(required = true, value_name = "NODE")]
-        nodes: Vec<String>,
-    },
+    Rm(RemoveFlags),
     /// Admit pending hosts, which joined with a token that had already been replaced
     Approve {
         /// Names, ids or id prefixes
@@ -72,6 +60,25 @@ pub(crate) enum NodeCommand {
     },
     /// List the tasks on nodes
     Ps(PsFlags),
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RemoveFlags {
+    /// Also remove a running node, without handing over its replicas and volumes; this implies --revoke
+    #[arg(short, long)]
+    force: bool,
+    /// Also rotate the join token, so that nothing on the node's disk lets it join again
+    #[arg(long)]
+    revoke: bool,
+    /// Remove a node even if members behind NAT need it to reach the others
+    #[arg(long)]
+    allow_partition: bool,
+    /// Do not ask if the nodes have the only or the newest data of a volume. Without a terminal, --force implies this
+    #[arg(short, long)]
+    yes: bool,
+    /// Names, ids or id prefixes
+    #[arg(required = true, value_name = "NODE")]
+    nodes: Vec<String>,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -155,9 +162,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
         NodeCommand::Update(flags) => update(client, &flags).await,
         NodeCommand::Drain(flags) => drain(client, &flags).await,
         NodeCommand::Handover { timeout } => maintenance::prepare_shutdown(client, timeout).await,
-        NodeCommand::Rm { force, revoke, allow_partition, nodes } => {
-            remove(client, &nodes, force, revoke, allow_partition).await
-        }
+        NodeCommand::Rm(flags) => remove(client, &flags).await,
         NodeCommand::Approve { nodes } => {
             try_each(&nodes, async |node: &String| {
                 let path = format!("/shoal/v1/members/{}/approve", url_encode(node));
@@ -174,13 +179,36 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
     }
 }
 
-async fn remove(
-    client: &Client,
-    nodes: &[String],
-    force: bool,
-    revoke: bool,
-    allow_partition: bool,
-) -> Outcome {
+/// Asks before the cluster gives up data that only these nodes have.
+async fn confirm_losses(client: &Client, nodes: &[String]) -> Outcome {
+    let path = format!("/shoal/v1/removal-losses?{}", filters(&json!({ "node": nodes })));
+    let losses: Vec<String> = match client.get_as(&path).await {
+        Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => {
+            vec![
+                "this node runs an older shoal, which cannot tell whether data would be lost"
+                    .to_owned(),
+            ]
+        }
+        response => response?,
+    };
+    if losses.is_empty() {
+        return Ok(());
+    }
+    output::note("A removed host cannot return with its data:");
+    losses.iter().for_each(|loss| output::note(format!("- {}", escape::line(loss))));
+    output::note(
+        "To keep that data, start the host again, and run `shoal node drain --wait` or `shoal volume export`.",
+    );
+    prompt::confirm("Give up this data?", "nothing was removed", "--yes")
+}
+
+async fn remove(client: &Client, flags: &RemoveFlags) -> Outcome {
+    let RemoveFlags { force, revoke, allow_partition, yes, ref nodes } = *flags;
+    // A script that revokes a compromised host must not be stopped by a question.
+    let is_confirmed = yes || force && !io::stdin().is_terminal();
+    if !is_confirmed {
+        confirm_losses(client, nodes).await?;
+    }
     if revoke {
         // An older node would ignore the parameter, and leave the token valid.
         client.get("/shoal/v1/trust/local").await?;

@@ -223,7 +223,7 @@ impl Node {
 
     /// Warnings about volumes and members that last for as long as their cause does.
     pub fn active_warnings(&self) -> Vec<String> {
-        let mut warnings = self.env.view.persistent_warnings();
+        let mut warnings = self.env.view.persistent_warnings(self.env.handled);
         warnings.extend(self.peers.round_trip_warning(&self.env));
         warnings
     }

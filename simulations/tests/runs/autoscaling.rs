@@ -1,7 +1,9 @@
 //! Autoscaling cases that the named scenarios do not cover.
 
 use serde_json::json;
+use shoal_model::io::command::Command;
 use shoal_model::io::hosts::LABEL;
+use shoal_model::io::volumes::VolumeReport;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::node_core::CoreFactory;
@@ -95,7 +97,7 @@ fn checker_detects_premature_deprovisioning() {
 }
 
 #[test]
-fn the_only_host_with_an_idle_volume_is_not_deprovisioned() {
+fn hosts_with_an_idle_volume_or_a_conflict_copy_are_not_deprovisioned() {
     let mut script = Script { run: with_provisioning(real()) };
     let (web, holder) = (script.run.operators.services()[0], h(3));
     let mut db = service("db", "sim/web", 1);
@@ -104,11 +106,13 @@ fn the_only_host_with_an_idle_volume_is_not_deprovisioned() {
     db["TaskTemplate"]["Placement"] = json!({ "Constraints": [constraint] });
     let db = script.create(h(0), db);
     script.wait("the task runs", 60, |script| script.counts(db)[holder.i()] == 1);
+    let copy = VolumeReport::ConflictCopy { volume: "old".into(), conflict: "old.kept-1".into() };
+    script.command(h(4), Command::Volume(copy)).unwrap();
     script.scale(h(0), db, 0).unwrap();
     script.scale(h(0), web, 10).unwrap();
     script.pass(2_400);
     let powered = script.run.world.hosts.iter().filter(|host| host.powered);
-    assert_eq!(Vec::from_iter(powered.map(|host| host.ix)), [0, 1, 2, 3].map(h));
+    assert_eq!(Vec::from_iter(powered.map(|host| host.ix)), [0, 1, 2, 3, 4].map(h));
 }
 
 #[test]

@@ -235,9 +235,11 @@ impl Site {
 
     #[expect(clippy::print_stdout, reason = "diagnostics for a failed test")]
     fn run(&mut self, steps: impl IntoIterator<Item = Step>, host: usize) -> Result<()> {
-        for Step { command, output } in steps {
+        for Step { mut command, output } in steps {
             if let Some(names) = command.strip_prefix("shoal node rm ") {
                 self.wait_down(host, names)?;
+                // A reader answers its question.
+                command += " --yes";
             }
             if let Some(added) = command.strip_prefix("shoal host add ") {
                 for _ in added.split(' ') {

@@ -11,7 +11,7 @@ pub(crate) mod saved_logs;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use membership::id::{NetworkId, ServiceId, TaskId};
+use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 use membership::member::EngineState;
 use membership::record::Digest;
 use shoal_core::Node;
@@ -24,7 +24,7 @@ use shoal_core::query::outages::{Outage, OutageKind};
 use shoal_core::query::preview::{ActionPreview, ServiceAction};
 use shoal_core::query::tasks::TaskList;
 use shoal_core::query::trust::TrustInfo;
-use shoal_core::query::volumes::VolumeCatalog;
+use shoal_core::query::volumes::{LostWrites, VolumeCatalog};
 use shoal_core::view::ranks::NamespaceUsage;
 use shoal_core::what_if::Snapshot;
 use shoal_handle::Changes;
@@ -292,6 +292,16 @@ impl NodeView {
         catalog.shared.retain(|volume| self.scope.shows_private(&volume.name));
         catalog.conflict_copies.retain(|copy| self.scope.shows(&copy.volume));
         catalog
+    }
+
+    pub(crate) async fn lost_writes(&self) -> Vec<LostWrites> {
+        let mut all = self.read(|node| node.lost_writes(wall_now())).await;
+        all.retain(|lost| self.scope.shows(&lost.volume));
+        all
+    }
+
+    pub(crate) async fn removal_losses(&self, hosts: BTreeSet<NodeId>) -> Option<Vec<String>> {
+        self.read_as_admin(move |node| Some(node.removal_losses(&hosts))).await
     }
 
     pub(crate) async fn records_digest(&self) -> Option<Digest> {

@@ -1,5 +1,7 @@
 //! `/shoal/v1/volumes` and `/shoal/v1/conflict-copies`: the state of replicated volumes, and their lines in `shoal status`.
 
+use std::collections::BTreeSet;
+
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
@@ -12,6 +14,7 @@ use shoal_volumes::ReplicationState as CopyState;
 
 use crate::backend::{NOT_YET_RECORDED, ReplicatedVolume};
 use crate::error::ApiError;
+use crate::read::filters::Params;
 use crate::state::Api;
 use crate::v1;
 
@@ -154,6 +157,12 @@ fn lost_writer(volume: &ReplicatedVolume, writer: &VolumeHost, catalog: &VolumeC
     let mut text = format!("{state}, and no reachable host has an in-sync copy. ");
     if holders.is_empty() {
         text += "Run ";
+    } else if writer.removable_as.is_some() && !writer.is_long_down {
+        let any = holders.join(" or ");
+        return text
+            + &format!(
+                "Bring {any} back. If that is impossible, see \"Recovering from failures\" in the manual"
+            );
     } else {
         let (any, all) = (holders.join(" or "), holders.join(" "));
         text += &format!(
@@ -164,13 +173,8 @@ fn lost_writer(volume: &ReplicatedVolume, writer: &VolumeHost, catalog: &VolumeC
         "`shoal volume restore {name}`. Without a backup target, use `shoal volume import {name} FILE`"
     );
     let mut copies = catalog.conflict_copies.iter();
-    if let Some(copy) =
-        copies.rfind(|copy| copy.volume == *name && copy.host.reachable && !copy.discarded)
-    {
-        text += &format!(
-            ". A conflict copy may be newer than the backup: `shoal volume promote {}`",
-            copy.name
-        );
+    if copies.any(|copy| copy.volume == *name && copy.host.reachable && !copy.discarded) {
+        text += ". A conflict copy may be newer than the backup: see `shoal volume ls --conflicts`";
     }
     text
 }
@@ -202,7 +206,7 @@ pub(super) fn conflict_copy_totals(catalog: &VolumeCatalog) -> Option<v1::Confli
     let noun = if count == 1 { "conflict copy" } else { "conflict copies" };
     let bound = if copies().all(|copy| copy.bytes.is_some()) { "" } else { "at least " };
     let text = format!(
-        "{count} {noun} of volumes, {bound}{} (shoal volume ls --conflicts, shoal volume prune)",
+        "{count} {noun} of volumes, {bound}{} (shoal volume ls --conflicts)",
         format_size(bytes)
     );
     Some(v1::ConflictCopyTotals { count, bytes, text })
@@ -221,6 +225,22 @@ pub(crate) async fn conflict_copies(api: Api) -> Json<Vec<v1::ConflictCopy>> {
         removing: copy.discarded,
     };
     Json(api.backend.volume_catalog().await.conflict_copies.into_iter().map(copy).collect())
+}
+
+/// The data that the cluster would give up by removing the members in the filter `node`.
+pub(crate) async fn removal_losses(
+    api: Api,
+    params: Params,
+) -> Result<Json<Vec<String>>, ApiError> {
+    let (filters, mut hosts) = (params.filters(&["node"])?, BTreeSet::new());
+    for reference in filters.values("node") {
+        // The removal reports a name that is unknown or ambiguous.
+        if let Ok(member) = api.member(reference).await {
+            hosts.insert(member.id);
+        }
+    }
+    let losses = api.backend.removal_losses(hosts).await;
+    losses.map(Json).ok_or_else(|| ApiError::unavailable("this node is stopping"))
 }
 
 /// Looks a conflict copy up by its full id.

@@ -1,13 +1,15 @@
 //! Replicated volumes and conflict copies as clients see them, and the guard against mounting a volume on the wrong host.
 
 use membership::id::NodeId;
-use membership::time::Wall;
+use membership::time::{Millis, Wall};
 use serde_json::{Value, json};
 use shoal_model::io::command::{Command, ConflictCopyChange};
+use shoal_model::io::volumes::Loss;
+use shoal_system::clock::wall_now;
 use shoal_volumes::ReplicationState;
 
 use crate::engine::with_engine;
-use crate::harness::{ALPHA, BETA, GAMMA};
+use crate::harness::{ALPHA, BETA, Cluster, GAMMA};
 use crate::server::{Server, service_spec};
 
 /// Creates the service `NAME-user` with a replicated volume on `writer`. The standby is gamma, which reports `copy`.
@@ -166,6 +168,16 @@ async fn a_volume_without_a_standby_within_its_lag_is_an_outage_with_the_cause()
     assert!(listed(&server, "slow").await["unprotected"].is_null());
 }
 
+/// Returns the status after the hosts that are down have been so for ten minutes. Until then it suggests no removal.
+async fn status_after_long_outage(server: &Server) -> String {
+    let early = status_text(server).await;
+    assert!(!early.contains("node rm"), "{early}");
+    for _ in 0..2 {
+        server.cluster().advance(Millis::from_secs(300));
+    }
+    status_text(server).await
+}
+
 async fn status_text(server: &Server) -> String {
     server.get("/shoal/v1/status").await.text()
 }
@@ -174,7 +186,7 @@ async fn status_text(server: &Server) -> String {
 async fn the_advice_for_a_lost_writer_changes_when_it_is_removed() {
     let server = Server::start().await;
     add_lost_volume(&server, "db").await;
-    let status = status_text(&server).await;
+    let status = status_after_long_outage(&server).await;
     assert!(status.contains("`shoal node rm beta`, which gives up the volume data"), "{status}");
     assert!(status.contains("run `shoal node rm beta` and then `shoal volume"), "{status}");
 
@@ -190,7 +202,7 @@ async fn the_advice_for_a_lost_volume_names_all_hosts_that_have_its_data() {
     let server = Server::start().await;
     add_volume(&server, "db", BETA, None).await;
     server.cluster().fail(&[BETA, GAMMA]);
-    let status = status_text(&server).await;
+    let status = status_after_long_outage(&server).await;
     assert!(status.contains("Bring beta or gamma back"), "{status}");
     assert!(status.contains("rm beta gamma` and then `shoal volume restore db`"), "{status}");
 }
@@ -200,7 +212,7 @@ async fn the_last_host_is_told_what_to_remove_and_then_lists_no_standby() {
     let server = Server::start().await;
     add_volume(&server, "db", ALPHA, behind(1_000)).await;
     server.cluster().fail(&[BETA, GAMMA]);
-    let status = status_text(&server).await;
+    let status = status_after_long_outage(&server).await;
     assert!(status.contains("cut off from this node, run `shoal node rm beta gamma`"), "{status}");
 
     server.delete("/nodes/beta").await.expect(200);
@@ -208,6 +220,64 @@ async fn the_last_host_is_told_what_to_remove_and_then_lists_no_standby() {
     assert_eq!(listed(&server, "db").await["copies"], json!([]));
     let status = status_text(&server).await;
     assert!(status.contains("`shoal host add`") && !status.contains("node rm"), "{status}");
+}
+
+async fn removal_losses(server: &Server, nodes: &[&str]) -> Value {
+    let nodes = Vec::from_iter(nodes.iter().map(|node| format!("%22{node}%22"))).join(",");
+    server
+        .get(&format!("/shoal/v1/removal-losses?filters=%7B%22node%22:%5B{nodes}%5D%7D"))
+        .await
+        .json()
+}
+
+#[tokio::test]
+async fn a_removal_names_the_newest_and_the_last_copy_of_a_volume() {
+    let server = Server::start().await;
+    add_volume(&server, "db", BETA, None).await;
+    assert_eq!(removal_losses(&server, &["gamma", "nobody"]).await, json!([]));
+    assert_eq!(
+        removal_losses(&server, &["beta"]).await,
+        json!([
+            "volume db has its newest data on beta: the copy on gamma may lack the last writes"
+        ])
+    );
+    assert_eq!(
+        removal_losses(&server, &["beta", "gamma"]).await,
+        json!(["volume db has its last up-to-date copy on gamma and beta"])
+    );
+
+    server.cluster().fail(&[BETA, GAMMA]);
+    assert!(!server.delete("/nodes/gamma").await.text().contains("volume db"));
+    let response = server.delete("/nodes/beta").await.text();
+    assert!(response.contains("volume db has its last up-to-date copy on beta"), "{response}");
+}
+
+#[tokio::test]
+async fn the_dashboard_dates_lost_writes_and_says_where_they_are() {
+    let server = Server::new(Cluster::new(&[ALPHA, BETA, GAMMA], wall_now()), None).await;
+    add_volume(&server, "db", BETA, None).await;
+    let lost_writes = async || {
+        let mut overview = server.get("/shoal/v1/overview?details=true").await.json();
+        overview["details"]["lost_writes"].take()
+    };
+    assert_eq!(lost_writes().await, json!([]));
+
+    server.cluster().runtime.origin.lost = Some(Loss::AtMost(Millis(8_000)));
+    server.cluster().fail(&[BETA]);
+    server.cluster().run_until("the failover", |cluster| {
+        cluster.core().replicated_volumes()[0].writer == "gamma"
+    });
+    let since = server.cluster().core().replicated_volumes()[0].since;
+    let copied = shoal_model::rfc3339::with_seconds(Wall(since.0 - 8_000));
+    let text = format!(
+        "volume db: failed over from beta to gamma, and lost up to {} of writes. Writes after {copied} may be missing. \
+         beta may still have them, and keeps them as a conflict copy when it returns",
+        Millis(8_000)
+    );
+    assert_eq!(lost_writes().await, json!([{ "subject": "db", "text": text }]));
+
+    server.delete("/nodes/beta").await.expect(200);
+    assert!(lost_writes().await.to_string().contains("beta is no longer a member"));
 }
 
 #[tokio::test]

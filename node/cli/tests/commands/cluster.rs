@@ -39,6 +39,23 @@ async fn members_are_listed_with_the_reason() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn removing_the_host_of_a_local_volume_needs_a_confirmation() {
+    let server = Server::start().await;
+    let create = "service create -d --name db --constraint node.hostname==gamma --mount source=rows,target=/data x";
+    server.ok(&words(create)).await;
+    server.cluster().settle();
+    server.cluster().fail(&[GAMMA]);
+    let refused = server.run(&words("node rm gamma")).await;
+    assert_eq!(refused.code, 1, "{refused:?}");
+    for part in ["volume rows is not replicated", "nothing was removed: add --yes"] {
+        assert!(refused.err.contains(part), "{refused:?}");
+    }
+    assert!(server.ok(&words("node ls")).await.contains("gamma"));
+    let removed = server.run(&words("node rm --yes gamma")).await;
+    assert!(removed.code == 0 && removed.err.contains("given that data up"), "{removed:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn status_shows_warnings() {
     let server = Server::start().await;
     server.ok(&["service", "create", "-d", "--name", "web", "--replicas", "4", "x"]).await;

@@ -15,6 +15,7 @@ use shoal_model::spec::objects::NodeSpec;
 use crate::commands::drafter::Drafter;
 use crate::commands::sharing::check_node_labels;
 use crate::desired::conflict_copies::ConflictCopyRecord;
+use crate::hosts::data::describe_losses;
 use crate::records::json_body;
 use crate::view::View;
 use crate::view::members::{Admission, NodeSettings};
@@ -94,7 +95,11 @@ impl Drafter<'_> {
         for (other, member) in self.env.view.members().iter().filter(|(other, _)| *other != id) {
             remaining.add(member.suffrage(), member.counts_as_alive(other == self.env.me));
         }
-        let warnings = Vec::from_iter(self.env.view.quorum_warning(remaining));
+        let mut warnings = Vec::from_iter(self.env.view.quorum_warning(remaining));
+        let losses = describe_losses(&self.env.view, &[id].into());
+        warnings.extend(
+            losses.iter().map(|loss| format!("{loss}. The cluster has given that data up")),
+        );
         let record = self.store.write_admission(self.env, self.peers, id, Admission::Removed, now);
         Ok((record.into_iter().collect(), Reply::Done { warnings }))
     }

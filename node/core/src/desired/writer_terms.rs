@@ -47,7 +47,7 @@ pub struct WriterTerm {
     /// An operator has removed the volume, with all its copies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
-    /// Set if the term began with a failover, in a cluster with a notification target.
+    /// Set if the term began with a failover. Members before protocol 18 set it only while there is a notification target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<FailoverLoss>,
 }

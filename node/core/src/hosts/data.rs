@@ -1,16 +1,26 @@
-//! Finds the data that would be destroyed if a provisioned host were deleted.
+//! Finds the data that would be lost if a host were removed or deleted.
+
+use std::collections::BTreeSet;
 
 use membership::id::NodeId;
+use membership::member::MemberState;
 use shoal_model::spec::volumes::is_writable;
 
+use crate::desired::conflict_copies::ConflictCopyRecord;
 use crate::desired::services::Service;
+use crate::desired::writer_terms::WriterTerm;
 use crate::view::View;
 use crate::volumes::idle::last_copies_on;
 
-/// Whether the host has the last copy of a replicated volume, or a local volume that a replica or a job has written.
+/// Whether the host has the last copy of a replicated volume, a conflict copy, or a local volume that a replica or a job has
+/// written.
 pub(super) fn has_only_copy(view: &View, host: NodeId) -> bool {
     last_copies_on(view, host).next().is_some()
-        || view.services().volume_users().any(|service| has_local_data(view, service, host))
+        || ConflictCopyRecord::all(view.registers()).any(|(_, copy)| copy.host == host)
+        || view
+            .services()
+            .volume_users()
+            .any(|service| !local_volumes(view, service, host).is_empty())
 }
 
 /// Like [`has_only_copy`], for a host that is down. A volume whose writer it still is has not failed over.
@@ -18,20 +28,74 @@ pub(super) fn has_stranded_data(view: &View, host: NodeId) -> bool {
     has_only_copy(view, host) || view.writer_terms().iter().any(|term| term.writer == host)
 }
 
-/// The volumes of a global service belong to their host, and the label `shoal.copies=0` accepts the loss of a volume.
-fn has_local_data(view: &View, service: &Service, host: NodeId) -> bool {
-    let Some(spec) = service.active().filter(|spec| !spec.mode.is_global()) else { return false };
-    let plain = spec.plain_volumes();
-    let writes = spec.persistent_volumes().any(|name| {
-        plain.contains(&name.as_str())
-            && !spec.has_copies_label(name)
-            && is_writable(&service.task_template, name)
-    });
+/// Returns one sentence for each volume whose only or newest data is on `hosts`.
+pub(crate) fn describe_losses(view: &View, hosts: &BTreeSet<NodeId>) -> Vec<String> {
+    let terms = view.writer_terms().iter();
+    let mut losses =
+        Vec::from_iter(terms.filter_map(|term| describe_replicated(view, term, hosts)));
+    for service in view.services().volume_users() {
+        for host in hosts {
+            losses.extend(local_volumes(view, service, *host).into_iter().map(|volume| {
+                let (host, service) = (view.node_name(*host), service.name());
+                format!("volume {volume} is not replicated, and service {service} has written it on {host}")
+            }));
+        }
+    }
+    for (_, copy) in ConflictCopyRecord::all(view.registers()) {
+        if hosts.contains(&copy.host) {
+            let host = view.node_name(copy.host);
+            losses.push(format!("the conflict copy {} is only on {host}", copy.name));
+        }
+    }
+    losses.sort();
+    losses
+}
+
+fn describe_replicated(view: &View, term: &WriterTerm, hosts: &BTreeSet<NodeId>) -> Option<String> {
+    let has_left = |host: NodeId| view.members().state(host) == Some(MemberState::Left);
+    let holders = term.in_sync.iter().copied().chain([term.writer]);
+    let (lost, mut kept): (Vec<NodeId>, Vec<NodeId>) =
+        holders.partition(|host| hosts.contains(host));
+    kept.retain(|host| !has_left(*host));
+    let names = |hosts: &[NodeId]| {
+        Vec::from_iter(hosts.iter().map(|host| view.node_name(*host))).join(" and ")
+    };
+    let volume = &term.volume;
+    if lost.is_empty() {
+        None
+    } else if kept.is_empty() {
+        Some(format!("volume {volume} has its last up-to-date copy on {}", names(&lost)))
+    } else if hosts.contains(&term.writer) && !has_left(term.writer) {
+        let (writer, standbys) = (view.node_name(term.writer), names(&kept));
+        Some(format!(
+            "volume {volume} has its newest data on {writer}: the copy on {standbys} may lack the last writes"
+        ))
+    } else {
+        // A writer that has left has sent its last changes first.
+        None
+    }
+}
+
+/// The unreplicated volumes that a service has written on the host. Those of a global service belong to their host, and the
+/// label `shoal.copies=0` accepts the loss of a volume.
+fn local_volumes(view: &View, service: &Service, host: NodeId) -> Vec<String> {
+    let Some(spec) = service.active().filter(|spec| !spec.mode.is_global()) else {
+        return Vec::new();
+    };
     let has_run_there = view.claims().slots_of(host).any(|slot_id| slot_id.service == service.id)
         || view.histories().contains_key(&(service.id, host))
         || service
             .job
             .as_ref()
             .is_some_and(|job| job.last_runs.values().any(|run| run.node == host));
-    writes && has_run_there
+    if !has_run_there {
+        return Vec::new();
+    }
+    let plain = spec.plain_volumes();
+    let written = spec.persistent_volumes().filter(|name| {
+        plain.contains(&name.as_str())
+            && !spec.has_copies_label(name)
+            && is_writable(&service.task_template, name)
+    });
+    written.cloned().collect()
 }

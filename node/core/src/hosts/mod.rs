@@ -8,7 +8,7 @@
 //! A requested host joins by itself. Once it is surplus it is drained (leaving), and the hook then deletes it (gone). A
 //! host that has not joined, or has been down, for 15 minutes is deleted as well, unless that would destroy [`data`].
 
-mod data;
+pub(crate) mod data;
 mod policy;
 mod stored;
 
@@ -197,18 +197,31 @@ impl ProvisionerState {
     ) -> Vec<Record> {
         let mut records = Vec::new();
         for (name, entry) in body.hosts.clone() {
-            let found = member_named(&env.view, &name);
+            // A host that was renamed is still the same machine.
+            let renamed = || Some((entry.node?, env.view.members().get(entry.node?)?));
+            let found = member_named(&env.view, &name).or_else(renamed);
+            if let Some(((id, _), stored)) = found.zip(body.hosts.get_mut(&name)) {
+                stored.node = Some(id);
+            }
+            let is_removed = found.is_some_and(|(_, known)| known.is_removed());
             let age = now.wall.since(Wall(entry.since_ms));
             let state = found.map(|(id, known)| {
                 let down = known.state == MemberState::Down;
                 let long = down && now.at.since(known.since) >= ABANDON_AFTER;
                 (id, known.is_member(), down, long, known.settings.availability)
             });
-            let gone = match (entry.stage, state) {
+            let is_kept = match (entry.stage, state) {
                 (HostStage::Desired, Some((id, true, _, true, _)))
-                | (HostStage::Leaving, Some((id, true, true, ..)))
-                    if data::has_stranded_data(&env.view, id) =>
-                {
+                | (HostStage::Leaving, Some((id, true, true, ..))) => {
+                    data::has_stranded_data(&env.view, id)
+                }
+                (HostStage::Desired | HostStage::Leaving, Some((id, false, ..))) => {
+                    !is_removed && data::has_only_copy(&env.view, id)
+                }
+                _ => false,
+            };
+            let gone = match (entry.stage, state) {
+                _ if is_kept => {
                     if entry.reason != KEPT {
                         body.set(&name, entry.stage, KEPT, now.wall);
                     }
@@ -232,6 +245,12 @@ impl ProvisionerState {
                     continue;
                 }
                 (HostStage::Leaving, Some((id, ..))) if is_host_drained(&env.view, id) => {
+                    if data::has_only_copy(&env.view, id) {
+                        records.extend(set_availability(env, peers, store, id, "active", now));
+                        let reason = "it has data that no other host has";
+                        body.set(&name, HostStage::Desired, reason, now.wall);
+                        continue;
+                    }
                     "it runs no tasks"
                 }
                 (HostStage::Desired | HostStage::Leaving, Some((_, _, false, ..)))
@@ -439,8 +458,11 @@ fn problems(record: &HostsRecord) -> Notice {
     let failure =
         record.error.iter().map(|reason| format!("cannot provision hosts: {reason}. Retrying"));
     let kept = record.hosts.iter().filter(|(_, entry)| entry.reason == KEPT);
-    let texts =
-        failure.chain(kept.map(|(name, _)| format!("provisioned host {name}: {KEPT}"))).collect();
+    let texts = failure
+        .chain(kept.map(|(name, _)| {
+            format!("provisioned host {name}: {KEPT}, and the host is then deleted")
+        }))
+        .collect();
     Notice::Problems { about: "host provisioning".into(), texts }
 }
 

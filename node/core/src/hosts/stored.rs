@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use membership::id::NodeId;
 use membership::record::{Key, Kind};
 use membership::registers::Registers;
 use membership::time::Wall;
@@ -29,6 +30,9 @@ pub(super) struct HostEntry {
     pub since_ms: u64,
     #[serde(rename = "why")]
     pub reason: String,
+    /// The member that has joined under this name. Members before protocol 18 drop it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub node: Option<NodeId>,
 }
 
 /// The lifecycle stage of a provisioned host.
@@ -57,7 +61,8 @@ impl HostsRecord {
         reason: impl Into<String>,
         wall: Wall,
     ) {
-        let entry = HostEntry { stage, since_ms: wall.0, reason: reason.into() };
+        let node = self.hosts.get(name).and_then(|entry| entry.node);
+        let entry = HostEntry { stage, since_ms: wall.0, reason: reason.into(), node };
         self.hosts.insert(name.to_owned(), entry);
     }
 

@@ -17,6 +17,7 @@ use crate::desired::writer_terms::WriterTerm;
 use crate::node::Node;
 use crate::tasks::history::CRASH_LOOP_WINDOW;
 use crate::view::occupancy::is_desired;
+use crate::volumes::lost_writes::LostWrites;
 
 /// How long a drain explains replicas that are starting, and volumes without a standby.
 const DRAIN_WINDOW: Millis = Millis::from_secs(600);
@@ -275,20 +276,13 @@ impl Node {
     }
 
     fn data_loss_alert(&self, term: &WriterTerm, now: Wall) -> Option<Alert> {
-        let loss = term.loss?;
-        if now.since(Wall(term.since_ms)) > DATA_LOSS_WINDOW || loss.at_most == Some(Millis::ZERO) {
+        if now.since(Wall(term.since_ms)) > DATA_LOSS_WINDOW {
             return None;
         }
-        let amount =
-            loss.at_most.map_or("an unknown span".to_owned(), |span| format!("up to {span}"));
-        let [from, to] = [loss.writer, term.writer].map(|host| self.env.view.node_name(host));
-        let text = format!(
-            "volume {}: failed over from {from} to {to}, and lost {amount} of writes",
-            term.volume
-        );
+        let lost = LostWrites::of(&self.env.view, term)?;
         let key =
             AlertKey::new(AlertKind::DataLoss, &term.volume).with_instance(&term.epoch.to_string());
-        Some(Alert::new(key, Urgency::Failure, &text))
+        Some(Alert::new(key, Urgency::Failure, &lost.to_string()))
     }
 }
 

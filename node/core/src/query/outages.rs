@@ -114,7 +114,8 @@ impl Node {
             let age = duration(now.since(member.since));
             let mut text = format!("host {}: {state} for {age}: {}", member.name, member.reason);
             // The minority side of a partition must not remove the others, so it gets a more cautious warning.
-            if member.state == MemberState::Down && self.env.view.members().has_majority() {
+            let members = self.env.view.members();
+            if members.is_long_down(member.id, self.env.handled) && members.has_majority() {
                 let host = self.env.view.node_reference(member.id);
                 text += &format!(". If it is gone for good, run `shoal node rm {host}`");
                 if self.env.view.writer_terms().iter().any(|term| term.writer == member.id) {

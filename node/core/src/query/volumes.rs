@@ -1,18 +1,23 @@
 //! The volume catalog: every volume that the cluster's records mention, and which of them a host must protect from pruning.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::record::Record;
-use membership::time::Wall;
+use membership::time::{Millis, Wall};
 use serde_json::{Value, json};
 use shoal_model::io::answers::VolumeInfo;
 use shoal_model::spec::template;
 
 use crate::desired::conflict_copies::{self, ConflictCopyRecord, Measurements};
 use crate::desired::volumes;
+use crate::hosts::data::describe_losses;
 use crate::node::Node;
+pub use crate::volumes::lost_writes::LostWrites;
+
+/// How long lost writes are shown, so that an operator who was asleep still sees them.
+const LOST_WRITES_WINDOW: Millis = Millis::from_secs(86_400);
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct VolumeCatalog {
@@ -32,6 +37,8 @@ pub struct VolumeHost {
     pub reachable: bool,
     /// The argument for `shoal node rm`, if the host is unreachable and still a member.
     pub removable_as: Option<String>,
+    /// It has been down for long enough that a message may suggest removing it.
+    pub is_long_down: bool,
 }
 
 /// A named volume in a service's spec, whatever the service's replica count.
@@ -115,6 +122,19 @@ impl Node {
         users.find_map(|service| service.groups.get(volume)?.sizes.get(volume).copied())
     }
 
+    /// The losses of the failovers with which the current writers began, within the last day.
+    pub fn lost_writes(&self, now: Wall) -> Vec<LostWrites> {
+        let view = &self.env.view;
+        let terms = view.writer_terms().iter();
+        let recent = terms.filter(|term| now.since(Wall(term.since_ms)) <= LOST_WRITES_WINDOW);
+        recent.filter_map(|term| LostWrites::of(view, term)).collect()
+    }
+
+    /// Describes the data that the cluster would give up by removing these members.
+    pub fn removal_losses(&self, hosts: &BTreeSet<NodeId>) -> Vec<String> {
+        describe_losses(&self.env.view, hosts)
+    }
+
     pub fn volume_catalog(&self) -> VolumeCatalog {
         let registers = self.env.view.registers();
         let terms = self.env.view.writer_terms().iter();
@@ -154,7 +174,9 @@ impl Node {
         let reachable = is_me || self.env.view.members().holds_claims(id);
         let has_left = self.env.view.members().state(id) == Some(MemberState::Left);
         let removable_as = (!reachable && !has_left).then(|| self.env.view.node_reference(id));
-        VolumeHost { id, name: self.env.view.node_name(id), is_me, reachable, removable_as }
+        let is_long_down = self.env.view.members().is_long_down(id, self.env.handled);
+        let name = self.env.view.node_name(id);
+        VolumeHost { id, name, is_me, reachable, removable_as, is_long_down }
     }
 
     pub(super) fn service_mounts(&self) -> Vec<ServiceMount> {

@@ -485,6 +485,14 @@ impl Members {
         self.totals = totals;
     }
 
+    /// Whether the member has been down for longer than a reboot takes. Until then, no message suggests removing it.
+    pub(crate) fn is_long_down(&self, id: NodeId, at: Instant) -> bool {
+        const LONGEST_REBOOT: Millis = Millis::from_secs(600);
+        self.get(id).is_some_and(|member| {
+            member.state == MemberState::Down && at.since(member.since) >= LONGEST_REBOOT
+        })
+    }
+
     /// Recomputes all member states and returns the changes.
     pub(crate) fn update_states(
         &mut self,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use membership::member::{MemberState, Profile};
+use membership::time::Instant;
 use placement::Constraint;
 use shoal_model::spec::volumes::COPIES;
 use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec};
@@ -17,16 +18,16 @@ use crate::view::quorum::{Quorum, Suffrage};
 
 impl View {
     /// The warnings that `shoal status` lists for as long as their cause exists. Each says what to do.
-    pub(crate) fn persistent_warnings(&self) -> Vec<String> {
+    pub(crate) fn persistent_warnings(&self, at: Instant) -> Vec<String> {
         if self.owner.is_some_and(|me| self.is_removed_member(me)) {
-            return vec!["this node was removed from the cluster and runs no tasks. To join again as a new node, stop shoal and delete its data directory".to_owned()];
+            return vec!["this node was removed from the cluster and runs no tasks. To join again as a new node, stop shoal and move its data directory aside".to_owned()];
         }
         let mut warnings = self.replaced_members();
         warnings.extend(self.pending_members());
         warnings.extend(self.duplicate_names());
         warnings.extend(self.path_warnings());
         warnings.extend(self.quorum_warning(self.members().tally()));
-        warnings.extend(self.lost_majority_warning());
+        warnings.extend(self.lost_majority_warning(at));
         warnings.extend(self.unfenced_warning());
         warnings.extend(self.replicating().filter_map(|(_, spec)| plain_volume_warning(spec)));
         let global = self.services().global_mounts().into_iter();
@@ -88,7 +89,7 @@ impl View {
         let fenced = self.replicating().filter(|(_, spec)| spec.partition == Partition::Fenced);
         let services = names(fenced)?;
         let remedy = if alive < all {
-            "Bring the members that are down back, or replace them and remove them with `shoal node rm`".to_owned()
+            "Bring the members that are down back, or replace them".to_owned()
         } else {
             format!("Add a third host, or set the label {PARTITION_LABEL}=available on each")
         };
@@ -98,7 +99,7 @@ impl View {
     }
 
     /// Says how to regain the majority, if a service needs it.
-    fn lost_majority_warning(&self) -> Option<String> {
+    fn lost_majority_warning(&self, at: Instant) -> Option<String> {
         if self.members().has_majority() {
             return None;
         }
@@ -109,15 +110,20 @@ impl View {
             .members()
             .iter()
             .filter(|(_, member)| member.is_member() && member.state == MemberState::Down);
-        let mut down: Vec<String> = down.map(|(id, _)| self.node_reference(id)).collect();
+        let down = Vec::from_iter(down.map(|(id, _)| id));
         if down.is_empty() {
             return None;
         }
-        down.sort();
+        let last_resort = if down.iter().all(|id| self.members().is_long_down(*id, at)) {
+            let mut names = Vec::from_iter(down.iter().map(|id| self.node_reference(*id)));
+            names.sort();
+            format!("run `shoal node rm {}`", names.join(" "))
+        } else {
+            "see \"Recovering from failures\" in the manual".to_owned()
+        };
         let (alive, all) = self.members().quorum();
         Some(format!(
-            "no majority for services {services}: {alive} of {all} members are reachable. Bring the others back. If they are gone for good, and not just cut off from this node, run `shoal node rm {}`",
-            down.join(" ")
+            "no majority for services {services}: {alive} of {all} members are reachable. Bring the others back. If they are gone for good, and not just cut off from this node, {last_resort}"
         ))
     }
 

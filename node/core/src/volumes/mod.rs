@@ -12,6 +12,7 @@ mod assignments;
 mod copies;
 pub(crate) mod idle;
 mod leases;
+pub(crate) mod lost_writes;
 mod overwritten;
 mod reports;
 mod roles;
@@ -43,7 +44,7 @@ use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::TaskRun;
 use crate::view::View;
 use crate::volumes::leases::LeaseState;
-use crate::volumes::reports::draft_terms;
+use crate::volumes::reports::{ReportedLoss, draft_terms};
 
 pub(crate) use self::reports::report_keys;
 
@@ -74,8 +75,8 @@ pub(crate) struct Volumes {
     written_terms: BTreeMap<SlotId, Vec<WriterTerm>>,
     /// By volume: the latest record that named this node as the writer.
     own_terms: BTreeMap<String, WriterTerm>,
-    /// By volume: a term that began with a failover, and a message about the data it may have lost.
-    lost: BTreeMap<String, (u64, String)>,
+    /// By volume: the latest failover to this node.
+    lost: BTreeMap<String, ReportedLoss>,
     /// When this node last overwrote another writer's record.
     asserted: BTreeMap<String, Instant>,
     /// By the group's first volume.
@@ -341,7 +342,7 @@ impl VolumeReconciler<'_> {
                 run.filter(|run| pending && !stopping && run.is_unstarted()).map(TaskRun::id);
             let writes = run.is_some_and(|run| !run.is_unstarted());
             let mut lost = volumes.iter().filter_map(|volume| self.volumes.lost.get(volume));
-            let remark = lost.find(|(of, _)| *of == epoch).map(|(_, text)| short_text(text));
+            let remark = lost.find(|loss| loss.epoch == epoch).map(|loss| short_text(&loss.remark));
             self.tasks.edit(slot_id, SlotEdit::Volume { pending, remark });
             let busy = volumes.iter().find(|volume| {
                 !self.volumes.may_write(&self.env.view, volume, spec, now.at)

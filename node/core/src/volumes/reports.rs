@@ -12,14 +12,23 @@ use shoal_model::io::{Effect, Notice};
 
 use super::names;
 use crate::desired::conflict_copies::ConflictCopyRecord;
-use crate::desired::notifications::read_targets;
 use crate::desired::writer_terms::{FailoverLoss, WriterTerm};
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::{Records, json_body};
 use crate::tasks::Tasks;
+use crate::volumes::lost_writes::LostWrites;
 use crate::volumes::takeover::lacks_majority_for;
 use crate::volumes::{VolumeReconciler, Volumes, own_slots_using, recorded_group, slot_of_term};
+
+/// What this node has said about the failover with which it became a volume's writer.
+#[derive(Clone, Debug)]
+pub(super) struct ReportedLoss {
+    pub(super) epoch: u64,
+    /// The short form, for the status of the task.
+    pub(super) remark: String,
+    warning: String,
+}
 
 impl Volumes {
     /// Notes that a task's data is ready when the report arrives. Its command may wait long for a slow disk, and a promotion
@@ -203,7 +212,7 @@ impl VolumeReconciler<'_> {
             let before = recorded.iter().copied().find(|term| term.volume == *volume);
             let mut term = WriterTerm::begin(before, volume, self.env.me, epoch, now.wall);
             term.continue_from(before, origin);
-            term.loss = loss_to_announce(self.env, before, origin).or(term.loss);
+            term.loss = failover_loss(before, origin).or(term.loss);
             term.set_group(if used.contains(volume) { &used } else { &unused });
             // The record of a volume that was left behind still lists its former group.
             let separate = term.group.iter().filter(|volume| !volumes.contains(volume));
@@ -223,7 +232,7 @@ impl VolumeReconciler<'_> {
         }
         if let (Some(loss), Some(previous)) = (origin.lost, previous_writer) {
             let writer = self.env.view.node_name(previous);
-            let text = match (loss, self.env.view.members().holds_claims(previous)) {
+            let remark = match (loss, self.env.view.members().holds_claims(previous)) {
                 (Loss::AtMost(span), true) => format!(
                     "volume {first} was missing or outdated on {writer}: it continues from a copy that lacks up to {span}"
                 ),
@@ -237,32 +246,29 @@ impl VolumeReconciler<'_> {
                     "volume {first} continues from a copy of unknown age, because {writer} was lost"
                 ),
             };
-            self.volumes.lost.insert(first, (epoch, text.clone()));
-            self.env.warn(text);
+            let lost = terms.first().and_then(|term| LostWrites::of(&self.env.view, term));
+            let warning = lost.map_or_else(|| remark.clone(), |lost| lost.to_string());
+            self.env.warn(warning.clone());
+            self.volumes.lost.insert(first, ReportedLoss { epoch, remark, warning });
         } else if origin.replaced
             // The other volumes of a group still lack the writes.
             && volumes.len() == 1
-            && let Some((_, text)) = self.volumes.lost.remove(&first)
+            && let Some(loss) = self.volumes.lost.remove(&first)
         {
-            self.env.out.push(Effect::Notice(Notice::WarningWithdrawn { text }));
+            self.env.out.push(Effect::Notice(Notice::WarningWithdrawn { text: loss.warning }));
         }
         self.volumes.stale = true;
         Ok((records, Reply::WriterTerm { volumes: volumes.to_vec(), epoch, task }))
     }
 }
 
-/// Only the new writer knows what a failover has lost, but any member may send the notification.
-fn loss_to_announce(
-    env: &Env,
-    before: Option<&WriterTerm>,
-    origin: Origin,
-) -> Option<FailoverLoss> {
+/// Only the new writer knows what a failover has lost, but any member may have to report it.
+fn failover_loss(before: Option<&WriterTerm>, origin: Origin) -> Option<FailoverLoss> {
     let at_most = match origin.lost? {
         Loss::AtMost(span) => Some(span),
         Loss::Unknown => None,
     };
-    let loss = FailoverLoss { writer: before?.writer, at_most };
-    (!read_targets(env.view.registers()).is_empty()).then_some(loss)
+    Some(FailoverLoss { writer: before?.writer, at_most })
 }
 
 pub(super) fn draft_terms(

@@ -13,6 +13,7 @@ use membership::id::{NodeId, ServiceId};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_core::desired::derived::Derived;
+use shoal_core::query::volumes::LostWrites;
 use shoal_kubernetes::names::OBJECT_LABEL;
 use shoal_kubernetes::view::Workload;
 use shoal_model::access::role::Role;
@@ -163,9 +164,14 @@ async fn details(api: &Api) -> Value {
     let mut warnings = volumes::problems(&replicated, &catalog);
     warnings.extend(status.certificates.iter().filter_map(|certificate| certificate.error.clone()));
     warnings.extend(problems::warnings(&status.warnings, &services, &reports));
+    let lost_writes = backend.lost_writes().await;
+    // The new writer has a warning about the same loss.
+    warnings.retain(|warning| !lost_writes.iter().any(|lost| warning.starts_with(&lost.summary)));
+    let describe = |lost: &LostWrites| json!({ "subject": lost.volume, "text": lost.to_string() });
     let disks =
         BTreeMap::from_iter(reports.iter().map(|(host, report)| (host, &report.disk_usage)));
     json!({
+        "lost_writes": lost_writes.iter().map(describe).collect::<Vec<_>>(),
         "outages": problems::outages(outages, &reports),
         "warnings": warnings,
         "disks": disks,

@@ -19,6 +19,8 @@ pub(crate) struct InstantRuntime {
     pub(crate) completes_jobs: bool,
     /// The volumes whose standby copies never get in sync.
     pub(crate) unsynced_volumes: BTreeSet<&'static str>,
+    /// What each new writer reports about its data.
+    pub(crate) origin: Origin,
     pub(crate) last_start: Option<StartTask>,
     pub(crate) refreshes: usize,
     containers: BTreeMap<NodeId, BTreeMap<TaskId, ObservedContainer>>,
@@ -31,6 +33,7 @@ impl InstantRuntime {
             initial_health: ContainerHealth::None,
             completes_jobs: true,
             unsynced_volumes: BTreeSet::new(),
+            origin: Origin::default(),
             last_start: None,
             refreshes: 0,
             containers: BTreeMap::new(),
@@ -115,7 +118,7 @@ impl InstantRuntime {
                     epoch: promotion.epoch,
                     task: promotion.task,
                     after: assignment.epoch,
-                    origin: Origin::default(),
+                    origin: self.origin,
                 }),
                 _ if self.unsynced_volumes.contains(volume.as_str()) => None,
                 VolumeRole::Primary { copies, in_sync, .. } if copies != in_sync => {
