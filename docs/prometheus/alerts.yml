@@ -15,7 +15,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.node }} is down"
-          description: Its replicas run elsewhere. If the host is permanently lost, remove it with `docker node rm`.
+          description: Bring the host back. `shoal status` shows whether its services have failed over.
       - alert: ShoalEngineDown
         expr: shoal_engine_up == 0
         for: 1m

@@ -98,7 +98,7 @@ tests:
           - exp_labels: {severity: critical, node: h1}
             exp_annotations:
               summary: h1 is down
-              description: Its replicas run elsewhere. If the host is permanently lost, remove it with `docker node rm`.
+              description: Bring the host back. `shoal status` shows whether its services have failed over.
       - eval_time: 7m
         alertname: ShoalServiceIncomplete
         exp_alerts:

@@ -284,7 +284,7 @@ impl Election<'_> {
                 self.wait_for_intact_copy()
             } else if writer_has_nothing {
                 Choice::Wait(format!(
-                    "volume {volume} is missing on the host that wrote it, and no reachable host has a copy. Restore it with shoal volume import {volume}, or start empty with shoal volume force-promote {volume}"
+                    "volume {volume} is missing on the host that wrote it, and no reachable host has a copy. Check its disk, then use shoal volume restore or import, or start empty with shoal volume force-promote {volume}"
                 ))
             } else if self.inspection.any(|volume| volume.has_local_data()) {
                 Choice::Wait(format!(

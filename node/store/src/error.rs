@@ -7,7 +7,7 @@ use membership::wire::WireError;
 use nix::errno::Errno;
 
 /// The recovery instructions for an unusable store.
-const JOIN_AGAIN: &str = "The other nodes hold every record: move the file aside (do not delete it yet) and start this node with --join ADDRESS of any of them";
+const JOIN_AGAIN: &str = "Move the file aside (do not delete it yet) and start this node with --join ADDRESS of any other member, each of which has every record. Without another member, use `shoal restore`";
 
 /// The store could not be opened. Its contents are unchanged.
 #[derive(Debug, thiserror::Error)]

@@ -141,7 +141,7 @@ pub(crate) async fn leave(api: Api, params: Params) -> Result<StatusCode, ApiErr
     }
     if !params.flag("force") {
         return Err(ApiError::unavailable(
-            "This node would hand its replicas over to the other nodes and leave permanently; on the last node all services stop. Use --force or 'shoal leave' to proceed.",
+            "This node would hand its replicas over to the other nodes and leave permanently; on the last node all services stop, and the secrets, configs and backup keys are erased ('shoal backup FILE' saves them). Use --force or 'shoal leave' to proceed.",
         ));
     }
     // In both cases the node continues as a host outside any swarm. The last member has nothing to hand over.

@@ -1,5 +1,6 @@
 //! Export, import and promotion of volumes: chooses the host that does the work, and relays archives.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -175,8 +176,11 @@ fn unused_warning(mounts: &[ServiceMount], volume: &str) -> Option<String> {
     if mounts.iter().any(|mount| mount.names(volume)) {
         return None;
     }
-    let prefixed = mounts.iter().find(|mount| mount.source.ends_with(&format!("_{volume}")));
-    let hint = prefixed.map(|mount| format!("; did you mean {}?", mount.source));
+    let prefixed = mounts.iter().filter(|mount| mount.source.ends_with(&format!("_{volume}")));
+    let names = BTreeSet::from_iter(prefixed.map(|mount| mount.source.as_str()));
+    let names = Vec::from_iter(names).join(", ");
+    let hint =
+        (!names.is_empty()).then(|| format!("; the volumes of stacks have a prefix: {names}"));
     Some(format!("no service mounts volume {volume} yet{}", hint.unwrap_or_default()))
 }
 
@@ -241,7 +245,7 @@ mod tests {
         let source = "shop_db".to_owned();
         let mounts = [ServiceMount { service: "db".to_owned(), source, context: json!({}) }];
         assert_eq!(unused_warning(&mounts, "shop_db"), None);
-        assert!(unused_warning(&mounts, "db").unwrap().ends_with("did you mean shop_db?"));
+        assert!(unused_warning(&mounts, "db").unwrap().ends_with("have a prefix: shop_db"));
         assert!(unused_warning(&mounts, "files").unwrap().ends_with("volume files yet"));
     }
 }

@@ -118,7 +118,7 @@ impl Executor<'_> {
         let remaining = self.tasks.slots().len();
         let text = match self.needed_volume().filter(|_| remaining == 0) {
             Some(volume) => format!(
-                "no other host has the latest data of volume {volume} yet, so this node remains a member. Check `shoal volume ls` and try again, or export the volume and remove it with `docker volume rm`"
+                "no other host has the latest data of volume {volume} yet, so this node remains a member. Try again when `shoal volume ls` shows a standby copy in sync"
             ),
             None => format!(
                 "{remaining} replicas could not be handed over within {}: this node remains a member and keeps running them; `shoal service ps` shows why no other node takes them",
@@ -166,13 +166,13 @@ pub(crate) fn check_can_switch_cluster(
 ) -> Result<(), CommandError> {
     let refuse = |kind, text: &str| Err(CommandError::new(kind, text));
     if env.view.members().iter().any(|(id, known)| id != env.me && known.belongs()) {
-        let text = "this node is in a cluster with other nodes: leave it first, with docker swarm leave --force";
+        let text = "this node is in a cluster with other nodes: leave it first, with docker swarm leave --force. That erases this node's copy of the cluster state, so run `shoal backup FILE` before if the others are lost";
         return refuse(CommandErrorKind::Conflict, text);
     }
     let is_object = |key: &Key| key.kind != Kind::Cluster || ![0, AUTOLOCK.id].contains(&key.id);
     let mut user_keys = user_record_keys(&env.view).filter(is_object);
     if user_keys.next().is_some() || has_users(&env.view) {
-        let text = "this node has services, networks, secrets, configs, users, namespaces, floating addresses, backup targets or notification targets, which would be lost: remove them first";
+        let text = "this node has services, networks, secrets, configs, users, namespaces, floating addresses, backup targets or notification targets, which would be lost: save them with `shoal backup FILE`, and remove them first";
         return refuse(CommandErrorKind::Conflict, text);
     }
     if peers.is_leaving() || store.busy() {

@@ -32,7 +32,7 @@ impl Drafter<'_> {
             Some(existing) if existing == spec => return Ok((Vec::new(), done())),
             Some(_) => {
                 let text = format!(
-                    "volume {name} already exists with a different definition: remove it first. The data on the share is not deleted"
+                    "volume {name} already exists with a different definition: remove it first. That leaves the data on an NFS or CIFS share, but a volume plugin may delete its data"
                 );
                 return Err(conflict(text));
             }

@@ -305,7 +305,7 @@ impl Peers {
             return;
         }
         let text = format!(
-            "another host uses this node's identity (incarnation {} there, {} here): was this machine cloned? Stop shoal on the copy, delete its data directory and start it again",
+            "another host uses this node's identity (incarnation {} there, {} here): was this machine cloned? Stop shoal on the copy, move its data directory aside and start it again",
             observed.0, own.0,
         );
         env.warn(text);

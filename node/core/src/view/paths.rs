@@ -156,7 +156,7 @@ impl View {
                     "its hardware or router differs from the recorded one, so it may be a clone"
                 };
                 warnings.push(format!(
-                    "{} grants no leases yet: {cause}. A lasting change is recorded once it reaches a majority of the members, not counting itself. If dead members prevent that, remove them with `shoal node rm`",
+                    "{} grants no leases yet: {cause}. A lasting change is recorded once it reaches a majority of the members, not counting itself. If members that are down prevent that, bring them back or replace them",
                     self.node_name(*id)
                 ));
             }

@@ -48,7 +48,7 @@ impl VolumeReconciler<'_> {
         self.store.push_own(records);
         for WriterTerm { volume, .. } in terms {
             self.env.warn(format!(
-                "volume {volume} is kept: the node that removed it did not know of its latest data. To delete that too, run docker volume rm {volume}"
+                "volume {volume} is kept: the node that removed it did not know of its latest data. Look at that with `shoal volume export {volume}` before you remove the volume again"
             ));
         }
     }

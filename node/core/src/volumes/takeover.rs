@@ -47,7 +47,7 @@ impl Volumes {
         }
         lacks_majority_for(&env.view, volume).then(|| {
             format!(
-                "volume {volume} is fenced and this node cannot reach a majority, so another host may be writing it: remove the lost hosts with docker node rm first"
+                "volume {volume} is fenced and this node cannot reach a majority, so another host may be writing it: bring the other hosts back, or remove them with `shoal node rm` if they are gone for good"
             )
         })
     }
@@ -131,7 +131,7 @@ fn group_obstacle(view: &View, volume: &str, is_restore: bool) -> Option<String>
         && alive < members
     {
         return Some(format!(
-            "volume {volume} is replicated together with {other}, whose record has not reached this node: wait for the unreachable members, or remove them with docker node rm"
+            "volume {volume} is replicated together with {other}, whose record has not reached this node: wait for the unreachable members, or remove them with `shoal node rm` if they are gone for good"
         ));
     }
     // A waiting task would start as soon as the first volume is restored.
