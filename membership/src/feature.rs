@@ -119,6 +119,8 @@ pub enum Feature {
     FloatingAddresses,
     /// Certificates that are ordered with DNS-01, and wildcard names. Older members order neither.
     DnsChallenges,
+    /// A backup retention that outlasts a change of the policy. Older members delete the surplus backups at once.
+    BackupRetention,
 }
 
 impl Feature {
@@ -178,6 +180,7 @@ impl Feature {
             | Self::FloatingAddresses
             | Self::DnsChallenges
             | Self::VoterList => 17,
+            Self::BackupRetention => 18,
         }
     }
 }

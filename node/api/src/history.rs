@@ -1,6 +1,6 @@
 //! This host's event history, a [journal](crate::journal) of [`Event`]s.
 //!
-//! Every node records the changes and the host failures that it sees. The events of its own tasks and addresses, its host's problems
+//! Every node records the changes and the host failures that it sees. The events of its own tasks, addresses and deletions of backups, its host's problems
 //! and the authors of its commands are known only here, so it copies those to one other member.
 //! A query merges the files of all members.
 
@@ -154,7 +154,10 @@ impl EventHistory {
             || event.author.is_some()
             || matches!(
                 event.kind,
-                EventKind::NodeStarted | EventKind::AddressAcquired | EventKind::AddressReleased
+                EventKind::NodeStarted
+                    | EventKind::AddressAcquired
+                    | EventKind::AddressReleased
+                    | EventKind::BackupDeleted
             )
             || is_host_problem(&event)
         {

@@ -257,6 +257,8 @@ fn security_routes() -> Vec<Route> {
         get("/shoal/v1/backup-targets", ADMIN, backup_targets::list).on_members(),
         post("/shoal/v1/backup-targets", ADMIN, backup_targets::add).change("backup target add").on_members(),
         delete("/shoal/v1/backup-targets/{name}", ADMIN, backup_targets::remove).change("backup target remove"),
+        post("/shoal/v1/backup-targets/{name}/update", ADMIN, backup_targets::update).change("backup target update").on_members(),
+        post("/shoal/v1/backup-targets/{name}/prune", ADMIN, backup_targets::prune).change("backup prune").on_members(),
         post("/shoal/v1/backup-targets/{name}/pause", ADMIN, backup_targets::pause).change("backup target pause"),
         post("/shoal/v1/backup-targets/{name}/resume", ADMIN, backup_targets::resume).change("backup target resume"),
         post("/shoal/v1/backup-targets/{name}/run", ADMIN, backup_targets::run).change("backup run"),

@@ -4,6 +4,7 @@
 //! shoal-repository          the marker, which names the cluster that may write here
 //! data/BACKUP.STREAM.PART   up to 8 MiB of a stream: a volume's archive, a dump or the cluster state
 //! manifests/BACKUP          the list of a backup's streams; it is written last, and deleted first
+//! retention/SERIES-CLUSTER  the rules that a series has had, and the large backups that it keeps
 //! ```
 //!
 //! Each attempt has its own name, and backups share no objects, so concurrent senders need no locks. Parts are separate
@@ -14,8 +15,8 @@ mod directory;
 mod error;
 mod listing;
 mod manifest;
+mod pruning;
 mod repository;
-mod retention;
 mod s3;
 mod storage;
 mod target;
@@ -26,6 +27,7 @@ mod upload;
 pub use error::Error;
 pub use listing::Listing;
 pub use manifest::{BackupId, CLUSTER_SERIES, Manifest, Stream, StreamKind};
+pub use pruning::Pruning;
 pub use repository::{Identity, Repository};
-pub use target::{Location, S3Location, Target};
+pub use target::{Location, S3Location, S3Update, Target};
 pub use upload::Upload;

@@ -52,6 +52,31 @@ impl Listing {
             .or(earlier)
     }
 
+    /// Returns the latest backup of another cluster, if it was taken after this cluster's restore and its last backup.
+    pub fn find_other_writer(&self, restores: &[String], restored: Wall) -> Option<&Manifest> {
+        let latest = self.backups.iter().max_by_key(|backup| backup.taken)?;
+        (latest.restores() != restores && latest.taken > restored).then_some(latest)
+    }
+
+    /// Whether the backups form one history, in which each cluster has stopped before its restored successor began.
+    pub fn is_linear(&self) -> bool {
+        let longest = self.backups.iter().map(Manifest::restores).max_by_key(|all| all.len());
+        longest.is_none_or(|restores| self.history_of(restores).count() == self.backups.len())
+    }
+
+    /// Returns the backups of a cluster, and those that its predecessors took before its own first one in each series.
+    pub fn history_of(&self, restores: &[String]) -> impl Iterator<Item = &Manifest> {
+        let mut previous = (0, 0);
+        self.backups.iter().filter(move |backup| {
+            let current = (backup.id.series, backup.restores().len());
+            let belongs = restores.starts_with(backup.restores()) && current >= previous;
+            if belongs {
+                previous = current;
+            }
+            belongs
+        })
+    }
+
     /// Returns an unreadable backup that is the latest of its series, and that [`Self::latest`] would silently skip.
     pub fn unreadable_latest(&self) -> Option<&(BackupId, Error)> {
         self.unreadable.iter().find(|(id, _)| {

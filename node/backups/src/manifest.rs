@@ -6,12 +6,16 @@ use std::fmt;
 use membership::time::Wall;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
+use shoal_model::io::retention::Position;
+
+use crate::Identity;
 
 /// The series of the cluster state. It contains a space, so it cannot be the name of a volume or a service.
 pub const CLUSTER_SERIES: &str = "cluster state";
 pub(crate) const MARKER: &str = "shoal-repository";
 pub(crate) const MANIFESTS: &str = "manifests/";
 pub(crate) const DATA: &str = "data/";
+pub(crate) const RETENTION: &str = "retention/";
 
 /// The sizes of objects by their names.
 pub(crate) type ObjectSizes = BTreeMap<String, u64>;
@@ -38,6 +42,10 @@ pub(crate) fn series_prefix(directory: &str, series: u64) -> String {
 }
 
 impl BackupId {
+    pub(crate) fn position(self) -> Position {
+        Position(self.sequence, self.attempt)
+    }
+
     pub(crate) fn name_in(self, directory: &str) -> String {
         format!("{}{:08}-{self}", series_prefix(directory, self.series), self.sequence)
     }
@@ -74,6 +82,10 @@ pub struct Manifest {
     #[serde(default)]
     pub is_empty: bool,
     pub streams: Vec<Stream>,
+    /// The name of the original cluster, and the name that each restore has given it since. The last took the backup. It is
+    /// empty in the backups of protocol 17, which count as those of the original cluster.
+    #[serde(default)]
+    pub lineage: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +110,21 @@ pub enum StreamKind {
 }
 
 impl Manifest {
+    /// The name of the cluster that took the backup.
+    pub fn cluster(&self) -> Option<&str> {
+        self.lineage.last().map(String::as_str)
+    }
+
+    /// Like [`Self::cluster`], with the original cluster of `identity` as the default.
+    pub fn cluster_or<'a>(&'a self, identity: &'a Identity) -> &'a str {
+        self.cluster().unwrap_or(identity.original_name())
+    }
+
+    /// The restores from which that cluster has resulted. They identify it within a repository.
+    pub fn restores(&self) -> &[String] {
+        self.lineage.get(1..).unwrap_or_default()
+    }
+
     pub fn bytes(&self) -> u64 {
         self.streams.iter().map(|stream| stream.bytes).sum()
     }

@@ -1,4 +1,4 @@
-//! Opens a repository, and lists, reads and prunes its backups.
+//! Opens a repository, and lists, reads and begins its backups.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::manifest::{DATA, MANIFESTS, MARKER, ObjectSizes, hash_series, series_prefix};
 use crate::storage::Storage;
-use crate::{BackupId, Error, Listing, Manifest, Target, Upload, cipher, retention};
+use crate::{BackupId, Error, Listing, Manifest, Target, Upload, cipher, pruning};
 
 /// The number of parts that are transferred at once. It bounds the memory of a backup or restore.
 pub(crate) const CONCURRENT_PARTS: usize = 2;
@@ -23,12 +23,26 @@ pub(crate) const CONCURRENT_PARTS: usize = 2;
 const CONCURRENT_REQUESTS: usize = 8;
 
 /// The cluster that writes to a repository. It is the content of the marker.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     pub cluster: String,
     /// All nodes that have ever been members. A restored cluster still knows them. A host that was reinstalled with the
     /// old token has the cluster's id, but knows none of them.
     pub members: BTreeSet<String>,
+    /// The name that each restore has given the cluster, oldest first. The marker admits every restored cluster.
+    #[serde(skip)]
+    pub restores: Vec<String>,
+}
+
+impl Identity {
+    /// The name by which backups refer to the cluster.
+    pub fn name(&self) -> &str {
+        self.restores.last().map_or(self.original_name(), String::as_str)
+    }
+
+    pub(crate) fn original_name(&self) -> &str {
+        self.cluster.get(..12).unwrap_or(&self.cluster)
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -105,7 +119,7 @@ impl Repository {
         })
     }
 
-    async fn check_owner(&self, identity: &Identity) -> Result<(), Error> {
+    pub(crate) async fn check_owner(&self, identity: &Identity) -> Result<(), Error> {
         let location = self.storage.location.clone();
         let Some(owner) = self.read_marker().await? else { return Err(Error::NoMarker(location)) };
         if owner.cluster != identity.cluster || owner.members.is_disjoint(&identity.members) {
@@ -141,31 +155,14 @@ impl Repository {
             taken: tick,
             is_empty: false,
             streams: Vec::new(),
+            lineage: [vec![identity.original_name().to_owned()], identity.restores.clone()]
+                .concat(),
         };
         Ok(Upload::new(self.clone(), manifest))
     }
 
-    /// Deletes abandoned attempts, and all but `keep` backups of the series of a backup that the caller has just completed.
-    /// Returns the number of deleted backups.
-    ///
-    /// # Errors
-    /// The target fails. The next call deletes the rest.
-    pub async fn prune(&self, completed: &Manifest, keep: usize) -> Result<usize, Error> {
-        let series = completed.id.series;
-        let listing = self.read_manifests(&series_prefix(MANIFESTS, series)).await?;
-        let parts = self.storage.list(&series_prefix(DATA, series)).await?;
-        let expired = retention::select_expired(&listing.backups, &parts, completed.id, keep);
-        for id in expired.iter().rev() {
-            self.storage.delete(&id.name_in(MANIFESTS)).await?;
-            self.delete_parts(*id).await?;
-        }
-        let (attempts, complete) = self.list_attempts(series).await?;
-        self.delete_abandoned(&attempts, &complete).await?;
-        Ok(expired.len())
-    }
-
     /// Returns all attempts of a series, and those that have a manifest.
-    async fn list_attempts(
+    pub(crate) async fn list_attempts(
         &self,
         series: u64,
     ) -> Result<(BTreeSet<BackupId>, BTreeSet<BackupId>), Error> {
@@ -174,12 +171,12 @@ impl Repository {
         Ok((&started | &complete, complete))
     }
 
-    async fn delete_abandoned(
+    pub(crate) async fn delete_abandoned(
         &self,
         attempts: &BTreeSet<BackupId>,
         complete: &BTreeSet<BackupId>,
     ) -> Result<(), Error> {
-        for id in retention::select_abandoned(attempts, complete) {
+        for id in pruning::select_abandoned(attempts, complete) {
             // Some servers return stale or incomplete listings.
             if self.storage.get(&id.name_in(MANIFESTS)).await?.is_none() {
                 self.delete_parts(id).await?;
@@ -201,7 +198,7 @@ impl Repository {
         self.read_manifests(MANIFESTS).await
     }
 
-    async fn read_manifests(&self, prefix: &str) -> Result<Listing, Error> {
+    pub(crate) async fn read_manifests(&self, prefix: &str) -> Result<Listing, Error> {
         let ids = backup_ids(&self.storage.list(prefix).await?);
         let mut manifests = stream::iter(ids)
             .map(|id| async move { (id, self.get_json::<Manifest>(&id.name_in(MANIFESTS)).await) })
@@ -281,7 +278,10 @@ impl Repository {
         self.put(name.to_owned(), json).await.map(drop)
     }
 
-    async fn get_json<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
+    pub(crate) async fn get_json<T: DeserializeOwned>(
+        &self,
+        name: &str,
+    ) -> Result<Option<T>, Error> {
         let Some(json) = self.get(name).await? else { return Ok(None) };
         // The content is authentic, so only another version can have written what this one cannot parse.
         serde_json::from_slice(&json).map(Some).map_err(|_| Error::NewerFormat(name.to_owned()))

@@ -43,6 +43,37 @@ pub struct S3Location {
     pub ca: Option<String>,
 }
 
+/// A change of how a bucket is reached. Whatever is `None` stays as it is.
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct S3Update {
+    pub endpoint: Option<String>,
+    pub region: Option<String>,
+    pub access_key: Option<String>,
+    pub secret_key: Option<String>,
+    /// An empty text returns to the host's certificates.
+    pub ca: Option<String>,
+}
+
+impl S3Update {
+    pub fn apply_to(self, old: S3Location) -> S3Location {
+        S3Location {
+            endpoint: self.endpoint.unwrap_or(old.endpoint),
+            region: self.region.unwrap_or(old.region),
+            access_key: self.access_key.unwrap_or(old.access_key),
+            secret_key: self.secret_key.unwrap_or(old.secret_key),
+            ca: self.ca.or(old.ca).filter(|pem| !pem.is_empty()),
+            ..old
+        }
+    }
+}
+
+impl fmt::Debug for S3Update {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("S3Update").field("endpoint", &self.endpoint).finish_non_exhaustive()
+    }
+}
+
 impl fmt::Debug for S3Location {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}/{}", self.endpoint, self.bucket, self.prefix)

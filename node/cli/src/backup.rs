@@ -3,8 +3,10 @@
 //! Commands that read backups contact the target themselves, so that they also work when no node is left.
 
 mod file;
+mod history;
 mod inspect;
 mod location;
+mod prune;
 mod restore_cluster;
 pub(crate) mod restore_volume;
 mod schedule;
@@ -47,6 +49,8 @@ enum BackupCommand {
     },
     /// Show the last and the next backup of each volume, each dump and the cluster state
     Status(FormatFlag),
+    /// Delete the backups that a changed schedule or retention no longer keeps, after asking
+    Prune(prune::PruneFlags),
     /// List the backups on a target
     #[command(visible_alias = "list")]
     Ls {
@@ -64,7 +68,7 @@ enum BackupCommand {
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RestoreFlags {
     /// A file written by `shoal backup FILE`
-    #[arg(required_unless_present = "from", conflicts_with_all = ["from", "at", "hold", "S3Flags"])]
+    #[arg(required_unless_present = "from", conflicts_with_all = ["from", "at", "cluster", "hold", "S3Flags"])]
     file: Option<PathBuf>,
     /// Restore the cluster state and the volumes from s3://BUCKET/PREFIX or a directory. Repeat it after an interruption
     #[arg(long, value_name = "LOCATION")]
@@ -105,6 +109,7 @@ pub(crate) async fn run(client: &Client, flags: BackupFlags) -> Outcome {
         BackupCommand::Target(command) => schedule::manage_targets(client, command).await,
         BackupCommand::Run { target } => schedule::run_now(client, target).await,
         BackupCommand::Status(flags) => schedule::show_status(client, flags).await,
+        BackupCommand::Prune(flags) => prune::run(client, flags).await,
         BackupCommand::Ls { source, format } => inspect::list(client, &source, format.format).await,
         BackupCommand::Verify(flags) => inspect::verify(client, &flags).await,
         BackupCommand::Fetch(flags) => inspect::fetch(client, &flags).await,

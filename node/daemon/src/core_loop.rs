@@ -72,8 +72,8 @@ pub(crate) struct DesiredState {
     pub(crate) network: watch::Sender<Arc<DesiredNetworkConfig>>,
     /// The certificates for serving HTTPS, and the pending ACME action.
     pub(crate) certificates: watch::Sender<Arc<Certificates>>,
-    /// The backup that this host should take.
-    pub(crate) backup: watch::Sender<Option<Arc<BackupJob>>>,
+    /// The backups that this host should take.
+    pub(crate) backup: watch::Sender<Vec<Arc<BackupJob>>>,
     /// The desired hosts, if this node is the provisioner.
     pub(crate) hosts: watch::Sender<Option<Arc<HostLists>>>,
     /// This node's assignments for replicated volumes.
@@ -501,7 +501,7 @@ impl CoreLoop {
                     drop(state.to_loop.try_send(Completion::ListBusyReplicas))
                 }
                 Effect::Address { address, action } => self.addresses.act(&address, action),
-                Effect::Backup(job) => drop(self.desired.backup.send_replace(job)),
+                Effect::Backup(jobs) => drop(self.desired.backup.send_replace(jobs)),
                 Effect::Hosts(lists) => drop(self.desired.hosts.send_replace(lists)),
                 Effect::Volumes(assignments) => {
                     drop(self.desired.volumes.send_replace(assignments))

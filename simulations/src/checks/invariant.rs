@@ -124,6 +124,8 @@ invariants! {
     FreshBackups: "fresh backups", floor(10, 30), "a backup from a standby has every write from before it began";
     ScheduledBackups: "backups", floor(10, 100),
         "after healing the cluster state and every volume in use are backed up again";
+    BackupHistory: "backup history", floor(3, 100),
+        "a series keeps the promised number of backups, also after an unconfirmed lower retention";
     AddressHolders: "holders", floor(1_000, 70), "each connected part of a LAN has one holder of a floating address";
     FloatingAddresses: "addresses", floor(15, 100),
         "after healing the provider and DNS point at ready hosts, and a returning host moves no address";

@@ -1,6 +1,9 @@
-//! Adds a backup target, and checks that backups continue after healing without an operator's help.
+//! Adds a backup target, and checks that backups continue after healing without an operator's help, and that a lower
+//! retention does not shorten their history.
 
-use shoal_model::io::backups::{BackupSource, TargetChange, TargetSettings};
+use std::collections::BTreeSet;
+
+use shoal_model::io::backups::{BackupSource, SettingsUpdate, TargetChange, TargetSettings};
 use shoal_model::io::command::Command;
 use shoal_model::spec::files::RedactedBytes;
 
@@ -9,6 +12,7 @@ use crate::checks::Invariant;
 use crate::kernel::time::{At, Span};
 
 const TARGET: &str = "store";
+const KEEP: u32 = 2;
 const FAILURES_PER_MILLE: u32 = 150;
 /// Covers the backoff that the faults of a run can cause. It is shorter than the delay after which another host steps in
 /// for one that does nothing.
@@ -21,7 +25,7 @@ impl Run {
             name: TARGET.into(),
             schedule: "* * * * *".into(),
             zone: "UTC".into(),
-            keep: 3,
+            keep: KEEP,
             opt_in: false,
         };
         let (location, credentials) = ("/backups".into(), RedactedBytes::default());
@@ -37,8 +41,14 @@ impl Run {
         }
         self.world.backups.failure_rate = 0;
         let since = self.world.now;
+        let settings = SettingsUpdate { keep: Some(1), ..SettingsUpdate::default() };
+        let name = TARGET.into();
+        self.change_backup_target(TargetChange::Update { name, settings, credentials: None });
         self.run_until(TIMEOUT, |run| run.check_backed_up(since).is_ok());
         self.verify(Invariant::ScheduledBackups, self.check_backed_up(since));
+        if self.world.backups.series.values().any(|series| series.deleted > 0) {
+            self.verify(Invariant::BackupHistory, self.check_history(since));
+        }
         self.change_backup_target(TargetChange::Remove { name: TARGET.into() });
         self.pass(Span::secs(5));
     }
@@ -47,6 +57,23 @@ impl Run {
         if let Some(host) = self.first_active_host() {
             self.operators.command(&mut self.world, host, Command::BackupTarget(change));
         }
+    }
+
+    /// Checks the series whose retention was applied before it was `lowered`.
+    fn check_history(&self, lowered: At) -> Result<(), String> {
+        for (name, series) in &self.world.backups.series {
+            let all = self.world.backups.stored.iter().filter(|backup| backup.job.series == *name);
+            let earlier = all.filter(|backup| backup.started < lowered);
+            if earlier.clone().all(|backup| backup.job.rules.is_none()) {
+                continue;
+            }
+            let taken = BTreeSet::from_iter(earlier.map(|backup| backup.job.tick)).len();
+            let kept = BTreeSet::from_iter(series.kept.iter().map(|backup| backup.tick)).len();
+            if kept < taken.min(KEEP as usize) {
+                return Err(format!("{name} keeps only {kept} of {taken} scheduled backups"));
+            }
+        }
+        Ok(())
     }
 
     fn check_backed_up(&self, since: At) -> Result<(), String> {

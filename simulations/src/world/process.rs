@@ -301,7 +301,7 @@ impl World {
                 Effect::ListBusyReplicas => self.list_busy_replicas(ix, boot),
                 Effect::CountRequests => self.count_requests(ix, boot),
                 Effect::Address { address, action } => self.act_on_address(ix, &address, action),
-                Effect::Backup(job) => self.set_backup_job(ix, boot, job),
+                Effect::Backup(jobs) => self.set_backup_jobs(ix, boot, jobs),
                 Effect::Network(_) | Effect::Notice(_) | Effect::Event { .. } => {}
                 Effect::Exit => {
                     self.hosts[ix.i()].left = true;

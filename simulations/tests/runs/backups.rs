@@ -11,7 +11,9 @@ use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::h;
 use simulations::world::volumes::VolumeBug;
 
-use crate::harness::{NONE, assert_mutants_detected, check_names, formed_cluster, hosts_of, real};
+use crate::harness::{
+    NONE, assert_mutants_detected, check_names, formed_cluster, hosts_of, mutated, real,
+};
 
 const SERIES: &str = "volume/db-1";
 
@@ -85,4 +87,18 @@ fn a_standby_that_is_recorded_as_in_sync_but_lags_leaves_the_backup_to_the_write
 fn checker_detects_backups_that_are_never_taken() {
     let schedule = Schedule::generate(1, &Profile::only(Workload::Backups, 2, 10));
     assert_mutants_detected(&schedule, &[(Mutation::DropsBackupJobs, "is not backed up")]);
+}
+
+#[test]
+fn checker_detects_a_history_that_is_too_short() {
+    for (cores, expected) in
+        [(real(), NONE.to_vec()), (mutated(Mutation::KeepsOneBackup), vec!["backup history"])]
+    {
+        let mut run = formed_cluster(92, 2, cores);
+        run.add_backup_target();
+        run.pass(Span::secs(200));
+        run.require_backups();
+        assert!(run.world.backups.series["cluster"].deleted > 0);
+        assert_eq!(check_names(&run.finish().violations), expected);
+    }
 }

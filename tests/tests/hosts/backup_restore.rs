@@ -118,6 +118,10 @@ fn one_command_restores_a_lost_cluster_from_s3_and_can_be_repeated() -> Result<(
         let listed = shoal(writer, "backup ls", 0)?;
         require(listed.contains("volume db, volume wal") && listed.contains("volume files"), listed)
     })?;
+    let update =
+        format!("backup target update offsite --credentials-file {}", bed.directory().display());
+    ensure!(shoal(writer, &format!("{update}/wrong"), 1)?.contains("was not changed"));
+    shoal(writer, &format!("{update}/right --region eu-west-1"), 0)?;
     let written = writer.read_volume_file("wal", "n")?.lines().count() as u64;
     shoal(writer, "backup run", 0)?;
     let restore = format!("restore --from {location}");

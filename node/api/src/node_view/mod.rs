@@ -456,6 +456,10 @@ impl NodeView {
         self.read_as_admin(Node::backup_targets).await
     }
 
+    pub(crate) async fn lineage(&self) -> shoal_core::backups::Lineage {
+        self.read_as_admin(Node::lineage).await
+    }
+
     pub(crate) async fn backup_series(&self) -> Vec<SeriesInfo> {
         let mut all = self.read(|node| node.backup_series(wall_now())).await;
         all.retain(|series| self.scope.shows(&series.subject));

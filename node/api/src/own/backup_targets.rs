@@ -4,26 +4,39 @@ use std::collections::BTreeMap;
 
 use axum::Json;
 use axum::body::Bytes;
-use axum::extract::Path;
-use shoal_backups::{Location, Repository, Target};
+use axum::extract::{Path, Query};
+use axum::http::StatusCode;
+use serde::Deserialize;
+use shoal_backups::{Identity, Listing, Location, Repository, S3Update, Target};
 use shoal_core::backups::BackupTarget;
-use shoal_model::io::backups::{SeriesInfo, TargetChange};
+use shoal_model::io::backups::{SeriesInfo, SeriesState, TargetChange};
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::rfc3339::with_seconds;
 use shoal_model::spec::files::RedactedBytes;
 
-use crate::backup_repository::{decrypt_target, encrypt_target, identity_of};
+use crate::backup_repository::{
+    decrypt_target, deletion_recorder, encrypt_target, identity_of, stored_series_name,
+};
 use crate::error::ApiError;
 use crate::state::{Api, read_typed};
 use crate::v1;
 
 type ChangeResult = Result<Json<v1::Warnings>, ApiError>;
 
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct TakeoverOptions {
+    /// Uses the target although another cluster writes to it.
+    force: bool,
+}
+
 pub(crate) async fn list(api: Api) -> Json<Vec<v1::BackupTarget>> {
+    let restores = api.backend.lineage().await.restores;
     let show = |target: BackupTarget| v1::BackupTarget {
         settings: target.settings,
         location: target.location,
         paused: target.is_paused,
+        restores: restores.clone(),
     };
     Json(api.backend.backup_targets().await.into_iter().map(show).collect())
 }
@@ -40,6 +53,7 @@ pub(crate) async fn series(api: Api) -> Json<Vec<v1::BackupSeries>> {
         }),
         due: info.due.map(with_seconds),
         problem: info.problem,
+        surplus: info.surplus,
     };
     Json(api.backend.backup_series().await.into_iter().map(show).collect())
 }
@@ -59,30 +73,81 @@ async fn read_repositories(api: &Api) -> Result<BTreeMap<String, Target>, ApiErr
     Ok(repositories)
 }
 
-pub(crate) async fn add(api: Api, body: Bytes) -> ChangeResult {
+async fn find_repository(api: &Api, name: &str) -> Result<Target, ApiError> {
+    read_repositories(api).await?.remove(name).ok_or_else(|| {
+        ApiError::new(
+            StatusCode::NOT_FOUND,
+            format!("there is no backup target {name:?}: `shoal backup target ls` lists them"),
+        )
+    })
+}
+
+async fn read_identity(api: &Api) -> Result<Identity, ApiError> {
+    let state = api.backend.as_admin()?.cluster_state().await;
+    Ok(identity_of(&state.ok_or_else(|| ApiError::unavailable("this node is stopping"))?))
+}
+
+async fn check_unused(api: &Api, name: &str, location: &Location) -> Result<(), ApiError> {
+    let others = read_repositories(api).await?;
+    match others.iter().find(|(other, used)| *other != name && is_same(&used.location, location)) {
+        Some((other, _)) => Err(ApiError::conflict(format!(
+            "backup target {other} already uses {location}, and each would delete the other's backups: choose another path"
+        ))),
+        None => Ok(()),
+    }
+}
+
+/// Keeps a restore drill from writing to the target of the cluster that is still running.
+async fn check_no_other_writer(
+    api: &Api,
+    identity: &Identity,
+    listing: &Listing,
+) -> Result<(), ApiError> {
+    let restored = api.backend.lineage().await.restored;
+    match listing.find_other_writer(&identity.restores, restored) {
+        Some(backup) => Err(ApiError::conflict(format!(
+            "another cluster, {}, is using this target: its latest backup is from {}. Nothing was changed. A restore drill needs no backups. If that cluster has been shut down for good, add --force",
+            backup.cluster_or(identity),
+            with_seconds(backup.taken)
+        ))),
+        None => Ok(()),
+    }
+}
+
+pub(crate) async fn add(
+    api: Api,
+    Query(options): Query<TakeoverOptions>,
+    body: Bytes,
+) -> ChangeResult {
     let v1::NewBackupTarget { settings, repository } = read_typed(&body)?;
     settings.check().map_err(ApiError::bad_request)?;
     api.log.iter().for_each(|log| log.set_subject(&settings.name));
     // A refused target must not leave a repository behind.
     api.command(Command::BackupTarget(TargetChange::Validate(settings.clone()))).await?;
     let location = repository.location.to_string();
-    let others = read_repositories(&api).await?;
-    if let Some((other, _)) =
-        others.iter().find(|(_, other)| is_same(&other.location, &repository.location))
-    {
-        return Err(ApiError::conflict(format!(
-            "backup target {other} already uses {location}, and each would delete the other's backups: choose another path"
-        )));
+    check_unused(&api, &settings.name, &repository.location).await?;
+    let identity = read_identity(&api).await?;
+    let opening = async { Repository::create(&repository, &identity).await?.list().await };
+    let listing = Box::pin(opening)
+        .await
+        .map_err(|error| ApiError::bad_request(format!("the target was not added: {error}")))?;
+    if !options.force {
+        check_no_other_writer(&api, &identity, &listing).await?;
     }
-    let state = api.backend.as_admin()?.cluster_state().await;
-    let identity =
-        identity_of(&state.ok_or_else(|| ApiError::unavailable("this node is stopping"))?);
-    let created = Box::pin(Repository::create(&repository, &identity)).await;
-    created.map_err(|error| ApiError::bad_request(format!("the target was not added: {error}")))?;
+    let continuation = (!listing.backups.is_empty()).then(|| {
+        format!(
+            "the target already has {} backups, and its history is not shortened until you run `shoal backup prune {}`. It now has the schedule {:?} and keeps {}",
+            listing.backups.len(),
+            settings.name,
+            settings.schedule,
+            settings.keep
+        )
+    });
 
     let credentials = encrypt_target(api.backend.vault(), &settings.name, &repository)
         .map_err(ApiError::unavailable)?;
     let mut response = change(&api, TargetChange::Add { settings, location, credentials }).await?;
+    response.warnings.extend(continuation);
     if matches!(repository.location, Location::Directory(_))
         && api.backend.members().await.len() > 1
     {
@@ -92,6 +157,97 @@ pub(crate) async fn add(api: Api, body: Bytes) -> ChangeResult {
         ));
     }
     Ok(response)
+}
+
+pub(crate) async fn update(api: Api, Path(name): Path<String>, body: Bytes) -> ChangeResult {
+    let v1::BackupTargetUpdate { settings, s3 } = read_typed(&body)?;
+    let credentials = match s3 {
+        Some(s3) => Some(Box::pin(test_access(&api, &name, s3)).await?),
+        None => None,
+    };
+    change(&api, TargetChange::Update { name, settings, credentials }).await
+}
+
+/// Returns the new credentials, once they have been shown to reach the target's existing repository.
+async fn test_access(api: &Api, name: &str, update: S3Update) -> Result<RedactedBytes, ApiError> {
+    let Target { location: Location::S3(old), key } = find_repository(api, name).await? else {
+        let text = format!("backup target {name} is a directory, so it takes no S3 options");
+        return Err(ApiError::bad_request(text));
+    };
+    let target = Target { location: Location::S3(update.apply_to(old)), key };
+    check_unused(api, name, &target.location).await?;
+    let refuse = |error| ApiError::bad_request(format!("the target was not changed: {error}"));
+    // `create` alone would start a new history on a wrong server.
+    Repository::open(&target).await.map_err(refuse)?;
+    Repository::create(&target, &read_identity(api).await?).await.map_err(refuse)?;
+    encrypt_target(api.backend.vault(), name, &target).map_err(ApiError::unavailable)
+}
+
+/// Returns the backups that the current policy does not keep. If their number is confirmed, it also deletes them.
+pub(crate) async fn prune(
+    api: Api,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> Result<Json<Vec<v1::PrunedBackup>>, ApiError> {
+    let request: v1::BackupPruning = read_typed(&body)?;
+    let (target, identity) = (find_repository(&api, &name).await?, read_identity(&api).await?);
+    let selected = select_series(&api, &name, &request).await?;
+    let failed = |error| ApiError::unavailable(format!("cannot prune {name}: {error}"));
+    let repository = Box::pin(Repository::open(&target)).await.map_err(failed)?;
+    let (mut plans, mut released) = (Vec::new(), Vec::new());
+    for SeriesInfo { series, rules, .. } in &selected {
+        let stored = stored_series_name(series);
+        let planning = repository.plan_pruning(&identity, stored, rules, request.accept_size);
+        let plan = Box::pin(planning).await.map_err(failed)?;
+        released.extend(plan.released().map(|backup| v1::PrunedBackup {
+            id: backup.id.to_string(),
+            series: series.clone(),
+            taken: with_seconds(backup.taken),
+            bytes: backup.bytes(),
+            cluster: backup.cluster_or(&identity).to_owned(),
+        }));
+        plans.push(plan);
+    }
+    let Some(confirmed) = request.confirm else { return Ok(Json(released)) };
+    if confirmed != released.len() {
+        return Err(ApiError::conflict(format!(
+            "the number of backups to delete is {}, not {confirmed}. Nothing was deleted",
+            released.len()
+        )));
+    }
+    for (info, plan) in selected.iter().zip(plans) {
+        let cause = "by `shoal backup prune`";
+        let record = deletion_recorder(api.backend.as_admin()?, &name, &info.subject, cause).await;
+        Box::pin(plan.execute(&record)).await.map_err(failed)?;
+    }
+    let series = selected.into_iter().map(|info| info.series).collect();
+    let pruned = TargetChange::Pruned { name, series, accepts_size: request.accept_size };
+    api.command(Command::BackupTarget(pruned)).await?;
+    Ok(Json(released))
+}
+
+async fn select_series(
+    api: &Api,
+    target: &str,
+    request: &v1::BackupPruning,
+) -> Result<Vec<SeriesInfo>, ApiError> {
+    if request.accept_size && request.series.is_none() {
+        return Err(ApiError::bad_request("a new size is accepted for one series: name it"));
+    }
+    let mut all = api.backend.backup_series().await;
+    all.retain(|info| {
+        info.target == target && request.series.as_ref().is_none_or(|name| *name == info.series)
+    });
+    match all.first().map(|info| info.state) {
+        None => Err(ApiError::new(
+            StatusCode::NOT_FOUND,
+            format!("backup target {target} has no such series: `shoal backup status` lists them"),
+        )),
+        Some(SeriesState::Paused) => Err(ApiError::conflict(format!(
+            "backup target {target} is paused, so none of its backups is deleted"
+        ))),
+        Some(_) => Ok(all),
+    }
 }
 
 fn is_same(one: &Location, other: &Location) -> bool {
@@ -111,7 +267,21 @@ pub(crate) async fn pause(api: Api, Path(name): Path<String>) -> ChangeResult {
     change(&api, TargetChange::SetPaused { name, is_paused: true }).await
 }
 
-pub(crate) async fn resume(api: Api, Path(name): Path<String>) -> ChangeResult {
+pub(crate) async fn resume(
+    api: Api,
+    Path(name): Path<String>,
+    Query(options): Query<TakeoverOptions>,
+) -> ChangeResult {
+    if !options.force && !api.backend.lineage().await.restores.is_empty() {
+        let target = find_repository(&api, &name).await?;
+        let reading = async { Repository::open(&target).await?.list().await };
+        let listing = Box::pin(reading).await.map_err(|error| {
+            ApiError::conflict(format!(
+                "cannot tell whether another cluster is using this target: {error}. To resume it regardless, add --force"
+            ))
+        })?;
+        check_no_other_writer(&api, &read_identity(&api).await?, &listing).await?;
+    }
     change(&api, TargetChange::SetPaused { name, is_paused: false }).await
 }
 

@@ -1,7 +1,7 @@
 //! Backup targets, and the state of their series.
 
 use serde::{Deserialize, Serialize};
-use shoal_model::io::backups::TargetSettings;
+use shoal_model::io::backups::{SettingsUpdate, TargetSettings};
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -10,11 +10,39 @@ pub struct NewBackupTarget {
     pub repository: shoal_backups::Target,
 }
 
+/// Whatever is absent stays as it is.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct BackupTargetUpdate {
+    pub settings: SettingsUpdate,
+    pub s3: Option<shoal_backups::S3Update>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct BackupPruning {
+    /// `None` selects all series of the target.
+    pub series: Option<String>,
+    pub accept_size: bool,
+    /// The number of backups to delete. Without it, nothing is changed.
+    pub confirm: Option<usize>,
+}
+
 responses! {
+    pub struct PrunedBackup {
+        pub id: String,
+        pub series: String,
+        pub taken: String,
+        pub bytes: u64,
+        pub cluster: String,
+    }
+
     pub struct BackupTarget {
         pub settings: TargetSettings,
         pub location: String,
         pub paused: bool,
+        /// The name that each restore has given this cluster, oldest first.
+        pub restores: Vec<String>,
     }
 
     pub struct BackupSeries {
@@ -24,6 +52,7 @@ responses! {
         pub last: Option<LastBackup>,
         pub due: Option<String>,
         pub problem: Option<String>,
+        pub surplus: usize,
     }
 
     pub struct LastBackup {

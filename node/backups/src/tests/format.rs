@@ -76,7 +76,7 @@ async fn the_latest_backup_is_chosen_by_sequence_and_a_damaged_one_is_reported()
     for (backup, taken) in listing.backups.iter_mut().zip([1_500, 99_000, 3_000]) {
         backup.taken = Wall(taken);
     }
-    let chosen = |at| listing.latest(at, |_| true).first().map(|backup| backup.tick.0);
+    let chosen = |at| listing.latest(at, |_| true).first().map(|backup| backup.tick.0 / MINUTE);
     assert_eq!([None, Some(Wall(1_000)), Some(Wall(999))].map(chosen), [Some(3), Some(1), None]);
     for (index, is_latest) in [(0, false), (2, true)] {
         fs::write(root.path().join(listing.backups[index].id.name_in(MANIFESTS)), "").unwrap();
@@ -100,6 +100,35 @@ async fn data_is_paired_with_the_state_that_was_backed_up_after_it() {
     assert_eq!([9, 10, 99, 100, 200].map(chosen), [None, Some(12), Some(12), Some(102), Some(102)]);
 }
 
+#[tokio::test]
+async fn a_history_has_the_backups_of_a_cluster_and_the_earlier_ones_of_its_predecessors() {
+    let (_root, repository) = create_in_directory().await;
+    let template = back_up(&repository, 1).await;
+    // Each letter is a restore, and the original cluster has none.
+    let restores = |letters: &str| Vec::from_iter(letters.chars().map(String::from));
+    let listing = |writers: &[&str]| crate::Listing {
+        backups: Vec::from_iter((1..).zip(writers).map(|(time, writer)| Manifest {
+            taken: Wall(time),
+            lineage: [vec!["one".to_owned()], restores(writer)].concat(),
+            ..template.clone()
+        })),
+        unreadable: Vec::new(),
+    };
+    let mixed = listing(&["", "a", "", "b", "ac"]);
+    for (cluster, times) in
+        [("", &[1, 3][..]), ("a", &[1, 2]), ("b", &[1, 3, 4]), ("ac", &[1, 2, 5])]
+    {
+        let restores = restores(cluster);
+        assert_eq!(Vec::from_iter(mixed.history_of(&restores).map(|backup| backup.taken.0)), times);
+    }
+    assert!(listing(&["", "a", "ac"]).is_linear());
+    assert!(!listing(&["a", ""]).is_linear() && !listing(&["a", "b"]).is_linear());
+    let is_shared = |writers, restored| {
+        listing(writers).find_other_writer(&restores("a"), Wall(restored)).is_some()
+    };
+    assert!(is_shared(&["", ""], 1) && !is_shared(&["", ""], 2) && !is_shared(&["", "", "a"], 1));
+}
+
 /// The repository was written by another implementation of the format.
 #[tokio::test]
 async fn format_1_stays_readable() {
@@ -111,6 +140,7 @@ async fn format_1_stays_readable() {
         assert!(backup.find(kind, "db").is_some());
     }
     assert_eq!(read(&repository, &backup, 0).await.unwrap(), b"rows");
+    assert_eq!(backup.cluster(), None);
     let newer = cipher::decode(&target.key, "name", b"shoal object 2\n".to_vec());
     assert_eq!(newer, Err(Error::NewerFormat("name".into())));
 }

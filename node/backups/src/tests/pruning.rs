@@ -10,27 +10,49 @@ fn count_parts(root: &TempDir) -> usize {
 async fn retention_ignores_clocks_and_counts_a_repeated_tick_once() {
     let (root, repository) = create_in_directory().await;
     for tick in [9_000, 9_001, 1, 2, 2] {
-        repository.prune(&back_up(&repository, tick).await, 2).await.unwrap();
+        prune(&repository, &back_up(&repository, tick).await, 2).await;
     }
     assert_eq!(ticks(&repository).await, [1, 2, 2]);
-    assert_eq!(repository.prune(&back_up(&repository, 3).await, 0).await, Ok(3));
-    assert_eq!((ticks(&repository).await, count_parts(&root)), (vec![3], 1));
-    for _ in 0..24 {
-        back_up(&repository, 4).await;
+    for _ in 0..25 {
+        prune(&repository, &back_up(&repository, 3).await, 2).await;
     }
-    assert_eq!(repository.prune(&back_up(&repository, 4).await, 2).await, Ok(1));
-    assert_eq!(ticks(&repository).await[..2], [3, 4]);
+    assert_eq!(ticks(&repository).await, [&[2; 2][..], &[3; 24]].concat());
+    assert_eq!(count_parts(&root), 26);
+}
+
+#[tokio::test]
+async fn a_lower_retention_and_a_restored_cluster_delete_nothing_until_it_is_confirmed() {
+    let (_root, repository) = create_in_directory().await;
+    for (tick, keep) in [(1, 9), (2, 9), (3, 9), (4, 1), (5, 1)] {
+        prune(&repository, &back_up(&repository, tick).await, keep).await;
+    }
+    assert_eq!(ticks(&repository).await, [2, 3, 4, 5]);
+    let restored = Identity { restores: vec!["new".into()], ..owner() };
+    for tick in 6..=8 {
+        let mut upload = repository.begin(&restored, "db", Wall(tick * MINUTE)).await.unwrap();
+        upload.start_stream(StreamKind::Volume, "db").await.unwrap();
+        let backup = upload.finish().await.unwrap();
+        assert_eq!(backup.cluster(), Some("new"));
+        repository.apply_retention(&restored, &backup, &rules(2), &|_| {}).await.1.unwrap();
+    }
+    assert_eq!(ticks(&repository).await, [2, 3, 4, 5, 7, 8]);
+    let plan = repository.plan_pruning(&restored, "db", &rules(3), false).await.unwrap();
+    let reported = std::sync::Mutex::new(Vec::new());
+    plan.execute(&|backup| reported.lock().unwrap().push(backup.tick.0 / MINUTE)).await.unwrap();
+    assert_eq!(reported.into_inner().unwrap(), [2, 3, 4]);
+    assert_eq!(ticks(&repository).await, [5, 7, 8]);
 }
 
 #[tokio::test]
 async fn the_last_intact_backup_of_each_volume_is_kept() {
     let (root, repository) = create_in_directory().await;
     start(&repository, 1, &[("db", b"rows"), ("wal", b"log")]).await.finish().await.unwrap();
-    back_up(&repository, 2).await;
-    back_up(&repository, 3).await;
+    for tick in 2..=3 {
+        prune(&repository, &back_up(&repository, tick).await, 1).await;
+    }
     let truncated = back_up(&repository, 4).await;
     fs::write(part_path(&root, &truncated, 0), "").unwrap();
-    repository.prune(&truncated, 1).await.unwrap();
+    prune(&repository, &truncated, 1).await;
     assert_eq!(ticks(&repository).await, [1, 3, 4]);
 }
 
@@ -41,10 +63,10 @@ async fn empty_backups_do_not_displace_those_with_data() {
     for tick in 2..=4 {
         let mut upload = start(&repository, tick, &[("db", b"")]).await;
         upload.mark_empty();
-        repository.prune(&upload.finish().await.unwrap(), 2).await.unwrap();
+        prune(&repository, &upload.finish().await.unwrap(), 2).await;
     }
     assert_eq!(ticks(&repository).await, [1, 4]);
-    repository.prune(&back_up(&repository, 5).await, 2).await.unwrap();
+    prune(&repository, &back_up(&repository, 5).await, 2).await;
     assert_eq!(ticks(&repository).await, [1, 5]);
 }
 
@@ -54,7 +76,7 @@ async fn two_senders_of_one_tick_leave_an_intact_backup() {
     let one = start(&repository, 1, &[("db", b"rows")]).await;
     let other = back_up(&repository, 1).await;
     let one = one.finish().await.unwrap();
-    tokio::try_join!(repository.prune(&one, 1), repository.prune(&other, 1)).unwrap();
+    tokio::join!(prune(&repository, &one, 1), prune(&repository, &other, 1));
     let left = repository.list().await.unwrap().backups;
     assert_eq!(read(&repository, &left[0], 0).await.unwrap(), b"rows");
 }
@@ -68,7 +90,7 @@ async fn abandoned_attempts_are_deleted_and_cannot_be_completed() {
     }
     assert_eq!(count_parts(&root), 2);
     fs::write(root.path().join("data/notes.txt"), "not an object of shoal").unwrap();
-    repository.prune(&back_up(&repository, 6).await, 9).await.unwrap();
+    prune(&repository, &back_up(&repository, 6).await, 9).await;
     assert_eq!(count_parts(&root), 2);
     for upload in stalled {
         assert!(matches!(upload.finish().await, Err(Error::Missing(_))));

@@ -168,7 +168,7 @@ async fn a_backup_that_a_listing_omits_is_not_deleted_as_abandoned() {
     let first = back_up(&repository, 1).await;
     server.lock().unwrap().unlisted = format!("a/b/{}", first.id.name_in(MANIFESTS));
     for tick in 2..=4 {
-        repository.prune(&back_up(&repository, tick).await, 2).await.unwrap();
+        prune(&repository, &back_up(&repository, tick).await, 2).await;
     }
     assert_eq!(ticks(&repository).await, [3, 4]);
     assert_eq!(read(&repository, &first, 0).await.unwrap(), b"rows");

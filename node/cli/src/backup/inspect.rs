@@ -63,6 +63,7 @@ pub(super) async fn list(client: &Client, flags: &SourceFlags, format: Format) -
             json!({
                 "id": backup.id.to_string(),
                 "taken": rfc3339::from_wall(backup.taken),
+                "cluster": backup.cluster(),
                 "stored_bytes": backup.stored_bytes(),
                 "contents": Vec::from_iter(contents),
             })
@@ -75,11 +76,12 @@ pub(super) async fn list(client: &Client, flags: &SourceFlags, format: Format) -
             rfc3339::with_seconds(backup.taken),
             format_size(backup.bytes()),
             format_size(backup.stored_bytes()),
+            backup.cluster().unwrap_or("-").to_owned(),
             describe_contents(backup),
         ]
     };
     output::table(
-        &["ID", "TAKEN", "SIZE", "STORED", "CONTENTS"],
+        &["ID", "TAKEN", "SIZE", "STORED", "CLUSTER", "CONTENTS"],
         &Vec::from_iter(listing.backups.iter().map(row)),
     )
 }
@@ -145,7 +147,8 @@ pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
         ));
     }
     let repository = flags.source.open(client).await?;
-    let listing = source::list_for_restore(&repository, flags.time.at).await?;
+    let history = flags.source.history(client, &flags.time).await?;
+    let listing = source::list_for_restore(&repository, flags.time.at, &history).await?;
     let kind = if flags.dump { StreamKind::Dump } else { StreamKind::Volume };
     let (backup, index) = source::select(&listing, kind, &flags.name, flags.time.at)?;
     let subject = describe_stream(kind, &flags.name);

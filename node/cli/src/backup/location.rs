@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use shoal_backups::{Location, S3Location};
+use shoal_backups::{Location, S3Location, S3Update};
 use shoal_secrets::secret_key::SecretKey;
 
 use crate::exit::Failure;
@@ -14,7 +14,7 @@ pub(crate) struct S3Flags {
     /// URL of the S3 server, such as `https://s3.eu-central-1.amazonaws.com`
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
-    /// Region of the bucket [default: us-east-1]
+    /// Region of the bucket; without one, requests name us-east-1
     #[arg(long)]
     region: Option<String>,
     /// File with the lines AWS_ACCESS_KEY_ID=... and AWS_SECRET_ACCESS_KEY=...; `-` is standard input
@@ -43,10 +43,7 @@ impl S3Flags {
         let (Some(endpoint), Some(file)) = (&self.endpoint, &self.credentials_file) else {
             return Err(Failure::usage("an S3 location needs --endpoint and --credentials-file"));
         };
-        let (access_key, secret_key) =
-            parse_credentials(&secret_input::read(file, "S3 credentials")?).map_err(|reason| {
-                Failure::usage(format!("cannot use {}: {reason}", file.display()))
-            })?;
+        let (access_key, secret_key) = read_credentials(file)?;
         let ca = self.ca_file.as_ref().map(|file| secret_input::read(file, "CA")).transpose()?;
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         Ok(Location::S3(S3Location {
@@ -59,6 +56,23 @@ impl S3Flags {
             ca: ca.as_deref().cloned(),
         }))
     }
+
+    /// Returns `None` if no flag was given.
+    pub(crate) fn to_update(&self) -> Result<Option<S3Update>, Failure> {
+        if *self == Self::default() {
+            return Ok(None);
+        }
+        let credentials = self.credentials_file.as_deref().map(read_credentials).transpose()?;
+        let (access_key, secret_key) = credentials.unzip();
+        let ca = self.ca_file.as_ref().map(|file| secret_input::read(file, "CA")).transpose()?;
+        let (endpoint, region) = (self.endpoint.clone(), self.region.clone());
+        Ok(Some(S3Update { endpoint, region, access_key, secret_key, ca: ca.as_deref().cloned() }))
+    }
+}
+
+fn read_credentials(file: &Path) -> Result<(String, String), Failure> {
+    parse_credentials(&secret_input::read(file, "S3 credentials")?)
+        .map_err(|reason| Failure::usage(format!("cannot use {}: {reason}", file.display())))
 }
 
 pub(crate) fn read_key(file: &Path) -> Result<SecretKey, Failure> {

@@ -32,7 +32,7 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
     let current = file::fetch_state(client).await?;
     let progress = RestoreProgress::read(&current.records, wall_now());
     let at = flags.time.at.or(progress.until);
-    let listing = source::list_for_restore(&repository, at).await?;
+    let listing = source::list_for_restore(&repository, at, &flags.time.history()).await?;
     let taken = listing.latest(at, |_| true).first().map(|backup| backup.taken);
     let until = taken.unwrap_or_default();
     if let Some(started) =

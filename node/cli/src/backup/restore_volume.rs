@@ -41,7 +41,8 @@ pub(crate) struct VolumeRestoreFlags {
 pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome {
     let volume = &flags.volume;
     let repository = flags.source.open(client).await?;
-    let listing = source::list_for_restore(&repository, flags.time.at).await?;
+    let history = flags.source.history(client, &flags.time).await?;
+    let listing = source::list_for_restore(&repository, flags.time.at, &history).await?;
     let (backup, _) = source::select(&listing, StreamKind::Volume, volume, flags.time.at)?;
     let groups =
         RestoreProgress::read(&file::fetch_state(client).await?.records, wall_now()).groups;

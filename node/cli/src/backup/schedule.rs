@@ -1,14 +1,15 @@
 //! `shoal backup target`, `run` and `status`: the targets of scheduled backups, and the state of their series.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use shoal_api::v1::{BackupSeries, BackupTarget, NewBackupTarget, Warnings};
+use shoal_api::v1::{BackupSeries, BackupTarget, BackupTargetUpdate, NewBackupTarget, Warnings};
 use shoal_backups::Target;
-use shoal_model::io::backups::{SeriesState, TargetSettings};
+use shoal_model::io::backups::{SeriesState, SettingsUpdate, TargetSettings};
 use shoal_model::units::format_size;
 use shoal_secrets::secret_key::{BACKUP_PREFIX, SecretKey};
 
@@ -18,9 +19,10 @@ use crate::age::ago;
 use crate::client::{Client, ClientError, decode, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Colour, note, print_line};
+use crate::prompt;
 use crate::service::FormatFlag;
 
-const TARGETS: &str = "/shoal/v1/backup-targets";
+pub(super) const TARGETS: &str = "/shoal/v1/backup-targets";
 const SERIES: &str = "/shoal/v1/backup-series";
 /// It is repeated after the other series, so the last of its backups is the one to wait for.
 const CLUSTER_SERIES: &str = "cluster";
@@ -30,16 +32,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 pub(crate) enum TargetCommand {
     /// Test a target, and back up the cluster state and the replicated volumes to it from now on. Prints a new key
     Add(Box<AddFlags>),
+    /// Change a target's credentials or settings. Whatever you do not name stays as it is
+    Update(Box<UpdateFlags>),
     /// List targets
     Ls(FormatFlag),
     /// Print the key of a target's backups
     Key(TargetName),
-    /// Remove a target. Its backups remain, and need its key
+    /// Remove a target. Its backups remain, and need its key. On a terminal, it asks first
     Rm(TargetName),
     /// Stop taking and deleting backups on a target
     Pause(TargetName),
     /// Continue after a pause or a restore
-    Resume(TargetName),
+    Resume {
+        #[command(flatten)]
+        target: TargetName,
+        /// Resume although another cluster has written to the target since the restore
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 #[derive(Args, Clone, Debug)]
@@ -69,11 +79,34 @@ pub(crate) struct AddFlags {
     /// Use this key instead of a new one, for example to continue with existing backups
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
+    /// Add the target although the latest of its backups is from another cluster
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     s3: S3Flags,
 }
 
-fn target_path(name: &str) -> String {
+#[derive(Args, Clone, Debug)]
+pub(crate) struct UpdateFlags {
+    /// The target's name
+    name: String,
+    /// When to back up, as a cron expression
+    #[arg(long, value_name = "CRON")]
+    schedule: Option<String>,
+    /// The time zone of the schedule
+    #[arg(long)]
+    zone: Option<String>,
+    /// How many scheduled backups to keep. A lower number deletes none until `shoal backup prune`
+    #[arg(long, value_name = "N")]
+    keep: Option<u32>,
+    /// Back up only the services that name this target in their label shoal.backup
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    opt_in: Option<bool>,
+    #[command(flatten)]
+    s3: S3Flags,
+}
+
+pub(super) fn target_path(name: &str) -> String {
     format!("{TARGETS}/{}", url_encode(name))
 }
 
@@ -85,6 +118,7 @@ async fn post_action(client: &Client, name: &str, action: &str) -> Outcome {
 pub(super) async fn manage_targets(client: &Client, command: TargetCommand) -> Outcome {
     match command {
         TargetCommand::Add(flags) => add(client, *flags).await,
+        TargetCommand::Update(flags) => update(client, *flags).await,
         TargetCommand::Ls(flags) => {
             output::show(flags.format, client.get(TARGETS).await?, print_targets)
         }
@@ -92,23 +126,21 @@ pub(super) async fn manage_targets(client: &Client, command: TargetCommand) -> O
             Some(target) => print_line(target.key.reveal()),
             None => Err(Failure::failed(format!("there is no backup target {name:?}"))),
         },
-        TargetCommand::Rm(TargetName { name }) => {
-            client.delete(&target_path(&name)).await?;
-            print_line(name)
-        }
+        TargetCommand::Rm(TargetName { name }) => remove(client, &name).await,
         TargetCommand::Pause(TargetName { name }) => {
             post_action(client, &name, "pause").await?;
             print_line(name)
         }
-        TargetCommand::Resume(TargetName { name }) => {
-            post_action(client, &name, "resume").await?;
+        TargetCommand::Resume { target: TargetName { name }, force } => {
+            let path = format!("{}/resume?force={force}", target_path(&name));
+            client.post_and_wait(&path, &json!({})).await?;
             print_line(name)
         }
     }
 }
 
 async fn add(client: &Client, flags: AddFlags) -> Outcome {
-    let AddFlags { name, location, schedule, zone, keep, opt_in, key_file, s3 } = flags;
+    let AddFlags { name, location, schedule, zone, keep, opt_in, key_file, force, s3 } = flags;
     let settings = TargetSettings { name, schedule, zone, keep, opt_in };
     settings.check().map_err(Failure::usage)?;
     let key = match &key_file {
@@ -118,7 +150,7 @@ async fn add(client: &Client, flags: AddFlags) -> Outcome {
     };
     let repository = Target { location: s3.location(&location)?, key };
     let request = NewBackupTarget { settings, repository };
-    let response = client.post_and_wait(TARGETS, &json!(request)).await;
+    let response = client.post_and_wait(&format!("{TARGETS}?force={force}"), &json!(request)).await;
     // After any other error the target may exist nevertheless, so its key must not be lost.
     let is_refused =
         matches!(&response, Err(ClientError::Refused { status, .. }) if status.is_client_error());
@@ -134,8 +166,42 @@ async fn add(client: &Client, flags: AddFlags) -> Outcome {
     Ok(())
 }
 
+async fn update(client: &Client, flags: UpdateFlags) -> Outcome {
+    let UpdateFlags { name, schedule, zone, keep, opt_in, s3 } = flags;
+    let changes_policy = schedule.is_some() || zone.is_some() || keep.is_some();
+    let settings = SettingsUpdate { schedule, zone, keep, opt_in };
+    let request = BackupTargetUpdate { settings, s3: s3.to_update()? };
+    if request.settings == SettingsUpdate::default() && request.s3.is_none() {
+        return Err(Failure::usage("name what to change, such as --credentials-file or --keep"));
+    }
+    let path = format!("{}/update", target_path(&name));
+    for warning in decode::<Warnings>(client.post_and_wait(&path, &json!(request)).await?)?.warnings
+    {
+        note(format!("warning: {warning}"));
+    }
+    if changes_policy {
+        note(format!("The history is not shortened until you run `shoal backup prune {name}`."));
+    }
+    print_line(name)
+}
+
+/// Scripts are not asked, and the key is not printed because their output is often logged.
+async fn remove(client: &Client, name: &str) -> Outcome {
+    let is_named = |target: &BackupTarget| target.settings.name == name;
+    if io::stdin().is_terminal()
+        && client.get_as::<Vec<BackupTarget>>(TARGETS).await?.iter().any(is_named)
+    {
+        note(format!(
+            "The cluster forgets the key of {name}, without which nobody can read its backups. `shoal backup target key {name}` prints it."
+        ));
+        prompt::confirm("Have you saved the key?", "nothing was removed", "</dev/null")?;
+    }
+    client.delete(&target_path(name)).await?;
+    print_line(name)
+}
+
 fn print_targets(targets: Vec<BackupTarget>) -> Outcome {
-    let row = |BackupTarget { settings, location, paused }| {
+    let row = |BackupTarget { settings, location, paused, .. }| {
         vec![
             settings.name,
             location,
@@ -172,6 +238,14 @@ fn print_series(all: &[BackupSeries]) -> Outcome {
         problems.extend(series.problem.iter().map(|text| format!("{}: {text}", describe(series))));
     }
     output::table(&["TARGET", "SERIES", "STATE", "LAST BACKUP", "HOST", "SIZE", "DUE"], &rows)?;
+    let surplus = all.iter().filter(|series| series.surplus > 0).map(|series| {
+        let BackupSeries { target, series: name, surplus, .. } = series;
+        format!(
+            "{}: {surplus}; `shoal backup prune {target} {name}` deletes them",
+            describe(series)
+        )
+    });
+    output::section("Backups beyond the retention", Colour::Yellow, &Vec::from_iter(surplus))?;
     output::section("Problems", Colour::Red, &problems)
 }
 
@@ -196,13 +270,18 @@ pub(super) async fn run_now(client: &Client, target: Option<String>) -> Outcome 
     }
     let results = wait_for_results(client, &names).await?;
     print_series(&results)?;
+    let is_stopped = |series: &BackupSeries| series.state == SeriesState::Stopped.name();
+    for series in results.iter().filter(|series| is_stopped(series)) {
+        let series = describe(series);
+        note(format!("warning: {series} was not taken, because its service has no replicas"));
+    }
     let has_succeeded = |series: &BackupSeries| {
-        series.last.is_some()
+        (series.last.is_some() || is_stopped(series))
             && series.problem.is_none()
             && series.state != SeriesState::Paused.name()
     };
     if !results.iter().all(has_succeeded) {
-        return Err(Failure::failed("not all backups have succeeded"));
+        return Err(Failure::failed("not all backups have succeeded, or one needs attention"));
     }
     Ok(())
 }

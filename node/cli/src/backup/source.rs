@@ -6,12 +6,15 @@ use std::path::PathBuf;
 use clap::Args;
 use membership::time::Wall;
 use serde_json::Value;
+use shoal_api::v1::BackupTarget;
 use shoal_backups::{Listing, Manifest, Repository, StreamKind, Target};
 use shoal_model::rfc3339;
 use shoal_model::units::parse_duration;
 use shoal_system::clock::wall_now;
 
+use super::history::History;
 use super::location::{S3Flags, read_key};
+use super::schedule::TARGETS;
 use crate::client::{Client, decode};
 use crate::exit::Failure;
 use crate::output::note;
@@ -28,11 +31,21 @@ pub(crate) struct SourceFlags {
     s3: S3Flags,
 }
 
-#[derive(Args, Clone, Copy, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(crate) struct AtFlag {
     /// Use the latest backup taken by this time, such as 2026-01-31T12:00:00Z, or this long ago, such as 2h
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub(super) at: Option<Wall>,
+    /// Use the backups of this cluster, as in `shoal backup ls`, if several have written to the target
+    #[arg(long, value_name = "NAME")]
+    cluster: Option<String>,
+}
+
+impl AtFlag {
+    /// The history to use from a location that is not one of the cluster's targets.
+    pub(super) fn history(&self) -> History {
+        self.cluster.clone().map_or(History::Only, History::Named)
+    }
 }
 
 /// A time without a zone is refused, because a guess could select a backup from after the damage.
@@ -70,6 +83,18 @@ impl SourceFlags {
         Ok(Repository::open(&target).await?)
     }
 
+    pub(super) async fn history(
+        &self,
+        client: &Client,
+        choice: &AtFlag,
+    ) -> Result<History, Failure> {
+        if choice.cluster.is_some() || self.from.as_ref().is_some_and(|from| from.contains('/')) {
+            return Ok(choice.history());
+        }
+        let mut targets: Vec<BackupTarget> = client.get_as(TARGETS).await?;
+        Ok(History::Own(targets.pop().unwrap_or_default().restores))
+    }
+
     async fn find_target(&self, client: &Client) -> Result<Target, Failure> {
         if self.key_file.is_some() || self.s3 != S3Flags::default() {
             return Err(Failure::usage(
@@ -103,8 +128,10 @@ pub(super) fn warn_of_unreadable(listing: &Listing) {
 pub(super) async fn list_for_restore(
     repository: &Repository,
     at: Option<Wall>,
+    history: &History,
 ) -> Result<Listing, Failure> {
-    let listing = repository.list().await?;
+    let mut listing = repository.list().await?;
+    history.narrow(&mut listing)?;
     if let (None, Some((id, error))) = (at, listing.unreadable_latest()) {
         return Err(Failure::failed(format!(
             "cannot tell whether backup {id} has newer data, because {error}. To use the readable backups, give a time from `shoal backup ls` with --at"

@@ -1,8 +1,10 @@
 //! Reading and restoring from a backup target, with nodes that have no volumes.
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use membership::time::Wall;
+use serde_json::Value;
 use shoal_backups::{Identity, Location, Repository, StreamKind, Target};
 use shoal_secrets::secret_key::SecretKey;
 
@@ -40,6 +42,37 @@ fn a_restore_resumes_schedules_unless_it_is_a_drill() {
     }
 }
 
+#[test]
+fn a_drill_does_not_take_over_a_target_in_use_and_its_backups_are_not_mistaken() {
+    let (old, drill) = (RealNode::new("old", ""), RealNode::new("drill", ""));
+    let location = create_location(&old);
+    wait_for("the node to accept the target", || {
+        old.run(&format!("backup target add nas {location} --schedule @yearly")).code == 0
+    });
+    old.ok("backup run");
+    drill.ok(&format!("restore --from {location}"));
+    old.ok("backup run");
+    drill.refuses("backup target resume nas", "is using this target");
+    drill.refuses("backup prune nas", "is paused");
+    drill.ok("backup target rm nas");
+    drill.refuses(&format!("backup target add nas {location}"), "is using this target");
+    drill.ok(&format!("backup target add nas {location} --force"));
+    drill.ok("backup run");
+
+    old.refuses("backup run", "needs attention");
+    assert!(old.ok("status").contains("shares its target with another cluster"));
+    old.refuses("backup fetch db -o db.tar", "backups of other clusters are ignored");
+    let listed: Vec<Value> = serde_json::from_str(&old.ok("backup ls --format json")).unwrap();
+    let clusters = BTreeSet::from_iter(listed.iter().map(|backup| backup["cluster"].to_string()));
+    assert_eq!(clusters.len(), 2);
+
+    let (new, original) = (RealNode::new("new", ""), listed[0]["cluster"].as_str().unwrap());
+    new.refuses(&format!("restore --from {location}"), "Choose one with --cluster");
+    new.ok(&format!("restore --from {location} --cluster {original}"));
+    new.ok("backup target resume nas");
+    new.ok("backup run");
+}
+
 #[tokio::test]
 async fn a_dump_is_fetched_without_a_node_and_damage_is_never_skipped_silently() {
     let mut node = RealNode::new("lost", "");
@@ -47,7 +80,8 @@ async fn a_dump_is_fetched_without_a_node_and_damage_is_never_skipped_silently()
     let from = format!("--from {}", create_location(&node));
     let key = SecretKey::read(&node.path("key")).unwrap();
     let target = Target { location: Location::Directory(node.path("target")), key };
-    let identity = Identity { cluster: "c".into(), members: ["m".into()].into() };
+    let identity =
+        Identity { cluster: "c".into(), members: ["m".into()].into(), ..Identity::default() };
     let repository = Repository::create(&target, &identity).await.unwrap();
     node.refuses(&format!("backup verify {from}"), "no backups");
     for dump in ["first", "second"] {

@@ -1,9 +1,10 @@
-//! Scheduled backups: decides which backup this host takes next, and records the result.
+//! Scheduled backups: decides which backups this host takes next, and records the result.
 //!
 //! Every member derives the same `series` from the records, and the same order of hosts for each. The first host records
 //! that it has begun, and the others wait for as long as it is alive. After a failure it is the next host's turn. Two hosts
 //! may take the same backup while their views differ, which is harmless because each attempt writes its own objects.
 
+mod lineage;
 pub(crate) mod series;
 pub(crate) mod stored;
 mod timing;
@@ -21,7 +22,9 @@ use shoal_model::io::backups::{BackupJob, BackupSource, StoredBackup};
 use shoal_model::slot::truncate_middle;
 use shoal_model::spec::files::RedactedBytes;
 
-use self::series::Series;
+pub use self::lineage::Lineage;
+pub use self::series::CLUSTER_SERIES;
+use self::series::{Series, possible_series};
 pub use self::stored::BackupTarget;
 use self::stored::{Attempt, Failure, Progress, Success};
 use crate::env::Env;
@@ -33,7 +36,7 @@ const POLL_INTERVAL: Millis = Millis::from_secs(5);
 const DEBOUNCE: Millis = Millis(250);
 /// How long a host waits for each host before it that is alive but does not begin.
 const TAKEOVER_DELAY: Millis = Millis::from_secs(900);
-/// The age at which the progress of a series that no longer exists is deleted.
+/// The age at which the progress of a series that cannot return is deleted.
 const PROGRESS_EXPIRY: Millis = Millis::from_secs(3_600);
 const MAX_ERROR_BYTES: usize = 600;
 const INTERRUPTED: &str = "it was interrupted, because shoal restarted or the target was paused";
@@ -43,8 +46,8 @@ pub(crate) struct BackupScheduler {
     /// `None` until they are read, and after a change.
     targets: Option<Arc<[BackupTarget]>>,
     next_pass: Option<Instant>,
-    /// A host takes one backup at a time.
-    current: Option<LocalAttempt>,
+    /// By the id of the target. A host takes one backup at a time for each, so a stalled target delays no other.
+    current: BTreeMap<u64, LocalAttempt>,
     /// Since when each series has been waiting for an attempt that this host could make.
     waiting_since: BTreeMap<Key, Instant>,
 }
@@ -54,6 +57,8 @@ pub(crate) struct BackupScheduler {
 struct LocalAttempt {
     key: Key,
     attempt: Attempt,
+    /// `None` for an attempt of an earlier process.
+    job: Option<Arc<BackupJob>>,
     result: Option<Result<StoredBackup, String>>,
 }
 
@@ -69,7 +74,7 @@ impl BackupScheduler {
     }
 
     pub(crate) fn on_result(&mut self, id: u64, result: Result<StoredBackup, String>, at: Instant) {
-        if let Some(current) = self.current.as_mut().filter(|current| current.attempt.id == id) {
+        if let Some(current) = self.current.values_mut().find(|current| current.attempt.id == id) {
             current.result = Some(result);
             self.next_pass = Some(at);
         }
@@ -81,7 +86,7 @@ impl BackupScheduler {
         }
         let targets =
             self.targets.get_or_insert_with(|| BackupTarget::all(env.view.registers()).into());
-        if targets.is_empty() && self.current.is_none() {
+        if targets.is_empty() && self.current.is_empty() {
             self.next_pass = None;
             return;
         }
@@ -101,35 +106,43 @@ impl BackupScheduler {
             all.extend(series.map(|series| (target.progress_key(&series.name), series)));
             pass.delete_unused_progress(target, &all);
         }
-        self.conclude_attempt(&mut pass, &all);
-        self.begin_next_attempt(&mut pass, &all);
+        let before = self.jobs();
+        self.conclude_attempts(&mut pass, &all);
+        self.begin_next_attempts(&mut pass, &all);
+        if self.jobs() != before {
+            pass.env.out.push(Effect::Backup(self.jobs()));
+        }
     }
 
-    /// Stores the result of this host's attempt, or cancels the attempt if its series is gone.
-    fn conclude_attempt(&mut self, pass: &mut Pass<'_>, all: &BTreeMap<Key, Series<'_>>) {
-        if self.current.is_none() {
-            self.current = all.iter().find_map(|(key, series)| {
-                let attempt =
-                    series.progress.running.filter(|attempt| attempt.host == pass.env.me)?;
-                Some(LocalAttempt { key: *key, attempt, result: Some(Err(INTERRUPTED.to_owned())) })
-            });
+    fn jobs(&self) -> Vec<Arc<BackupJob>> {
+        self.current.values().filter_map(|current| current.job.clone()).collect()
+    }
+
+    /// Stores the results of this host's attempts, and cancels those whose series is gone.
+    fn conclude_attempts(&mut self, pass: &mut Pass<'_>, all: &BTreeMap<Key, Series<'_>>) {
+        for (key, series) in all {
+            let own = series.progress.running.filter(|attempt| attempt.host == pass.env.me);
+            if let Some(attempt) = own {
+                self.current.entry(series.target.id).or_insert_with(|| LocalAttempt {
+                    key: *key,
+                    attempt,
+                    job: None,
+                    result: Some(Err(INTERRUPTED.to_owned())),
+                });
+            }
         }
-        let Some(LocalAttempt { key, attempt, result }) = &self.current else { return };
-        let progress = all.get(key).map(|series| &series.progress);
-        match (progress.filter(|progress| !progress.has_result_of(attempt)), result) {
-            (Some(_), None) => {}
-            (Some(progress), Some(result)) => {
+        self.current.retain(|_, LocalAttempt { key, attempt, result, .. }| {
+            let progress = all.get(key).map(|series| &series.progress);
+            let unfinished = progress.filter(|progress| !progress.has_result_of(attempt));
+            if let (Some(progress), Some(result)) = (unfinished, result) {
                 pass.write(*key, &progress.with_result(*attempt, result, pass.wall));
             }
-            (None, _) => {
-                self.current = None;
-                pass.env.out.push(Effect::Backup(None));
-            }
-        }
+            unfinished.is_some()
+        });
     }
 
-    /// Begins the backup that has waited longest, among those for which it is this host's turn.
-    fn begin_next_attempt(&mut self, pass: &mut Pass<'_>, all: &BTreeMap<Key, Series<'_>>) {
+    /// Begins for each target the backup that has waited longest, among those for which it is this host's turn.
+    fn begin_next_attempts(&mut self, pass: &mut Pass<'_>, all: &BTreeMap<Key, Series<'_>>) {
         let (before, at) = (std::mem::take(&mut self.waiting_since), pass.now.at);
         let mut ready = Vec::new();
         for (key, series) in all {
@@ -142,11 +155,13 @@ impl BackupScheduler {
                 ready.push((since, series, source));
             }
         }
-        if self.current.is_none()
-            && let Some((_, series, source)) = ready.into_iter().min_by_key(|(since, ..)| *since)
-            && pass.store.ensure_caught_up(pass.env, pass.peers, pass.now)
-        {
-            self.current = Some(pass.begin(series, source.clone()));
+        ready.sort_by_key(|(since, ..)| *since);
+        for (_, series, source) in ready {
+            if !self.current.contains_key(&series.target.id)
+                && pass.store.ensure_caught_up(pass.env, pass.peers, pass.now)
+            {
+                self.current.insert(series.target.id, pass.begin(series, source.clone()));
+            }
         }
     }
 }
@@ -177,17 +192,18 @@ impl Pass<'_> {
         };
         let key = series.target.progress_key(&series.name);
         self.write(key, &Progress { v: 1, running: Some(attempt), ..series.progress.clone() });
-        self.env.out.push(Effect::Backup(Some(Arc::new(BackupJob {
+        let job = BackupJob {
             id: attempt.id,
             target: series.target.settings.name.clone(),
             credentials: RedactedBytes::new(series.target.credentials.clone()),
             series: series.name.clone(),
+            subject: series.subject.clone(),
             tick: attempt.tick,
             // The other members may be writing the same series.
-            keep: self.env.view.members().has_majority().then_some(series.keep),
+            rules: self.env.view.members().has_majority().then(|| series.rules.clone()),
             source,
-        }))));
-        LocalAttempt { key, attempt, result: None }
+        };
+        LocalAttempt { key, attempt, job: Some(Arc::new(job)), result: None }
     }
 
     fn delete_unused_progress(&mut self, target: &BackupTarget, used: &BTreeMap<Key, Series<'_>>) {
@@ -197,11 +213,16 @@ impl Pass<'_> {
             return;
         }
         let records = view.registers().live_within(Kind::Hosts, target.record_ids());
-        let unused: BTreeSet<Key> = records
+        let mut unused: BTreeSet<Key> = records
             .filter(|record| self.wall.since(Wall(record.stamp.ms)) > PROGRESS_EXPIRY)
             .map(|record| record.key)
             .filter(|key| *key != target.request_key() && !used.contains_key(key))
             .collect();
+        if !unused.is_empty() {
+            for name in possible_series(view, target) {
+                unused.remove(&target.progress_key(&name));
+            }
+        }
         for Key { kind, id } in unused {
             // The next pass tries again after an error.
             if let Ok(Some(record)) =
@@ -229,7 +250,10 @@ impl Progress {
         let (success, failure) = match result {
             Ok(stored) => {
                 let retention_error = stored.retention_error.as_deref().map(shorten);
-                (Some(Success { attempt, ended, bytes: stored.bytes, retention_error }), None)
+                let earlier = || self.success.as_ref().map(|success| success.findings.clone());
+                let findings = stored.findings.clone().or_else(earlier).unwrap_or_default();
+                let bytes = stored.bytes;
+                (Some(Success { attempt, ended, bytes, retention_error, findings }), None)
             }
             Err(error) => {
                 let earlier = self.failure.as_ref();

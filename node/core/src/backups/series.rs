@@ -1,6 +1,6 @@
 //! Derives the series of a target from the view: what is backed up, with which settings, and which hosts can do it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::slice::from_ref;
 
 use membership::feature::Feature;
@@ -8,6 +8,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::{Millis, Wall};
 use shoal_model::io::backups::BackupSource;
+use shoal_model::io::retention::Rule;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::backup::{BackupPolicy, DumpHook, MAX_DUMPED_REPLICAS};
 use shoal_model::spec::schedule::Schedule;
@@ -18,7 +19,7 @@ use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
 use crate::view::View;
 
-const CLUSTER_SERIES: &str = "cluster";
+pub const CLUSTER_SERIES: &str = "cluster";
 /// A new service gets this long to initialise its data before its first unscheduled backup.
 const STARTUP_GRACE: Millis = Millis::from_secs(300);
 
@@ -33,7 +34,9 @@ pub(crate) struct Series<'a> {
     pub subject: String,
     /// One for each service that uses the source. Empty if this version cannot read them.
     pub schedules: Vec<Schedule>,
-    pub keep: u32,
+    pub rules: Vec<Rule>,
+    /// A dump whose service has no replicas, so that no backup is due.
+    pub is_stopped: bool,
     /// When the source came into existence, as far as the records tell.
     pub created: Wall,
     pub request: Wall,
@@ -60,7 +63,7 @@ impl<'a> Series<'a> {
         for (group, policies) in groups.into_values() {
             // Without a term, nothing has been written yet.
             let Some(term) = group.term() else { continue };
-            let name = format!("volume/{}", group.volumes.join(","));
+            let name = volume_series(&group.volumes);
             all.push(Self {
                 subject: term.volume.clone(),
                 created: Wall(term.since_ms),
@@ -71,7 +74,7 @@ impl<'a> Series<'a> {
         all
     }
 
-    /// No service's policy weakens that of another: all schedules apply, with the largest retention.
+    /// No service's policy weakens that of another: each pair of schedule and count applies separately.
     fn new(
         view: &View,
         target: &'a BackupTarget,
@@ -80,20 +83,22 @@ impl<'a> Series<'a> {
         candidates: Candidates,
     ) -> Self {
         let (settings, registers) = (&target.settings, view.registers());
-        let expressions =
-            policies.iter().map(|policy| policy.schedule.as_ref().unwrap_or(&settings.schedule));
+        let rule_of = |policy: &BackupPolicy| Rule {
+            schedule: policy.schedule.as_ref().unwrap_or(&settings.schedule).clone(),
+            zone: settings.zone.clone(),
+            keep: policy.keep.unwrap_or(settings.keep),
+        };
+        let rules = Vec::from_iter(policies.iter().map(rule_of));
         let schedules: Result<Vec<_>, _> =
-            expressions.map(|expression| Schedule::in_zone(expression, &settings.zone)).collect();
+            rules.iter().map(|rule| Schedule::in_zone(&rule.schedule, &rule.zone)).collect();
         let candidates = schedules.clone().and(candidates);
         Self {
             target,
             subject: String::new(),
             candidates: candidates.and_then(|all| retain_available(view, all)),
             schedules: schedules.unwrap_or_default(),
-            keep: policies
-                .iter()
-                .map(|policy| policy.keep.unwrap_or(settings.keep))
-                .fold(1, u32::max),
+            rules,
+            is_stopped: false,
             created: Wall(0),
             request: read_or_default::<RunRequest>(registers, target.request_key()).at,
             progress: read_or_default(registers, target.progress_key(&name)),
@@ -116,10 +121,11 @@ impl<'a> Series<'a> {
             Self {
                 subject: service.name().to_owned(),
                 created: Wall(service.created.ms),
-                ..Self::new(view, target, format!("dump/{task}"), from_ref(policy), candidates)
+                is_stopped: spec.replicas == 0,
+                ..Self::new(view, target, dump_series(service, index), from_ref(policy), candidates)
             }
         };
-        spec.gaps.slots(spec.replicas.min(MAX_DUMPED_REPLICAS)).map(of_slot).collect()
+        spec.gaps.slots(spec.replicas.clamp(1, MAX_DUMPED_REPLICAS)).map(of_slot).collect()
     }
 
     /// The state is backed up again after the other series, so that it has the services and secrets of the newest data.
@@ -131,9 +137,10 @@ impl<'a> Series<'a> {
     ) -> Self {
         let hosts = view.members().iter().map(|(id, _)| (id, BackupSource::ClusterState));
         let name = CLUSTER_SERIES.to_owned();
-        let mut state =
-            Self::new(view, target, name, &[BackupPolicy::default()], Ok(hosts.collect()));
-        state.keep = others.iter().map(|series| series.keep).fold(state.keep, u32::max);
+        let counts = others.iter().flat_map(|series| &series.rules).map(|rule| rule.keep);
+        let keep = Some(counts.fold(target.settings.keep, u32::max));
+        let policy = BackupPolicy { keep, ..BackupPolicy::default() };
+        let mut state = Self::new(view, target, name, &[policy], Ok(hosts.collect()));
         if others.iter().all(|series| series.running(view, wall).is_none()) {
             let complete = others.iter().filter_map(|series| series.progress.success.as_ref());
             state.follows = complete
@@ -151,6 +158,29 @@ impl<'a> Series<'a> {
         let after_startup = Wall(self.created.0.saturating_add(STARTUP_GRACE.0));
         self.next_tick(self.created).min(after_startup)
     }
+}
+
+fn volume_series(volumes: &[String]) -> String {
+    format!("volume/{}", volumes.join(","))
+}
+
+fn dump_series(service: &Service, slot: u32) -> String {
+    format!("dump/{}.{slot}", service.name())
+}
+
+/// The names of the series that return when a service is scaled up again.
+pub(super) fn possible_series(view: &View, target: &BackupTarget) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for (service, policy) in selected_services(view, target) {
+        if policy.dump.is_some() {
+            names.extend((1..=MAX_DUMPED_REPLICAS).map(|slot| dump_series(service, slot)));
+        }
+    }
+    for term in view.writer_terms().iter() {
+        let volumes = if term.group.is_empty() { from_ref(&term.volume) } else { &term.group };
+        names.insert(volume_series(volumes));
+    }
+    names
 }
 
 /// The services that are backed up to a target.

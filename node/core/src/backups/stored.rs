@@ -13,6 +13,7 @@ use membership::time::Wall;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_model::io::backups::TargetSettings;
+use shoal_model::io::retention::Findings;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupTarget {
@@ -23,7 +24,7 @@ pub struct BackupTarget {
     pub location: String,
     /// Encrypted like a secret.
     pub credentials: Vec<u8>,
-    /// When it was added or last resumed.
+    /// When it was added, or last updated or resumed.
     pub(crate) since: Wall,
     pub is_paused: bool,
 }
@@ -105,6 +106,8 @@ pub(crate) struct Success {
     pub ended: Wall,
     pub bytes: u64,
     pub retention_error: Option<String>,
+    #[serde(default)]
+    pub findings: Findings,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,7 +119,7 @@ pub(crate) struct Failure {
     pub error: String,
 }
 
-fn decode<T: DeserializeOwned>(record: &Record) -> Option<T> {
+pub(super) fn decode<T: DeserializeOwned>(record: &Record) -> Option<T> {
     serde_json::from_slice(record.body.as_deref()?).ok()
 }
 

@@ -3,7 +3,9 @@
 use membership::id::NodeId;
 use membership::time::{Millis, Wall};
 use shoal_model::io::backups::{BackupInfo, BackupSource, MAX_DURATION, SeriesInfo, SeriesState};
+use shoal_model::io::retention::{Findings, Shrinkage};
 use shoal_model::rfc3339::with_seconds;
+use shoal_model::units::format_size;
 
 use super::series::Series;
 use super::stored::{Attempt, Failure};
@@ -80,7 +82,10 @@ impl Series<'_> {
     /// displace no older tick from the retention.
     pub(super) fn tick(&self, wall: Wall) -> Wall {
         let last = self.last_success().filter(|last| !is_in_future(last.started, wall));
-        let Some(last) = last else { return wall };
+        let Some(last) = last else {
+            let ticks = self.schedules.iter().map(|schedule| schedule.last_until(Wall(0), wall));
+            return ticks.max().unwrap_or(wall);
+        };
         let ticks = self.schedules.iter().filter_map(|schedule| {
             let next = schedule.next_after(last.started)?;
             (next <= wall).then(|| schedule.last_until(next, wall))
@@ -104,9 +109,15 @@ impl Series<'_> {
         let failure = self.current_failure();
         let is_backing_off = failure.is_some_and(|failure| {
             let delay = FIRST_RETRY * 2_u64.saturating_pow(failure.count.saturating_sub(1));
-            wall.since(failure.ended) < delay.min(MAX_RETRY) && !is_in_future(failure.ended, wall)
+            // An update of the target may have removed the cause.
+            let is_updated =
+                failure.attempt.started < self.target.since && self.target.since <= wall;
+            wall.since(failure.ended) < delay.min(MAX_RETRY)
+                && !is_in_future(failure.ended, wall)
+                && !is_updated
         });
-        if is_backing_off || self.due(wall) > wall || self.running(view, wall).is_some() {
+        let is_due = !self.is_stopped && self.due(wall) <= wall;
+        if is_backing_off || !is_due || self.running(view, wall).is_some() {
             return None;
         }
         let hosts = self.eligible_hosts(view).ok()?;
@@ -121,6 +132,7 @@ impl Series<'_> {
         match self.eligible_hosts(view) {
             _ if self.target.is_paused => SeriesState::Paused,
             _ if self.running(view, wall).is_some() => SeriesState::Running,
+            _ if self.is_stopped => SeriesState::Stopped,
             _ if self.due(wall) > wall => SeriesState::Idle,
             Err(_) => SeriesState::Blocked,
             Ok(hosts) if failures >= hosts.len().min(HOSTS_TO_TRY) => SeriesState::Failed,
@@ -129,6 +141,9 @@ impl Series<'_> {
     }
 
     fn problem(&self, view: &View, state: SeriesState, wall: Wall) -> Option<String> {
+        if state == SeriesState::Stopped {
+            return self.describe_findings();
+        }
         if let (SeriesState::Blocked, Err(reason)) = (state, self.eligible_hosts(view)) {
             return Some(format!("cannot be taken: {reason}"));
         }
@@ -144,7 +159,28 @@ impl Series<'_> {
         if wall.since(due) > deadline {
             return Some(format!("was due at {}, and has not {step}", with_seconds(due)));
         }
-        let error = self.progress.success.as_ref()?.retention_error.as_ref()?;
+        self.describe_findings()
+    }
+
+    /// Viewers see the text before the first colon.
+    fn describe_findings(&self) -> Option<String> {
+        let success = self.progress.success.as_ref()?;
+        let Findings { shrinkage, other_writer, .. } = &success.findings;
+        let (target, series) = (&self.target.settings.name, &self.name);
+        if let Some(Shrinkage { from, to, tick }) = *shrinkage {
+            return Some(format!(
+                "is much smaller than before: {} instead of {}. The last large backup, due at {}, is kept. If data was lost, restore it. Otherwise run `shoal backup prune {target} {series} --accept-size`",
+                format_size(to),
+                format_size(from),
+                with_seconds(tick)
+            ));
+        }
+        if let Some(cluster) = other_writer {
+            return Some(format!(
+                "shares its target with another cluster: {cluster} has written to it too. On the cluster that is a drill or has been replaced, run `shoal backup target pause {target}`"
+            ));
+        }
+        let error = success.retention_error.as_ref()?;
         Some(format!("is complete, but older backups could not be deleted: {error}"))
     }
 
@@ -159,9 +195,11 @@ impl Series<'_> {
                 host: view.node_name(success.attempt.host),
                 bytes: success.bytes,
             }),
-            due: is_active.then(|| self.due(wall)),
+            due: (is_active && !self.is_stopped).then(|| self.due(wall)),
             state,
             problem: if is_active { self.problem(view, state, wall) } else { None },
+            rules: self.rules.clone(),
+            surplus: self.progress.success.as_ref().map_or(0, |success| success.findings.surplus),
         }
     }
 }

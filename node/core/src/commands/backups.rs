@@ -12,7 +12,7 @@ use shoal_model::spec::backup::{BackupPolicy, DUMP, MAX_DUMPED_REPLICAS, TARGETS
 use shoal_model::spec::{Mode, ServiceSpec};
 
 use crate::backups::series::selected_services;
-use crate::backups::stored::{BackupTarget, RunRequest, read_or_default};
+use crate::backups::stored::{BackupTarget, Progress, RunRequest, read_or_default};
 use crate::commands::drafter::Drafter;
 use crate::commands::limits::peak_replicas;
 use crate::commands::require_feature;
@@ -45,6 +45,29 @@ impl Drafter<'_> {
                     .extend(specs.filter_map(|spec| omission_warning(spec, &spec.plain_volumes())));
                 writes.push((BackupTarget::key(&target.settings.name), json_body(&target)?));
             }
+            TargetChange::Update { name, settings, credentials } => {
+                let old = find_target(view, &name)?;
+                let settings = settings.apply_to(&old.settings);
+                settings.check().map_err(invalid)?;
+                check_policy_change(view, &old.settings, &settings)?;
+                let credentials =
+                    credentials.map_or_else(|| old.credentials.clone(), |new| new.bytes().to_vec());
+                let target = BackupTarget { settings, credentials, since: wall, ..old.clone() };
+                warnings.extend(deselection_warning(view, &old, &target));
+                writes.push((BackupTarget::key(&name), json_body(&target)?));
+            }
+            TargetChange::Pruned { name, series, accepts_size } => {
+                let target = find_target(view, &name)?;
+                for key in series.iter().map(|series| target.progress_key(series)) {
+                    let mut progress: Progress = read_or_default(view.registers(), key);
+                    let Some(success) = &mut progress.success else { continue };
+                    success.findings.surplus = 0;
+                    if accepts_size {
+                        success.findings.shrinkage = None;
+                    }
+                    writes.push((key, json_body(&progress)?));
+                }
+            }
             TargetChange::Remove { name } => {
                 let ids = find_target(view, &name)?.record_ids();
                 let progress = view.registers().live_within(Kind::Hosts, ids);
@@ -59,7 +82,7 @@ impl Drafter<'_> {
                 let target = find_target(view, &name)?;
                 if target.is_paused {
                     return Err(conflict(format!(
-                        "backup target {name} is paused: run `shoal backup target resume {name}` first"
+                        "backup target {name} is paused. Unless this cluster is a restore drill, run `shoal backup target resume {name}` first"
                     )));
                 }
                 let last: RunRequest = read_or_default(view.registers(), target.request_key());
@@ -88,7 +111,7 @@ fn check_new_target(view: &View, settings: &TargetSettings) -> Result<(), Comman
     require_feature(view, Feature::Backups, "a backup target")?;
     if BackupTarget::named(view.registers(), &settings.name).is_some() {
         return Err(conflict(format!(
-            "backup target {0} already exists. To change it, save the output of `shoal backup target key {0}`, remove the target, and add it again with --key-file",
+            "backup target {0} already exists: change it with `shoal backup target update {0}`",
             settings.name
         )));
     }
@@ -96,6 +119,32 @@ fn check_new_target(view: &View, settings: &TargetSettings) -> Result<(), Comman
         return Err(conflict(format!("a cluster can have at most {MAX_TARGETS} backup targets")));
     }
     Ok(())
+}
+
+/// An older member would apply a new schedule or a lower count at once, and delete the surplus backups.
+fn check_policy_change(
+    view: &View,
+    old: &TargetSettings,
+    new: &TargetSettings,
+) -> Result<(), CommandError> {
+    if new.keep >= old.keep && (&new.schedule, &new.zone) == (&old.schedule, &old.zone) {
+        return Ok(());
+    }
+    require_feature(view, Feature::BackupRetention, "a new schedule or a lower retention")
+}
+
+fn deselection_warning(view: &View, old: &BackupTarget, new: &BackupTarget) -> Option<String> {
+    let names = |target| {
+        let selected = selected_services(view, target).into_iter();
+        let with_data = selected
+            .filter(|(service, policy)| !service.groups.is_empty() || policy.dump.is_some());
+        BTreeSet::from_iter(with_data.map(|(service, _)| service.name()))
+    };
+    let dropped = Vec::from_iter(&names(old) - &names(new));
+    (!dropped.is_empty()).then(|| {
+        let target = &new.settings.name;
+        format!("these services are no longer backed up to {target}: {}", dropped.join(", "))
+    })
 }
 
 fn omission_warning(spec: &ServiceSpec, volumes: &[&str]) -> Option<String> {
@@ -168,8 +217,7 @@ pub(crate) fn check_targets_exist(
     Ok(())
 }
 
-/// Pauses the targets among restored records. The new cluster may be a drill, or may lack data yet, and its backups would
-/// displace the good ones.
+/// Pauses the targets among restored records. The new cluster may be a drill, or may lack data yet.
 pub(super) fn pause_targets(records: &mut [Record]) -> Result<(), CommandError> {
     for record in records {
         if let Some(target) = BackupTarget::of(record) {

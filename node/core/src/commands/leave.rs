@@ -13,6 +13,7 @@ use shoal_model::io::command::{
 };
 use shoal_model::io::{CommandId, Effect};
 
+use crate::backups::Lineage;
 use crate::commands::Executor;
 use crate::commands::cluster::require_no_partition;
 use crate::commands::drafter::Drafter;
@@ -169,7 +170,9 @@ pub(crate) fn check_can_switch_cluster(
         let text = "this node is in a cluster with other nodes: leave it first, with docker swarm leave --force. That erases this node's copy of the cluster state, so run `shoal backup FILE` before if the others are lost";
         return refuse(CommandErrorKind::Conflict, text);
     }
-    let is_object = |key: &Key| key.kind != Kind::Cluster || ![0, AUTOLOCK.id].contains(&key.id);
+    let is_object = |key: &Key| {
+        key.kind != Kind::Cluster || ![0, AUTOLOCK.id, Lineage::KEY.id].contains(&key.id)
+    };
     let mut user_keys = user_record_keys(&env.view).filter(is_object);
     if user_keys.next().is_some() || has_users(&env.view) {
         let text = "this node has services, networks, secrets, configs, users, namespaces, floating addresses, backup targets or notification targets, which would be lost: save them with `shoal backup FILE`, and remove them first";

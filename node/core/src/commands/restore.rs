@@ -10,6 +10,7 @@ use membership::time::Wall;
 use shoal_model::io::command::{CommandError, conflict, invalid};
 use shoal_model::spec::files::RedactedBytes;
 
+use crate::backups::Lineage;
 use crate::commands::backups::pause_targets;
 use crate::commands::floating::pause_addresses;
 use crate::commands::holds::hold_services;
@@ -48,8 +49,10 @@ pub fn restored_records(
     pause_notifications(&mut records)?;
     pause_addresses(&mut records)?;
     let rotation = trust.next_rotation(secret, wall.0, Some([me].into()), BTreeSet::new());
+    let lineage = Lineage::read(&records).after_restore(me, wall);
     let mut registers = Registers::load(CellId(0), records);
-    let mut changes = vec![(LATEST_ROTATION, json_body(&rotation)?)];
+    let mut changes =
+        vec![(LATEST_ROTATION, json_body(&rotation)?), (Lineage::KEY, json_body(&lineage)?)];
     for (_, record) in registers.live(Kind::Admission) {
         let body =
             serde_json::from_slice::<AdmissionBody>(record.body.as_deref().unwrap_or_default());

@@ -5,8 +5,8 @@ use shoal_model::io::backups::SeriesInfo;
 use shoal_model::spec::backup::BackupPolicy;
 
 use super::outages::{Outage, OutageKind};
-use crate::backups::BackupTarget;
 use crate::backups::series::Series;
+use crate::backups::{BackupTarget, Lineage};
 use crate::commands::backups::check_targets_exist;
 use crate::node::Node;
 
@@ -14,6 +14,10 @@ impl Node {
     /// Sorted by name.
     pub fn backup_targets(&self) -> Vec<BackupTarget> {
         BackupTarget::all(self.env.view.registers())
+    }
+
+    pub fn lineage(&self) -> Lineage {
+        Lineage::read(self.env.view.registers().get(&Lineage::KEY))
     }
 
     pub fn backup_series(&self, now: Wall) -> Vec<SeriesInfo> {

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use membership::record::{Digest, Kind};
 use serde_json::{Value, json};
 use shoal_model::access::AccessChange;
-use shoal_model::io::backups::{BackupJob, StoredBackup, TargetChange, TargetSettings};
+use shoal_model::io::backups::{
+    BackupJob, SeriesState, SettingsUpdate, StoredBackup, TargetChange, TargetSettings,
+};
 use shoal_model::io::command::Command;
 use shoal_model::spec::files::RedactedBytes;
 
@@ -14,9 +16,9 @@ use crate::harness::{id, now, record};
 use crate::host::Host;
 use crate::older_members::refusal;
 
-const HOUR: u64 = 3_600_000;
+pub(crate) const HOUR: u64 = 3_600_000;
 
-fn database(name: &str, labels: &Value) -> Value {
+pub(crate) fn database(name: &str, labels: &Value) -> Value {
     let mounts = ["data", "wal"].map(|volume| {
         let options = json!({ "Labels": { "shoal.copies": "1" } });
         json!({ "Type": "volume", "Source": format!("{name}_{volume}"), "Target": format!("/{volume}"), "VolumeOptions": options })
@@ -25,9 +27,13 @@ fn database(name: &str, labels: &Value) -> Value {
     json!({ "Name": name, "Labels": labels, "TaskTemplate": task })
 }
 
-fn add_target() -> Command {
+pub(crate) fn add_target() -> Command {
+    add_named_target("s3")
+}
+
+fn add_named_target(name: &str) -> Command {
     let settings = TargetSettings {
-        name: "s3".into(),
+        name: name.into(),
         schedule: "@hourly".into(),
         zone: "UTC".into(),
         keep: 7,
@@ -44,7 +50,7 @@ fn host_with_target(labels: &Value) -> Host {
 }
 
 fn fail(host: &mut Host) {
-    let id = host.backup.as_ref().expect("a backup is running").id;
+    let id = host.backups.first().expect("a backup is running").id;
     host.command(Command::BackupResult { id, result: Err("the bucket is full".into()) });
 }
 
@@ -53,18 +59,28 @@ fn complete_all(host: &mut Host) -> BTreeMap<String, Arc<BackupJob>> {
     let mut jobs = BTreeMap::new();
     host.advance(20_000);
     for _ in 0..10 {
-        let Some(job) = host.backup.clone() else { return jobs };
+        let Some(job) = host.backups.first().cloned() else { return jobs };
         host.command(Command::BackupResult { id: job.id, result: Ok(StoredBackup::default()) });
         jobs.insert(job.series.clone(), job);
     }
     panic!("the backups do not end: {jobs:?}");
 }
 
+fn counts(job: &BackupJob) -> Vec<u32> {
+    let mut counts = Vec::from_iter(job.rules.iter().flatten().map(|rule| rule.keep));
+    counts.sort_unstable();
+    counts
+}
+
+fn update(settings: SettingsUpdate) -> Command {
+    Command::BackupTarget(TargetChange::Update { name: "s3".into(), settings, credentials: None })
+}
+
 fn complete_series(host: &mut Host) -> Vec<String> {
     complete_all(host).into_keys().collect()
 }
 
-fn problems(host: &Host) -> String {
+pub(crate) fn problems(host: &Host) -> String {
     let outages = host.node.outages(now(host.at).wall).into_iter().map(|outage| outage.text);
     Vec::from_iter(outages.filter(|text| text.starts_with("backup"))).join("\n")
 }
@@ -93,8 +109,8 @@ fn the_state_follows_a_frequent_dump_without_using_up_its_retention() {
     let second = complete_all(&mut host);
     assert_eq!(Vec::from_iter(second.keys()), ["cluster", "dump/db.1"]);
     assert_eq!(
-        (second["dump/db.1"].tick, second["dump/db.1"].keep),
-        (now(HOUR / 6).wall, Some(30))
+        (second["dump/db.1"].tick, counts(&second["dump/db.1"])),
+        (now(HOUR / 6).wall, vec![30])
     );
     assert_eq!(second["cluster"].tick, first["cluster"].tick);
 }
@@ -113,8 +129,50 @@ fn neither_a_request_nor_a_companion_shortens_the_history_of_a_volume() {
     host.command(Command::BackupTarget(TargetChange::Run { name: "s3".into() }));
     for jobs in [scheduled, complete_all(&mut host)] {
         let job = &jobs["volume/db_data,db_wal"];
-        assert_eq!((job.tick, job.keep), (now(HOUR).wall, Some(7)));
+        assert_eq!((job.tick, counts(job)), (now(HOUR).wall, vec![1, 7]));
     }
+}
+
+#[test]
+fn a_stalled_target_delays_no_other() {
+    let mut host = host_with_target(&json!({}));
+    let stalled = host.backups.clone();
+    host.command(add_named_target("nas"));
+    for _ in 0..2 {
+        let job = host.backups.iter().find(|job| job.target == "nas").expect("a backup has begun");
+        host.command(Command::BackupResult { id: job.id, result: Ok(StoredBackup::default()) });
+    }
+    assert!(stalled.len() == 1 && host.backups.contains(&stalled[0]));
+}
+
+#[test]
+fn a_sleeping_service_keeps_its_status_and_its_schedule() {
+    let labels = json!({ "shoal.backup.dump": "pg_dumpall", "shoal.backup.schedule": "@yearly" });
+    let mut host = host_with_target(&labels);
+    complete_all(&mut host);
+    host.update(|spec| spec["Mode"] = json!({ "Replicated": { "Replicas": 0 } }));
+    host.at += 3 * HOUR;
+    complete_all(&mut host);
+    let dump = host.node.backup_series(now(host.at).wall).remove(0);
+    assert_eq!((dump.state, dump.last.is_some(), dump.problem), (SeriesState::Stopped, true, None));
+    host.update(|spec| spec["Mode"] = json!({ "Replicated": { "Replicas": 1 } }));
+    assert!(!complete_all(&mut host).contains_key("dump/db.1"));
+}
+
+#[test]
+fn an_update_changes_only_what_it_names_and_ends_a_backoff() {
+    let mut host = host_with_target(&json!({ "shoal.backup": "none" }));
+    for delay in [10_000, 15_000, 0] {
+        fail(&mut host);
+        host.advance(delay);
+    }
+    let before = host.node.backup_targets().remove(0);
+    host.command(update(SettingsUpdate { keep: Some(0), ..SettingsUpdate::default() }));
+    assert!(host.backups.is_empty() && host.replies.last().unwrap().contains("from 1 to 1000"));
+    host.command(update(SettingsUpdate { keep: Some(3), ..SettingsUpdate::default() }));
+    let after = host.node.backup_targets().remove(0);
+    assert_eq!(after.settings, TargetSettings { keep: 3, ..before.settings });
+    assert_eq!((after.credentials, counts(&host.backups[0])), (before.credentials, vec![3]));
 }
 
 #[test]
@@ -123,7 +181,7 @@ fn a_failure_is_reported_and_retried_with_a_backoff_that_a_request_ends() {
     for delay in [5_000, 10_000, 20_000, 40_000] {
         fail(&mut host);
         host.advance(delay - 3_000);
-        assert!(host.backup.is_none() && problems(&host).contains("the bucket is full"));
+        assert!(host.backups.is_empty() && problems(&host).contains("the bucket is full"));
         host.advance(7_000);
     }
     fail(&mut host);
@@ -135,9 +193,9 @@ fn a_failure_is_reported_and_retried_with_a_backoff_that_a_request_ends() {
 #[test]
 fn a_restart_repeats_a_running_backup_and_removing_the_target_cancels_it() {
     let mut host = host_with_target(&json!({ "shoal.backup": "none" })).restart();
-    assert!(host.backup.is_some() && problems(&host).contains("interrupted"));
+    assert!(!host.backups.is_empty() && problems(&host).contains("interrupted"));
     host.command(Command::BackupTarget(TargetChange::Remove { name: "s3".into() }));
-    assert_eq!((host.backup.clone(), problems(&host)), (None, String::new()));
+    assert_eq!((host.backups.len(), problems(&host)), (0, String::new()));
     assert!(host.node.live_records().iter().all(|record| record.key.kind != Kind::Hosts));
 }
 
@@ -148,7 +206,7 @@ fn a_restored_cluster_backs_up_nothing_until_resumed_and_then_no_missing_volume(
     let records = shoal_core::restored_records(records, id(1), &secret, now(HOUR).wall).unwrap();
     let disk = records.into_iter().map(|record| (record.key, record)).collect();
     let mut host = Host::boot(1, disk, BTreeMap::new(), HOUR, 1);
-    assert!(host.backup.is_none() && problems(&host).contains("`shoal backup target resume s3`"));
+    assert!(host.backups.is_empty() && problems(&host).contains("`shoal backup target resume s3`"));
     let resume = TargetChange::SetPaused { name: "s3".into(), is_paused: false };
     host.command(Command::BackupTarget(resume));
     assert_eq!(complete_series(&mut host), ["cluster"]);
@@ -170,7 +228,7 @@ fn stored_records_stay_readable_and_a_time_from_a_wrong_clock_postpones_nothing(
             record(Kind::Hosts, (9 << 64) | (Digest::of_bytes(b"cluster").0 >> 64), &progress),
         ];
         host.disk.extend(records.map(|record| (record.key, record)));
-        assert_eq!(host.restart().backup.is_some(), is_due);
+        assert_eq!(!host.restart().backups.is_empty(), is_due);
     }
 }
 

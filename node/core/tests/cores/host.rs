@@ -44,7 +44,7 @@ pub(crate) struct Host {
     pub(crate) notices: Vec<Notice>,
     /// The leases that the core has last reported.
     pub(crate) leases: Arc<Leases>,
-    pub(crate) backup: Option<Arc<BackupJob>>,
+    pub(crate) backups: Vec<Arc<BackupJob>>,
     pub(crate) certificates: Arc<Certificates>,
 }
 
@@ -93,7 +93,7 @@ impl Host {
             origin: Origin::default(),
             notices: Vec::new(),
             leases: Arc::default(),
-            backup: None,
+            backups: Vec::new(),
             certificates: Arc::default(),
         };
         host.run_effects(effects);
@@ -140,7 +140,7 @@ impl Host {
                 }
                 Effect::Notice(notice) => self.notices.push(notice),
                 Effect::Leases(leases) => self.leases = leases,
-                Effect::Backup(job) => self.backup = job,
+                Effect::Backup(jobs) => self.backups = jobs,
                 Effect::Certificates(certificates) => self.certificates = certificates,
                 Effect::Volumes(assignments) => {
                     for (volume, assignment) in assignments.iter() {

@@ -2,6 +2,7 @@
 
 mod admission;
 mod autoscaling;
+mod backup_history;
 mod backups;
 mod capacity;
 mod certificate_core;

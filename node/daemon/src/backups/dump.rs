@@ -9,7 +9,6 @@ use bollard::exec::{CreateExecOptions, StartExecResults};
 use bollard::models::ExecInspectResponse;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, Fuse};
-use shoal_backups::Upload;
 use shoal_engine::{CallError, DockerClient, READ_TIMEOUT, with_timeout};
 use shoal_model::spec::backup::{DUMP_TIMEOUT, DumpHook};
 use shoal_runtime::docker::kill_command;
@@ -17,6 +16,7 @@ use shoal_volumes::SharedFreezer;
 use tokio::time::{sleep, timeout};
 
 use super::BackupError;
+use super::sender::Sender;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How much of the end of the standard error is reported.
@@ -29,7 +29,7 @@ pub(super) async fn run(
     freezer: &SharedFreezer,
     container: &str,
     hook: &DumpHook,
-    upload: &mut Upload,
+    upload: &mut Sender<'_>,
 ) -> Result<(), BackupError> {
     // A command cannot start while a replication round has frozen the container.
     let postponed = freezer.postpone().await;
@@ -83,7 +83,7 @@ impl DumpProcess {
         Ok(Self { docker, container, exec, pid, output, stdout: Vec::new(), stderr: Vec::new() })
     }
 
-    async fn copy_to(&mut self, upload: &mut Upload) -> Result<(), BackupError> {
+    async fn copy_to(&mut self, upload: &mut Sender<'_>) -> Result<(), BackupError> {
         let mut is_empty = true;
         while !self.stdout.is_empty() || self.read().await? {
             let chunk = std::mem::take(&mut self.stdout);

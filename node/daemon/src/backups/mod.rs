@@ -1,22 +1,30 @@
 //! Takes the backups that the core assigns to this host, and reports their results.
 
 mod dump;
+mod sender;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt;
+use futures_util::future::{AbortHandle, abortable};
+use futures_util::stream::FuturesUnordered;
 use shoal_api::backend::Backend;
-use shoal_api::backup_repository::{decrypt_target, identity_of};
-use shoal_backups::{CLUSTER_SERIES, Repository, StreamKind, Upload};
+use shoal_api::backup_repository::{
+    decrypt_target, deletion_recorder, identity_of, stored_series_name,
+};
+use shoal_backups::{Repository, StreamKind};
 use shoal_model::io::backups::{BackupJob, BackupSource, MAX_DURATION, StoredBackup};
 use shoal_model::io::command::Command;
 use shoal_store::backup::ClusterState;
 use shoal_volumes::admin::ArchivePart;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 use zeroize::Zeroizing;
 
+use self::sender::Sender;
 use crate::LocalNode;
 
 const REPORT_RETRY: Duration = Duration::from_secs(5);
@@ -25,29 +33,51 @@ const NO_ENGINE: &str = "volumes and dumps need the docker runtime";
 /// Only its message is used.
 type BackupError = Box<dyn std::error::Error + Send + Sync>;
 
-/// Runs until the core stops. A change of the job cancels the previous one.
-pub(crate) async fn run(node: LocalNode, mut jobs: watch::Receiver<Option<Arc<BackupJob>>>) {
+struct RunningJob {
+    series: String,
+    /// Shared by the jobs of one series; see [`Sender`].
+    source_lock: Arc<Mutex<()>>,
+    handle: AbortHandle,
+}
+
+/// Runs until the core stops. A job is cancelled when the core no longer lists it.
+pub(crate) async fn run(node: LocalNode, mut jobs: watch::Receiver<Vec<Arc<BackupJob>>>) {
+    let (mut running, mut work) = (BTreeMap::<u64, RunningJob>::new(), FuturesUnordered::new());
     loop {
-        let job = jobs.borrow_and_update().clone();
-        let work = async {
-            if let Some(job) = job {
-                Box::pin(take_and_report(&node, &job)).await;
+        let wanted = jobs.borrow_and_update().clone();
+        running.retain(|id, job| {
+            let is_wanted = wanted.iter().any(|wanted| wanted.id == *id);
+            if !is_wanted {
+                job.handle.abort();
             }
-            std::future::pending::<()>().await;
-        };
+            is_wanted
+        });
+        for job in wanted {
+            if running.contains_key(&job.id) {
+                continue;
+            }
+            let sibling = running.values().find(|other| other.series == job.series);
+            let source_lock =
+                sibling.map(|other| Arc::clone(&other.source_lock)).unwrap_or_default();
+            let (id, series) = (job.id, job.series.clone());
+            let (task, handle) =
+                abortable(Box::pin(take_and_report(&node, job, Arc::clone(&source_lock))));
+            running.insert(id, RunningJob { series, source_lock, handle });
+            work.push(task);
+        }
         tokio::select! {
-            () = work => {}
+            Some(_) = work.next() => {}
             changed = jobs.changed() => if changed.is_err() { return },
         }
     }
 }
 
-async fn take_and_report(node: &LocalNode, job: &BackupJob) {
-    let result =
-        match timeout(Duration::from_millis(MAX_DURATION.0), Box::pin(take(node, job))).await {
-            Ok(result) => result.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("it did not finish within {MAX_DURATION}")),
-        };
+async fn take_and_report(node: &LocalNode, job: Arc<BackupJob>, source_lock: Arc<Mutex<()>>) {
+    let taking = Box::pin(take(node, &job, &source_lock));
+    let result = match timeout(Duration::from_millis(MAX_DURATION.0), taking).await {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("it did not finish within {MAX_DURATION}")),
+    };
     let (series, to) = (job.series.as_str(), job.target.as_str());
     match &result {
         Ok(stored) => info!(series, to, bytes = stored.bytes, "took a backup"),
@@ -60,23 +90,28 @@ async fn take_and_report(node: &LocalNode, job: &BackupJob) {
     }
 }
 
-async fn take(node: &LocalNode, job: &BackupJob) -> Result<StoredBackup, BackupError> {
+async fn take(
+    node: &LocalNode,
+    job: &BackupJob,
+    source_lock: &Mutex<()>,
+) -> Result<StoredBackup, BackupError> {
     let target = decrypt_target(&node.vault, &job.target, &job.credentials)?;
     let repository = Repository::open(&target).await?;
     let identity = identity_of(&read_state(node).await?);
-    let series =
-        if job.source == BackupSource::ClusterState { CLUSTER_SERIES } else { &job.series };
-    let mut upload = repository.begin(&identity, series, job.tick).await?;
-    if let Err(error) = Box::pin(write_source(node, &job.source, &mut upload)).await {
+    let mut upload = repository.begin(&identity, stored_series_name(&job.series), job.tick).await?;
+    let sender = Sender::acquire(&mut upload, source_lock).await;
+    if let Err(error) = Box::pin(write_source(node, &job.source, sender)).await {
         upload.abort().await;
         return Err(error);
     }
     let manifest = upload.finish().await?;
-    let mut stored = StoredBackup { bytes: manifest.bytes(), retention_error: None };
-    if let Some(keep) = job.keep
-        && let Err(error) = repository.prune(&manifest, keep as usize).await
-    {
-        stored.retention_error = Some(error.to_string());
+    let mut stored = StoredBackup { bytes: manifest.bytes(), ..StoredBackup::default() };
+    if let Some(rules) = &job.rules {
+        let record = deletion_recorder(node, &job.target, &job.subject, "by the retention").await;
+        let (findings, deleted) =
+            Box::pin(repository.apply_retention(&identity, &manifest, rules, &record)).await;
+        stored.findings = findings;
+        stored.retention_error = deleted.err().map(|error| error.to_string());
     }
     Ok(stored)
 }
@@ -88,7 +123,7 @@ async fn read_state(node: &LocalNode) -> Result<ClusterState, &'static str> {
 async fn write_source(
     node: &LocalNode,
     source: &BackupSource,
-    upload: &mut Upload,
+    mut upload: Sender<'_>,
 ) -> Result<(), BackupError> {
     match source {
         BackupSource::ClusterState => {
@@ -115,7 +150,7 @@ async fn write_source(
             let (engine, admin) =
                 node.engine.as_ref().zip(node.volume_admin.as_ref()).ok_or(NO_ENGINE)?;
             upload.start_stream(StreamKind::Dump, task).await?;
-            dump::run(engine, &admin.freezer, container, hook, upload).await?;
+            dump::run(engine, &admin.freezer, container, hook, &mut upload).await?;
         }
     }
     Ok(())

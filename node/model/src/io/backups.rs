@@ -3,6 +3,7 @@
 use membership::time::{Millis, Wall};
 use serde::{Deserialize, Serialize};
 
+use crate::io::retention::{Findings, Rule};
 use crate::spec::backup::{DumpHook, check_keep, check_schedule, check_target_name};
 use crate::spec::files::RedactedBytes;
 
@@ -35,6 +36,28 @@ impl TargetSettings {
     }
 }
 
+/// The settings that an update changes. It is part of the API.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct SettingsUpdate {
+    pub schedule: Option<String>,
+    pub zone: Option<String>,
+    pub keep: Option<u32>,
+    pub opt_in: Option<bool>,
+}
+
+impl SettingsUpdate {
+    pub fn apply_to(self, old: &TargetSettings) -> TargetSettings {
+        TargetSettings {
+            name: old.name.clone(),
+            schedule: self.schedule.unwrap_or_else(|| old.schedule.clone()),
+            zone: self.zone.unwrap_or_else(|| old.zone.clone()),
+            keep: self.keep.unwrap_or(old.keep),
+            opt_in: self.opt_in.unwrap_or(old.opt_in),
+        }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TargetChange {
     /// `location` is for listings. `credentials` has all that a driver needs to use the target, encrypted.
@@ -45,6 +68,17 @@ pub enum TargetChange {
     },
     /// Fails if `Add` would, and changes nothing.
     Validate(TargetSettings),
+    Update {
+        name: String,
+        settings: SettingsUpdate,
+        credentials: Option<RedactedBytes>,
+    },
+    /// Clears the findings that an operator has dealt with by pruning these series.
+    Pruned {
+        name: String,
+        series: Vec<String>,
+        accepts_size: bool,
+    },
     Remove {
         name: String,
     },
@@ -66,10 +100,12 @@ pub struct BackupJob {
     pub credentials: RedactedBytes,
     /// Names the successive backups of one source, to which the retention applies.
     pub series: String,
+    /// See [`SeriesInfo::subject`].
+    pub subject: String,
     /// The time that the backup is for. Backups with the same tick count once in the retention.
     pub tick: Wall,
-    /// The number of ticks to keep. `None` if no backup may be deleted.
-    pub keep: Option<u32>,
+    /// `None` if no backup may be deleted.
+    pub rules: Option<Vec<Rule>>,
     pub source: BackupSource,
 }
 
@@ -101,6 +137,8 @@ pub struct StoredBackup {
     pub bytes: u64,
     /// Why older backups could not be deleted.
     pub retention_error: Option<String>,
+    /// `None` if the earlier backups were not examined.
+    pub findings: Option<Findings>,
 }
 
 /// The state of one series on one target.
@@ -115,6 +153,9 @@ pub struct SeriesInfo {
     pub due: Option<Wall>,
     pub state: SeriesState,
     pub problem: Option<String>,
+    pub rules: Vec<Rule>,
+    /// See [`Findings::surplus`].
+    pub surplus: usize,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,6 +177,8 @@ pub enum SeriesState {
     /// No host can take the backup that is due.
     Blocked,
     Paused,
+    /// A dump whose service has no replicas.
+    Stopped,
 }
 
 impl SeriesState {
@@ -147,6 +190,7 @@ impl SeriesState {
             Self::Failed => "failed",
             Self::Blocked => "blocked",
             Self::Paused => "paused",
+            Self::Stopped => "stopped",
         }
     }
 }

@@ -84,6 +84,8 @@ pub enum EventKind {
     AddressAcquired,
     #[serde(rename = "address.released")]
     AddressReleased,
+    #[serde(rename = "backup.deleted")]
+    BackupDeleted,
     /// A kind of a later version.
     #[serde(rename = "unknown", other)]
     Unknown,

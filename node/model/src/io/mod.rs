@@ -14,6 +14,7 @@ pub mod network;
 pub mod notifications;
 pub mod paths;
 pub mod pod;
+pub mod retention;
 pub mod runtime;
 pub mod volumes;
 
@@ -188,8 +189,9 @@ pub enum Effect {
     Leases(Arc<Leases>),
     /// Run [`shoal_core::what_if::Snapshot::assess_capacity`] outside the core loop. Answered by [`Input::Capacity`].
     AssessCapacity(CapacityQuery),
-    /// The backup that this host should take. Cancels the previous one. The result comes back as a command.
-    Backup(Option<Arc<BackupJob>>),
+    /// The backups that this host should take, at most one for each target. Cancels all others. Each result comes back as a
+    /// command.
+    Backup(Vec<Arc<BackupJob>>),
     /// Act on a floating address. Results come back as [`Input::Address`].
     Address {
         address: Address,

@@ -223,6 +223,10 @@ impl Mutant {
             {
                 return None;
             }
+            (Mutation::KeepsOneBackup, Effect::Backup(jobs)) => {
+                let rules = jobs.iter_mut().filter_map(|job| Arc::make_mut(job).rules.as_mut());
+                rules.flatten().for_each(|rule| rule.keep = 1);
+            }
             (Mutation::SharesAllSecrets, effect) => members::add_secrets(&*self.core, effect),
             (Mutation::RevivesLostTasks, Effect::Network(config)) => {
                 self.backends.revive(&*self.core, Arc::make_mut(config))

@@ -97,6 +97,8 @@ pub enum Mutation {
     DeprovisionsWithoutDraining,
     /// Records its backups as running, but never takes them.
     DropsBackupJobs,
+    /// Keeps one backup of each series, whatever the policy says.
+    KeepsOneBackup,
     /// Takes and keeps a floating address that another machine uses.
     IgnoresArp,
     /// Never finds out that a floating address is free.
