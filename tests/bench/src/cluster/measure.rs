@@ -70,6 +70,8 @@ pub(crate) struct Metrics {
     pub(crate) last_all: Option<f64>,
     /// Largest resident size of a shoal process without services, in MB (10^6 bytes).
     pub(crate) idle_mb: Option<f64>,
+    /// Largest private memory of such a process, in MB: the resident memory that no file backs.
+    pub(crate) idle_private_mb: Option<f64>,
     /// Highest CPU usage of a shoal process without services, in percent of one core.
     pub(crate) idle_cpu_percent: Option<f64>,
 }
@@ -164,8 +166,10 @@ fn measure_idle(bed: &Testbed, metrics: &mut Metrics) {
         (process.cpu_ticks() - before) as f64 / IDLE_SPAN.as_secs_f64()
     });
     let megabytes = processes.iter().map(|process| process.resident_bytes() as f64 / 1e6);
+    let private = processes.iter().map(|process| process.anonymous_bytes() as f64 / 1e6);
     metrics.idle_cpu_percent = used.reduce(f64::max);
     metrics.idle_mb = megabytes.reduce(f64::max);
+    metrics.idle_private_mb = private.reduce(f64::max);
 }
 
 /// Returns the total CPU time of shoal's processes, or `None` if shoal is not running.
@@ -195,8 +199,13 @@ impl fmt::Display for Metrics {
         write!(f, "all {}", seconds(self.crash_all))?;
         write!(f, "; one host left: first {}, ", seconds(self.last_first))?;
         write!(f, "all {}", seconds(self.last_all))?;
-        if let (Some(mb), Some(percent)) = (self.idle_mb, self.idle_cpu_percent) {
-            write!(f, "; idle {mb:.1} MB, {percent:.2}% of a core")?;
+        if let (Some(mb), Some(private), Some(percent)) =
+            (self.idle_mb, self.idle_private_mb, self.idle_cpu_percent)
+        {
+            write!(
+                f,
+                "; idle {mb:.1} MB resident, {private:.1} MB private, {percent:.2}% of a core"
+            )?;
         }
         Ok(())
     }

@@ -91,10 +91,14 @@ impl fmt::Display for Report {
         self.ratio(f, "crash to all running", "swarm", |one| one.crash_all, 1.0 / 3.0)?;
         let idle = (
             self.median("shoal", |one| one.idle_mb),
+            self.median("shoal", |one| one.idle_private_mb),
             self.median("shoal", |one| one.idle_cpu_percent),
         );
-        if let (Some(mb), Some(percent)) = idle {
-            writeln!(f, "idle node: {mb:.1} MB (target: 30), {percent:.2}% of a core (target: 1)")?;
+        if let (Some(mb), Some(private), Some(percent)) = idle {
+            writeln!(
+                f,
+                "idle node: {mb:.1} MB resident, {private:.1} MB private, {percent:.2}% of a core (target: 1)"
+            )?;
         }
         Ok(())
     }

@@ -23,10 +23,10 @@ pub(crate) async fn measure_idle(cluster: &Cluster) -> Result<()> {
     for (index, (node, before)) in cluster.processes.iter().zip(before).enumerate() {
         let percent = 100.0 * (node.cpu_time()? - before).div_duration_f64(IDLE_SPAN);
         let wakeups = node.wakeups().saturating_sub(wakeups_before[index]) / IDLE_SPAN.as_secs();
-        let (resident, anonymous) =
+        let (resident, private) =
             (node.resident_bytes() as f64 / 1e6, node.anonymous_bytes() as f64 / 1e6);
         println!(
-            "node {index}: {resident:.1} MB resident, {anonymous:.1} MB of it anonymous; {percent:.2}% of a core, {wakeups} wakeups per second"
+            "node {index}: {resident:.1} MB resident, {private:.1} MB private; {percent:.2}% of a core, {wakeups} wakeups per second"
         );
     }
     Ok(())
