@@ -21,14 +21,14 @@ jobs:
       - name: Install the tools
         run: |
           sudo apt-get update
-          sudo apt-get install -y --no-install-recommends crossbuild-essential-arm64 libc6-dev-arm64-cross dpkg-dev qemu-user valgrind
+          sudo apt-get install -y --no-install-recommends crossbuild-essential-arm64 libc6-dev-arm64-cross dpkg-dev qemu-user
           rustup target add aarch64-unknown-linux-gnu
       - name: Build
-        env:
-          PROFILING_ENGINE: unix:///var/run/docker.sock
         run: node/cli/packaging/build-release target/dist
       - name: Try the install script
-        run: sh target/dist/install.sh --client "$RUNNER_TEMP/bin" target/dist
+        run: |
+          sh target/dist/install.sh --client "$RUNNER_TEMP/bin" target/dist
+          "$RUNNER_TEMP/bin/shoal" simulate run --gossip real --hosts 6 --replicas 12 --twice
       - name: Create the draft release
         env:
           GH_TOKEN: ${{ github.token }}

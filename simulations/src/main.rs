@@ -1,21 +1,25 @@
-//! The simulator as a standalone binary. Its subcommands are in [`simulations::cli`] and match those of `shoal
-//! simulate`.
+//! `shoal-simulate`, the program that `shoal simulate` runs. Its subcommands are in [`simulations::cli`].
 
 mod randomness;
 
-use clap::Parser;
-use simulations::cli::{self, Simulate};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::process::ExitCode;
 
-/// Simulate clusters in virtual time, running shoal's own code under injected faults, reproducibly from a seed.
-#[derive(Parser)]
-#[command(name = "simulations")]
-struct Cli {
-    #[command(subcommand)]
-    command: Simulate,
-}
+use clap::{CommandFactory, FromArgMatches};
+use simulations::cli::{self, Cli, CommandStatus, Program, launcher};
 
-fn main() -> std::process::ExitCode {
-    let command = Cli::parse().command;
+fn main() -> ExitCode {
+    let program = Program::detect();
+    let matches = Cli::command().bin_name(program.replay_prefix()).get_matches();
+    let Cli { node, command } =
+        Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     randomness::reseed(command.seed());
-    cli::run(command, cli::Program::Simulations, None).into()
+    launcher::warn_if_other_version();
+    let cluster = match command.needs_cluster().then(|| node.fetch_cluster()).transpose() {
+        Ok(cluster) => cluster,
+        Err(code) => return code,
+    };
+    // A panic is a failed assertion of the simulated code. Its message has been printed.
+    let status = catch_unwind(AssertUnwindSafe(|| cli::run(command, program, cluster.as_ref())));
+    status.unwrap_or(CommandStatus::Failure).into()
 }

@@ -85,7 +85,7 @@ impl Host {
 
 impl Testbed {
     /// Builds the Debian package of the binary under test. The hosts can read it, and its binary as `shoal-stripped` in the
-    /// testbed's directory.
+    /// testbed's directory. A script stands in for the simulator, which takes minutes to compile.
     pub fn build_package(&self) -> Result<PathBuf> {
         let dir = self.directory().join("package");
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/cli/packaging/build-deb");
@@ -93,6 +93,7 @@ impl Testbed {
         let binary = find_binary().context("no shoal binary")?;
         let stripped = self.directory().join("shoal-stripped");
         run::succeed(Command::new("strip").arg("-o").arg(&stripped).arg(binary), b"", secs(180))?;
+        fs::write(self.directory().join("shoal-simulate"), "#!/bin/sh\necho packaged simulator")?;
         let mut build = Command::new(script);
         build.arg(&stripped).arg(&dir);
         run::succeed(build.args(["--fast", "--compress-type=gz"]), b"", secs(180))?;

@@ -30,7 +30,7 @@ install_system() {
     : >etc/resolv.conf
     : >var/lib/dpkg/status
     printf 'version = 2\ndisabled_plugins = ["io.containerd.grpc.v1.cri"]\n' >etc/containerd/config.toml
-    rm -rf usr/bin/shoal usr/local/bin/shoal usr/lib/systemd/system/shoal.* usr/sbin/policy-rc.d
+    rm -rf usr/bin/shoal* usr/local/bin/shoal* usr/lib/systemd/system/shoal.* usr/sbin/policy-rc.d
     # Units that set up hardware and the kernel are left out: both belong to the machine.
     rm -rf usr/lib/systemd/system/*.wants usr/lib/systemd/system-generators usr/lib/systemd/system-shutdown
     ln -s /lib/systemd/system/multi-user.target etc/systemd/system/default.target

@@ -3,6 +3,6 @@ FROM debian:stable-slim
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates nftables iptables \
     && rm -rf /var/lib/apt/lists/*
-COPY shoal /usr/bin/shoal
+COPY shoal shoal-simulate /usr/bin/
 ENTRYPOINT ["/usr/bin/shoal"]
 CMD ["up"]

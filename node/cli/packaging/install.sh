@@ -11,7 +11,7 @@ that holds SHA256SUMS and the archives.
 
   --config FILE         Install FILE as /etc/shoal/shoal.toml
   --no-install-docker   Install no packages, and fail if Docker is missing
-  --client DIRECTORY    Only put the binary into DIRECTORY; this needs neither root nor Docker
+  --client DIRECTORY    Only put the binaries into DIRECTORY; this needs neither root nor Docker
   --only-packages       Only install Docker, nftables and iptables, if they are missing
 END
 }
@@ -134,6 +134,13 @@ install_binary() {
     echo "Installed $version as $1"
 }
 
+# Older releases have the simulator built in.
+install_simulator() {
+    [ -e "$work/shoal-simulate" ] || return 0
+    install -m 755 "$work/shoal-simulate" "$1.new"
+    mv "$1.new" "$1"
+}
+
 check_host() {
     [ "$(id -u)" = 0 ] || fail "run this as root, or install only the binary with --client DIRECTORY"
     [ -d /run/systemd/system ] || fail "this host has no systemd: use --client /usr/local/bin, and start 'shoal up' yourself"
@@ -203,6 +210,7 @@ main() {
             fail "this host has a node of another version: run 'systemctl start shoal', then 'shoal host upgrade'"
     fi
     install_binary "${client:-/usr/local/bin}/shoal"
+    install_simulator "${client:-/usr/local/bin}/shoal-simulate"
     [ -z "$client" ] || return 0
     [ "$docker" = require ] || install_missing
     start_node

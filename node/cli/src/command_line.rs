@@ -158,8 +158,8 @@ enum Command {
     #[command(subcommand)]
     Conflicts(conflicts::ConflictsCommand),
     /// Simulate failures in virtual time, using the same code as a real node
-    #[command(subcommand)]
-    Simulate(Box<simulations::cli::Simulate>),
+    #[command(disable_help_flag = true)]
+    Simulate(simulate::SimulateFlags),
     /// Print the version of shoal
     Version,
     /// Print a shell completion script
@@ -221,10 +221,10 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Config(command) => configs::run(&client()?, command).await,
         Command::Import(command) => import::run(&client()?, command).await,
         Command::Conflicts(command) => conflicts::run(&client()?, command).await,
-        Command::Simulate(simulation) => simulate::run(*simulation, client).await,
+        Command::Simulate(flags) => simulate::run(line.host.host.as_deref(), context, flags).await,
         Command::Version => print_line(Cli::command().render_version().trim_end()),
         Command::Completion { shell } => {
-            let mut command = Cli::command();
+            let mut command = Cli::command().mut_subcommand("simulate", simulate::for_completion);
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut command, "shoal", &mut script);
             print_line(String::from_utf8_lossy(&script).trim_end())
@@ -282,9 +282,6 @@ mod tests {
             "shoal version",
             "shoal exec web.2",
             "shoal exec -it -u root web.2 ls -lH --help",
-            "shoal simulate scenarios",
-            "shoal simulate scenario rack-loss --seed 7 --html report.html --twice",
-            "shoal simulate scenario rack-loss --from-cluster --host unix:///x",
             "shoal simulate run --hosts 10 --replicas 100 --kill 30%",
             "shoal config update site ./site.conf --signal HUP",
             "shoal import swarm",
@@ -327,9 +324,6 @@ mod tests {
             "shoal host add",
             "shoal node update --availability gone n1",
             "shoal demo --nodes 1",
-            "shoal simulate",
-            "shoal simulate scenario",
-            "shoal simulate scenario rack-loss --speed 0",
             "shoal plan --zone r1",
             "shoal plan --scale web",
             "shoal plan --add 0",

@@ -22,8 +22,8 @@ const GROUPS: [(&str, &str); 6] = [
 /// The commands that may be suggested: running one by mistake stops, removes and replaces nothing. A new command is not
 /// suggested until it is listed.
 const HARMLESS: &str = "add address audit backup ca completion config conflicts create dashboard demo diff doctor events exec explain \
-    export help host inspect jobs kubeconfig list login logs ls namespace network node notify plan ps queue scenario \
-    scenarios service show simulate stack status target token top trust user verify version volume whoami";
+    export help host inspect jobs kubeconfig list login logs ls namespace network node notify plan ps queue \
+    service show simulate stack status target token top trust user verify version volume whoami";
 const DESTRUCTIVE_FLAGS: [&str; 3] = ["--force", "--revoke", "--rollback"];
 
 /// The width at which clap wraps the rest of the help.
@@ -32,7 +32,13 @@ const MAX_WIDTH: usize = 100;
 /// Parses the process's arguments. On invalid usage, prints the error and exits with code 2.
 pub(crate) fn parse_arguments() -> Cli {
     let width = terminal_size::terminal_size().map_or(MAX_WIDTH, |(width, _)| width.0.into());
-    let matches = group_commands(Cli::command(), width.min(MAX_WIDTH)).try_get_matches();
+    let mut arguments = Vec::from_iter(std::env::args_os());
+    // Only the simulator knows its commands.
+    if matches!(&arguments[..], [_, first, second, ..] if first == "help" && second == "simulate") {
+        arguments.swap(1, 2);
+    }
+    let command = group_commands(Cli::command(), width.min(MAX_WIDTH));
+    let matches = command.try_get_matches_from(arguments);
     let parsed = matches.and_then(|matches| Cli::from_arg_matches(&matches));
     parsed.unwrap_or_else(|error| filter_suggestions(error).exit())
 }

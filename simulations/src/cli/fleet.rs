@@ -7,7 +7,7 @@ use clap::builder::RangedU64ValueParser;
 
 use super::output::OutputFlags;
 use super::watch_flags::WatchFlags;
-use super::{CommandStatus, Program, parse_fidelity, parse_percent, speed, warn_if_real_gossip};
+use super::{CommandStatus, Program, parse_fidelity, parse_percent, speed};
 use crate::kernel::time::Span;
 use crate::models::engine::EngineBehavior;
 use crate::report::{GossipMode, ReportInput};
@@ -53,7 +53,7 @@ pub struct FleetFlags {
 
 pub(super) fn run(flags: &FleetFlags, program: Program) -> CommandStatus {
     if flags.measure {
-        return measure(flags, program);
+        return measure(flags);
     }
     let mut spec = FleetSpec::of(flags.seed, flags.hosts, flags.replicas, flags.kill);
     (spec.zones, spec.cohorts, spec.verbose) = (flags.zones, flags.cohorts, flags.verbose);
@@ -164,9 +164,8 @@ fn peak_memory() -> String {
     line.map_or_else(|| "unknown".to_owned(), |text| text.trim().to_owned())
 }
 
-fn measure(flags: &FleetFlags, program: Program) -> CommandStatus {
+fn measure(flags: &FleetFlags) -> CommandStatus {
     let gossip = parse_fidelity(&flags.gossip);
-    warn_if_real_gossip(gossip, program);
     let delays = measure::delays(flags.seed, flags.hosts, flags.replicas as u64, gossip);
     let at = |per_mille: usize| {
         let index = (delays.len() * per_mille / 1000).min(delays.len().saturating_sub(1));

@@ -1,4 +1,4 @@
-//! Simulator subcommands, shared by the `simulations` binary and `shoal simulate`.
+//! The command line of `shoal-simulate`.
 
 #![allow(clippy::print_stderr, reason = "command-line output")]
 
@@ -10,6 +10,7 @@ macro_rules! outln {
 mod compare;
 mod fidelity;
 mod fleet;
+pub mod launcher;
 mod membership_only;
 mod outage;
 mod output;
@@ -26,7 +27,7 @@ use std::collections::BTreeMap;
 use std::io::{ErrorKind, Write};
 use std::time::Duration;
 
-use clap::Subcommand;
+use clap::{Parser, Subcommand};
 
 use crate::kernel::time::Span;
 use crate::metrics;
@@ -36,20 +37,41 @@ use crate::workloads::membership;
 use crate::workloads::scenario::from_cluster::ClusterResponses;
 use crate::world::Fidelity;
 
-/// The binary that was invoked.
+/// Simulate clusters in virtual time, running shoal's own code under injected faults, reproducibly from a seed.
+#[derive(Parser, Clone, Debug)]
+#[command(name = "shoal-simulate", version = launcher::VERSION.as_str())]
+pub struct Cli {
+    #[command(flatten)]
+    pub node: launcher::NodeFlags,
+    #[command(subcommand)]
+    pub command: Simulate,
+}
+
+/// The command with which the user starts the simulator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Program {
-    /// The standalone `simulations` binary.
-    Simulations,
+    /// `cargo run`, in a source checkout.
+    Cargo,
     /// `shoal simulate`.
     Shoal,
 }
 
 impl Program {
+    /// Returns [`Self::Cargo`] if this binary was started directly from cargo's target directory.
+    pub fn detect() -> Self {
+        let is_in_target_directory = std::env::current_exe()
+            .is_ok_and(|binary| binary.with_file_name(".cargo-lock").exists());
+        if is_in_target_directory && !launcher::is_launched_by_shoal() {
+            Self::Cargo
+        } else {
+            Self::Shoal
+        }
+    }
+
     /// Returns the prefix of a replay command line.
-    fn replay_prefix(self) -> &'static str {
+    pub fn replay_prefix(self) -> &'static str {
         match self {
-            Self::Simulations => "cargo run --release -p simulations --",
+            Self::Cargo => "cargo run --release -p simulations --",
             Self::Shoal => "shoal simulate",
         }
     }
@@ -131,8 +153,7 @@ impl Simulate {
         }
     }
 
-    /// Returns whether a running cluster must be queried first (see
-    /// [`crate::workloads::scenario::from_cluster::PATHS`]).
+    /// Returns whether a running cluster must be queried first.
     pub fn needs_cluster(&self) -> bool {
         matches!(self, Self::Scenario(flags) if flags.from_cluster)
     }
@@ -182,25 +203,9 @@ fn parse_fidelity(word: &str) -> Fidelity {
     if word == "real" { Fidelity::Real } else { Fidelity::Modelled(GossipTiming::default()) }
 }
 
-/// Warns that real gossip uses OS randomness, which only the `simulations` binary replaces with a seeded source.
-fn warn_if_real_gossip(gossip: Fidelity, program: Program) {
-    if gossip == Fidelity::Real && program == Program::Shoal {
-        eprintln!(
-            "`shoal simulate` cannot replay a run with real gossip exactly; for that, use the `simulations` binary (cargo run --release -p simulations --)"
-        );
-    }
-}
-
 /// Runs the same command in two consecutive processes and compares their last lines. tokio numbers its runtimes per
 /// process, so a second run in this process would get different random numbers.
-fn run_twice(program: Program) -> CommandStatus {
-    if program == Program::Shoal {
-        outln!(
-            "shoal uses OS randomness, so it cannot replay chitchat's random choices; \
-             use instead: cargo run --release -p simulations -- ... --twice"
-        );
-        return CommandStatus::Error;
-    }
+fn run_twice() -> CommandStatus {
     let (first, second) = match (rerun(), rerun()) {
         (Ok(first), Ok(second)) => (first, second),
         (Err(error), _) | (_, Err(error)) => {

@@ -9,7 +9,7 @@ use super::output::OutputFlags;
 use super::watch_flags::WatchFlags;
 use super::{
     CommandStatus, Program, fleet, format_span, parse_fidelity, parse_percent, print_violations,
-    run_twice, warn_if_real_gossip,
+    run_twice,
 };
 use crate::kernel::time::Span;
 use crate::metrics::RunSummary;
@@ -59,13 +59,12 @@ pub struct RunFlags {
 
 pub(super) fn run(flags: &RunFlags, program: Program) -> CommandStatus {
     if flags.twice {
-        return run_twice(program);
+        return run_twice();
     }
     let gossip = parse_fidelity(&flags.gossip);
     if flags.hosts as u64 * flags.replicas > PER_HOST_VIEW_LIMIT && gossip != Fidelity::Real {
         return run_with_shared_views(flags, program);
     }
-    warn_if_real_gossip(gossip, program);
     let spec = OutageSpec {
         seed: flags.seed,
         hosts: flags.hosts,

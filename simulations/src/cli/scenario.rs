@@ -5,7 +5,7 @@ use std::path::Path;
 use clap::Args;
 
 use super::run_flags::{PlayFlags, compare_traces};
-use super::{CommandStatus, Program, fail, print_violations, run_twice, warn_if_real_gossip};
+use super::{CommandStatus, Program, fail, print_violations, run_twice};
 use crate::models::node_factory;
 use crate::report::{GossipMode, ReportInput};
 use crate::workloads::scenario::from_cluster::{ClusterResponses, ImportedCluster};
@@ -51,17 +51,8 @@ fn read(
     responses: Option<&ClusterResponses>,
 ) -> Result<Scenario, ScenarioError> {
     let file = load_file(&flags.scenario)?;
-    let cluster = match responses {
-        None if flags.from_cluster => {
-            let text = "--from-cluster requires `shoal simulate`; this binary has no API client to query a node";
-            return Err(ScenarioError::one(&flags.scenario, text));
-        }
-        None => None,
-        Some(responses) => Some(
-            ImportedCluster::read(responses)
-                .map_err(|error| ScenarioError::one("the running cluster", error))?,
-        ),
-    };
+    let cluster = responses.map(ImportedCluster::read).transpose();
+    let cluster = cluster.map_err(|error| ScenarioError::one("the running cluster", error))?;
     Scenario::on(&flags.scenario, &file, cluster)
 }
 
@@ -76,9 +67,8 @@ pub(super) fn run(
     };
     scenario.notes.iter().for_each(|note| eprintln!("{note}"));
     if flags.play.twice && scenario.gossip == Fidelity::Real {
-        return run_twice(program);
+        return run_twice();
     }
-    warn_if_real_gossip(scenario.gossip, program);
     let seed = flags.seed.unwrap_or(scenario.seed);
     let Some((watcher, history)) = flags.play.watch.watchers(&scenario.title) else {
         return CommandStatus::Error;

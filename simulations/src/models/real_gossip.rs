@@ -1,7 +1,7 @@
 //! The real chitchat over the simulator's links. It uses the gossip crate's own setup, a transport that hands packets
 //! to the world, and a tokio runtime with a paused clock that the simulator advances.
 //!
-//! chitchat takes its randomness from the operating system. The `simulations` binary overrides that (see its
+//! chitchat takes its randomness from the operating system. The `shoal-simulate` binary overrides that (see its
 //! `randomness` module), so there one seed in one process gives a byte-identical run. In other binaries such a run can
 //! be measured but not replayed. The clock advances in steps of [`STEP`], and packets sent during a step depart at its
 //! end.

@@ -1,4 +1,4 @@
-//! The report section on the accuracy of modelled gossip, from the recorded output of `simulations fidelity`.
+//! The report section on the accuracy of modelled gossip, from the recorded output of `shoal simulate fidelity`.
 
 use std::fmt::Write as _;
 
@@ -28,7 +28,7 @@ pub(super) fn section(gossip_mode: GossipMode) -> String {
         GossipMode::Modelled => return modelled(),
         GossipMode::Chitchat => "This run used real chitchat.",
         GossipMode::Cohorts => {
-            "In a cluster of this size, nodes are grouped into a few cohorts. An update reaches a whole cohort at once, after a delay sampled from simulations of smaller clusters (<code>simulations fleet --measure</code>). Gossip traffic is estimated from the model."
+            "In a cluster of this size, nodes are grouped into a few cohorts. An update reaches a whole cohort at once, after a delay sampled from simulations of smaller clusters (<code>shoal simulate fleet --measure</code>). Gossip traffic is estimated from the model."
         }
     };
     format!("<section id=\"gossip\"><h2>Gossip</h2>\n<p>{text}</p></section>\n")
@@ -36,7 +36,7 @@ pub(super) fn section(gossip_mode: GossipMode) -> String {
 
 fn modelled() -> String {
     let mut page = format!(
-        "<section id=\"gossip\"><h2>Gossip</h2>\n<p>Gossip was modelled in this run. The tables compare the same updates and outage under real chitchat and under the model, as last recorded by <code>simulations fidelity</code>. Values agree if they differ by at most {MARGIN_PERCENT}%, or by {MARGIN_MS} ms for times.</p>\n"
+        "<section id=\"gossip\"><h2>Gossip</h2>\n<p>Gossip was modelled in this run. The tables compare the same updates and outage under real chitchat and under the model, as last recorded by <code>shoal simulate fidelity</code>. Values agree if they differ by at most {MARGIN_PERCENT}%, or by {MARGIN_MS} ms for times.</p>\n"
     );
     for comparison in recorded() {
         page.push_str(&table(&comparison));

@@ -1,4 +1,4 @@
-//! The outage run behind `simulations run`: a cluster runs a number of replicas, a fraction of its hosts fails at once,
+//! The outage run behind `shoal simulate run`: a cluster runs a number of replicas, a fraction of its hosts fails at once,
 //! and the rest take over. The metrics show an operator how the cluster copes with the loss of a rack.
 
 use membership::member::MemberState;

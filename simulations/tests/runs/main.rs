@@ -20,6 +20,7 @@ mod hazards;
 mod healing;
 mod idle_volumes;
 mod images;
+mod inputs;
 mod job_runs;
 mod kubernetes;
 mod large_volumes;

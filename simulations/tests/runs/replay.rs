@@ -5,7 +5,7 @@ use std::process::Command;
 
 /// Returns the binary's full output and its last line.
 fn run(seed: &str, more: &[&str]) -> (String, String) {
-    let output = Command::new(env!("CARGO_BIN_EXE_simulations"))
+    let output = Command::new(env!("CARGO_BIN_EXE_shoal-simulate"))
         .args(["run", "--gossip", "real", "--hosts", "6", "--replicas", "12", "--seed", seed])
         .args(more)
         .output()
@@ -36,7 +36,7 @@ fn a_scenario_with_real_gossip_is_replayed_from_its_seed() {
         [[hosts]]\ncount = 4\n[[services]]\nname = 'web'\nreplicas = 4\n\
         [[timeline]]\nat = '5s'\ndo = 'crash'\non = 'host-4'\nfor = '5s'\n";
     std::fs::write(&file, text).unwrap();
-    let output = Command::new(env!("CARGO_BIN_EXE_simulations"))
+    let output = Command::new(env!("CARGO_BIN_EXE_shoal-simulate"))
         .args(["scenario", "--twice"])
         .arg(&file)
         .output()

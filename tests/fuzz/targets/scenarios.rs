@@ -1,3 +1,8 @@
 #![no_main]
 
-fuzz::target!(scenarios);
+#[path = "../../../simulations/tests/runs/inputs/scenario_file.rs"]
+mod scenario_file;
+
+libfuzzer_sys::fuzz_target!(init: fuzz::begin(&scenario_file::samples()), |bytes: &[u8]| {
+    scenario_file::parse(bytes);
+});

@@ -34,6 +34,9 @@ fn package_install_and_host_add_form_a_cluster_idempotently() -> Result<()> {
     first.tool(&["sh", "-ec", alter])?;
     bed.wait_members(&[0], TIMEOUT)?;
     add_over_ssh(&bed)?;
+    for host in &bed.hosts()[..2] {
+        expect_simulator(host, "packaged")?;
+    }
 
     // Upgrading or removing the package leaves the containers alone.
     bed.create(0, "web", 3, &[])?;
@@ -66,13 +69,19 @@ fn package_install_and_host_add_form_a_cluster_idempotently() -> Result<()> {
     bed.done()
 }
 
+/// Checks which script stands in for the host's simulator.
+fn expect_simulator(host: &Host, name: &str) -> Result<()> {
+    let printed = host.tool(&["sh", "-c", "PATH=/usr/local/bin:/usr/bin shoal simulate"])?;
+    require(printed.trim() == format!("{name} simulator"), format!("{}: {printed}", host.name()))
+}
+
 /// The package's dependencies are present on a test host, but not in its package database.
 const REGISTER_DEPENDENCIES: &str = r"
 for name in $(dpkg-query --show --showformat '${Depends}' shoal | sed 's/([^)]*)//g; s/,/ /g'); do
     printf 'Package: %s\nStatus: install ok installed\nVersion: 999\nArchitecture: all\n\n' $name
 done >>/var/lib/dpkg/status";
 
-/// h0 has the package, h1 a plain binary, and h2 already runs the new build.
+/// h0 has the package, h1 a plain binary, and h2 already runs the new build but has no simulator.
 fn upgrade_over_ssh(bed: &Testbed, package: &Path) -> Result<()> {
     let first = bed.host(0);
     let ssh = format!("ssh -F {}/ssh_config", bed.directory().display());
@@ -84,6 +93,7 @@ fn upgrade_over_ssh(bed: &Testbed, package: &Path) -> Result<()> {
     let pid_on_h2 = || bed.host(2).tool(&["systemctl", "show", "--property=MainPID", "shoal"]);
     let untouched = pid_on_h2()?;
 
+    bed.host(1).tool(&["sed", "-i", "s/packaged/old/", "/usr/local/bin/shoal-simulate"])?;
     let broken = bed.directory().join("broken");
     for (script, cause) in [
         ("exit 1", "does not run there"),
@@ -95,6 +105,7 @@ fn upgrade_over_ssh(bed: &Testbed, package: &Path) -> Result<()> {
         ensure!(output.status.code() == Some(1) && output.stderr.contains(cause), "{output:?}");
     }
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
+    expect_simulator(bed.host(1), "old")?;
 
     let output = upgrade(package, &["h0"])?;
     ensure!(!output.status.success() && output.stderr.contains("run 'apt install"), "{output:?}");
@@ -106,8 +117,11 @@ fn upgrade_over_ssh(bed: &Testbed, package: &Path) -> Result<()> {
         "{output:?}"
     );
     ensure!(pid_on_h2()? == untouched, "h2 was restarted");
+    for host in bed.hosts() {
+        expect_simulator(host, "packaged")?;
+    }
     let files = bed.host(1).tool(&["sh", "-c", "cd /usr/local/bin; echo shoal*"])?;
-    require(files.trim() == "shoal shoal.previous", &files)
+    require(files.trim() == "shoal shoal-simulate shoal.previous", &files)
 }
 
 /// Hides Docker until `apt-get install` asks for it. The hosts reach no package repository.

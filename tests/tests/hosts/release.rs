@@ -1,4 +1,4 @@
-//! The release script and the install script, with a shell script in place of the binary. No host is started.
+//! The release script and the install script, with shell scripts in place of the binaries. No host is started.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -11,6 +11,7 @@ use anyhow::{Context, Result, ensure};
 use tests::{run, secs};
 
 const BINARY: &str = "#!/bin/sh\n[ $1 != manual ] || touch \"$2/shoal.1\"\necho shoal 9.9.9\n";
+const SIMULATOR: &str = "#!/bin/sh\necho simulator\n";
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
 #[test]
@@ -19,6 +20,7 @@ fn a_release_is_installed_from_a_server_unless_it_is_damaged() -> Result<()> {
     let [binary, release, destination] =
         ["shoal", "the release", "the bin"].map(|name| dir.path().join(name));
     fs::write(&binary, BINARY)?;
+    fs::write(dir.path().join("shoal-simulate"), SIMULATOR)?;
     fs::set_permissions(&binary, fs::Permissions::from_mode(0o755))?;
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/cli/packaging/build-release");
     let target = format!("{ARCHITECTURE}={}", binary.display());
@@ -39,6 +41,9 @@ fn a_release_is_installed_from_a_server_unless_it_is_damaged() -> Result<()> {
     let output = install(&url)?;
     ensure!(output.status.success(), "{output:?}");
     ensure!(fs::read_to_string(destination.join("shoal"))? == BINARY);
+    ensure!(
+        run::tool([&destination.join("shoal-simulate").to_string_lossy()])?.trim() == "simulator"
+    );
 
     fs::remove_dir_all(&destination)?;
     fs::write(release.join(format!("shoal-9.9.9-linux-{ARCHITECTURE}.tar.gz")), "damaged")?;

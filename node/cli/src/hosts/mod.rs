@@ -16,11 +16,11 @@ use clap::{Args, Subcommand};
 use shoal_api::v1::{JoinToken, ProvisionedHost, Provisioning, Status};
 use shoal_settings::SettingsFile;
 
-use crate::age;
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, note, print_line};
 use crate::service::FormatFlag;
+use crate::{age, simulate};
 use probe::{HostProbe, LocalInfo, SetupStep};
 use ssh::SshTarget;
 
@@ -34,6 +34,7 @@ const INSTALL_CONFIG: &str = r#"if cmp -s "$1.new" "$1"; then rm "$1.new"; else 
 if systemctl is-active --quiet shoal.service; then systemctl restart shoal.service; fi"#;
 const PACKAGED_PATH: &str = "/usr/bin/shoal";
 const INSTALL_PATH: &str = "/usr/local/bin/shoal";
+const OWN_BINARY: &str = "/proc/self/exe";
 const INSTALL_FILE: &str = r#"chmod 644 "$1.new"; mv "$1.new" "$1""#;
 /// Checks that the binary runs before installing it, because the host's C library may be too old.
 const INSTALL_BINARY: &str = r#"chmod 755 "$1.new"
@@ -195,9 +196,13 @@ impl HostSetup<'_> {
         let sudo = self.sudo;
         match step {
             SetupStep::Binary => {
-                let binary = std::fs::read("/proc/self/exe")
-                    .map_err(|error| format!("cannot read the shoal binary to copy it: {error}"))?;
-                self.write(self.binary, INSTALL_BINARY, &binary).await?;
+                // The simulator comes first, because this step is not repeated once the host has shoal.
+                if let Some(simulator) = simulate::find_beside(Path::new(OWN_BINARY)) {
+                    let path = Path::new(self.binary).with_file_name(simulate::SIMULATOR);
+                    self.write(&path.to_string_lossy(), INSTALL_BINARY, &read_file(&simulator)?)
+                        .await?;
+                }
+                self.write(self.binary, INSTALL_BINARY, &read_file(Path::new(OWN_BINARY))?).await?;
                 Ok(format!("binary copied to {}", self.binary))
             }
             SetupStep::Docker | SetupStep::FirewallTools => {
@@ -243,6 +248,10 @@ impl HostSetup<'_> {
         let line = format!("{}sh -c {script} sh {}", self.sudo, shell_quote(path));
         self.login.run(&line, content).await.map(drop)
     }
+}
+
+fn read_file(path: &Path) -> Result<Vec<u8>, String> {
+    std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
 }
 
 /// Returns the package's unit, changed to start the binary at `path`.

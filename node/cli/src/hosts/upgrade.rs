@@ -16,13 +16,14 @@ use super::health::{self, Problems, Subject};
 use super::probe::{HostProbe, Installation};
 use super::release::{Artifact, ArtifactKind, Version};
 use super::ssh::SshTarget;
-use super::{PROBE_SCRIPT, shell_quote};
+use super::{OWN_BINARY, PROBE_SCRIPT, read_file, shell_quote};
 use crate::client::{Client, ClientError};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::nodes::list_behind_nat;
 use crate::output::{note, print_line};
 use crate::service::timeout;
+use crate::simulate::{self, SIMULATOR};
 
 const SCRIPT: &str = include_str!("upgrade.sh");
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -82,12 +83,15 @@ impl Host {
 
     /// Copies the new binary to the host and tries it. Returns its version, or `None` if the node already runs it.
     async fn stage(&self, flags: &UpgradeFlags) -> Result<Option<String>, String> {
-        let source = flags.from.as_deref().unwrap_or(Path::new("/proc/self/exe"));
+        let source = flags.from.as_deref().unwrap_or(Path::new(OWN_BINARY));
         let Artifact { path, kind, sha256 } = Artifact::select(source, &self.installed)?;
-        let content = std::fs::read(&path)
-            .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         let arguments = [kind.name(), sha256.as_deref().unwrap_or_default()];
-        let output = self.run("stage", &arguments, &content).await?;
+        let output = self.run("stage", &arguments, &read_file(&path)?).await?;
+        if kind == ArtifactKind::Binary
+            && let Some(simulator) = simulate::find_beside(&path)
+        {
+            self.run("stage-simulator", &[], &read_file(&simulator)?).await?;
+        }
         // A login script may print lines of its own.
         let Some((_, version)) = output.trim().split_once("staged=") else { return Ok(None) };
         let running = &self.installed.version;
@@ -97,6 +101,17 @@ impl Host {
             ));
         }
         Ok(Some(version.to_owned()))
+    }
+
+    /// For a host that already runs the new binary. An upgrade by a version with a built-in simulator leaves it without one.
+    async fn install_simulator(&self) -> Outcome {
+        let name = &self.member.name;
+        let output = self.run("install-simulator", &[], b"").await;
+        let output = output.map_err(|reason| Failure::failed(format!("{name}: {reason}")))?;
+        if output.contains("simulator=installed") {
+            note(format!("{name}: installed {SIMULATOR}"));
+        }
+        Ok(())
     }
 
     /// Restarts the node with the staged binary, and waits until the cluster has no problems beyond the `known` ones.
@@ -227,7 +242,7 @@ async fn upgrade_all(
     mut known: Problems,
     flags: &UpgradeFlags,
 ) -> Outcome {
-    let mut outdated = Vec::new();
+    let (mut outdated, mut current) = (Vec::new(), Vec::new());
     for host in hosts {
         let name = &host.member.name;
         match host.stage(flags).await.map_err(|reason| not_started(name, &reason))? {
@@ -235,13 +250,13 @@ async fn upgrade_all(
                 note(format!("{name}: copied and checked the new binary"));
                 outdated.push((host, version));
             }
-            None => print_line(format!("{name}: already runs {}", host.installed.version))?,
+            None => {
+                print_line(format!("{name}: already runs {}", host.installed.version))?;
+                current.push(host);
+            }
         }
     }
-    if outdated.is_empty() {
-        return Ok(());
-    }
-    if outdated.len() < hosts.len() && !flags.force {
+    if !outdated.is_empty() && !current.is_empty() && !flags.force {
         let waited = wait_until_healthy(client, START_GRACE.min(flags.timeout), |_| true, |_| None);
         waited.await.map_err(|problems| {
             Failure::failed(format!(
@@ -249,6 +264,12 @@ async fn upgrade_all(
             ))
         })?;
         known.clear();
+    }
+    for host in current {
+        host.install_simulator().await?;
+    }
+    if outdated.is_empty() {
+        return Ok(());
     }
     for text in known.values() {
         note(escape::line(&format!("ignoring an existing problem: {text}")));

@@ -1,12 +1,15 @@
 # The part of `shoal host upgrade` that runs on a host, as root. BINARY is the path of the running node's binary.
 #
 #   stage BINARY KIND [SHA256]   Unpacks standard input beside BINARY. Prints staged=VERSION, unless the node already runs it.
+#   stage-simulator BINARY       Stages standard input as shoal-simulate. An archive or package brings its own, or has none.
 #   activate BINARY KIND         Installs the staged binary or package, and restarts the node. Rolls back if it does not start.
+#   install-simulator BINARY     Installs only the staged shoal-simulate. Prints simulator=installed, unless nothing changed.
 #   discard BINARY               Removes the staged files.
 set -eu
 PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin"
 binary="${2:?}" kind="${3:-}" checksum="${4:-}"
 staged="$binary.upgrade"
+simulator="${binary%/*}/shoal-simulate"
 START_TIMEOUT=120
 
 fail() {
@@ -32,6 +35,14 @@ check_dependencies() {
     done
 }
 
+# Fails unless the staged program $1 runs on this host. $2 describes it. Sets $version.
+try_staged() {
+    chmod 755 "$staged/$1"
+    if ! version="$(timeout 30 "$staged/$1" --version 2>&1)" || [ -z "$version" ]; then
+        fail "the new $2 does not run there ($version)"
+    fi
+}
+
 stage() {
     rm -rf "$staged"
     mkdir -m 700 "$staged"
@@ -43,15 +54,18 @@ stage() {
     [ "$kind" != package ] || check_dependencies input
     case "$kind" in
     archive) tar -xzf input --strip-components 1 ;;
-    package) dpkg-deb --fsys-tarfile input | tar -xO ./usr/bin/shoal >shoal ;;
+    package) dpkg-deb --fsys-tarfile input | tar -x --strip-components 3 --wildcards './usr/bin/shoal*' ;;
     binary) mv input shoal ;;
     esac
-    chmod 755 shoal
-    if ! version="$(timeout 30 ./shoal --version 2>&1)" || [ -z "$version" ]; then
-        fail "the new binary does not run there ($version)"
-    fi
+    [ ! -e shoal-simulate ] || try_staged shoal-simulate shoal-simulate
+    try_staged shoal binary
     trap - EXIT
     is_running shoal || echo "staged=$version"
+}
+
+stage_simulator() {
+    cat >"$staged/shoal-simulate"
+    try_staged shoal-simulate shoal-simulate
 }
 
 # Replaces the file $2 with $1. A power failure leaves one of the two. With a hard link, a rollback needs neither time nor
@@ -62,6 +76,13 @@ replace() {
     rm -f "$staged/copy"
     ln -L "$1" "$staged/copy" 2>/dev/null || install -m 755 "$1" "$staged/copy" || return
     sync "$staged/copy" && mv -f "$staged/copy" "$2"
+}
+
+# Installs the simulator $1. If there is none, the host keeps its own.
+install_simulator() {
+    if [ ! -e "$1" ] || cmp -s "$1" "$simulator"; then return 0; fi
+    replace "$1" "$simulator" || fail "cannot install $simulator"
+    echo simulator=installed
 }
 
 # Succeeds when the node has responded three times. Fails as soon as it exits, so that a rollback comes before a failover.
@@ -102,25 +123,36 @@ activate() {
     trap '' HUP INT PIPE
     old_pid="$(main_pid)" began="$(date +%s)"
     replace "/proc/$old_pid/exe" "$binary.previous"
+    # dpkg replaces the simulator before the new node has proved itself.
+    [ ! -e "$simulator" ] || replace "$simulator" "$staged/previous-simulator"
     if cause="$(install_staged 2>&1)"; then
-        if wait_for_node && is_running "$staged/shoal"; then return; fi
+        if wait_for_node && is_running "$staged/shoal"; then
+            install_simulator "$staged/shoal-simulate"
+            return
+        fi
         cause="the new version did not start:
 $(print_log "$began")"
     fi
     if switch_to "$binary.previous"; then
+        matching_simulator="$staged/previous-simulator"
         result="The previous binary is running again"
         [ "$kind" != package ] || result="$result, although dpkg may list the new version"
     else
         # A binary refuses a store with a newer format, and leaves it unchanged. Only the new version can then run.
         switch_to "$staged/shoal" || true
+        matching_simulator="$staged/shoal-simulate"
         result="The previous binary did not start either, so the new one stays. See 'journalctl -u shoal' there"
     fi
+    # In a subshell, so that a failure does not hide the cause.
+    (install_simulator "$matching_simulator") || true
     fail "$cause
 $result"
 }
 
 case "$1" in
 stage) stage ;;
+stage-simulator) stage_simulator ;;
 activate) activate ;;
+install-simulator) install_simulator "$staged/shoal-simulate" ;;
 discard) rm -rf "$staged" ;;
 esac

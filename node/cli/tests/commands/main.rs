@@ -32,3 +32,5 @@ mod what_if;
 mod jobs;
 #[cfg(feature = "docker-cli")]
 mod same_as_docker;
+#[cfg(feature = "simulator")]
+mod with_simulator;

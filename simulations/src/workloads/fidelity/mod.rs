@@ -177,7 +177,7 @@ fn measure(
 }
 
 /// Runs both implementations. Results with real gossip are reproducible only if its randomness is seeded, as in the
-/// `simulations` binary.
+/// `shoal-simulate` binary.
 pub fn compare(hosts: usize, seed: u64) -> Comparison {
     let real = measure(hosts, seed, Fidelity::Real);
     let modelled = measure(hosts, seed, Fidelity::Modelled(GossipTiming::default()));

@@ -14,7 +14,7 @@ use crate::kernel::time::{At, Span};
 
 /// The delay distribution as (per mille of nodes, milliseconds until receipt), interpolated linearly. Measured for the
 /// claims of 40 nodes on one switch with `lan` timing and modelled gossip: 81,176 deliveries (p50 below 1 ms, p99 153
-/// ms, max 1.5 s). Reproduce with `simulations fleet --measure --hosts 40 --replicas 800 --seed 7`.
+/// ms, max 1.5 s). Reproduce with `shoal simulate fleet --measure --hosts 40 --replicas 800 --seed 7`.
 pub const DELAYS: [(u64, u64); 8] =
     [(0, 0), (500, 1), (900, 2), (970, 3), (980, 5), (990, 153), (999, 753), (1_000, 1_534)];
 

@@ -34,7 +34,7 @@ const TAG_BYTES: u64 = 1;
 /// Up to this loss rate, in percent, a false verdict fails the run.
 pub const NO_FALSE_VERDICT_UP_TO: u32 = 5;
 
-/// `simulations membership`.
+/// `shoal simulate membership`.
 #[derive(Clone, Debug, clap::Args)]
 pub struct Args {
     /// Number of nodes.

@@ -40,8 +40,9 @@ fn run_cases(file: &str) {
             if let Some(violation) = outcome.violations.first() {
                 let path = format!("{}/{name}.toml", env!("CARGO_TARGET_TMPDIR"));
                 schedule.save(path.as_ref()).expect("a writable directory");
-                failures
-                    .push(format!("{name}: {violation}\n  simulations replay {path} --verbose"));
+                failures.push(format!(
+                    "{name}: {violation}\n  tests/run --simulator replay {path} --verbose"
+                ));
             }
         }
         if !is_hit {

@@ -42,7 +42,6 @@ use shoal_secrets::credentials::Invitation;
 use shoal_secrets::secret_key::SecretKey;
 use shoal_settings::{PartialSettings, Settings, SettingsFile};
 use shoal_store::backup::{self, ClusterState};
-use simulations::workloads::scenario::Scenario;
 
 use super::samples;
 
@@ -54,7 +53,7 @@ pub struct Parser {
     pub samples: fn() -> Vec<Vec<u8>>,
 }
 
-pub const PARSERS: [Parser; 14] = [
+pub const PARSERS: [Parser; 13] = [
     Parser { name: "objects", run: objects, samples: samples::objects },
     Parser { name: "messages", run: messages, samples: samples::messages },
     Parser { name: "facts", run: facts, samples: samples::facts },
@@ -65,7 +64,6 @@ pub const PARSERS: [Parser; 14] = [
     Parser { name: "specs", run: specs, samples: samples::specs },
     Parser { name: "requests", run: requests, samples: samples::requests },
     Parser { name: "settings", run: settings, samples: samples::settings },
-    Parser { name: "scenarios", run: scenarios, samples: samples::scenarios },
     Parser { name: "headers", run: headers, samples: samples::headers },
     Parser { name: "words", run: words, samples: samples::words },
     Parser { name: "texts", run: texts, samples: samples::texts },
@@ -255,10 +253,6 @@ pub fn settings(bytes: &[u8]) -> bool {
         ..PartialSettings::default()
     };
     Settings::layered(flags, |_| None, Some(file)).is_ok()
-}
-
-pub fn scenarios(bytes: &[u8]) -> bool {
-    std::str::from_utf8(bytes).is_ok_and(|text| Scenario::parse("own.toml", text).is_ok())
 }
 
 /// Checks that a PROXY protocol header identifies the client, for any combination of address families.

@@ -26,9 +26,6 @@ pub struct ClusterResponses {
     pub status: Value,
 }
 
-/// The paths to request, in the order of the fields of [`ClusterResponses`].
-pub const PATHS: [&str; 4] = ["/nodes", "/services", "/tasks", "/shoal/v1/status"];
-
 /// An imported cluster.
 #[derive(Clone, Debug, Default)]
 pub struct ImportedCluster {
