@@ -109,7 +109,17 @@ impl Repository {
         self.put(name.clone(), Vec::new()).await?;
         let listed = self.storage.list(&format!("{DATA}probe-")).await;
         self.storage.delete(&name).await?;
-        if listed?.contains_key(&name) { Ok(()) } else { Err(Error::Missing(name)) }
+        if !listed?.contains_key(&name) {
+            return Err(Error::Missing(name));
+        }
+        self.storage.probe_limits(&name).await
+    }
+
+    /// Warns if the test in [`Self::create`] has shown that deleting a backup frees no space.
+    pub fn versioning_warning(&self) -> Option<String> {
+        self.storage.is_versioned().then(|| {
+            "the bucket keeps versions, so deleted backups still use space: give it a lifecycle rule that expires noncurrent versions".to_owned()
+        })
     }
 
     async fn read_marker(&self) -> Result<Option<Identity>, Error> {

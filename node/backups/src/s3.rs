@@ -4,10 +4,12 @@
 //! are idempotent, so each is retried after a transient failure, with exponential backoff and jitter.
 
 mod endpoint;
+mod probe;
 mod signature;
 mod xml;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -28,6 +30,8 @@ use crate::manifest::{MARKER, ObjectSizes};
 
 const FIRST_BACKOFF: Duration = Duration::from_millis(if cfg!(test) { 1 } else { 250 });
 const MAX_PAGES: usize = 10_000;
+/// A server that finds the bucket in the host name takes the path of a listing for the name of an object.
+const BUCKET_IN_ENDPOINT: &str = "the server responded to a listing with NoSuchKey: the endpoint must not contain the bucket's name";
 
 struct RetryPolicy {
     retries: u32,
@@ -52,6 +56,7 @@ pub(crate) struct Bucket {
     /// Empty, or ends with a slash.
     prefix: String,
     client: endpoint::HttpClient,
+    is_versioned: AtomicBool,
 }
 
 impl Bucket {
@@ -61,7 +66,13 @@ impl Bucket {
             prefix: format!("{}/", location.prefix).trim_start_matches('/').to_owned(),
             client: endpoint::create_client(location)?,
             location: location.clone(),
+            is_versioned: AtomicBool::new(false),
         })
+    }
+
+    /// Whether a response has shown that a deletion only hides an object.
+    pub(crate) fn is_versioned(&self) -> bool {
+        self.is_versioned.load(Ordering::Relaxed)
     }
 
     pub(crate) async fn put(&self, name: &str, object: Bytes) -> Result<(), String> {
@@ -86,8 +97,19 @@ impl Bucket {
     }
 
     pub(crate) async fn list(&self, prefix: &str) -> Result<ObjectSizes, String> {
-        let query =
-            format!("list-type=2&prefix={}", percent_encode(&format!("{}{prefix}", self.prefix)));
+        self.list_in_pages(prefix, None).await
+    }
+
+    /// Without `page_size`, the server chooses it.
+    async fn list_in_pages(
+        &self,
+        prefix: &str,
+        page_size: Option<u32>,
+    ) -> Result<ObjectSizes, String> {
+        // The signature needs the parameters in alphabetical order.
+        let limit = page_size.map(|size| format!("&max-keys={size}")).unwrap_or_default();
+        let full_prefix = percent_encode(&format!("{}{prefix}", self.prefix));
+        let query = format!("list-type=2{limit}&prefix={full_prefix}");
         let mut request = CanonicalRequest {
             path: format!("/{}", self.location.bucket),
             query: query.clone(),
@@ -95,7 +117,7 @@ impl Bucket {
         };
         let (mut objects, mut tokens) = (ObjectSizes::new(), BTreeSet::new());
         loop {
-            let body = self.send(&request, Bytes::new()).await?.unwrap_or_default();
+            let body = self.send(&request, Bytes::new()).await?.ok_or(BUCKET_IN_ENDPOINT)?;
             let page = xml::parse_page(&String::from_utf8_lossy(&body))
                 .ok_or("the response is not a complete ListObjectsV2 result")?;
             for (key, size) in page.objects {
@@ -157,6 +179,9 @@ impl Bucket {
         let interrupted = |cause: String| Failure::Transient(format!("{}: {cause}", self.host));
         let response =
             self.client.request(request).await.map_err(|error| interrupted(root_cause(&error)))?;
+        if response.headers().get("x-amz-delete-marker").is_some_and(|value| value == "true") {
+            self.is_versioned.store(true, Ordering::Relaxed);
+        }
         let status = response.status();
         let body = Limited::new(response.into_body(), MAX_OBJECT_BYTES).collect().await;
         check_response(status, body.map_err(|error| interrupted(error.to_string()))?.to_bytes())

@@ -86,6 +86,17 @@ impl Storage {
         result.map_err(|reason| self.error("delete", name, reason))
     }
 
+    /// Tests the limits of a server with temporary objects whose names begin with `prefix`.
+    pub(crate) async fn probe_limits(&self, prefix: &str) -> Result<(), Error> {
+        let Backend::S3(bucket) = &self.backend else { return Ok(()) };
+        let probed = Box::pin(bucket.probe_limits(prefix)).await;
+        probed.map_err(|reason| self.error("test", prefix, reason))
+    }
+
+    pub(crate) fn is_versioned(&self) -> bool {
+        matches!(&self.backend, Backend::S3(bucket) if bucket.is_versioned())
+    }
+
     /// `prefix` is a directory with its slash, and optionally the start of a name in it.
     pub(crate) async fn list(&self, prefix: &str) -> Result<ObjectSizes, Error> {
         let result = match &self.backend {

@@ -28,6 +28,10 @@ struct Server {
     faults: VecDeque<Reply>,
     /// A key that listings omit.
     unlisted: String,
+    /// It accepts ListObjectsV2, but omits the continuation token when it is given a limit.
+    lacks_tokens: bool,
+    max_body_bytes: Option<usize>,
+    is_versioned: bool,
 }
 
 fn error(status: u16, code: &str) -> Reply {
@@ -45,6 +49,9 @@ impl Server {
     fn respond(&mut self, request: &Parts, body: Bytes) -> Reply {
         if let Some(fault) = self.faults.pop_front() {
             return fault;
+        }
+        if self.max_body_bytes.is_some_and(|limit| body.len() > limit) {
+            return (413, Bytes::new());
         }
         let Some(key) = request.uri.path().strip_prefix("/bucket/") else {
             return self.list(&serde_urlencoded::from_str(request.uri.query().unwrap()).unwrap());
@@ -68,6 +75,9 @@ impl Server {
         let Some((key, object)) = next else { return page(false, "") };
         let contents =
             format!("<Contents><Key>{key}</Key><Size>{}</Size></Contents>", object.len());
+        if self.lacks_tokens {
+            return page(query.contains_key("max-keys"), &contents);
+        }
         page(
             true,
             &format!("{contents}<NextContinuationToken>&amp;&#43; ={key}</NextContinuationToken>"),
@@ -95,20 +105,51 @@ async fn serve(listener: TcpListener, server: Arc<Mutex<Server>>) {
             async move {
                 let (head, body) = request.into_parts();
                 let body = body.collect().await.unwrap().to_bytes();
-                let (status, body) = server.lock().unwrap().respond(&head, body);
-                Response::builder().status(status).body(Full::new(body))
+                let mut server = server.lock().unwrap();
+                let (status, body) = server.respond(&head, body);
+                let is_marker = server.is_versioned && head.method == "DELETE";
+                let response = Response::builder().status(status);
+                response.header("x-amz-delete-marker", is_marker.to_string()).body(Full::new(body))
             }
         });
         tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     }
 }
 
-async fn create_on_mock() -> (Arc<Mutex<Server>>, Repository) {
+async fn try_create(server: Server) -> (Arc<Mutex<Server>>, Result<Repository, Error>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let target = target(location(&format!("http://{}/", listener.local_addr().unwrap()), "a/b"));
-    let server = Arc::default();
+    let server = Arc::new(Mutex::new(server));
     tokio::spawn(serve(listener, Arc::clone(&server)));
-    (server, Repository::create(&target, &owner()).await.unwrap())
+    (server, Repository::create(&target, &owner()).await)
+}
+
+async fn create_on_mock() -> (Arc<Mutex<Server>>, Repository) {
+    let (server, repository) = try_create(Server::default()).await;
+    (server, repository.unwrap())
+}
+
+#[tokio::test]
+async fn a_server_that_would_fail_later_is_refused_with_the_remedy() {
+    let no_such_key = vec![error(404, "NoSuchKey"); 2].into();
+    for (server, expected) in [
+        (Server { lacks_tokens: true, ..Server::default() }, "with continuation tokens"),
+        (Server { max_body_bytes: Some(1 << 20), ..Server::default() }, "requests of 9 MiB"),
+        (Server { faults: no_such_key, ..Server::default() }, "must not contain the bucket"),
+    ] {
+        let (server, created) = try_create(server).await;
+        let message = created.unwrap_err().to_string();
+        assert!(message.contains(expected), "{message}");
+        assert!(server.lock().unwrap().objects.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn only_a_versioned_bucket_gets_a_warning() {
+    for is_versioned in [false, true] {
+        let (_, created) = try_create(Server { is_versioned, ..Server::default() }).await;
+        assert_eq!(created.unwrap().versioning_warning().is_some(), is_versioned);
+    }
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use crate::secret_input;
 
 #[derive(Args, Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct S3Flags {
-    /// URL of the S3 server, such as `https://s3.eu-central-1.amazonaws.com`
+    /// URL of the S3 server without the bucket, such as `https://s3.us-east-1.amazonaws.com`
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
     /// Region of the bucket; without one, requests name us-east-1
