@@ -100,6 +100,7 @@ pub(super) fn spawn(
     }
 
     tasks.spawn("backup", backups::run(local.clone(), desired.backup.subscribe()));
+    tasks.spawn("backup directory check", backups::shares::watch(local.clone()));
     tasks.spawn("notification", shoal_api::notifier::run(Arc::new(local.clone()), clocks));
     tasks.spawn("problem history", shoal_api::problem_events::run(Arc::new(local.clone()), clocks));
     let node = local.clone();

@@ -27,6 +27,8 @@ fn a_failing_target_is_reported_and_only_admins_see_its_details() {
     fs::create_dir(&share).unwrap();
     node.refuses("backup run", "not all backups have succeeded");
     assert!(node.ok("status").contains("backup of cluster to nas: failed on alpha"));
+    let unshared = "backup target nas: this host finds no repository";
+    wait_for("the host's own warning", || node.ok("status").contains(unshared));
     let viewer = node.add_user("ann", "viewer");
     let metrics = node.request(&viewer, "GET /metrics", "").1;
     assert!(metrics.contains("shoal_backup_outages 1"), "{metrics}");
@@ -45,6 +47,7 @@ fn a_failing_target_is_reported_and_only_admins_see_its_details() {
     fs::rename(&unmounted, &share).unwrap();
     node.ok("backup run");
     assert!(!node.ok("status").contains("backup of"));
+    wait_for("the warning to end", || !node.ok("status").contains(unshared));
 }
 
 /// Stores large backups of the cluster state for five past years, as a node without a retention state would have.

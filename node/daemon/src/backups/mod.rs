@@ -2,6 +2,7 @@
 
 mod dump;
 mod sender;
+pub(crate) mod shares;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
