@@ -224,6 +224,12 @@ fn own_routes() -> Vec<Route> {
         get("/shoal/v1/conflicts", VIEWER, own::conflicts),
         get("/shoal/v1/conflicts/{id}", VIEWER, own::inspect_conflict),
         delete("/shoal/v1/conflicts/{id}", ADMIN, own::dismiss_conflict).change("conflict dismiss"),
+        post("/shoal/v1/operations", ADMIN, own::operations::begin).named("operation begin"),
+        post("/shoal/v1/operations/{name}/renew", ADMIN, own::operations::renew).audit(Audit::Never, ""),
+        post("/shoal/v1/operations/{name}/end", ADMIN, own::operations::end).change("operation end"),
+        delete("/shoal/v1/operations/{name}", ADMIN, own::operations::dismiss).change("operation dismiss"),
+        delete("/shoal/v1/hint", ADMIN, own::operations::dismiss_hint).change("hint dismiss"),
+        get("/shoal/v1/uncovered-volumes", VIEWER, backup_targets::uncovered).on_members(),
         // Released names. The CLI uses them, because older daemons have no others.
         post("/shoal/v1/ticket", ADMIN, own::single_use_token).change("token create").on_members(),
         post("/shoal/v1/volumes/{name}/take", ADMIN, backup::force_promote).change("volume force-promote"),

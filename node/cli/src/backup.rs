@@ -2,6 +2,7 @@
 //!
 //! Commands that read backups contact the target themselves, so that they also work when no node is left.
 
+mod coverage;
 mod file;
 mod history;
 mod inspect;
@@ -21,6 +22,7 @@ pub(crate) use self::schedule::TargetName;
 use self::source::{AtFlag, SourceFlags};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
+use crate::output::Format;
 use crate::service::FormatFlag;
 
 #[derive(Args, Clone, Debug)]
@@ -47,7 +49,7 @@ enum BackupCommand {
         /// The target's name [default: all that are not paused]
         target: Option<String>,
     },
-    /// Show the last and the next backup of each volume, each dump and the cluster state
+    /// Show the last and the next backup of each volume, each dump and the cluster state, and the volumes without backups
     Status(FormatFlag),
     /// Delete the backups that a changed schedule or retention no longer keeps, after asking
     Prune(prune::PruneFlags),
@@ -108,7 +110,11 @@ pub(crate) async fn run(client: &Client, flags: BackupFlags) -> Outcome {
     match command {
         BackupCommand::Target(command) => schedule::manage_targets(client, command).await,
         BackupCommand::Run { target } => schedule::run_now(client, target).await,
-        BackupCommand::Status(flags) => schedule::show_status(client, flags).await,
+        BackupCommand::Status(flags) => {
+            let is_json = flags.format == Format::Json;
+            schedule::show_status(client, flags).await?;
+            if is_json { Ok(()) } else { coverage::print_uncovered(client).await }
+        }
         BackupCommand::Prune(flags) => prune::run(client, flags).await,
         BackupCommand::Ls { source, format } => inspect::list(client, &source, format.format).await,
         BackupCommand::Verify(flags) => inspect::verify(client, &flags).await,

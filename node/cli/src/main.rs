@@ -41,6 +41,7 @@ mod name_service;
 mod networks;
 mod nodes;
 mod notify;
+mod operation;
 mod output;
 mod plan;
 mod plan_table;

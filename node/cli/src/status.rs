@@ -5,12 +5,12 @@ use shoal_api::v1::{Outage, Status};
 use crate::client::{Client, decode};
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::{self, Colour, Format, Palette, print_line, short_id};
-use crate::{age, nodes};
+use crate::{age, nodes, operation};
 
 /// Further outages of one kind are folded into one line.
 const OUTAGES_PER_KIND: usize = 8;
 
-#[derive(clap::Args, Clone, Copy, Debug)]
+#[derive(clap::Args, Clone, Debug)]
 pub(crate) struct StatusFlags {
     /// Output format
     #[arg(long, value_enum, default_value_t)]
@@ -18,13 +18,28 @@ pub(crate) struct StatusFlags {
     /// Exit with 1 if there is an outage, and with 3 if there are only warnings
     #[arg(long)]
     check: bool,
+    /// Stop listing an unfinished operation, or the hint, on all nodes. This neither finishes nor undoes anything
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["check", "format"])]
+    dismiss: Option<String>,
 }
 
 pub(crate) async fn run(client: &Client, flags: StatusFlags) -> Outcome {
+    if let Some(name) = &flags.dismiss {
+        return dismiss(client, name).await;
+    }
     let response = client.get("/shoal/v1/status").await?;
     let verdict = if flags.check { check(&decode(response.clone())?) } else { Ok(()) };
     // The verdict comes first, because a closed pipe counts as success.
     verdict.and(output::show(flags.format, response, print))
+}
+
+async fn dismiss(client: &Client, name: &str) -> Outcome {
+    if name == "hint" {
+        client.delete("/shoal/v1/hint").await?;
+    } else {
+        operation::dismiss(client, name).await?;
+    }
+    print_line(name)
 }
 
 fn check(status: &Status) -> Outcome {
@@ -50,10 +65,11 @@ fn print(status: Status) -> Outcome {
     nodes::table(&status.members, &["ID", "FREE", "ZONE", "ENGINE"])?;
     let warnings = warnings(&status);
     if check(&status).is_ok() {
-        return print_line(format!("\n{}", palette.paint(Colour::Green, "No problems found")));
+        print_line(format!("\n{}", palette.paint(Colour::Green, "No problems found")))?;
     }
     output::section("Outages", Colour::Red, &outages(&status.outages.unwrap_or_default()))?;
-    output::section("Warnings", Colour::Yellow, &warnings)
+    output::section("Warnings", Colour::Yellow, &warnings)?;
+    output::section("Hint", Colour::Bold, status.hint.as_slice())
 }
 
 fn outages(all: &[Outage]) -> Vec<String> {

@@ -3,6 +3,7 @@
 mod alerts;
 mod backups;
 mod components;
+pub mod coverage;
 pub mod deploy;
 pub mod documents;
 mod floating;
@@ -10,6 +11,7 @@ mod images;
 pub mod incidents;
 pub mod networks;
 mod notifications;
+mod operations;
 pub mod outages;
 pub mod preview;
 mod sharing;

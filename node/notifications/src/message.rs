@@ -127,6 +127,7 @@ impl Item {
             AlertKind::CrashLoop => format!("service {subject} in a crash loop"),
             AlertKind::ServiceDegraded => format!("service {subject} degraded"),
             AlertKind::Held => format!("service {subject} held after a restore"),
+            AlertKind::Unfinished => format!("unfinished operation on {subject}"),
             AlertKind::UpdatePaused => format!("update of {subject} stuck"),
             AlertKind::Job => format!("job {subject} not succeeding"),
             AlertKind::Backup => instance.clone(),

@@ -100,6 +100,7 @@ impl Observation<'_> {
             | AlertKind::CrashLoop
             | AlertKind::ServiceDegraded
             | AlertKind::Held
+            | AlertKind::Unfinished
             | AlertKind::UpdatePaused
             | AlertKind::Job
             | AlertKind::UnprotectedImage => origin_of(key),

@@ -65,6 +65,8 @@ pub(super) fn subject_of(command: &Command) -> u128 {
         | Command::ProvisionerResult(_)
         | Command::Address(_)
         | Command::Notification(_)
+        | Command::Operation(_)
+        | Command::DismissHint
         | Command::BackupTarget(_)
         | Command::BackupResult { .. }
         | Command::ConflictCopy(_)

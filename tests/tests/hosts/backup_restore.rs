@@ -103,6 +103,29 @@ fn wait_restored(bed: &Testbed) -> Result<u64> {
     })
 }
 
+/// Kills a restore between the two volumes of the group, and follows the advice of `shoal status`.
+fn interrupt_and_finish_restore(bed: &Testbed) -> Result<()> {
+    let host = bed.host(SPARE);
+    let binary = tests::shoal::find_binary().context("no shoal binary")?;
+    let (binary, api, dir) = (binary.display(), host.shoal_api().url(), bed.directory().display());
+    let script = format!(
+        "mkfifo {dir}/notes; {binary} --host {api} volume restore wal --stop 2>{dir}/notes & \
+        grep -m 1 'restored volume' {dir}/notes; kill -KILL $!"
+    );
+    host.run(&["sh", "-c", &script], TIMEOUT)?;
+    let status = wait_for("the outage", TIMEOUT, || {
+        let status = shoal(host, "status --check", 1)?;
+        ensure!(status.contains("`shoal service scale db=1`"), "{status}");
+        Ok(status)
+    })?;
+    let advice =
+        status.split("To finish it, run `shoal ").nth(1).and_then(|rest| rest.split_once('`'));
+    shoal(host, advice.context(status.clone())?.0, 0)?;
+    let status = shoal(host, "status", 0)?;
+    ensure!(!status.contains("the restore of") && status.contains("shoal notify add"), "{status}");
+    Ok(())
+}
+
 #[test]
 fn one_command_restores_a_lost_cluster_from_s3_and_can_be_repeated() -> Result<()> {
     let mut bed = Testbed::up(3)?;
@@ -141,6 +164,7 @@ fn one_command_restores_a_lost_cluster_from_s3_and_can_be_repeated() -> Result<(
         let tasks = bed.containers(SPARE, service)?;
         ensure!(tasks.is_empty(), "a task started before all data was back: {tasks:?}");
     }
+    ensure!(shoal(host, "status", 0)?.contains("run `shoal restore` again with the same --from"));
     toggle_damage(&bed)?;
     let continued = shoal(host, &restore, 0)?;
     ensure!(!continued.contains("restored volume files"), "{continued}");
@@ -159,6 +183,8 @@ fn one_command_restores_a_lost_cluster_from_s3_and_can_be_repeated() -> Result<(
     ensure!(restored.contains("shoal volume promote"), "{restored}");
     ensure!(host.read_volume_file("db", "starts")?.trim() == "hunter2");
     host.scale("db", 1)?;
+    ensure!(wait_restored(&bed)? == saved);
+    interrupt_and_finish_restore(&bed)?;
     ensure!(wait_restored(&bed)? == saved);
 
     shoal(host, "backup target resume offsite", 0)?;

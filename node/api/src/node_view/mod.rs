@@ -17,6 +17,7 @@ use membership::record::Digest;
 use shoal_core::Node;
 use shoal_core::backups::BackupTarget;
 use shoal_core::desired::networks::INGRESS;
+use shoal_core::query::coverage::UncoveredVolume;
 use shoal_core::query::deploy::{DeployPreview, ServiceDraft};
 use shoal_core::query::documents::{DocumentInfo, DocumentedService};
 use shoal_core::query::networks::NetworkInfo;
@@ -37,6 +38,7 @@ use shoal_model::io::command::{Command, CommandError, CommandErrorKind, Maintena
 use shoal_model::io::floating::AddressInfo;
 use shoal_model::io::hosts::HostsInfo;
 use shoal_model::io::notifications::{DeliveryLog, NotificationTarget, Silence};
+use shoal_model::io::operations::OperationRecord;
 use shoal_model::spec::disruption::BudgetStatus;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
@@ -400,6 +402,7 @@ impl NodeView {
         if self.pool().is_some() && profile.labels.contains_key(TLS_API_LABEL) {
             warnings.push(NO_TLS_ON_RESTRICTED_HOST.to_owned());
         }
+        warnings.extend(self.read(move |node| node.operation_warnings(wall)).await);
         warnings.extend(self.read(Node::closed_routes).await);
         warnings.extend(self.read(Node::network_remarks).await);
         warnings.extend(self.read(Node::active_warnings).await);
@@ -473,6 +476,24 @@ impl NodeView {
 
     pub(crate) async fn notification_targets(&self) -> Vec<(NotificationTarget, DeliveryLog)> {
         self.read_as_admin(Node::notification_targets).await
+    }
+
+    pub(crate) async fn uncovered_volumes(&self) -> Vec<UncoveredVolume> {
+        let mut all = self.read(Node::uncovered_volumes).await;
+        all.retain(|volume| self.scope.shows(&volume.name));
+        for volume in &mut all {
+            volume.services.retain(|service| self.scope.shows(service));
+        }
+        all
+    }
+
+    pub(crate) async fn protection_hint(&self) -> Option<String> {
+        // A restricted host does not know the targets.
+        if self.pool().is_some() { None } else { self.read_as_admin(Node::protection_hint).await }
+    }
+
+    pub(crate) async fn operation(&self, name: String) -> Option<OperationRecord> {
+        self.read_as_admin(move |node| node.operation(&name)).await
     }
 
     pub(crate) async fn floating_addresses(&self) -> Vec<AddressInfo> {

@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 use shoal_backups::{Identity, Listing, Location, Repository, S3Update, Target};
 use shoal_core::backups::BackupTarget;
+use shoal_core::query::coverage::UncoveredVolume;
 use shoal_model::io::backups::{SeriesInfo, SeriesState, TargetChange};
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::rfc3339::with_seconds;
@@ -56,6 +57,15 @@ pub(crate) async fn series(api: Api) -> Json<Vec<v1::BackupSeries>> {
         surplus: info.surplus,
     };
     Json(api.backend.backup_series().await.into_iter().map(show).collect())
+}
+
+pub(crate) async fn uncovered(api: Api) -> Json<Vec<v1::UncoveredVolume>> {
+    let show = |UncoveredVolume { name, services, reason }| v1::UncoveredVolume {
+        name,
+        services: services.into_iter().collect(),
+        reason,
+    };
+    Json(api.backend.uncovered_volumes().await.into_iter().map(show).collect())
 }
 
 /// The commands that list, verify and restore backups read the targets themselves.
@@ -127,8 +137,11 @@ pub(crate) async fn add(
     let location = repository.location.to_string();
     check_unused(&api, &settings.name, &repository.location).await?;
     let identity = read_identity(&api).await?;
-    let opening = async { Repository::create(&repository, &identity).await?.list().await };
-    let listing = Box::pin(opening)
+    let opening = async {
+        let created = Repository::create(&repository, &identity).await?;
+        created.list().await.map(|listing| (listing, created.versioning_warning()))
+    };
+    let (listing, versioning) = Box::pin(opening)
         .await
         .map_err(|error| ApiError::bad_request(format!("the target was not added: {error}")))?;
     if !options.force {
@@ -148,6 +161,7 @@ pub(crate) async fn add(
         .map_err(ApiError::unavailable)?;
     let mut response = change(&api, TargetChange::Add { settings, location, credentials }).await?;
     response.warnings.extend(continuation);
+    response.warnings.extend(versioning);
     if matches!(repository.location, Location::Directory(_))
         && api.backend.members().await.len() > 1
     {

@@ -14,6 +14,7 @@ mod lost_volumes;
 pub(super) mod maintenance;
 pub(super) mod namespaces;
 pub(super) mod notifications;
+pub(super) mod operations;
 mod peers;
 mod problems;
 pub(super) mod stacks;
@@ -113,6 +114,7 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
         certificates: certificates.collect(),
         outages: Some(problems::outages(outages, &reports)),
         warnings: problems::warnings(&status.warnings, &services, &reports),
+        hint: api.backend.protection_hint().await,
     })
 }
 

@@ -55,6 +55,12 @@ responses! {
         pub surplus: usize,
     }
 
+    pub struct UncoveredVolume {
+        pub name: String,
+        pub services: Vec<String>,
+        pub reason: String,
+    }
+
     pub struct LastBackup {
         pub started: String,
         pub host: String,

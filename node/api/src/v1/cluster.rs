@@ -25,6 +25,8 @@ responses! {
         /// Sorted by kind. `None` from a daemon that does not report outages.
         pub outages: Option<Vec<Outage>>,
         pub warnings: Vec<String>,
+        /// Advice that is no problem.
+        pub hint: Option<String>,
     }
 
     pub struct Cluster {

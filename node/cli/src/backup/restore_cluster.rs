@@ -19,6 +19,7 @@ use super::source::{self, describe_backup};
 use super::{RestoreFlags, file, restore_volume};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
+use crate::operation::{Ending, Operation, Tracker};
 use crate::output::{note, print_line};
 
 /// A volume's backup that is this much older than the newest backup may be from a schedule that has ended.
@@ -60,10 +61,11 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
         check_repeat(&progress, &saved, flags.hold)?;
         note("the cluster state has already been restored: continuing with the volumes");
     }
-    restore_volumes(client, &repository, &listing, until).await?;
-    for service in fetch_progress(client).await?.held {
-        client.post(&format!("/shoal/v1/services/{service}/resume"), &Value::Null).await?;
-    }
+    // The restore of the state replaces all records, so this one comes after it. The holds cover the moment in between.
+    let tracker = Tracker::begin(client, describe_operation(backup, until, flags.hold)).await?;
+    let outcome = Box::pin(restore_volumes_and_resume(client, &repository, &listing, until)).await;
+    tracker.end(if outcome.is_ok() { Ending::Finished } else { Ending::Unfinished }).await;
+    outcome?;
     print_line(format!(
         "restored the cluster from {} ({})",
         target.location,
@@ -71,6 +73,35 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
     ))?;
     note("\nThe cluster has a new join token. Join the other hosts with empty data directories.");
     file::print_next_steps(&client.get_as("/shoal/v1/status").await?, &state);
+    Ok(())
+}
+
+fn describe_operation(state: &Manifest, until: Wall, hold: bool) -> Operation {
+    let hold = if hold { " --hold" } else { "" };
+    Operation {
+        name: "restore".to_owned(),
+        description: format!(
+            "the restore of the cluster to {} (state from {})",
+            rfc3339::with_seconds(until),
+            describe_backup(state)
+        ),
+        remedy: format!(
+            "To finish it, run `shoal restore{hold}` again with the same --from. To start over, use a node with an empty data directory"
+        ),
+        ..Operation::default()
+    }
+}
+
+async fn restore_volumes_and_resume(
+    client: &Client,
+    repository: &Repository,
+    listing: &Listing,
+    until: Wall,
+) -> Outcome {
+    restore_volumes(client, repository, listing, until).await?;
+    for service in fetch_progress(client).await?.held {
+        client.post(&format!("/shoal/v1/services/{service}/resume"), &Value::Null).await?;
+    }
     Ok(())
 }
 
@@ -136,11 +167,10 @@ fn find_problem(
     group: &BTreeSet<String>,
     until: Wall,
 ) -> Option<String> {
-    let has_data = |other: &Manifest| other.series == backup.series && !other.is_empty;
     if until.0.saturating_sub(backup.taken.0) > MAX_AGE_DAYS * 86_400_000 {
         return Some(format!("is more than {MAX_AGE_DAYS} days older than the newest backup"));
     }
-    if backup.is_empty && listing.backups.iter().any(has_data) {
+    if source::find_nonempty_alternative(listing, backup).is_some() {
         return Some("is empty, while other backups of the volume have data".to_owned());
     }
     let other = group.iter().find(|name| backup.find(StreamKind::Volume, name).is_none())?;

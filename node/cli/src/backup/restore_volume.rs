@@ -8,8 +8,9 @@ use futures_util::TryStreamExt;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use shoal_api::v1::Volume;
-use shoal_backups::{Manifest, Repository, StreamKind};
+use shoal_backups::{Listing, Manifest, Repository, StreamKind};
 use shoal_core::RestoreProgress;
+use shoal_model::rfc3339::with_seconds;
 use shoal_model::units::format_size;
 use shoal_system::clock::wall_now;
 
@@ -17,8 +18,9 @@ use super::source::{self, AtFlag, SourceFlags, describe_backup};
 use super::{file, inspect};
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
+use crate::operation::{Operation, Tracker};
 use crate::output::note;
-use crate::service::downtime::{OperationError, run_while_stopped};
+use crate::service::downtime::{OperationError, count_replicas, run_while_stopped};
 use crate::volumes::archive::{restore_failure, upload};
 use crate::volumes::progress::Progress;
 
@@ -32,6 +34,9 @@ pub(crate) struct VolumeRestoreFlags {
     /// Verify the backup, stop the volume's services, and start them again after the restore
     #[arg(long)]
     stop: bool,
+    /// Restore an empty backup although other backups of the volume have data
+    #[arg(long)]
+    allow_empty: bool,
     #[command(flatten)]
     time: AtFlag,
     #[command(flatten)]
@@ -44,6 +49,9 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
     let history = flags.source.history(client, &flags.time).await?;
     let listing = source::list_for_restore(&repository, flags.time.at, &history).await?;
     let (backup, _) = source::select(&listing, StreamKind::Volume, volume, flags.time.at)?;
+    if !flags.allow_empty {
+        check_not_empty(&listing, backup, volume)?;
+    }
     let groups =
         RestoreProgress::read(&file::fetch_state(client).await?.records, wall_now()).groups;
     let saved = BTreeSet::from_iter(backup.streams.iter().map(|stream| stream.name.clone()));
@@ -76,12 +84,50 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
             services.extend(users);
         }
     }
-    let imports = import_all(client, &repository, backup, &streams, flags.node.as_deref());
-    let imports = Box::pin(imports);
+    let mut operation = describe_operation(flags, backup, group.first().unwrap_or(volume));
     if flags.stop {
-        run_while_stopped(client, &services, imports).await
-    } else {
-        Ok(imports.await?)
+        operation.stopped = count_replicas(client, &services).await?;
+    }
+    let tracker = Tracker::begin(client, operation).await?;
+    if flags.stop {
+        for name in services.iter().filter(|name| !tracker.stopped().contains_key(*name)) {
+            note(format!("{name} is a job or already has 0 replicas, and will not be started"));
+        }
+    }
+    let imports = import_all(client, &repository, backup, &streams, flags.node.as_deref());
+    Box::pin(run_while_stopped(client, tracker, imports)).await
+}
+
+/// After a volume was wiped, its latest backup is of the wiped volume.
+fn check_not_empty(listing: &Listing, backup: &Manifest, volume: &str) -> Outcome {
+    let Some(other) = source::find_nonempty_alternative(listing, backup) else { return Ok(()) };
+    Err(Failure::failed(format!(
+        "volume {volume} was empty in {}. Nothing was changed. To restore the latest backup with data, use --at {}. To empty the volume, add --allow-empty",
+        describe_backup(backup),
+        with_seconds(other.taken)
+    )))
+}
+
+/// The operation is named after the group's first volume, because the restore of any of them continues it.
+fn describe_operation(flags: &VolumeRestoreFlags, backup: &Manifest, first: &str) -> Operation {
+    let volume = &flags.volume;
+    let mut command = format!("shoal volume restore {volume} --at {}", with_seconds(backup.taken));
+    command.extend(flags.node.iter().map(|node| format!(" --node {node}")));
+    for (flag, is_set) in [(" --stop", flags.stop), (" --allow-empty", flags.allow_empty)] {
+        if is_set {
+            command += flag;
+        }
+    }
+    // Viewers see the remedy, but must not see a location.
+    let source = if flags.source.is_given() { " with the same --from" } else { "" };
+    Operation {
+        name: format!("restore:{first}"),
+        subject: volume.clone(),
+        description: format!("the restore of volume {volume} from {}", describe_backup(backup)),
+        remedy: format!(
+            "To finish it, run `{command}`{source}. Any data that it has replaced is in `shoal volume ls --conflicts`"
+        ),
+        ..Operation::default()
     }
 }
 

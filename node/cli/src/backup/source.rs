@@ -95,6 +95,10 @@ impl SourceFlags {
         Ok(History::Own(targets.pop().unwrap_or_default().restores))
     }
 
+    pub(super) fn is_given(&self) -> bool {
+        self.from.is_some()
+    }
+
     async fn find_target(&self, client: &Client) -> Result<Target, Failure> {
         if self.key_file.is_some() || self.s3 != S3Flags::default() {
             return Err(Failure::usage(
@@ -163,6 +167,17 @@ pub(super) fn select<'a>(
     let latest = listing.latest(at, |backup| backup.find(kind, name).is_some());
     let found = latest.into_iter().find_map(|backup| Some((backup, backup.find(kind, name)?)));
     found.ok_or_else(|| no_backup(kind, name, at))
+}
+
+/// If `backup` is empty, returns the latest backup of the same series that has data.
+pub(super) fn find_nonempty_alternative<'a>(
+    listing: &'a Listing,
+    backup: &Manifest,
+) -> Option<&'a Manifest> {
+    if !backup.is_empty {
+        return None;
+    }
+    listing.backups.iter().rfind(|other| other.series == backup.series && !other.is_empty)
 }
 
 pub(super) fn no_backup(kind: StreamKind, name: &str, at: Option<Wall>) -> Failure {

@@ -18,6 +18,7 @@ use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
 use crate::host;
 use crate::json::items;
+use crate::operation::{Ending, Operation, Tracker};
 use crate::output::{self, Format, note};
 
 mod translate;
@@ -76,15 +77,43 @@ pub(crate) async fn run(client: &Client, command: ImportCommand) -> Outcome {
     };
     let items = translate::plan(&swarm, &existing, &import_options(&flags, &swarm)?);
     let mut rows = Vec::with_capacity(items.len());
+    if flags.dry_run {
+        rows.extend(items.iter().map(|item| (item.clone(), dry_run_result(item))));
+        return print_results(&rows, &flags);
+    }
+    let tracker = Tracker::begin(client, describe_operation(&flags)).await?;
     for item in items {
-        let result = if flags.dry_run {
-            dry_run_result(&item)
-        } else {
-            import_item(client, &item, flags.secrets.as_deref(), &mut existing).await
-        };
+        let result = import_item(client, &item, flags.secrets.as_deref(), &mut existing).await;
         rows.push((item, result));
     }
+    let results = || rows.iter().map(|(_, result)| result);
+    let ending = if !results().any(|result| matches!(result, ImportResult::Skipped(_))) {
+        Ending::Finished
+    } else if results().any(|result| *result == ImportResult::Created) {
+        Ending::Unfinished
+    } else {
+        Ending::Unchanged
+    };
+    tracker.end(ending).await;
     print_results(&rows, &flags)
+}
+
+/// The import of some services has its own name, so that it does not finish the import of everything.
+fn describe_operation(flags: &SwarmFlags) -> Operation {
+    let (name, objects) = match flags.services.as_slice() {
+        [] => ("swarm-import".to_owned(), "all objects".to_owned()),
+        [only] => (format!("swarm-import:{only}"), format!("service {only}")),
+        [first, ..] => (format!("swarm-import:{first}"), format!("service {first} and others")),
+    };
+    let stopped = if flags.stopped { " --stopped" } else { "" };
+    Operation {
+        name,
+        description: format!("the import of {objects} from a Swarm"),
+        remedy: format!(
+            "To finish it, run `shoal import swarm{stopped}` again with the same arguments. To undo it, remove the imported objects; the Swarm is unchanged"
+        ),
+        ..Operation::default()
+    }
 }
 
 /// Reads all objects to import from a Swarm manager.

@@ -1,6 +1,6 @@
 //! Scales services to 0 for the duration of an operation on their data.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::change::set_replicas;
 use super::flags::WaitFlags;
@@ -8,6 +8,7 @@ use super::{converge, find};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::json::{service_spec, text};
+use crate::operation::{Ending, Tracker};
 use crate::output::note;
 
 pub(crate) struct OperationError {
@@ -22,35 +23,41 @@ impl From<OperationError> for Failure {
     }
 }
 
-/// Stops the services, runs `operation`, and starts them again. They stay stopped if a failure may have left their data
-/// incomplete.
-pub(crate) async fn run_while_stopped(
+/// Returns the replica counts of those services that have to be stopped.
+pub(crate) async fn count_replicas(
     client: &Client,
     services: &BTreeSet<String>,
-    operation: impl Future<Output = Result<(), OperationError>>,
-) -> Outcome {
-    let mut counts = Vec::new();
+) -> Result<BTreeMap<String, u64>, Failure> {
+    let mut counts = BTreeMap::new();
     for name in services {
         let mode = service_spec(&find(client, name).await?).mode;
-        match mode.replicated.and_then(|counts| counts.replicas.as_u64()) {
-            Some(0) => note(format!("{name} already has 0 replicas, and will not be started")),
-            Some(count) => counts.push((name, count)),
-            // A job is left to finish. The node refuses to replace a volume that is in use.
-            None => {}
+        // A job is left to finish. The node refuses to replace a volume that is in use.
+        if let Some(count @ 1..) = mode.replicated.and_then(|counts| counts.replicas.as_u64()) {
+            counts.insert(name.clone(), count);
         }
     }
-    if counts.is_empty() {
-        return Ok(operation.await?);
-    }
+    Ok(counts)
+}
+
+/// Stops the tracker's services, runs `work`, and starts them again. They stay stopped if a failure of this run or an
+/// interruption of an earlier one may have left their data incomplete.
+pub(crate) async fn run_while_stopped(
+    client: &Client,
+    tracker: Tracker,
+    work: impl Future<Output = Result<(), OperationError>>,
+) -> Outcome {
+    let counts = tracker.stopped().clone();
     let arguments = Vec::from_iter(counts.iter().map(|(name, count)| format!("{name}={count}")));
     let remedy = format!("`shoal service scale {}`", arguments.join(" "));
-    note(format!("stopping the services; after an interruption, {remedy} starts them"));
+    if !counts.is_empty() {
+        note(format!("stopping the services; after an interruption, {remedy} starts them"));
+    }
     let steps = async {
-        for (name, _) in &counts {
+        for name in counts.keys() {
             set_replicas(client, name, 0).await?;
         }
-        let outcome = match operation.await {
-            Err(error) if !error.is_unchanged => return Err(error.failure),
+        let outcome = match work.await {
+            Err(error) if !error.is_unchanged || tracker.is_repeat() => return Err(error.failure),
             outcome => outcome,
         };
         let mut started = Vec::new();
@@ -59,15 +66,25 @@ pub(crate) async fn run_while_stopped(
         }
         Ok((outcome, started))
     };
-    let (outcome, started) = steps.await.map_err(|mut failure: Failure| {
-        failure.message += &format!(". To start the services again, run {remedy}");
-        failure
-    })?;
-    if let Err(OperationError { failure, .. }) = outcome {
-        return Err(Failure::failed(format!("{failure}. The services are starting again")));
+    let (ending, mut failure, next_step) = match steps.await {
+        Ok((Ok(()), started)) => {
+            tracker.end(Ending::Finished).await;
+            for (name, before) in started {
+                let id = text(&before["ID"]);
+                converge::wait(client, id, name, &before, &WaitFlags::default()).await?;
+            }
+            return Ok(());
+        }
+        Ok((Err(error), _)) => {
+            (Ending::Unchanged, error.failure, "The services are starting again".to_owned())
+        }
+        Err(failure) => {
+            (Ending::Unfinished, failure, format!("To start the services again, run {remedy}"))
+        }
+    };
+    tracker.end(ending).await;
+    if !counts.is_empty() {
+        failure.message += &format!(". {next_step}");
     }
-    for (name, before) in started {
-        converge::wait(client, text(&before["ID"]), name, &before, &WaitFlags::default()).await?;
-    }
-    Ok(())
+    Err(failure)
 }

@@ -22,6 +22,7 @@ use super::progress::Progress;
 use crate::client::{Client, ClientError, RequestBody};
 use crate::exit::{Failure, Outcome};
 use crate::json::text;
+use crate::operation::{Ending, Operation, Tracker};
 use crate::output::{note, print_line, short_id};
 
 const CHUNK_BYTES: usize = 128 * 1024;
@@ -162,6 +163,7 @@ pub(super) async fn import(
     let file = path.map_or_else(stdin, File::open).map_err(unreadable)?;
     let total =
         file.metadata().ok().filter(|metadata| metadata.is_file()).map(|metadata| metadata.len());
+    let tracker = Tracker::begin(client, describe_import(volume)).await?;
     let progress = Progress::default();
     progress.phase(format!("importing {volume}"), total);
 
@@ -182,11 +184,32 @@ pub(super) async fn import(
     let body =
         StreamBody::new(futures_util::stream::poll_fn(move |context| queue.poll_recv(context)));
     let work = Box::pin(upload(client, volume, node, body));
-    let imported = progress.show_during(quiet, work).await.map_err(|error| {
-        read_error.try_recv().map_or_else(|_| restore_failure(error), unreadable)
-    })?;
+    let (result, read_error) = (progress.show_during(quiet, work).await, read_error.try_recv());
+    let ending = match &result {
+        Ok(_) => Ending::Finished,
+        Err(
+            ClientError::Interrupted(_)
+            | ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, .. },
+        ) if read_error.is_err() => Ending::Unfinished,
+        Err(_) => Ending::Unchanged,
+    };
+    tracker.end(ending).await;
+    let imported =
+        result.map_err(|error| read_error.map_or_else(|_| restore_failure(error), unreadable))?;
     imported.notes.iter().for_each(note);
     print_line(format!("imported {volume} on {}: {}", imported.host, format_size(progress.bytes())))
+}
+
+fn describe_import(volume: &str) -> Operation {
+    Operation {
+        name: format!("import:{volume}"),
+        subject: volume.to_owned(),
+        description: format!("the import of volume {volume}"),
+        remedy: format!(
+            "The volume has either its previous data or the whole archive. To finish it, run `shoal volume import {volume}` again. Any data that it has replaced is in `shoal volume ls --conflicts`"
+        ),
+        ..Operation::default()
+    }
 }
 
 pub(crate) struct Import {

@@ -37,6 +37,8 @@ fn a_restore_resumes_schedules_unless_it_is_a_drill() {
         let restored = new.run(&format!("{restore} {flag}"));
         assert!(restored.code == 0 && restored.out.contains("services: 1"), "{}", restored.err);
         assert!(restored.err.contains("floating address a.example is paused"), "{}", restored.err);
+        wait_for("the event", || new.ok("events").contains("(state from backup "));
+        assert!(!new.ok("status").contains("the restore of the cluster"));
         new.refuses(&restore, "already been restored");
         assert_eq!(new.ok("status").contains("nightly: held"), is_held);
     }
@@ -101,4 +103,36 @@ async fn a_dump_is_fetched_without_a_node_and_damage_is_never_skipped_silently()
     assert_eq!(fs::read_to_string(node.path("dump")).unwrap(), "second");
     assert_eq!(node.ok(&format!("{fetch} --at 0s")), "first");
     assert_eq!(node.run(&format!("{fetch} --at 2999-01-01T00:00:00")).code, 2, "it has no zone");
+}
+
+#[tokio::test]
+async fn an_empty_backup_is_refused_and_a_failed_restore_is_listed_on_every_node() {
+    let node = RealNode::new("one", "");
+    let other = node.add_member("two");
+    let restore = format!("volume restore db --from {}", create_location(&node));
+    let key = SecretKey::read(&node.path("key")).unwrap();
+    let target = Target { location: Location::Directory(node.path("target")), key };
+    let identity = Identity { cluster: "c".into(), members: ["m".into()].into() };
+    let repository = Repository::create(&target, &identity).await.unwrap();
+    for is_empty in [false, true] {
+        let mut upload = repository.begin(&identity, "volume/db", Wall(1)).await.unwrap();
+        upload.start_stream(StreamKind::Volume, "db").await.unwrap();
+        upload.write(b"archive").await.unwrap();
+        if is_empty {
+            upload.mark_empty();
+        }
+        upload.finish().await.unwrap();
+    }
+    node.refuses(&restore, "Nothing was changed. To restore the latest backup with data, use --at");
+    assert!(!node.ok("status").contains("restore"));
+
+    // Without volumes, the node fails the import with a server error, after which the data is unknown.
+    node.refuses(&format!("{restore} --allow-empty"), "has no volumes");
+    let unfinished = || other.ok("status").contains("--allow-empty` with the same --from");
+    wait_for("the other node to list the restore", unfinished);
+    assert_eq!(other.run("status --check").code, 3);
+    other.ok("status --dismiss restore:db");
+    other.refuses("status --dismiss restore:db", "no unfinished operation");
+    wait_for("the dismissal to spread", || !node.ok("status").contains("restore"));
+    wait_for("the event", || node.ok("events").contains("the restore of volume db from backup"));
 }

@@ -23,6 +23,7 @@ mod maintenance;
 pub(crate) mod namespaces;
 mod networks;
 mod notifications;
+pub(crate) mod operations;
 mod pools;
 pub(crate) mod predeploy;
 mod ranges;
@@ -270,6 +271,8 @@ impl Executor<'_> {
             }
             Command::Address(change) => self.drafter().change_address(change, now),
             Command::Notification(change) => self.drafter().change_notifications(change, now),
+            Command::Operation(change) => self.drafter().change_operation(change, now),
+            Command::DismissHint => self.drafter().dismiss_hint(now),
             Command::BackupTarget(change) => self.drafter().change_backup_target(change, now),
             Command::BackupResult { id, result } => {
                 self.backups.on_result(id, result, now.at);
@@ -330,6 +333,9 @@ fn affected_keys(command: &Command) -> Vec<Key> {
             return vec![WriterTerm::key(name)];
         }
         Command::Address(AddressChange::Put { address, .. }) => return vec![address.key()],
+        Command::Operation(change) => {
+            return vec![crate::desired::operations::operation_key(change.name())];
+        }
         Command::UpdateCluster { .. } => (0, &[Kind::Cluster]),
         Command::Volume(event) => return crate::volumes::report_keys(event),
         Command::Access(
@@ -356,6 +362,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         | Command::ProvisionerResult(_)
         | Command::Address(_)
         | Command::Notification(_)
+        | Command::DismissHint
         | Command::BackupTarget(_)
         | Command::BackupResult { .. }
         | Command::ConflictCopy(_)

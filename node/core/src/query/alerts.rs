@@ -74,7 +74,7 @@ impl Node {
         (alerts, undecided)
     }
 
-    /// The alerts about backups, standby copies and certificates. No event of a task or a host reveals these problems.
+    /// The alerts about backups, standby copies, certificates and operations. No event of a task or a host reveals them.
     pub fn protection_alerts(&self, now: Now) -> Vec<Alert> {
         let (mut alerts, moving) = (Vec::new(), self.urgency_of_moves(now));
         for Outage { subject, text, .. } in self.backup_outages(now.wall) {
@@ -90,6 +90,10 @@ impl Node {
                 term.volume, term.writer
             );
             alerts.push(Alert::new(key, moving, &text));
+        }
+        for Outage { subject, text, .. } in self.operation_outages(now.wall) {
+            let key = AlertKey::new(AlertKind::Unfinished, &subject);
+            alerts.push(Alert::new(key, Urgency::Failure, &text));
         }
         for certificate in self.certificates(now.wall) {
             let key = AlertKey::new(AlertKind::Certificate, &certificate.name);

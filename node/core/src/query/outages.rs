@@ -27,6 +27,8 @@ pub enum OutageKind {
     ServiceDown,
     /// A restore holds a service back until an operator resumes it.
     Held,
+    /// An interrupted restore or adoption has left services stopped.
+    Unfinished,
     /// A container is frozen. Only its own host detects this.
     Frozen,
     Host,
@@ -46,6 +48,7 @@ impl OutageKind {
         match self {
             Self::ServiceDown => "service-down",
             Self::Held => "held",
+            Self::Unfinished => "unfinished",
             Self::Frozen => "frozen",
             Self::Host => "host",
             Self::ServiceDegraded => "service-degraded",
@@ -72,6 +75,7 @@ impl Node {
         let mut outages = self.host_outages(now);
         outages.extend(self.service_outages(now));
         outages.extend(self.backup_outages(now));
+        outages.extend(self.operation_outages(now));
         outages.sort();
         outages
     }

@@ -15,6 +15,7 @@ use crate::io::certificates::AcmeEvent;
 use crate::io::floating::AddressChange;
 use crate::io::hosts::ProvisionResult;
 use crate::io::notifications::NotificationChange;
+use crate::io::operations::OperationChange;
 use crate::io::volumes::VolumeReport as VolumeEvent;
 use crate::slot::SlotId;
 use crate::spec::SpecError;
@@ -170,6 +171,9 @@ pub enum Command {
     Access(AccessChange),
     Address(AddressChange),
     Notification(NotificationChange),
+    Operation(OperationChange),
+    /// Hide the hint about missing backup and notification targets on all nodes.
+    DismissHint,
     BackupTarget(TargetChange),
     /// From the driver: the result of the backup job with this id.
     BackupResult {
@@ -234,6 +238,8 @@ impl Command {
             | Self::ProvisionerResult(_)
             | Self::Address(_)
             | Self::Notification(_)
+            | Self::Operation(_)
+            | Self::DismissHint
             | Self::BackupTarget(_)
             | Self::BackupResult { .. }
             | Self::CreateVolume { .. }

@@ -78,6 +78,10 @@ pub enum EventKind {
     ProblemStarted,
     #[serde(rename = "problem.resolved")]
     ProblemResolved,
+    #[serde(rename = "operation.started")]
+    OperationStarted,
+    #[serde(rename = "operation.ended")]
+    OperationEnded,
     #[serde(rename = "container.restarted")]
     ContainerRestarted,
     #[serde(rename = "address.acquired")]

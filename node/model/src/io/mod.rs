@@ -12,6 +12,7 @@ pub mod floating;
 pub mod hosts;
 pub mod network;
 pub mod notifications;
+pub mod operations;
 pub mod paths;
 pub mod pod;
 pub mod retention;

@@ -21,6 +21,7 @@ pub enum AlertKind {
     CrashLoop,
     ServiceDegraded,
     Held,
+    Unfinished,
     UpdatePaused,
     Job,
     Backup,

@@ -1,0 +1,36 @@
+//! The operations that a client performs in several steps.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use shoal_model::io::operations::{Ending, Operation};
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct NewOperation {
+    /// An id that the client chooses for this run.
+    pub run: String,
+    pub operation: Operation,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OperationRenewal {
+    pub run: String,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct OperationEnd {
+    pub run: String,
+    pub ending: Ending,
+}
+
+responses! {
+    pub struct StartedOperation {
+        /// Whether an earlier run was interrupted.
+        pub is_repeat: bool,
+        /// Includes the services that an earlier run has left stopped.
+        pub stopped: BTreeMap<String, u64>,
+    }
+}

@@ -1,0 +1,26 @@
+//! The part of `shoal backup status` that lists the volumes without backups.
+
+use shoal_api::v1::UncoveredVolume;
+
+use crate::client::Client;
+use crate::exit::Outcome;
+use crate::output::{self, Colour, note};
+
+pub(super) async fn print_uncovered(client: &Client) -> Outcome {
+    let volumes: Vec<UncoveredVolume> = match client.get_as("/shoal/v1/uncovered-volumes").await {
+        Err(error) if error.is_not_found() => {
+            note("this node runs an older shoal, which does not list the volumes without backups");
+            return Ok(());
+        }
+        response => response?,
+    };
+    let describe = |UncoveredVolume { name, services, reason }| {
+        if services.is_empty() {
+            format!("{name}: {reason}")
+        } else {
+            format!("{name} (service {}): {reason}", services.join(", "))
+        }
+    };
+    let lines = Vec::from_iter(volumes.into_iter().map(describe));
+    output::section("Volumes that are not backed up", Colour::Yellow, &lines)
+}

@@ -1,0 +1,138 @@
+//! Keeps a record of an operation of several steps in the cluster, so that `shoal status` shows it after an interruption.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use hyper::StatusCode;
+use serde_json::json;
+use shoal_api::v1::{NewOperation, OperationEnd, OperationRenewal, StartedOperation};
+use shoal_model::io::operations::LEASE;
+pub(crate) use shoal_model::io::operations::{Ending, Operation};
+use shoal_system::clock::wall_now;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use crate::client::{Client, ClientError, decode, url_encode};
+use crate::exit::Failure;
+use crate::output::note;
+
+const ROOT: &str = "/shoal/v1/operations";
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(LEASE.0 / 4);
+/// Long enough for the lease of a killed command to expire.
+const MAX_WAIT: Duration = Duration::from_millis(LEASE.0 + LEASE.0 / 4);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// One run of an operation. If it is dropped without [`Tracker::end`], the operation counts as interrupted.
+pub(crate) struct Tracker {
+    started: StartedOperation,
+    /// `None` if the node keeps no record.
+    lease: Option<Lease>,
+}
+
+struct Lease {
+    client: Client,
+    name: String,
+    run: String,
+    renewal: AbortOnDropHandle<()>,
+}
+
+fn path_of(name: &str) -> String {
+    format!("{ROOT}/{}", url_encode(name))
+}
+
+impl Tracker {
+    /// Call it before the first change. It fails if another command is performing the same operation.
+    pub(crate) async fn begin(client: &Client, operation: Operation) -> Result<Self, Failure> {
+        let run = format!("{}-{}", std::process::id(), wall_now().0);
+        let request = NewOperation { run, operation };
+        let response = request_lease(client, &request).await;
+        let NewOperation { run, operation: Operation { name, stopped, .. } } = request;
+        match response {
+            Ok(started) => {
+                let renewal = tokio::spawn(renew(client.clone(), name.clone(), run.clone()));
+                let renewal = AbortOnDropHandle::new(renewal);
+                let lease = Lease { client: client.clone(), name, run, renewal };
+                Ok(Self { started, lease: Some(lease) })
+            }
+            Err(ClientError::Refused {
+                status: StatusCode::NOT_FOUND | StatusCode::FORBIDDEN,
+                ..
+            }) => {
+                note(
+                    "`shoal status` will not show an interruption: that needs the role admin, and a node with protocol 18",
+                );
+                Ok(Self { started: StartedOperation { is_repeat: false, stopped }, lease: None })
+            }
+            Err(ClientError::Refused { message, .. }) => {
+                let reason = message.trim_end_matches(". Nothing was changed");
+                Err(Failure::failed(format!("{reason}. Nothing was changed")))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Whether an earlier run was interrupted.
+    pub(crate) fn is_repeat(&self) -> bool {
+        self.started.is_repeat
+    }
+
+    /// The services to start at the end, including those that an earlier run has left stopped.
+    pub(crate) fn stopped(&self) -> &BTreeMap<String, u64> {
+        &self.started.stopped
+    }
+
+    pub(crate) async fn end(self, ending: Ending) {
+        let Some(Lease { client, name, run, renewal }) = self.lease else { return };
+        drop(renewal);
+        let (path, body) = (format!("{}/end", path_of(&name)), json!(OperationEnd { run, ending }));
+        if let Err(error) = client.post(&path, &body).await
+            && ending == Ending::Finished
+        {
+            note(format!(
+                "warning: cannot record that the operation has finished: {error}. If `shoal status` lists it, run `shoal status --dismiss {name}`"
+            ));
+        }
+    }
+}
+
+/// Waits for another run's lease to expire, because that run may just have been killed.
+async fn request_lease(
+    client: &Client,
+    request: &NewOperation,
+) -> Result<StartedOperation, ClientError> {
+    let (body, deadline, mut has_waited) = (json!(request), Instant::now() + MAX_WAIT, false);
+    loop {
+        match client.post(ROOT, &body).await {
+            Err(ClientError::Refused { status: StatusCode::CONFLICT, message })
+                if Instant::now() < deadline =>
+            {
+                if !has_waited {
+                    note(format!(
+                        "{message}: waiting up to {MAX_WAIT:?} in case it was interrupted"
+                    ));
+                }
+                has_waited = true;
+                sleep(RETRY_INTERVAL).await;
+            }
+            response => return decode(response?),
+        }
+    }
+}
+
+async fn renew(client: Client, name: String, run: String) {
+    let (path, body) = (format!("{}/renew", path_of(&name)), json!(OperationRenewal { run }));
+    loop {
+        sleep(RENEWAL_INTERVAL).await;
+        // After any other failure the operation looks interrupted, but only until a renewal succeeds.
+        if let Ok(Err(ClientError::Refused { status: StatusCode::CONFLICT, message })) =
+            timeout(RENEWAL_INTERVAL, client.post(&path, &body)).await
+        {
+            return note(format!("warning: {message}"));
+        }
+    }
+}
+
+/// Deletes the record of an interrupted operation.
+pub(crate) async fn dismiss(client: &Client, name: &str) -> Result<(), ClientError> {
+    client.delete(&path_of(name)).await.map(drop)
+}

@@ -1,0 +1,115 @@
+//! The records of clients' operations: what `shoal status` says after an interruption, and how each report ends.
+
+use serde_json::json;
+use shoal_core::query::outages::OutageKind;
+use shoal_model::io::command::Command;
+use shoal_model::io::notifications::AlertKind;
+use shoal_model::io::operations::{Ending, LEASE, Operation, OperationChange};
+
+use crate::harness::now;
+use crate::host::Host;
+
+const NAME: &str = "restore:data";
+
+fn scale(host: &mut Host, replicas: u64) {
+    host.update(|spec| spec["Mode"] = json!({ "Replicated": { "Replicas": replicas } }));
+}
+
+/// Returns whether the change was accepted.
+fn send(host: &mut Host, change: OperationChange) -> bool {
+    host.command(Command::Operation(change));
+    host.replies.last().is_some_and(|reply| reply == "done")
+}
+
+fn begin(host: &mut Host, run: &str, stopped: &[(&str, u64)]) -> bool {
+    let operation = Operation {
+        name: NAME.into(),
+        subject: "data".into(),
+        description: "the restore".into(),
+        remedy: "Repeat it".into(),
+        is_outage: false,
+        stopped: stopped.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
+    };
+    send(host, OperationChange::Begin { run: run.into(), operation })
+}
+
+fn renew(host: &mut Host, run: &str) -> bool {
+    send(host, OperationChange::Renew { name: NAME.into(), run: run.into() })
+}
+
+fn end(host: &mut Host, run: &str, ending: Ending) -> bool {
+    send(host, OperationChange::End { name: NAME.into(), run: run.into(), ending })
+}
+
+fn dismiss(host: &mut Host) -> bool {
+    send(host, OperationChange::Dismiss { name: NAME.into() })
+}
+
+/// The texts of the outages and of the warnings.
+fn status(host: &Host) -> (String, String) {
+    let wall = now(host.at).wall;
+    let outages = host.node.outages(wall).into_iter();
+    let unfinished = outages.filter(|outage| outage.kind == OutageKind::Unfinished);
+    (unfinished.map(|outage| outage.text).collect(), host.node.operation_warnings(wall).concat())
+}
+
+/// A host on which the run `first` has stopped the service `db`.
+fn host_during_restore() -> Host {
+    let spec = json!({ "Name": "db", "TaskTemplate": { "ContainerSpec": { "Image": "x" } } });
+    let mut host = Host::new(&spec);
+    assert!(begin(&mut host, "first", &[("db", 2)]), "{:?}", host.replies);
+    scale(&mut host, 0);
+    host
+}
+
+#[test]
+fn a_run_that_renews_its_lease_is_in_progress_and_excludes_others() {
+    let mut host = host_during_restore();
+    for _ in 0..4 {
+        host.advance(LEASE.0 / 2);
+        assert!(renew(&mut host, "first"));
+    }
+    assert_eq!(status(&host), (String::new(), "the restore is in progress".to_owned()));
+    assert!(!begin(&mut host, "second", &[]) && !dismiss(&mut host));
+    assert!(end(&mut host, "first", Ending::Finished));
+    assert!(!renew(&mut host, "first"), "a late renewal must not bring the record back");
+    assert_eq!(status(&host), Default::default());
+}
+
+#[test]
+fn an_interruption_is_an_outage_while_its_services_are_stopped_and_then_a_warning() {
+    let mut host = host_during_restore().restart();
+    host.advance(LEASE.0);
+    let (outage, warning) = status(&host);
+    for part in ["Repeat it", "`shoal service scale db=2`", "--dismiss restore:data`"] {
+        assert!(outage.contains(part) && warning.is_empty(), "{outage}{warning}");
+    }
+    let alerts = host.node.protection_alerts(now(host.at));
+    assert!(alerts.iter().any(|alert| alert.key.kind == AlertKind::Unfinished));
+    scale(&mut host, 2);
+    let (outage, warning) = status(&host);
+    assert!(outage.is_empty() && warning.contains("unfinished") && !warning.contains("scale"));
+    assert!(dismiss(&mut host) && !dismiss(&mut host));
+    assert_eq!(status(&host), Default::default());
+}
+
+#[test]
+fn a_repeat_inherits_the_replica_counts_and_only_its_success_ends_the_outage() {
+    let mut host = host_during_restore();
+    host.advance(LEASE.0);
+    assert!(begin(&mut host, "second", &[]));
+    assert!(!renew(&mut host, "first") && !end(&mut host, "first", Ending::Finished));
+    assert!(end(&mut host, "second", Ending::Unchanged));
+    assert!(status(&host).0.contains("db=2"));
+    assert!(begin(&mut host, "third", &[]), "a run that has ended holds no lease");
+    assert_eq!(host.node.operation(NAME).unwrap().operation.stopped["db"], 2);
+    assert!(end(&mut host, "third", Ending::Finished));
+    assert_eq!(status(&host), Default::default());
+}
+
+#[test]
+fn a_first_run_that_changed_nothing_leaves_no_record() {
+    let mut host = host_during_restore();
+    assert!(end(&mut host, "first", Ending::Unchanged));
+    assert_eq!(host.node.operation(NAME), None);
+}
