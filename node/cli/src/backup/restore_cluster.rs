@@ -173,6 +173,9 @@ fn find_problem(
     if source::find_nonempty_alternative(listing, backup).is_some() {
         return Some("is empty, while other backups of the volume have data".to_owned());
     }
+    if let Some(larger) = source::find_larger_predecessor(listing, backup) {
+        return Some(format!("is much smaller than {}", describe_backup(larger)));
+    }
     let other = group.iter().find(|name| backup.find(StreamKind::Volume, name).is_none())?;
     Some(format!("lacks volume {other} of the same group"))
 }
@@ -266,6 +269,17 @@ mod tests {
     fn an_empty_backup_keeps_its_service_held_if_the_volume_once_had_data() {
         assert!(starts(&[backup(9, true), backup(10, true)], &["data"]));
         assert!(!starts(&[backup(9, false), backup(10, true)], &["data"]));
+    }
+
+    #[test]
+    fn a_much_smaller_backup_keeps_its_service_held() {
+        let sized = |day, megabytes: u64| {
+            let mut manifest = backup(day, false);
+            manifest.streams[0].bytes = megabytes << 20;
+            manifest
+        };
+        assert!(starts(&[sized(9, 100), sized(10, 60), sized(11, 900)], &["data"]));
+        assert!(!starts(&[sized(8, 100), sized(9, 40), sized(10, 40)], &["data"]));
     }
 
     #[test]

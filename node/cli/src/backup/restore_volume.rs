@@ -51,6 +51,9 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
     let (backup, _) = source::select(&listing, StreamKind::Volume, volume, flags.time.at)?;
     if !flags.allow_empty {
         check_not_empty(&listing, backup, volume)?;
+        if flags.time.at.is_none() {
+            check_not_shrunk(&listing, backup)?;
+        }
     }
     let groups =
         RestoreProgress::read(&file::fetch_state(client).await?.records, wall_now()).groups;
@@ -108,11 +111,22 @@ fn check_not_empty(listing: &Listing, backup: &Manifest, volume: &str) -> Outcom
     )))
 }
 
+fn check_not_shrunk(listing: &Listing, backup: &Manifest) -> Outcome {
+    let Some(larger) = source::find_larger_predecessor(listing, backup) else { return Ok(()) };
+    let [small, large] = [backup, larger].map(|choice| {
+        format!("--at {} ({})", with_seconds(choice.taken), format_size(choice.bytes()))
+    });
+    Err(Failure::failed(format!(
+        "the latest backup is much smaller than an earlier one, so it may be from after a loss. Nothing was changed. Choose {large} or {small}"
+    )))
+}
+
 /// The operation is named after the group's first volume, because the restore of any of them continues it.
 fn describe_operation(flags: &VolumeRestoreFlags, backup: &Manifest, first: &str) -> Operation {
     let volume = &flags.volume;
     let mut command = format!("shoal volume restore {volume} --at {}", with_seconds(backup.taken));
     command.extend(flags.node.iter().map(|node| format!(" --node {node}")));
+    command.extend(flags.time.cluster.iter().map(|name| format!(" --cluster {name}")));
     for (flag, is_set) in [(" --stop", flags.stop), (" --allow-empty", flags.allow_empty)] {
         if is_set {
             command += flag;

@@ -7,7 +7,8 @@ use clap::Args;
 use membership::time::Wall;
 use serde_json::Value;
 use shoal_api::v1::BackupTarget;
-use shoal_backups::{Listing, Manifest, Repository, StreamKind, Target};
+use shoal_backups::{Listing, Manifest, Repository, Stream, StreamKind, Target};
+use shoal_model::io::retention::MIN_COMPARED_BYTES;
 use shoal_model::rfc3339;
 use shoal_model::units::parse_duration;
 use shoal_system::clock::wall_now;
@@ -38,7 +39,7 @@ pub(crate) struct AtFlag {
     pub(super) at: Option<Wall>,
     /// Use the backups of this cluster, as in `shoal backup ls`, if several have written to the target
     #[arg(long, value_name = "NAME")]
-    cluster: Option<String>,
+    pub(super) cluster: Option<String>,
 }
 
 impl AtFlag {
@@ -178,6 +179,23 @@ pub(super) fn find_nonempty_alternative<'a>(
         return None;
     }
     listing.backups.iter().rfind(|other| other.series == backup.series && !other.is_empty)
+}
+
+/// Returns the latest earlier backup of the same series in which a volume was more than twice as large. A wiped volume is
+/// rarely empty, because its service initialises it again.
+pub(super) fn find_larger_predecessor<'a>(
+    listing: &'a Listing,
+    backup: &Manifest,
+) -> Option<&'a Manifest> {
+    let has_shrunk = |before: &Stream| {
+        let after = backup.find(before.kind, &before.name).map(|index| backup.streams[index].bytes);
+        before.bytes >= MIN_COMPARED_BYTES && after.is_some_and(|after| after < before.bytes / 2)
+    };
+    listing.backups.iter().rfind(|other| {
+        other.series == backup.series
+            && other.id < backup.id
+            && other.streams.iter().any(has_shrunk)
+    })
 }
 
 pub(super) fn no_backup(kind: StreamKind, name: &str, at: Option<Wall>) -> Failure {

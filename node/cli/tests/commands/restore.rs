@@ -112,18 +112,25 @@ async fn an_empty_backup_is_refused_and_a_failed_restore_is_listed_on_every_node
     let restore = format!("volume restore db --from {}", create_location(&node));
     let key = SecretKey::read(&node.path("key")).unwrap();
     let target = Target { location: Location::Directory(node.path("target")), key };
-    let identity = Identity { cluster: "c".into(), members: ["m".into()].into() };
+    let identity =
+        Identity { cluster: "c".into(), members: ["m".into()].into(), ..Identity::default() };
     let repository = Repository::create(&target, &identity).await.unwrap();
-    for is_empty in [false, true] {
+    for (bytes, refusal) in [
+        (2 << 20, None),
+        (100, Some("much smaller than an earlier one")),
+        (0, Some("To restore the latest backup with data, use --at")),
+    ] {
         let mut upload = repository.begin(&identity, "volume/db", Wall(1)).await.unwrap();
         upload.start_stream(StreamKind::Volume, "db").await.unwrap();
-        upload.write(b"archive").await.unwrap();
-        if is_empty {
+        upload.write(&vec![0; bytes + 1]).await.unwrap();
+        if bytes == 0 {
             upload.mark_empty();
         }
         upload.finish().await.unwrap();
+        if let Some(refusal) = refusal {
+            node.refuses(&restore, refusal);
+        }
     }
-    node.refuses(&restore, "Nothing was changed. To restore the latest backup with data, use --at");
     assert!(!node.ok("status").contains("restore"));
 
     // Without volumes, the node fails the import with a server error, after which the data is unknown.

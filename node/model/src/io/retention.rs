@@ -14,7 +14,7 @@ use crate::spec::schedule::Schedule;
 /// Requested backups share the preceding tick, and the cluster state is backed up again after every other series.
 const MAX_PER_TICK: usize = 24;
 /// The size of a smaller stream is mostly that of its headers.
-const MIN_COMPARED_BYTES: u64 = 32 * 1024;
+pub const MIN_COMPARED_BYTES: u64 = 32 * 1024;
 
 /// Keeps the first backed-up tick in each of the last `keep` periods of a schedule that have a backup.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
