@@ -4,6 +4,7 @@
 //! A dead engine refuses connections, but a hung engine accepts them and never responds, so every call that is not a
 //! stream has a timeout.
 
+pub mod containers;
 mod error;
 pub mod features;
 pub mod generic;
