@@ -169,7 +169,7 @@ fn engine_routes() -> Vec<Route> {
         get("/volumes", DEPLOYER, volumes::list),
         post("/volumes/create", ADMIN, volumes::create).named("volume create"),
         get("/volumes/{name}", DEPLOYER, volumes::inspect),
-        delete("/volumes/{name}", DEPLOYER, volumes::remove).named("volume remove"),
+        delete("/volumes/{name}", DEPLOYER, own::volume_usage::remove).named("volume remove"),
         // `POST /volumes/prune`, and the update of a cluster volume.
         post("/volumes/{name}", ADMIN, passthrough::forward_or_refuse),
         Route::new(Method::PUT, "/volumes/{name}", rule(ADMIN), passthrough::forward_or_refuse),
@@ -216,6 +216,8 @@ fn own_routes() -> Vec<Route> {
         post("/shoal/v1/plan", CLUSTER_VIEWER, what_if::plan).audit(Audit::Never, ""),
         post("/shoal/v1/stacks/{name}/plan", DEPLOYER, own::stacks::plan).audit(Audit::Never, ""),
         post("/shoal/v1/stacks/{name}/image-volumes", DEPLOYER, own::stacks::image_volumes).audit(Audit::Never, ""),
+        get("/shoal/v1/volume-usage", DEPLOYER, own::volume_usage::of_cluster),
+        get(own::volume_usage::LOCAL_PATH, ADMIN, own::volume_usage::of_this_node).for_peers(),
         get("/shoal/v1/explain/{what}", VIEWER, what_if::explain),
         get("/shoal/v1/queue", VIEWER, what_if::queue),
         get("/shoal/v1/members", DISCOVERY, own::members),

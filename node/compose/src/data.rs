@@ -88,6 +88,20 @@ pub fn redefined_volume<'s>(old: &'s SubmittedSpec, new: &SubmittedSpec) -> Opti
     redefined.map(|mount| mount.source.as_str())
 }
 
+/// A sentence on how the data of `source` can reach the mount that replaces it, if there is a way.
+fn describe_transfer(source: &str, new: &Mount) -> String {
+    if new.kind != "volume" || new.source.is_empty() {
+        String::new()
+    } else if source.starts_with('/') {
+        format!(
+            ". To copy it, scale the service to 0, and run `tar -C {source} -c . | shoal volume import {}` on its host",
+            new.source
+        )
+    } else {
+        format!(". To keep the present volume, give it `name: {source}`")
+    }
+}
+
 impl Stack {
     /// Describes the data that a service would no longer see after an update. `is_moving`: a replica changes its host.
     pub fn left_behind(
@@ -107,9 +121,12 @@ impl Stack {
             let stays_on_host =
                 !is_replicated(new, source) && !self.shared_sources.contains(source);
             if let Some(other) = replacement {
+                let remedy = describe_transfer(source, other);
                 let other =
                     if other.source.is_empty() { "temporary storage" } else { &other.source };
-                losses.push(format!("{target} changes from {source} to {other}, and the data is not copied. A renamed volume keeps it with `name`"));
+                losses.push(format!(
+                    "{target} changes from {source} to {other}, and the data is not copied{remedy}"
+                ));
             } else if !mounts.iter().any(|mount| mount.source == *source) {
                 losses.push(format!("{source} is no longer mounted"));
             } else if stays_on_host && is_replicated(old, source) && new_host.is_some() {
@@ -133,6 +150,12 @@ impl Stack {
         let lost = written_mounts(orphan).filter(|old| {
             !is_kept(&old.source) && written_mounts(new).any(|mount| mount.target == old.target)
         });
-        lost.map(|old| format!("it does not get {}, which {} mounts at {}. A renamed volume keeps its data with `name`", old.source, orphan.name, old.target)).collect()
+        lost.map(|old| {
+            format!(
+                "it does not get {}, which {} mounts at {}",
+                old.source, orphan.name, old.target
+            )
+        })
+        .collect()
     }
 }

@@ -4,6 +4,7 @@
 //! override files. Each key is translated, has no effect in a cluster, or is refused with a remedy. Where `docker stack deploy`
 //! supports a key, the task template is the same, so a stack can switch between the two commands without a restart.
 
+mod adoption;
 mod assets;
 mod container;
 pub mod data;
@@ -18,6 +19,7 @@ mod storage;
 mod tests;
 mod translator;
 mod update;
+pub mod writers;
 
 use std::collections::BTreeSet;
 
@@ -38,11 +40,9 @@ pub struct Stack {
     pub shared_sources: BTreeSet<String>,
 }
 
-impl Stack {
-    /// A key may have dots, unlike the name of a service. It remains the service's DNS alias.
-    pub fn service_name(&self, key: &str) -> String {
-        format!("{}_{}", self.name, key.replace('.', "-"))
-    }
+/// The name in the cluster of a service of a Compose file. A key may have dots, unlike that name. It remains the service's DNS alias.
+pub fn service_name(stack: &str, key: &str) -> String {
+    format!("{stack}_{}", key.replace('.', "-"))
 }
 
 #[derive(Clone, Debug, Default)]

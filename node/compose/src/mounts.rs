@@ -145,8 +145,8 @@ impl Translator<'_> {
                     format!("It cannot be copied into the cluster ({reason}). Put it in the image")
                 }
             }
-        } else if is_in_project && !is_read_only {
-            "Add :ro to have it copied into the cluster, use a named volume to have data replicated"
+        } else if !is_read_only && self.read_project_files(path, is_in_project).is_ok() {
+            "Use a named volume to have the data replicated, add :ro if the service only reads these files"
                 .to_owned()
         } else {
             "Use a named volume to have the data replicated".to_owned()

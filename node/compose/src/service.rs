@@ -17,6 +17,10 @@ impl Service {
         push(field(&mut self.spec, "TaskTemplate.Placement.Constraints"), json!(constraint));
     }
 
+    pub fn set_label(&mut self, name: &str, value: &str) {
+        self.spec["Labels"][name] = json!(value);
+    }
+
     pub(crate) fn container(&mut self) -> &mut Value {
         field(&mut self.spec, "TaskTemplate.ContainerSpec")
     }
@@ -24,7 +28,7 @@ impl Service {
 
 impl Translator<'_> {
     pub(crate) fn add_service(&mut self, key: &str, source: &Value) {
-        let name = self.stack.service_name(key);
+        let name = crate::service_name(&self.stack.name, key);
         let image = source["image"]
             .as_str()
             .map_or_else(|| format!("{}-{key}", self.stack.name), str::to_owned);

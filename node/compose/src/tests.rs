@@ -6,6 +6,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{is_equivalent, template_id, with_replicas};
 
 use crate::data::{pinned_host, redefined_volume};
+use crate::writers::contested_volumes;
 use crate::{Environment, ProjectFile, Stack, VolumeScope, translate};
 
 struct Laptop;
@@ -117,7 +118,8 @@ fn each_refusal_names_the_key_and_a_remedy() {
         ),
         (json!({"entrypoint": []}), "needs a command"),
         (json!({"volumes": [bind("/srv/db", false)]}), "x-shoal: {pin: HOST}"),
-        (json!({"volumes": [bind("/src/shop/init", false)]}), "Add :ro"),
+        (json!({"volumes": [bind("/src/shop/init", false)]}), "add :ro if the service only reads"),
+        (json!({"volumes": [bind("/src/shop/postgres", false)]}), "replicated, or add a top-level"),
         (json!({"volumes": [bind("/src/shop/absent", true)]}), "no such file"),
         (json!({"volumes": [volume("disk")]}), "/srv/disk would be missing"),
         (json!({"volumes": [volume("typo")]}), "does not know the external volume typo"),
@@ -246,9 +248,45 @@ fn updates_that_separate_a_service_from_its_data_are_found() {
     for (new, expected) in [
         (db(&[volume("data")], &["node.hostname==b"]), "not replicated"),
         (db(&[volume("cache")], &[]), "from shop_data to shop_cache"),
+        (db(&[volume("cache")], &[]), "`name: shop_data`"),
         (db(&[], &[]), "no longer mounted"),
     ] {
         assert!(all.left_behind(&pinned, &new, false)[0].contains(expected));
+    }
+}
+
+#[test]
+fn a_directory_that_becomes_a_volume_has_to_be_imported() {
+    let directory = json!({"type": "bind", "source": "/srv/db", "target": "/data"});
+    let [old, new] = [directory, volume("data")].map(|mount| {
+        stack(json!({"db": {"volumes": [mount], "deploy": {"placement": {"constraints": ["node.hostname==a"]}}}}))
+    });
+    let losses = new.left_behind(&old.services[0].fields(), &new.services[0].fields(), false);
+    assert!(losses[0].contains("shoal volume import shop_data") && !losses[0].contains("name"));
+}
+
+#[test]
+fn stacks_contest_a_volume_only_if_both_define_it_and_can_reach_the_same_data() {
+    let db = |name: &str, source: &str, pin: Option<&str>| {
+        let constraints = Vec::from_iter(pin.map(|host| format!("node.hostname=={host}")));
+        let mut project = project(
+            json!({"db": {"volumes": [volume(source)], "deploy": {"placement": {"constraints": constraints}}}}),
+        );
+        project["name"] = json!(name);
+        project["volumes"]["share"] =
+            json!({"name": "share", "driver_opts": {"type": "nfs", "device": ":/a"}});
+        translate(&project, &Laptop).unwrap().services[0].fields()
+    };
+    for (source, pins, is_contested) in [
+        ("data", [None, None], true),
+        ("data", [Some("a"), Some("a")], true),
+        ("data", [Some("a"), None], true),
+        ("data", [Some("a"), Some("b")], false),
+        ("old", [None, None], false),
+        ("share", [None, None], false),
+    ] {
+        let specs = [db("live", source, pins[0]), db("trial", source, pins[1])];
+        assert_eq!(!contested_volumes(&specs).is_empty(), is_contested, "{source} {pins:?}");
     }
 }
 

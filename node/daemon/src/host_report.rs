@@ -81,7 +81,7 @@ impl Reporter {
     /// Builds the report. `frozen` lists the tasks that the core knows to be frozen.
     pub(super) async fn report(self, mut frozen: Vec<(String, String)>) -> HostReport {
         frozen.truncate(MAX_ENTRIES);
-        let engine_root = self.engine_root().await;
+        let (engine_root, second_writers) = tokio::join!(self.engine_root(), self.second_writers());
         let data_dir = self.local_status().settings.data_dir.clone();
         let directories = [Some(data_dir), engine_root].into_iter().flatten();
         // A hung file system must not block a runtime thread.
@@ -100,11 +100,19 @@ impl Reporter {
             )
         });
         let mut warnings: Vec<String> = self.local_status().warnings.persistent().collect();
+        warnings.extend(second_writers);
         warnings.extend(self.driver_warnings());
         warnings.truncate(MAX_ENTRIES);
         let images =
             self.images.iter().flat_map(|images| images.unprotected()).take(MAX_ENTRIES).collect();
         HostReport { frozen, disks, warnings, images, disk_usage }
+    }
+
+    async fn second_writers(&self) -> Vec<String> {
+        match &self.volume_admin {
+            Some(admin) => admin.second_writer_warnings().await,
+            None => Vec::new(),
+        }
     }
 
     /// The warnings that components outside the core keep themselves.

@@ -106,7 +106,7 @@ pub use snapshot::{Writers, snapshot};
 pub use source::{GroupDifference, Source};
 pub use subvolume::source::{Bases, Capture, Pause, SentRound, SnapshotSource};
 pub use subvolume::store::release_snapshots;
-pub use target::{Dirs, Inspection, Target, inspect, peek, unmark};
+pub use target::{Dirs, Inspection, Target, inspect, is_marked, peek, unmark};
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)

@@ -77,6 +77,11 @@ pub fn peek(dirs: &Dirs) -> Result<Inspection, Error> {
     })
 }
 
+/// Whether the directory has a readable mark. Unlike [`peek`], this does not read the data.
+pub fn is_marked(dirs: &Dirs) -> bool {
+    matches!(StoredMark::read(&dirs.meta_dir), Ok(Some(_)))
+}
+
 /// Creates no directory: a missing volume must not turn into an empty one.
 fn finish_round(dirs: &Dirs) -> Result<(), Error> {
     if dirs.data.exists() && Stage::ALL.iter().any(|stage| stage.path(&dirs.meta_dir).exists()) {

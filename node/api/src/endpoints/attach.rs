@@ -19,7 +19,7 @@ use shoal_runtime::docker::engine_local;
 
 use crate::endpoints::network_ids::find;
 use crate::endpoints::networks::{replace_body, with_body};
-use crate::endpoints::{passthrough, ports, volumes};
+use crate::endpoints::{compose_containers, passthrough, ports, volumes};
 use crate::error::ApiError;
 use crate::state::Api;
 use shoal_model::io::runtime::label;
@@ -34,6 +34,7 @@ pub(crate) async fn create_container(api: Api, request: Request) -> Result<Respo
         // Let the engine report the parse error.
         return Ok(passthrough::forward_or_refuse(api, request).await);
     };
+    compose_containers::check_create(&api, &body).await?;
     ports::check(&api, &body).await?;
     volumes::check_mounts(&api, &body).await?;
     let (mut gateways, mut uses_cluster_network) = (Vec::new(), false);

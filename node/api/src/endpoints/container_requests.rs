@@ -5,7 +5,7 @@ use axum::http::Method;
 use axum::response::Response;
 
 use crate::endpoints::containers::{self, Routed, Target};
-use crate::endpoints::{exec, network_ids, passthrough, user_containers};
+use crate::endpoints::{compose_containers, exec, network_ids, passthrough, user_containers};
 use crate::error::ApiError;
 use crate::state::Api;
 
@@ -37,6 +37,10 @@ pub(super) async fn send(api: Api, request: Request) -> Result<Response, ApiErro
         }
         Some((true, "start", id)) if request.method() == Method::POST => {
             Ok(exec::start(api, id.clone(), request).await)
+        }
+        Some((false, "start" | "restart", id)) if request.method() == Method::POST => {
+            compose_containers::check_start(&api, id).await?;
+            Ok(passthrough::forward_or_refuse(api, request).await)
         }
         _ => Ok(passthrough::forward_or_refuse(api, request).await),
     }

@@ -22,6 +22,7 @@ pub(super) mod timeline;
 pub(super) mod trust;
 pub(super) mod unprotected;
 pub(super) mod users;
+pub(super) mod volume_usage;
 pub(super) mod volumes;
 pub(super) mod what_if;
 pub(super) mod what_if_json;

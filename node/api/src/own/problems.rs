@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_compose::writers::{contested_volumes, describe_contested};
 use shoal_core::query::outages::{Outage, OutageKind};
 use shoal_model::io::answers::ServiceInfo;
 
@@ -71,6 +72,8 @@ pub(super) fn warnings(
         let found = no_effect::of_service(service.spec.fields()).into_iter();
         lines.extend(found.map(|text| format!("service {}: {text}", service.name)));
     }
+    let contested = contested_volumes(services.iter().map(|service| service.spec.fields()));
+    lines.extend(contested.iter().map(|(volume, stacks)| describe_contested(volume, stacks)));
     lines.extend(hosts.into_iter().map(|(text, hosts)| with_hosts(text, hosts)));
     lines
 }

@@ -296,6 +296,7 @@ fn describe_spec(
     change.is_changed = preview.is_paused
         || !change.fields.is_empty()
         || current.is_none_or(|current| template_id(&current.spec) != template_id(&preview.after));
+    change.needs_fencing = preview.needs_fencing;
     change.warnings.extend_from_slice(&preview.warnings);
     let spec = &preview.spec;
     let notes = [

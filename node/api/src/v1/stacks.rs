@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_model::spec::files::AssetKind;
+use shoal_volumes::admin::VolumeUsage;
 
 /// On a secret or config that a deploy has created: the name that all its versions have in the Compose file.
 pub const VERSION_OF_LABEL: &str = "shoal.version-of";
@@ -60,8 +61,16 @@ responses! {
         pub stops: Vec<String>,
         /// The replicas that no host can take, by reason.
         pub pending: std::collections::BTreeMap<String, Vec<String>>,
+        /// Both sides of a partition would write its volumes, only because it was created with fewer than three hosts.
+        pub needs_fencing: bool,
         pub notes: Vec<String>,
         pub warnings: Vec<String>,
+    }
+
+    pub struct HostVolumeUsage {
+        pub host: String,
+        /// `None` if the host has not responded, or runs an older version.
+        pub usage: Option<VolumeUsage>,
     }
 
     /// A value is `None` where the field is unset, and `(hidden)` if it may be confidential.

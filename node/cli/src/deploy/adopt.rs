@@ -6,21 +6,22 @@
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use hyper::StatusCode;
+use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_api::v1::Member;
-use shoal_compose::data::{is_system_path, pinned_host, written_mounts};
-use shoal_compose::{Service, Stack};
+use shoal_compose::Stack;
+use shoal_engine::containers::{InspectedContainer, ListedContainer, RestartPolicy};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::Project;
 use super::apply::{self, Options};
-use super::environment::{ask_engine, find_node};
-use super::images::{PinnedImage, familiar_image};
-use super::plan::{Cluster, Plan, stack_filter};
-use crate::client::{Client, ClientError};
+use super::environment::list_containers;
+use super::old_project::{OldProject, describe_own_files};
+use super::plan::{Cluster, Fencing, Plan, stack_filter};
+use crate::client::{Client, ClientError, url_encode};
+use crate::escape;
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, text};
+use crate::json::items;
+use crate::operation::{Ending, Operation, Tracker};
 use crate::output::note;
 
 /// The cluster releases a removed service's ports within a few seconds, unless the host is overloaded.
@@ -28,307 +29,232 @@ const START_ATTEMPTS: usize = 60;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The engine's description of one of Compose's containers.
-struct Container(Value);
-
-impl Container {
-    fn name(&self) -> &str {
-        text(&self.0["Name"]).trim_start_matches('/')
+pub(super) async fn run(
+    client: &Client,
+    old: &OldProject,
+    project: &Project<'_>,
+    options: &Options,
+) -> Outcome {
+    let (name, host) = (&project.stack.name, &old.host.name);
+    let operation = |remedy: String, is_outage: bool| Operation {
+        name: format!("adopt:{name}"),
+        subject: name.clone(),
+        description: format!("the adoption of project {name} on {host}"),
+        remedy,
+        is_outage,
+        ..Operation::default()
+    };
+    let finish = format!("To finish it, run `shoal deploy --adopt` again on {host}");
+    if !old.is_replaced {
+        let remedy = format!("{finish}. To return to Compose, run {}", way_back(name));
+        let tracker = Tracker::begin(client, operation(remedy, true)).await?;
+        let (outcome, ending) = Box::pin(switch(client, old, project, options)).await;
+        tracker.end(ending).await;
+        outcome?;
     }
+    // From here on the data may move to another host, so the containers are no way back.
+    let finished = async {
+        let tracker = Tracker::begin(client, operation(finish.clone(), false)).await?;
+        let outcome = Box::pin(release(client, old, project, options)).await;
+        tracker.end(if outcome.is_ok() { Ending::Finished } else { Ending::Unfinished }).await;
+        outcome
+    };
+    finished.await.map_err(|failure| {
+        Failure::new(failure.code, format!("{failure}\nThe stack has replaced Compose's containers, but may not fail over yet. {finish}"))
+    })
+}
 
-    fn is_running(&self) -> bool {
-        self.0["State"]["Running"] == true
-    }
+/// `docker compose up` might recreate the containers, which deletes the files inside them.
+fn way_back(stack: &str) -> String {
+    format!(
+        "`docker stack rm {stack}` and, once its containers have stopped, `docker compose start`; then restore the restart policies with `docker update --restart`"
+    )
+}
 
-    fn belongs_to(&self, service: &Service) -> bool {
-        self.0["Config"]["Labels"]["com.docker.compose.service"] == service.key
-    }
-
-    async fn post(
-        &self,
-        client: &Client,
-        action: &str,
-        body: Option<Value>,
-    ) -> Result<(), ClientError> {
-        let path = format!("/containers/{}/{action}", text(&self.0["Id"]));
-        // A stop takes up to the container's grace period.
-        match client.exchange(hyper::Method::POST, &path, body.as_ref()).await {
-            Err(ClientError::Refused { status: StatusCode::NOT_MODIFIED, .. }) => Ok(()),
-            response => response.map(drop),
+/// The first stage: stops the containers and starts the stack on their host, or returns to the containers.
+async fn switch(
+    client: &Client,
+    old: &OldProject,
+    project: &Project<'_>,
+    options: &Options,
+) -> (Outcome, Ending) {
+    let (name, mut held) = (&project.stack.name, project.stack.clone());
+    held.services.iter_mut().for_each(|service| service.hold_on(&old.host.name));
+    let prepared = async {
+        // Another adoption may have finished during the prompt. An undo would then remove its services.
+        let current = Cluster::read(client, &project.stack, &project.compose).await?;
+        if !current.services.keys().eq(project.cluster.services.keys()) {
+            return Err(Failure::failed(format!(
+                "stack {name} has changed since the plan was made: run the command again. Nothing was changed"
+            )));
         }
-    }
-}
-
-/// The name of a container's volume, or the path of its bind mount.
-fn source_of(mount: &Value) -> &str {
-    text(&mount[if mount["Type"] == "volume" { "Name" } else { "Source" }])
-}
-
-pub(super) struct OldProject {
-    /// In start order.
-    containers: Vec<Container>,
-    host: Member,
-}
-
-impl OldProject {
-    /// Returns the project to adopt. Without `adopts`, fails if a new service would compete with a container for its data.
-    pub(super) async fn find(
-        client: &Client,
-        stack: &Stack,
-        cluster: &Cluster,
-        adopts: bool,
-    ) -> Result<Option<Self>, Failure> {
-        let new = Vec::from_iter(
-            stack
-                .services
-                .iter()
-                .filter(|service| cluster.service(&service.name).is_null())
-                .map(Service::fields),
+        let plan = Plan::new(client, held, project.cluster.clone(), false).await?;
+        let created = paths_of_new_objects(&plan);
+        Ok::<_, Failure>((apply::prepare(client, plan).await?, created))
+    };
+    let (plan, created) = match prepared.await {
+        Ok(prepared) => prepared,
+        Err(failure) => return (Err(failure), Ending::Unchanged),
+    };
+    let way_back = way_back(name);
+    note(format!(
+        "if this command is killed, run it again. To return to Compose instead, run {way_back}"
+    ));
+    let switched = async {
+        stop(client, old).await?;
+        apply::run(client, &plan, options).await
+    };
+    let Err(failure) = switched.await else { return (Ok(()), Ending::Finished) };
+    // After an earlier attempt that was killed, the original state of the containers is unknown.
+    if !old.containers.iter().any(InspectedContainer::is_running) {
+        let message = format!(
+            "{failure}\nCompose's containers were already stopped, and stay so. Run the command again, or run {way_back}"
         );
-        if new.is_empty() && !adopts {
-            return Ok(None);
-        }
-        let refuse =
-            |reason: String| Err(Failure::failed(format!("{reason}. Nothing was changed")));
-        let mut containers = Vec::new();
-        for listed in items(&ask_engine(client, "/containers/json?all=true").await?) {
-            let labels = &listed["Labels"];
-            // A task inherits Compose's labels from an image that Compose has built.
-            if !labels["shoal.node.id"].is_null() || !labels["shoal.anchor"].is_null() {
-                continue;
-            }
-            let in_file = stack
-                .services
-                .iter()
-                .any(|service| labels["com.docker.compose.service"] == service.key);
-            if in_file
-                && labels["com.docker.compose.project"] == stack.name
-                && labels["com.docker.compose.oneoff"] == "False"
-            {
-                containers.push(Container(
-                    client.get(&format!("/containers/{}/json", text(&listed["Id"]))).await?,
-                ));
-            } else if matches!(text(&listed["State"]), "running" | "paused" | "restarting") {
-                let mut volumes = items(&listed["Mounts"])
-                    .filter(|mount| mount["RW"] == true && mount["Type"] == "volume")
-                    .map(source_of);
-                if let Some(volume) = volumes.find(|volume| {
-                    new.iter().flat_map(written_mounts).any(|mount| mount.source == *volume)
-                }) {
-                    return refuse(format!(
-                        "container {} writes volume {volume}: stop it first",
-                        text(&listed["Names"][0]).trim_start_matches('/')
-                    ));
-                }
-            }
-        }
-        containers.sort_by_key(|container| {
-            stack.services.iter().position(|service| container.belongs_to(service))
-        });
-        let (host, name) = (find_node(client).await?, &stack.name);
-        match (adopts, containers.is_empty()) {
-            (false, true) => Ok(None),
-            (false, false) => refuse(format!(
-                "`docker compose` has containers of project {name} on {}. Take them over with --adopt, or remove them with `docker compose down`",
-                host.name
-            )),
-            (true, true) => refuse(format!(
-                "{} has no containers of the Compose project {name}: use the node on the project's host",
-                host.name
-            )),
-            (true, false)
-                if !cluster.services.is_empty() && containers.iter().any(Container::is_running) =>
-            {
-                refuse(format!(
-                    "{name} runs both as a stack and under Compose: remove the one with the outdated data, with `docker stack rm` or `docker compose down`"
-                ))
-            }
-            (true, false) => Ok(Some(Self { containers, host })),
+        return (Err(Failure::failed(message)), Ending::Unfinished);
+    }
+    if let Err(error) = undo(client, old, name, &created).await {
+        let message =
+            format!("{failure}\nThe adoption could not be undone: {error}. Run {way_back}");
+        return (Err(Failure::failed(message)), Ending::Unfinished);
+    }
+    let message = format!(
+        "{}\nThe adoption was undone: the services are removed, and Compose's containers are back as they were",
+        // A timeout's remark that the change continues is no longer true.
+        failure.message.split("; the change").next().unwrap_or_default()
+    );
+    (Err(Failure::failed(message)), Ending::Unchanged)
+}
+
+/// The API paths of the networks, secrets and configs that the plan creates.
+fn paths_of_new_objects(plan: &Plan) -> Vec<String> {
+    let networks = plan.new_networks.keys().map(|name| ("network", name));
+    let assets = plan.stack.assets.iter().zip(&plan.changes.assets);
+    let assets = assets
+        .filter(|(_, version)| version.id.is_none())
+        .map(|(asset, version)| (asset.kind.name(), &version.name));
+    networks.chain(assets).map(|(kind, name)| format!("/{kind}s/{}", url_encode(name))).collect()
+}
+
+/// The second stage: deploys the stack as the file describes it, and removes the containers that have no data of their own.
+async fn release(
+    client: &Client,
+    old: &OldProject,
+    project: &Project<'_>,
+    options: &Options,
+) -> Outcome {
+    let cluster = Cluster::read(client, &project.stack, &project.compose).await?;
+    let mut plan = Plan::new(client, project.stack.clone(), cluster, false).await?;
+    plan.fence(client, Fencing::Propose).await?;
+    apply::run(client, &apply::prepare(client, plan).await?, options).await?;
+    let mut has_kept_any = false;
+    for container in &old.containers {
+        if let Some(data) = describe_own_data(client, old, container, &project.stack).await {
+            let name = container.name();
+            note(escape::line(&format!(
+                "warning: kept the stopped container {name}, because it has files that the stack lacks: {data}. Save what you need with `docker cp`, and then run `docker rm {name}`"
+            )));
+            has_kept_any = true;
+        } else {
+            client.delete(&format!("/containers/{}", container.id)).await?;
         }
     }
+    let which = if has_kept_any { "other " } else { "" };
+    note(format!(
+        "removed Compose's {which}containers; the services may now leave {}",
+        old.host.name
+    ));
+    Ok(())
+}
 
-    pub(super) fn describe(&self) -> String {
-        let names = Vec::from_iter(self.containers.iter().map(Container::name)).join(", ");
-        format!(
-            "These containers on {} are stopped first, and removed once the stack works: {names}",
-            self.host.name
-        )
+/// The files are listed again, because the container may have written more until it stopped.
+async fn describe_own_data(
+    client: &Client,
+    old: &OldProject,
+    container: &InspectedContainer,
+    stack: &Stack,
+) -> Option<String> {
+    // Without its container, a volume that no service mounts would be deleted by the next prune.
+    let has_other_data = !old.losses_of(container, stack).is_empty();
+    let mounts = has_other_data.then(|| "the mounts that were left behind".to_owned());
+    describe_own_files(client, container).await.or(mounts)
+}
+
+/// Ctrl-C takes effect between two containers, because a stop that is in progress would also end the restarted container.
+async fn stop(client: &Client, old: &OldProject) -> Outcome {
+    let mut interrupts = signal(SignalKind::interrupt())
+        .map_err(|error| Failure::failed(format!("cannot handle Ctrl-C: {error}")))?;
+    for container in old.containers.iter().rev() {
+        note(format!("stopping {}", container.name()));
+        // With `restart: always`, a reboot would start it beside the task.
+        let never = RestartPolicy { name: "no".to_owned(), maximum_retry_count: 0 };
+        set_restart_policy(client, container, &never).await?;
+        post(client, container, "stop", None).await?;
+        if interrupts.recv().now_or_never().is_some() {
+            return Err(Failure::failed("interrupted"));
+        }
     }
+    Ok(())
+}
 
-    /// Keeps the images that have written the data, even if their tags have moved since.
-    pub(super) async fn keep_images(&self, client: &Client, stack: &mut Stack) -> Outcome {
-        let tag_of = |service: &Service| service.fields().container().image.clone();
-        let built: Vec<String> =
-            stack.services.iter().filter(|service| service.is_built).map(tag_of).collect();
-        for service in &mut stack.services {
-            let tag = tag_of(service);
-            if let Some(Container(old)) =
-                self.containers.iter().find(|container| container.belongs_to(service))
-                && familiar_image(text(&old["Config"]["Image"])) == tag
-                && !tag.contains('@')
-                && !built.contains(&tag)
-            {
-                PinnedImage::from_engine(client, &tag, text(&old["Image"]))
-                    .await?
-                    .write_to(&mut service.spec);
-            }
-        }
-        Ok(())
+/// `created` has the paths of the objects that the adoption has added for the services.
+async fn undo(client: &Client, old: &OldProject, stack: &str, created: &[String]) -> Outcome {
+    let services = client.get(&format!("/services?{}", stack_filter(stack))).await?;
+    for service in items(&services) {
+        apply::remove(client, service).await?;
     }
-
-    pub(super) fn data_left_behind(&self, stack: &Stack) -> Vec<String> {
-        let mut losses = Vec::new();
-        for service in &stack.services {
-            let new = service.fields();
-            let elsewhere =
-                pinned_host(&new).filter(|host| *host != self.host.name && *host != self.host.id);
-            let containers =
-                self.containers.iter().filter(|container| container.belongs_to(service));
-            for mount in containers.flat_map(|container| items(&container.0["Mounts"])) {
-                let (source, target) = (source_of(mount), text(&mount["Destination"]));
-                if mount["RW"] != true || source.is_empty() || is_system_path(source) {
-                    continue;
-                }
-                if !new.container().mounts.iter().any(|kept| {
-                    kept.source == source && kept.target.trim_end_matches('/') == target
-                }) {
-                    let remedy = if mount["Type"] == "volume" {
-                        "Mount a volume there that has `external: true` and this `name`"
-                    } else {
-                        "Keep the bind mount until the project is adopted"
-                    };
-                    losses.push(format!("{}: the file does not mount {source} at {target}, as the container does. {remedy}", service.key));
-                } else if let Some(host) = &elsewhere {
-                    losses.push(format!(
-                        "{}: it is pinned to {host}, but {source} is on {}",
-                        service.key, self.host.name
-                    ));
-                }
-            }
+    // The cluster forgets a removed service's tasks at once, so only the engine knows when they have stopped.
+    let (query, started) = (format!("all=true&{}", stack_filter(stack)), Instant::now());
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if list_containers(client, &query).await?.iter().all(ListedContainer::has_exited) {
+            break;
         }
-        losses
+        if started.elapsed() > STOP_TIMEOUT {
+            return Err(Failure::failed("a task of the stack is still running"));
+        }
     }
-
-    pub(super) async fn replace(
-        &self,
-        client: &Client,
-        project: &Project<'_>,
-        options: &Options,
-    ) -> Outcome {
-        let (name, mut pinned) = (&project.stack.name, project.stack.clone());
-        for service in &mut pinned.services {
-            let fields = service.fields();
-            if fields.task_template.volume_names().next().is_some()
-                && pinned_host(&fields).is_none()
-                && !fields.mode.kind().is_global()
-            {
-                service.add_constraint(&format!("node.hostname=={}", self.host.name));
-            }
-        }
-        let plan = apply::prepare(
-            client,
-            Plan::new(client, pinned, project.cluster.clone(), false).await?,
-        )
-        .await?;
-        let way_back = format!(
-            "`docker stack rm {name}` and, once its containers have stopped, `docker compose up -d --force-recreate`"
-        );
-        note(format!(
-            "if this command is killed, run it again. To return to Compose instead, run {way_back}"
-        ));
-        let switched = async {
-            self.stop(client).await?;
-            apply::run(client, &plan, options).await
-        };
-        if let Err(failure) = switched.await {
-            // After an earlier attempt that was killed, the original state of the containers is unknown.
-            if !self.containers.iter().any(Container::is_running) {
-                return Err(Failure::failed(format!(
-                    "{failure}\nCompose's containers were already stopped, and stay so. Run the command again, or run {way_back}"
-                )));
-            }
-            return Err(Failure::failed(match self.restore(client, name).await {
-                Ok(()) => format!(
-                    "{}\nThe adoption was undone: the services are removed, and Compose's containers are back as they were",
-                    // A timeout's remark that the change continues is no longer true.
-                    failure.message.split("; the change").next().unwrap_or_default()
-                ),
-                Err(error) => {
-                    format!("{failure}\nThe adoption could not be undone: {error}. Run {way_back}")
-                }
-            }));
-        }
-        let finished = async {
-            for container in &self.containers {
-                client.delete(&format!("/containers/{}", text(&container.0["Id"]))).await?;
-            }
-            note(format!(
-                "removed Compose's containers; the services may now leave {}",
-                self.host.name
-            ));
-            let cluster = Cluster::read(client, &project.stack, &project.compose).await?;
-            apply::run(
-                client,
-                &Plan::new(client, project.stack.clone(), cluster, false).await?,
-                options,
-            )
-            .await
-        };
-        finished.await.map_err(|failure| {
-            Failure::new(failure.code, format!("{failure}\nThe stack runs, but may not fail over yet. Run `docker compose rm`, and then `shoal deploy`"))
-        })
+    for container in &old.containers {
+        set_restart_policy(client, container, &container.host_config.restart_policy).await?;
     }
-
-    /// Ctrl-C takes effect between two containers, because a stop that is in progress would also end the restarted container.
-    async fn stop(&self, client: &Client) -> Outcome {
-        let mut interrupts = signal(SignalKind::interrupt())
-            .map_err(|error| Failure::failed(format!("cannot handle Ctrl-C: {error}")))?;
-        for container in self.containers.iter().rev() {
-            note(format!("stopping {}", container.name()));
-            // With `restart: always`, a reboot would start it beside the task.
-            container
-                .post(client, "update", Some(json!({"RestartPolicy": {"Name": "no"}})))
-                .await?;
-            container.post(client, "stop", None).await?;
-            if interrupts.recv().now_or_never().is_some() {
-                return Err(Failure::failed("interrupted"));
+    for container in old.containers.iter().filter(|container| container.is_running()) {
+        note(format!("starting {}", container.name()));
+        let mut attempts = 1;
+        while let Err(error) = post(client, container, "start", None).await {
+            if attempts == START_ATTEMPTS {
+                return Err(error.into());
             }
-        }
-        Ok(())
-    }
-
-    async fn restore(&self, client: &Client, stack: &str) -> Outcome {
-        let services = client.get(&format!("/services?{}", stack_filter(stack))).await?;
-        for service in items(&services) {
-            apply::remove(client, service).await?;
-        }
-        // The cluster forgets a removed service's tasks at once, so only the engine knows when they have stopped.
-        let (path, started) =
-            (format!("/containers/json?all=true&{}", stack_filter(stack)), Instant::now());
-        loop {
+            attempts += 1;
             tokio::time::sleep(POLL_INTERVAL).await;
-            if items(&client.get(&path).await?).all(|container| container["State"] == "exited") {
-                break;
-            }
-            if started.elapsed() > STOP_TIMEOUT {
-                return Err(Failure::failed("a task of the stack is still running"));
-            }
         }
-        for container in &self.containers {
-            let policy = container.0.pointer("/HostConfig/RestartPolicy");
-            container.post(client, "update", Some(json!({"RestartPolicy": policy}))).await?;
+    }
+    for path in created {
+        if let Err(error) = client.delete(path).await {
+            note(format!(
+                "warning: {error}. `docker stack rm {stack}` removes the rest of the stack"
+            ));
         }
-        for container in self.containers.iter().filter(|container| container.is_running()) {
-            note(format!("starting {}", container.name()));
-            let mut attempts = 1;
-            while let Err(error) = container.post(client, "start", None).await {
-                if attempts == START_ATTEMPTS {
-                    return Err(error.into());
-                }
-                attempts += 1;
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        }
-        Ok(())
+    }
+    Ok(())
+}
+
+async fn set_restart_policy(
+    client: &Client,
+    container: &InspectedContainer,
+    policy: &RestartPolicy,
+) -> Result<(), ClientError> {
+    post(client, container, "update", Some(json!({"RestartPolicy": policy}))).await
+}
+
+async fn post(
+    client: &Client,
+    container: &InspectedContainer,
+    action: &str,
+    body: Option<Value>,
+) -> Result<(), ClientError> {
+    let path = format!("/containers/{}/{action}", container.id);
+    // A stop takes up to the container's grace period.
+    match client.exchange(Method::POST, &path, body.as_ref()).await {
+        Err(ClientError::Refused { status: StatusCode::NOT_MODIFIED, .. }) => Ok(()),
+        response => response.map(drop),
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use hyper::Method;
 use serde_json::{Value, json};
+use shoal_engine::containers::InspectedContainer;
 use shoal_model::spec::schema::SubmittedSpec;
 
 use super::environment::ask_engine;
@@ -104,13 +105,13 @@ pub(super) async fn find_paths(client: &Client, service: &Value) -> Result<Vec<S
     let mut outcome = Ok(Vec::new());
     for task in items(&tasks).filter(|task| task["Status"]["State"] == "running") {
         let id = text(&task["Status"]["ContainerStatus"]["ContainerID"]);
-        match ask_engine(client, &format!("/containers/{id}/json")).await {
+        match client.get_as::<InspectedContainer>(&format!("/containers/{id}/json")).await {
             Ok(container) => {
-                let volumes = items(&container["Mounts"])
-                    .filter(|mount| mount["Type"] == "volume" && mount["RW"] == true);
-                // The engine names an anonymous volume with 64 hexadecimal digits.
-                let anonymous = volumes.filter(|mount| text(&mount["Name"]).len() == 64);
-                let paths = anonymous.map(|mount| text(&mount["Destination"]).to_owned());
+                let anonymous = container
+                    .mounts
+                    .into_iter()
+                    .filter(|mount| mount.is_writable && mount.is_anonymous());
+                let paths = anonymous.map(|mount| mount.target);
                 return Ok(paths.filter(|path| !is_covered(&spec, path)).collect());
             }
             // The task has just ended.

@@ -7,6 +7,7 @@ use base64::engine::general_purpose::STANDARD;
 use hyper::Method;
 use serde_json::{Value, json};
 use shoal_api::v1::VERSION_OF_LABEL;
+use shoal_compose::Stack;
 use shoal_compose::data::common_data;
 use shoal_model::spec::objects::AssetSpec;
 use shoal_model::spec::routes::CLOSED_ROUTE;
@@ -142,7 +143,7 @@ async fn roll_out(
         remove(client, plan.cluster.service(name)).await?;
     }
     if !plan.is_empty() && !options.wait.detach {
-        remove_old_versions(client, &plan.stack.name).await?;
+        remove_old_versions(client, &plan.stack).await?;
         note(format!("deployed stack {}", plan.stack.name));
     }
     Ok(())
@@ -222,8 +223,12 @@ pub(super) async fn submit(
     }
 }
 
-/// Removes the secrets and configs of earlier deploys that neither a service nor its rollback needs.
-async fn remove_old_versions(client: &Client, stack: &str) -> Outcome {
+/// Removes the earlier versions of the file's secrets and configs that neither a service nor its rollback needs. One that has left
+/// the file stays, because it may be the key to the volume of a removed service.
+async fn remove_old_versions(
+    client: &Client,
+    Stack { name: stack, assets, .. }: &Stack,
+) -> Outcome {
     // An id is random, so it occurs only where it is used. Running tasks may be older than the previous spec.
     let mut users = client.get("/services").await?.to_string();
     let tasks = client.get(&format!("/tasks?{}", stack_filter(stack))).await?;
@@ -231,12 +236,14 @@ async fn remove_old_versions(client: &Client, stack: &str) -> Outcome {
     for kind in ["secrets", "configs"] {
         for asset in items(&client.get(&format!("/{kind}?{}", stack_filter(stack))).await?) {
             let (id, fields) = (text(&asset["ID"]), AssetSpec::from(&asset["Spec"]));
-            if fields.labels.contains_key(VERSION_OF_LABEL)
-                && !users.contains(id)
-                && let Err(error) = client.delete(&format!("/{kind}/{id}")).await
-            {
-                note(format!("warning: the old version {} was kept: {error}", fields.name));
+            let original = fields.labels.get(VERSION_OF_LABEL);
+            if users.contains(id) || !assets.iter().any(|asset| Some(&asset.name) == original) {
+                continue;
             }
+            note(match client.delete(&format!("/{kind}/{id}")).await {
+                Ok(_) => format!("removed the old version {}", fields.name),
+                Err(error) => format!("warning: the old version {} was kept: {error}", fields.name),
+            });
         }
     }
     Ok(())

@@ -1,4 +1,5 @@
-//! Remembers the last commit or image that a scheduled command has rolled out, so that it does not repeat one that was rolled back.
+//! Remembers something about earlier deploys: where they came from, or the last commit or image that a scheduled command has rolled
+//! out, so that it does not repeat one that was rolled back.
 //!
 //! The value is a label of a config. It cannot be in the service's spec, which a rollback replaces.
 
@@ -36,9 +37,11 @@ impl LastAttempt {
     }
 
     pub(super) fn is(&self, value: &str) -> bool {
-        self.config.as_ref().is_some_and(|config| {
-            AssetSpec::from(&config["Spec"]).labels.get(LABEL).is_some_and(|last| last == value)
-        })
+        self.value().is_some_and(|last| last == value)
+    }
+
+    pub(super) fn value(&self) -> Option<String> {
+        AssetSpec::from(&self.config.as_ref()?["Spec"]).labels.remove(LABEL)
     }
 
     pub(super) async fn replace(self, client: &Client, value: &str) -> Outcome {

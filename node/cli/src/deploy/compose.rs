@@ -100,6 +100,27 @@ impl<'a> Compose<'a> {
         parse(&output)
     }
 
+    /// Whether the project has this name only because its directory has. Compose's output does not tell.
+    pub(super) fn has_default_name(&self, name: &str) -> bool {
+        let directory =
+            self.directory.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+        let directory =
+            directory.replace(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c), "");
+        let mut files =
+            Vec::from_iter(self.flags.file.iter().map(|file| self.working_directory.join(file)));
+        if files.is_empty() {
+            files.extend(DEFAULT_FILES.map(|file| self.directory.join(file)));
+        }
+        let sets_name = |file: &PathBuf| {
+            let text = std::fs::read_to_string(file).unwrap_or_default();
+            text.trim_start_matches('\u{feff}').lines().any(|line| line.starts_with("name:"))
+        };
+        self.flags.project_name.is_none()
+            && directory.trim_start_matches(['-', '_']) == name
+            && !files.iter().any(sets_name)
+            && !self.read_variable("COMPOSE_PROJECT_NAME").is_ok_and(|value| value == name)
+    }
+
     /// The keys of all services, including those of the profiles that are not enabled.
     pub(super) fn list_all_services(&self) -> Result<Vec<String>, Failure> {
         let (output, _) = run(self.command().args(["--profile=*", "config", "--services"]))?;

@@ -9,6 +9,7 @@ use hyper::StatusCode;
 use serde_json::Value;
 use shoal_api::v1;
 use shoal_compose::{Environment, ProjectFile, VolumeScope, data};
+use shoal_engine::containers::ListedContainer;
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 use shoal_model::units::format_size;
 
@@ -30,6 +31,17 @@ pub(super) struct LocalEnvironment<'a> {
 pub(super) async fn ask_engine(client: &Client, path: &str) -> Result<Value, ClientError> {
     match client.get(path).await {
         Err(ClientError::Refused { status: StatusCode::NOT_IMPLEMENTED, .. }) => Ok(Value::Null),
+        response => response,
+    }
+}
+
+/// Lists the containers of the node's engine. There are none if the node runs plain processes.
+pub(super) async fn list_containers(
+    client: &Client,
+    query: &str,
+) -> Result<Vec<ListedContainer>, ClientError> {
+    match client.get_as(&format!("/containers/json?{query}")).await {
+        Err(ClientError::Refused { status: StatusCode::NOT_IMPLEMENTED, .. }) => Ok(Vec::new()),
         response => response,
     }
 }

@@ -46,6 +46,12 @@ impl Checkout {
     }
 }
 
+/// Returns the URL of the repository that has this directory, and the directory's path in it.
+pub(super) async fn find_remote(directory: &Path) -> Option<(String, String)> {
+    let url = git(directory, &["remote", "get-url", "origin"]).await.ok()?;
+    Some((url, git(directory, &["rev-parse", "--show-prefix"]).await.ok()?))
+}
+
 async fn git(directory: &Path, arguments: &[&str]) -> Result<String, Failure> {
     let failed = |reason: &str| {
         Failure::failed(format!(

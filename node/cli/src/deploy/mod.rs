@@ -12,11 +12,14 @@ mod environment;
 mod git;
 mod health;
 mod images;
+mod old_project;
+mod origin;
 mod plan;
 pub(crate) mod pull;
 mod registry;
 mod report;
 mod target;
+mod volumes;
 
 use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
@@ -25,17 +28,19 @@ use clap::Args;
 use serde_json::{Value, json};
 use shoal_compose::Stack;
 
-use self::adopt::OldProject;
 use self::attempts::LastAttempt;
 use self::compose::Compose;
 use self::environment::LocalEnvironment;
 use self::git::Checkout;
 use self::images::BuildTags;
-use self::plan::{Cluster, Plan};
+use self::old_project::OldProject;
+use self::origin::Origins;
+use self::plan::{Cluster, Fencing, Plan};
 pub(crate) use self::target::Target;
+use self::volumes::Survey;
 use crate::client::Client;
 use crate::exit::{Code, Failure, Outcome};
-use crate::output::{self, Format, note, print_line};
+use crate::output::{self, Format, note};
 use crate::service::flags::WaitFlags;
 
 /// The flags that select a project and its images.
@@ -146,26 +151,41 @@ impl<'a> Project<'a> {
         Ok(Self { compose, checkout, model, stack, cluster })
     }
 
-    async fn plan(&self, client: &Client, prune: bool) -> Result<Plan, Failure> {
-        Plan::new(client, self.stack.clone(), self.cluster.clone(), prune).await
+    async fn plan(&self, client: &Client, prune: bool, fencing: Fencing) -> Result<Plan, Failure> {
+        let mut plan = Plan::new(client, self.stack.clone(), self.cluster.clone(), prune).await?;
+        plan.fence(client, fencing).await?;
+        Ok(plan)
+    }
+
+    fn directory(&self) -> &str {
+        self.compose.directory.to_str().unwrap_or_default()
     }
 }
 
 pub(crate) async fn diff(target: &Target, flags: &DiffFlags) -> Outcome {
     let mut project = Project::load(target, &flags.project).await?;
     images::pin_all(&target.client, &mut project, &flags.project, BuildTags::Preview).await?;
-    let plan = project.plan(&target.client, flags.project.prune).await?;
+    let plan = project.plan(&target.client, flags.project.prune, Fencing::Propose).await?;
+    let volumes = Survey::take(&target.client, &plan.stack).await?;
     if flags.format == Format::Json {
         let mut document = json!(plan.changes);
         document["orphans"] = json!(plan.cluster.orphans);
         document["data_left_behind"] = json!(plan.data_left_behind());
+        document["added_volumes"] = json!(volumes.added_volumes(&plan.stack));
         output::json(&document)?;
+        volumes
+            .warnings(&plan.stack)
+            .iter()
+            .for_each(|warning| note(format!("warning: {warning}")));
     } else {
-        report::print(&plan)?;
+        report::print(&plan, &volumes)?;
     }
+    let origin = Origins::read(&target.client, &project).await?.check(&project);
+    let writers = volumes.check_writers(&plan, project.directory(), None);
     let containers = OldProject::find(&target.client, &plan.stack, &plan.cluster, false).await;
     let data = check_data(&target.client, &plan, None, &flags.project, false).await;
-    for refusal in [containers.err(), data.err()].into_iter().flatten() {
+    for refusal in [origin.err(), containers.err(), writers.err(), data.err()].into_iter().flatten()
+    {
         note(format!("warning: a deploy would be refused: {refusal}"));
     }
     for (name, service) in &plan.cluster.services {
@@ -200,8 +220,8 @@ pub(crate) async fn deploy(target: &Target, flags: &DeployFlags) -> Outcome {
         return outcome;
     }
     images::keep_all(&mut project);
-    let plan = project.plan(client, flags.project.prune).await?;
-    report::print(&plan)?;
+    let plan = project.plan(client, flags.project.prune, Fencing::Keep).await?;
+    report::print(&plan, &Survey::take(client, &plan.stack).await?)?;
     if plan.is_empty() {
         // This stores nothing, but fails while a service does not work.
         return apply::run(client, &plan, &flags.options()).await;
@@ -212,25 +232,37 @@ pub(crate) async fn deploy(target: &Target, flags: &DeployFlags) -> Outcome {
 }
 
 async fn plan_and_apply(client: &Client, mut project: Project<'_>, flags: &DeployFlags) -> Outcome {
+    let origins = Origins::read(client, &project).await?;
+    origins.check(&project)?;
     let old = OldProject::find(client, &project.stack, &project.cluster, flags.adopt).await?;
-    if let (Some(old), false) = (&old, flags.project.pull) {
+    let unreplaced = old.as_ref().filter(|old| !old.is_replaced);
+    if let (Some(old), false) = (unreplaced, flags.project.pull) {
         old.keep_images(client, &mut project.stack).await?;
     }
     images::pin_all(client, &mut project, &flags.project, BuildTags::FromFile).await?;
-    let plan = project.plan(client, flags.project.prune).await?;
-    report::print(&plan)?;
-    if let Some(old) = &old {
-        print_line(old.describe())?;
+    let plan = project.plan(client, flags.project.prune, Fencing::Propose).await?;
+    let volumes = Survey::take(client, &plan.stack).await?;
+    report::print(&plan, &volumes)?;
+    if let Some(old) = unreplaced {
+        volumes.check_adoption(&plan.stack, &old.host.name)?;
     }
-    check_data(client, &plan, old.as_ref(), &flags.project, flags.leave_data).await?;
+    volumes.check_writers(&plan, project.directory(), old.as_ref())?;
+    if let Some(old) = &old {
+        old.print(client).await?;
+    }
+    check_data(client, &plan, unreplaced, &flags.project, flags.leave_data).await?;
     if (!plan.is_empty() || old.is_some()) && !flags.yes {
         confirm()?;
     }
     let options = flags.options();
-    match old {
-        Some(old) => Box::pin(old.replace(client, &project, &options)).await,
-        None => apply::run(client, &apply::prepare(client, plan).await?, &options).await,
+    if let Some(old) = old {
+        Box::pin(adopt::run(client, &old, &project, &options)).await?;
+        origins.save(client).await;
+        return Ok(());
     }
+    let plan = apply::prepare(client, plan).await?;
+    origins.save(client).await;
+    apply::run(client, &plan, &options).await
 }
 
 async fn check_data(

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use shoal_api::v1::{self, AssetRequest, ServiceChange, StackPlan, StackPlanRequest};
 use shoal_compose::{Network, Service, Stack, data};
+use shoal_model::spec::PARTITION_LABEL;
 use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::spec::schema::{STACK_LABEL, SubmittedSpec};
 use shoal_secrets::credentials;
@@ -43,7 +44,9 @@ impl Cluster {
         orphans.retain(|name| !stack.services.iter().any(|service| service.name == *name));
         if !orphans.is_empty() {
             let keys = compose.list_all_services()?;
-            orphans.retain(|name| !keys.iter().any(|key| stack.service_name(key) == *name));
+            orphans.retain(|name| {
+                !keys.iter().any(|key| shoal_compose::service_name(&stack.name, key) == *name)
+            });
         }
         let mut jobs: Vec<v1::Job> = client.get_as("/shoal/v1/jobs").await?;
         jobs.retain(|job| job.state == "failed" && job.schedule.is_none());
@@ -76,6 +79,14 @@ pub(super) struct Plan {
     pub(super) changes: StackPlan,
     /// The paths of the anonymous volumes that are deleted, by service.
     anonymous: BTreeMap<String, Vec<String>>,
+}
+
+/// What to do with a service that would be fenced if it were created now.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fencing {
+    Propose,
+    /// Keep only the label that an earlier deploy has added.
+    Keep,
 }
 
 async fn request(
@@ -169,6 +180,32 @@ impl Plan {
         })?;
         (self.changes.services, self.changes.warnings) = (planned.services, planned.warnings);
         Ok(())
+    }
+
+    /// Fences the services that were created with fewer than three hosts, unless the file has a policy for their volumes.
+    pub(super) async fn fence(&mut self, client: &Client, fencing: Fencing) -> Outcome {
+        let mut decided = Vec::from_iter(self.stack.services.iter().map(Service::fields));
+        decided.retain(|spec| spec.label(PARTITION_LABEL).is_some());
+        let mut has_changed = false;
+        for (service, change) in self.stack.services.iter_mut().zip(&self.changes.services) {
+            let stored = SubmittedSpec::of(self.cluster.spec_of(&service.name));
+            let is_fenced = stored.label(PARTITION_LABEL) == Some("fenced");
+            let fields = service.fields();
+            if !change.needs_fencing
+                || fencing == Fencing::Keep && !is_fenced
+                || decided.iter().any(|other| !data::common_data(other, &fields).is_empty())
+            {
+                continue;
+            }
+            service.set_label(PARTITION_LABEL, "fenced");
+            has_changed = true;
+            if !is_fenced {
+                service.notes.push(format!(
+                    "becomes fenced, now that there are three hosts: only the majority side of a network partition writes its volumes. To let both sides write, set {PARTITION_LABEL}: available in deploy.labels"
+                ));
+            }
+        }
+        if has_changed { self.check_services(client).await } else { Ok(()) }
     }
 
     fn check_orphans(&self) -> Outcome {

@@ -4,13 +4,15 @@ use shoal_api::v1::{FieldChange, ServiceChange};
 use shoal_compose::Service;
 
 use super::plan::Plan;
+use super::volumes::{AddedVolume, Survey};
 use crate::escape;
 use crate::exit::Outcome;
 use crate::output::{Colour, Palette, print_line, print_wrapped};
 
 const MAX_LISTED_REPLICAS: usize = 8;
 
-pub(super) fn print(plan: &Plan) -> Outcome {
+pub(super) fn print(plan: &Plan, volumes: &Survey) -> Outcome {
+    volumes.added_volumes(&plan.stack).iter().try_for_each(print_volume)?;
     for name in plan.new_networks.keys() {
         heading(Colour::Green, &format!("+ network {name}"))?;
     }
@@ -29,7 +31,9 @@ pub(super) fn print(plan: &Plan) -> Outcome {
     let kept = kept.map(|name| {
         format!("{name} is no longer in the file and keeps running; --prune removes it")
     });
-    for warning in kept.chain(plan.changes.warnings.iter().cloned()) {
+    for warning in
+        kept.chain(plan.changes.warnings.iter().cloned()).chain(volumes.warnings(&plan.stack))
+    {
         print_wrapped("warning: ", &escape::line(&warning))?;
     }
     if plan.is_empty() {
@@ -50,6 +54,23 @@ pub(super) fn print(plan: &Plan) -> Outcome {
 
 fn heading(colour: Colour, text: &str) -> Outcome {
     print_line(Palette::stdout().paint(colour, text))
+}
+
+fn print_volume(AddedVolume { name, data_on, not_checked }: &AddedVolume) -> Outcome {
+    let (colour, line) = if !data_on.is_empty() {
+        (Colour::Yellow, format!("= volume {name}: has data on {}", list(data_on)))
+    } else if not_checked.is_empty() {
+        (Colour::Green, format!("+ volume {name}: new"))
+    } else {
+        (
+            Colour::Green,
+            format!(
+                "+ volume {name}: new, unless it is on {}, which could not be asked",
+                list(not_checked)
+            ),
+        )
+    };
+    heading(colour, &escape::line(&line))
 }
 
 fn print_service(service: &Service, change: &ServiceChange) -> Outcome {

@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 use tokio::process::Command;
 
+use crate::harness::ALPHA;
 use crate::run::{Output, Server, output_of, words};
 
 const COMPOSE: &str = r#"case "$*" in
@@ -52,7 +53,8 @@ async fn a_changed_secret_restarts_only_its_users_and_a_repeated_deploy_writes_n
     expect(&server, "deploy -yd", &project, 0, "+ secret shop_key").await;
     expect(&server, "deploy", &project, 0, "up to date").await;
     expect(&server, "diff", &project, 0, "up to date").await;
-    assert_eq!(server.cluster().commands.len(), 3);
+    // The secret, the two services, and the record of the project's directory.
+    assert_eq!(server.cluster().commands.len(), 4);
 
     let tasks = || ["shop_web.1", "shop_cache.1"].map(|name| server.cluster().task(name).id());
     let before = tasks();
@@ -70,6 +72,11 @@ async fn a_changed_secret_restarts_only_its_users_and_a_repeated_deploy_writes_n
 
     server.ok(&words("service scale -d shop_web=3")).await;
     expect(&server, "diff", &project, 3, "Replicas: 3 -> 2").await;
+
+    // The secret of a pruned service may be needed to read its data.
+    let pruned = json!({"name": "shop", "services": {"cache": project["services"]["cache"]}});
+    expect(&server, "deploy -y --prune", &pruned, 0, "removing shop_web").await;
+    assert_eq!(server.cluster().core().assets(AssetKind::Secret).len(), 2);
 }
 
 #[tokio::test]
@@ -90,7 +97,7 @@ async fn renames_and_pruning_keep_data_safe() {
     let mut unreplicated = project("postgres", "data");
     unreplicated["volumes"]["data"]["labels"] = json!({"shoal.copies": "0"});
     expect(&server, "deploy -yd --prune", &unreplicated, 1, "shoal service rm shop_db").await;
-    assert_eq!(server.cluster().commands.len(), 2);
+    assert_eq!(server.cluster().commands.len(), 3);
 
     // The script lists `debug` as the service of another profile, so it is not pruned.
     expect(&server, "deploy -yd", &other, 0, "shop_db is no longer in the file").await;
@@ -105,6 +112,96 @@ async fn renames_and_pruning_keep_data_safe() {
     assert_eq!(server.cluster().core().services().len(), 3);
     expect(&server, "deploy -yd --leave-data", &project("postgres", "files"), 0, "not copied")
         .await;
+}
+
+fn with_volume(image: &str) -> Value {
+    json!({"image": image, "volumes": [{"type": "volume", "source": "data", "target": "/data"}]})
+}
+
+#[tokio::test]
+async fn a_second_stack_writes_a_volume_only_if_it_is_external_or_already_shared() {
+    let server = Server::start().await;
+    let project = |name: &str, is_external: bool| json!({"name": name, "volumes": {"data": {"name": "app-db", "external": is_external}}, "services": {"db": with_volume("db")}});
+    expect(&server, "deploy -yd", &project("live", false), 0, "+ volume app-db: new").await;
+    let refusal = "stack live writes volume app-db";
+    expect(&server, "deploy -yd --leave-data", &project("trial", false), 1, refusal).await;
+    expect(&server, "diff", &project("trial", false), 3, refusal).await;
+    expect(&server, "deploy -yd", &project("backup", true), 0, "= volume app-db: has data on")
+        .await;
+    let warning = "written by the stacks live and trial";
+    assert!(!server.ok(&["status"]).await.contains("written by the stacks"));
+
+    // `docker stack deploy` and older releases create such a service without a check.
+    let create = "service create -d --name trial_db --label com.docker.stack.namespace=trial --mount type=volume,source=app-db,target=/data,volume-label=com.docker.stack.namespace=trial db";
+    server.ok(&words(create)).await;
+    assert!(server.ok(&["status"]).await.contains(warning));
+    for name in ["live", "trial"] {
+        expect(&server, "deploy -yd", &project(name, false), 0, warning).await;
+    }
+}
+
+#[tokio::test]
+async fn a_second_stack_does_not_write_the_same_project_directory() {
+    let server = Server::start().await;
+    let data = server.dir().canonicalize().unwrap().join("postgres");
+    let project = |name: &str| {
+        json!({"name": name, "x-shoal": {"pin": "alpha"}, "services": {
+            "db": {"image": "db", "volumes": [{"type": "bind", "source": data, "target": "/data"}]},
+        }})
+    };
+    expect(&server, "deploy -yd", &project("live"), 0, "1 to create").await;
+    expect(&server, "deploy -yd", &project("trial"), 1, "service live_db writes").await;
+}
+
+#[tokio::test]
+async fn a_default_name_does_not_take_over_the_stack_of_another_directory() {
+    let server = Server::start().await;
+    let deploy = async |owner: &str, flags: &str, header: &str| {
+        let directory = server.dir().join(owner).join("docker");
+        fs::create_dir_all(&directory).unwrap();
+        fs::write(directory.join("compose.yaml"), header).unwrap();
+        let project = json!({"name": "docker", "services": {"db": {"image": owner}, owner: {"image": owner}}});
+        let line = format!("deploy -yd -f {owner}/docker/compose.yaml {flags}");
+        output_of(&mut command(&server, line.trim(), &project)).await
+    };
+    assert_eq!(deploy("blog", "", "").await.code, 0);
+    let refused = deploy("wiki", "", "").await;
+    assert!(refused.code == 1 && refused.err.contains("blog/docker"), "{refused:?}");
+
+    // A stack of an older release has no record, and gets one without a change to its services.
+    let id = server.cluster().core().assets(AssetKind::Config)[0].id;
+    server
+        .cluster()
+        .execute(ALPHA, CoreCommand::RemoveAsset { kind: AssetKind::Config, id })
+        .unwrap();
+    let refused = deploy("wiki", "", "").await;
+    assert!(refused.code == 1 && refused.err.contains("other services"), "{refused:?}");
+    let before = server.cluster().commands.len();
+    assert_eq!(deploy("blog", "", "").await.code, 0);
+    assert!(matches!(server.cluster().commands[before..], [CoreCommand::CreateAsset { .. }]));
+
+    assert_eq!(deploy("wiki", "-p docker", "").await.code, 0);
+    assert_eq!(deploy("wiki", "", "").await.code, 0);
+    assert_eq!(deploy("blog", "", "").await.code, 0);
+    assert_eq!(deploy("shop", "", "name: docker\n").await.code, 0);
+}
+
+#[tokio::test]
+async fn a_deploy_fences_a_volume_that_is_unfenced_only_by_default() {
+    let server = Server::start().await;
+    // As in a small cluster, `db` is stored as `available` without a label: it inherits that from the first user of its volume.
+    let mut project = json!({"name": "shop", "volumes": {"data": {}}, "services": {"cron": with_volume("cron"), "db": with_volume("db")}});
+    project["services"]["cron"]["deploy"] = json!({"labels": {"shoal.partition": "available"}});
+    expect(&server, "deploy -yd", &project, 0, "2 to create").await;
+    expect(&server, "diff", &project, 0, "up to date").await;
+
+    project["services"]["cron"]["deploy"] = Value::Null;
+    let task = server.cluster().task("shop_db.1").id();
+    expect(&server, "diff", &project, 3, "becomes fenced").await;
+    expect(&server, "deploy -yd", &project, 0, "available -> fenced").await;
+    expect(&server, "deploy -yd", &project, 0, "(none) -> fenced").await;
+    expect(&server, "diff", &project, 0, "up to date").await;
+    assert_eq!(server.cluster().task("shop_db.1").id(), task);
 }
 
 #[tokio::test]
@@ -137,6 +234,7 @@ async fn credentials_go_only_to_the_services_of_their_registry() {
     assert!(matches!(
         commands[..],
         [
+            CoreCommand::CreateAsset { .. },
             CoreCommand::CreateService { auth: Some(_), .. },
             CoreCommand::CreateService { auth: None, .. }
         ]

@@ -9,7 +9,7 @@ use shoal_model::io::command::CommandError;
 use shoal_model::slot::Slot;
 use shoal_model::spec::json::name_of;
 use shoal_model::spec::routes::CLOSED_ROUTE;
-use shoal_model::spec::{ServiceSpec, is_equivalent, with_replicas};
+use shoal_model::spec::{PARTITION_LABEL, Partition, ServiceSpec, is_equivalent, with_replicas};
 
 use crate::commands::admission::{Admitted, Operation, check};
 use crate::commands::autoscaled::keep_range;
@@ -19,6 +19,7 @@ use crate::desired::rollout::RolloutState;
 use crate::desired::services::{Service, ServiceBody};
 use crate::network::routed::closed_route_warnings;
 use crate::node::Node;
+use crate::view::View;
 use crate::view::occupancy::is_desired;
 use crate::what_if::{Snapshot, snapshot_draft};
 
@@ -41,6 +42,8 @@ pub struct ServicePreview {
     /// The last update has paused, so submitting the same spec retries it.
     pub is_paused: bool,
     pub runs_predeploy: bool,
+    /// The service would be `fenced` if it were created now, and nobody has chosen otherwise.
+    pub needs_fencing: bool,
     pub warnings: Vec<String>,
 }
 
@@ -96,6 +99,9 @@ impl Node {
         let Admitted { parsed, partition, mut warnings, .. } =
             check(view, operation, &draft.admissible, wall)?;
         warnings.extend(old.and_then(Service::describe_hold));
+        let needs_fencing = partition.as_deref().and_then(Partition::from_name)
+            == Some(Partition::Available)
+            && may_fence(view, old, &parsed);
         let after = with_replicas(&draft.spec, parsed.replicas);
         let mut spec = ServiceSpec::parse(&after)?;
         if let Some(current) = old.and_then(Service::active) {
@@ -123,6 +129,34 @@ impl Node {
                 || old.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Paused)
         });
         let runs_predeploy = runs_predeploy(old, &spec);
-        Ok(ServicePreview { id, after, spec, outdated, is_paused, runs_predeploy, warnings })
+        Ok(ServicePreview {
+            id,
+            after,
+            spec,
+            outdated,
+            is_paused,
+            runs_predeploy,
+            needs_fencing,
+            warnings,
+        })
     }
+}
+
+fn may_fence(view: &View, old: Option<&Service>, new: &ServiceSpec) -> bool {
+    let chosen =
+        |service: &Service| service.submitted.label(PARTITION_LABEL).and_then(Partition::from_name);
+    let groups = old.into_iter().flat_map(|old| old.groups.values());
+    let mut partners = groups
+        .flat_map(|group| &group.services)
+        .filter(|id| old.is_none_or(|old| old.id != **id))
+        .filter_map(|id| view.services().get(*id));
+    // Without a majority, a new label would stop the service.
+    let keeps_running =
+        view.members().has_majority() || old.and_then(chosen) == Some(Partition::Fenced);
+    new.submitted.label(PARTITION_LABEL).is_none()
+        && new.replication.is_some()
+        && !new.mode.is_job()
+        && view.members().count() >= 3
+        && keeps_running
+        && partners.all(|partner| chosen(partner).is_none_or(|policy| policy == Partition::Fenced))
 }

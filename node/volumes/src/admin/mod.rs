@@ -6,6 +6,7 @@
 //! | `orphans` | removes the tasks, networks and anchor of this host's previous node |
 //! | `conflict_copies` | measures, expires and deletes this host's conflict copies |
 //! | `export`, `restore` | back up, import and promote on this host |
+//! | `usage` | reports this host's volumes, and containers outside the cluster that write them |
 //! | `backup` | reads a replication group for a scheduled backup |
 //! | `operations`, `transfers`, `messages` | run exports, imports and promotions on another host |
 
@@ -18,6 +19,7 @@ mod operations;
 mod orphans;
 mod restore;
 mod transfers;
+mod usage;
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -33,6 +35,7 @@ pub use self::backup::{ArchivePart, GroupArchives};
 pub use self::messages::{Failure, FailureKind, Operation, TAG};
 pub use self::transfers::Incoming;
 use self::transfers::Transfers;
+pub use self::usage::{LocalVolume, SecondWriter, VolumeUsage};
 use crate::disk::Disks;
 use crate::engine::Engine;
 pub use crate::engine::check_name;
@@ -59,6 +62,8 @@ pub struct VolumeAdmin {
     /// The volumes that imports and promotions are using.
     reserved: Mutex<BTreeSet<String>>,
     snapshotting: Mutex<()>,
+    /// The latest result of [`Self::second_writer_warnings`].
+    writer_warnings: Mutex<Vec<String>>,
     /// Distinguishes this process's snapshots from those that a crash left behind.
     run: u32,
 }
@@ -84,6 +89,7 @@ impl VolumeAdmin {
             wake: Notify::new(),
             reserved: Mutex::default(),
             snapshotting: Mutex::default(),
+            writer_warnings: Mutex::default(),
             run: rand::random(),
         })
     }

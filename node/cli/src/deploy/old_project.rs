@@ -1,0 +1,282 @@
+//! The containers that `docker compose` has for the project on the node's host, and the data that an adoption must not lose.
+
+use std::path::Path;
+
+use serde::Deserialize;
+use shoal_api::v1::Member;
+use shoal_compose::data::{is_system_path, pinned_host, written_mounts};
+use shoal_compose::{Service, Stack};
+use shoal_engine::containers::{InspectedContainer, ListedContainer};
+use shoal_model::spec::schema::SubmittedSpec;
+
+use super::environment::{find_node, list_containers};
+use super::images::{PinnedImage, familiar_image};
+use super::plan::Cluster;
+use crate::client::{Client, ClientError};
+use crate::escape;
+use crate::exit::{Failure, Outcome};
+use crate::output::{print_line, print_wrapped};
+
+/// The files that the engine puts into a container, and the directories for sockets and process ids.
+const RUNTIME_PATHS: [&str; 4] = ["/sbin/docker-init", "/usr/sbin/docker-init", "/run", "/var/run"];
+const MAX_LISTED_FILES: usize = 5;
+
+pub(super) struct OldProject {
+    /// In start order.
+    pub(super) containers: Vec<InspectedContainer>,
+    pub(super) host: Member,
+    /// An earlier run has found the stack working, so its data may have left this host since.
+    pub(super) is_replaced: bool,
+}
+
+fn belongs_to(container: &InspectedContainer, service: &Service) -> bool {
+    container.config.labels.compose_service().is_some_and(|compose| compose.key == service.key)
+}
+
+impl OldProject {
+    /// Returns the project to adopt. Without `adopts`, fails if a new service would compete with a container for its data.
+    pub(super) async fn find(
+        client: &Client,
+        stack: &Stack,
+        cluster: &Cluster,
+        adopts: bool,
+    ) -> Result<Option<Self>, Failure> {
+        let new = Vec::from_iter(
+            stack.services.iter().filter(|service| !cluster.services.contains_key(&service.name)),
+        );
+        if new.is_empty() && !adopts {
+            return Ok(None);
+        }
+        let mut containers: Vec<InspectedContainer> = Vec::new();
+        for listed in list_containers(client, "all=true").await? {
+            let is_of_project = listed.labels.compose_service().is_some_and(|compose| {
+                compose.project == stack.name
+                    && !compose.is_one_off
+                    && stack.services.iter().any(|service| service.key == compose.key)
+            });
+            if is_of_project {
+                containers.push(client.get_as(&format!("/containers/{}/json", listed.id)).await?);
+            } else {
+                check_bystander(&listed, &new)?;
+            }
+        }
+        containers.sort_by_key(|container| {
+            stack.services.iter().position(|service| belongs_to(container, service))
+        });
+        let (host, name) = (find_node(client).await?, &stack.name);
+        let is_running = containers.iter().any(InspectedContainer::is_running);
+        if !adopts {
+            // An adoption may have left stopped containers of the services that it has created.
+            let is_needed = |container: &InspectedContainer| {
+                new.iter().any(|service| belongs_to(container, service))
+            };
+            if !is_running && !containers.iter().any(is_needed) {
+                return Ok(None);
+            }
+            return Err(refuse(&format!(
+                "`docker compose` has containers of project {name} on {}. Take them over with --adopt, or remove them and the files inside them with `docker compose down`",
+                host.name
+            )));
+        } else if containers.is_empty() {
+            return Err(refuse(&format!(
+                "{} has no containers of the Compose project {name}: use the node on the project's host",
+                host.name
+            )));
+        } else if is_running && !cluster.services.is_empty() {
+            return Err(refuse(&format!(
+                "{name} runs both as a stack and under Compose: remove the one with the outdated data, with `docker stack rm` or `docker compose down`"
+            )));
+        }
+        let is_replaced = new.is_empty() && !is_held(stack, cluster);
+        Ok(Some(Self { containers, host, is_replaced }))
+    }
+
+    pub(super) async fn print(&self, client: &Client) -> Outcome {
+        let names = Vec::from_iter(self.containers.iter().map(InspectedContainer::name)).join(", ");
+        print_line(format!(
+            "These containers on {} are stopped first, and removed once the stack works: {names}",
+            self.host.name
+        ))?;
+        for container in &self.containers {
+            if let Some(files) = describe_own_files(client, container).await {
+                let name = container.name();
+                let text = format!(
+                    "{name} is kept, because it has files that the stack does not get: {files}"
+                );
+                print_wrapped("warning: ", &escape::line(&text))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the images that have written the data, even if their tags have moved since.
+    pub(super) async fn keep_images(&self, client: &Client, stack: &mut Stack) -> Outcome {
+        let tag_of = |service: &Service| service.fields().container().image.clone();
+        let built: Vec<String> =
+            stack.services.iter().filter(|service| service.is_built).map(tag_of).collect();
+        for service in &mut stack.services {
+            let tag = tag_of(service);
+            if let Some(old) = self.containers.iter().find(|old| belongs_to(old, service))
+                && familiar_image(&old.config.image) == tag
+                && !tag.contains('@')
+                && !built.contains(&tag)
+            {
+                PinnedImage::from_engine(client, &tag, &old.image)
+                    .await?
+                    .write_to(&mut service.spec);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn data_left_behind(&self, stack: &Stack) -> Vec<String> {
+        let losses = self.containers.iter().flat_map(|container| self.losses_of(container, stack));
+        losses.collect()
+    }
+
+    /// Describes the mounts of a container whose data its service does not get.
+    pub(super) fn losses_of(&self, container: &InspectedContainer, stack: &Stack) -> Vec<String> {
+        let mut losses = Vec::new();
+        let mut services = stack.services.iter();
+        let Some(service) = services.find(|service| belongs_to(container, service)) else {
+            return losses;
+        };
+        let (new, key) = (service.fields(), &service.key);
+        let elsewhere =
+            pinned_host(&new).filter(|host| *host != self.host.name && *host != self.host.id);
+        for mount in &container.mounts {
+            let (Some(source), target) = (mount.written_source(), &mount.target) else { continue };
+            if is_system_path(source) || mount.is_anonymous() && service.discards_anonymous_volumes
+            {
+                continue;
+            }
+            let mut mounts = new.container().mounts.iter();
+            if !mounts
+                .any(|kept| kept.source == source && Path::new(&kept.target) == Path::new(target))
+            {
+                let remedy = if mount.is_volume() {
+                    "Mount a volume there that has `external: true` and this `name`"
+                } else {
+                    "Keep the bind mount until the project is adopted"
+                };
+                losses.push(format!("{key}: the file does not mount {source} at {target}, as the container does. {remedy}"));
+            } else if let Some(host) = &elsewhere {
+                losses.push(format!(
+                    "{key}: it is pinned to {host}, but {source} is on {}",
+                    self.host.name
+                ));
+            }
+        }
+        losses
+    }
+}
+
+fn refuse(reason: &str) -> Failure {
+    Failure::failed(format!("{reason}. Nothing was changed"))
+}
+
+/// Fails if a container that the deploy does not stop writes a volume of a new service.
+fn check_bystander(container: &ListedContainer, new: &[&Service]) -> Outcome {
+    if container.labels.is_managed() || !container.is_running() {
+        return Ok(());
+    }
+    let volumes = container.mounts.iter().filter(|mount| mount.is_volume());
+    for volume in volumes.filter_map(|mount| mount.written_source()) {
+        if new
+            .iter()
+            .any(|service| written_mounts(&service.fields()).any(|mount| mount.source == volume))
+        {
+            let name = container.name();
+            return Err(refuse(&format!("container {name} writes volume {volume}: stop it first")));
+        }
+    }
+    Ok(())
+}
+
+/// Whether the stored services still have the pins of an adoption's first stage.
+fn is_held(stack: &Stack, cluster: &Cluster) -> bool {
+    let mut movable = stack.services.iter().filter(|service| service.can_move_data()).peekable();
+    movable.peek().is_some()
+        && movable.all(|service| {
+            pinned_host(&SubmittedSpec::of(cluster.spec_of(&service.name))).is_some()
+        })
+}
+
+/// An entry of `GET /containers/{id}/changes`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Change {
+    path: String,
+    kind: u8,
+}
+
+impl Change {
+    const DELETED: u8 = 2;
+}
+
+/// Names the files that exist only in the container, or returns `None` if it is certain that there are none.
+pub(super) async fn describe_own_files(
+    client: &Client,
+    container: &InspectedContainer,
+) -> Option<String> {
+    let changes: Result<Option<Vec<Change>>, ClientError> =
+        client.get_as(&format!("/containers/{}/changes", container.id)).await;
+    let changes = match changes {
+        Ok(changes) => changes.unwrap_or_default(),
+        Err(error) => return Some(format!("they cannot be listed ({error})")),
+    };
+    let targets = Vec::from_iter(container.mounts.iter().map(|mount| mount.target.as_str()));
+    let files = own_files(&changes, &targets);
+    match files.split_at(files.len().min(MAX_LISTED_FILES)) {
+        ([], _) => None,
+        (all, []) => Some(all.join(", ")),
+        (first, others) => Some(format!("{} and {} more", first.join(", "), others.len())),
+    }
+}
+
+/// The engine also lists mount points, and every directory above a change.
+fn own_files<'c>(changes: &'c [Change], mount_targets: &[&str]) -> Vec<&'c str> {
+    let paths = changes.iter().map(|change| change.path.as_str());
+    let parents: std::collections::BTreeSet<&Path> = paths
+        .chain(mount_targets.iter().copied())
+        .flat_map(|path| Path::new(path).ancestors().skip(1))
+        .collect();
+    let is_own = |change: &&Change| {
+        let path = Path::new(&change.path);
+        change.kind != Change::DELETED
+            && !parents.contains(path)
+            && !mount_targets.iter().any(|target| path == Path::new(target))
+            && !RUNTIME_PATHS.iter().any(|runtime| path.starts_with(runtime))
+    };
+    let mut files =
+        Vec::from_iter(changes.iter().filter(is_own).map(|change| change.path.as_str()));
+    files.sort_unstable();
+    files
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mount_points_and_runtime_files_are_not_files_of_a_container() {
+        let changes = [
+            ("/sbin", 0),
+            ("/sbin/docker-init", 1),
+            ("/run", 0),
+            ("/run/app.pid", 1),
+            ("/www", 0),
+            ("/www/data", 1),
+            ("/www/data.db", 1),
+            ("/www/index.html", 0),
+            ("/www/setup.php", 2),
+            ("/tmp", 0),
+            ("/tmp/queue", 1),
+        ];
+        let changes = changes.map(|(path, kind)| Change { path: path.to_owned(), kind });
+        assert_eq!(
+            own_files(&changes, &["/www/data"]),
+            ["/tmp/queue", "/www/data.db", "/www/index.html"]
+        );
+    }
+}

@@ -1,0 +1,121 @@
+//! Keeps a project from taking over another project's stack, just because their directories have the same name.
+//!
+//! The places that a stack was deployed from are stored in a config, because a label on its services would rerun its jobs.
+
+use std::fs;
+use std::path::Path;
+
+use super::attempts::LastAttempt;
+use super::{Project, git};
+use crate::client::Client;
+use crate::escape;
+use crate::exit::{Failure, Outcome};
+use crate::output::note;
+
+const MAX_ORIGINS: usize = 16;
+
+pub(super) struct Origins {
+    record: LastAttempt,
+    /// The places of earlier deploys, oldest first.
+    known: Vec<String>,
+    /// The names of this project: its git repository if it has one, and then its directory.
+    own: Vec<String>,
+}
+
+impl Origins {
+    pub(super) async fn read(client: &Client, project: &Project<'_>) -> Result<Self, Failure> {
+        let name = &project.stack.name;
+        let record = LastAttempt::read(client, name, "deployed-from", Some(name)).await?;
+        let mut known = Vec::new();
+        if !project.cluster.services.is_empty() {
+            known.extend(
+                record
+                    .value()
+                    .and_then(|value| serde_json::from_str::<Vec<String>>(&value).ok())
+                    .unwrap_or_default(),
+            );
+        }
+        let machine = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+        let (machine, directory) = (machine.trim(), &project.compose.directory);
+        let remote = git::find_remote(directory).await;
+        let mut own =
+            Vec::from_iter(remote.map(|(url, prefix)| name_repository(&url, &prefix, machine)));
+        if project.checkout.is_none() {
+            own.push(format!("{machine}:{}", directory.display()));
+        }
+        Ok(Self { record, known, own })
+    }
+
+    pub(super) fn check(&self, project: &Project<'_>) -> Outcome {
+        let (name, cluster) = (&project.stack.name, &project.cluster);
+        let evidence = match self.known.first() {
+            Some(_) if self.own.iter().any(|own| self.known.contains(own)) => return Ok(()),
+            Some(first) => format!("was deployed from {}", escape::line(first)),
+            // Without a record, the only sign of another project is that each has services that the other lacks.
+            None if cluster.orphans.is_empty()
+                || project
+                    .stack
+                    .services
+                    .iter()
+                    .all(|service| cluster.services.contains_key(&service.name)) =>
+            {
+                return Ok(());
+            }
+            None => format!("has other services ({})", cluster.orphans.join(", ")),
+        };
+        if !project.compose.has_default_name(name) {
+            return Ok(());
+        }
+        Err(Failure::failed(format!(
+            "stack {name} {evidence}, and this project has that name only because of its directory. If it is another project, give it a `name` in its file. If it is the same, confirm that once with `-p {name}`. Nothing was changed"
+        )))
+    }
+
+    /// A failure only weakens the check of later deploys, so it does not stop this one.
+    pub(super) async fn save(mut self, client: &Client) {
+        if self.own.first().is_none_or(|own| self.known.contains(own)) {
+            return;
+        }
+        self.known.retain(|known| !self.own.contains(known));
+        self.known.extend(self.own);
+        let latest = &self.known[self.known.len().saturating_sub(MAX_ORIGINS)..];
+        if let Err(error) =
+            self.record.replace(client, &serde_json::json!(latest).to_string()).await
+        {
+            note(format!("warning: cannot record where the stack was deployed from: {error}"));
+        }
+    }
+}
+
+/// Names the directory `prefix` of a repository. The name is the same for ssh and https, and has no credentials.
+fn name_repository(url: &str, prefix: &str, machine: &str) -> String {
+    let (host, path) = match url.split_once("://") {
+        Some((_, rest)) => rest.split_once('/').unwrap_or((rest, "")),
+        None if Path::new(url).is_absolute() => ("", url),
+        None => url.split_once(':').unwrap_or(("", url)),
+    };
+    let host = host.rsplit('@').next().and_then(|host| host.split(':').next()).unwrap_or_default();
+    let path =
+        path.split('?').next().unwrap_or_default().trim_matches('/').trim_end_matches(".git");
+    let place = if host.is_empty() { format!("{machine}:") } else { host.to_ascii_lowercase() };
+    format!("{place}/{}/{prefix}", path.trim_end_matches('/')).trim_end_matches('/').to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_repository_has_one_name_without_credentials() {
+        for url in [
+            "git@git.example:team/blog.git",
+            "ssh://git@git.example:2222/team/blog",
+            "https://ann:hunter2@Git.example/team/blog.git/",
+        ] {
+            assert_eq!(name_repository(url, "docker/", "pc"), "git.example/team/blog/docker");
+        }
+        for url in ["/src/blog", "/src/blog/.git", "file:///src/blog"] {
+            assert_eq!(name_repository(url, "", "pc"), "pc:/src/blog");
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! Reports what this host has in its volumes, and the containers outside the cluster that write the data of a service.
+//!
+//! The engine lets anyone start such a container, so it can only be reported. Nothing here stops one.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hyper::Method;
+use serde::{Deserialize, Serialize};
+use shoal_compose::data::is_system_path;
+use shoal_core::query::volumes::VolumeHost;
+use shoal_engine::containers::ListedContainer;
+use shoal_model::spec::schema::STACK_LABEL;
+use shoal_system::lock::locked;
+use tracing::debug;
+
+use super::{VolumeAdmin, blocking};
+
+/// With the value `true`, declares that a container is meant to write the volumes of services.
+const SHARES_VOLUMES: &str = "shoal.shares-volumes";
+/// A slow engine must not delay the rest of the host's report.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The state of one host, as its API sends it to other members.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct VolumeUsage {
+    /// Those of the requested volumes whose data is on this host's disk.
+    pub volumes: BTreeMap<String, LocalVolume>,
+    pub second_writers: Vec<SecondWriter>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct LocalVolume {
+    /// Also true if the directory cannot be read.
+    pub has_files: bool,
+    /// Replication has marked it as the writer's data or a copy.
+    pub is_marked: bool,
+    /// A stack or a Compose project has created it.
+    pub is_of_project: bool,
+    /// The running containers outside the cluster that may write it.
+    pub containers: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecondWriter {
+    /// The name of a volume, or a path on the host.
+    pub source: String,
+    /// Names the container, but not the host.
+    pub warning: String,
+}
+
+impl VolumeAdmin {
+    /// # Errors
+    /// Returns the engine's error.
+    pub async fn usage(&self, names: &[String]) -> Result<VolumeUsage, String> {
+        let containers = self.running_containers().await?;
+        let mut volumes = BTreeMap::new();
+        for name in names {
+            let found = self.engine.volume(name).await?;
+            let Some(volume) = found.filter(|volume| !volume.is_external()) else { continue };
+            let writers = containers.iter().filter(|container| {
+                !container.labels.is_managed() && container.written().any(|source| source == name)
+            });
+            let containers = writers.map(|container| container.name().to_owned()).collect();
+            let inspected = blocking(move || {
+                let project =
+                    volume.label(STACK_LABEL).or(volume.label("com.docker.compose.project"));
+                Ok(LocalVolume {
+                    has_files: !volume.is_empty(),
+                    is_marked: shoal_volume_sync::is_marked(&volume.dirs()),
+                    is_of_project: project.is_some(),
+                    containers,
+                })
+            });
+            volumes.insert(name.clone(), inspected.await?);
+        }
+        Ok(VolumeUsage { volumes, second_writers: self.second_writers(&containers).await })
+    }
+
+    /// Returns the warnings for `shoal status`. While the engine does not respond, these are the last ones that were found.
+    pub async fn second_writer_warnings(&self) -> Vec<String> {
+        match tokio::time::timeout(REPORT_TIMEOUT, self.running_containers()).await {
+            Ok(Ok(containers)) => {
+                let writers = self.second_writers(&containers).await.into_iter();
+                *locked(&self.writer_warnings) = writers.map(|writer| writer.warning).collect();
+            }
+            failed => debug!(?failed, "cannot look for second writers"),
+        }
+        locked(&self.writer_warnings).clone()
+    }
+
+    async fn running_containers(&self) -> Result<Vec<ListedContainer>, String> {
+        let listed = self.engine.call(Method::GET, "/containers/json", None).await?;
+        serde_json::from_value(listed.unwrap_or_default())
+            .map_err(|error| format!("cannot read the engine's list of containers: {error}"))
+    }
+
+    async fn second_writers(&self, containers: &[ListedContainer]) -> Vec<SecondWriter> {
+        // Most hosts have only tasks, and need not read the catalog.
+        if !containers.iter().any(is_suspect) {
+            return Vec::new();
+        }
+        let writers = self.core.read(|node| node.volume_catalog().writers).await;
+        find_second_writers(containers, &writers.unwrap_or_default())
+    }
+}
+
+fn is_suspect(container: &ListedContainer) -> bool {
+    !container.labels.is_managed() && container.labels.get(SHARES_VOLUMES) != Some("true")
+}
+
+/// `writers` has the host of each replicated volume.
+fn find_second_writers(
+    running: &[ListedContainer],
+    writers: &BTreeMap<String, VolumeHost>,
+) -> Vec<SecondWriter> {
+    let mut found = Vec::new();
+    for container in running.iter().filter(|container| is_suspect(container)) {
+        let name = container.name();
+        let compose = container.labels.compose_service();
+        let twin = compose.map(|service| shoal_compose::service_name(service.project, service.key));
+        for mount in &container.mounts {
+            let Some(source) = mount.written_source() else { continue };
+            let tasks = running.iter().filter(|task| task.written().any(|other| other == source));
+            // Unrelated programs often share a host's directory, so there only a copy of the same service counts.
+            let service = tasks.filter_map(|task| task.labels.service()).find(|service| {
+                mount.is_volume() || twin.as_deref() == Some(service) && !is_system_path(source)
+            });
+            let kind = if mount.is_volume() { "volume " } else { "" };
+            let warning = if let Some(writer) = writers.get(source).filter(|writer| !writer.is_me) {
+                format!(
+                    "container {name} writes volume {source}, which the cluster replicates from {}. No service sees these writes, and when the container stops, its files are moved to a conflict copy",
+                    writer.name
+                )
+            } else if let Some(service) = service {
+                format!(
+                    "container {name} writes {kind}{source} at the same time as service {service}, which can corrupt the data. Stop the container, or mount the data read-only. If both are meant to write, give the container the label {SHARES_VOLUMES}=true"
+                )
+            } else {
+                continue;
+            };
+            found.push(SecondWriter { source: source.to_owned(), warning });
+        }
+    }
+    found.dedup();
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use membership::id::NodeId;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn container(name: &str, labels: &Value, source: &str, is_writable: bool) -> ListedContainer {
+        let kind = if source.starts_with('/') { "bind" } else { "volume" };
+        let mount = json!({"Type": kind, "Name": source, "Source": source, "Destination": "/d", "RW": is_writable});
+        let listed = json!({"Id": name, "Names": [name], "State": "running", "Labels": labels, "Mounts": [mount]});
+        serde_json::from_value(listed).unwrap()
+    }
+
+    #[test]
+    fn only_an_undeclared_container_that_writes_the_data_of_a_service_is_reported() {
+        let task = json!({"shoal.node.id": "1", "com.docker.swarm.service.name": "shop_db"});
+        let twin = json!({"com.docker.compose.project": "shop", "com.docker.compose.service": "db", "com.docker.compose.oneoff": "False"});
+        let (plain, declared) = (json!({}), json!({SHARES_VOLUMES: "true"}));
+        let host = |name: &str, is_me| VolumeHost {
+            id: NodeId(1),
+            name: name.to_owned(),
+            is_me,
+            reachable: true,
+            removable_as: None,
+        };
+        let writers = [("idle", host("h1", true)), ("remote", host("h2", false))];
+        let writers = BTreeMap::from(writers.map(|(volume, host)| (volume.to_owned(), host)));
+        for (labels, source, is_writable, expected) in [
+            (&plain, "data", true, "stray writes volume data at the same time as service shop_db"),
+            (&twin, "/srv/db", true, "stray writes /srv/db at the same time as service shop_db"),
+            (&plain, "remote", true, "replicates from h2"),
+            (&plain, "data", false, ""),
+            (&declared, "data", true, ""),
+            (&task, "data", true, ""),
+            (&plain, "idle", true, ""),
+            (&plain, "/srv/db", true, ""),
+            (&twin, "/run/docker.sock", true, ""),
+        ] {
+            let tasks = ["data", "/srv/db", "/run/docker.sock"];
+            let mut running = Vec::from(tasks.map(|source| container("task", &task, source, true)));
+            running.push(container("stray", labels, source, is_writable));
+            let found = find_second_writers(&running, &writers);
+            assert_eq!(found.len(), usize::from(!expected.is_empty()), "{labels} {source}");
+            assert!(found.iter().all(|writer| writer.warning.contains(expected)), "{found:?}");
+        }
+    }
+}
