@@ -86,6 +86,38 @@ async fn a_container_mounts_a_replicated_volume_only_on_its_writers_host() {
 }
 
 #[tokio::test]
+async fn compose_cannot_start_a_second_copy_of_a_service_on_its_data() {
+    let (server, _dir) = with_engine().await;
+    let mut spec = service_spec("shop_db", "db", 1);
+    spec["Labels"] = json!({ "com.docker.stack.namespace": "shop" });
+    spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+        json!([{ "Type": "volume", "Source": "shop_data", "Target": "/data" }]);
+    server.post("/services/create", &spec).await.expect(201);
+    let create = async |key: &str, config: Value| {
+        let labels = json!({
+            "com.docker.compose.project": "shop", "com.docker.compose.service": key, "com.docker.compose.oneoff": "False",
+        });
+        server.post("/containers/create", &json!({ "Labels": labels, "HostConfig": config })).await
+    };
+    let writes = json!({ "Binds": ["shop_data:/data:rw"] });
+    for config in
+        [writes.clone(), json!({ "Mounts": [{ "Type": "volume", "Source": "shop_data" }] })]
+    {
+        let response = create("db", config).await;
+        assert_eq!(response.status, 409);
+        assert!(response.message().contains("shoal exec shop_db"), "{}", response.message());
+    }
+    // The fake engine responds with 418.
+    assert_eq!(
+        create("db", json!({ "Binds": ["shop_data:/data:z,ro", "other:/b"] })).await.status,
+        418
+    );
+    assert_eq!(create("backup", writes.clone()).await.status, 418);
+    server.delete("/services/shop_db").await.expect(200);
+    assert_eq!(create("db", writes).await.status, 418);
+}
+
+#[tokio::test]
 async fn a_new_volume_is_refused_if_its_label_has_no_effect() {
     let (server, _dir) = with_engine().await;
     add_volume(&server, "replicated", ALPHA, None).await;
@@ -312,7 +344,8 @@ async fn a_renamed_stack_is_told_the_name_of_its_old_volume_for_a_day() {
     server.delete("/services/shop_logs-user").await.expect(200);
     assert_eq!(warnings_after(0), "");
     server.delete("/services/shop_data-user").await.expect(200);
-    assert!(warnings_after(0).contains("`name: shop_data`"), "{}", warnings_after(0));
+    let warning = warnings_after(0);
+    assert!(warning.contains("mounts volume shop_data") && !warning.contains("name:"), "{warning}");
     assert_eq!(warnings_after(25), "");
 }
 

@@ -75,7 +75,8 @@ impl Node {
         warnings
     }
 
-    /// A stack prefixes its volumes with its name, so after a rename it starts with empty ones.
+    /// A stack prefixes its volumes with its name, so after a rename it starts with empty ones. The text has no remedy, because a
+    /// similar name does not show that the old volume has this stack's data.
     fn renamed_stack_warnings(&self, wall: Wall) -> BTreeSet<String> {
         let mounts = self.service_mounts();
         let terms = self.env.view.writer_terms().iter();
@@ -101,7 +102,7 @@ impl Node {
                         .is_some_and(|key| key.starts_with('_') && old.ends_with(key))
                 });
                 warnings.extend(replacements.map(|new| format!(
-                    "no service mounts volume {old}, and stack {stack} uses {new}. If you have renamed the stack, give the volume `name: {old}` in the stack file and deploy it again"
+                    "no service mounts volume {old}, and stack {stack} uses {new}. They are separate volumes, and the data of both is kept"
                 )));
             }
         }
