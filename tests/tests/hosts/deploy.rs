@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use tests::{Testbed, require, secs, wait_for};
+use tests::{Host, Testbed, require, secs, wait_for};
 
 use crate::tutorial::shell_setup;
 
@@ -24,6 +24,21 @@ volumes:
   data:
 "#;
 
+/// Runs a script in the directory `shop`, with the node's socket as `DOCKER_HOST`, and checks its exit code and output.
+fn run_in_project(bed: &Testbed, host: &Host, script: &str, code: u8, text: &str) -> Result<()> {
+    let setup = shell_setup(bed, host)?;
+    let compose = "compose() { if docker compose version >/dev/null 2>&1; then docker compose \"$@\"; else docker-compose \"$@\"; fi; }";
+    let line = format!(
+        "{setup}; {compose}; cd shop; export DOCKER_BUILDKIT=0; ({script}) 2>&1; echo exit=$?"
+    );
+    let output = host.run(&["sh", "-c", &line], secs(180))?.stdout;
+    ensure!(
+        output.contains(text) && output.trim_end().ends_with(&format!("exit={code}")),
+        "{script}:\n{output}"
+    );
+    Ok(())
+}
+
 #[test]
 fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
     let bed = Testbed::cluster(1)?;
@@ -34,17 +49,8 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
     for (name, text) in [("compose.yaml", COMPOSE), (".env", "PORT=8080\n")] {
         fs::write(project.join(name), format!("\u{feff}{}", text.replace('\n', "\r\n")))?;
     }
-    let setup = shell_setup(&bed, host)?;
-    let expect = |script: &str, code: u8, text: &str| {
-        let line =
-            format!("{setup}; cd shop; export DOCKER_BUILDKIT=0; ({script}) 2>&1; echo exit=$?");
-        let output = host.run(&["sh", "-c", &line], secs(180))?.stdout;
-        ensure!(
-            output.contains(text) && output.trim_end().ends_with(&format!("exit={code}")),
-            "{script}:\n{output}"
-        );
-        Ok(())
-    };
+    let expect =
+        |script: &str, code: u8, text: &str| run_in_project(&bed, host, script, code, text);
     let serves = |expected: &str| {
         wait_for(&format!("the response {expected}"), secs(60), || {
             let body = host.tool(&[
@@ -57,11 +63,7 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
         })
     };
 
-    expect(
-        "echo v1 >version; echo one >page; docker compose up -d || docker-compose up -d",
-        0,
-        "",
-    )?;
+    expect("echo v1 >version; echo one >page; compose up -d", 0, "")?;
     host.exec("shop-web-1", "echo kept >/www/data/note")?;
     expect("shoal deploy -y", 1, "--adopt")?;
     expect("export CODE=7; shoal deploy -y --adopt", 1, "checked with 7")?;
@@ -71,6 +73,11 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
         "running,always",
     )?;
     serves("v1 one kept")?;
+    expect(
+        "(shoal volume ls; docker network ls; docker secret ls) | grep -E 'shop_(data|default-|page)'",
+        1,
+        "",
+    )?;
     expect("shoal deploy -y --adopt", 0, "removed Compose's containers")?;
     serves("v1 one kept")?;
     expect("shoal diff", 0, "up to date")?;
@@ -82,7 +89,7 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
     serves("v2 two kept")?;
 
     expect(
-        "echo v3 >version; echo VOLUME /db >>Dockerfile; docker compose build || docker-compose build; shoal service pull -d shop_web",
+        "echo v3 >version; echo VOLUME /db >>Dockerfile; compose build; shoal service pull -d shop_web",
         0,
         "updating",
     )?;
@@ -113,5 +120,83 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
         3,
         "Nothing was changed",
     )?;
+    bed.done()
+}
+
+const WITH_DATABASE: &str = r#"
+x-shoal: { anonymous_volumes: { web: discard } }
+services:
+  db:
+    image: shoal/busybox:1
+    command: sleep 1d
+    stop_signal: SIGKILL
+    volumes: ["data:/d"]
+  web:
+    image: shoal/busybox:1
+    command: sleep 1d
+    stop_signal: SIGKILL
+    init: true
+    depends_on: [db]
+    volumes: ["data:/d", "/cache"]
+volumes:
+  data:
+"#;
+
+#[test]
+fn an_adoption_on_two_hosts_keeps_the_projects_data_and_its_only_writer() -> Result<()> {
+    let bed = Testbed::cluster(2)?;
+    fs::create_dir(bed.directory().join("shop"))?;
+    fs::write(bed.directory().join("shop/compose.yaml"), WITH_DATABASE)?;
+    let (trial, live) = (bed.host(0), bed.host(1));
+    let expect =
+        |host, script: &str, code, text: &str| run_in_project(&bed, host, script, code, text);
+    let eventually = |host, script: &str, code, text: &str| {
+        wait_for(script, secs(60), || expect(host, script, code, text))
+    };
+
+    // A trial leaves a replicated volume on the other host, and Compose starts on its standby copy.
+    let mount = "source=shop_data,target=/d,volume-label=shoal.copies=1";
+    let create = format!(
+        "shoal service create --name trial --constraint node.hostname==h0 --stop-signal SIGKILL --mount {mount} shoal/busybox:1 sh -c 'echo trial >/d/rows; sleep 1d'"
+    );
+    expect(trial, &format!("{create} && shoal service rm trial"), 0, "")?;
+    bed.wait_copied("shop_data", 1, secs(60))?;
+    let on_engine = format!("export DOCKER_HOST={}", live.engine().url());
+    expect(live, &format!("{on_engine}; compose up -d"), 0, "")?;
+    live.exec("shop-db-1", "echo production >/d/rows; echo only >/uploads")?;
+    expect(
+        live,
+        "shoal deploy -y --adopt --leave-data",
+        1,
+        "shop_data is a replicated volume on h0",
+    )?;
+    expect(trial, "shoal deploy -y", 1, "container shop-db-1 on h1 writes volume shop_data")?;
+    eventually(trial, "docker volume rm shop_data", 0, "")?;
+    eventually(trial, "docker volume inspect shop_data", 1, "")?;
+    live.docker(["volume", "create", "--label", "com.docker.stack.namespace=old", "pinned"])?;
+    expect(trial, "docker volume rm -f pinned", 1, "It is on h1")?;
+
+    // The command is killed after it has stopped the containers, and the status says so.
+    let binary = &live.shoal_up_argv()?[0];
+    let killed = format!(
+        "{{ '{binary}' deploy -y --adopt 2>&1 & echo $! >../pid; }} | {{ grep -m1 'creating shop_db' && kill -9 $(cat ../pid); }}"
+    );
+    expect(live, &killed, 0, "creating")?;
+    eventually(trial, "shoal status", 0, "the adoption of project shop on h1")?;
+    expect(live, "shoal deploy -y --adopt", 0, "kept the stopped container shop-db-1")?;
+    expect(live, "shoal exec shop_db cat /d/rows", 0, "production")?;
+    expect(live, "docker cp shop-db-1:/uploads - | tar -xO", 0, "only")?;
+    expect(live, "docker inspect shop-web-1", 1, "")?;
+    bed.wait_copied("shop_data", 1, secs(60))?;
+
+    expect(live, "compose run --rm -T web true", 1, "shoal exec shop_db")?;
+    expect(live, "docker start shop-db-1", 1, "shoal exec shop_db")?;
+    expect(live, "docker run --rm -v shop_data:/d shoal/busybox:1 cat /d/rows", 0, "production")?;
+    live.docker(["start", "shop-db-1"])?;
+    let report = "on h1: container shop-db-1 writes volume shop_data";
+    eventually(trial, "shoal status", 0, report)?;
+    expect(trial, "shoal deploy -y", 0, report)?;
+    live.docker(["stop", "shop-db-1"])?;
+    eventually(trial, "shoal status | grep -E 'shop-db-1|adoption'", 1, "")?;
     bed.done()
 }
