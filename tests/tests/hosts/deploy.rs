@@ -195,7 +195,7 @@ fn an_adoption_on_two_hosts_keeps_the_projects_data_and_its_only_writer() -> Res
     live.docker(["start", "shop-db-1"])?;
     let report = "on h1: container shop-db-1 writes volume shop_data";
     eventually(trial, "shoal status", 0, report)?;
-    expect(trial, "shoal deploy -y", 0, report)?;
+    expect(trial, "shoal deploy -y -p shop", 0, report)?;
     live.docker(["stop", "shop-db-1"])?;
     eventually(trial, "shoal status | grep -E 'shop-db-1|adoption'", 1, "")?;
     bed.done()

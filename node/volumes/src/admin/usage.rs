@@ -37,7 +37,7 @@ pub struct LocalVolume {
     pub is_marked: bool,
     /// A stack or a Compose project has created it.
     pub is_of_project: bool,
-    /// The running containers outside the cluster that may write it.
+    /// The running containers outside the cluster that may write it, unless they declare that.
     pub containers: Vec<String>,
 }
 
@@ -59,7 +59,7 @@ impl VolumeAdmin {
             let found = self.engine.volume(name).await?;
             let Some(volume) = found.filter(|volume| !volume.is_external()) else { continue };
             let writers = containers.iter().filter(|container| {
-                !container.labels.is_managed() && container.written().any(|source| source == name)
+                is_suspect(container) && container.written().any(|source| source == name)
             });
             let containers = writers.map(|container| container.name().to_owned()).collect();
             let inspected = blocking(move || {
