@@ -15,13 +15,13 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::Project;
 use super::apply::{self, Options};
 use super::environment::list_containers;
-use super::old_project::{OldProject, describe_own_files};
+use super::old_project::{OldProject, describe_own_files, is_pinned};
 use super::plan::{Cluster, Fencing, Plan, stack_filter};
 use crate::client::{Client, ClientError, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::json::items;
-use crate::operation::{Ending, Operation, Tracker};
+use crate::operation::{self, Ending, Operation, Tracker};
 use crate::output::note;
 
 /// The cluster releases a removed service's ports within a few seconds, unless the host is overloaded.
@@ -37,7 +37,7 @@ pub(super) async fn run(
 ) -> Outcome {
     let (name, host) = (&project.stack.name, &old.host.name);
     let operation = |remedy: String, is_outage: bool| Operation {
-        name: format!("adopt:{name}"),
+        name: operation_name(name),
         subject: name.clone(),
         description: format!("the adoption of project {name} on {host}"),
         remedy,
@@ -62,6 +62,22 @@ pub(super) async fn run(
     finished.await.map_err(|failure| {
         Failure::new(failure.code, format!("{failure}\nThe stack has replaced Compose's containers, but may not fail over yet. {finish}"))
     })
+}
+
+fn operation_name(stack: &str) -> String {
+    format!("adopt:{stack}")
+}
+
+/// A plain deploy removes the pins of an interrupted adoption. The data may then move, so the status must stop offering the way back.
+pub(super) async fn abandon(client: &Client, Plan { stack, cluster, .. }: &Plan) {
+    let mut movable = stack.services.iter().filter(|service| service.can_move_data());
+    if movable.any(|service| is_pinned(cluster, service))
+        && operation::dismiss(client, &operation_name(&stack.name)).await.is_ok()
+    {
+        note(
+            "this ends the interrupted adoption; Compose's stopped containers are left for you to remove",
+        );
+    }
 }
 
 /// `docker compose up` might recreate the containers, which deletes the files inside them.

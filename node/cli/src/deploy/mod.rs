@@ -262,6 +262,7 @@ async fn plan_and_apply(client: &Client, mut project: Project<'_>, flags: &Deplo
     }
     let plan = apply::prepare(client, plan).await?;
     origins.save(client).await;
+    adopt::abandon(client, &plan).await;
     apply::run(client, &plan, &options).await
 }
 

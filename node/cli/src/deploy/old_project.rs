@@ -196,10 +196,12 @@ fn check_bystander(container: &ListedContainer, new: &[&Service]) -> Outcome {
 /// Whether the stored services still have the pins of an adoption's first stage.
 fn is_held(stack: &Stack, cluster: &Cluster) -> bool {
     let mut movable = stack.services.iter().filter(|service| service.can_move_data()).peekable();
-    movable.peek().is_some()
-        && movable.all(|service| {
-            pinned_host(&SubmittedSpec::of(cluster.spec_of(&service.name))).is_some()
-        })
+    movable.peek().is_some() && movable.all(|service| is_pinned(cluster, service))
+}
+
+/// Whether the stored spec of the service has a pin.
+pub(super) fn is_pinned(cluster: &Cluster, service: &Service) -> bool {
+    pinned_host(&SubmittedSpec::of(cluster.spec_of(&service.name))).is_some()
 }
 
 /// An entry of `GET /containers/{id}/changes`.
