@@ -1,12 +1,13 @@
 //! The btrfs system calls for snapshots and tree searches, with the layouts of `linux/btrfs.h`. They need `CAP_SYS_ADMIN`.
 
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use nix::sys::ioctl::ioctl_num_type;
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, statfs};
@@ -26,6 +27,14 @@ const SEARCH_ARGS: usize = 112;
 const ITEM_HEADER: usize = 32;
 /// The size of `btrfs_ioctl_fs_info_args`.
 const FILE_SYSTEM_ARGS: usize = 1024;
+/// The size of `btrfs_ioctl_get_subvol_rootref_args` and of `btrfs_ioctl_ino_lookup_user_args`.
+const NESTED_ARGS: usize = 4096;
+/// The sizes of `btrfs_ioctl_space_args` and `btrfs_ioctl_space_info`, and the number of entries that are requested.
+const SPACE_ARGS: usize = 16;
+const SPACE_INFO: usize = 24;
+const SPACE_SLOTS: usize = 16;
+const SPACE_METADATA: u64 = 4;
+const SPACE_GLOBAL_RESERVE: u64 = 1 << 49;
 /// No item is larger than a tree node, which has at most this size.
 const SEARCH_BUFFER: usize = 64 * 1024;
 
@@ -103,6 +112,61 @@ pub(crate) fn file_system_id(file: &File) -> io::Result<u128> {
     let mut info = [0; FILE_SYSTEM_ARGS];
     call(file.as_fd(), request_code_read!(MAGIC, 31, FILE_SYSTEM_ARGS), &mut info)?;
     field(&info, 16).map(u128::from_be_bytes)
+}
+
+/// Returns the relative path of a subvolume inside this one, if there is any.
+pub(crate) fn find_nested_subvolume(subvolume: &Path) -> io::Result<Option<PathBuf>> {
+    let (directory, mut list) = (File::open(subvolume)?, [0; NESTED_ARGS]);
+    match call(directory.as_fd(), request_code_readwrite!(MAGIC, 61, NESTED_ARGS), &mut list) {
+        // The list is full.
+        Err(error) if error.raw_os_error() == Some(nix::libc::EOVERFLOW) => {}
+        listed => listed?,
+    }
+    let (id, parent, [count]) =
+        (field::<8>(&list, 8)?, field::<8>(&list, 16)?, field(&list, 4088)?);
+    if count == 0 {
+        return Ok(None);
+    }
+    let mut lookup = [parent, id].concat();
+    lookup.resize(NESTED_ARGS, 0);
+    call(directory.as_fd(), request_code_readwrite!(MAGIC, 62, NESTED_ARGS), &mut lookup)?;
+    let text = |at: usize| {
+        OsStr::from_bytes(lookup[at..].split(|byte| *byte == 0).next().unwrap_or_default())
+    };
+    Ok(Some(Path::new(text(272)).join(text(16))))
+}
+
+/// How a file system has divided its space into chunks, in bytes. A chunk holds either data or metadata.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Allocation {
+    /// All chunks.
+    pub allocated: u64,
+    pub metadata: u64,
+    /// Includes the reserve that btrfs keeps for itself.
+    pub metadata_used: u64,
+}
+
+/// # Errors
+/// When `path` is not on btrfs.
+pub fn read_allocation(path: &Path) -> io::Result<Allocation> {
+    let mut spaces = (SPACE_SLOTS as u64).to_ne_bytes().to_vec();
+    spaces.resize(SPACE_ARGS + SPACE_SLOTS * SPACE_INFO, 0);
+    call(File::open(path)?.as_fd(), request_code_readwrite!(MAGIC, 20, SPACE_ARGS), &mut spaces)?;
+    let mut allocation = Allocation::default();
+    for space in spaces[SPACE_ARGS..].chunks(SPACE_INFO) {
+        let number = |at| field(space, at).map(u64::from_ne_bytes);
+        let (flags, total, used) = (number(0)?, number(8)?, number(16)?);
+        if flags & SPACE_GLOBAL_RESERVE != 0 {
+            allocation.metadata_used += total;
+            continue;
+        }
+        allocation.allocated += total;
+        if flags & SPACE_METADATA != 0 {
+            allocation.metadata += total;
+            allocation.metadata_used += used;
+        }
+    }
+    Ok(allocation)
 }
 
 /// The key by which the items of a subvolume's tree are sorted.

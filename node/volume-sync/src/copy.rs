@@ -54,6 +54,8 @@ pub struct Copy {
     lost_writes: bool,
     /// The last inventory has listed damaged content, so the next round repairs it.
     is_repairing: AtomicBool,
+    /// See [`crate::Target::take_repair`].
+    has_repaired: AtomicBool,
     /// The end of the last round, if that was read from a snapshot.
     pub(crate) trailer: Option<Trailer>,
 }
@@ -83,6 +85,7 @@ impl Copy {
             basis: AtomicU64::new(0),
             lost_writes: false,
             is_repairing: AtomicBool::new(false),
+            has_repaired: AtomicBool::new(false),
             trailer: None,
         };
         match copy.recover() {
@@ -102,6 +105,10 @@ impl Copy {
             (Some(position), _) | (None, Some(Mark::Copy(position))) => Some(position),
             _ => None,
         }
+    }
+
+    pub(crate) fn take_repair(&self) -> bool {
+        self.has_repaired.swap(false, Ordering::Relaxed)
     }
 
     pub(crate) fn is_filling(&self) -> bool {

@@ -12,7 +12,7 @@ use crate::journal::{Stage, sync_directory};
 use crate::mark::StoredMark;
 use crate::spool::Spool;
 use crate::subvolume::store::{Store, Summary};
-use crate::{Copy, Error, Mark, Position, copy, damage, seal};
+use crate::{Copy, Error, Mark, Position, copy, damage, seal, skipped};
 
 /// The directories of one volume.
 #[derive(Clone, Debug)]
@@ -32,6 +32,8 @@ pub struct Inspection {
     pub empty: bool,
     /// A scrub or a sync has failed, and the data was neither repaired nor accepted since.
     pub is_damaged: bool,
+    /// It has data that no copy gets; see [`crate::find_skipped`].
+    pub has_skipped: bool,
     /// A hash of all metadata. Any change made after the inspection changes it; reading and rebooting do not.
     pub fingerprint: u64,
     /// The fingerprint when the directory last became a copy. None for other marks, and for copies made by protocol 8.
@@ -70,6 +72,7 @@ pub fn peek(dirs: &Dirs) -> Result<Inspection, Error> {
         own: stored.is_some_and(StoredMark::is_own),
         empty: entries == 1,
         is_damaged: damage::exists(&dirs.data, &dirs.meta_dir),
+        has_skipped: skipped::exists(&dirs.data, &contents)?,
         fingerprint,
         former: is_written.then(|| seal::position_of(&dirs.meta_dir, fingerprint)).flatten(),
         seal: seal::read(&dirs.meta_dir, stored)?,
@@ -152,6 +155,11 @@ impl Target {
     /// Whether the last round was read from snapshots.
     pub fn follows_snapshots(&self) -> bool {
         self.copies.iter().all(|copy| copy.trailer.is_some())
+    }
+
+    /// Whether a round has repaired damaged content since the last call.
+    pub fn take_repair(&self) -> bool {
+        self.copies.iter().filter(|copy| copy.take_repair()).count() > 0
     }
 
     /// How long before that round a comparison of all content had ended, if one has.

@@ -8,7 +8,7 @@ use std::slice;
 use super::Copy;
 use crate::snapshot::piped;
 use crate::spool::Spool;
-use crate::{Dirs, Error, Source, Target, damage, seal};
+use crate::{Dirs, Error, Source, Target, damage, find_skipped, seal};
 
 /// A duplicate in progress. It only reads the original.
 #[derive(Debug)]
@@ -33,8 +33,12 @@ impl Read for CancellableReader<'_> {
 
 impl Relocation {
     /// # Errors
-    /// When the duplicate's disk fails.
+    /// When the original has data that the duplicate would lack, or a disk fails.
     pub fn new(original: &Dirs, duplicate: &Dirs) -> Result<Self, Error> {
+        if let Some(path) = find_skipped(&original.data)? {
+            let cause = io::Error::other("it is a subvolume or a mount point, or too long a path");
+            return Err(Error::file("copy", &original.data.join(path))(cause));
+        }
         let (duplicate, mut inventory) = (Target::open(slice::from_ref(duplicate))?, Vec::new());
         duplicate.inventory(&mut inventory)?;
         let source = Source::from_inventory(slice::from_ref(original), &mut inventory.as_slice())?;

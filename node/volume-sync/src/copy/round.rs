@@ -18,7 +18,7 @@ use crate::footprint::{Footprint, Watch};
 use crate::growth::Growth;
 use crate::journal::{self, Plan, Stage, Tee};
 use crate::received::StepReader;
-use crate::steps::Step;
+use crate::steps::{FileSource, Step};
 use crate::subvolume::scrub;
 use crate::subvolume::store::{Store, current_snapshot};
 use crate::subvolume::view::View;
@@ -114,6 +114,11 @@ fn commit(
     Ok(watches)
 }
 
+fn keeps_length_and_time(step: &Step, tree: &Tree) -> bool {
+    let Step::File { name, source: FileSource::Same, len, meta } = step else { return false };
+    tree.lookup(name).is_ok_and(|file| (file.stamp.len, file.stamp.modified) == (*len, meta.time))
+}
+
 impl Copy {
     fn receive(
         &self,
@@ -161,7 +166,19 @@ impl Copy {
             (None, Contents::Listing(entries)) => Growth::for_full_transfer(entries),
             _ => Growth::default(),
         };
+        let follows_inventory = received.after() == Some(self.inventoried.load(Ordering::Relaxed));
+        let mut looks_unchanged = false;
         while let Some(step) = received.next()? {
+            match step {
+                Step::File { .. } => {
+                    looks_unchanged = follows_inventory && keeps_length_and_time(&step, &tree)
+                }
+                // A write by the service would have changed the file's time.
+                Step::Data { .. } | Step::Spooled { .. } | Step::Hole { .. } if looks_unchanged => {
+                    self.has_repaired.store(true, Ordering::Relaxed)
+                }
+                _ => {}
+            }
             growth.record(&step, &tree);
             footprint.record(&step);
             if let Step::Spooled { file, at, len } = step
@@ -196,6 +213,7 @@ impl Copy {
         if !is_repaired && damage::exists(&self.root, &self.meta_dir) {
             return Err(Error::Differs("writes did not reach its disk".to_owned()));
         }
+        self.has_repaired.fetch_or(is_repaired, Ordering::Relaxed);
         damage::clear(&self.root, &self.meta_dir)
     }
 

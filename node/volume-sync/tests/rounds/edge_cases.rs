@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
 use nix::libc;
-use shoal_volume_sync::{Copy, Error, Mark, Original, Position};
+use shoal_volume_sync::{Copy, Dirs, Error, Mark, Original, Position, Source, Target};
 
 use crate::pair::Pair;
 
@@ -207,4 +207,38 @@ fn a_hard_link_survives_the_rename_of_its_directory() {
         fs::rename(pair.at(from), pair.at(to)).unwrap();
         pair.replicate_and_accept();
     }
+}
+
+#[test]
+fn a_comparison_tells_damage_from_the_writes_since_the_last_round() {
+    let directory = crate::pair::in_memory();
+    let [writer, standby] = ["writer", "standby"].map(|name| {
+        let data = directory.path().join(name);
+        [Dirs { meta_dir: data.with_extension("meta"), data }]
+    });
+    let (table, mut round) = (writer[0].data.join("table"), 0);
+    fs::create_dir(&writer[0].data).unwrap();
+    fs::write(&table, [[0; 8192], [1; 8192]].concat()).unwrap();
+    let mut reconnect_repairs = || {
+        let (mut target, mut inventory) = (Target::open(&standby).unwrap(), Vec::new());
+        target.inventory(&mut inventory).unwrap();
+        let source = Source::from_inventory(&writer, &mut inventory.as_slice()).unwrap();
+        let (mut source, mut catch_up, mut stream) = (source.keep_allocation(), vec![], vec![]);
+        source.catch_up(&mut catch_up).unwrap();
+        target.catch_up(&mut catch_up.as_slice()).unwrap();
+        source.difference(&mut stream, None).unwrap();
+        round += 1;
+        target.round_within(u64::MAX, &mut &stream[..], Position { epoch: 1, round }).unwrap();
+        target.take_repair()
+    };
+    assert_eq!([reconnect_repairs(), reconnect_repairs()], [false, false]);
+    let file = File::options().write(true).open(&table).unwrap();
+    let later = file.metadata().unwrap().modified().unwrap() + Duration::from_secs(1);
+    for (byte, is_damage) in [(2, false), (3, true)] {
+        // The second time, the two sides differ although their metadata is the same.
+        file.write_all_at(&[byte], 9_000).unwrap();
+        file.set_modified(later).unwrap();
+        assert_eq!(reconnect_repairs(), is_damage);
+    }
+    assert!(!reconnect_repairs());
 }

@@ -5,7 +5,8 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use shoal_volume_sync::{
-    Bases, Dirs, Error, Position, Source, damage, inspect, peek, release_snapshots,
+    Bases, Dirs, Error, Position, Source, btrfs, damage, find_skipped, inspect, peek,
+    release_snapshots,
 };
 
 use super::{Disk, Link, Mapping, count_snapshots, replicated, run};
@@ -271,4 +272,31 @@ fn a_writeback_error_is_remembered_until_the_data_is_accepted() {
     run(disk.0.path(), "test -e .shoal-lost-writes-*");
     damage::clear(&writer.data, &writer.meta_dir).unwrap();
     assert!(!damage::exists(&writer.data, &writer.meta_dir));
+}
+
+#[test]
+fn nested_subvolumes_and_mounts_are_found_without_a_walk() {
+    let disk = Disk::new("");
+    let (writer, _, _link) = start(&disk);
+    for (script, expected) in [
+        ("btrfs subvolume create dir/nested", Some("dir/nested")),
+        ("rmdir dir/nested; mount -t tmpfs none dir", Some("dir")),
+        ("umount dir", None),
+    ] {
+        run(&writer.data, script);
+        assert_eq!(find_skipped(&writer.data).unwrap(), expected.map(Into::into), "{script}");
+        assert_eq!(peek(&writer).unwrap().has_skipped, expected.is_some(), "{script}");
+    }
+}
+
+#[test]
+fn the_allocation_matches_the_report_of_btrfs() {
+    let disk = Disk::new("");
+    let (writer, ..) = start(&disk);
+    run(&writer.data, "sync -f .");
+    let found = btrfs::read_allocation(&writer.data).unwrap();
+    assert!(0 < found.metadata_used && found.metadata_used < found.metadata, "{found:?}");
+    assert!(found.allocated > found.metadata + (4 << 20), "{found:?}");
+    let line = format!("^Metadata.*total={},", found.metadata);
+    run(&writer.data, &format!("btrfs filesystem df --raw . | grep '{line}'"));
 }
