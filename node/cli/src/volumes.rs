@@ -91,14 +91,20 @@ pub(crate) enum VolumeCommand {
     },
     /// Delete conflict copies, on whichever host they are
     ///
-    /// A host that is down deletes its copies when it returns. Volumes themselves are removed with `docker volume rm`.
+    /// On a terminal, it asks first. A host that is down deletes its copies when it returns. Volumes themselves are removed
+    /// with `docker volume rm`.
     #[command(visible_alias = "remove")]
     Rm {
         /// Names or ids, as in `shoal volume ls --conflicts`
         #[arg(required = true)]
         conflict_copies: Vec<String>,
+        /// Do not ask, even if a copy may be all that is left of its volume
+        #[arg(short, long)]
+        force: bool,
     },
     /// Delete all conflict copies, optionally filtered by volume or age
+    ///
+    /// A copy is kept while no reachable host has its volume's data.
     Prune {
         /// Only the conflict copies of these volumes
         volumes: Vec<String>,
@@ -133,8 +139,8 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
             let host = node.as_deref().unwrap_or("this node");
             print_line(format!("{volume}: its service continues with the data on {host}"))
         }
-        VolumeCommand::Rm { conflict_copies } => {
-            conflict_copies::remove(client, &conflict_copies).await
+        VolumeCommand::Rm { conflict_copies, force } => {
+            conflict_copies::remove(client, &conflict_copies, force).await
         }
         VolumeCommand::Prune { volumes, older_than, force } => {
             conflict_copies::prune(client, &volumes, older_than, force).await

@@ -49,6 +49,7 @@ impl Group {
                     // A writer that has lost another volume of the group fetches all of them, perhaps from an older copy.
                     let is_own_term = state.own && is_writer && position.epoch == assignment.epoch;
                     state.is_modified()
+                        || state.has_skipped
                         || is_own_term
                         || member.history.excludes(position, state.own, assignment.epoch)
                 }
@@ -79,6 +80,20 @@ impl Group {
             }
         };
         assignment.removed.is_some_and(marked) && !volume.is_modified()
+    }
+
+    /// The next job that frees the name of a removed volume. Data of a term that the volume is not known to have had may be
+    /// another cluster's, so it is kept.
+    pub(super) fn next_removal(&self, inspection: &Inspection) -> Job {
+        let members = self.assignment.iter().flat_map(|assignment| &assignment.volumes);
+        for (state, member) in inspection.volumes.iter().zip(members) {
+            let known = &member.history.epochs;
+            let is_unknown = |epoch| epoch != 0 && !known.is_empty() && !known.contains(&epoch);
+            if state.has_files && state.mark.and_then(VolumeMark::epoch).is_some_and(is_unknown) {
+                return Job::KeepAsConflict { volume: member.name.clone() };
+            }
+        }
+        Job::Remove { fingerprints: inspection.fingerprints() }
     }
 
     pub(super) fn advance_cleanup(&mut self, context: &mut Context) {
@@ -117,7 +132,10 @@ impl Group {
             // The last inspection may be half a minute old.
             None => Some(self.disk.ticket()),
             ticket => {
-                let job = Job::Remove { fingerprints: inspection.fingerprints() };
+                let job = match idle {
+                    Some(_) => Job::Remove { fingerprints: inspection.fingerprints() },
+                    None => self.next_removal(&inspection),
+                };
                 if ticket.is_some() && self.start_on_disk(job, context) { None } else { ticket }
             }
         };

@@ -29,6 +29,8 @@ pub struct VolumeState {
     pub in_use: bool,
     /// It has failed a scrub, or writes to it did not reach the disk. It is neither promoted nor sent to other hosts.
     pub is_damaged: bool,
+    /// It has data that rounds skip, such as a nested subvolume, so no copy of it is complete.
+    pub has_skipped: bool,
     pub bytes: u64,
 }
 
@@ -112,6 +114,8 @@ pub(super) struct Disk {
     pub(super) bytes: Vec<Option<u64>>,
     /// The last inspection has found a damaged volume.
     pub(super) is_damaged: bool,
+    /// The last inspection has found data that rounds skip.
+    pub(super) has_skipped: bool,
 }
 
 impl Disk {
@@ -209,6 +213,7 @@ impl Disk {
             let size = |volume: &VolumeState| volume.exists.then_some(volume.bytes);
             self.bytes = inspection.volumes.iter().map(size).collect();
             self.is_damaged = inspection.is_damaged();
+            self.has_skipped = inspection.any(|volume| volume.has_skipped);
             self.latest = Some((self.started, inspection.clone()));
         }
         Some(job)

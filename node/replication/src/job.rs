@@ -4,6 +4,7 @@ use membership::id::NodeId;
 use membership::time::Millis;
 use shoal_model::io::command::Reply;
 use shoal_model::io::volumes::{Labels, Position, VolumeReport};
+use shoal_model::spec::volume_size::SIZE;
 
 use super::disk::Inspection;
 use super::message::{Request, Response};
@@ -184,6 +185,9 @@ pub enum Snapshot {
 pub enum Failure {
     #[error("this host's disk has no space for a copy")]
     NoSpace,
+    /// Unlike [`Self::NoSpace`], this would be the same on any other host.
+    #[error("the writer's changes do not fit into this host's image: raise the label {SIZE}")]
+    ImageFull,
     #[error("{0}")]
     Other(String),
 }

@@ -249,7 +249,9 @@ impl Group {
             _ if copies.is_empty() => None,
             _ => self.primary.read_problem.clone(),
         };
-        if matches!(offer, Offer::Final(latest, _) if latest != self.primary.flushed_round.0) {
+        if self.disk.has_skipped
+            || matches!(offer, Offer::Final(latest, _) if latest != self.primary.flushed_round.0)
+        {
             self.primary.flushed.clear();
         }
         if self.primary.reporting.is_some() || !context.is_due(self.primary.report_at) {
@@ -260,6 +262,8 @@ impl Group {
             self.disk.peek().is_some_and(|inspection| inspection.any(|volume| volume.external));
         // While this host's own data is unusable, the standbys that it refuses still have the best available data.
         let to = match offer {
+            // Rounds continue, so that an operator can still promote the rest of the data.
+            _ if self.disk.has_skipped => BTreeSet::new(),
             Offer::Live | Offer::Final(..) => self.standbys_in_sync(&copies, &in_sync, context),
             _ if external => BTreeSet::new(),
             // A task keeps writing to a damaged volume, so its standbys fall behind.
@@ -274,7 +278,7 @@ impl Group {
             VolumeReport::Copied { volume, epoch, to }
         } else if self.primary.reported_missing != Some(epoch) && self.is_missing() {
             VolumeReport::Missing { volume, epoch }
-        } else if !self.disk.is_damaged && self.is_verified(context) {
+        } else if !self.disk.is_damaged && !self.disk.has_skipped && self.is_verified(context) {
             VolumeReport::Verified { volume, epoch }
         } else if self.has_unreported_flush() {
             VolumeReport::Flushed { volume, epoch, to: self.primary.flushed.clone() }

@@ -175,10 +175,7 @@ impl Group {
             && inspection.any(|volume| self.is_removed(volume) && !volume.external)
         {
             if !inspection.any(|volume| volume.in_use) {
-                self.start_on_disk(
-                    Job::Remove { fingerprints: inspection.fingerprints() },
-                    context,
-                );
+                self.start_on_disk(self.next_removal(inspection), context);
             }
             let reason =
                 format!("waiting until the removed volume {volume} is deleted from this host");

@@ -30,6 +30,9 @@ const SLOWEST_STANDBY_FACTOR: u64 = 4;
 const MAX_LIFETIME_EXTENSION: Millis = Millis(1_800_000);
 /// A move this soon after the task has stopped, as in a shutdown, is downtime, which a full read must not prolong.
 const RECENT_STOP: Millis = Millis(60_000);
+/// A copy without a scrub is compared this often, or less often so that comparisons take 1/`COMPARISON_SHARE` of the time.
+const COMPARISON_INTERVAL: Millis = Millis(6 * 3_600_000);
+const COMPARISON_SHARE: u64 = 200;
 
 const IN_USE: &str = "a container on this host is writing to the standby copy; when it has stopped, its changes become a conflict copy";
 const MODIFIED: &str = "the copy was changed on this host; the changes become a conflict copy, and the copy is rebuilt";
@@ -96,6 +99,14 @@ impl Link {
 
     fn has_expired_verification(&self, at: Instant) -> bool {
         !self.is_resumed && self.verified_at.is_some_and(|since| self.has_expired(since, at))
+    }
+
+    /// Whether an idle stream has to start again, because nothing else compares its content.
+    fn is_comparison_due(&self, at: Instant) -> bool {
+        let is_scrubbed = self.is_resumed || self.scrubbed_at.is_some();
+        let Some(since) = self.verified_at else { return false };
+        let interval = COMPARISON_INTERVAL.max(since.since(self.opened_at) * COMPARISON_SHARE);
+        !is_scrubbed && self.step == Step::Receiving && at >= since + interval
     }
 
     fn lacks_recent_scrub(&self, at: Instant) -> bool {
@@ -250,6 +261,10 @@ impl Group {
         if let Some(damage) = watched.and_then(find_damage) {
             standby.fail(damage.to_owned(), context);
             standby.last_position = None;
+            return self.connect(source, context);
+        }
+        if self.promotion.is_none() && link.is_comparison_due(context.now.at) {
+            standby.compare_content(context);
             return self.connect(source, context);
         }
         self.send_inventory(context);
@@ -439,8 +454,10 @@ impl Group {
             }
             Ok(_) => None,
             Err(failure) => {
-                if failure == Failure::NoSpace {
+                if matches!(failure, Failure::NoSpace | Failure::ImageFull) {
                     standby.no_space = Some((at, None));
+                }
+                if failure == Failure::NoSpace {
                     let notify = Job::Notify { to: source, request: Request::NoSpace { volume } };
                     context.start(&self.volumes, Owner::Detached, notify);
                 }
@@ -543,43 +560,4 @@ impl Group {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn verified_link(at: Instant) -> Link {
-        Link {
-            stream: StreamId(1),
-            is_to_older: false,
-            step: Step::Receiving,
-            position: None,
-            complete: false,
-            opened_at: Instant(0),
-            verified_at: Some(at),
-            is_resumed: false,
-            scrubbed_at: None,
-            is_live: false,
-            inventory: None,
-        }
-    }
-
-    #[test]
-    fn a_resumed_stream_is_verified_only_by_a_recent_scrub() {
-        let mut link = Link { is_resumed: true, ..verified_link(Instant(1_000)) };
-        assert!(link.lacks_recent_scrub(Instant(2_000)));
-        link.scrubbed_at = Some(Instant(200_000));
-        assert!(!link.has_expired_verification(Instant(205_000)));
-        assert!(!link.lacks_recent_scrub(Instant(205_000)));
-        assert!(link.lacks_recent_scrub(Instant(1_200_000)));
-    }
-
-    #[test]
-    fn a_long_verification_stays_valid_longer() {
-        let has_expired = |took_s: u64, age_s: u64| {
-            let link = verified_link(Instant(took_s * 1_000));
-            link.has_expired_verification(Instant((took_s + age_s) * 1_000))
-        };
-        assert!(!has_expired(1, 120) && has_expired(1, 130));
-        assert!(!has_expired(300, 1_300) && has_expired(300, 1_400));
-        assert!(!has_expired(20_000, 1_900) && has_expired(20_000, 2_000));
-    }
-}
+mod tests;

@@ -2,7 +2,7 @@
 
 use membership::time::Wall;
 use shoal_model::io::volumes::{
-    GroupVolume, History, PromotionRequest, VolumeAssignment, VolumeMark, VolumeRole,
+    GroupVolume, History, PromotionRequest, VolumeAssignment, VolumeMark, VolumeReport, VolumeRole,
 };
 use shoal_model::spec::volume_policy::VolumePolicy;
 
@@ -207,4 +207,129 @@ fn a_damaged_copy_is_not_adopted() {
         matches!(election.choose(), Choice::Start { .. })
     };
     assert_eq!([false, true].map(starts), [true, false]);
+}
+
+/// A host with one volume, whose local jobs succeed.
+struct Host {
+    replicator: Replicator,
+    disk: Inspection,
+}
+
+impl Host {
+    fn new(assignments: &VolumeAssignments, disk: Inspection) -> Self {
+        let mut replicator = Replicator::new(NodeId(1), Incarnation(1), now(0));
+        replicator.set_assignments(now(0), assignments);
+        Self { replicator, disk }
+    }
+
+    /// Completes the inspections, and returns the other jobs.
+    fn jobs_at(&mut self, ms: u64) -> Vec<(JobId, Job)> {
+        let mut others = Vec::new();
+        self.replicator.tick(now(ms));
+        loop {
+            let actions = self.replicator.take_actions();
+            if actions.is_empty() {
+                return others;
+            }
+            for action in actions {
+                let Action::Start { id, job, .. } = action else { continue };
+                let outcome = match job {
+                    Job::Inspect => Outcome::Inspected(self.disk.clone()),
+                    Job::FindConflicts => Outcome::Conflicts(Vec::new()),
+                    _ => {
+                        others.push((id, job));
+                        continue;
+                    }
+                };
+                self.replicator.finish(now(ms), id, Ok(outcome));
+            }
+        }
+    }
+
+    /// Finishes the last of `jobs`, and returns those that follow.
+    fn finish(&mut self, jobs: &[(JobId, Job)], result: JobResult) -> Vec<(JobId, Job)> {
+        self.replicator.finish(now(0), jobs.last().unwrap().0, result);
+        self.jobs_at(0)
+    }
+
+    /// A standby that is applying its first round, and that job.
+    fn applying() -> (Self, Vec<(JobId, Job)>) {
+        let position = Position { epoch: 5, round: 1 };
+        let role = VolumeRole::Secondary { writer: NodeId(2) };
+        let mut host = Self::new(&assign_in_term(role), disk_with(VolumeMark::Copy(position)));
+        let opening = host.jobs_at(0);
+        let receiving = host.finish(&opening, Ok(Outcome::Done));
+        let round = Response::DatedRound(DatedRound { position, last: false, as_of_ms: 0 });
+        let applying = host.finish(&receiving, Ok(Outcome::Response(round)));
+        assert!(matches!(applying[..], [(_, Job::Apply { .. })]), "{applying:?}");
+        (host, applying)
+    }
+}
+
+fn assign_in_term(role: VolumeRole) -> VolumeAssignments {
+    let mut assignments = assign(role);
+    assignments.get_mut("db").unwrap().epoch = 5;
+    assignments
+}
+
+#[test]
+fn a_plain_standby_reconnects_to_compare_its_content() {
+    let (mut host, applying) = Host::applying();
+    host.finish(&applying, Ok(Outcome::Done));
+    assert_eq!(host.jobs_at(5 * 3_600_000), []);
+    let jobs = host.jobs_at(7 * 3_600_000);
+    let [(_, Job::Open { request, .. })] = &jobs[..] else { panic!("{jobs:?}") };
+    assert!(matches!(request, Request::Subscribe { has_valid_copy: true, .. }));
+}
+
+#[test]
+fn a_copy_is_given_up_for_a_full_disk_but_not_for_a_full_image() {
+    let is_given_up = |failure| {
+        let (mut host, applying) = Host::applying();
+        let jobs = host.finish(&applying, Err(failure));
+        matches!(jobs[..], [(_, Job::Notify { request: Request::NoSpace { .. }, .. })])
+    };
+    assert_eq!([Failure::NoSpace, Failure::ImageFull].map(is_given_up), [true, false]);
+}
+
+#[test]
+fn no_standby_is_in_sync_with_a_volume_that_has_skipped_data() {
+    let reports = |has_skipped| {
+        let (copies, in_sync) = ([NodeId(2)].into(), [NodeId(2)].into());
+        let role =
+            VolumeRole::Primary { copies, in_sync, running: true, moving: false, recheck: None };
+        let mut disk = disk_with(VolumeMark::Written { epoch: 5 });
+        disk.volumes[0].has_skipped = has_skipped;
+        let jobs = Host::new(&assign_in_term(role), disk).jobs_at(0);
+        Vec::from_iter(jobs.into_iter().map(|(_, job)| job))
+    };
+    assert_eq!(reports(false), []);
+    let withdrawal = VolumeReport::Copied { volume: "db".into(), epoch: 5, to: BTreeSet::new() };
+    assert_eq!(reports(true), [Job::Report(withdrawal)]);
+}
+
+#[test]
+fn a_former_writer_keeps_skipped_data_as_a_conflict_copy() {
+    let first_job = |has_skipped| {
+        let mut disk = disk_with(VolumeMark::Copy(Position { epoch: 5, round: 1 }));
+        disk.volumes[0].has_skipped = has_skipped;
+        let assignments = assign_in_term(VolumeRole::Idle { redundant: true });
+        Host::new(&assignments, disk).jobs_at(120_000).remove(0).1
+    };
+    assert!(matches!(first_job(false), Job::Remove { .. }));
+    assert!(matches!(first_job(true), Job::KeepAsConflict { .. }));
+}
+
+#[test]
+fn a_removal_deletes_only_the_data_of_its_own_terms() {
+    for role in [VolumeRole::Removed, VolumeRole::Promoting(first_promotion())] {
+        let first_job = |epoch| {
+            let mut assignments = assign(role.clone());
+            let db = assignments.get_mut("db").unwrap();
+            (db.removed, db.volumes[0].history.epochs) = (Some(9), [7, 9].into());
+            Host::new(&assignments, disk_with(VolumeMark::Written { epoch })).jobs_at(0).remove(0).1
+        };
+        assert!(matches!(first_job(7), Job::Remove { .. }));
+        assert!(matches!(first_job(8), Job::KeepAsConflict { .. }), "another cluster's term");
+    }
 }

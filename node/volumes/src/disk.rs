@@ -1,5 +1,8 @@
 //! The replication jobs that read or change volumes on this host's disk.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
@@ -8,6 +11,7 @@ use membership::time::Wall;
 use serde_json::json;
 use shoal_model::io::volumes::{Labels, Position, VolumeMark, VolumeRole};
 use shoal_model::rfc3339;
+use shoal_model::spec::volume_size::SIZE;
 use shoal_replication::{Failure, Inspection, VolumeState};
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
@@ -15,9 +19,9 @@ use shoal_volume_sync::{ConflictCopyDir, Dirs, Target, damage};
 use tokio::sync::OwnedMutexGuard;
 use tracing::{info, warn};
 
-use super::engine::VolumeDirs;
-use super::sized::{self, Image};
-use super::{AssignmentWatch, JobContext, blocking, disk_space, failure};
+use super::engine::{Engine, VolumeDirs};
+use super::sized::{self, Image, SizedVolumes, reserve};
+use super::{Anchor, AssignmentWatch, SharedStatus, blocking, disk_space, failure};
 
 /// The label of a volume that was created as a copy.
 const COPY_LABEL: &str = "shoal.copy";
@@ -30,6 +34,8 @@ const RELEASED_CONFLICT_LABEL: &str = "shoal.kept";
 const CONFLICT_INFIX: &str = ".kept-";
 /// The file next to a conflict copy's data that holds its retained time in milliseconds.
 pub(crate) const RETAINED_FILE: &str = "shoal-retained";
+/// This file next to a staging volume's data shows that the import is complete, and has become a conflict copy.
+pub(crate) const IMPORTED_FILE: &str = "shoal-imported";
 
 /// The open copy of a volume group. It stays open after the inventory, because each diff builds on the previous diff.
 type OpenTarget = Arc<tokio::sync::Mutex<Option<Target>>>;
@@ -56,8 +62,37 @@ impl Disks {
     }
 }
 
-pub(super) fn disk_failure(error: shoal_volume_sync::Error) -> Failure {
-    if error.is_full() { Failure::NoSpace } else { failure(error) }
+/// This host's volumes.
+#[derive(Debug)]
+pub(super) struct LocalVolumes {
+    pub(super) engine: Engine,
+    pub(super) anchor: Anchor,
+    pub(super) disks: Arc<Disks>,
+    pub(super) sized: Arc<SizedVolumes>,
+    pub(super) status: SharedStatus,
+}
+
+fn has_only_images(group: &[Dirs]) -> bool {
+    group.iter().all(|dirs| Image::of(&dirs.data).exists())
+}
+
+/// The failure of a job that stores another host's data in `group`.
+pub(super) fn disk_failure(group: &[Dirs], error: shoal_volume_sync::Error) -> Failure {
+    if !error.is_full() {
+        failure(error)
+    } else if has_only_images(group) {
+        Failure::ImageFull
+    } else {
+        Failure::NoSpace
+    }
+}
+
+/// Explains why a volume's copies and archives are incomplete, if they are.
+pub(crate) fn describe_skipped(data: &Path) -> Result<Option<String>, shoal_volume_sync::Error> {
+    Ok(shoal_volume_sync::find_skipped(data)?.map(|path| format!(
+        "{:.200} is a btrfs subvolume or a mount point, or its path is too long, so no copy or backup has it: replace it with an ordinary directory, or remove it",
+        path.to_string_lossy()
+    )))
 }
 
 pub(super) fn stored(Position { epoch, round }: Position) -> shoal_volume_sync::Position {
@@ -86,7 +121,13 @@ pub(super) fn has_files(dirs: &Dirs) -> Result<bool, Failure> {
     Ok(std::fs::read_dir(&dirs.data).map_err(failure)?.next().is_some())
 }
 
-impl JobContext {
+impl LocalVolumes {
+    pub(super) fn new(anchor: Anchor, status: SharedStatus) -> Self {
+        let (engine, disks) = (anchor.engine.clone(), Arc::<Disks>::default());
+        let sized = Arc::new(SizedVolumes::new(engine.clone(), Arc::clone(&disks), status.clone()));
+        Self { engine, anchor, disks, sized, status }
+    }
+
     /// Runs `work` on a blocking thread, with exclusive access to the group's directories.
     pub(super) async fn on_disk<T: Send + 'static>(
         &self,
@@ -187,9 +228,15 @@ impl JobContext {
         }
         let dirs = [dirs_of(paths.require_visible()?)];
         let in_use = !self.engine.writer_pids(volume).await?.is_empty();
-        let found = self
-            .on_disk(group, move |_| shoal_volume_sync::inspect(&dirs).map_err(disk_failure))
-            .await?;
+        let inspecting = self.on_disk(group, move |_| {
+            let found =
+                shoal_volume_sync::inspect(&dirs).map_err(|error| disk_failure(&dirs, error))?;
+            let has_skipped = found.iter().any(|found| found.has_skipped);
+            let skipped = if has_skipped { describe_skipped(&dirs[0].data) } else { Ok(None) };
+            Ok((found, skipped.map_err(failure)?))
+        });
+        let (found, skipped) = inspecting.await?;
+        self.status.set_skipped_problem(volume, skipped);
         let state = |found: &shoal_volume_sync::Inspection| VolumeState {
             exists: true,
             external: false,
@@ -201,6 +248,7 @@ impl JobContext {
             former: found.former.map(position_of),
             in_use,
             is_damaged: found.is_damaged,
+            has_skipped: found.has_skipped,
             bytes: found.bytes,
         };
         Ok(found.first().map(state).unwrap_or_default())
@@ -214,8 +262,8 @@ impl JobContext {
         accept_damage: bool,
     ) -> Result<(), Failure> {
         let group = self.group_dirs(volumes, create.as_ref()).await?;
-        self.change(volumes, move || {
-            Target::open(&group)?.begin_writing(epoch)?;
+        self.mark(volumes, group, move |group| {
+            Target::open(group)?.begin_writing(epoch)?;
             if accept_damage {
                 group.iter().try_for_each(|dirs| damage::clear(&dirs.data, &dirs.meta_dir))?;
             }
@@ -231,8 +279,31 @@ impl JobContext {
         fingerprints: Vec<u64>,
     ) -> Result<(), Failure> {
         let group = self.group_dirs(volumes, None).await?;
-        self.change(volumes, move || Target::open(&group)?.seal(stored(position), &fingerprints))
-            .await
+        let seal = move |group: &[Dirs]| Target::open(group)?.seal(stored(position), &fingerprints);
+        self.mark(volumes, group, seal).await
+    }
+
+    /// Writes the marks of a group, also into a full image.
+    async fn mark(
+        &self,
+        volumes: &[String],
+        group: Vec<Dirs>,
+        write: impl Fn(&[Dirs]) -> Result<(), shoal_volume_sync::Error> + Send + 'static,
+    ) -> Result<(), Failure> {
+        self.on_disk(volumes, move |target| {
+            *target = None;
+            let images = group.iter().map(|dirs| Image::of(&dirs.data)).filter(Image::exists);
+            match reserve::spend_on(&Vec::from_iter(images), || write(&group)) {
+                Err(error) if error.is_full() && has_only_images(&group) => Err(failure(format!(
+                    "the image has no space to record the volume's state: raise the label {SIZE}"
+                ))),
+                Err(error) if error.is_full() => {
+                    Err("the disk has no space to record the volume's state: free some".into())
+                }
+                written => written.map_err(failure),
+            }
+        })
+        .await
     }
 
     pub(super) async fn unmark(&self, group: &[String], volume: &str) -> Result<(), Failure> {
@@ -295,7 +366,14 @@ impl JobContext {
         volume: &str,
         from: &str,
     ) -> Result<(), Failure> {
+        // A compaction must not exchange the source's directory meanwhile.
+        let _source_guard = self.disks.lock(&[from.to_owned()]).await;
         let source = self.dirs(from, None).await?;
+        let imported = source.data.with_file_name(IMPORTED_FILE);
+        // A repetition would otherwise exchange the data that it has just put in place for nothing.
+        if !has_files(&source)? && !imported.exists() {
+            return Err(failure(format!("{from} is empty")));
+        }
         for name in [volume, from] {
             if !self.engine.writer_pids(name).await?.is_empty() {
                 return Err(failure(format!("a container is writing volume {name}")));
@@ -323,6 +401,8 @@ impl JobContext {
                 .await?;
         }
         info!(volume, from, "the volume's content was replaced");
+        // Only an import has this file. Without it, housekeeping repeats a removal that fails.
+        let _ = std::fs::remove_file(imported);
         if let Err(error) = self.anchor.remove_volume(from).await {
             warn!(volume = from, %error, "cannot remove an emptied volume");
         }

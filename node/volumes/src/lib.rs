@@ -10,10 +10,13 @@ mod anchor_image;
 mod disk;
 pub(crate) mod disk_space;
 pub(crate) mod engine;
+#[cfg(test)]
+mod fake_engine;
 mod fence;
 mod freezer;
 mod leases;
 pub(crate) mod pipe;
+mod repair;
 mod sized;
 mod snapshots;
 mod status;
@@ -41,9 +44,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use tracing::debug;
 
-use self::disk::Disks;
-use self::engine::Engine;
-use self::sized::SizedVolumes;
+use self::disk::LocalVolumes;
 use self::transfer::Stream;
 
 pub use self::anchor::{Anchor, LABEL as ANCHOR_LABEL};
@@ -65,12 +66,8 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 pub struct JobContext {
     gossip: GossipHandle,
     core: CoreHandle,
-    engine: Engine,
-    anchor: Anchor,
     freezer: SharedFreezer,
-    disks: Arc<Disks>,
-    sized: Arc<SizedVolumes>,
-    status: SharedStatus,
+    local: LocalVolumes,
     rate: BandwidthLimiter,
 }
 
@@ -89,10 +86,8 @@ impl JobContext {
         status: SharedStatus,
         settings: &Settings,
     ) -> Self {
-        let (engine, rate) = (anchor.engine.clone(), BandwidthLimiter::new(settings.volume_rate));
-        let disks = Arc::<Disks>::default();
-        let sized = Arc::new(SizedVolumes::new(engine.clone(), Arc::clone(&disks), status.clone()));
-        Self { gossip, core, engine, anchor, freezer, disks, sized, status, rate }
+        let rate = BandwidthLimiter::new(settings.volume_rate);
+        Self { gossip, core, freezer, local: LocalVolumes::new(anchor, status), rate }
     }
 
     /// Runs one job. `stream` is the stream that the job refers to.
@@ -105,24 +100,28 @@ impl JobContext {
     ) -> JobResult {
         let done = |()| Outcome::Done;
         match job {
-            Job::Inspect => self.inspect(volumes).await.map(Outcome::Inspected),
+            Job::Inspect => self.local.inspect(volumes).await.map(Outcome::Inspected),
             Job::MarkWritten { epoch, create, accept_damage } => {
-                self.create_images(volumes, create.as_ref(), &assignments).await?;
-                self.mark_written(volumes, epoch, create, accept_damage).await.map(done)
+                self.local.create_images(volumes, create.as_ref(), &assignments).await?;
+                self.local.mark_written(volumes, epoch, create, accept_damage).await.map(done)
             }
             Job::Seal { position, fingerprints } => {
-                self.seal(volumes, position, fingerprints).await.map(done)
+                self.local.seal(volumes, position, fingerprints).await.map(done)
             }
-            Job::Unmark { volume } => self.unmark(volumes, &volume).await.map(done),
+            Job::Unmark { volume } => self.local.unmark(volumes, &volume).await.map(done),
             Job::KeepAsConflict { volume } => {
-                self.keep_as_conflict(volumes, &volume).await.map(done)
+                self.local.keep_as_conflict(volumes, &volume).await.map(done)
             }
-            Job::Restore { volume, from } => self.restore(volumes, &volume, &from).await.map(done),
-            Job::Remove { fingerprints } => self.remove(volumes, &fingerprints).await.map(done),
-            Job::FindConflicts => self.find_conflicts().await.map(Outcome::Conflicts),
-            Job::MarkDismissed { conflict } => self.mark_dismissed(&conflict).await.map(done),
+            Job::Restore { volume, from } => {
+                self.local.restore(volumes, &volume, &from).await.map(done)
+            }
+            Job::Remove { fingerprints } => {
+                self.local.remove(volumes, &fingerprints).await.map(done)
+            }
+            Job::FindConflicts => self.local.find_conflicts().await.map(Outcome::Conflicts),
+            Job::MarkDismissed { conflict } => self.local.mark_dismissed(&conflict).await.map(done),
             Job::SendInventory { bases, .. } => {
-                self.create_images(volumes, Some(&Labels::new()), &assignments).await?;
+                self.local.create_images(volumes, Some(&Labels::new()), &assignments).await?;
                 self.send_inventory(volumes, stream, bases).await.map(done)
             }
             Job::Apply { position, reserve, .. } => {
@@ -152,7 +151,7 @@ impl JobContext {
             Job::Snapshot { force, fingerprints, max_freeze, .. } => self
                 .snapshot(volumes, stream, force, fingerprints, max_freeze)
                 .await
-                .inspect(|snapshot| self.sized.record_freeze(volumes, snapshot))
+                .inspect(|snapshot| self.local.sized.record_freeze(volumes, snapshot))
                 .map(Outcome::Snapshot),
             Job::SendRound { header, .. } => {
                 self.send_round(volumes, stream, &header).await.map(done)
@@ -273,7 +272,7 @@ pub async fn run(
                 replicator.set_assignments(clocks.now(), &latest);
                 driver.forget_unassigned(&previous);
                 previous = latest;
-                driver.context.status.publish(replicator.status(clocks.now().at));
+                driver.context.local.status.publish(replicator.status(clocks.now().at));
             }
             call = calls.recv() => {
                 let Some(BlobCall { from, request, response }) = call else { return };
@@ -294,7 +293,7 @@ pub async fn run(
             }
             () = sleep_until(wake.unwrap_or_else(tokio::time::Instant::now)), if wake.is_some() => replicator.tick(clocks.now()),
             _ = publish.tick(), if has_volumes => {
-                driver.context.status.publish(replicator.status(clocks.now().at));
+                driver.context.local.status.publish(replicator.status(clocks.now().at));
             }
         }
         replicator.take_actions().into_iter().for_each(|action| driver.dispatch(action));

@@ -146,7 +146,7 @@ impl JobContext {
             if is_replicated() {
                 return;
             }
-            let released = match self.engine.find(volume).await {
+            let released = match self.local.engine.find(volume).await {
                 Ok(Some(dirs)) => {
                     blocking(move || release_snapshots(&dirs.data).map_err(failure)).await
                 }

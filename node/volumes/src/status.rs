@@ -135,6 +135,10 @@ struct Observations {
     /// For a standby that receives snapshots: when the last round came, and how long before that the scrub was complete.
     scrubbed: Option<(Instant, Option<Duration>)>,
     scrub_problem: Option<String>,
+    /// The latest mismatch has been counted, and is not repaired yet.
+    awaits_repair: bool,
+    /// Names data that is not replicated.
+    skipped_problem: Option<String>,
     /// Why the image does not accept writes.
     image_problem: Option<String>,
     /// When and why a stream was last ended to free its snapshots.
@@ -153,11 +157,22 @@ impl SharedStatus {
         let mut observed = locked(&self.observed);
         observed.retain(|volume, _| all.contains_key(volume));
         for (volume, status) in all {
-            let Observations { rounds, scrubbed, scrub_problem, image_problem, space_problem } =
-                observed.entry(volume.clone()).or_default();
+            let Observations {
+                rounds,
+                scrubbed,
+                scrub_problem,
+                skipped_problem,
+                image_problem,
+                space_problem,
+                ..
+            } = observed.entry(volume.clone()).or_default();
             space_problem.take_if(|(at, _)| at.elapsed() > SPACE_PROBLEM_LIFETIME);
             let observed_problem = scrub_problem.clone().or_else(|| Some(space_problem.clone()?.1));
-            let problems = [status.problem.or(observed_problem), image_problem.clone()];
+            let problems = [
+                status.problem.or(observed_problem),
+                skipped_problem.clone(),
+                image_problem.clone(),
+            ];
             let (before, reason) =
                 (before.get(&volume), Vec::from_iter(problems.into_iter().flatten()).join("; "));
             if !reason.is_empty() && before.is_none_or(|before| before.reason != reason) {
@@ -210,6 +225,10 @@ impl SharedStatus {
         locked(&self.observed).entry(volume.to_owned()).or_default().image_problem = problem;
     }
 
+    pub(super) fn set_skipped_problem(&self, volume: &str, problem: Option<String>) {
+        locked(&self.observed).entry(volume.to_owned()).or_default().skipped_problem = problem;
+    }
+
     pub(super) fn record_lack_of_space(&self, volumes: &[String], problem: &str) {
         self.observe(volumes, |observed| {
             observed.space_problem = Some((Instant::now(), problem.to_owned()))
@@ -240,10 +259,27 @@ impl SharedStatus {
             }),
             Err(error @ Error::Differs(_)) => {
                 error!(?volumes, %error, "the scrub has found a difference; recent backups from this host may have it too");
-                self.observe(volumes, |observed| observed.rounds.mismatches += 1);
+                self.observe(volumes, |observed| {
+                    observed.rounds.mismatches += 1;
+                    observed.awaits_repair = true;
+                });
             }
             Err(_) => {}
         }
+    }
+
+    /// Without a scrub, a mismatch shows only in the round that repairs it.
+    pub(super) fn record_repair(&self, volumes: &[String]) {
+        error!(
+            ?volumes,
+            "repaired a damaged copy; recent backups from this host may have the damage"
+        );
+        self.observe(volumes, |observed| {
+            if !observed.awaits_repair {
+                observed.rounds.mismatches += 1;
+            }
+            observed.awaits_repair = false;
+        });
     }
 
     /// Records how many bytes the initial copy of these volumes has received.

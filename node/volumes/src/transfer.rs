@@ -27,7 +27,7 @@ use super::disk::{disk_failure, has_files, stored};
 use super::disk_space::{self, SpaceCheckedReader};
 use super::snapshots::{SnapshotSender, SpaceWatch};
 use super::status::RoundMethod;
-use super::{JobContext, SharedFreezer, blocking, failure, millis, pipe};
+use super::{JobContext, SharedFreezer, blocking, failure, millis, pipe, repair};
 
 const BROKEN: &str = "the connection broke";
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -177,11 +177,12 @@ impl JobContext {
         stream: &Stream,
         bases: Vec<u64>,
     ) -> Result<(), Failure> {
-        let group = self.group_dirs(volumes, Some(&Labels::new())).await?;
+        let group = self.local.group_dirs(volumes, Some(&Labels::new())).await?;
         let (mut out, frames) = pipe::writer();
-        let listing = self.on_disk(volumes, move |target| {
-            let target = target.insert(Target::open(&group).map_err(disk_failure)?);
-            target.resume(&bases, &mut out).map_err(disk_failure)?;
+        let listing = self.local.on_disk(volumes, move |target| {
+            let failed = |error| disk_failure(&group, error);
+            let target = target.insert(Target::open(&group).map_err(failed)?);
+            target.resume(&bases, &mut out).map_err(failed)?;
             // An unmarked volume was empty when it was inspected, and has no seal that would protect files written since.
             for dirs in &group {
                 if Copy::mark_of(&dirs.meta_dir).map_err(failure)?.is_none() && has_files(dirs)? {
@@ -202,7 +203,8 @@ impl JobContext {
         position: Option<Position>,
         reserve: bool,
     ) -> JobResult {
-        let (status, names) = (self.status.clone(), volumes.to_vec());
+        let (status, names) = (self.local.status.clone(), volumes.to_vec());
+        let (core, runtime) = (self.core.clone(), tokio::runtime::Handle::current());
         self.receive_data(volumes, stream, move |target, mut from, disk| {
             let progress = &mut |arrived| status.record_progress(&names, arrived);
             let limit =
@@ -212,6 +214,10 @@ impl JobContext {
                     let applied = target.round_within_each(&limit, &mut from, stored(position));
                     status.record_applied(&names, target, &applied);
                     applied?;
+                    if target.take_repair() {
+                        status.record_repair(&names);
+                        runtime.spawn(repair::request_backups(core, names.clone()));
+                    }
                     if let Some(ago) = target.verified_ago() {
                         return Ok(Outcome::Scrubbed { ago: millis(ago) });
                     }
@@ -250,14 +256,15 @@ impl JobContext {
         store: impl FnOnce(&mut Target, pipe::FrameReader, &Path) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Failure> {
         // The reserve protects the host's own disk, which an image cannot fill.
-        let dirs = self.group_dirs(volumes, None).await?.into_iter().map(|dirs| dirs.data);
+        let group = self.local.group_dirs(volumes, None).await?;
+        let dirs = group.iter().map(|dirs| dirs.data.clone());
         let disk = dirs.min_by_key(|data| shoal_volume_sync::btrfs::is_subvolume(data));
         let (frames, from) = pipe::reader();
-        let applying = self.on_disk(volumes, move |slot| {
+        let applying = self.local.on_disk(volumes, move |slot| {
             // After a failure the stream starts again with an inventory.
             let mut target = slot.take().ok_or("the local copy has changed since its inventory")?;
-            let outcome =
-                store(&mut target, from, &disk.unwrap_or_default()).map_err(disk_failure)?;
+            let outcome = store(&mut target, from, &disk.unwrap_or_default())
+                .map_err(|error| disk_failure(&group, error))?;
             *slot = Some(target);
             Ok(outcome)
         });
@@ -279,14 +286,14 @@ impl JobContext {
         verify: bool,
         is_running: impl Fn() -> bool + Send + Sync + 'static,
     ) -> JobResult {
-        let group = self.group_dirs(volumes, None).await?;
+        let group = self.local.group_dirs(volumes, None).await?;
         let volume = volumes.first().cloned().unwrap_or_default();
         let dirs = group.clone();
         let find =
             move || Ok::<_, Failure>(if keep_allocation { Bases::find(&dirs) } else { None });
         let bases = blocking(find).await?;
         *locked(&stream.space) =
-            bases.is_some().then(|| SpaceWatch::start(&group, volumes, &self.status));
+            bases.is_some().then(|| SpaceWatch::start(&group, volumes, &self.local.status));
         let (request, outcome) = match &bases {
             Some(bases) => (Request::Resume { volume, bases: bases.ids() }, Outcome::UsesSnapshots),
             None => (Request::Inventory { volume }, Outcome::Done),
@@ -404,9 +411,9 @@ impl JobContext {
         if method == RoundMethod::Snapshots
             && matches!(snapshot, Snapshot::Captured { .. } | Snapshot::Unchanged)
         {
-            *locked(&stream.space) = Some(SpaceWatch::start(&group, volumes, &self.status));
+            *locked(&stream.space) = Some(SpaceWatch::start(&group, volumes, &self.local.status));
         }
-        self.status.record_snapshot(volumes, method, snapshot, max_freeze);
+        self.local.status.record_snapshot(volumes, method, snapshot, max_freeze);
         // A container that has started since the listing was not frozen.
         if let Snapshot::Taken { frozen } | Snapshot::Captured { frozen, .. } = snapshot
             && freezes
@@ -416,6 +423,7 @@ impl JobContext {
         }
         let Some(expected) = fingerprints else { return Ok(snapshot) };
         let found = self
+            .local
             .on_disk(volumes, move |_| shoal_volume_sync::inspect(&group).map_err(failure))
             .await?;
         let unchanged = found.iter().map(|volume| volume.fingerprint).eq(expected);
@@ -425,7 +433,7 @@ impl JobContext {
     async fn writer_pids(&self, volumes: &[String]) -> Result<BTreeSet<u32>, Failure> {
         let mut pids = BTreeSet::new();
         for volume in volumes {
-            pids.extend(self.engine.writer_pids(volume).await?);
+            pids.extend(self.local.engine.writer_pids(volume).await?);
         }
         Ok(pids)
     }
@@ -461,7 +469,7 @@ impl JobContext {
         header: &Response,
     ) -> Result<(), Failure> {
         let is_final = matches!(header, Response::DatedRound(round) if round.last);
-        let (status, names) = (self.status.clone(), volumes.to_vec());
+        let (status, names) = (self.local.status.clone(), volumes.to_vec());
         let sending = self.send_bulk(stream, header, move |sender, out| {
             let Sender::Snapshots(sender) = sender else { return Err(Error::BasisMismatch) };
             let sent = sender.write_round(is_final, out)?;

@@ -223,6 +223,7 @@ pub(crate) async fn conflict_copies(api: Api) -> Json<Vec<v1::ConflictCopy>> {
         created: rfc3339::from_wall(copy.created),
         expires: copy.expires.map(rfc3339::from_wall),
         removing: copy.discarded,
+        needed: copy.is_needed,
     };
     Json(api.backend.volume_catalog().await.conflict_copies.into_iter().map(copy).collect())
 }

@@ -234,5 +234,7 @@ responses! {
         pub created: String,
         pub expires: Option<String>,
         pub removing: bool,
+        /// No reachable host has the volume's data or an in-sync copy.
+        pub needed: bool,
     }
 }

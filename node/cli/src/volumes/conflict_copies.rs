@@ -115,10 +115,26 @@ pub(super) async fn promote(client: &Client, name_or_id: &str) -> Outcome {
     Ok(())
 }
 
-pub(super) async fn remove(client: &Client, names: &[String]) -> Outcome {
+pub(super) async fn remove(client: &Client, names: &[String], force: bool) -> Outcome {
     let copies: Vec<ConflictCopy> = client.get_as(PATH).await?;
-    let chosen: Result<Vec<_>, _> = names.iter().map(|name| find(&copies, name)).collect();
-    delete(client, chosen?).await
+    let chosen: Vec<_> = names.iter().map(|name| find(&copies, name)).collect::<Result<_, _>>()?;
+    if !force && must_confirm_removal(&chosen, io::stdin().is_terminal()) {
+        chosen.iter().filter(|copy| copy.needed).for_each(|copy| note(explain_need(copy)));
+        confirm(&chosen)?;
+    }
+    delete(client, chosen).await
+}
+
+/// A script that names a copy has confirmed it, but cannot know that the volume has been lost since.
+fn must_confirm_removal(chosen: &[&ConflictCopy], is_terminal: bool) -> bool {
+    is_terminal || chosen.iter().any(|copy| copy.needed)
+}
+
+fn explain_need(copy: &ConflictCopy) -> String {
+    format!(
+        "{} may be all that is left of volume {}: no reachable host has its current data",
+        copy.name, copy.volume
+    )
 }
 
 /// Whether `prune` selects this copy. A copy with an unparsable creation time never matches `older_than`.
@@ -137,25 +153,33 @@ pub(super) async fn prune(
     force: bool,
 ) -> Outcome {
     let copies: Vec<ConflictCopy> = client.get_as(PATH).await?;
-    let chosen: Vec<_> =
-        copies.iter().filter(|copy| is_selected(copy, volumes, older_than)).collect();
+    let (needed, chosen): (Vec<_>, Vec<_>) = copies
+        .iter()
+        .filter(|copy| is_selected(copy, volumes, older_than))
+        .partition(|copy| copy.needed && !copy.removing);
+    for copy in &needed {
+        note(format!("{}. It is kept", explain_need(copy)));
+    }
     if chosen.is_empty() {
-        return print_line("no conflict copies match");
+        return if needed.is_empty() { print_line("no conflict copies match") } else { Ok(()) };
     }
     if !force {
-        table(&chosen)?;
-        confirm(chosen.iter().filter_map(|copy| copy.bytes).fold(0, u64::saturating_add))?;
+        confirm(&chosen)?;
     }
     delete(client, chosen).await
 }
 
-fn confirm(bytes: u64) -> Outcome {
+fn confirm(chosen: &[&ConflictCopy]) -> Outcome {
+    table(chosen)?;
     if !io::stdin().is_terminal() {
         return Err(Failure::failed(
             "nothing was deleted: add --force to delete these without a prompt",
         ));
     }
-    let question = format!("No other host has this data. Delete {}? [y/N] ", format_size(bytes));
+    let bytes = chosen.iter().filter_map(|copy| copy.bytes).fold(0, u64::saturating_add);
+    let bound = if chosen.iter().all(|copy| copy.bytes.is_some()) { "" } else { "at least " };
+    let question =
+        format!("No other host has this data. Delete {bound}{}? [y/N] ", format_size(bytes));
     let mut answer = String::new();
     let prompted = io::stderr()
         .write_all(question.as_bytes())
@@ -252,6 +276,15 @@ mod tests {
         ];
         let found = siblings(&copies[0], &copies, &volumes);
         assert_eq!(Vec::from_iter(found.iter().map(|copy| copy.id.as_str())), ["2"]);
+    }
+
+    #[test]
+    fn a_script_removes_a_named_copy_unless_its_volume_is_lost() {
+        let spare = copy("1", "db", "");
+        let needed = ConflictCopy { needed: true, ..spare.clone() };
+        assert!(!must_confirm_removal(&[&spare], false));
+        assert!(must_confirm_removal(&[&spare], true));
+        assert!(must_confirm_removal(&[&spare, &needed], false));
     }
 
     #[test]

@@ -67,6 +67,8 @@ pub struct ConflictCopyInfo {
     pub expires: Option<Wall>,
     /// An operator has removed it, and its host has not deleted the data yet.
     pub discarded: bool,
+    /// It may be all that is left: no reachable host has the volume's data or an in-sync copy.
+    pub is_needed: bool,
 }
 
 impl ServiceMount {
@@ -143,6 +145,7 @@ impl Node {
             ConflictCopyInfo {
                 id,
                 host: self.volume_host(copy.host),
+                is_needed: self.is_volume_unavailable(&copy.volume),
                 name: copy.name,
                 volume: copy.volume,
                 created: Wall(copy.since_ms),
@@ -167,6 +170,12 @@ impl Node {
     /// before its initial sync, does not count.
     pub fn shared_volume_was_removed(&self, name: &str) -> bool {
         self.env.view.registers().get(&volumes::key(name)).is_some_and(Record::is_tombstone)
+    }
+
+    fn is_volume_unavailable(&self, volume: &str) -> bool {
+        let Some(term) = self.env.view.writer_terms().get(volume) else { return false };
+        let is_reachable = |id: &NodeId| self.volume_host(*id).reachable;
+        (term.missing || !is_reachable(&term.writer)) && !term.in_sync.iter().any(is_reachable)
     }
 
     fn volume_host(&self, id: NodeId) -> VolumeHost {

@@ -71,6 +71,7 @@ impl RoleInputs {
         let role = if is_used { VolumeRole::InUse } else { VolumeRole::Removed };
         let mut assignment = new_assignment(&term.volume, role);
         assignment.removed = Some(term.epoch);
+        assignment.volumes[0].history.epochs.clone_from(&term.known_epochs);
         // Copies of the data that the first term adopted are removed too.
         let adopted = term.gaps.get(&0).map(|gap| (0, gap.after));
         assignment.volumes[0].history.last_rounds.extend(adopted);

@@ -12,6 +12,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use shoal_core::{Effect, Input, Node, Settings};
 use shoal_model::io::Notice;
+use shoal_model::io::command::{Command, ConflictCopyChange};
 use shoal_model::io::runtime::{ActionResult, RuntimeAction, RuntimeEvent};
 use shoal_model::io::volumes::{Loss, Origin};
 use shoal_model::slot::Slot;
@@ -289,4 +290,19 @@ fn lease_is_granted_to_one_member_at_a_time() {
     let effects = node.handle(now(at), Input::Message { from: id(1), message });
     let granted = |effect: &Effect| matches!(effect, Effect::Send { message: Message::Lent { volumes, .. }, .. } if volumes == &[5]);
     assert!(effects.iter().any(granted), "{effects:?}");
+}
+
+#[test]
+fn a_conflict_copy_is_needed_while_its_volume_is_unreachable() {
+    let mut host = Host::new(&spec(1));
+    let imported = ConflictCopyChange::Imported { volume: "data".into(), name: "copy".into() };
+    host.command(Command::ConflictCopy(imported));
+    let is_needed = |host: &Host| host.node.volume_catalog().conflict_copies[0].is_needed;
+    assert!(!is_needed(&host));
+    // A member without the writer among its peers.
+    let mut other = Host::with_index(5, &spec(0));
+    let records = host.disk.into_values().filter(|record| record.key.kind == Kind::Volume);
+    other.receive_records(1, records.collect());
+    other.advance(1_000);
+    assert!(is_needed(&other));
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use membership::time::Millis;
+use membership::time::{Millis, Wall};
 use shoal_core::Node;
 use shoal_core::desired::conflict_copies::Expiry;
 use shoal_core::query::volumes::{ConflictCopyInfo, VolumeCatalog};
@@ -28,12 +28,14 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(600);
 struct Retention {
     saved: Millis,
     saved_at: Instant,
+    /// Whether the copy was in an image when this process last measured it.
+    measured_image: Option<bool>,
 }
 
 impl Retention {
     fn load(file: &Path) -> Self {
         let saved = std::fs::read_to_string(file).ok().and_then(|text| text.parse().ok());
-        Self { saved: Millis(saved.unwrap_or(0)), saved_at: Instant::now() }
+        Self { saved: Millis(saved.unwrap_or(0)), saved_at: Instant::now(), measured_image: None }
     }
 
     fn retained(&self) -> Millis {
@@ -44,12 +46,39 @@ impl Retention {
         if self.saved_at.elapsed() < SAVE_INTERVAL {
             return;
         }
-        *self = Self { saved: self.retained(), saved_at: Instant::now() };
+        (self.saved, self.saved_at) = (self.retained(), Instant::now());
         let (file, text) = (file.to_owned(), self.saved.0.to_string());
         let write =
             move || shoal_files::write_atomic(&file, text.as_bytes()).map_err(|e| e.to_string());
         if let Err(error) = blocking(write).await {
             debug!(%error, "cannot save the age of a conflict copy");
+        }
+    }
+}
+
+/// What its host does with a conflict copy.
+#[derive(Debug, PartialEq, Eq)]
+enum Fate {
+    /// It needs attention again after `next`.
+    Keep {
+        expires: Option<Wall>,
+        next: Duration,
+    },
+    Delete,
+}
+
+impl Fate {
+    fn of(copy: &ConflictCopyInfo, expiry: Expiry) -> Self {
+        match expiry {
+            _ if copy.discarded => Self::Delete,
+            Expiry::Never => Self::Keep { expires: None, next: SAVE_INTERVAL },
+            Expiry::Pending { remaining, at } => {
+                Self::Keep { expires: Some(at), next: Duration::from_millis(remaining.0) }
+            }
+            Expiry::Due if copy.is_needed => {
+                Self::Keep { expires: copy.expires, next: SAVE_INTERVAL }
+            }
+            Expiry::Due => Self::Delete,
         }
     }
 }
@@ -92,30 +121,33 @@ impl VolumeAdmin {
         retention.save_if_due(&file).await;
         let expiry =
             Expiry::of(self.conflict_expiry, retention.retained(), wall_now(), copy.expires);
-        let (expires, next) = match expiry {
-            Expiry::Never if !copy.discarded => (None, SAVE_INTERVAL),
-            Expiry::Pending { remaining, at } if !copy.discarded => {
-                (Some(at), Duration::from_millis(remaining.0))
-            }
-            _ => return self.delete(copy).await.map(|()| SAVE_INTERVAL),
+        let Fate::Keep { expires, next } = Fate::of(copy, expiry) else {
+            return self.delete(copy).await.map(|()| SAVE_INTERVAL);
         };
-        let bytes = match copy.bytes {
-            Some(bytes) => Some(bytes),
-            None => measure(volume).await,
-        };
+        let (mut bytes, is_image) = (copy.bytes, Some(volume.image().exists()));
+        if bytes.is_none() || retention.measured_image != is_image {
+            bytes = measure(volume).await;
+        }
         if (bytes, expires) != (copy.bytes, copy.expires) {
             self.report(ConflictCopyChange::Measured { id: copy.id, bytes, expires }).await?;
         }
+        retention.measured_image = is_image;
         Ok(next)
     }
 
+    /// Whether a promotion is pending, for which any conflict copy of the volume may be the source.
+    pub(super) async fn is_restoring(&self, volume: &str) -> Result<bool, String> {
+        let terms = self.core.read(Node::replicated_volumes).await.ok_or("the node is stopping")?;
+        Ok(terms.iter().any(|term| term.volume == volume && term.restoring))
+    }
+
     async fn delete(&self, copy: &ConflictCopyInfo) -> Result<(), String> {
-        let volumes =
-            self.core.read(Node::replicated_volumes).await.ok_or("the node is stopping")?;
-        let restoring = volumes.iter().any(|term| term.volume == copy.volume && term.restoring);
-        if restoring || self.is_reserved(&copy.name) {
+        // The removal takes a while, during which no promotion may begin.
+        let reservation = self.reserve(&copy.name);
+        if reservation.is_none() || self.is_restoring(&copy.volume).await? {
             return Err("it may be the source of a pending promotion".to_owned());
         }
+        let _guard = self.disks.lock(std::slice::from_ref(&copy.name)).await;
         self.anchor.remove_volume(&copy.name).await?;
         let reason = if copy.discarded { "removed by an operator" } else { "expired" };
         info!(copy = copy.name, reason, "deleted a conflict copy");
@@ -142,7 +174,34 @@ async fn measure(volume: Volume) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
+    use membership::id::NodeId;
+    use shoal_core::query::volumes::VolumeHost;
+
     use super::*;
+
+    #[test]
+    fn a_copy_is_deleted_on_request_and_expires_unless_its_volume_is_lost() {
+        let is_deleted = |expiry, discarded, is_needed| {
+            let (id, name) = (NodeId(1), String::new());
+            let copy = ConflictCopyInfo {
+                id: 1,
+                name: "db.kept-1".to_owned(),
+                volume: "db".to_owned(),
+                host: VolumeHost { id, name, is_me: true, reachable: true, removable_as: None },
+                created: Wall(0),
+                bytes: None,
+                expires: None,
+                discarded,
+                is_needed,
+            };
+            Fate::of(&copy, expiry) == Fate::Delete
+        };
+        let pending = Expiry::Pending { remaining: Millis(1), at: Wall(0) };
+        let expiries = [Expiry::Never, pending, Expiry::Due];
+        assert_eq!(expiries.map(|expiry| is_deleted(expiry, false, false)), [false, false, true]);
+        assert_eq!(expiries.map(|expiry| is_deleted(expiry, false, true)), [false; 3]);
+        assert_eq!(expiries.map(|expiry| is_deleted(expiry, true, true)), [true; 3]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn the_retained_time_survives_a_restart_and_excludes_downtime() {

@@ -23,6 +23,7 @@ use tracing::{info, warn};
 use super::messages::{Failure, FailureKind, Status};
 use super::transfers::{CHUNK_BYTES, Event};
 use super::{VolumeAdmin, blocking};
+use crate::disk::describe_skipped;
 use crate::disk_space;
 use crate::engine::{Volume, VolumeDirs};
 
@@ -75,6 +76,7 @@ impl VolumeAdmin {
             volumes.push(volume);
             in_use |= is_written;
         }
+        locked(&self.exported).extend_from_slice(names);
         let export = Export {
             admin: self,
             runtime: Handle::current(),
@@ -171,13 +173,7 @@ impl VolumeAdmin {
         let prefix = self.snapshot_prefix();
         let current = format!("{prefix}{:08x}-", self.run);
         blocking(move || {
-            let parents = volumes.iter().filter_map(|volume| volume.mountpoint.parent());
-            for entry in parents.filter_map(|parent| parent.read_dir().ok()).flatten().flatten() {
-                let name = entry.file_name().to_string_lossy().into_owned();
-                if name.starts_with(&prefix) && !name.starts_with(&current) {
-                    drop(Snapshot(entry.path()));
-                }
-            }
+            volumes.iter().for_each(|volume| remove_snapshots(volume, &prefix, &current));
             Ok(())
         })
         .await
@@ -192,11 +188,28 @@ impl Export {
             let (name, host) = (&self.name, &self.host);
             return Err(format!("volume {name} is damaged on {host}: see `shoal status`").into());
         }
+        let skipped = self.find_skipped(&before)?;
+        if let (Purpose::Backup, Some(problem)) = (self.purpose, &skipped) {
+            return Err(problem.clone().into());
+        }
         let snapshots =
             if in_use || self.standby { self.snapshot(&before, in_use)? } else { Vec::new() };
         let mut snapshots = snapshots.into_iter();
         let volumes = self.volumes.iter().zip(&before);
-        volumes.map(|(volume, before)| self.send_archive(volume, before, snapshots.next())).sum()
+        let sent =
+            volumes.map(|(volume, before)| self.send_archive(volume, before, snapshots.next()));
+        let bytes = sent.sum::<Result<u64, Failure>>()?;
+        // As with tar, the reader gets everything else before the error.
+        skipped.map_or(Ok(bytes), |problem| Err(FailureKind::Conflict.because(problem)))
+    }
+
+    fn find_skipped(&self, found: &[Inspection]) -> Result<Option<String>, Failure> {
+        let mut volumes = self.volumes.iter().zip(found);
+        let Some((volume, _)) = volumes.find(|(_, found)| found.has_skipped) else {
+            return Ok(None);
+        };
+        let problem = describe_skipped(&volume.mountpoint)?;
+        Ok(problem.map(|problem| format!("in volume {}, {problem}", volume.name)))
     }
 
     fn send_archive(
@@ -409,6 +422,17 @@ impl Export {
     }
 }
 
+impl Drop for Export {
+    fn drop(&mut self) {
+        let mut exported = locked(&self.admin.exported);
+        for volume in &self.volumes {
+            if let Some(index) = exported.iter().position(|name| *name == volume.name) {
+                exported.remove(index);
+            }
+        }
+    }
+}
+
 impl shoal_volume_sync::Writers for Export {
     fn with_frozen(
         &mut self,
@@ -443,6 +467,17 @@ impl Drop for Snapshot {
                 warn!(path = %self.0.display(), %error, "cannot remove a snapshot");
             }
             _ => {}
+        }
+    }
+}
+
+/// Removes the snapshots beside a volume whose names start with `prefix`, but not with `current`.
+fn remove_snapshots(volume: &Volume, prefix: &str, current: &str) {
+    let entries = volume.mountpoint.parent().and_then(|parent| parent.read_dir().ok());
+    for entry in entries.into_iter().flatten().flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.starts_with(prefix) && !name.starts_with(current) {
+            drop(Snapshot(entry.path()));
         }
     }
 }
@@ -501,6 +536,21 @@ fn cancelled() -> io::Error {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fake_engine::names_in;
+
+    #[test]
+    fn only_the_snapshots_of_this_nodes_earlier_processes_are_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let volume = Volume { mountpoint: directory.path().join("_data"), ..Volume::default() };
+        let kept = ["_data", "shoal", "shoal-export-me-now-1", "shoal-export-other-old-1"];
+        for name in kept.into_iter().chain(["shoal-export-me-old-1/data/files"]) {
+            std::fs::create_dir_all(volume.sibling(name)).unwrap();
+        }
+        for _ in 0..2 {
+            remove_snapshots(&volume, "shoal-export-me-", "shoal-export-me-now-");
+            assert_eq!(names_in(directory.path()), kept);
+        }
+    }
 
     #[test]
     fn the_end_of_an_archive_is_sent_only_when_it_is_finished() {

@@ -5,12 +5,14 @@
 //! | `housekeeping` | keeps the anchor current, and removes leftovers and stale shared volumes |
 //! | `orphans` | removes the tasks, networks and anchor of this host's previous node |
 //! | `conflict_copies` | measures, expires and deletes this host's conflict copies |
+//! | `compaction` | moves conflict copies out of their images |
 //! | `export`, `restore` | back up, import and promote on this host |
 //! | `usage` | reports this host's volumes, and containers outside the cluster that write them |
 //! | `backup` | reads a replication group for a scheduled backup |
 //! | `operations`, `transfers`, `messages` | run exports, imports and promotions on another host |
 
 mod backup;
+mod compaction;
 mod conflict_copies;
 mod export;
 mod housekeeping;
@@ -59,8 +61,10 @@ pub struct VolumeAdmin {
     conflict_expiry: Option<Millis>,
     /// Requests a housekeeping pass.
     wake: Notify,
-    /// The volumes that imports and promotions are using.
+    /// The volumes that imports, promotions and deletions are using.
     reserved: Mutex<BTreeSet<String>>,
+    /// The volumes that are being exported, once for each export.
+    exported: Mutex<Vec<String>>,
     snapshotting: Mutex<()>,
     /// The latest result of [`Self::second_writer_warnings`].
     writer_warnings: Mutex<Vec<String>>,
@@ -76,18 +80,19 @@ impl VolumeAdmin {
     ) -> Arc<Self> {
         Arc::new(Self {
             core: replication.core.clone(),
-            engine: replication.engine.clone(),
-            anchor: replication.anchor.clone(),
+            engine: replication.local.engine.clone(),
+            anchor: replication.local.anchor.clone(),
             freezer: replication.freezer.clone(),
-            disks: Arc::clone(&replication.disks),
-            sized: Arc::clone(&replication.sized),
-            status: replication.status.clone(),
+            disks: Arc::clone(&replication.local.disks),
+            sized: Arc::clone(&replication.local.sized),
+            status: replication.local.status.clone(),
             assignments,
             transfers: Transfers::new(replication.gossip.clone(), settings.volume_rate),
             protect: settings.protect_volumes,
             conflict_expiry: settings.conflict_expiry,
             wake: Notify::new(),
             reserved: Mutex::default(),
+            exported: Mutex::default(),
             snapshotting: Mutex::default(),
             writer_warnings: Mutex::default(),
             run: rand::random(),
@@ -101,7 +106,8 @@ impl VolumeAdmin {
             () = self.serve(calls) => {}
             _ = async { tokio::join!(self.watch_engine(), self.remove_orphans()) } => {}
             () = self.run_housekeeping(passes) => {}
-            () = self.maintain_conflict_copies(catalogs) => {}
+            () = self.maintain_conflict_copies(catalogs.clone()) => {}
+            () = Box::pin(self.compact_conflict_copies(catalogs)) => {}
             () = self.sized.maintain(self.assignments.clone()) => {}
             () = self.sized.convert_standbys(self.assignments.clone()) => {}
         }

@@ -101,10 +101,12 @@ impl VolumeAdmin {
     fn spawn(self: &Arc<Self>, caller: NodeId, id: u64, operation: Operation) {
         let (admin, events) = (Arc::clone(self), self.transfers.offer(caller, id));
         tokio::spawn(async move {
-            let status = match admin.execute(caller, operation, &events).await {
+            let status = match Arc::clone(&admin).execute(caller, operation, &events).await {
                 Ok(bytes) => Status::Done { bytes },
                 Err(failure) => Status::Failed(failure),
             };
+            // Housekeeping has left the operation's volumes alone.
+            admin.wake();
             // The caller may have disconnected.
             let _ = events.send(Event::Status(status)).await;
         });

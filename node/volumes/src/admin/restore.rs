@@ -7,6 +7,7 @@
 use std::io;
 use std::time::Duration;
 
+use membership::id::NodeId;
 use serde_json::json;
 use shoal_core::Node;
 use shoal_model::io::command::{Command, CommandErrorKind, ConflictCopyChange};
@@ -21,20 +22,19 @@ use tracing::{debug, info};
 use super::messages::{Failure, FailureKind};
 use super::transfers::Incoming;
 use super::{VolumeAdmin, blocking};
+use crate::disk::IMPORTED_FILE;
 use crate::engine::{Volume, VolumeDirs, check_name};
 use crate::{disk_space, pipe};
 
 /// The label of a staging volume. Its value is the node's id.
 const STAGING_LABEL: &str = "shoal.import";
-/// This file next to a staging volume's data shows that it has become a conflict copy.
-const COMPLETE_FILE: &str = "shoal-imported";
 /// How long the tasks of a service that was scaled to 0 may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Keeps housekeeping from deleting a volume while an import or a promotion uses it.
-struct Reservation<'a> {
+/// Keeps housekeeping from deleting a volume while an import or a promotion uses it, and the reverse.
+pub(super) struct Reservation<'a> {
     admin: &'a VolumeAdmin,
     name: String,
 }
@@ -42,7 +42,6 @@ struct Reservation<'a> {
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         locked(&self.admin.reserved).remove(&self.name);
-        self.admin.wake();
     }
 }
 
@@ -75,11 +74,11 @@ impl VolumeAdmin {
 
     pub(super) async fn promote(&self, name: &str) -> Result<(), Failure> {
         let _reservation = self.reserve(name).ok_or_else(|| {
-            FailureKind::Conflict.because(format!("{name} is already being promoted"))
+            FailureKind::Conflict.because(format!("{name} is already being promoted or deleted"))
         })?;
         let catalog = self.core.volume_catalog().await;
         let copy = catalog.local_conflict_copy(name).filter(|copy| !copy.discarded);
-        let (Some(copy), Some(_)) = (copy, self.engine.volume(name).await?) else {
+        let (Some(copy), Some(source)) = (copy, self.engine.volume(name).await?) else {
             return Err(
                 FailureKind::NotFound.because(format!("conflict copy {name} has been removed"))
             );
@@ -88,7 +87,17 @@ impl VolumeAdmin {
             let text = format!("a running container can write to {name}: stop it first");
             return Err(FailureKind::Conflict.because(text));
         }
+        if source.is_empty() {
+            return Err(FailureKind::Conflict.because(format!(
+                "{name} is empty. An interrupted promotion may have moved its data into volume {} on {}, or from there into a newer conflict copy: see `shoal volume ls --conflicts`. Nothing was changed",
+                copy.volume, copy.host.name
+            )));
+        }
         self.check_idle(&copy.volume).await?;
+        let volume = copy.volume.clone();
+        if let Some(size) = self.core.read(move |node| node.volume_size(&volume)).await.flatten() {
+            self.sized.expand(name, &copy.volume, &source.image(), size).await;
+        }
         self.request_promotion(&copy.volume, name).await?;
         self.await_promotion(&copy.volume, name).await
     }
@@ -141,7 +150,7 @@ impl VolumeAdmin {
         services.into_iter().map(|service| service.name).collect()
     }
 
-    fn reserve(&self, name: &str) -> Option<Reservation<'_>> {
+    pub(super) fn reserve(&self, name: &str) -> Option<Reservation<'_>> {
         let free = locked(&self.reserved).insert(name.to_owned());
         free.then(|| Reservation { admin: self, name: name.to_owned() })
     }
@@ -152,10 +161,7 @@ impl VolumeAdmin {
 
     /// Whether this is the staging volume of an import that failed or was interrupted by a crash.
     pub(super) fn is_abandoned_import(&self, volume: &Volume) -> bool {
-        volume.label(STAGING_LABEL) == Some(&self.transfers.me().to_string())
-            && !self.is_reserved(&volume.name)
-            && volume.mountpoint.exists()
-            && matches!(volume.sibling(COMPLETE_FILE).try_exists(), Ok(false))
+        !self.is_reserved(&volume.name) && is_incomplete_import(volume, self.transfers.me())
     }
 
     async fn create_staging(&self, volume: &str) -> Result<(Reservation<'_>, Volume), Failure> {
@@ -231,7 +237,7 @@ impl VolumeAdmin {
         }
         let (volume, name) = (volume.to_owned(), staging.name.clone());
         self.report(ConflictCopyChange::Imported { volume, name }).await?;
-        let file = staging.sibling(COMPLETE_FILE);
+        let file = staging.sibling(IMPORTED_FILE);
         Ok(blocking(move || shoal_files::write_atomic(&file, b"").map_err(|e| e.to_string()))
             .await?)
     }
@@ -278,5 +284,36 @@ impl VolumeAdmin {
             sleep(POLL_INTERVAL).await;
         }
         false
+    }
+}
+
+/// An image that is not mounted hides whether the import is complete.
+fn is_incomplete_import(volume: &Volume, me: NodeId) -> bool {
+    volume.label(STAGING_LABEL) == Some(&me.to_string())
+        && volume.mountpoint.exists()
+        && matches!(volume.sibling(IMPORTED_FILE).try_exists(), Ok(false))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn only_this_nodes_visibly_incomplete_import_is_abandoned() {
+        let (directory, me) = (tempfile::tempdir().unwrap(), NodeId(1));
+        let staging = Volume {
+            mountpoint: directory.path().join("_data"),
+            labels: Some([(STAGING_LABEL.to_owned(), me.to_string())].into()),
+            ..Volume::default()
+        };
+        assert!(!is_incomplete_import(&staging, me), "its image is not mounted");
+        fs::create_dir(&staging.mountpoint).unwrap();
+        assert!(is_incomplete_import(&staging, me));
+        assert!(!is_incomplete_import(&staging, NodeId(2)));
+        assert!(!is_incomplete_import(&Volume { labels: None, ..staging.clone() }, me));
+        fs::write(staging.sibling(IMPORTED_FILE), "").unwrap();
+        assert!(!is_incomplete_import(&staging, me));
     }
 }

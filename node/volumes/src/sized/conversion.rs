@@ -181,7 +181,7 @@ impl SizedVolumes {
         draft.commit().await
     }
 
-    async fn check_unused(&self, volume: &str) -> io::Result<()> {
+    pub(super) async fn check_unused(&self, volume: &str) -> io::Result<()> {
         let users = self.engine.containers("volume", volume).await.map_err(io::Error::other)?;
         let mut running = users.iter().filter(|user| user.is_running());
         if running.all(|user| {
@@ -192,7 +192,7 @@ impl SizedVolumes {
         Err(io::Error::other("a container is using it"))
     }
 
-    fn record_result(&self, volume: &str, result: io::Result<()>) {
+    pub(super) fn record_result(&self, volume: &str, result: io::Result<()>) {
         let mut failures = locked(&self.failures);
         match result {
             Ok(()) => {

@@ -67,12 +67,17 @@ impl Draft {
         let model = image.dir.metadata()?;
         chown(&draft.mount_point, Some(model.uid()), Some(model.gid()))?;
         fs::set_permissions(&draft.mount_point, model.permissions())?;
-        Image { dir: draft.mount_point.clone() }.create_subvolume().await?;
+        draft.contents().create_subvolume().await?;
         Ok(draft)
     }
 
     pub(super) fn dirs(&self) -> Dirs {
-        Image { dir: self.mount_point.clone() }.dirs()
+        self.contents().dirs()
+    }
+
+    /// The mounted draft, which has the layout of a volume's directory.
+    pub(super) fn contents(&self) -> Image {
+        Image { dir: self.mount_point.clone() }
     }
 
     /// Gives the draft the attributes of the volume's empty data directory, and syncs it.

@@ -8,6 +8,9 @@
 //!
 //! Because of the link, an unmounted volume can be neither used nor created again as an empty directory.
 
+#[cfg(test)]
+mod tests;
+
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -53,7 +56,7 @@ impl Image {
     }
 
     /// The engine's directory for all volumes, which is on the host's disk.
-    fn root(&self) -> &Path {
+    pub(crate) fn root(&self) -> &Path {
         self.dir.parent().unwrap_or(&self.dir)
     }
 
@@ -90,11 +93,7 @@ impl Image {
             return Ok(());
         }
         self.check_propagation()?;
-        let (hidden, file) = (File::open(&self.dir)?, self.dir.join(FILE));
-        if !file.try_exists()? {
-            fs::rename(self.dir.join(DRAFT_FILE), &file)?;
-        }
-        sync(&self.dir).await?;
+        let (hidden, file) = (File::open(&self.dir)?, self.find_file().await?);
         // `mount` reuses the loop device of an image that a container still holds.
         run("mount", &MOUNT, &[&file, &self.dir]).await?;
         tokio::task::spawn_blocking(move || remove_replaced(&hidden));
@@ -108,6 +107,16 @@ impl Image {
             debug!(%error, image = %file.display(), "the pages of an image are cached twice");
         }
         Ok(())
+    }
+
+    /// Returns the file of an unmounted image, which is still named like a draft right after its adoption.
+    async fn find_file(&self) -> io::Result<PathBuf> {
+        let file = self.dir.join(FILE);
+        if !file.try_exists()? {
+            fs::rename(self.dir.join(DRAFT_FILE), &file)?;
+        }
+        sync(&self.dir).await?;
+        Ok(file)
     }
 
     /// The unmount is lazy, because a stream or an export may still be reading a snapshot.
@@ -131,6 +140,11 @@ impl Image {
     /// Atomically replaces the plain data directory with the draft, which must be durable and unmounted.
     pub(super) async fn adopt_draft(&self) -> io::Result<()> {
         let _guard = MOUNTS.lock().await;
+        self.set_data_aside().await?;
+        self.mount_locked().await
+    }
+
+    async fn set_data_aside(&self) -> io::Result<()> {
         // The volume may have been removed or exchanged since the draft was made.
         self.dir.join(DRAFT_FILE).metadata()?;
         let link = self.dir.join(REPLACED);
@@ -138,19 +152,28 @@ impl Image {
             symlink(PLACEHOLDER, &link)?;
         }
         sync(&self.dir).await?;
-        renameat_with(CWD, &link, CWD, self.dirs().data, RenameFlags::EXCHANGE)?;
-        self.mount_locked().await
+        Ok(renameat_with(CWD, &link, CWD, self.dirs().data, RenameFlags::EXCHANGE)?)
     }
 
     /// Atomically exchanges the data and metadata of two volumes. Either may be plain.
     pub(crate) async fn exchange(&self, other: &Self) -> io::Result<()> {
         let _guard = MOUNTS.lock().await;
+        self.exchange_locked(other).await?;
+        self.mount_locked().await?;
+        other.mount_locked().await
+    }
+
+    /// Like [`Self::exchange`] with a plain directory, and leaves the image unmounted in that one's place.
+    pub(super) async fn replace_with(&self, plain: &Self) -> io::Result<()> {
+        let _guard = MOUNTS.lock().await;
+        self.exchange_locked(plain).await
+    }
+
+    async fn exchange_locked(&self, other: &Self) -> io::Result<()> {
         self.unmount_locked()?;
         other.unmount_locked()?;
         renameat_with(CWD, &self.dir, CWD, &other.dir, RenameFlags::EXCHANGE)?;
-        sync(self.root()).await?;
-        self.mount_locked().await?;
-        other.mount_locked().await
+        sync(self.root()).await
     }
 
     /// Grows a mounted image that is smaller than `size`. Every step can be repeated after a crash.
@@ -184,12 +207,22 @@ impl Image {
     /// Completes a removal on the engine's own socket, which empties a mounted image but cannot remove its mount point.
     pub(super) async fn remove_if_emptied(&self) -> io::Result<()> {
         let _guard = MOUNTS.lock().await;
-        let Dirs { data, meta_dir } = self.dirs();
-        if self.device().is_some() && !data.try_exists()? && !meta_dir.try_exists()? {
+        if self.device().is_some() && self.is_emptied()? {
             self.unmount_locked()?;
             tokio::fs::remove_dir_all(&self.dir).await?;
         }
         Ok(())
+    }
+
+    /// Whether nothing is left but shoal's caches and reserve. An operator may have renamed the data directory.
+    fn is_emptied(&self) -> io::Result<bool> {
+        for entry in fs::read_dir(&self.dir)? {
+            let name = entry?.file_name();
+            if name != "snapshots" && !name.to_string_lossy().starts_with("shoal-") {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     pub(super) fn check_space(&self, bytes: u64) -> io::Result<()> {

@@ -4,31 +4,35 @@
 //! an image therefore keeps a plain directory and warns, instead of holding up a task or leaving a volume without a copy.
 //! An image that exists but cannot be mounted is an error in every job.
 
+mod compaction;
 mod conversion;
 mod draft;
 mod image;
+pub(crate) mod reserve;
 mod tools;
+mod usage;
 
 use std::collections::BTreeMap;
-use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use membership::time::Millis;
-use nix::sys::statvfs::{FsFlags, statvfs};
 use shoal_model::io::volumes::{GroupVolume, VolumeAssignment, VolumeRole};
 use shoal_model::spec::volume_size::SIZE;
 use shoal_model::units::format_size;
 use shoal_replication::Snapshot;
 use shoal_system::lock::locked;
 use shoal_system::problems::Problems;
+use shoal_volume_sync::btrfs;
 use tracing::debug;
 
+pub(crate) use self::compaction::Scratch;
 use self::draft::Draft;
 pub(crate) use self::image::Image;
+use self::usage::Usage;
 use crate::disk::Disks;
 use crate::engine::Engine;
-use crate::{AssignmentWatch, SharedStatus};
+use crate::{AssignmentWatch, SharedStatus, blocking};
 
 /// The checks read only this host's disk.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -108,10 +112,10 @@ impl SizedVolumes {
                 for volume in &group.volumes {
                     let image =
                         self.image_of(&volume.name).filter(|image| image.device().is_some());
-                    self.status.set_image_problem(
-                        &volume.name,
-                        image.as_ref().and_then(find_write_problem),
-                    );
+                    let usage = image.and_then(|image| Usage::read(&image).ok());
+                    let is_standby = matches!(group.role, VolumeRole::Secondary { .. });
+                    let problem = usage.and_then(|usage| usage.write_problem(is_standby));
+                    self.status.set_image_problem(&volume.name, problem);
                     let problem = self.check(volume, &group.role).await;
                     warnings.extend(problem.map(|text| format!("volume {}: {text}", volume.name)));
                 }
@@ -200,30 +204,21 @@ fn check_group(group: &VolumeAssignment) -> Option<String> {
 /// Mounts and grows an image. The error is a warning for the operator.
 async fn check_image(image: &Image, size: Option<u64>) -> Result<(), String> {
     image.mount().await?;
-    let stats = statvfs(&image.dir).map_err(|error| io::Error::from(error).to_string())?;
     if let Some(size) = size {
         let grown = image.grow(size).await;
         grown
             .map_err(|error| format!("its image cannot grow to {}: {error}", format_size(size)))?;
     }
-    if stats.blocks_available() < stats.blocks() / 5 {
-        return Err(format!(
-            "its image is more than 80% full: raise the label or annotation {SIZE}"
-        ));
+    if let Some(warning) = Usage::read(image).map_err(|error| error.to_string())?.warning() {
+        return Err(warning);
     }
-    Ok(())
-}
-
-/// Returns why a mounted image does not accept writes.
-fn find_write_problem(image: &Image) -> Option<String> {
-    let stats = statvfs(&image.dir).ok()?;
-    if stats.flags().contains(FsFlags::ST_RDONLY) {
-        return Some("its image has become read-only: correct the fault that `dmesg` shows, and reboot the host".to_owned());
-    }
-    if stats.blocks_available() < stats.blocks() / 100 {
-        return Some(format!(
-            "its image is full, so writes fail: raise the label or annotation {SIZE}"
-        ));
-    }
-    None
+    let image = image.clone();
+    blocking(move || {
+        // The image may have been unmounted, or emptied by the engine.
+        if btrfs::is_subvolume(&image.dirs().data) {
+            reserve::refill(&image);
+        }
+        Ok(())
+    })
+    .await
 }

@@ -99,6 +99,7 @@ impl World {
                     .map(|former| former.0),
                 in_use: self.is_used(ix, name),
                 is_damaged: volume.is_damaged && self.volume_bug != Some(VolumeBug::ForgetsDamage),
+                has_skipped: false,
                 bytes: 0,
             });
         let assignment =
