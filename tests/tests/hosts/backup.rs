@@ -216,6 +216,7 @@ fn returning_host_deletes_pruned_copies(bed: &mut Testbed) -> Result<()> {
     ensure!(pruned.contains(&format!("{name} will be deleted when h{host} returns")), "{pruned}");
     bed.restart(host)?;
     conflict_copies(bed.host(other), 0)?;
+    bed.wait_output(other, &["events"], "was deleted: an operator removed it", TIMEOUT)?;
     wait_for("the returned host to delete its copy", TIMEOUT, || {
         let left = volumes(bed.host(host))?;
         require(!left.iter().any(|volume| volume == name), format!("{left:?}"))

@@ -6,6 +6,7 @@ use membership::time::Now;
 use shoal_model::io::command::{
     CommandError, ConflictCopyChange, Outcome, conflict, done, not_found,
 };
+use shoal_model::io::event::{Event, EventKind};
 
 use crate::commands::drafter::Drafter;
 use crate::desired::conflict_copies::{self, ConflictCopyRecord, Discard, Measurements};
@@ -16,6 +17,10 @@ type Writes = Vec<(Key, Option<Vec<u8>>)>;
 
 impl Drafter<'_> {
     pub(crate) fn change_conflict_copy(&mut self, change: ConflictCopyChange, now: Now) -> Outcome {
+        let deleted = match change {
+            ConflictCopyChange::Deleted { id } => Some(conflict_copy(&self.env.view, id)?),
+            _ => None,
+        };
         let writes = match change {
             ConflictCopyChange::Imported { volume, name } => {
                 let copy = ConflictCopyRecord {
@@ -43,7 +48,23 @@ impl Drafter<'_> {
         for (key, body) in writes {
             records.extend(self.draft(key.kind, key.id, body, now)?);
         }
+        if let Some((copy, is_discarded)) = deleted {
+            self.record_deletion(&copy, is_discarded, now);
+        }
         Ok((records, done()))
+    }
+
+    fn record_deletion(&mut self, copy: &ConflictCopyRecord, is_discarded: bool, now: Now) {
+        let (name, host) = (&copy.name, self.env.view.node_name(copy.host));
+        let reason = if is_discarded {
+            "an operator removed it"
+        } else {
+            "it expired, or was removed on that host"
+        };
+        let text = format!("conflict copy {name} on {host} was deleted: {reason}");
+        let source = format!("deleted {} {name}", copy.host);
+        let event = Event::new(source, now.wall, EventKind::ObjectRemoved, &copy.volume, &text);
+        self.env.record(Event { node: Some(host), ..event }, None);
     }
 }
 

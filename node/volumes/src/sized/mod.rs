@@ -135,8 +135,9 @@ impl SizedVolumes {
 
     async fn check(&self, volume: &GroupVolume, role: &VolumeRole) -> Option<String> {
         let image = self.image_of(&volume.name).filter(|image| image.dir.exists())?;
+        let is_standby = matches!(role, VolumeRole::Secondary { .. });
         if image.exists()
-            && let Err(problem) = check_image(&image, volume.size).await
+            && let Err(problem) = check_image(&image, volume.size, is_standby).await
         {
             return Some(problem);
         }
@@ -202,14 +203,19 @@ fn check_group(group: &VolumeAssignment) -> Option<String> {
 }
 
 /// Mounts and grows an image. The error is a warning for the operator.
-async fn check_image(image: &Image, size: Option<u64>) -> Result<(), String> {
+async fn check_image(image: &Image, size: Option<u64>, is_standby: bool) -> Result<(), String> {
     image.mount().await?;
     if let Some(size) = size {
         let grown = image.grow(size).await;
         grown
             .map_err(|error| format!("its image cannot grow to {}: {error}", format_size(size)))?;
     }
-    if let Some(warning) = Usage::read(image).map_err(|error| error.to_string())?.warning() {
+    let usage = Usage::read(image).map_err(|error| error.to_string())?;
+    // That is reported as an outage.
+    if usage.write_problem(is_standby).is_some() {
+        return Ok(());
+    }
+    if let Some(warning) = usage.warning() {
         return Err(warning);
     }
     let image = image.clone();
