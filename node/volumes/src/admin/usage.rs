@@ -171,6 +171,7 @@ mod tests {
             is_me,
             reachable: true,
             removable_as: None,
+            is_long_down: false,
         };
         let writers = [("idle", host("h1", true)), ("remote", host("h2", false))];
         let writers = BTreeMap::from(writers.map(|(volume, host)| (volume.to_owned(), host)));
