@@ -9,7 +9,6 @@
 //!
 //! | module | responsibility |
 //! | --- | --- |
-//! | [`lifecycle`] | probes and the order of a task's containers, state machines that a runtime drives |
 //! | [`query`] | read-only queries |
 //! | `node` | input dispatch, timers and the wiring of the components |
 //! | [`what_if`] | what-if plans |
@@ -41,7 +40,6 @@ mod env;
 mod floating;
 pub mod hosts;
 pub mod images;
-pub mod lifecycle;
 pub mod network;
 pub(crate) mod node;
 pub(crate) mod peers;

@@ -3,6 +3,7 @@
 
 pub mod access;
 pub mod io;
+pub mod lifecycle;
 pub mod rfc3339;
 pub mod settings;
 pub mod slot;

@@ -14,6 +14,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::record::Kind;
 use membership::time::{Instant, Millis, Now};
+use shoal_model::lifecycle::SIDECAR_CRASH_LOOP;
 use shoal_model::slot::{Claim, Slot, SlotId, TaskState, TaskStatus};
 use shoal_model::spec::{FailureAction, RestartCondition, ServiceSpec, UpdateConfig};
 
@@ -24,7 +25,6 @@ use crate::slots::Reconciler;
 use crate::slots::context::{RECHECK_DELAY, ServicePass};
 use crate::slots::gates::GateTimer;
 use crate::tasks::Tasks;
-use crate::tasks::own_slot::SIDECAR_CRASH_LOOP;
 use crate::view::occupancy::is_available;
 
 /// The coordinator's in-memory state for a rollout. Losing it only costs time.

@@ -25,8 +25,6 @@ pub(crate) const NO_DEPENDENCY: &str =
     "its update is pending: a service that shoal.after names is not available";
 /// Precedes the reason why the new task of a start-first update is not ready.
 pub(crate) const UNREADY_REPLACEMENT: &str = "its replacement is not ready";
-/// Begins the reason why a task is not ready while one of its sidecars is in a crash loop.
-pub(crate) const SIDECAR_CRASH_LOOP: &str = "a sidecar keeps exiting";
 /// The status message with which a ready replacement tells the previous owner why it has taken the slot.
 pub(crate) const REBALANCING: &str = "started to rebalance the load";
 /// The remarks that mean that an update is blocked.

@@ -3,12 +3,12 @@
 use membership::id::TaskId;
 use membership::time::{Instant, Now, Wall};
 use serde_json::json;
-use shoal_core::lifecycle::Problem;
-use shoal_core::lifecycle::pod::Step::{Start, StartSandbox, Stop, StopAll, Wake};
-use shoal_core::lifecycle::pod::{Observation, Step, Supervisor};
-use shoal_core::lifecycle::probing::Progress;
 use shoal_model::io::pod::{Exit, ExitKind};
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
+use shoal_model::lifecycle::Problem;
+use shoal_model::lifecycle::pod::Step::{Start, StartSandbox, Stop, StopAll, Wake};
+use shoal_model::lifecycle::pod::{Observation, Step, Supervisor};
+use shoal_model::lifecycle::probing::Progress;
 use shoal_model::slot::Epoch;
 use shoal_model::spec::RestartCondition::{self, Any, Never, OnFailure};
 use shoal_model::spec::pod::Role::{self, Init, Regular, Sidecar};

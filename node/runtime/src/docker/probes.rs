@@ -11,9 +11,9 @@ use futures_util::StreamExt;
 use membership::id::TaskId;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use shoal_core::lifecycle::probing::Outcome;
 use shoal_engine::{CallError, READ_TIMEOUT};
 use shoal_model::io::runtime::ObservedContainer;
+use shoal_model::lifecycle::probing::Outcome;
 
 use super::{RuntimeState, observe};
 use crate::probes::{Target, exited, timed_out};

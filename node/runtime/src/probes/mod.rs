@@ -1,4 +1,4 @@
-//! Runs the hooks and probes of a task, for both runtimes. [`shoal_core::lifecycle::probing`] decides what runs when.
+//! Runs the hooks and probes of a task, for both runtimes. [`shoal_model::lifecycle::probing`] decides what runs when.
 
 mod connection;
 mod redirect;
@@ -11,9 +11,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use membership::id::TaskId;
 use membership::time::Instant;
-use shoal_core::lifecycle::Problem;
-use shoal_core::lifecycle::probing::{Outcome, Prober, Progress, ROUTINE_DELAY};
 use shoal_model::io::runtime::ObservedContainer;
+use shoal_model::lifecycle::Problem;
+use shoal_model::lifecycle::probing::{Outcome, Prober, Progress, ROUTINE_DELAY};
 use shoal_model::spec::lifecycle::{Action, Lifecycle};
 use shoal_system::lock::locked;
 use tokio_util::task::AbortOnDropHandle;

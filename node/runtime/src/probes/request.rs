@@ -10,7 +10,7 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use nix::errno::Errno;
 use rustls::pki_types::ServerName;
-use shoal_core::lifecycle::probing::Outcome;
+use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::spec::lifecycle::Action;
 use shoal_network::task_tls;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};

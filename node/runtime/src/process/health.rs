@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::sys::signal::Signal;
-use shoal_core::lifecycle::probing::Outcome;
 use shoal_model::io::runtime::ContainerHealth;
+use shoal_model::lifecycle::probing::Outcome;
 use tokio::time::Instant;
 
 use super::RuntimeState;

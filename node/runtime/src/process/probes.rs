@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use shoal_core::lifecycle::probing::Outcome;
+use shoal_model::lifecycle::probing::Outcome;
 
 use super::task::Task;
 use super::{RuntimeState, health};

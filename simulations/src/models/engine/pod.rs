@@ -5,10 +5,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use membership::time::{Instant, Now, Wall};
-use shoal_core::lifecycle::pod::{Observation, Step, Supervisor};
-use shoal_core::lifecycle::probing::{Check, Outcome, Prober, Progress};
 use shoal_model::io::pod::{Exit, ExitKind};
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
+use shoal_model::lifecycle::pod::{Observation, Step, Supervisor};
+use shoal_model::lifecycle::probing::{Check, Outcome, Prober, Progress};
 use shoal_model::spec::RestartCondition;
 use shoal_model::spec::lifecycle::{self, Lifecycle};
 use shoal_model::spec::pod::{self, PodLayout, Role, Rules, SandboxStart};

@@ -1,4 +1,4 @@
-//! Runs the tasks that are [pods](shoal_model::spec::pod). [`shoal_core::lifecycle::pod`] decides what starts and stops when.
+//! Runs the tasks that are [pods](shoal_model::spec::pod). [`shoal_model::lifecycle::pod`] decides what starts and stops when.
 //!
 //! ```text
 //! SERVICE.SLOT.TASK.sandbox        holds the namespaces, the ports and the volumes
@@ -24,10 +24,10 @@ use bollard::models::ContainerInspectResponse;
 use membership::id::TaskId;
 use membership::time::Wall;
 use serde::{Deserialize, Serialize};
-use shoal_core::lifecycle::pod::{Step, Supervisor};
 use shoal_engine::CallError;
 use shoal_model::io::pod::RunState;
 use shoal_model::io::runtime::{ObservedContainer, STOPPING_SUFFIX, label};
+use shoal_model::lifecycle::pod::{Step, Supervisor};
 use shoal_model::spec::RestartCondition;
 use shoal_model::spec::lifecycle::Lifecycle;
 use shoal_model::spec::pod::{PodLayout, stored_label};

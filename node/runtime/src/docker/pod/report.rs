@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use bollard::models::{ContainerInspectResponse, ContainerSummary, ContainerSummaryStateEnum};
 use membership::time::{Now, Wall};
-use shoal_core::lifecycle::pod::Observation;
-use shoal_core::lifecycle::probing::Progress;
 use shoal_engine::CallError;
 use shoal_model::io::pod::{Exit, ExitKind};
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
+use shoal_model::lifecycle::pod::Observation;
+use shoal_model::lifecycle::probing::Progress;
 use shoal_model::spec::pod::Rules;
 use shoal_system::clock::wall_now;
 

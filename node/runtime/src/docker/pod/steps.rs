@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use shoal_core::lifecycle::pod::Step;
 use shoal_engine::CallError;
 use shoal_model::io::pod::ExitKind;
 use shoal_model::io::runtime::{ObservedContainer, StartFailure};
+use shoal_model::lifecycle::pod::Step;
 use shoal_model::spec::pod::{PREVIOUS_SUFFIX, SandboxStart};
 
 use super::create::{Requests, load_documents};

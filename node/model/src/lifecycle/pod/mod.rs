@@ -1,4 +1,4 @@
-//! Supervises the containers of a [pod](shoal_model::spec::pod): starts them in order, restarts each by itself, and decides
+//! Supervises the containers of a [pod](crate::spec::pod): starts them in order, restarts each by itself, and decides
 //! when the task has ended.
 //!
 //! The supervisor is level-triggered. It gets the state of all containers, and returns every step that is due, including those
@@ -9,14 +9,14 @@ mod report;
 
 use membership::time::{Instant, Millis, Now, Wall};
 use serde::{Deserialize, Serialize};
-use shoal_model::io::pod::{ContainerStatus, Exit, ExitKind, RunState};
-use shoal_model::io::runtime::{ContainerState, ObservedContainer};
-use shoal_model::slot::short_text;
-use shoal_model::spec::RestartCondition;
-use shoal_model::spec::pod::{PodLayout, Role, Rules, SandboxStart};
 
 use super::Problem;
 use super::probing::Progress;
+use crate::io::pod::{ContainerStatus, Exit, ExitKind, RunState};
+use crate::io::runtime::{ContainerState, ObservedContainer};
+use crate::slot::short_text;
+use crate::spec::RestartCondition;
+use crate::spec::pod::{PodLayout, Role, Rules, SandboxStart};
 
 /// The exit codes of a container that could not be started, and of one that was killed.
 const NOT_STARTED: i32 = 128;

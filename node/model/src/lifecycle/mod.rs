@@ -1,4 +1,4 @@
-//! The decisions about a task's [lifecycle](shoal_model::spec::lifecycle) that a runtime executes beside the node.
+//! The decisions about a task's [lifecycle](crate::spec::lifecycle) that a runtime executes beside the node.
 //!
 //! A host runs hundreds of probes a second, and few of them change anything. A runtime therefore drives these state machines
 //! itself, and reports a task to the core as one container whose state summarises all its containers and probes.
@@ -6,7 +6,10 @@
 pub mod pod;
 pub mod probing;
 
-use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
+use crate::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
+
+/// Begins the reason why a task is not ready while one of its sidecars is in a crash loop.
+pub const SIDECAR_CRASH_LOOP: &str = "a sidecar keeps exiting";
 
 /// Why a running task must not get traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,12 +1,10 @@
 //! Summarises the containers of a pod as the state of one task.
 
-use shoal_model::io::pod::{ExitKind, RunState};
-use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
-use shoal_model::spec::pod::{Role, Rules};
-
 use super::{CRASH_LOOP_EXITS, KILLED, Outcome, Supervisor};
-use crate::lifecycle::Problem;
-use crate::tasks::own_slot::SIDECAR_CRASH_LOOP;
+use crate::io::pod::{ExitKind, RunState};
+use crate::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
+use crate::lifecycle::{Problem, SIDECAR_CRASH_LOOP};
+use crate::spec::pod::{Role, Rules};
 
 impl Supervisor {
     /// `found` has the state of the main container, including the result of Docker's health check.

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 
 use membership::time::{Instant, Millis};
-use shoal_model::spec::lifecycle::{Action, Lifecycle, Probe};
 
 use super::Problem;
+use crate::spec::lifecycle::{Action, Lifecycle, Probe};
 
 /// Until a task is ready for the first time, it is probed after an eighth of its age, so that a long period does not delay
 /// its start. A command costs a process, so it is not repeated as quickly as a request.
