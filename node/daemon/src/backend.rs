@@ -17,7 +17,6 @@ use shoal_api::backend::{
 use shoal_api::history::EventHistory;
 use shoal_api::v1::Check;
 use shoal_core::Node;
-use shoal_core::network::kernel::wireguard::OverlayTransport;
 use shoal_engine::DockerClient;
 use shoal_handle::peer_request::ArchiveRequest;
 use shoal_handle::{CoreHandle, node_stopping, send_command};
@@ -27,6 +26,7 @@ use shoal_model::access::Access;
 use shoal_model::io::Notice;
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{Command, CommandError, CommandErrorKind};
+use shoal_model::io::network::encryption::OverlayTransport;
 use shoal_network::DriverStatus;
 use shoal_runtime::Runtime;
 use shoal_runtime::archive::{EndedTask, SavedLog};

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use futures_util::TryStreamExt;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::address::AddressAttribute;
-use shoal_core::network::kernel::desired::ContainerPort;
+use shoal_packet_rules::desired::ContainerPort;
 
 use super::NetworkError;
 use super::links::{Kernel, KernelScan};

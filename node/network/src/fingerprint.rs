@@ -10,7 +10,7 @@ use std::time::Duration;
 use membership::member::Fingerprint;
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use ring::digest::{SHA256, digest};
-use shoal_core::desired::encryption::is_private;
+use shoal_model::io::network::encryption::is_private;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 

@@ -1,7 +1,7 @@
 //! The network driver: implements the cluster's networks on this host.
 //!
 //! This module makes no decisions. The kernel's desired state follows from the core's desired network config, and the
-//! required steps from comparing it with the actual state ([`shoal_core::network::kernel::repair`]). Reconciliation runs when
+//! required steps from comparing it with the actual state ([`shoal_packet_rules::repair`]). Reconciliation runs when
 //! the config or a device changes, and every few seconds. New, pre-existing and damaged networks are therefore all
 //! handled the same way.
 //!

@@ -23,11 +23,11 @@ use rtnetlink::sys::AsyncSocket;
 use rtnetlink::{
     Handle, LinkBridge, LinkBridgePort, LinkUnspec, LinkVxlan, RouteMessageBuilder, new_connection,
 };
-use shoal_core::network::kernel::desired::Tunnel;
-use shoal_core::network::kernel::repair::{Link, LinkKind, Step, mark};
-use shoal_core::network::kernel::wireguard::ObservedDevice;
 use shoal_model::io::network::config::Subnet;
 use shoal_model::io::network::devices::{WIREGUARD, is_ours};
+use shoal_packet_rules::desired::Tunnel;
+use shoal_packet_rules::repair::{Link, LinkKind, Step, mark};
+use shoal_packet_rules::wireguard::ObservedDevice;
 
 use super::NetworkError;
 use super::wireguard::WireguardControl;

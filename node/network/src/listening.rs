@@ -5,9 +5,9 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 
-use shoal_core::network::kernel::withheld::Listener;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::slot::Protocol;
+use shoal_packet_rules::withheld::Listener;
 use tokio::task::spawn_blocking;
 
 use super::sock_diag::list_tcp_listeners;

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use shoal_core::network::eligible::{eligible, should_fail_over};
 use shoal_model::io::network::config::{DesiredNetworkConfig, Ingress};
+use shoal_model::io::network::eligible::{eligible, should_fail_over};
 use shoal_model::slot::Protocol;
 use shoal_model::spec::proxy_protocol::ProxyProtocol;
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};

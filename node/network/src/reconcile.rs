@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use gossip::GossipHandle;
 use membership::id::NetworkId;
-use shoal_core::network::kernel::desired::{DesiredKernelState, Host, desired_state};
-use shoal_core::network::kernel::repair::{KernelState, Step, repair};
-use shoal_core::network::kernel::wireguard::{ObservedDevice, transports};
 use shoal_engine::DockerClient;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::network::confinement::Confinement;
 use shoal_model::io::network::devices::{DEFAULT_MTU, ENCRYPTED};
 use shoal_model::io::network::policy::PolicyRules;
+use shoal_packet_rules::desired::{DesiredKernelState, Host, desired_state};
+use shoal_packet_rules::repair::{KernelState, Step, repair};
+use shoal_packet_rules::wireguard::{ObservedDevice, transports};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 

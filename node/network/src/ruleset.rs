@@ -9,7 +9,7 @@ use nix::libc::{
 };
 use nix::sys::socket::{setsockopt, sockopt};
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, Socket, SocketAddr, TokioSocket};
-use shoal_core::network::kernel::rules::TABLE;
+use shoal_packet_rules::rules::TABLE;
 use tokio::time::timeout;
 
 use super::NetworkError;

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_core::network::kernel::reload::{RuleUpdate, in_place};
-use shoal_core::network::kernel::rules::{TABLE, no_rules, service_of};
+use shoal_packet_rules::reload::{RuleUpdate, in_place};
+use shoal_packet_rules::rules::{TABLE, no_rules, service_of};
 use tracing::warn;
 
 use super::NetworkError;

@@ -1,7 +1,7 @@
 //! The TUN device that sends packets to other hosts over encrypted connections.
 //!
 //! The kernel routes the packets of encrypted networks into the device, addressed to their destination host
-//! (`shoal_core::desired::encryption`). Each packet is sent to that host over QUIC, and received packets are written to the
+//! (`shoal_model::io::network::encryption`). Each packet is sent to that host over QUIC, and received packets are written to the
 //! device. A member may send only from its own address and only to this host's. Other packets are dropped, so a member
 //! can neither spoof another host nor reach anything but the networks' tunnels.
 
@@ -24,8 +24,8 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use gossip::Tunnel;
 use membership::id::NodeId;
-use shoal_core::desired::encryption;
 use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::network::encryption;
 use tokio::sync::{mpsc, watch};
 use tokio::task::coop::consume_budget;
 

@@ -27,11 +27,11 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage,
 use rtnetlink::proto::{ConnectionHandle, new_connection};
 use rtnetlink::sys::SocketAddr as NetlinkAddr;
 use rtnetlink::{LinkWireguard, RouteMessageBuilder};
-use shoal_core::network::kernel::wireguard::{
-    Change, KEEPALIVE, ObservedDevice, ObservedPeer, PublicKey, Remote,
-};
 use shoal_model::io::network::config::Wireguard;
 use shoal_model::io::network::devices::{WIREGUARD, WIREGUARD_PORT};
+use shoal_packet_rules::wireguard::{
+    Change, KEEPALIVE, ObservedDevice, ObservedPeer, PublicKey, Remote,
+};
 use zeroize::Zeroizing;
 
 use super::NetworkError;

@@ -4,8 +4,8 @@
 //! the running tasks.
 
 use serde_json::Value;
-use shoal_core::network::eligible::eligible;
 use shoal_model::io::network::config::Backend;
+use shoal_model::io::network::eligible::eligible;
 
 use super::Run;
 use crate::checks::Invariant;

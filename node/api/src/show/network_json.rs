@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use membership::id::{ServiceId, TaskId};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
-use shoal_core::network::kernel::wireguard::OverlayTransport;
 use shoal_core::query::networks::NetworkInfo;
 use shoal_model::io::answers::{ServiceInfo, TaskInfo};
+use shoal_model::io::network::encryption::OverlayTransport;
 use shoal_model::rfc3339;
 use shoal_model::spec::json::JsonText;
 

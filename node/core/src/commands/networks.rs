@@ -12,6 +12,7 @@ use serde_json::Value;
 use shoal_model::io::command::{
     CommandError, Outcome, Reply, conflict, done, forbidden, invalid, not_found,
 };
+use shoal_model::io::network::encryption;
 use shoal_model::slot::Protocol;
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::document::DOMAIN_LABEL;
@@ -24,7 +25,6 @@ use crate::commands::namespaces::{ObjectKind, enforce_policy};
 use crate::commands::ranges::{choose_subnet, range_for_ingress};
 use crate::commands::require_feature;
 use crate::desired::attached::endpoint_id;
-use crate::desired::encryption;
 use crate::desired::networks::{INGRESS, NetworkBody};
 use crate::network::networking::Networking;
 use crate::view::View;

@@ -8,7 +8,6 @@ pub mod conflict_copies;
 pub mod derived;
 pub mod documents;
 pub(crate) mod edits;
-pub mod encryption;
 pub(crate) mod groups;
 pub(crate) mod inactive;
 pub(crate) mod job;

@@ -15,12 +15,12 @@ use membership::registers::Registers;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shoal_model::io::network::config::Subnet;
+use shoal_model::io::network::encryption;
 use shoal_model::spec::json::LazySpec;
 use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::subnet::BlockLayout;
 
 use crate::desired::address_pools::SubnetPools;
-use crate::desired::encryption;
 use crate::desired::local_networks::LocalNetwork;
 
 /// The built-in ingress network, to which services with ingress ports are attached. It exists implicitly, until a

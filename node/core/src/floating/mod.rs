@@ -23,10 +23,10 @@ use shoal_model::io::event::{Event, EventKind};
 use shoal_model::io::floating::{
     AddressAction, AddressEvent, Candidacies, Candidacy, Inspection, Readiness, Role,
 };
+use shoal_model::io::network::encryption::is_private;
 use shoal_model::slot::short_text;
 use shoal_model::spec::floating::{Address, AddressSpec};
 
-use crate::desired::encryption::is_private;
 use crate::env::Env;
 use crate::peers::state::Peers;
 use arp::ArpState;

@@ -14,9 +14,8 @@
 //!
 //! Modules: `networking` reconciles the networks of this node's tasks, `blocks` allocates parts of a range to nodes,
 //! `addresses` provides addresses to tasks, `build` builds the config, `routed` adds its HTTP routes, `plain` covers
-//! standalone containers, [`policy`] resolves network policies,
-//! [`names`] resolves DNS names, and [`kernel`] plans links and rules. The network records are
-//! interpreted in [`desired`](crate::desired).
+//! standalone containers, [`policy`] resolves network policies, and [`names`] resolves DNS names. The network records
+//! are interpreted in [`desired`](crate::desired).
 
 pub(crate) mod addresses;
 mod blocks;
@@ -25,8 +24,6 @@ mod canaries;
 mod canary_routes;
 pub(crate) mod confinement;
 mod documents;
-pub mod eligible;
-pub mod kernel;
 pub mod names;
 pub(crate) mod networking;
 mod plain;

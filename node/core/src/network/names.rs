@@ -14,8 +14,7 @@ use membership::id::{NetworkId, TaskId};
 use shoal_model::io::network::config::{
     AttachedEndpoint, AttachedService, Backend, DesiredNetworkConfig, Network,
 };
-
-use crate::network::eligible::eligible;
+use shoal_model::io::network::eligible::eligible;
 
 /// Prefix of a query for all replicas of a service.
 const TASKS: &str = "tasks.";

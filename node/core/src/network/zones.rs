@@ -1,7 +1,7 @@
 //! The preference for replicas in the client's zone.
 //!
 //! Replicas in other zones stay in the network config, so that their connections continue and retries can reach them.
-//! [`eligible`](super::eligible) and the HTTP ingress choose among the replicas that are marked here.
+//! [`eligible`](shoal_model::io::network::eligible) and the HTTP ingress choose among the replicas that are marked here.
 
 use shoal_model::io::network::config::Backend;
 use shoal_model::spec::ServiceSpec;

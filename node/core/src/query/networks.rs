@@ -7,13 +7,13 @@ use std::sync::Arc;
 use membership::id::{Incarnation, NetworkId, NodeId, ServiceId, TaskId};
 use membership::time::Wall;
 use shoal_model::io::network::config::Subnet;
+use shoal_model::io::network::encryption::OverlayTransport;
 use shoal_model::spec::json::LazySpec;
 use shoal_model::spec::objects::NetworkSpec;
 
 use crate::desired::local_networks::LocalNetwork;
 use crate::desired::networks::Network;
 use crate::network::build::endpoints_of;
-use crate::network::kernel::wireguard::OverlayTransport;
 use crate::node::Node;
 
 /// A cluster network.

@@ -6,9 +6,9 @@
 use membership::id::NodeId;
 use membership::paths::redial::newcomer_delay;
 use membership::time::{Instant, Millis};
+use shoal_model::io::network::encryption::is_private;
 use shoal_model::io::paths::Obstacle;
 
-use crate::desired::encryption::is_private;
 use crate::view::View;
 use crate::view::members::MemberEntry;
 use crate::view::paths::UNREACHABLE_AFTER;

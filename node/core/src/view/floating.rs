@@ -7,9 +7,9 @@ use membership::detector::Verdict;
 use membership::id::NodeId;
 use membership::wire::{self, WireError};
 use shoal_model::io::floating::Candidacy;
+use shoal_model::io::network::encryption::is_private;
 use shoal_model::spec::floating::Address;
 
-use crate::desired::encryption::is_private;
 use crate::view::View;
 
 impl View {

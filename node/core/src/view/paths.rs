@@ -13,9 +13,9 @@ use membership::id::NodeId;
 use membership::member::{Fingerprint, MemberState};
 use membership::time::Millis;
 use membership::wire::{self, WireError};
+use shoal_model::io::network::encryption::is_private;
 use shoal_model::io::paths::{Obstacle, PathReport};
 
-use crate::desired::encryption::is_private;
 use crate::view::View;
 use crate::view::members::MemberEntry;
 

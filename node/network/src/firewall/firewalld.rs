@@ -5,8 +5,8 @@
 //! reload. shoal's own table drops packets with these source addresses if they arrive on another device.
 
 use membership::id::NodeId;
-use shoal_core::desired::encryption;
 use shoal_model::io::network::devices::TUNNEL_PORT;
+use shoal_model::io::network::encryption;
 
 use crate::NetworkError;
 use crate::tool::run;

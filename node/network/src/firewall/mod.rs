@@ -18,7 +18,7 @@ use futures_util::FutureExt;
 use nix::libc::NFNLGRP_NFTABLES;
 use rtnetlink::sys::protocols::NETLINK_NETFILTER;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, TokioSocket};
-use shoal_core::network::kernel::desired::{DesiredKernelState, Overlay};
+use shoal_packet_rules::desired::{DesiredKernelState, Overlay};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};

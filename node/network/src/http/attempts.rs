@@ -15,8 +15,8 @@ use hyper::Response;
 use hyper::body::{Body, Incoming};
 use hyper::http::request::Parts;
 use membership::id::ServiceId;
-use shoal_core::network::eligible::should_fail_over;
 use shoal_model::io::network::config::{DesiredNetworkConfig, ServiceRoute};
+use shoal_model::io::network::eligible::should_fail_over;
 use shoal_model::spec::routes::Scheme;
 use tokio::sync::watch;
 

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use membership::id::{NetworkId, NodeId};
-use shoal_core::desired::encryption;
 use shoal_model::io::network::config::{DesiredNetworkConfig, Network};
 use shoal_model::io::network::devices::{
     DNS_PORT, ENCRYPTED, TUNNEL_PORT, WIREGUARD, WIREGUARD_PORT,
 };
+use shoal_model::io::network::encryption;
 
 use super::overlay::OverlayPath;
 

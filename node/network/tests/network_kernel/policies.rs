@@ -12,11 +12,11 @@ use std::time::Duration;
 use membership::id::{ServiceId, TaskId};
 use nix::sys::socket::{setsockopt, sockopt};
 use serde_json::json;
-use shoal_core::network::kernel::rules::{FAMILIES, TABLE};
 use shoal_model::io::network::config::{AttachedService, Backend, DesiredNetworkConfig};
 use shoal_model::io::network::devices::{DNS_PORT, bridge_name};
 use shoal_model::io::network::policy::PolicyRules;
 use shoal_model::slot::Protocol;
+use shoal_packet_rules::rules::{FAMILIES, TABLE};
 use socket2::{Domain, Socket, Type};
 
 use crate::policy_cases::{Case, PODS, PORTS, address_of, host_of};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_core::network::kernel::rules::FAMILIES;
+use shoal_packet_rules::rules::FAMILIES;
 
 use crate::sandbox::{Host, eventually, name_at};
 use crate::{FRONT, VIRTUAL, address, config, testbed};

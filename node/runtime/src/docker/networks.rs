@@ -15,10 +15,10 @@ use bollard::models::{
 };
 use bollard::query_parameters::InspectNetworkOptions;
 use membership::id::NetworkId;
-use shoal_core::desired::encryption;
 use shoal_engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use shoal_model::io::network::config::Subnet;
 use shoal_model::io::network::devices;
+use shoal_model::io::network::encryption;
 use shoal_model::io::network::engine::{EngineNetwork, ObservedNetwork, TaskNetwork};
 use shoal_model::io::runtime::ActionResult;
 use shoal_network::underlay_mtu;

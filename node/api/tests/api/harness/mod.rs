@@ -22,13 +22,13 @@ use shoal_api::backend::{
 use shoal_api::history::EventHistory;
 use shoal_core::images::ImageDigest;
 use shoal_core::images::resolve::HostImage;
-use shoal_core::network::kernel::wireguard::OverlayTransport;
 use shoal_engine::DockerClient;
 use shoal_handle::{CoreHandle, Request};
 use shoal_images::RemoteImage;
 use shoal_metrics::{Gauges, HostLoad, ServiceHour};
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{Command, CommandError, CommandErrorKind};
+use shoal_model::io::network::encryption::OverlayTransport;
 use shoal_secrets::vault::Vault;
 use shoal_store::backup::ClusterState;
 use shoal_volumes::HostVolumes;

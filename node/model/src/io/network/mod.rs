@@ -3,5 +3,7 @@
 pub mod config;
 pub mod confinement;
 pub mod devices;
+pub mod eligible;
+pub mod encryption;
 pub mod engine;
 pub mod policy;

@@ -1,7 +1,7 @@
 //! Derives the desired kernel state of this host from the desired network config.
 //!
 //! Each network gets a tunnel attached to the engine's bridge, flood entries for all other hosts, a local route for its
-//! virtual addresses, and some sysctls. Shared by all networks are the packet [`rules`](crate::network::kernel::rules)
+//! virtual addresses, and some sysctls. Shared by all networks are the packet [`rules`](crate::rules)
 //! and the list of bridges for which the engine's firewall must allow published ports.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,10 +12,10 @@ use shoal_model::io::network::config::{DesiredNetworkConfig, Network, Subnet, Wi
 use shoal_model::io::network::devices::{
     ENCRYPTED, OVERHEAD_V6, WIREGUARD, bridge_name, mtu, nat_tunnel_name, tunnel_name,
 };
+use shoal_model::io::network::encryption;
 
-use crate::desired::encryption;
-use crate::network::kernel::withheld::{Listener, WithheldPorts};
-use crate::network::kernel::{rules, wireguard};
+use crate::withheld::{Listener, WithheldPorts};
+use crate::{rules, wireguard};
 
 /// Properties of the host that are needed in addition to the network config.
 #[derive(Clone, Debug, PartialEq, Eq)]

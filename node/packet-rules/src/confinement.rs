@@ -12,8 +12,8 @@ use shoal_model::io::network::confinement::namespace_bridge;
 use shoal_model::io::network::devices::DNS_PORT;
 use shoal_model::slot::Protocol;
 
-use crate::network::kernel::rules::{chain, protocol_name, regular_chain, set};
-use crate::network::kernel::withheld::WithheldPorts;
+use crate::rules::{chain, protocol_name, regular_chain, set};
+use crate::withheld::WithheldPorts;
 
 /// The link-local range, which most clouds use, and the addresses of Alibaba Cloud, Azure's WireServer and Oracle Cloud.
 const METADATA: &str = "169.254.0.0/16, 100.100.100.200, 168.63.129.16, 192.0.0.192";

@@ -16,8 +16,8 @@ use shoal_model::io::network::confinement::namespace_bridge;
 use shoal_model::io::network::devices::{DNS_PORT, ENCRYPTED, WIREGUARD};
 use shoal_model::slot::Protocol;
 
-use crate::network::kernel::desired::{Host, Overlay};
-use crate::network::kernel::rules::{TABLE, chain, protocol_name, set};
+use crate::desired::{Host, Overlay};
+use crate::rules::{TABLE, chain, protocol_name, set};
 
 /// The bridge of the engine's default network.
 const DEFAULT_BRIDGE: &str = "docker0";

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 
-use crate::network::kernel::rules::{declare, grows_with_services, is_balancer};
+use crate::rules::{declare, grows_with_services, is_balancer};
 
 /// The difference between two rule sets.
 #[derive(Debug)]

@@ -1,10 +1,11 @@
 use proptest::prelude::*;
 use shoal_model::io::network::config::{DesiredNetworkConfig, Network, Peer, Wireguard};
 use shoal_model::io::network::devices::{ENCRYPTED, WIREGUARD};
+use shoal_model::io::network::encryption::OverlayTransport;
 
 use super::*;
-use crate::network::kernel::desired::{Host, desired_state};
-use crate::network::kernel::wireguard::{ObservedPeer, OverlayTransport, PublicKey, transports};
+use crate::desired::{Host, desired_state};
+use crate::wireguard::{ObservedPeer, PublicKey, transports};
 use membership::id::{NetworkId, NodeId};
 use membership::time::Millis;
 

@@ -25,14 +25,14 @@ use shoal_model::io::network::config::{
     AttachedEndpoint, Backend, DesiredNetworkConfig, Ingress, MappedPort, Subnet,
 };
 use shoal_model::io::network::devices::POD_API_PORT;
+use shoal_model::io::network::eligible::eligible;
 use shoal_model::slot::Protocol;
 use shoal_model::spec::account::API_PORT;
 
-use crate::network::eligible::eligible;
-use crate::network::kernel::desired::{Host, Overlay, within};
-use crate::network::kernel::policy::PolicyScript;
-use crate::network::kernel::withheld::WithheldPorts;
-use crate::network::kernel::{confinement, isolation};
+use crate::desired::{Host, Overlay, within};
+use crate::policy::PolicyScript;
+use crate::withheld::WithheldPorts;
+use crate::{confinement, isolation};
 
 /// The name of shoal's tables. There is one table for each of [`FAMILIES`].
 pub const TABLE: &str = "shoal";

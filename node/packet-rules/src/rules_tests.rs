@@ -1,9 +1,9 @@
 use std::net::IpAddr;
 
 use super::*;
-use crate::network::kernel::desired::{DesiredKernelState, desired_state};
-use crate::network::kernel::reload::in_place;
-use crate::network::kernel::withheld::Listener;
+use crate::desired::{DesiredKernelState, desired_state};
+use crate::reload::in_place;
+use crate::withheld::Listener;
 use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_model::io::network::config::{AttachedService, Network, StandaloneEndpoint};
 use shoal_model::spec::proxy_protocol::ProxyProtocol;

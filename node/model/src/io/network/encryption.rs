@@ -7,17 +7,18 @@
 //!
 //! Each host has one tunnel address, derived from its id, so no allocation or lookup is needed. The addresses exist
 //! only on the hosts, on two devices that encrypt their traffic: the daemons carry one device's packets over QUIC, and
-//! the kernel carries the other's where both hosts support it ([`wireguard`](crate::network::kernel::wireguard)). An
+//! the kernel carries the other's where both hosts support it with WireGuard. An
 //! encrypted network runs its tunnel between these addresses instead of the hosts' own.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use membership::id::NodeId;
-use shoal_model::spec::objects::NetworkSpec;
+
+use crate::spec::objects::NetworkSpec;
 
 /// The 48-bit prefix of all tunnel addresses: a unique local range (RFC 4193) whose global id spells `shoal`.
 const RANGE: u128 = 0xfd73_686f_616c << 80;
-pub(crate) const FIRST: Ipv6Addr = Ipv6Addr::from_bits(RANGE);
+pub const FIRST: Ipv6Addr = Ipv6Addr::from_bits(RANGE);
 /// Prefix length of the tunnel address range.
 pub const RANGE_BITS: u8 = 48;
 /// MTU of both devices, in bytes: the largest packet that fits, encrypted, into one UDP datagram on a path with an MTU
@@ -35,7 +36,7 @@ pub fn address(node: NodeId) -> Ipv6Addr {
 const OPTION: &str = "encrypted";
 
 /// Returns the operator's explicit choice in a network spec, if there is one.
-pub(crate) fn requested(spec: &NetworkSpec) -> Option<bool> {
+pub fn requested(spec: &NetworkSpec) -> Option<bool> {
     let value = spec.options.get(OPTION)?;
     Some(!matches!(value.as_str(), "false" | "0" | "no"))
 }
@@ -62,8 +63,34 @@ pub fn is_private(address: IpAddr) -> bool {
 }
 
 /// Whether to encrypt a new network automatically: the operator made no choice, and a member has a public address.
-pub(crate) fn auto_enable(choice: Option<bool>, mut members: impl Iterator<Item = IpAddr>) -> bool {
+pub fn auto_enable(choice: Option<bool>, mut members: impl Iterator<Item = IpAddr>) -> bool {
     choice.is_none() && members.any(|address| !is_private(address))
+}
+
+/// The transport that carries a network's packets from this host to the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OverlayTransport {
+    /// Unencrypted.
+    Plain,
+    /// Unencrypted, except to the hosts across NAT, which are reached over QUIC.
+    PlainAndQuic,
+    /// Encrypted and carried by shoal.
+    Quic,
+    /// Encrypted by the kernel.
+    Wireguard,
+    /// WireGuard to some hosts, QUIC to the others.
+    Both,
+}
+
+impl OverlayTransport {
+    /// The transport to expect while the network has no other hosts.
+    pub fn expected(encrypted: bool, wireguard: bool) -> Self {
+        match (encrypted, wireguard) {
+            (false, _) => Self::Plain,
+            (true, false) => Self::Quic,
+            (true, true) => Self::Wireguard,
+        }
+    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 
 use std::net::Ipv4Addr;
 
-use shoal_model::io::network::config::Backend;
+use crate::io::network::config::Backend;
 
 /// Returns the replicas that share new connections evenly, in their original order.
 pub fn eligible<'a>(

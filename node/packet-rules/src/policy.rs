@@ -15,8 +15,8 @@ use shoal_model::io::network::devices::{bridge_name, tunnel_name};
 use shoal_model::io::network::policy::{Grant, PolicyRules};
 use shoal_model::spec::network_policy::{AddressSet, PortRange};
 
-use crate::network::kernel::desired::Host;
-use crate::network::kernel::rules::{chain, protocol_name, regular_chain, set};
+use crate::desired::Host;
+use crate::rules::{chain, protocol_name, regular_chain, set};
 
 /// The parts that policies add to the script. All are empty on a host that no policy concerns.
 #[derive(Default)]

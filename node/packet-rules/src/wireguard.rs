@@ -1,7 +1,7 @@
 //! Kernel WireGuard, the preferred of the two transports for encrypted networks.
 //!
 //! Each host with kernel WireGuard publishes its public key and port. It has one device for all networks, with the same
-//! address as the device whose packets shoal carries ([`encryption`](crate::desired::encryption)). A per-host route
+//! address as the device whose packets shoal carries ([`encryption`](shoal_model::io::network::encryption)). A per-host route
 //! selects the transport: WireGuard while the two kernels have a recent handshake, otherwise shoal. WireGuard is thus
 //! used wherever it works, with no need to know whether the peer's kernel or a firewall allows it. The device drops
 //! packets that have no per-host route, so nothing leaves unencrypted while shoal is not running.
@@ -14,10 +14,10 @@ use membership::id::NetworkId;
 use membership::time::Millis;
 use shoal_model::io::network::config::{DesiredNetworkConfig, Network, Wireguard};
 use shoal_model::io::network::devices::WIREGUARD;
+use shoal_model::io::network::encryption::{self, OverlayTransport};
 
-use crate::desired::encryption;
-use crate::network::kernel::desired::Host;
-use crate::network::kernel::repair::{Link, Step, ensure_address_and_up};
+use crate::desired::Host;
+use crate::repair::{Link, Step, ensure_address_and_up};
 
 /// The key that identifies a WireGuard peer.
 pub type PublicKey = [u8; 32];
@@ -127,32 +127,6 @@ impl fmt::Display for Change {
             Self::RemoveRoute { to, prefix } => {
                 write!(f, "remove route {to}/{prefix} from {WIREGUARD}")
             }
-        }
-    }
-}
-
-/// The transport that carries a network's packets from this host to the others.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OverlayTransport {
-    /// Unencrypted.
-    Plain,
-    /// Unencrypted, except to the hosts across NAT, which are reached over QUIC.
-    PlainAndQuic,
-    /// Encrypted and carried by shoal.
-    Quic,
-    /// Encrypted by the kernel.
-    Wireguard,
-    /// WireGuard to some hosts, QUIC to the others.
-    Both,
-}
-
-impl OverlayTransport {
-    /// The transport to expect while the network has no other hosts.
-    pub(crate) fn expected(encrypted: bool, wireguard: bool) -> Self {
-        match (encrypted, wireguard) {
-            (false, _) => Self::Plain,
-            (true, false) => Self::Quic,
-            (true, true) => Self::Wireguard,
         }
     }
 }

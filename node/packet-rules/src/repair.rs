@@ -14,9 +14,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use shoal_model::io::network::config::Subnet;
 use shoal_model::io::network::devices::{BRIDGE, TUNNEL, WIREGUARD};
 
-use crate::network::kernel::desired::{DesiredKernelState, Overlay, Tunnel, within};
-use crate::network::kernel::wireguard;
-use crate::network::kernel::wireguard::{Change, ObservedDevice};
+use crate::desired::{DesiredKernelState, Overlay, Tunnel, within};
+use crate::wireguard;
+use crate::wireguard::{Change, ObservedDevice};
 
 /// Prefix of the aliases that shoal sets on devices.
 pub const MARK: &str = "shoal";
