@@ -4,6 +4,7 @@
 pub mod access;
 pub mod io;
 pub mod lifecycle;
+pub mod record_keys;
 pub mod rfc3339;
 pub mod settings;
 pub mod slot;

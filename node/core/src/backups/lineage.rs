@@ -1,9 +1,10 @@
 //! The record that tells a restored cluster from the one that took the backup. Both have the same cluster id.
 
 use membership::id::NodeId;
-use membership::record::{Digest, Key, Kind, Record};
+use membership::record::{Digest, Key, Record};
 use membership::time::Wall;
 use serde::{Deserialize, Serialize};
+use shoal_model::record_keys;
 
 use super::stored::decode;
 
@@ -18,7 +19,7 @@ pub struct Lineage {
 }
 
 impl Lineage {
-    pub(crate) const KEY: Key = Key { kind: Kind::Cluster, id: 0x6c69_6e65_6167_6500 };
+    pub(crate) const KEY: Key = record_keys::LINEAGE;
 
     pub fn read<'a>(records: impl IntoIterator<Item = &'a Record>) -> Self {
         let record = records.into_iter().find(|record| record.key == Self::KEY);

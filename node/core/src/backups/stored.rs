@@ -7,13 +7,14 @@
 use std::ops::RangeInclusive;
 
 use membership::id::NodeId;
-use membership::record::{Digest, Key, Kind, Record};
+use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::Wall;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_model::io::backups::TargetSettings;
 use shoal_model::io::retention::Findings;
+use shoal_model::record_keys;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BackupTarget {
@@ -30,10 +31,8 @@ pub struct BackupTarget {
 }
 
 impl BackupTarget {
-    /// The id is even, unlike those of namespaces.
     pub(crate) fn key(name: &str) -> Key {
-        let digest = Digest::of_bytes(format!("backup target {name}").as_bytes());
-        Key { kind: Kind::Cluster, id: digest.0 & !1 }
+        record_keys::backup_target(name)
     }
 
     pub(crate) fn of(record: &Record) -> Option<Self> {
@@ -62,12 +61,11 @@ impl BackupTarget {
     }
 
     pub(crate) fn request_key(&self) -> Key {
-        Key { kind: Kind::Hosts, id: u128::from(self.id) << 64 }
+        record_keys::target_state(self.id)
     }
 
     pub(crate) fn progress_key(&self, series: &str) -> Key {
-        let suffix = (Digest::of_bytes(series.as_bytes()).0 >> 64).max(1);
-        Key { kind: Kind::Hosts, id: self.request_key().id | suffix }
+        record_keys::backup_progress(self.id, series)
     }
 }
 

@@ -4,12 +4,13 @@ use std::sync::Arc;
 
 use membership::id::NodeId;
 use membership::member::MemberState;
-use membership::record::{Key, Kind};
+use membership::record::Kind;
 use membership::time::{Instant, Now};
 use serde_json::Value;
 use shoal_model::io::command::{
     CommandError, Outcome, Reply, conflict, done, invalid, not_found, require_version,
 };
+use shoal_model::record_keys;
 use shoal_model::spec::objects::NodeSpec;
 
 use crate::commands::drafter::Drafter;
@@ -105,7 +106,7 @@ impl Drafter<'_> {
     }
 
     pub(super) fn update_cluster(&mut self, version: u64, spec: &Value, now: Now) -> Outcome {
-        let key = Key { kind: Kind::Cluster, id: 0 };
+        let key = record_keys::CLUSTER_SPEC;
         let current = self.env.view.registers().get(&key).map_or(0, |r| r.stamp.index());
         require_version(current, version)?;
         let record = self.draft(Kind::Cluster, 0, json_body(spec)?, now)?;
@@ -136,7 +137,7 @@ pub(super) fn require_no_partition(
 
 /// Returns the version and content of the stored cluster spec.
 pub(crate) fn cluster_spec(view: &View) -> (u64, Option<Arc<Value>>) {
-    let key = Key { kind: Kind::Cluster, id: 0 };
+    let key = record_keys::CLUSTER_SPEC;
     let record = view.registers().get(&key);
     let spec = record.and_then(|r| r.body.as_deref()).and_then(|b| serde_json::from_slice(b).ok());
     (record.map_or(0, |r| r.stamp.index()), spec.map(Arc::new))

@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 
 use membership::id::NodeId;
-use membership::record::{AUTOMATIC, Digest, Key, Kind};
+use membership::record::{AUTOMATIC, Key, Kind};
 use membership::registers::Registers;
 use membership::time::{Millis, Wall};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use shoal_model::record_keys;
 
 /// A published expiry time may differ from the current estimate by this much before the record is rewritten.
 const EXPIRY_TOLERANCE: Millis = Millis(3_600_000);
@@ -32,8 +33,7 @@ pub struct ConflictCopyRecord {
 
 impl ConflictCopyRecord {
     pub(crate) fn key(host: NodeId, name: &str) -> Key {
-        let text = format!("aside {host} {name}");
-        Key { kind: Kind::Volume, id: Digest::of_bytes(text.as_bytes()).0 }
+        record_keys::conflict_copy(host, name)
     }
 
     /// Returns the stored form. Protocol 8 reads it as a [`ConflictCopyRecord`] and ignores the other keys.
@@ -78,8 +78,7 @@ pub(crate) struct Discard {
 
 impl Discard {
     pub(crate) fn key(copy: &ConflictCopyRecord) -> Key {
-        let name = format!("discard {} {}", copy.host, copy.name);
-        Key { kind: Kind::Volume, id: Digest::of_bytes(name.as_bytes()).0 }
+        record_keys::conflict_copy_removal(copy.host, &copy.name)
     }
 
     pub(crate) fn stored(&self) -> Vec<u8> {

@@ -11,6 +11,7 @@ use membership::clock::Stamp;
 use membership::record::{Digest, Key, Kind, MAX_BODY_BYTES, Record};
 use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
+use shoal_model::record_keys;
 use shoal_model::spec::document::{
     Autoscaler, Definition, Endpoint, RouteTarget, Routes, StoredContent,
 };
@@ -54,7 +55,7 @@ pub struct Document {
 }
 
 pub fn key(name: &str) -> Key {
-    Key { kind: Kind::Config, id: Digest::of_bytes(format!("document {name}").as_bytes()).0 }
+    record_keys::document(name)
 }
 
 impl Document {

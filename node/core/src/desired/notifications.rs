@@ -3,24 +3,22 @@
 //! Like those of backups, they use kinds that members of every version store and forward, and that restricted hosts do not
 //! receive. Logs and silences are `Kind::Hosts` records, which cause no conflicts and which a restore drops.
 
-use membership::record::{Digest, Key, Kind, Record};
+use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use serde::de::DeserializeOwned;
 use shoal_model::io::notifications::{DeliveryLog, NotificationTarget, Silence};
+use shoal_model::record_keys;
 
-/// The id is even, unlike those of namespaces.
 pub(crate) fn target_key(name: &str) -> Key {
-    let digest = Digest::of_bytes(format!("notification target {name}").as_bytes());
-    Key { kind: Kind::Cluster, id: digest.0 & !1 }
+    record_keys::notification_target(name)
 }
 
 pub(crate) fn log_key(target: u64) -> Key {
-    Key { kind: Kind::Hosts, id: u128::from(target) << 64 }
+    record_keys::target_state(target)
 }
 
-/// The id is below those of logs and backups.
 pub(crate) fn silence_key(subject: &str) -> Key {
-    Key { kind: Kind::Hosts, id: (Digest::of_bytes(subject.as_bytes()).0 >> 64).max(1) }
+    record_keys::silence(subject)
 }
 
 pub(crate) fn decode_target(record: &Record) -> Option<NotificationTarget> {

@@ -3,21 +3,18 @@
 //! They are `Kind::Hosts` records, which members of every version store and forward, which cause no conflicts, and which a
 //! restore drops. They share their range of ids with silences, from which their bodies tell them apart.
 
-use membership::record::{Digest, Key, Kind, Record};
+use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use shoal_model::io::operations::OperationRecord;
-
-fn key_of(text: &str) -> Key {
-    Key { kind: Kind::Hosts, id: (Digest::of_bytes(text.as_bytes()).0 >> 64).max(1) }
-}
+use shoal_model::record_keys;
 
 pub(crate) fn operation_key(name: &str) -> Key {
-    key_of(&format!("operation {name}"))
+    record_keys::operation(name)
 }
 
 /// The hint is dismissed while this record exists.
 pub(crate) fn hint_key() -> Key {
-    key_of("dismissed hint")
+    record_keys::dismissed_hint()
 }
 
 fn decode(record: &Record) -> Option<OperationRecord> {
@@ -29,5 +26,5 @@ pub(crate) fn read_operation(registers: &Registers, name: &str) -> Option<Operat
 }
 
 pub(crate) fn read_operations(registers: &Registers) -> Vec<OperationRecord> {
-    registers.live_within(Kind::Hosts, 1..=u128::from(u64::MAX)).filter_map(decode).collect()
+    registers.live_within(Kind::Hosts, record_keys::SHORT_IDS).filter_map(decode).collect()
 }

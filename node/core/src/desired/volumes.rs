@@ -3,11 +3,12 @@
 //! The definition gives the data's location: a server that the hosts mount, or a volume plugin. It is copied into each
 //! task's mount, so every engine creates the volume on first use.
 
-use membership::record::{Digest, Key, Kind};
+use membership::record::{Key, Kind};
 use membership::registers::Registers;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_model::io::answers::VolumeInfo;
+use shoal_model::record_keys;
 use shoal_model::spec::json::name_of;
 
 /// The label that marks a volume as shared across the cluster.
@@ -23,7 +24,7 @@ pub(crate) struct SharedVolumeBody {
 
 /// Returns the register of a volume name. It is the same on every node.
 pub(crate) fn key(name: &str) -> Key {
-    Key { kind: Kind::Volume, id: Digest::of_bytes(format!("volume {name}").as_bytes()).0 }
+    record_keys::shared_volume(name)
 }
 
 pub(crate) fn read(registers: &Registers, name: &str) -> Option<Value> {

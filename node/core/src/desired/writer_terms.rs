@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::clock::Stamp;
 use membership::id::NodeId;
-use membership::record::{AUTOMATIC, Digest, Key, Kind, Record};
+use membership::record::{AUTOMATIC, Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::{Millis, Wall};
 use serde::{Deserialize, Serialize};
 use shoal_model::io::volumes::{History, Origin};
+use shoal_model::record_keys;
 
 /// The record of a writer term. It shares `Kind::Volume` with shared volume definitions and conflict copies.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -176,7 +177,7 @@ impl WriterTerm {
     }
 
     pub(crate) fn key(volume: &str) -> Key {
-        Key { kind: Kind::Volume, id: Digest::of_bytes(format!("tenure {volume}").as_bytes()).0 }
+        record_keys::writer_term(volume)
     }
 
     fn of(record: &Record) -> Option<Self> {

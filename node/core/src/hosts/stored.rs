@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use membership::id::NodeId;
-use membership::record::{Key, Kind};
+use membership::record::Key;
 use membership::registers::Registers;
 use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 use shoal_model::io::hosts::HostLists;
+use shoal_model::record_keys;
 
-/// There is a single record, because the hook always receives the complete list.
-pub(super) const KEY: Key = Key { kind: Kind::Hosts, id: 0 };
+pub(super) const KEY: Key = record_keys::PROVISIONED_HOSTS;
 
 /// The body of a `Kind::Hosts` record. JSON, like all records that may gain fields.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

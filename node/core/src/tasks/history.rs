@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, ServiceId};
-use membership::record::{Key, Kind};
 use membership::registers::Registers;
 use membership::time::{Millis, Wall};
 use serde_json::Value;
+use shoal_model::record_keys;
 use shoal_model::slot::{Slot, TaskState, TaskStatus};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::objects::ClusterSpec;
@@ -27,7 +27,7 @@ pub(crate) const CRASH_LOOP_WINDOW: Millis = Millis::from_secs(600);
 
 /// The cluster's limit, or `None` if it is not set.
 fn limit(registers: &Registers) -> Option<usize> {
-    let body = registers.get(&Key { kind: Kind::Cluster, id: 0 })?.body.as_deref()?;
+    let body = registers.get(&record_keys::CLUSTER_SPEC)?.body.as_deref()?;
     let spec: Value = serde_json::from_slice(body).ok()?;
     let configured = ClusterSpec::from(&spec).orchestration.task_history_retention_limit?;
     Some(usize::try_from(configured).unwrap_or(usize::MAX))
@@ -173,7 +173,7 @@ mod tests {
     fn limit_of(spec: &Value) -> Option<usize> {
         let record = Record {
             cell: CellId(0),
-            key: Key { kind: Kind::Cluster, id: 0 },
+            key: record_keys::CLUSTER_SPEC,
             stamp: Stamp { ms: 1, counter: 0 },
             writer: NodeId(1),
             ancestors: Vec::new(),

@@ -25,6 +25,7 @@ use membership::registers::Registers;
 use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 
+use crate::record_keys;
 use crate::spec::files::RedactedBytes;
 use crate::spec::floating::AddressSpec;
 use allowance::Allowance;
@@ -32,8 +33,8 @@ use namespace::{Namespaces, ShareChange};
 use role::{Grant, Permissions};
 use users::{Credential, SecretHash, Users};
 
-/// The register of the cluster's unlock key. Namespaces have odd ids.
-pub const AUTOLOCK: Key = Key { kind: Kind::Cluster, id: 2 };
+/// The register of the cluster's unlock key.
+pub const AUTOLOCK: Key = record_keys::AUTOLOCK;
 
 /// The body of [`AUTOLOCK`].
 #[derive(Debug, Serialize, Deserialize)]

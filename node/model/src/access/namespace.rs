@@ -7,12 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use membership::record::{Digest, Key, Kind};
+use membership::record::{Key, Kind};
 use membership::registers::Registers;
 use placement::Constraint;
 use serde::{Deserialize, Serialize};
 
 use super::allowance::{Allowance, AllowanceKind, port_range};
+use crate::record_keys;
 
 /// Leaves room for a service's own name within Docker's 63 characters.
 const MAX_NAME_BYTES: usize = 40;
@@ -92,9 +93,8 @@ pub struct NamespaceBody {
 }
 
 impl Namespace {
-    /// Members of every version store and forward records of this kind, and read only the id 0.
     pub fn key(name: &str) -> Key {
-        Key { kind: Kind::Cluster, id: Digest::of_bytes(name.as_bytes()).0 | 1 }
+        record_keys::namespace(name)
     }
 
     pub fn body(&self) -> NamespaceBody {

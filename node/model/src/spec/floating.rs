@@ -6,8 +6,10 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
-use membership::record::{Digest, Key, Kind, Record};
+use membership::record::{Key, Kind, Record};
 use serde::{Deserialize, Serialize};
+
+use crate::record_keys;
 
 /// An address, and the way in which it follows the live hosts. Append only: the order is part of the wire format.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -50,10 +52,9 @@ impl Address {
         }
     }
 
-    /// The key is the same for all methods. Its id is even, unlike those of namespaces.
+    /// The key is the same for all methods.
     pub fn key(&self) -> Key {
-        let digest = Digest::of_bytes(format!("floating address {self}").as_bytes());
-        Key { kind: Kind::Cluster, id: digest.0 & !1 }
+        record_keys::floating_address(self)
     }
 }
 
