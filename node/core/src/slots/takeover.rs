@@ -323,5 +323,5 @@ pub(super) fn may_take_over(
 pub(super) fn has_confirmed_majority(env: &Env, peers: &Peers, at: Instant) -> bool {
     let members = env.view.members();
     let counts = |id: &NodeId| members.holds_claims(*id) && peers.stale_until(*id, at).is_none();
-    env.view.is_shared() || members.is_majority(peers.confirmed(at).filter(counts).chain([env.me]))
+    members.is_majority(peers.confirmed(at).filter(counts).chain([env.me]))
 }
