@@ -28,7 +28,7 @@ use shoal_volumes::{HostVolumes, ReplicationState as VolumeState};
 use tokio::sync::{broadcast, mpsc, watch};
 
 use crate::audit::AuditLog;
-use crate::history::EventHistory;
+use crate::event_history::EventHistory;
 use crate::v1::Check;
 pub use shoal_engine::logs::{LogFrame, LogOptions, LogSource, LogStream, LogsUnavailable};
 pub use shoal_handle::status::{FailoverSuspension, HostReport, StatusInfo, UnprotectedImage};

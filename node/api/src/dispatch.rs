@@ -11,13 +11,13 @@ use hyper::service::Service as _;
 use hyper_util::service::TowerToHyperService;
 
 use crate::caller::Caller;
-use crate::endpoints::containers;
-use crate::endpoints::passthrough::OriginalRequestUri;
+use crate::docker_api::containers;
+use crate::docker_api::passthrough::OriginalRequestUri;
 use crate::engine::EngineApiInfo;
 use crate::error::ApiError;
+use crate::extensions::dashboard::files;
 use crate::kubernetes;
-use crate::own::dashboard::files;
-use crate::read::version;
+use crate::requests::version;
 use crate::routes;
 use crate::state::{Api, ApiState};
 

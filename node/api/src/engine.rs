@@ -15,7 +15,7 @@ use serde_json::Value;
 use shoal_engine::{DockerClient, common_version, http};
 use tokio_util::sync::CancellationToken;
 
-use crate::read::version::ApiVersion;
+use crate::requests::version::ApiVersion;
 
 /// Timeout for shoal's own small queries (`/_ping`, `/version`, `/info`).
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);

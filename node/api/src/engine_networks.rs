@@ -7,7 +7,7 @@ use serde_json::Value;
 use shoal_model::io::runtime::label;
 
 use crate::engine::{Engine, EngineError};
-use crate::read::filters::json_label;
+use crate::requests::filters::json_label;
 
 /// Maximum number of cached ids. Above it the cache is cleared and refilled.
 const MAX_CACHED: usize = 4096;

@@ -24,14 +24,14 @@ use crate::backend::{Backend, Handles};
 use crate::caller::{Caller, Identity};
 use crate::connection::{ACCEPT_BACKOFF, Connection, SHUTDOWN_GRACE};
 use crate::dispatch::Dispatcher;
+use crate::docker_events::EventLog;
 use crate::engine::Engine;
 use crate::engine_networks::NetworkIds;
-use crate::event_log::EventLog;
+use crate::extensions::audit::record_joins;
 use crate::failed_lookups::FailedLookups;
+use crate::incidents::record_incidents;
 use crate::node_view::NodeView;
-use crate::own::audit::record_joins;
 use crate::state::{ApiState, ConnectionClosed, ConnectionPermit};
-use crate::timeline::record_incidents;
 use crate::tls::{PodListener, TlsListener};
 
 /// Maximum number of concurrent connections, including hijacked ones (`exec`, `attach`). A further connection waits

@@ -20,7 +20,7 @@ use crate::audit::{AuditEntry, AuditLog};
 use crate::engine::EngineApiInfo;
 use crate::error::ApiError;
 use crate::listen::{ApiSocket, describe_peer};
-use crate::read::version;
+use crate::requests::version;
 use crate::state::{read_body, read_json};
 
 const MAX_CONNECTIONS: usize = 64;

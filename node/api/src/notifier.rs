@@ -17,8 +17,8 @@ use tokio::time::sleep_until;
 use tracing::{info, warn};
 
 use crate::backend::{Backend, HostReport};
+use crate::extensions::unprotected;
 use crate::node_view::NodeView;
-use crate::own::unprotected;
 use crate::webhook;
 
 /// Without a target, the core is read only after a change, and at most this often.

@@ -17,8 +17,8 @@ use shoal_system::clock::Clocks;
 use shoal_volumes::{HostVolumes, ReplicationState};
 
 use crate::backend::{Backend, Handles};
+use crate::extensions::unprotected::describe_unwritable;
 use crate::notifier::host_alerts;
-use crate::own::unprotected::describe_unwritable;
 
 /// Short enough for the observations of several members to be merged as one incident.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);

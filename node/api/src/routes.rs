@@ -11,17 +11,17 @@ use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::{MethodFilter, MethodRouter, on};
 use shoal_model::access::role::Role;
 
-use crate::endpoints::assets::{self, configs, secrets};
-use crate::endpoints::{
+use crate::docker_api::assets::{self, configs, secrets};
+use crate::docker_api::{
     attach, container_requests, distribution, events, logs, networks, nodes, passthrough, prune,
     services, swarm, system, tasks, user_containers, volumes,
 };
 use crate::error::ApiError;
-use crate::guard::{Need, Rule, guard};
-use crate::own;
-use crate::own::{
+use crate::extensions;
+use crate::extensions::{
     audit, backup, backup_targets, cluster_backup, dashboard, namespaces, users, what_if,
 };
+use crate::guard::{Need, Rule, guard};
 use crate::request_log::Audit;
 use crate::state::MAX_BODY_BYTES;
 
@@ -169,7 +169,7 @@ fn engine_routes() -> Vec<Route> {
         get("/volumes", DEPLOYER, volumes::list),
         post("/volumes/create", ADMIN, volumes::create).named("volume create"),
         get("/volumes/{name}", DEPLOYER, volumes::inspect),
-        delete("/volumes/{name}", DEPLOYER, own::volume_usage::remove).named("volume remove"),
+        delete("/volumes/{name}", DEPLOYER, extensions::volume_usage::remove).named("volume remove"),
         // `POST /volumes/prune`, and the update of a cluster volume.
         post("/volumes/{name}", ADMIN, passthrough::forward_or_refuse),
         Route::new(Method::PUT, "/volumes/{name}", rule(ADMIN), passthrough::forward_or_refuse),
@@ -180,60 +180,60 @@ fn engine_routes() -> Vec<Route> {
 #[rustfmt::skip]
 fn own_routes() -> Vec<Route> {
     vec![
-        get("/metrics", Need::ClusterRole(Role::Discovery), own::metrics),
-        get("/shoal/v1/status", VIEWER, own::status),
-        get("/shoal/v1/events", VIEWER, own::events::of_cluster),
-        get(own::events::LOCAL_PATH, CLUSTER_VIEWER, own::events::of_this_node).for_peers(),
-        get("/shoal/v1/jobs", VIEWER, own::jobs::list),
-        get("/shoal/v1/load", VIEWER, own::load),
-        get("/shoal/v1/load/{service}", VIEWER, own::hour),
+        get("/metrics", Need::ClusterRole(Role::Discovery), extensions::metrics),
+        get("/shoal/v1/status", VIEWER, extensions::status),
+        get("/shoal/v1/events", VIEWER, extensions::events::of_cluster),
+        get(extensions::events::LOCAL_PATH, CLUSTER_VIEWER, extensions::events::of_this_node).for_peers(),
+        get("/shoal/v1/jobs", VIEWER, extensions::jobs::list),
+        get("/shoal/v1/load", VIEWER, extensions::load),
+        get("/shoal/v1/load/{service}", VIEWER, extensions::hour),
         get("/shoal/v1/overview", VIEWER, dashboard::overview),
-        get("/shoal/v1/timeline", CLUSTER_VIEWER, own::timeline::of_cluster),
-        get(own::timeline::LOCAL_PATH, CLUSTER_VIEWER, own::timeline::of_this_node).for_peers(),
+        get("/shoal/v1/timeline", CLUSTER_VIEWER, extensions::timeline::of_cluster),
+        get(extensions::timeline::LOCAL_PATH, CLUSTER_VIEWER, extensions::timeline::of_this_node).for_peers(),
         get("/shoal/v1/page/{file}", VIEWER, dashboard::files::serve),
-        get("/shoal/v1/containers/{name}", DEPLOYER, crate::endpoints::containers::resolve),
-        get("/shoal/v1/token", ADMIN, own::token).audit(Audit::Read, "token read").on_members(),
-        post("/shoal/v1/token/rotate", ADMIN, own::rotate_token).change("token rotate").on_members(),
-        post("/shoal/v1/token/single-use", ADMIN, own::single_use_token).change("token create").on_members(),
-        post("/shoal/v1/token/pool/{pool}", ADMIN, own::pool_token).change("token create").on_members(),
-        get("/shoal/v1/trust", ADMIN, own::trust::status),
-        get(own::trust::LOCAL_PATH, ADMIN, own::trust::of_this_node).for_peers(),
-        post("/shoal/v1/members/{id}/approve", ADMIN, own::trust::approve).change("node approve"),
-        post("/shoal/v1/leave", ADMIN, own::leave).change("cluster leave"),
-        post("/shoal/v1/shutdown", ADMIN, own::maintenance::shutdown).audit(Audit::Polled, "node handover"),
-        post("/shoal/v1/restart", ADMIN, own::maintenance::restart).audit(Audit::Polled, "node restart"),
-        get("/shoal/v1/removal-losses", ADMIN, own::volumes::removal_losses),
-        get("/shoal/v1/members/{id}/drain", ADMIN, own::maintenance::drain),
-        get("/shoal/v1/doctor", ADMIN, own::doctor),
-        get("/shoal/v1/hosts", ADMIN, own::hosts),
-        get("/shoal/v1/volumes", VIEWER, own::volumes::list),
+        get("/shoal/v1/containers/{name}", DEPLOYER, crate::docker_api::containers::resolve),
+        get("/shoal/v1/token", ADMIN, extensions::token).audit(Audit::Read, "token read").on_members(),
+        post("/shoal/v1/token/rotate", ADMIN, extensions::rotate_token).change("token rotate").on_members(),
+        post("/shoal/v1/token/single-use", ADMIN, extensions::single_use_token).change("token create").on_members(),
+        post("/shoal/v1/token/pool/{pool}", ADMIN, extensions::pool_token).change("token create").on_members(),
+        get("/shoal/v1/trust", ADMIN, extensions::trust::status),
+        get(extensions::trust::LOCAL_PATH, ADMIN, extensions::trust::of_this_node).for_peers(),
+        post("/shoal/v1/members/{id}/approve", ADMIN, extensions::trust::approve).change("node approve"),
+        post("/shoal/v1/leave", ADMIN, extensions::leave).change("cluster leave"),
+        post("/shoal/v1/shutdown", ADMIN, extensions::maintenance::shutdown).audit(Audit::Polled, "node handover"),
+        post("/shoal/v1/restart", ADMIN, extensions::maintenance::restart).audit(Audit::Polled, "node restart"),
+        get("/shoal/v1/removal-losses", ADMIN, extensions::volumes::removal_losses),
+        get("/shoal/v1/members/{id}/drain", ADMIN, extensions::maintenance::drain),
+        get("/shoal/v1/doctor", ADMIN, extensions::doctor),
+        get("/shoal/v1/hosts", ADMIN, extensions::hosts),
+        get("/shoal/v1/volumes", VIEWER, extensions::volumes::list),
         post("/shoal/v1/volumes/{name}/force-promote", ADMIN, backup::force_promote).change("volume force-promote"),
         get("/shoal/v1/volumes/{name}/export", DEPLOYER, backup::export).audit(Audit::Read, "volume export"),
         post("/shoal/v1/volumes/{name}/import", ADMIN, backup::import).change("volume import").streaming(),
-        get("/shoal/v1/conflict-copies", VIEWER, own::volumes::conflict_copies),
-        delete("/shoal/v1/conflict-copies/{id}", ADMIN, own::volumes::discard).change("conflict copy remove"),
+        get("/shoal/v1/conflict-copies", VIEWER, extensions::volumes::conflict_copies),
+        delete("/shoal/v1/conflict-copies/{id}", ADMIN, extensions::volumes::discard).change("conflict copy remove"),
         post("/shoal/v1/conflict-copies/{id}/promote", ADMIN, backup::promote).change("conflict copy promote"),
         post("/shoal/v1/plan", CLUSTER_VIEWER, what_if::plan).audit(Audit::Never, ""),
-        post("/shoal/v1/stacks/{name}/plan", DEPLOYER, own::stacks::plan).audit(Audit::Never, ""),
-        post("/shoal/v1/stacks/{name}/image-volumes", DEPLOYER, own::stacks::image_volumes).audit(Audit::Never, ""),
-        get("/shoal/v1/volume-usage", DEPLOYER, own::volume_usage::of_cluster),
-        get(own::volume_usage::LOCAL_PATH, ADMIN, own::volume_usage::of_this_node).for_peers(),
+        post("/shoal/v1/stacks/{name}/plan", DEPLOYER, extensions::stacks::plan).audit(Audit::Never, ""),
+        post("/shoal/v1/stacks/{name}/image-volumes", DEPLOYER, extensions::stacks::image_volumes).audit(Audit::Never, ""),
+        get("/shoal/v1/volume-usage", DEPLOYER, extensions::volume_usage::of_cluster),
+        get(extensions::volume_usage::LOCAL_PATH, ADMIN, extensions::volume_usage::of_this_node).for_peers(),
         get("/shoal/v1/explain/{what}", VIEWER, what_if::explain),
         get("/shoal/v1/queue", VIEWER, what_if::queue),
-        get("/shoal/v1/members", DISCOVERY, own::members),
-        get("/shoal/v1/members/{id}", DISCOVERY, own::inspect_member),
-        get("/shoal/v1/paths", VIEWER, own::paths),
-        get("/shoal/v1/conflicts", VIEWER, own::conflicts),
-        get("/shoal/v1/conflicts/{id}", VIEWER, own::inspect_conflict),
-        delete("/shoal/v1/conflicts/{id}", ADMIN, own::dismiss_conflict).change("conflict dismiss"),
-        post("/shoal/v1/operations", ADMIN, own::operations::begin).named("operation begin"),
-        post("/shoal/v1/operations/{name}/renew", ADMIN, own::operations::renew).audit(Audit::Never, ""),
-        post("/shoal/v1/operations/{name}/end", ADMIN, own::operations::end).change("operation end"),
-        delete("/shoal/v1/operations/{name}", ADMIN, own::operations::dismiss).change("operation dismiss"),
-        delete("/shoal/v1/hint", ADMIN, own::operations::dismiss_hint).change("hint dismiss"),
+        get("/shoal/v1/members", DISCOVERY, extensions::members),
+        get("/shoal/v1/members/{id}", DISCOVERY, extensions::inspect_member),
+        get("/shoal/v1/paths", VIEWER, extensions::paths),
+        get("/shoal/v1/conflicts", VIEWER, extensions::conflicts),
+        get("/shoal/v1/conflicts/{id}", VIEWER, extensions::inspect_conflict),
+        delete("/shoal/v1/conflicts/{id}", ADMIN, extensions::dismiss_conflict).change("conflict dismiss"),
+        post("/shoal/v1/operations", ADMIN, extensions::operations::begin).named("operation begin"),
+        post("/shoal/v1/operations/{name}/renew", ADMIN, extensions::operations::renew).audit(Audit::Never, ""),
+        post("/shoal/v1/operations/{name}/end", ADMIN, extensions::operations::end).change("operation end"),
+        delete("/shoal/v1/operations/{name}", ADMIN, extensions::operations::dismiss).change("operation dismiss"),
+        delete("/shoal/v1/hint", ADMIN, extensions::operations::dismiss_hint).change("hint dismiss"),
         get("/shoal/v1/uncovered-volumes", VIEWER, backup_targets::uncovered).on_members(),
         // Released names. The CLI uses them, because older daemons have no others.
-        post("/shoal/v1/ticket", ADMIN, own::single_use_token).change("token create").on_members(),
+        post("/shoal/v1/ticket", ADMIN, extensions::single_use_token).change("token create").on_members(),
         post("/shoal/v1/volumes/{name}/take", ADMIN, backup::force_promote).change("volume force-promote"),
     ]
 }
@@ -270,17 +270,17 @@ fn security_routes() -> Vec<Route> {
         post("/shoal/v1/backup-targets/{name}/pause", ADMIN, backup_targets::pause).change("backup target pause"),
         post("/shoal/v1/backup-targets/{name}/resume", ADMIN, backup_targets::resume).change("backup target resume"),
         post("/shoal/v1/backup-targets/{name}/run", ADMIN, backup_targets::run).change("backup run"),
-        get("/shoal/v1/addresses", CLUSTER_VIEWER, own::addresses::list).on_members(),
-        post("/shoal/v1/addresses/{name}", ADMIN, own::addresses::put).change("address add"),
-        delete("/shoal/v1/addresses/{name}", ADMIN, own::addresses::remove).change("address remove"),
-        get("/shoal/v1/notifications", ADMIN, own::notifications::list).on_members(),
-        post("/shoal/v1/notifications/targets", ADMIN, own::notifications::add).change("notify add").on_members(),
-        delete("/shoal/v1/notifications/targets/{name}", ADMIN, own::notifications::remove).change("notify remove"),
-        post("/shoal/v1/notifications/targets/{name}/test", ADMIN, own::notifications::test).change("notify test").on_members(),
-        post("/shoal/v1/notifications/targets/{name}/pause", ADMIN, own::notifications::pause).change("notify pause"),
-        post("/shoal/v1/notifications/targets/{name}/resume", ADMIN, own::notifications::resume).change("notify resume"),
-        post("/shoal/v1/notifications/silences/{name}", ADMIN, own::notifications::silence).change("notify silence"),
-        delete("/shoal/v1/notifications/silences/{name}", ADMIN, own::notifications::unsilence).change("notify unsilence"),
+        get("/shoal/v1/addresses", CLUSTER_VIEWER, extensions::addresses::list).on_members(),
+        post("/shoal/v1/addresses/{name}", ADMIN, extensions::addresses::put).change("address add"),
+        delete("/shoal/v1/addresses/{name}", ADMIN, extensions::addresses::remove).change("address remove"),
+        get("/shoal/v1/notifications", ADMIN, extensions::notifications::list).on_members(),
+        post("/shoal/v1/notifications/targets", ADMIN, extensions::notifications::add).change("notify add").on_members(),
+        delete("/shoal/v1/notifications/targets/{name}", ADMIN, extensions::notifications::remove).change("notify remove"),
+        post("/shoal/v1/notifications/targets/{name}/test", ADMIN, extensions::notifications::test).change("notify test").on_members(),
+        post("/shoal/v1/notifications/targets/{name}/pause", ADMIN, extensions::notifications::pause).change("notify pause"),
+        post("/shoal/v1/notifications/targets/{name}/resume", ADMIN, extensions::notifications::resume).change("notify resume"),
+        post("/shoal/v1/notifications/silences/{name}", ADMIN, extensions::notifications::silence).change("notify silence"),
+        delete("/shoal/v1/notifications/silences/{name}", ADMIN, extensions::notifications::unsilence).change("notify unsilence"),
     ]
 }
 
@@ -303,7 +303,7 @@ fn dashboard_routes() -> Vec<Route> {
 
 fn all() -> impl Iterator<Item = Route> {
     let with_released_keys = own_routes().into_iter().map(|route| Route {
-        handler: route.handler.route_layer(from_fn(own::add_released_keys)),
+        handler: route.handler.route_layer(from_fn(extensions::add_released_keys)),
         ..route
     });
     swarm_routes()

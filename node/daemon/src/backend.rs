@@ -14,7 +14,7 @@ use shoal_api::audit::AuditLog;
 use shoal_api::backend::{
     Backend, Handles, HostReport, LogOptions, LogStream, LogsUnavailable, ProcessStatus,
 };
-use shoal_api::history::EventHistory;
+use shoal_api::event_history::EventHistory;
 use shoal_api::v1::Check;
 use shoal_core::Node;
 use shoal_engine::DockerClient;

@@ -10,7 +10,7 @@ use gossip::{DialError, GossipEvent, GossipHandle};
 use membership::id::Incarnation;
 use membership::time::Wall;
 use shoal_api::audit::AuditLog;
-use shoal_api::history::EventHistory;
+use shoal_api::event_history::EventHistory;
 use shoal_core::Node;
 use shoal_core::query::Revision;
 use shoal_handle::{ReplySender, Request};

@@ -11,7 +11,7 @@ use nix::sys::statvfs::statvfs;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_api::audit::AuditLog;
-use shoal_api::history::EventHistory;
+use shoal_api::event_history::EventHistory;
 use shoal_engine::DockerClient;
 use shoal_handle::status::{DiskUsage, HostReport, UnprotectedImage};
 use shoal_images::Images;

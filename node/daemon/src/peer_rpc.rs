@@ -7,7 +7,7 @@ use membership::id::{NodeId, TaskId};
 use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
 use shoal_api::audit::AuditLog;
-use shoal_api::history::EventHistory;
+use shoal_api::event_history::EventHistory;
 use shoal_api::journal::Journal;
 use shoal_engine::logs::{LogFrame, LogOptions, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 use shoal_handle::peer_request::PeerRequest;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use gossip::GossipHandle;
 use membership::id::CellId;
 use shoal_api::audit::AuditLog;
-use shoal_api::history::EventHistory;
+use shoal_api::event_history::EventHistory;
 use shoal_api::journal;
 use shoal_api::listen::{ApiSocket, Listeners};
 use shoal_api::tls::{PodListener, TlsListener};

@@ -37,7 +37,7 @@ use shoal_model::access::role::Role;
 
 use crate::caller::Identity;
 use crate::error::ApiError;
-use crate::read::filters::Params;
+use crate::requests::filters::Params;
 use crate::state::{Api, MAX_BODY_BYTES, read_up_to};
 use crate::v1::KUBERNETES_PATH;
 use routes::{Handler, Route};

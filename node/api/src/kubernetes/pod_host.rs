@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use super::{Call, store};
-use crate::endpoints::{containers, exec, passthrough};
+use crate::docker_api::{containers, exec, passthrough};
 use crate::error::ApiError;
 use crate::state::{Api, read_body, read_json, read_typed};
 

@@ -16,8 +16,8 @@ use shoal_model::io::command::DocumentChange;
 use shoal_model::spec::registry_auth::RegistryAuth;
 
 use super::{Call, store};
-use crate::endpoints::{distribution, user_images};
-use crate::read::{as_docker_spec, service_spec};
+use crate::docker_api::{distribution, user_images};
+use crate::requests::{as_docker_spec, service_spec};
 use crate::state::Api;
 
 /// After this time a tag stays unresolved, and each host pulls it.

@@ -15,7 +15,7 @@ use membership::member::{MemberState, Profile, Resources};
 use membership::record::{Key, Kind, Record};
 use membership::time::{Instant, Millis, Now, Wall};
 use serde_json::json;
-use shoal_api::history::EventHistory;
+use shoal_api::event_history::EventHistory;
 use shoal_core::query::Revision;
 use shoal_core::{Effect, Input, Node, NodeInit, Notice, Settings};
 use shoal_model::access::Access;

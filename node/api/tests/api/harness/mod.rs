@@ -19,7 +19,7 @@ use shoal_api::backend::{
     Backend, EndedTask, Handles, HostReport, LogFrame, LogOptions, LogSource, LogStream,
     LogsUnavailable, ProcessStatus, SavedLog,
 };
-use shoal_api::history::EventHistory;
+use shoal_api::event_history::EventHistory;
 use shoal_core::images::ImageDigest;
 use shoal_core::images::resolve::HostImage;
 use shoal_engine::DockerClient;

@@ -1,0 +1,143 @@
+//! `GET /distribution/NAME/json`: resolves an image name to a digest. The docker CLI calls it before creating or
+//! updating a service, and pins the digest in the spec.
+//!
+//! A registry that knows the name wins, as in Swarm. Otherwise the name resolves to this host's image or, failing that,
+//! to the members' image if they all agree. A pulled image is only a copy and may be outdated, so it is used only if
+//! its registry reports that the name does not exist.
+
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::{Path, Request};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use serde_json::{Value, json};
+use shoal_core::images::resolve::{HostImage, resolve_digest};
+use shoal_images::{has_unknown_origin, is_valid_name, was_pulled};
+use shoal_model::access::role::Role;
+
+use crate::docker_api::{local_images, passthrough, user_images};
+use crate::error::ApiError;
+use crate::state::{Api, read_body, read_json};
+
+/// Registry timeout when the image also exists locally. An offline engine would otherwise wait for DNS.
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The manifest media type that an engine with the classic image store reports. Clients ignore it.
+const MEDIA_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
+
+pub(crate) async fn inspect(
+    api: Api,
+    Path(path): Path<String>,
+    mut request: Request,
+) -> Result<Response, ApiError> {
+    let name = path.strip_suffix("/json").filter(|name| is_valid_name(name));
+    let mut may_use_hosts = api.caller.is_admin();
+    if !may_use_hosts {
+        let name = name.unwrap_or_default();
+        request = user_images::lookup_request(name, request.headers())?;
+        let mut namespaces = api.caller.permissions.namespaces_with(Role::Deployer);
+        may_use_hosts = !name.contains('@')
+            && namespaces.any(|namespace| namespace.owns_image(local_images::repository(name)));
+    }
+    Ok(match name.filter(|_| may_use_hosts) {
+        Some(name) => resolve(&api, name, request).await,
+        None => passthrough::forward_or_refuse(api, request).await,
+    })
+}
+
+/// Resolves a name as the caller's own request would.
+pub(crate) async fn digest(api: &Api, image: &str, headers: &HeaderMap) -> Option<String> {
+    let request = user_images::lookup_request(image, headers).ok()?;
+    let mut api = api.clone();
+    // A lookup is no change, and must not write the request's audit entry.
+    api.log = None;
+    let response = inspect(api, Path(format!("{image}/json")), request).await.ok()?;
+    let found = read_json(&read_body(response.into_body()).await.ok()?).ok()?;
+    found["Descriptor"]["digest"].as_str().map(str::to_owned)
+}
+
+/// Resolves a name with `request` at its registry, or else from the hosts' images.
+async fn resolve(api: &Api, name: &str, request: Request) -> Response {
+    let registry_lookup = passthrough::forward_or_refuse(api.clone(), request);
+    let local = api.engine.find(&format!("/images/{name}/json")).await.ok().flatten();
+    let from_registry = match &local {
+        Some(_) => {
+            tokio::time::timeout(REGISTRY_TIMEOUT, registry_lookup).await.unwrap_or_else(|_| {
+                let text =
+                    format!("the registry of {name} did not respond within {REGISTRY_TIMEOUT:?}");
+                ApiError::new(StatusCode::GATEWAY_TIMEOUT, text).into_response()
+            })
+        }
+        None => registry_lookup.await,
+    };
+    if from_registry.status().is_success() {
+        return from_registry;
+    }
+    let may_be_outdated = from_registry.status() != StatusCode::NOT_FOUND && !name.contains('@');
+    let is_doubtful = may_be_outdated && local.as_ref().is_none_or(has_unknown_origin);
+    let substitute = match local {
+        Some(image) if may_be_outdated && was_pulled(&image, name) => None,
+        Some(image) => describe(&image).map(|body| Json(body).into_response()),
+        None if may_be_outdated && api.backend.was_pulled_by_a_member(name).await => None,
+        None => resolve_from_peers(api, name).await,
+    };
+    let response = substitute.unwrap_or(from_registry);
+    if !response.status().is_success() {
+        api.failed_lookups.add(name);
+    } else if is_doubtful {
+        api.doubtful_lookups.add(name);
+    }
+    response
+}
+
+fn descriptor(content: &str, os: &str, architecture: &str, variant: &str) -> Value {
+    let mut platform = json!({ "architecture": architecture, "os": os });
+    if !variant.is_empty() {
+        platform["variant"] = json!(variant);
+    }
+    // The engine may not know the image's platform. Then any host may try to run it.
+    let known = !os.is_empty() && !architecture.is_empty();
+    json!({
+        "Descriptor": { "mediaType": MEDIA_TYPE, "digest": content, "size": 0 },
+        "Platforms": if known { vec![platform] } else { Vec::new() },
+    })
+}
+
+/// Builds the response for an image in the local engine.
+fn describe(found: &Value) -> Option<Value> {
+    let text = |key: &str| found[key].as_str().unwrap_or_default();
+    Some(descriptor(found["Id"].as_str()?, text("Os"), text("Architecture"), text("Variant")))
+}
+
+/// Returns a warning if a service's image is not pinned to a digest and the hosts have different images under its name.
+pub(crate) async fn warning(api: &Api, name: &str) -> Option<String> {
+    if name.contains('@') || !is_valid_name(name) {
+        return None;
+    }
+    let found = api.engine.get_json(&format!("/images/{name}/json")).await.ok()?;
+    let local = HostImage {
+        host: "this host".to_owned(),
+        content: found["Id"].as_str()?.parse().ok()?,
+        built: found["Created"].as_str().unwrap_or_default().to_owned(),
+    };
+    let remote = api.backend.peer_images(name).await.into_iter().map(|image| image.meaning);
+    let all: Vec<HostImage> = std::iter::once(local).chain(remote).collect();
+    resolve_digest(name, &all)
+        .err()
+        .map(|reason| format!("each host will run its own local image: {reason}"))
+}
+
+/// Resolves the name from the other members' images; `None` if no member has it.
+async fn resolve_from_peers(api: &Api, name: &str) -> Option<Response> {
+    let remote = api.backend.peer_images(name).await;
+    let resolutions: Vec<HostImage> = remote.iter().map(|image| image.meaning.clone()).collect();
+    match resolve_digest(name, &resolutions) {
+        Ok(content) => {
+            let (content, image) = (content?, remote.first()?);
+            let body =
+                descriptor(&content.to_string(), &image.os, &image.architecture, &image.variant);
+            Some(Json(body).into_response())
+        }
+        Err(reason) => Some(ApiError::conflict(reason).into_response()),
+    }
+}

@@ -1,0 +1,150 @@
+//! Brings an image into this host's engine before any task needs it, so that a request can examine it. Like the image of a task,
+//! it is removed later if no service names it.
+
+use std::time::Duration;
+
+use axum::extract::Request;
+use axum::http::{HeaderMap, Method};
+use http_body_util::BodyExt;
+use serde_json::Value;
+use shoal_core::images::ImageDigest;
+use shoal_images::{FetchOrPull, is_valid_name, local_tag};
+use shoal_model::spec::schema::SubmittedSpec;
+
+use crate::docker_api::passthrough;
+use crate::error::ApiError;
+use crate::state::Api;
+
+pub(super) const PULL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Whether the name can be a part of a URL without changing its meaning.
+pub(super) fn is_reference(image: &str) -> bool {
+    is_valid_name(image) && !image.split('/').any(|part| matches!(part, "" | "." | ".."))
+}
+
+/// An image reference without its tag and digest.
+pub(super) fn repository(image: &str) -> &str {
+    let name = image.split('@').next().unwrap_or_default();
+    name.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(name, |(name, _)| name)
+}
+
+/// A request for the engine that has only the caller's registry credentials.
+pub(super) fn registry_request(
+    method: Method,
+    path: &str,
+    headers: &HeaderMap,
+) -> Result<Request, ApiError> {
+    let mut head = Request::new(()).into_parts().0;
+    head.method = method;
+    let mut request = passthrough::rebuild(head, path, None)?;
+    if let Some(credentials) = headers.get("x-registry-auth") {
+        request.headers_mut().insert("x-registry-auth", credentials.clone());
+    }
+    Ok(request)
+}
+
+/// Returns the engine's description of a service's main image, which may come from a member or from its registry. The caller's
+/// right to the image must have been checked.
+pub(crate) async fn inspect(
+    api: &Api,
+    spec: &SubmittedSpec,
+    headers: &HeaderMap,
+) -> Result<Value, ApiError> {
+    let image = &spec.container().image;
+    if !is_reference(image) {
+        return Err(ApiError::bad_request("invalid reference format"));
+    }
+    let found = tokio::time::timeout(PULL_TIMEOUT, Box::pin(obtain(api, spec, headers))).await;
+    found.unwrap_or_else(|_| Err(format!("it took more than {PULL_TIMEOUT:?}"))).map_err(|reason| {
+        ApiError::unavailable(format!("the node's host cannot get the image {image}: {reason}"))
+    })
+}
+
+/// Tries the same sources as the start of a task.
+async fn obtain(api: &Api, spec: &SubmittedSpec, headers: &HeaderMap) -> Result<Value, String> {
+    let image = &spec.container().image;
+    let digest = ImageDigest::pinned(image);
+    let mut names = vec![image.clone()];
+    if let Some(digest) = digest {
+        names.extend([digest.to_string(), local_tag(image, digest)]);
+    }
+    for name in &names {
+        if let Ok(found) = find(api, name).await {
+            return Ok(found);
+        }
+    }
+    let Some(images) = api.node.images() else { return pull(api, image, spec, headers).await };
+    if let Some(digest) = digest {
+        return match Box::pin(images.fetch_or_pull(digest, image)).await {
+            FetchOrPull::FromMember(id) => find(api, &id).await,
+            FetchOrPull::Pull(_guard, _) => pull(api, image, spec, headers).await,
+        };
+    }
+    let pulled = pull(api, image, spec, headers).await;
+    if pulled.is_err()
+        && let Ok(id) = Box::pin(images.fetch_by_name(image)).await
+    {
+        return find(api, &id).await;
+    }
+    pulled
+}
+
+async fn find(api: &Api, name: &str) -> Result<Value, String> {
+    let found = api.engine.find(&format!("/images/{name}/json")).await;
+    found.map_err(|error| error.to_string())?.ok_or_else(|| format!("the engine lacks {name}"))
+}
+
+/// Pulls one of the images of `spec` from its registry, and returns its description. Pulling a digest moves no tag.
+pub(super) async fn pull(
+    api: &Api,
+    image: &str,
+    spec: &SubmittedSpec,
+    headers: &HeaderMap,
+) -> Result<Value, String> {
+    let name = repository(image);
+    let (separator, version) = match image.split_once('@') {
+        Some((_, digest)) => ('@', digest),
+        None => (':', image[name.len()..].strip_prefix(':').unwrap_or("latest")),
+    };
+    let reference = format!("{name}{separator}{version}");
+    let path = format!("/images/create?fromImage={name}&tag={version}");
+    let platform = spec.task_template.placement.platforms.first();
+    let platform = platform.map(|first| format!("{}/{}", first.os, first.architecture));
+    let pulling = Box::pin(async {
+        match (send_pull(api, &path, headers).await, platform) {
+            // The service is meant for hosts of another architecture.
+            (Err(reason), Some(platform))
+                if reason.contains("no match") && is_reference(&platform) =>
+            {
+                send_pull(api, &format!("{path}&platform={platform}"), headers).await
+            }
+            (outcome, _) => outcome,
+        }
+    });
+    match api.node.images() {
+        Some(images) => Box::pin(images.track_pull(&reference, pulling)).await?,
+        None => pulling.await?,
+    }
+    find(api, &reference).await
+}
+
+async fn send_pull(api: &Api, path: &str, headers: &HeaderMap) -> Result<(), String> {
+    let request =
+        registry_request(Method::POST, path, headers).map_err(|error| error.to_string())?;
+    let response = passthrough::forward_or_refuse(api.clone(), request).await;
+    let status = response.status();
+    let mut progress = response.into_body();
+    // A pull that fails after it has begun says so in its last line.
+    let mut last = Value::Null;
+    while let Some(frame) = progress.frame().await {
+        if let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() {
+            let line = data.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+            last = serde_json::from_slice(line.unwrap_or_default()).unwrap_or_default();
+        }
+    }
+    match last["errorDetail"]["message"].as_str().or(last["message"].as_str()) {
+        Some(reason) => Err(reason.to_owned()),
+        None if status.is_success() => Ok(()),
+        None => Err(format!("the engine responded with {status}")),
+    }
+}

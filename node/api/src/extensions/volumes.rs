@@ -1,0 +1,259 @@
+//! `/shoal/v1/volumes` and `/shoal/v1/conflict-copies`: the state of replicated volumes, and their lines in `shoal status`.
+
+use std::collections::BTreeSet;
+
+use axum::Json;
+use axum::extract::Path;
+use axum::http::StatusCode;
+use membership::time::Millis;
+use shoal_core::query::volumes::{ConflictCopyInfo, VolumeCatalog, VolumeHost};
+use shoal_model::io::command::{Command, ConflictCopyChange};
+use shoal_model::rfc3339;
+use shoal_model::units::format_size;
+use shoal_volumes::ReplicationState as CopyState;
+
+use crate::backend::{NOT_YET_RECORDED, ReplicatedVolume};
+use crate::error::ApiError;
+use crate::requests::filters::Params;
+use crate::state::Api;
+use crate::v1;
+
+/// A replication round starts every five seconds, so a copy can lag that much more than its reported age.
+const ROUND_SECONDS: u64 = 5;
+
+/// Whether a copy is reported in `shoal status`: after a minute, or a fifth of a long allowed lag.
+fn is_lagging(behind_ms: u64, max_lag: Millis) -> bool {
+    behind_ms > (max_lag.0 / 5).max(60_000).min(max_lag.0)
+}
+
+pub(crate) async fn list(api: Api) -> Json<Vec<v1::Volume>> {
+    let (volumes, catalog) =
+        tokio::join!(api.backend.replicated_volumes(), api.backend.volume_catalog());
+    Json(show(&volumes, &catalog))
+}
+
+pub(super) fn show(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) -> Vec<v1::Volume> {
+    let copy = |(host, state): &(String, Option<CopyState>), max_lag: Millis| {
+        let age_ms = state.as_ref().and_then(|state| state.behind_ms);
+        let is_in_sync = age_ms <= Some(max_lag.0)
+            && state.as_ref().is_some_and(|state| state.reason.is_empty());
+        v1::StandbyCopy {
+            host: host.clone(),
+            state: released_state(state.as_ref()),
+            status: Some(copy_status(state.as_ref(), max_lag)),
+            healthy: is_healthy(state.as_ref(), max_lag),
+            behind_ms: if is_in_sync { age_ms } else { None },
+            age_ms,
+            verified_ms: state.as_ref().and_then(|state| state.verified_ms),
+            mismatches: state.as_ref().map_or(0, |state| state.rounds.mismatches),
+        }
+    };
+    let volume = |volume: &ReplicatedVolume| {
+        let copies = volume.copies.iter().filter_map(|(_, state)| state.as_ref());
+        let round = volume.writer.as_ref().and_then(|state| state.rounds.latest);
+        v1::Volume {
+            name: volume.term.volume.clone(),
+            host: volume.term.writer.clone(),
+            since: rfc3339::from_wall(volume.term.since),
+            bytes: volume.writer.iter().chain(copies).find_map(|state| state.bytes),
+            size_bytes: volume.size,
+            services: catalog
+                .services_of(&volume.term.volume)
+                .into_iter()
+                .map(Into::into)
+                .collect(),
+            problem: writer_problem(volume, catalog),
+            unprotected: super::unprotected::reason(volume),
+            method: round.map(|(method, _)| method.name().to_owned()),
+            freeze_ms: round.map(|(_, frozen)| frozen.0),
+            copies: volume
+                .copies
+                .iter()
+                .map(|standby| copy(standby, volume.term.policy.max_lag()))
+                .collect(),
+        }
+    };
+    volumes.iter().map(volume).collect()
+}
+
+/// The value of the JSON key `state`. Clients may match on it, so the wording is fixed.
+fn released_state(copy: Option<&CopyState>) -> String {
+    match copy {
+        None => "cannot be asked".to_owned(),
+        Some(CopyState { reason, .. }) if !reason.is_empty() => reason.clone(),
+        Some(CopyState { behind_ms: Some(behind), .. }) => {
+            format!("whole, {} s behind at most", behind.div_ceil(1_000) + ROUND_SECONDS)
+        }
+        Some(CopyState { arrived, .. }) => {
+            format!("being filled, {} MB have come", arrived / 1_000_000)
+        }
+    }
+}
+
+/// The human-readable state of a standby copy.
+pub(super) fn copy_status(copy: Option<&CopyState>, max_lag: Millis) -> String {
+    match copy {
+        None => "no response".to_owned(),
+        Some(CopyState { reason, .. }) if reason == NOT_YET_RECORDED => {
+            "finishing its sync".to_owned()
+        }
+        Some(CopyState { reason, behind_ms: Some(behind), .. }) if !reason.is_empty() => {
+            format!("{reason} (the copy is {} s old)", behind.div_ceil(1_000))
+        }
+        Some(CopyState { reason, .. }) if !reason.is_empty() => reason.clone(),
+        Some(CopyState { behind_ms: Some(behind), .. }) => {
+            let state = if is_lagging(*behind, max_lag) { "lagging" } else { "in sync" };
+            format!("{state}, {} s behind at most", behind.div_ceil(1_000) + ROUND_SECONDS)
+        }
+        Some(CopyState { arrived, .. }) => format!("syncing, {} received", format_size(*arrived)),
+    }
+}
+
+/// Whether a standby copy is in sync or making progress towards that.
+fn is_healthy(copy: Option<&CopyState>, max_lag: Millis) -> bool {
+    copy.is_some_and(|state| {
+        (state.reason.is_empty() || state.reason == NOT_YET_RECORDED)
+            && state.behind_ms.is_none_or(|behind| !is_lagging(behind, max_lag))
+    })
+}
+
+fn writer_problem(volume: &ReplicatedVolume, catalog: &VolumeCatalog) -> Option<String> {
+    match catalog.writers.get(&volume.term.volume) {
+        Some(writer) if !writer.reachable => Some(lost_writer(volume, writer, catalog)),
+        _ => volume
+            .writer
+            .as_ref()
+            .map(|state| state.reason.clone())
+            .filter(|reason| !reason.is_empty()),
+    }
+}
+
+/// Describes what is left of a volume without its writer, and the commands that recover it.
+fn lost_writer(volume: &ReplicatedVolume, writer: &VolumeHost, catalog: &VolumeCatalog) -> String {
+    let name = &volume.term.volume;
+    let (state, run) = match &writer.removable_as {
+        Some(_) => ("unreachable", "Bring the host back. If it is gone for good, run"),
+        None => ("no longer a member", "Run"),
+    };
+    let is_usable = |(host, state): &(String, Option<CopyState>)| {
+        let mut copies = volume.term.copies.iter();
+        let is_recorded = copies.any(|(id, name)| name == host && volume.term.in_sync.contains(id));
+        is_recorded && state.as_ref().is_some_and(|state| state.bytes.is_some())
+    };
+    if volume.copies.iter().any(is_usable) {
+        return state.to_owned();
+    }
+    let dated =
+        volume.copies.iter().filter_map(|(host, state)| Some((state.as_ref()?.behind_ms?, host)));
+    if let Some((behind, host)) = dated.min() {
+        return format!(
+            "{state}, and the copy on {host} is {} s old. {run} `shoal volume force-promote {name}` on {host}",
+            behind.div_ceil(1_000)
+        );
+    }
+    let standbys = volume.term.in_sync.difference(&volume.term.usable);
+    let standbys = standbys.filter_map(|id| volume.term.copies.get(id));
+    let holders = Vec::from_iter(writer.removable_as.iter().chain(standbys).map(String::as_str));
+    let mut text = format!("{state}, and no reachable host has an in-sync copy. ");
+    if holders.is_empty() {
+        text += "Run ";
+    } else if writer.removable_as.is_some() && !writer.is_long_down {
+        let any = holders.join(" or ");
+        return text
+            + &format!(
+                "Bring {any} back. If that is impossible, see \"Recovering from failures\" in the manual"
+            );
+    } else {
+        let (any, all) = (holders.join(" or "), holders.join(" "));
+        text += &format!(
+            "Bring {any} back. If that is impossible, run `shoal node rm {all}` and then "
+        );
+    }
+    text += &format!(
+        "`shoal volume restore {name}`. Without a backup target, use `shoal volume import {name} FILE`"
+    );
+    let mut copies = catalog.conflict_copies.iter();
+    if copies.any(|copy| copy.volume == *name && copy.host.reachable && !copy.discarded) {
+        text += ". A conflict copy may be newer than the backup: see `shoal volume ls --conflicts`";
+    }
+    text
+}
+
+/// One line for each writer or standby copy that needs attention.
+pub(super) fn problems(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) -> Vec<String> {
+    let mut lines = Vec::new();
+    for volume in volumes {
+        let (name, writer) = (&volume.term.volume, &volume.term.writer);
+        let problem = writer_problem(volume, catalog);
+        lines.extend(problem.map(|problem| format!("volume {name}, writer {writer}: {problem}")));
+        for (host, state) in &volume.copies {
+            if !is_healthy(state.as_ref(), volume.term.policy.max_lag()) {
+                let status = copy_status(state.as_ref(), volume.term.policy.max_lag());
+                lines.push(format!("volume {name}, standby copy on {host}: {status}"));
+            }
+        }
+    }
+    lines
+}
+
+/// Returns `None` if no member has a conflict copy.
+pub(super) fn conflict_copy_totals(catalog: &VolumeCatalog) -> Option<v1::ConflictCopyTotals> {
+    let is_member = |host: &VolumeHost| host.reachable || host.removable_as.is_some();
+    let copies =
+        || catalog.conflict_copies.iter().filter(|copy| !copy.discarded && is_member(&copy.host));
+    let count = Some(copies().count()).filter(|count| *count > 0)?;
+    let bytes = copies().filter_map(|copy| copy.bytes).fold(0, u64::saturating_add);
+    let noun = if count == 1 { "conflict copy" } else { "conflict copies" };
+    let bound = if copies().all(|copy| copy.bytes.is_some()) { "" } else { "at least " };
+    let text = format!(
+        "{count} {noun} of volumes, {bound}{} (shoal volume ls --conflicts)",
+        format_size(bytes)
+    );
+    Some(v1::ConflictCopyTotals { count, bytes, text })
+}
+
+pub(crate) async fn conflict_copies(api: Api) -> Json<Vec<v1::ConflictCopy>> {
+    let copy = |copy: ConflictCopyInfo| v1::ConflictCopy {
+        id: format!("{:032x}", copy.id),
+        name: copy.name,
+        volume: copy.volume,
+        host: copy.host.name,
+        host_reachable: copy.host.reachable,
+        bytes: copy.bytes,
+        created: rfc3339::from_wall(copy.created),
+        expires: copy.expires.map(rfc3339::from_wall),
+        removing: copy.discarded,
+        needed: copy.is_needed,
+    };
+    Json(api.backend.volume_catalog().await.conflict_copies.into_iter().map(copy).collect())
+}
+
+/// The data that the cluster would give up by removing the members in the filter `node`.
+pub(crate) async fn removal_losses(
+    api: Api,
+    params: Params,
+) -> Result<Json<Vec<String>>, ApiError> {
+    let (filters, mut hosts) = (params.filters(&["node"])?, BTreeSet::new());
+    for reference in filters.values("node") {
+        // The removal reports a name that is unknown or ambiguous.
+        if let Ok(member) = api.member(reference).await {
+            hosts.insert(member.id);
+        }
+    }
+    let losses = api.backend.removal_losses(hosts).await;
+    losses.map(Json).ok_or_else(|| ApiError::unavailable("this node is stopping"))
+}
+
+/// Looks a conflict copy up by its full id.
+pub(super) async fn conflict_copy(api: &Api, id: &str) -> Result<ConflictCopyInfo, ApiError> {
+    let copies = api.backend.volume_catalog().await.conflict_copies;
+    let found = copies.into_iter().find(|copy| format!("{:032x}", copy.id) == id);
+    found.ok_or_else(|| ApiError::not_found("conflict copy", id))
+}
+
+/// Records the removal. The copy's host deletes the data as soon as it has the record.
+pub(crate) async fn discard(api: Api, Path(id): Path<String>) -> Result<StatusCode, ApiError> {
+    let id = conflict_copy(&api, &id).await?.id;
+    api.command(Command::ConflictCopy(ConflictCopyChange::Discard { id })).await?;
+    Ok(StatusCode::ACCEPTED)
+}
