@@ -47,8 +47,6 @@ fn millis(span: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
-
     use super::*;
 
     #[test]
@@ -61,32 +59,27 @@ mod tests {
         }
         assert!(clocks.now().at >= at);
     }
+}
 
-    /// The child of [`suspended_time_counts`]; does nothing in a plain test run.
-    #[test]
-    fn after_a_suspend() {
-        if std::env::var_os("SHOAL_TEST_SUSPENDED").is_some() {
-            assert!(since_boot() > SUSPENDED, "{:?}", since_boot());
-        }
-    }
+#[cfg(all(test, feature = "kernel-tests"))]
+mod as_root {
+    use std::process::Command;
+
+    use super::*;
 
     const SUSPENDED: Duration = Duration::from_secs(40_000_000);
 
-    /// A time namespace simulates a suspend: the boot clock is ahead of the monotonic clock.
+    /// Runs itself again in a time namespace that simulates a suspend: the boot clock is ahead of the monotonic clock.
     #[test]
     fn suspended_time_counts() {
-        if !nix::unistd::geteuid().is_root() {
-            #[allow(clippy::print_stderr, reason = "a skipped test must be visible")]
-            {
-                eprintln!("SKIPPED suspended_time_counts: only root can create a time namespace");
-            }
-            return;
+        if std::env::var_os("SHOAL_TEST_SUSPENDED").is_some() {
+            return assert!(since_boot() > SUSPENDED, "{:?}", since_boot());
         }
         let ahead = SUSPENDED.as_secs().to_string();
         let output = Command::new("unshare")
             .args(["--time", "--boottime", &ahead, "--fork"])
             .arg(std::env::current_exe().unwrap())
-            .args(["--exact", "clock::tests::after_a_suspend"])
+            .args(["--exact", "clock::as_root::suspended_time_counts"])
             .env("SHOAL_TEST_SUSPENDED", "1")
             .output();
         // A filter that matches no test also succeeds.

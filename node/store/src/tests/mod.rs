@@ -8,10 +8,10 @@ use membership::time::Wall;
 use super::*;
 
 mod damage;
-mod disk;
 mod durability;
+#[cfg(feature = "own-disks")]
+mod own_disk;
 mod released;
-mod thin;
 
 fn record(id: u128, body: &[u8]) -> Record {
     Record {
@@ -67,3 +67,25 @@ async fn existing_directory_is_restricted_unless_shared() {
 }
 
 pub(super) const KEY: [u8; 32] = [7; 32];
+
+#[test]
+fn in_use_error_names_the_owning_pid() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = Store::open(dir.path()).unwrap();
+    let error = Store::open(dir.path()).unwrap_err();
+    let me = std::process::id();
+    assert!(matches!(error, OpenError::InUse { pid: Some(pid), .. } if pid == me), "{error:?}");
+    assert!(error.to_string().contains(&format!("another shoal (pid {me})")), "{error}");
+    drop(first);
+    Store::open(dir.path()).unwrap();
+}
+
+#[test]
+fn store_is_accessible_only_to_its_owner() {
+    use std::os::unix::fs::PermissionsExt;
+    let dir = tempfile::tempdir().unwrap();
+    let data = dir.path().join("data");
+    drop(Store::open(&data).unwrap());
+    let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    assert_eq!((mode(&data), mode(&file(&data))), (0o700, 0o600));
+}

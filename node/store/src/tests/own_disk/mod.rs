@@ -1,23 +1,17 @@
-//! Full, read-only, inaccessible and locked stores, on real file systems in a mount namespace private to the test's
-//! thread. Mounting needs root; without it a test reports that it was skipped.
+//! Full, read-only and inaccessible stores, on real file systems in a mount namespace private to the test's
+//! thread. Mounting needs root.
+
+mod thin;
 
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 
 use super::*;
 
-pub(super) const MIB: usize = 1024 * 1024;
+const MIB: usize = 1024 * 1024;
 
 /// Runs `test` with a fresh tmpfs of `mib` mebibytes that only it can see.
-pub(super) fn on_small_disk(mib: usize, test: impl FnOnce(&Path) + Send + 'static) {
-    if !nix::unistd::geteuid().is_root() {
-        #[allow(clippy::print_stderr, reason = "a skipped test must be visible")]
-        {
-            let name = std::thread::current().name().unwrap_or_default().to_owned();
-            eprintln!("SKIPPED {name}: it mounts file systems, which requires root");
-        }
-        return;
-    }
+fn on_small_disk(mib: usize, test: impl FnOnce(&Path) + Send + 'static) {
     let in_thread = std::thread::spawn(move || {
         unshare(CloneFlags::CLONE_NEWNS).unwrap();
         let none = None::<&str>;
@@ -31,7 +25,7 @@ pub(super) fn on_small_disk(mib: usize, test: impl FnOnce(&Path) + Send + 'stati
     in_thread.join().unwrap();
 }
 
-pub(super) fn block_on<T>(future: impl Future<Output = T>) -> T {
+fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
@@ -129,26 +123,4 @@ fn on_disk_of_another_user_a_store_does_not_open() {
         assert!(matches!(error, OpenError::Permission { .. }), "{error:?}");
         assert!(error.to_string().contains("chown"), "{error}");
     });
-}
-
-#[test]
-fn in_use_error_names_the_owning_pid() {
-    let dir = tempfile::tempdir().unwrap();
-    let first = Store::open(dir.path()).unwrap();
-    let error = Store::open(dir.path()).unwrap_err();
-    let me = std::process::id();
-    assert!(matches!(error, OpenError::InUse { pid: Some(pid), .. } if pid == me), "{error:?}");
-    assert!(error.to_string().contains(&format!("another shoal (pid {me})")), "{error}");
-    drop(first);
-    Store::open(dir.path()).unwrap();
-}
-
-#[test]
-fn store_is_accessible_only_to_its_owner() {
-    use std::os::unix::fs::PermissionsExt;
-    let dir = tempfile::tempdir().unwrap();
-    let data = dir.path().join("data");
-    drop(Store::open(&data).unwrap());
-    let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
-    assert_eq!((mode(&data), mode(&file(&data))), (0o700, 0o600));
 }

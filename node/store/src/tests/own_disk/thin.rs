@@ -6,7 +6,6 @@ use std::process::Command;
 
 use shoal_files::AtomicFile;
 
-use super::disk::{MIB, block_on, on_small_disk};
 use super::*;
 use crate::content::StoreContent;
 
