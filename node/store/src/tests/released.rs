@@ -4,7 +4,8 @@
 //! runtime, services, a job, a removed service, a secret, a config and a node label.
 //! `tests/released-8` has a plugin secret, a /28 network and a service with an SCTP port. `tests/released-16`
 //! (commit efc0cce) is encrypted. It has users, a namespace, Kubernetes objects, a completed migration and a waiting canary, and
-//! comes with a backup of that state. These fixtures are never regenerated.
+//! comes with a backup of that state. `tests/released-17` (commit d70ccf1e) is of one of two hosts, with a sized volume, a backup
+//! target, a notification target and events. These fixtures are never regenerated.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +15,7 @@ use membership::id::NodeId;
 use membership::member::{Profile, Resources};
 use membership::time::{Instant, Now};
 use shoal_core::{Node, NodeInit, Sign};
+use shoal_model::io::event::Event;
 use shoal_model::spec::files::AssetKind;
 use shoal_secrets::vault::Vault;
 
@@ -175,6 +177,28 @@ async fn data_directory_of_protocol_16_opens() {
     let secret =
         &documents.iter().find(|info| info.document.content.is_encrypted).unwrap().document;
     assert_eq!(vault.open(&secret.name, &secret.content).unwrap().keys["password"], b"hunter2");
+}
+
+#[tokio::test]
+async fn data_directory_of_protocol_17_opens() {
+    let wall = Wall(1_798_905_040_000);
+    let (node, _) = started_from("tests/released-17", wall).await;
+    assert_eq!(node.volume_size("rows"), Some(1 << 30));
+    let volume = &node.replicated_volumes()[0];
+    assert_eq!((volume.writer.as_str(), volume.in_sync.len()), ("h2", 1));
+
+    let settings = &node.backup_targets()[0].settings;
+    assert_eq!((settings.schedule.as_str(), settings.keep), ("@hourly", 48));
+    let series = node.backup_series(wall).into_iter().filter(|series| series.last.is_some());
+    let series = BTreeSet::from_iter(series.map(|series| series.series));
+    assert_eq!(series, ["cluster".to_owned(), "volume/rows".to_owned()].into());
+    assert!(node.lineage().restores.is_empty());
+    assert!(node.notification_targets()[0].0.is_paused);
+    assert_eq!(node.silences(wall)[0].subject, "db");
+
+    let lines = include_str!("../../tests/released-17/events.jsonl").lines();
+    let events = Vec::from_iter(lines.map(|line| serde_json::from_str::<Event>(line).unwrap()));
+    assert_eq!(events[2].text, "db was created from busybox:test");
 }
 
 #[tokio::test]
