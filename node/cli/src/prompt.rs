@@ -12,6 +12,11 @@ pub(crate) fn confirm(question: &str, unchanged: &str, flag: &str) -> Outcome {
             "{unchanged}: add {flag} to proceed without a prompt"
         )));
     }
+    ask(question, unchanged)
+}
+
+/// Like [`confirm`], for a caller that has found a terminal.
+pub(crate) fn ask(question: &str, unchanged: &str) -> Outcome {
     let mut answer = String::new();
     let prompted =
         write!(io::stderr(), "{question} [y/N] ").and_then(|()| io::stdin().read_line(&mut answer));

@@ -194,7 +194,7 @@ async fn remove(client: &Client, name: &str) -> Outcome {
         note(format!(
             "The cluster forgets the key of {name}, without which nobody can read its backups. `shoal backup target key {name}` prints it."
         ));
-        prompt::confirm("Have you saved the key?", "nothing was removed", "</dev/null")?;
+        prompt::ask("Have you saved the key?", "nothing was removed")?;
     }
     client.delete(&target_path(name)).await?;
     print_line(name)

@@ -21,7 +21,6 @@ mod report;
 mod target;
 mod volumes;
 
-use std::io::{self, IsTerminal, Write};
 use std::path::PathBuf;
 
 use clap::Args;
@@ -41,6 +40,7 @@ use self::volumes::Survey;
 use crate::client::Client;
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::{self, Format, note};
+use crate::prompt;
 use crate::service::flags::WaitFlags;
 
 /// The flags that select a project and its images.
@@ -252,7 +252,7 @@ async fn plan_and_apply(client: &Client, mut project: Project<'_>, flags: &Deplo
     }
     check_data(client, &plan, unreplaced, &flags.project, flags.leave_data).await?;
     if (!plan.is_empty() || old.is_some()) && !flags.yes {
-        confirm()?;
+        prompt::confirm("\nDeploy?", "nothing was changed", "--yes")?;
     }
     let options = flags.options();
     if let Some(old) = old {
@@ -291,20 +291,6 @@ async fn check_data(
     }
     losses.iter().for_each(|loss| note(format!("warning: {loss}")));
     anonymous::check_images(client, plan, flags.with_registry_auth).await
-}
-
-fn confirm() -> Outcome {
-    if !io::stdin().is_terminal() {
-        return Err(Failure::failed("nothing was changed: add --yes to deploy without a prompt"));
-    }
-    note("");
-    let mut answer = String::new();
-    let prompted =
-        io::stderr().write_all(b"Deploy? [y/N] ").and_then(|()| io::stdin().read_line(&mut answer));
-    if prompted.is_ok() && matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
-        return Ok(());
-    }
-    Err(Failure::failed("nothing was changed"))
 }
 
 fn refuse(summary: &str, reasons: &[String]) -> Failure {

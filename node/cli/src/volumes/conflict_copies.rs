@@ -1,6 +1,6 @@
 //! `shoal volume ls --conflicts`, `promote`, `rm` and `prune`.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use http_body_util::Empty;
@@ -12,10 +12,10 @@ use tokio::time::{Instant, sleep};
 
 use super::archive::restore_failure;
 use super::size;
-use crate::age;
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, note, print_line, short_id};
+use crate::{age, prompt};
 
 const PATH: &str = "/shoal/v1/conflict-copies";
 /// Timeout for the next deletion on a reachable host. It restarts after each deletion.
@@ -171,23 +171,10 @@ pub(super) async fn prune(
 
 fn confirm(chosen: &[&ConflictCopy]) -> Outcome {
     table(chosen)?;
-    if !io::stdin().is_terminal() {
-        return Err(Failure::failed(
-            "nothing was deleted: add --force to delete these without a prompt",
-        ));
-    }
     let bytes = chosen.iter().filter_map(|copy| copy.bytes).fold(0, u64::saturating_add);
     let bound = if chosen.iter().all(|copy| copy.bytes.is_some()) { "" } else { "at least " };
-    let question =
-        format!("No other host has this data. Delete {bound}{}? [y/N] ", format_size(bytes));
-    let mut answer = String::new();
-    let prompted = io::stderr()
-        .write_all(question.as_bytes())
-        .and_then(|()| io::stdin().read_line(&mut answer));
-    if prompted.is_ok() && matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
-        return Ok(());
-    }
-    Err(Failure::failed("nothing was deleted"))
+    let question = format!("No other host has this data. Delete {bound}{}?", format_size(bytes));
+    prompt::confirm(&question, "nothing was deleted", "--force")
 }
 
 /// Records the removals, and waits until the reachable hosts have deleted the data.
