@@ -63,6 +63,7 @@ fn print(status: Status) -> Outcome {
     print_line("")?;
     // Without these columns, the table fits 80 characters while all members are healthy.
     nodes::table(&status.members, &["ID", "FREE", "ZONE", "ENGINE"])?;
+    output::section("Writes lost in the last day", Colour::Red, &status.lost_writes)?;
     let warnings = warnings(&status);
     if check(&status).is_ok() {
         print_line(format!("\n{}", palette.paint(Colour::Green, "No problems found")))?;

@@ -112,6 +112,7 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
         conflicts: conflicts.iter().map(|copy| conflict(copy, &catalog)).collect(),
         conflict_copies: volumes::conflict_copy_totals(&catalog),
         volume_problems: volumes::problems(&replicated, &catalog),
+        lost_writes: api.backend.lost_writes().await.iter().map(ToString::to_string).collect(),
         certificates: certificates.collect(),
         outages: Some(problems::outages(outages, &reports)),
         warnings: problems::warnings(&status.warnings, &services, &reports),

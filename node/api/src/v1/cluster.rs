@@ -21,6 +21,8 @@ responses! {
         pub conflicts: Vec<Conflict>,
         pub conflict_copies: Option<ConflictCopyTotals>,
         pub volume_problems: Vec<String>,
+        /// What the failovers of the last day have lost. These are no current problems.
+        pub lost_writes: Vec<String>,
         pub certificates: Vec<Certificate>,
         /// Sorted by kind. `None` from a daemon that does not report outages.
         pub outages: Option<Vec<Outage>>,

@@ -307,6 +307,7 @@ async fn the_dashboard_dates_lost_writes_and_says_where_they_are() {
         Millis(8_000)
     );
     assert_eq!(lost_writes().await, json!([{ "subject": "db", "text": text }]));
+    assert_eq!(server.get("/shoal/v1/status").await.json()["lost_writes"], json!([text]));
 
     server.delete("/nodes/beta").await.expect(200);
     assert!(lost_writes().await.to_string().contains("beta is no longer a member"));
