@@ -71,14 +71,16 @@ async fn empty_backups_do_not_displace_those_with_data() {
 }
 
 #[tokio::test]
-async fn two_senders_of_one_tick_leave_an_intact_backup() {
+async fn a_sender_does_not_count_the_later_backup_of_another() {
     let (_root, repository) = create_in_directory().await;
-    let one = start(&repository, 1, &[("db", b"rows")]).await;
-    let other = back_up(&repository, 1).await;
-    let one = one.finish().await.unwrap();
-    tokio::join!(prune(&repository, &one, 1), prune(&repository, &other, 1));
-    let left = repository.list().await.unwrap().backups;
-    assert_eq!(read(&repository, &left[0], 0).await.unwrap(), b"rows");
+    prune(&repository, &back_up(&repository, 1).await, 1).await;
+    let (one, other) = (back_up(&repository, 2).await, back_up(&repository, 3).await);
+    for _ in 0..2 {
+        prune(&repository, &one, 1).await;
+    }
+    assert_eq!(ticks(&repository).await, [2, 3]);
+    prune(&repository, &other, 1).await;
+    assert_eq!(ticks(&repository).await, [3]);
 }
 
 #[tokio::test]
