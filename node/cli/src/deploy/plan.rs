@@ -186,14 +186,20 @@ impl Plan {
     pub(super) async fn fence(&mut self, client: &Client, fencing: Fencing) -> Outcome {
         let mut decided = Vec::from_iter(self.stack.services.iter().map(Service::fields));
         decided.retain(|spec| spec.label(PARTITION_LABEL).is_some());
+        let changes = self.stack.services.iter().zip(&self.changes.services);
+        let unfenced = changes.filter(|(_, change)| change.needs_fencing);
+        let unfenced = Vec::from_iter(unfenced.map(|(service, _)| service.fields()));
         let mut has_changed = false;
         for (service, change) in self.stack.services.iter_mut().zip(&self.changes.services) {
             let stored = SubmittedSpec::of(self.cluster.spec_of(&service.name));
             let is_fenced = stored.label(PARTITION_LABEL) == Some("fenced");
             let fields = service.fields();
-            if !change.needs_fencing
+            let shares_data = |other: &SubmittedSpec| !data::common_data(other, &fields).is_empty();
+            // A service that got the label together with its partners would now inherit their policy, and keeps the label too.
+            let needs_label = change.needs_fencing || is_fenced && unfenced.iter().any(shares_data);
+            if !needs_label
                 || fencing == Fencing::Keep && !is_fenced
-                || decided.iter().any(|other| !data::common_data(other, &fields).is_empty())
+                || decided.iter().any(shares_data)
             {
                 continue;
             }
