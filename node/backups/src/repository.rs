@@ -115,6 +115,23 @@ impl Repository {
         self.storage.probe_limits(&name).await
     }
 
+    /// Whether two targets reach one repository, as through two mount points or two names of a server. A copy of a
+    /// repository has the same content, so this writes an object through one target, and reads it through the other.
+    ///
+    /// # Errors
+    /// One of the targets fails, or `one` is a directory without a repository.
+    pub async fn is_shared(one: &Target, other: &Target) -> Result<bool, Error> {
+        if one.key != other.key {
+            return Ok(false);
+        }
+        let (one, other) = (Self::new(one)?, Self::new(other)?);
+        let name = format!("{DATA}probe-{:012x}", random_attempt()?);
+        one.put(name.clone(), Vec::new()).await?;
+        let found = other.storage.get(&name).await;
+        one.storage.delete(&name).await?;
+        Ok(found?.is_some())
+    }
+
     /// Warns if the test in [`Self::create`] has shown that deleting a backup frees no space.
     pub fn versioning_warning(&self) -> Option<String> {
         self.storage.is_versioned().then(|| {

@@ -97,14 +97,21 @@ async fn read_identity(api: &Api) -> Result<Identity, ApiError> {
     Ok(identity_of(&state.ok_or_else(|| ApiError::unavailable("this node is stopping"))?))
 }
 
-async fn check_unused(api: &Api, name: &str, location: &Location) -> Result<(), ApiError> {
-    let others = read_repositories(api).await?;
-    match others.iter().find(|(other, used)| *other != name && is_same(&used.location, location)) {
-        Some((other, _)) => Err(ApiError::conflict(format!(
-            "backup target {other} already uses {location}, and each would delete the other's backups: choose another path"
-        ))),
-        None => Ok(()),
+async fn check_unused(api: &Api, name: &str, target: &Target) -> Result<(), ApiError> {
+    let mut others = read_repositories(api).await?;
+    others.remove(name);
+    for (other, used) in others {
+        // A target that has failed must not prevent its replacement, and the caller tests the new one.
+        if is_same(&used.location, &target.location)
+            || Box::pin(Repository::is_shared(target, &used)).await.unwrap_or(false)
+        {
+            return Err(ApiError::conflict(format!(
+                "backup target {other} already uses {}, and each would delete the other's backups: choose another path",
+                target.location
+            )));
+        }
     }
+    Ok(())
 }
 
 /// Keeps a restore drill from writing to the target of the cluster that is still running.
@@ -135,7 +142,7 @@ pub(crate) async fn add(
     // A refused target must not leave a repository behind.
     api.command(Command::BackupTarget(TargetChange::Validate(settings.clone()))).await?;
     let location = repository.location.to_string();
-    check_unused(&api, &settings.name, &repository.location).await?;
+    check_unused(&api, &settings.name, &repository).await?;
     let identity = read_identity(&api).await?;
     let opening = async {
         let created = Repository::create(&repository, &identity).await?;
@@ -189,7 +196,7 @@ async fn test_access(api: &Api, name: &str, update: S3Update) -> Result<Redacted
         return Err(ApiError::bad_request(text));
     };
     let target = Target { location: Location::S3(update.apply_to(old)), key };
-    check_unused(api, name, &target.location).await?;
+    check_unused(api, name, &target).await?;
     let refuse = |error| ApiError::bad_request(format!("the target was not changed: {error}"));
     // `create` alone would start a new history on a wrong server.
     Repository::open(&target).await.map_err(refuse)?;

@@ -20,6 +20,10 @@ fn a_failing_target_is_reported_and_only_admins_see_its_details() {
     let key = node.ok(&add("nas"));
     node.refuses(&add("nas"), "`shoal backup target update nas`");
     node.refuses(&add("other"), "nas already uses");
+    fs::write(node.path("key"), &key).unwrap();
+    std::os::unix::fs::symlink(&share, node.path("link")).unwrap();
+    let alias = format!("backup target add other {} --key-file key", node.path("link").display());
+    node.refuses(&alias, "nas already uses");
     assert_eq!(node.ok("backup target key nas"), key);
     node.ok("backup run");
 
