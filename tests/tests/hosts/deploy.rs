@@ -39,6 +39,14 @@ fn run_in_project(bed: &Testbed, host: &Host, script: &str, code: u8, text: &str
     Ok(())
 }
 
+/// A script that starts an adoption, and kills it when it has printed `text`.
+fn kill_adoption_at(host: &Host, text: &str) -> Result<String> {
+    let binary = &host.shoal_up_argv()?[0];
+    Ok(format!(
+        "{{ '{binary}' deploy -y --adopt 2>&1 & echo $! >../pid; }} | {{ grep -m1 '{text}' && kill -9 $(cat ../pid); }}"
+    ))
+}
+
 #[test]
 fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
     let bed = Testbed::cluster(1)?;
@@ -66,6 +74,8 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
     expect("echo v1 >version; echo one >page; compose up -d", 0, "")?;
     host.exec("shop-web-1", "echo kept >/www/data/note")?;
     expect("shoal deploy -y", 1, "--adopt")?;
+    // The run that undoes the adoption is not the one that has stopped the containers.
+    expect(&format!("export CODE=7; {}", kill_adoption_at(host, "creating")?), 0, "creating")?;
     expect("export CODE=7; shoal deploy -y --adopt", 1, "checked with 7")?;
     expect(
         "docker inspect -f {{.State.Status}},{{.HostConfig.RestartPolicy.Name}} shop-web-1",
@@ -74,7 +84,7 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
     )?;
     serves("v1 one kept")?;
     expect(
-        "(shoal volume ls; docker network ls; docker secret ls) | grep -E 'shop_(data|default-|page)'",
+        "(shoal volume ls; shoal status; for kind in network secret config; do docker $kind ls; done) | grep -E 'shop_(data|default-|page|before)|adoption'",
         1,
         "",
     )?;
@@ -177,11 +187,7 @@ fn an_adoption_on_two_hosts_keeps_the_projects_data_and_its_only_writer() -> Res
     expect(trial, "docker volume rm -f pinned", 1, "It is on h1")?;
 
     // The command is killed after it has stopped the containers, and the status says so.
-    let binary = &live.shoal_up_argv()?[0];
-    let killed = format!(
-        "{{ '{binary}' deploy -y --adopt 2>&1 & echo $! >../pid; }} | {{ grep -m1 'creating shop_db' && kill -9 $(cat ../pid); }}"
-    );
-    expect(live, &killed, 0, "creating")?;
+    expect(live, &kill_adoption_at(live, "creating shop_db")?, 0, "creating")?;
     eventually(trial, "shoal status", 0, "the adoption of project shop on h1")?;
     expect(live, "shoal deploy -y --adopt", 0, "kept the stopped container shop-db-1")?;
     expect(live, "shoal exec shop_db cat /d/rows", 0, "production")?;

@@ -16,6 +16,7 @@ use super::Project;
 use super::apply::{self, Options};
 use super::environment::list_containers;
 use super::old_project::{OldProject, describe_own_files, is_pinned};
+use super::original_states::OriginalStates;
 use super::plan::{Cluster, Fencing, Plan, stack_filter};
 use crate::client::{Client, ClientError, url_encode};
 use crate::escape;
@@ -46,11 +47,9 @@ pub(super) async fn run(
     };
     let finish = format!("To finish it, run `shoal deploy --adopt` again on {host}");
     if !old.is_replaced {
-        let remedy = format!("{finish}. To return to Compose, run {}", way_back(name));
+        let remedy = format!("{finish}. To return to Compose, run {}", old.original.way_back(name));
         let tracker = Tracker::begin(client, operation(remedy, true)).await?;
-        let (outcome, ending) = Box::pin(switch(client, old, project, options)).await;
-        tracker.end(ending).await;
-        outcome?;
+        Box::pin(switch(client, old, project, options, tracker)).await?;
     }
     // From here on the data may move to another host, so the containers are no way back.
     let finished = async {
@@ -69,22 +68,19 @@ fn operation_name(stack: &str) -> String {
 }
 
 /// A plain deploy removes the pins of an interrupted adoption. The data may then move, so the status must stop offering the way back.
-pub(super) async fn abandon(client: &Client, Plan { stack, cluster, .. }: &Plan) {
+pub(super) async fn abandon(client: &Client, Plan { stack, cluster, .. }: &Plan) -> Outcome {
     let mut movable = stack.services.iter().filter(|service| service.can_move_data());
-    if movable.any(|service| is_pinned(cluster, service))
-        && operation::dismiss(client, &operation_name(&stack.name)).await.is_ok()
-    {
+    if !movable.any(|service| is_pinned(cluster, service)) {
+        return Ok(());
+    }
+    OriginalStates::forget(client, &stack.name).await?;
+    // Usually there is none, because the user has removed a pin from the file.
+    if operation::dismiss(client, &operation_name(&stack.name)).await.is_ok() {
         note(
             "this ends the interrupted adoption; Compose's stopped containers are left for you to remove",
         );
     }
-}
-
-/// `docker compose up` might recreate the containers, which deletes the files inside them.
-fn way_back(stack: &str) -> String {
-    format!(
-        "`docker stack rm {stack}` and, once its containers have stopped, `docker compose start`; then restore the restart policies with `docker update --restart`"
-    )
+    Ok(())
 }
 
 /// The first stage: stops the containers and starts the stack on their host, or returns to the containers.
@@ -93,26 +89,34 @@ async fn switch(
     old: &OldProject,
     project: &Project<'_>,
     options: &Options,
-) -> (Outcome, Ending) {
+    tracker: Tracker,
+) -> Outcome {
     let (name, mut held) = (&project.stack.name, project.stack.clone());
     held.services.iter_mut().for_each(|service| service.hold_on(&old.host.name));
     let prepared = async {
         // Another adoption may have finished during the prompt. An undo would then remove its services.
         let current = Cluster::read(client, &project.stack, &project.compose).await?;
-        if !current.services.keys().eq(project.cluster.services.keys()) {
+        let mut services = current.services.keys().chain(project.cluster.services.keys());
+        if services.any(|service| current.spec_of(service) != project.cluster.spec_of(service)) {
             return Err(Failure::failed(format!(
                 "stack {name} has changed since the plan was made: run the command again. Nothing was changed"
             )));
         }
         let plan = Plan::new(client, held, project.cluster.clone(), false).await?;
-        let created = paths_of_new_objects(&plan);
-        Ok::<_, Failure>((apply::prepare(client, plan).await?, created))
+        let mut original = old.original.clone();
+        original.created.extend(paths_of_new_objects(&plan));
+        let plan = apply::prepare(client, plan).await?;
+        original.save(client, name).await?;
+        Ok::<_, Failure>((plan, Vec::from_iter(original.created)))
     };
     let (plan, created) = match prepared.await {
         Ok(prepared) => prepared,
-        Err(failure) => return (Err(failure), Ending::Unchanged),
+        Err(failure) => {
+            tracker.end(Ending::Unchanged).await;
+            return Err(failure);
+        }
     };
-    let way_back = way_back(name);
+    let way_back = old.original.way_back(name);
     note(format!(
         "if this command is killed, run it again. To return to Compose instead, run {way_back}"
     ));
@@ -120,25 +124,35 @@ async fn switch(
         stop(client, old).await?;
         apply::run(client, &plan, options).await
     };
-    let Err(failure) = switched.await else { return (Ok(()), Ending::Finished) };
-    // After an earlier attempt that was killed, the original state of the containers is unknown.
-    if !old.containers.iter().any(InspectedContainer::is_running) {
+    let Err(failure) = switched.await else {
+        tracker.end(Ending::Finished).await;
+        return Ok(());
+    };
+    if !old.original.has_running() {
         let message = format!(
             "{failure}\nCompose's containers were already stopped, and stay so. Run the command again, or run {way_back}"
         );
-        return (Err(Failure::failed(message)), Ending::Unfinished);
+        tracker.end(Ending::Unfinished).await;
+        return Err(Failure::failed(message));
     }
     if let Err(error) = undo(client, old, name, &created).await {
         let message =
             format!("{failure}\nThe adoption could not be undone: {error}. Run {way_back}");
-        return (Err(Failure::failed(message)), Ending::Unfinished);
+        tracker.end(Ending::Unfinished).await;
+        return Err(Failure::failed(message));
     }
     let message = format!(
         "{}\nThe adoption was undone: the services are removed, and Compose's containers are back as they were",
         // A timeout's remark that the change continues is no longer true.
         failure.message.split("; the change").next().unwrap_or_default()
     );
-    (Err(Failure::failed(message)), Ending::Unchanged)
+    let is_repeat = tracker.is_repeat();
+    tracker.end(Ending::Unchanged).await;
+    // The steps of the earlier run have been undone too.
+    if is_repeat && let Err(error) = operation::dismiss(client, &operation_name(name)).await {
+        note(format!("warning: `shoal status` still lists the adoption: {error}"));
+    }
+    Err(Failure::failed(message))
 }
 
 /// The API paths of the networks, secrets and configs that the plan creates.
@@ -158,27 +172,27 @@ async fn release(
     project: &Project<'_>,
     options: &Options,
 ) -> Outcome {
+    OriginalStates::forget(client, &project.stack.name).await?;
     let cluster = Cluster::read(client, &project.stack, &project.compose).await?;
     let mut plan = Plan::new(client, project.stack.clone(), cluster, false).await?;
     plan.fence(client, Fencing::Propose).await?;
     apply::run(client, &apply::prepare(client, plan).await?, options).await?;
-    let mut has_kept_any = false;
+    let mut removed = Vec::new();
     for container in &old.containers {
         if let Some(data) = describe_own_data(client, old, container, &project.stack).await {
             let name = container.name();
             note(escape::line(&format!(
                 "warning: kept the stopped container {name}, because it has files that the stack lacks: {data}. Save what you need with `docker cp`, and then run `docker rm {name}`"
             )));
-            has_kept_any = true;
         } else {
             client.delete(&format!("/containers/{}", container.id)).await?;
+            removed.push(container.name());
         }
     }
-    let which = if has_kept_any { "other " } else { "" };
-    note(format!(
-        "removed Compose's {which}containers; the services may now leave {}",
-        old.host.name
-    ));
+    if !removed.is_empty() {
+        note(format!("removed Compose's containers {}", removed.join(", ")));
+    }
+    note(format!("the services may now leave {}", old.host.name));
     Ok(())
 }
 
@@ -229,10 +243,14 @@ async fn undo(client: &Client, old: &OldProject, stack: &str, created: &[String]
             return Err(Failure::failed("a task of the stack is still running"));
         }
     }
-    for container in &old.containers {
-        set_restart_policy(client, container, &container.host_config.restart_policy).await?;
+    let states = old
+        .containers
+        .iter()
+        .filter_map(|container| Some((container, old.original.of(container)?)));
+    for (container, state) in states.clone() {
+        set_restart_policy(client, container, &state.restart_policy).await?;
     }
-    for container in old.containers.iter().filter(|container| container.is_running()) {
+    for (container, _) in states.filter(|(_, state)| state.is_running) {
         note(format!("starting {}", container.name()));
         let mut attempts = 1;
         while let Err(error) = post(client, container, "start", None).await {
@@ -250,7 +268,7 @@ async fn undo(client: &Client, old: &OldProject, stack: &str, created: &[String]
             ));
         }
     }
-    Ok(())
+    OriginalStates::forget(client, stack).await
 }
 
 async fn set_restart_policy(

@@ -44,6 +44,13 @@ impl LastAttempt {
         AssetSpec::from(&self.config.as_ref()?["Spec"]).labels.remove(LABEL)
     }
 
+    pub(super) async fn remove(self, client: &Client) -> Outcome {
+        if let Some(config) = &self.config {
+            client.delete(&format!("/configs/{}", text(&config["ID"]))).await?;
+        }
+        Ok(())
+    }
+
     pub(super) async fn replace(self, client: &Client, value: &str) -> Outcome {
         let mut labels = json!({LABEL: value});
         if let Some(stack) = self.stack {

@@ -14,6 +14,7 @@ mod health;
 mod images;
 mod old_project;
 mod origin;
+mod original_states;
 mod plan;
 pub(crate) mod pull;
 mod registry;
@@ -262,7 +263,7 @@ async fn plan_and_apply(client: &Client, mut project: Project<'_>, flags: &Deplo
     }
     let plan = apply::prepare(client, plan).await?;
     origins.save(client).await;
-    adopt::abandon(client, &plan).await;
+    adopt::abandon(client, &plan).await?;
     apply::run(client, &plan, &options).await
 }
 

@@ -11,6 +11,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 
 use super::environment::{find_node, list_containers};
 use super::images::{PinnedImage, familiar_image};
+use super::original_states::OriginalStates;
 use super::plan::Cluster;
 use crate::client::{Client, ClientError};
 use crate::escape;
@@ -24,6 +25,7 @@ const MAX_LISTED_FILES: usize = 5;
 pub(super) struct OldProject {
     /// In start order.
     pub(super) containers: Vec<InspectedContainer>,
+    pub(super) original: OriginalStates,
     pub(super) host: Member,
     /// An earlier run has found the stack working, so its data may have left this host since.
     pub(super) is_replaced: bool,
@@ -65,12 +67,12 @@ impl OldProject {
         });
         let (host, name) = (find_node(client).await?, &stack.name);
         let is_running = containers.iter().any(InspectedContainer::is_running);
+        // An adoption may have left stopped containers of the services that it has created.
+        let has_new = containers
+            .iter()
+            .any(|container| new.iter().any(|service| belongs_to(container, service)));
         if !adopts {
-            // An adoption may have left stopped containers of the services that it has created.
-            let is_needed = |container: &InspectedContainer| {
-                new.iter().any(|service| belongs_to(container, service))
-            };
-            if !is_running && !containers.iter().any(is_needed) {
+            if !is_running && !has_new {
                 return Ok(None);
             }
             return Err(refuse(&format!(
@@ -87,14 +89,16 @@ impl OldProject {
                 "{name} runs both as a stack and under Compose: remove the one with the outdated data, with `docker stack rm` or `docker compose down`"
             )));
         }
-        let is_replaced = new.is_empty() && !is_held(stack, cluster);
-        Ok(Some(Self { containers, host, is_replaced }))
+        let original = OriginalStates::read(client, name, &containers).await?;
+        let is_replaced = !has_new && !is_held(stack, cluster).unwrap_or(original.has_running());
+        Ok(Some(Self { containers, original, host, is_replaced }))
     }
 
     pub(super) async fn print(&self, client: &Client) -> Outcome {
         let names = Vec::from_iter(self.containers.iter().map(InspectedContainer::name)).join(", ");
+        let step = if self.is_replaced { "have been replaced" } else { "are stopped first" };
         print_line(format!(
-            "These containers on {} are stopped first, and removed once the stack works: {names}",
+            "These containers on {} {step}, and are removed with their logs once the stack works, unless they have files of their own: {names}",
             self.host.name
         ))?;
         for container in &self.containers {
@@ -193,10 +197,12 @@ fn check_bystander(container: &ListedContainer, new: &[&Service]) -> Outcome {
     Ok(())
 }
 
-/// Whether the stored services still have the pins of an adoption's first stage.
-fn is_held(stack: &Stack, cluster: &Cluster) -> bool {
-    let mut movable = stack.services.iter().filter(|service| service.can_move_data()).peekable();
-    movable.peek().is_some() && movable.all(|service| is_pinned(cluster, service))
+/// Whether the stored services still have the pins of an adoption's first stage. `None` if that stage has pinned none of them.
+fn is_held(stack: &Stack, cluster: &Cluster) -> Option<bool> {
+    let stored =
+        stack.services.iter().filter(|service| cluster.services.contains_key(&service.name));
+    let movable = stored.filter(|service| service.can_move_data());
+    movable.map(|service| is_pinned(cluster, service)).reduce(|all, next| all && next)
 }
 
 /// Whether the stored spec of the service has a pin.

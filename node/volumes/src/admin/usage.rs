@@ -129,7 +129,7 @@ fn find_second_writers(
             let kind = if mount.is_volume() { "volume " } else { "" };
             let warning = if let Some(writer) = writers.get(source).filter(|writer| !writer.is_me) {
                 format!(
-                    "container {name} writes volume {source}, which the cluster replicates from {}. No service sees these writes, and when the container stops, its files are moved to a conflict copy",
+                    "container {name} writes volume {source}, which the cluster replicates from {}. No service sees these writes, and within minutes after the container stops, its files are moved to a conflict copy",
                     writer.name
                 )
             } else if let Some(service) = service {
