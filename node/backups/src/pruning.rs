@@ -29,6 +29,7 @@ impl Pruning {
         let describe = |manifest: &Manifest| Backup {
             position: manifest.id.position(),
             tick: manifest.tick,
+            taken: manifest.taken,
             other_cluster: (manifest.restores() != identity.restores)
                 .then(|| manifest.cluster_or(identity).to_owned()),
             is_empty: manifest.is_empty,
@@ -53,6 +54,12 @@ impl Pruning {
             state: state.unwrap_or_default(),
             released: BTreeSet::new(),
         })
+    }
+
+    pub fn spare_other_clusters(&mut self) {
+        for backup in self.backups.iter().filter(|backup| backup.other_cluster.is_some()) {
+            self.released.remove(&backup.position);
+        }
     }
 
     /// The backups that [`Self::execute`] deletes, oldest first.

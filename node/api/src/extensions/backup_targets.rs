@@ -219,13 +219,16 @@ pub(crate) async fn prune(
     for SeriesInfo { series, rules, .. } in &selected {
         let stored = stored_series_name(series);
         let planning = repository.plan_pruning(&identity, stored, rules, request.accept_size);
-        let plan = Box::pin(planning).await.map_err(failed)?;
+        let mut plan = Box::pin(planning).await.map_err(failed)?;
+        if !request.other_clusters {
+            plan.spare_other_clusters();
+        }
         released.extend(plan.released().map(|backup| v1::PrunedBackup {
             id: backup.id.to_string(),
             series: series.clone(),
             taken: with_seconds(backup.taken),
             bytes: backup.bytes(),
-            cluster: backup.cluster_or(&identity).to_owned(),
+            cluster: backup.cluster().unwrap_or("-").to_owned(),
         }));
         plans.push(plan);
     }

@@ -24,6 +24,8 @@ pub struct BackupPruning {
     /// `None` selects all series of the target.
     pub series: Option<String>,
     pub accept_size: bool,
+    /// Includes the old backups of other clusters.
+    pub other_clusters: bool,
     /// The number of backups to delete. Without it, nothing is changed.
     pub confirm: Option<usize>,
 }

@@ -23,7 +23,7 @@ async fn retention_ignores_clocks_and_counts_a_repeated_tick_once() {
 #[tokio::test]
 async fn a_lower_retention_and_a_restored_cluster_delete_nothing_until_it_is_confirmed() {
     let (_root, repository) = create_in_directory().await;
-    for (tick, keep) in [(1, 9), (2, 9), (3, 9), (4, 1), (5, 1)] {
+    for (tick, keep) in [(1, 4), (2, 4), (3, 4), (4, 1), (5, 1)] {
         prune(&repository, &back_up(&repository, tick).await, keep).await;
     }
     assert_eq!(ticks(&repository).await, [2, 3, 4, 5]);
@@ -36,6 +36,9 @@ async fn a_lower_retention_and_a_restored_cluster_delete_nothing_until_it_is_con
         repository.apply_retention(&restored, &backup, &rules(2), &|_| {}).await.1.unwrap();
     }
     assert_eq!(ticks(&repository).await, [2, 3, 4, 5, 7, 8]);
+    let mut own = repository.plan_pruning(&restored, "db", &rules(3), false).await.unwrap();
+    own.spare_other_clusters();
+    assert_eq!(own.released().count(), 0);
     let plan = repository.plan_pruning(&restored, "db", &rules(3), false).await.unwrap();
     let reported = std::sync::Mutex::new(Vec::new());
     plan.execute(&|backup| reported.lock().unwrap().push(backup.tick.0 / MINUTE)).await.unwrap();

@@ -20,15 +20,18 @@ pub(super) struct PruneFlags {
     /// Accept that the series has become much smaller: end its alert, and stop keeping its last large backup
     #[arg(long, requires = "series")]
     accept_size: bool,
+    /// Also delete the old backups of other clusters, such as a drill or the cluster that this one was restored from
+    #[arg(long)]
+    other_clusters: bool,
     /// Do not ask, but delete only if this is the number of backups
     #[arg(long, value_name = "N")]
     confirm: Option<usize>,
 }
 
 pub(super) async fn run(client: &Client, flags: PruneFlags) -> Outcome {
-    let PruneFlags { target, series, accept_size, confirm } = flags;
+    let PruneFlags { target, series, accept_size, other_clusters, confirm } = flags;
     let path = format!("{}/prune", target_path(&target));
-    let mut request = BackupPruning { series, accept_size, confirm };
+    let mut request = BackupPruning { series, accept_size, other_clusters, confirm };
     let backups: Vec<PrunedBackup> = decode(client.post_and_wait(&path, &json!(request)).await?)?;
     let count = backups.len();
     if count > 0 {

@@ -96,7 +96,7 @@ pub(crate) struct UpdateFlags {
     /// The time zone of the schedule
     #[arg(long)]
     zone: Option<String>,
-    /// How many scheduled backups to keep. A lower number deletes none until `shoal backup prune`
+    /// How many scheduled backups to keep. The earlier number also applies until `shoal backup prune`
     #[arg(long, value_name = "N")]
     keep: Option<u32>,
     /// Back up only the services that name this target in their label shoal.backup
@@ -180,7 +180,9 @@ async fn update(client: &Client, flags: UpdateFlags) -> Outcome {
         note(format!("warning: {warning}"));
     }
     if changes_policy {
-        note(format!("The history is not shortened until you run `shoal backup prune {name}`."));
+        note(format!(
+            "Whatever the earlier settings keep stays until you run `shoal backup prune {name}`."
+        ));
     }
     print_line(name)
 }
@@ -197,6 +199,7 @@ async fn remove(client: &Client, name: &str) -> Outcome {
         prompt::ask("Have you saved the key?", "nothing was removed")?;
     }
     client.delete(&target_path(name)).await?;
+    note("The cluster has forgotten the key. The backups remain, and need your copy of it.");
     print_line(name)
 }
 

@@ -88,7 +88,8 @@ impl<'a> Series<'a> {
             zone: settings.zone.clone(),
             keep: policy.keep.unwrap_or(settings.keep),
         };
-        let rules = Vec::from_iter(policies.iter().map(rule_of));
+        let mut rules = Vec::from_iter(policies.iter().map(rule_of));
+        rules.dedup();
         let schedules: Result<Vec<_>, _> =
             rules.iter().map(|rule| Schedule::in_zone(&rule.schedule, &rule.zone)).collect();
         let candidates = schedules.clone().and(candidates);

@@ -167,12 +167,12 @@ impl Series<'_> {
         let success = self.progress.success.as_ref()?;
         let Findings { shrinkage, other_writer, .. } = &success.findings;
         let (target, series) = (&self.target.settings.name, &self.name);
-        if let Some(Shrinkage { from, to, tick }) = *shrinkage {
+        if let Some(Shrinkage { from, to, taken }) = *shrinkage {
             return Some(format!(
-                "is much smaller than before: {} instead of {}. The last large backup, due at {}, is kept. If data was lost, restore it. Otherwise run `shoal backup prune {target} {series} --accept-size`",
+                "is much smaller than before: {} instead of {}. The last large backup, of {}, is kept. If data was lost, restore that one, and then run `shoal backup run`. Otherwise run `shoal backup prune {target} {series} --accept-size`",
                 format_size(to),
                 format_size(from),
-                with_seconds(tick)
+                with_seconds(taken)
             ));
         }
         if let Some(cluster) = other_writer {

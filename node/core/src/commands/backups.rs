@@ -6,7 +6,7 @@ use membership::feature::Feature;
 use membership::record::{Kind, Record};
 use membership::time::{Now, Wall};
 use rand::RngExt;
-use shoal_model::io::backups::{TargetChange, TargetSettings};
+use shoal_model::io::backups::{SettingsUpdate, TargetChange, TargetSettings};
 use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, invalid, not_found};
 use shoal_model::spec::backup::{BackupPolicy, DUMP, MAX_DUMPED_REPLICAS, TARGETS};
 use shoal_model::spec::{Mode, ServiceSpec};
@@ -130,7 +130,28 @@ fn check_policy_change(
     if new.keep >= old.keep && (&new.schedule, &new.zone) == (&old.schedule, &old.zone) {
         return Ok(());
     }
-    require_feature(view, Feature::BackupRetention, "a new schedule or a lower retention")
+    require_feature(
+        view,
+        Feature::BackupRetention,
+        "a new schedule or a lower retention of backups",
+    )
+}
+
+/// Applies [`check_policy_change`] to a change of a service's labels.
+fn check_label_change(view: &View, old: &Service, new: &BackupPolicy) -> Result<(), CommandError> {
+    let before = BackupPolicy::parse(&old.submitted).unwrap_or_default();
+    if old.groups.is_empty() && before.dump.is_none() {
+        return Ok(());
+    }
+    for target in BackupTarget::all(view.registers()) {
+        let settings_of = |policy: &BackupPolicy| {
+            let (schedule, keep) = (policy.schedule.clone(), policy.keep);
+            SettingsUpdate { schedule, keep, ..SettingsUpdate::default() }
+                .apply_to(&target.settings)
+        };
+        check_policy_change(view, &settings_of(&before), &settings_of(new))?;
+    }
+    Ok(())
 }
 
 fn deselection_warning(view: &View, old: &BackupTarget, new: &BackupTarget) -> Option<String> {
@@ -180,6 +201,9 @@ pub(super) fn check_backup_labels(
         return Ok(None);
     }
     let policy = policy?;
+    if let Some(old) = old {
+        check_label_change(view, old, &policy)?;
+    }
     if policy == BackupPolicy::default() || policy.targets.as_ref().is_some_and(BTreeSet::is_empty)
     {
         return Ok(None);

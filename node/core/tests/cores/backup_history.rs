@@ -42,6 +42,8 @@ impl Policy {
 struct History {
     backups: Vec<Backup>,
     state: RetentionState,
+    /// For each interval in hours, the largest count since the last confirmation.
+    counts: BTreeMap<u64, u32>,
     /// For each interval in hours, the number of intervals that must have a backup.
     promised: BTreeMap<u64, usize>,
     /// The last large backup, while the series is small.
@@ -59,6 +61,10 @@ impl History {
 
     fn promise(&mut self, policies: &[Policy]) {
         for Policy { hours, keep } in policies {
+            let count = self.counts.entry(*hours).or_default();
+            *count = (*keep).max(*count);
+        }
+        for (hours, keep) in &self.counts {
             let count = self.count_intervals(*hours).min(*keep as usize);
             let promised = self.promised.entry(*hours).or_default();
             *promised = count.max(*promised);
@@ -222,6 +228,7 @@ impl Scenario {
             let policies = self.policies(&info.series);
             let Some(history) = self.histories.get_mut(&info.series) else { continue };
             (history.promised, history.large) = (BTreeMap::new(), None);
+            history.counts.clear();
             history.promise(&policies);
             let deleted = history.state.confirm(&history.backups, &info.rules, true);
             history.delete_and_check(&deleted);

@@ -33,6 +33,7 @@ pub struct Position(pub u64, pub u64);
 pub struct Backup {
     pub position: Position,
     pub tick: Wall,
+    pub taken: Wall,
     /// The cluster that took it, unless that is this one.
     pub other_cluster: Option<String>,
     /// Its volumes had no files.
@@ -59,10 +60,10 @@ pub struct RetentionState {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Findings {
-    /// The number of backups that the current rules do not keep, and that wait for a confirmation.
+    /// The number of this cluster's backups that the current rules do not keep, and that wait for a confirmation.
     pub surplus: usize,
     pub shrinkage: Option<Shrinkage>,
-    /// A cluster that has written to the series since this cluster's previous backup.
+    /// A cluster that has written to the series since this cluster's last backup of the previous tick.
     pub other_writer: Option<String>,
 }
 
@@ -71,8 +72,8 @@ pub struct Findings {
 pub struct Shrinkage {
     pub from: u64,
     pub to: u64,
-    /// The tick of the large backup.
-    pub tick: Wall,
+    /// When the large backup was taken.
+    pub taken: Wall,
 }
 
 type Positions = BTreeSet<Position>;
@@ -91,7 +92,7 @@ impl Backup {
         self.sizes.iter().find_map(|(name, &from)| {
             let to = *later.sizes.get(name)?;
             let has_shrunk = from >= MIN_COMPARED_BYTES && to < from / 100 * percent;
-            has_shrunk.then_some(Shrinkage { from, to, tick: self.tick })
+            has_shrunk.then_some(Shrinkage { from, to, taken: self.taken })
         })
     }
 }
@@ -162,11 +163,13 @@ impl RetentionState {
             expired().filter(|backup| backup.is_empty || ticks.contains(&Some(backup.tick)));
         let deleted = Positions::from_iter(deleted.map(|backup| backup.position));
 
-        let other_writer = earlier.last().and_then(|previous| {
+        let previous = earlier.iter().rfind(|backup| backup.tick != latest.tick);
+        let other_writer = previous.or(earlier.first()).and_then(|previous| {
             let mut later = backups.iter().filter(|backup| backup.position > previous.position);
             later.find_map(|backup| backup.other_cluster.clone())
         });
-        let surplus = self.select_surplus(backups, rules).difference(&deleted).count();
+        let surplus = &self.select_surplus(backups, rules) - &deleted;
+        let surplus = own.iter().filter(|backup| surplus.contains(&backup.position)).count();
         (deleted, Findings { surplus, shrinkage, other_writer })
     }
 
@@ -192,26 +195,23 @@ impl RetentionState {
         all.filter(|position| !kept.contains(position) && !self.large.contains(position)).collect()
     }
 
-    /// An earlier rule goes on keeping as many ticks as it has, but no more.
     fn merge_rules(&mut self, own: &[&Backup], rules: &[Rule]) {
         let earlier = &own[..own.len().saturating_sub(1)];
         if self.rules.is_empty() && select_kept(earlier, rules).len() < earlier.len() {
             // These backups were taken under unknown rules, so all their ticks count.
             let (schedule, zone) = ("* * * * *".to_owned(), "UTC".to_owned());
-            self.rules.push(Rule { schedule, zone, keep: u32::MAX });
+            let ticks = BTreeSet::from_iter(own.iter().map(|backup| backup.tick));
+            let keep = u32::try_from(ticks.len()).unwrap_or(u32::MAX);
+            self.rules.push(Rule { schedule, zone, keep });
         }
-        let mut counts = BTreeMap::new();
-        let remembered = std::mem::take(&mut self.rules).into_iter().map(|rule| {
-            let keep = u32::try_from(rule.select(own).0.len()).unwrap_or(rule.keep);
-            Rule { keep, ..rule }
-        });
-        for Rule { schedule, zone, keep } in remembered.chain(rules.iter().cloned()) {
-            let count = counts.entry((schedule, zone)).or_insert(keep);
-            *count = keep.max(*count);
+        for rule in rules {
+            let is_same =
+                |known: &&mut Rule| known.schedule == rule.schedule && known.zone == rule.zone;
+            match self.rules.iter_mut().find(is_same) {
+                Some(known) => known.keep = known.keep.max(rule.keep),
+                None => self.rules.push(rule.clone()),
+            }
         }
-        let merged =
-            counts.into_iter().map(|((schedule, zone), keep)| Rule { schedule, zone, keep });
-        self.rules = merged.collect();
     }
 
     /// A backup is large if the next has less than half its size, and until one has three quarters of it again.
@@ -263,6 +263,7 @@ mod tests {
             self.backups.push(Backup {
                 position: Position(sequence, 0),
                 tick: Wall(hour * HOUR),
+                taken: Wall(hour * HOUR + 1),
                 sizes: [("db".to_owned(), bytes), ("files".to_owned(), 9 * LARGE)].into(),
                 ..Backup::default()
             });
@@ -304,9 +305,9 @@ mod tests {
     #[test]
     fn a_lower_count_takes_effect_when_it_is_confirmed() {
         let (mut series, lower) = (Series::default(), [rule("@hourly", 2)]);
-        series.take(1..=4, LARGE, &[rule("@hourly", 48)]);
-        assert_eq!(series.take(5..=9, LARGE, &lower).surplus, 3);
-        assert_eq!(series.hours(), [5, 6, 7, 8, 9]);
+        series.take(1..=4, LARGE, &[rule("@hourly", 6)]);
+        assert_eq!(series.take(5..=9, LARGE, &lower).surplus, 4);
+        assert_eq!(series.hours(), [4, 5, 6, 7, 8, 9]);
         series.confirm(&lower, false);
         assert_eq!(series.take([10], LARGE, &lower), Findings::default());
         assert_eq!(series.hours(), [9, 10]);
@@ -335,7 +336,7 @@ mod tests {
         let (mut series, rules) = (Series::default(), [rule("@hourly", 2)]);
         series.take(1..=2, LARGE, &rules);
         let found = series.take(3..=9, 100, &rules).shrinkage;
-        assert_eq!(found, Some(Shrinkage { from: LARGE, to: 100, tick: Wall(2 * HOUR) }));
+        assert_eq!(found, Some(Shrinkage { from: LARGE, to: 100, taken: Wall(2 * HOUR + 1) }));
         series.confirm(&rules, false);
         assert!(series.take(10..=12, LARGE * 6 / 10, &rules).shrinkage.is_some());
         assert_eq!(series.hours(), [2, 11, 12]);
@@ -354,11 +355,9 @@ mod tests {
         series.store(2, LARGE);
         series.backups[1].other_cluster = Some("drill".into());
         assert_eq!(series.take([3], LARGE, &rules).other_writer.as_deref(), Some("drill"));
-        assert_eq!(series.hours(), [1, 2, 3]);
-        assert_eq!(
-            series.take(4..=5, LARGE, &rules),
-            Findings { surplus: 1, ..Findings::default() }
-        );
+        assert!(series.take([3], LARGE, &rules).other_writer.is_some());
+        assert_eq!(series.hours(), [1, 2, 3, 3]);
+        assert_eq!(series.take(4..=5, LARGE, &rules), Findings::default());
         assert_eq!(series.hours(), [2, 4, 5]);
         series.confirm(&rules, false);
         assert_eq!(series.hours(), [4, 5]);
