@@ -62,7 +62,7 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
         note("the cluster state has already been restored: continuing with the volumes");
     }
     // The restore of the state replaces all records, so this one comes after it. The holds cover the moment in between.
-    let tracker = Tracker::begin(client, describe_operation(backup, until, flags.hold)).await?;
+    let tracker = Tracker::begin(client, describe_operation(backup, until, flags)).await?;
     let outcome = Box::pin(restore_volumes_and_resume(client, &repository, &listing, until)).await;
     tracker.end(if outcome.is_ok() { Ending::Finished } else { Ending::Unfinished }).await;
     outcome?;
@@ -76,8 +76,9 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
     Ok(())
 }
 
-fn describe_operation(state: &Manifest, until: Wall, hold: bool) -> Operation {
-    let hold = if hold { " --hold" } else { "" };
+fn describe_operation(state: &Manifest, until: Wall, flags: &RestoreFlags) -> Operation {
+    let mut options = if flags.hold { " --hold" } else { "" }.to_owned();
+    options.extend(flags.time.cluster.iter().map(|name| format!(" --cluster {name}")));
     Operation {
         name: "restore".to_owned(),
         description: format!(
@@ -86,7 +87,7 @@ fn describe_operation(state: &Manifest, until: Wall, hold: bool) -> Operation {
             describe_backup(state)
         ),
         remedy: format!(
-            "To finish it, run `shoal restore{hold}` again with the same --from. To start over, use a node with an empty data directory"
+            "To finish it, run `shoal restore{options}` again with the same --from. To start over, use a node with an empty data directory"
         ),
         ..Operation::default()
     }

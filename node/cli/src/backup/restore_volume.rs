@@ -134,12 +134,14 @@ fn describe_operation(flags: &VolumeRestoreFlags, backup: &Manifest, first: &str
     }
     // Viewers see the remedy, but must not see a location.
     let source = if flags.source.is_given() { " with the same --from" } else { "" };
+    let caveat =
+        if backup.streams.len() > 1 { ". Until then, its volumes may not match" } else { "" };
     Operation {
-        name: format!("restore:{first}"),
+        name: Operation::restore_name(first),
         subject: volume.clone(),
         description: format!("the restore of volume {volume} from {}", describe_backup(backup)),
         remedy: format!(
-            "To finish it, run `{command}`{source}. Any data that it has replaced is in `shoal volume ls --conflicts`"
+            "To finish it, run `{command}`{source}{caveat}. Any data that it has replaced is in `shoal volume ls --conflicts`"
         ),
         ..Operation::default()
     }

@@ -50,7 +50,7 @@ pub(crate) async fn run_while_stopped(
     let arguments = Vec::from_iter(counts.iter().map(|(name, count)| format!("{name}={count}")));
     let remedy = format!("`shoal service scale {}`", arguments.join(" "));
     if !counts.is_empty() {
-        note(format!("stopping the services; after an interruption, {remedy} starts them"));
+        note("stopping the services; after an interruption, run the same command again");
     }
     let steps = async {
         for name in counts.keys() {

@@ -107,6 +107,7 @@ impl BackupScheduler {
             pass.delete_unused_progress(target, &all);
         }
         let before = self.jobs();
+        self.cancel_for_restores(&all);
         self.conclude_attempts(&mut pass, &all);
         self.begin_next_attempts(&mut pass, &all);
         if self.jobs() != before {
@@ -116,6 +117,15 @@ impl BackupScheduler {
 
     fn jobs(&self) -> Vec<Arc<BackupJob>> {
         self.current.values().filter_map(|current| current.job.clone()).collect()
+    }
+
+    fn cancel_for_restores(&mut self, all: &BTreeMap<Key, Series<'_>>) {
+        for current in self.current.values_mut().filter(|current| current.result.is_none()) {
+            if all.get(&current.key).is_some_and(|series| series.is_being_restored) {
+                current.job = None;
+                current.result = Some(Err("it was cancelled by a restore".to_owned()));
+            }
+        }
     }
 
     /// Stores the results of this host's attempts, and cancels those whose series is gone.

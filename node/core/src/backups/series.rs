@@ -8,6 +8,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::{Millis, Wall};
 use shoal_model::io::backups::BackupSource;
+use shoal_model::io::operations::Operation;
 use shoal_model::io::retention::Rule;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::backup::{BackupPolicy, DumpHook, MAX_DUMPED_REPLICAS};
@@ -15,6 +16,7 @@ use shoal_model::spec::schedule::Schedule;
 
 use super::stored::{BackupTarget, Progress, RunRequest, read_or_default};
 use crate::desired::groups::ReplicationGroup;
+use crate::desired::operations::read_operation;
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
 use crate::view::View;
@@ -37,6 +39,8 @@ pub(crate) struct Series<'a> {
     pub rules: Vec<Rule>,
     /// A dump whose service has no replicas, so that no backup is due.
     pub is_stopped: bool,
+    /// A backup could have half-restored data, and displace the backup that the restore needs.
+    pub is_being_restored: bool,
     /// When the source came into existence, as far as the records tell.
     pub created: Wall,
     pub request: Wall,
@@ -66,6 +70,7 @@ impl<'a> Series<'a> {
             let name = volume_series(&group.volumes);
             all.push(Self {
                 subject: term.volume.clone(),
+                is_being_restored: is_being_restored(view, group),
                 created: Wall(term.since_ms),
                 ..Self::new(view, target, name, &policies, volume_candidates(view, group))
             });
@@ -100,6 +105,7 @@ impl<'a> Series<'a> {
             schedules: schedules.unwrap_or_default(),
             rules,
             is_stopped: false,
+            is_being_restored: false,
             created: Wall(0),
             request: read_or_default::<RunRequest>(registers, target.request_key()).at,
             progress: read_or_default(registers, target.progress_key(&name)),
@@ -201,6 +207,11 @@ pub(crate) fn selected_services<'v>(
     selected
 }
 
+fn is_being_restored(view: &View, group: &ReplicationGroup) -> bool {
+    let mut names = group.volumes.iter().map(|volume| Operation::restore_name(volume));
+    names.any(|name| read_operation(view.registers(), &name).is_some())
+}
+
 /// Standbys come first, because a snapshot on the writer's host freezes the containers.
 fn volume_candidates(view: &View, group: &ReplicationGroup) -> Candidates {
     let is_held = |id: &ServiceId| {
@@ -208,6 +219,9 @@ fn volume_candidates(view: &View, group: &ReplicationGroup) -> Candidates {
     };
     if group.services.iter().all(is_held) {
         return Err("its service is held after a restore".to_owned());
+    }
+    if is_being_restored(view, group) {
+        return Err("its restore has not been finished or dismissed".to_owned());
     }
     let (Some(writer), true) = (group.writer(), group.terms.len() == group.volumes.len()) else {
         return Err("its volumes are not on one host yet".to_owned());

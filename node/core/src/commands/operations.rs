@@ -67,10 +67,16 @@ fn begin(
     if run.len() > MAX_RUN_BYTES {
         return Err(invalid(format!("the id of a run has at most {MAX_RUN_BYTES} bytes")));
     }
+    let all = read_operations(view.registers());
+    for other in &all {
+        if !operation.subject.is_empty() && other.operation.subject == operation.subject {
+            check_not_running(other, wall)?;
+        }
+    }
     if let Some(earlier) = &earlier {
         check_not_running(earlier, wall)?;
         operation.stopped.extend(still_stopped(view, &earlier.operation));
-    } else if read_operations(view.registers()).len() >= MAX_OPERATIONS {
+    } else if all.len() >= MAX_OPERATIONS {
         return Err(invalid(format!(
             "the cluster has {MAX_OPERATIONS} unfinished operations: finish or dismiss those that `shoal status` lists"
         )));

@@ -83,7 +83,11 @@ impl fmt::Display for Hold {
         match self {
             Self::Refused(reason) => write!(f, "{reason}. Correct its spec and import its volumes"),
             Self::EmptyVolumes(names) => {
-                write!(f, "volume {} may be empty. Import its data", names.join(", "))
+                write!(
+                    f,
+                    "volume {} may be empty, or from a doubtful backup. Import or check its data",
+                    names.join(", ")
+                )
             }
             Self::Restore { .. } => f.write_str(
                 "the volumes are being restored. If `shoal restore` was interrupted, run it again",

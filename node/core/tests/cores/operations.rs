@@ -6,6 +6,7 @@ use shoal_model::io::command::Command;
 use shoal_model::io::notifications::AlertKind;
 use shoal_model::io::operations::{Ending, LEASE, Operation, OperationChange};
 
+use crate::backups::{add_target, database};
 use crate::harness::now;
 use crate::host::Host;
 
@@ -105,6 +106,49 @@ fn a_repeat_inherits_the_replica_counts_and_only_its_success_ends_the_outage() {
     assert_eq!(host.node.operation(NAME).unwrap().operation.stopped["db"], 2);
     assert!(end(&mut host, "third", Ending::Finished));
     assert_eq!(status(&host), Default::default());
+}
+
+#[test]
+fn another_operation_on_the_same_volume_is_refused_only_while_the_first_runs() {
+    let mut host = host_during_restore();
+    let restore = host.node.operation(NAME).unwrap().operation;
+    let operation = Operation { name: "import:data".into(), ..restore };
+    let import = OperationChange::Begin { run: "import".into(), operation };
+    assert!(!send(&mut host, import.clone()));
+    host.advance(LEASE.0);
+    assert!(send(&mut host, import));
+}
+
+#[test]
+fn a_group_is_not_backed_up_until_its_restore_has_finished() {
+    let mut host = Host::new(&database("db", &json!({})));
+    host.command(add_target());
+    host.advance(20_000);
+    // Completes all other backups, which would keep that of the volumes waiting.
+    let backs_up_volumes = |host: &mut Host| {
+        for _ in 0..10 {
+            match host.backups.first().cloned() {
+                Some(job) if job.series.starts_with("volume/") => return true,
+                Some(job) => {
+                    host.command(Command::BackupResult {
+                        id: job.id,
+                        result: Ok(Default::default()),
+                    });
+                }
+                None => host.advance(60_000),
+            }
+        }
+        false
+    };
+    assert!(backs_up_volumes(&mut host));
+    let name = Operation::restore_name("db_data");
+    let (description, remedy) = ("the restore".to_owned(), "Repeat it".to_owned());
+    let operation = Operation { name: name.clone(), description, remedy, ..Operation::default() };
+    assert!(send(&mut host, OperationChange::Begin { run: "first".into(), operation }));
+    host.advance(20_000);
+    assert!(!backs_up_volumes(&mut host));
+    assert!(send(&mut host, OperationChange::Dismiss { name }));
+    assert!(backs_up_volumes(&mut host));
 }
 
 #[test]

@@ -36,6 +36,11 @@ pub struct Operation {
 }
 
 impl Operation {
+    /// While an operation of this name exists, the volume's group is not backed up.
+    pub fn restore_name(volume: &str) -> String {
+        format!("restore:{volume}")
+    }
+
     /// # Errors
     /// Names the first text that is too long, or missing.
     pub fn check(&self) -> Result<(), String> {
@@ -88,7 +93,7 @@ pub enum Ending {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OperationChange {
-    /// Fails while another run holds the lease.
+    /// Fails while another run holds the lease, or that of an operation on the same subject.
     Begin {
         run: String,
         operation: Operation,
