@@ -197,7 +197,7 @@ async fn confirm_losses(client: &Client, nodes: &[String]) -> Outcome {
     output::note("A removed host cannot return with its data:");
     losses.iter().for_each(|loss| output::note(format!("- {}", escape::line(loss))));
     output::note(
-        "To keep that data, start the host again, and run `shoal node drain --wait` or `shoal volume export`.",
+        "To keep that data, run `shoal node drain --wait` or `shoal volume export` while the host is up.",
     );
     prompt::confirm("Give up this data?", "nothing was removed", "--yes")
 }

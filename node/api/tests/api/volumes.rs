@@ -309,6 +309,10 @@ async fn the_dashboard_dates_lost_writes_and_says_where_they_are() {
     assert_eq!(lost_writes().await, json!([{ "subject": "db", "text": text }]));
     assert_eq!(server.get("/shoal/v1/status").await.json()["lost_writes"], json!([text]));
 
+    assert_eq!(
+        removal_losses(&server, &["beta"]).await,
+        json!(["volume db may lack the last writes before its failover, which only beta has"])
+    );
     server.delete("/nodes/beta").await.expect(200);
     assert!(lost_writes().await.to_string().contains("beta is no longer a member"));
 }

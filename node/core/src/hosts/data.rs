@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use membership::id::NodeId;
 use membership::member::MemberState;
+use membership::time::Millis;
 use shoal_model::spec::volumes::is_writable;
 
 use crate::desired::conflict_copies::ConflictCopyRecord;
@@ -33,6 +34,9 @@ pub(crate) fn describe_losses(view: &View, hosts: &BTreeSet<NodeId>) -> Vec<Stri
     let terms = view.writer_terms().iter();
     let mut losses =
         Vec::from_iter(terms.filter_map(|term| describe_replicated(view, term, hosts)));
+    losses.extend(
+        view.writer_terms().iter().filter_map(|term| describe_left_behind(view, term, hosts)),
+    );
     for service in view.services().volume_users() {
         for host in hosts {
             losses.extend(local_volumes(view, service, *host).into_iter().map(|volume| {
@@ -74,6 +78,23 @@ fn describe_replicated(view: &View, term: &WriterTerm, hosts: &BTreeSet<NodeId>)
         // A writer that has left has sent its last changes first.
         None
     }
+}
+
+/// The writes that a failover has left on a host. Once that host is back, they are a conflict copy.
+fn describe_left_behind(
+    view: &View,
+    term: &WriterTerm,
+    hosts: &BTreeSet<NodeId>,
+) -> Option<String> {
+    let loss = term.loss.filter(|loss| loss.at_most != Some(Millis::ZERO))?;
+    if !hosts.contains(&loss.writer) || view.members().state(loss.writer) != Some(MemberState::Down)
+    {
+        return None;
+    }
+    let (volume, host) = (&term.volume, view.node_name(loss.writer));
+    Some(format!(
+        "volume {volume} may lack the last writes before its failover, which only {host} has"
+    ))
 }
 
 /// The unreplicated volumes that a service has written on the host. Those of a global service belong to their host, and the

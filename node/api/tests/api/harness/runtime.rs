@@ -118,7 +118,11 @@ impl InstantRuntime {
                     epoch: promotion.epoch,
                     task: promotion.task,
                     after: assignment.epoch,
-                    origin: self.origin,
+                    origin: if assignment.epoch == promotion.epoch {
+                        Origin::default()
+                    } else {
+                        self.origin
+                    },
                 }),
                 _ if self.unsynced_volumes.contains(volume.as_str()) => None,
                 VolumeRole::Primary { copies, in_sync, .. } if copies != in_sync => {
