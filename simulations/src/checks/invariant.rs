@@ -64,7 +64,7 @@ invariants! {
     PathWarnings: "path warnings", floor(1, 100), "a warning names two live members that have no path";
     Rerouting: "rerouting", floor(10, 100),
         "after an address change or the loss of one of two relays, traffic resumes and no task restarts";
-    UnrelatedMoves: "moves", floor(10, 1), "no replica moves because of an unrelated failure";
+    UnrelatedMoves: "moves", floor(120, 2), "no replica moves because of an unrelated failure";
     PlacementLimits: "limits", floor(2_000, 100), "constraints and limits of a service hold on each host";
     Adoption: "adopted", floor(2_000, 100), "a node does not duplicate a replica that it already runs";
     CommandResponses: "answers", floor(300, 15), "every command gets a reply, and a stable cluster does not reject it";

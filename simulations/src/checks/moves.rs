@@ -116,12 +116,11 @@ impl Check for Moves {
                     decided.is_some_and(|(_, when)| marked_down.is_some_and(|t| *when < t));
                 let marked_down = marked_down.is_some_and(|when| at.since(when) <= RECENT);
                 let fixed = matches!(slot_id.slot, Slot::Node(_)) || view.global;
-                if fixed || before || !marked_down {
+                // A repeated start on one host is no move.
+                if fixed || before || again || !marked_down {
                     return;
                 }
-                if !findings
-                    .applies(Invariant::UnrelatedMoves, !again && self.is_healthy(at, *host, truth))
-                {
+                if !findings.applies(Invariant::UnrelatedMoves, self.is_healthy(at, *host, truth)) {
                     return;
                 }
                 let ready = truth.ready.get(slot_id).into_iter().flatten();
