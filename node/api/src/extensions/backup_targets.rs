@@ -131,6 +131,18 @@ async fn check_no_other_writer(
     }
 }
 
+/// The backups of a half-restored cluster would become the latest ones on the target.
+async fn check_restore_finished(api: &Api) -> Result<(), ApiError> {
+    let Some(record) = api.backend.operation(v1::CLUSTER_RESTORE.to_owned()).await else {
+        return Ok(());
+    };
+    let operation = record.operation;
+    Err(ApiError::conflict(format!(
+        "{} has not finished, so this cluster may lack data. Nothing was changed. {}. If you have dealt with it otherwise, run `shoal status --dismiss {}`",
+        operation.description, operation.remedy, operation.name
+    )))
+}
+
 pub(crate) async fn add(
     api: Api,
     Query(options): Query<TakeoverOptions>,
@@ -151,6 +163,9 @@ pub(crate) async fn add(
     let (listing, versioning) = Box::pin(opening)
         .await
         .map_err(|error| ApiError::bad_request(format!("the target was not added: {error}")))?;
+    if !listing.backups.is_empty() {
+        check_restore_finished(&api).await?;
+    }
     if !options.force {
         check_no_other_writer(&api, &identity, &listing).await?;
     }
@@ -296,6 +311,7 @@ pub(crate) async fn resume(
     Path(name): Path<String>,
     Query(options): Query<TakeoverOptions>,
 ) -> ChangeResult {
+    check_restore_finished(&api).await?;
     if !options.force && !api.backend.lineage().await.restores.is_empty() {
         let target = find_repository(&api, &name).await?;
         let reading = async { Repository::open(&target).await?.list().await };

@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use shoal_model::io::operations::{Ending, Operation};
 
+/// The name of the operation that restores a cluster. While it exists, no backup target can be resumed.
+pub const CLUSTER_RESTORE: &str = "restore";
+
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewOperation {

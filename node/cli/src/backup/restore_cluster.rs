@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use membership::time::Wall;
 use serde_json::Value;
+use shoal_api::v1::CLUSTER_RESTORE;
 use shoal_backups::{Listing, Manifest, Repository, StreamKind, Target};
 use shoal_core::{RestorePlan, RestoreProgress, hold_for_restore};
 use shoal_model::rfc3339;
@@ -80,7 +81,7 @@ fn describe_operation(state: &Manifest, until: Wall, flags: &RestoreFlags) -> Op
     let mut options = if flags.hold { " --hold" } else { "" }.to_owned();
     options.extend(flags.time.cluster.iter().map(|name| format!(" --cluster {name}")));
     Operation {
-        name: "restore".to_owned(),
+        name: CLUSTER_RESTORE.to_owned(),
         description: format!(
             "the restore of the cluster to {} (state from {})",
             rfc3339::with_seconds(until),

@@ -71,6 +71,12 @@ fn a_drill_does_not_take_over_a_target_in_use_and_its_backups_are_not_mistaken()
     let (new, original) = (RealNode::new("new", ""), listed[0]["cluster"].as_str().unwrap());
     new.refuses(&format!("restore --from {location}"), "Choose one with --cluster");
     new.ok(&format!("restore --from {location} --cluster {original}"));
+    let begin = r#"{"run":"a","operation":{"name":"restore","description":"d","remedy":"r"}}"#;
+    new.request_locally("POST /shoal/v1/operations", begin);
+    let end = r#"{"run":"a","ending":"unfinished"}"#;
+    new.request_locally("POST /shoal/v1/operations/restore/end", end);
+    new.refuses("backup target resume nas --force", "`shoal status --dismiss restore`");
+    new.ok("status --dismiss restore");
     new.ok("backup target resume nas");
     new.ok("backup run");
 }
