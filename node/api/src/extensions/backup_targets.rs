@@ -6,6 +6,8 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{Path, Query};
 use axum::http::StatusCode;
+use membership::feature::Feature;
+use membership::member::MemberState;
 use serde::Deserialize;
 use shoal_backups::{Identity, Listing, Location, Repository, S3Update, Target};
 use shoal_core::backups::BackupTarget;
@@ -143,6 +145,24 @@ async fn check_restore_finished(api: &Api) -> Result<(), ApiError> {
     )))
 }
 
+/// An older member applies the settings of a new target at once, and deletes the existing backups beyond them.
+async fn check_history_is_kept(api: &Api) -> Result<(), ApiError> {
+    let mut older = api.backend.members().await;
+    older.retain(|member| {
+        let profile = member.profile.as_ref();
+        !matches!(member.state, MemberState::Left)
+            && profile.is_some_and(|profile| !profile.supports(Feature::BackupRetention))
+    });
+    if older.is_empty() {
+        return Ok(());
+    }
+    let names = Vec::from_iter(older.into_iter().map(|member| member.name));
+    Err(ApiError::conflict(format!(
+        "the target already has backups, and members that run an older shoal would delete those beyond the new settings: upgrade {}. Nothing was changed",
+        names.join(", ")
+    )))
+}
+
 pub(crate) async fn add(
     api: Api,
     Query(options): Query<TakeoverOptions>,
@@ -165,6 +185,7 @@ pub(crate) async fn add(
         .map_err(|error| ApiError::bad_request(format!("the target was not added: {error}")))?;
     if !listing.backups.is_empty() {
         check_restore_finished(&api).await?;
+        check_history_is_kept(&api).await?;
     }
     if !options.force {
         check_no_other_writer(&api, &identity, &listing).await?;
