@@ -23,6 +23,14 @@ pub fn find_skipped(data: &Path) -> Result<Option<PathBuf>, Error> {
     find_in_listing(data, &Tree::open(data)?.walk(None)?)
 }
 
+/// Like [`find_skipped`], but also walks a sized volume. For data that is about to be replaced by its duplicate.
+pub(crate) fn find_by_walking(data: &Path) -> Result<Option<PathBuf>, Error> {
+    match find_skipped(data)? {
+        None if Store::supports(data) => find_in_listing(data, &Tree::open(data)?.walk(None)?),
+        found => Ok(found),
+    }
+}
+
 /// Like [`find_skipped`], without another walk.
 pub(crate) fn exists(data: &Path, contents: &Contents) -> Result<bool, Error> {
     let found = match contents {

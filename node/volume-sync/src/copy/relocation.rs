@@ -8,7 +8,7 @@ use std::slice;
 use super::Copy;
 use crate::snapshot::piped;
 use crate::spool::Spool;
-use crate::{Dirs, Error, Source, Target, damage, find_skipped, seal};
+use crate::{Dirs, Error, Source, Target, damage, seal, skipped};
 
 /// A duplicate in progress. It only reads the original.
 #[derive(Debug)]
@@ -35,7 +35,7 @@ impl Relocation {
     /// # Errors
     /// When the original has data that the duplicate would lack, or a disk fails.
     pub fn new(original: &Dirs, duplicate: &Dirs) -> Result<Self, Error> {
-        if let Some(path) = find_skipped(&original.data)? {
+        if let Some(path) = skipped::find_by_walking(&original.data)? {
             let cause = io::Error::other("it is a subvolume or a mount point, or too long a path");
             return Err(Error::file("copy", &original.data.join(path))(cause));
         }

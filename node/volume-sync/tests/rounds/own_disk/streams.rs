@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
 use shoal_volume_sync::{
-    Bases, Dirs, Error, Position, Source, btrfs, damage, find_skipped, inspect, peek,
+    Bases, Dirs, Error, Position, Relocation, Source, btrfs, damage, find_skipped, inspect, peek,
     release_snapshots,
 };
 
@@ -287,6 +287,17 @@ fn nested_subvolumes_and_mounts_are_found_without_a_walk() {
         assert_eq!(find_skipped(&writer.data).unwrap(), expected.map(Into::into), "{script}");
         assert_eq!(peek(&writer).unwrap().has_skipped, expected.is_some(), "{script}");
     }
+}
+
+#[test]
+fn a_subvolume_with_too_long_a_path_is_not_relocated() {
+    let disk = Disk::new("");
+    let (writer, _, _link) = start(&disk);
+    run(&writer.data, &format!("mkdir -p {}", vec!["d".repeat(200); 21].join("/")));
+    let data = writer.data.with_file_name("duplicate");
+    let duplicate = Dirs { meta_dir: data.with_extension("meta"), data };
+    let error = Relocation::new(&writer, &duplicate).unwrap_err();
+    assert!(format!("{error:?}").contains("too long a path"), "{error:?}");
 }
 
 #[test]
