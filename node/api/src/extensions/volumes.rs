@@ -155,7 +155,10 @@ fn lost_writer(volume: &ReplicatedVolume, writer: &VolumeHost, catalog: &VolumeC
     let standbys = standbys.filter_map(|id| volume.term.copies.get(id));
     let holders = Vec::from_iter(writer.removable_as.iter().chain(standbys).map(String::as_str));
     let mut text = format!("{state}, and no reachable host has an in-sync copy. ");
-    if holders.is_empty() {
+    let is_abandoned = writer.removable_as.is_none() && catalog.services_of(name).is_empty();
+    if holders.is_empty() && is_abandoned {
+        text += "No service mounts it. If you need its data and it has a backup, run ";
+    } else if holders.is_empty() {
         text += "Run ";
     } else if writer.removable_as.is_some() && !writer.is_long_down {
         let any = holders.join(" or ");
@@ -175,6 +178,9 @@ fn lost_writer(volume: &ReplicatedVolume, writer: &VolumeHost, catalog: &VolumeC
     let mut copies = catalog.conflict_copies.iter();
     if copies.any(|copy| copy.volume == *name && copy.host.reachable && !copy.discarded) {
         text += ". A conflict copy may be newer than the backup: see `shoal volume ls --conflicts`";
+    }
+    if is_abandoned {
+        text += &format!(". If you do not need it, `docker volume rm {name}` ends this warning");
     }
     text
 }

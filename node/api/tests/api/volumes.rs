@@ -227,6 +227,12 @@ async fn the_advice_for_a_lost_writer_changes_when_it_is_removed() {
     assert!(status.contains("writer beta: no longer a member"), "{status}");
     assert!(status.contains("`shoal volume import db FILE`"), "{status}");
     assert!(!status.contains("node rm") && !status.contains("Bring"), "{status}");
+    assert!(!status.contains("volume rm"), "{status}");
+
+    server.delete("/services/db-user").await.expect(200);
+    let status = status_text(&server).await;
+    assert!(status.contains("No service mounts it. If you need its data"), "{status}");
+    assert!(status.contains("`docker volume rm db` ends this warning\""), "{status}");
 }
 
 #[tokio::test]
