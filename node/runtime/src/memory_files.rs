@@ -187,6 +187,31 @@ impl MemoryFiles {
         .await
     }
 
+    /// Writes a file that shoal generates for `path` in a task's container. Every user there may read it.
+    ///
+    /// # Errors
+    /// [`FilesError`].
+    pub(super) async fn write_generated(
+        self: &Arc<Self>,
+        task: TaskId,
+        path: &str,
+        content: String,
+    ) -> Result<PlacedFile, FilesError> {
+        let (this, path) = (Arc::clone(self), path.to_owned());
+        run_blocking(move || {
+            let dir = this.usable_dir(task)?;
+            let host = dir.join(format!("generated{}", path.replace('/', ".")));
+            let access = Access { uid: 0, gid: 0, mode: 0o644 };
+            match write_if_changed(this.layout, &dir, &host, access, content.as_bytes()) {
+                Ok(_) => Ok(PlacedFile { host, path }),
+                Err(source) => {
+                    Err(FilesError::Write { kind: "file", name: path, path: host, source })
+                }
+            }
+        })
+        .await
+    }
+
     /// Lets a process of another user enter its task's directory, by its group. The user must not own the directory: it could
     /// then plant a symbolic link for shoal to write through.
     ///

@@ -186,7 +186,7 @@ pub(super) fn redirect_socket(body: &mut ContainerCreateBody, engine: &Path, api
 }
 
 /// A secret or config, read-only as in Swarm.
-fn file_mount(file: &PlacedFile) -> EngineMount {
+pub(super) fn file_mount(file: &PlacedFile) -> EngineMount {
     EngineMount {
         typ: Some(MountType::BIND),
         source: Some(file.host.to_string_lossy().into_owned()),

@@ -54,6 +54,7 @@ mod pod;
 mod priority;
 mod probes;
 mod refresh;
+mod resolver;
 mod secret_driver;
 mod standalone;
 mod start;

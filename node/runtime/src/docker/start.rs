@@ -24,7 +24,9 @@ use super::image::ImageError;
 use super::networks::{self, EngineNetworkError};
 use super::started::CreateParams;
 use super::subpaths::Staged;
-use super::{RuntimeState, create, engine_local, launch, observe, pod, secret_driver, stop};
+use super::{
+    RuntimeState, create, engine_local, launch, observe, pod, resolver, secret_driver, stop,
+};
 use crate::{FilesError, ownership};
 
 /// Interval between progress reports for an image fetch.
@@ -204,6 +206,7 @@ async fn run(
     let cpu_request =
         layout.as_ref().and_then(|layout| layout.containers[layout.main()].cpu_request);
     launch::adapt_to_host(shared, task, cpu_request, &mut body)?;
+    resolver::bypass_engine(shared, task, &mut body).await?;
     let lifecycle = ownership::lifecycle(task.task, |name| task.labels.get(name));
     if let Some(lifecycle) = &lifecycle {
         apply_lifecycle(shared, task, lifecycle, &mut body)?;
