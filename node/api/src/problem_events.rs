@@ -10,6 +10,7 @@ use std::time::Duration;
 use membership::id::NodeId;
 use membership::time::{Now, Wall};
 use shoal_core::Node;
+use shoal_model::collections::CollectMap;
 use shoal_model::io::event::{Event, EventKind, Level};
 use shoal_model::io::notifications::{Alert, AlertKey, AlertKind, Urgency};
 use shoal_model::rfc3339::with_seconds;
@@ -133,8 +134,7 @@ fn polls_to_start(urgency: Urgency) -> u32 {
 impl Tracker {
     /// Takes the alerts of one poll, and returns the problems that have started or ended.
     fn update(&mut self, alerts: Vec<Alert>, now: Wall) -> Vec<Change> {
-        let alerts =
-            BTreeMap::from_iter(alerts.into_iter().map(|alert| (alert.key.clone(), alert)));
+        let alerts = alerts.into_iter().map(|alert| (alert.key.clone(), alert)).collect_map();
         let mut changes = Vec::new();
         self.0.retain(|key, problem| {
             problem.polls_absent =

@@ -10,6 +10,7 @@ use hyper::StatusCode;
 use serde_json::{Value, json};
 use shoal_api::v1::{Member, MemberPath};
 use shoal_core::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL, Window};
+use shoal_model::collections::IndirectSort;
 use shoal_model::units::format_size;
 
 use crate::client::{Client, ClientError, filters, url_encode};
@@ -243,7 +244,7 @@ async fn remove(client: &Client, flags: &RemoveFlags) -> Outcome {
 /// Prints the members as a table, without the `hidden` columns. `*` marks the responding node.
 pub(crate) fn table(members: &[Member], hidden: &[&str]) -> Outcome {
     let mut members: Vec<&Member> = members.iter().collect();
-    members.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    members.sort_indirect_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
     let headers = [
         "ID",
         "NAME",
@@ -331,7 +332,7 @@ pub(crate) async fn list_behind_nat(client: &Client) -> Result<Vec<MemberPath>, 
 }
 
 fn path_table(mut members: Vec<MemberPath>) -> Outcome {
-    members.sort_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
+    members.sort_indirect_by(|one, other| (&one.name, &one.id).cmp(&(&other.name, &other.id)));
     let row = |member: MemberPath| {
         let path = match member.relay {
             Some(relay) => format!("via {relay}"),

@@ -2,6 +2,7 @@
 //! No IO.
 
 pub mod access;
+pub mod collections;
 pub mod io;
 pub mod lifecycle;
 pub mod record_keys;

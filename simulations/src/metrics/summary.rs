@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use shoal_model::collections::{CollectMap, IndirectSort};
 
 use super::{Outcome, RunMetrics, StartCounts, VolumeMetrics, percentile};
 use crate::kernel::time::Span;
@@ -23,7 +24,7 @@ pub struct DurationStats {
 impl DurationStats {
     pub fn of(spans: &[Span]) -> Self {
         let mut sorted = spans.to_vec();
-        sorted.sort();
+        sorted.sort_indirect();
         let at = |percent| percentile(&sorted, percent).map(Span::as_ms);
         Self { count: sorted.len() as u64, p50_ms: at(50), p99_ms: at(99), max_ms: at(100) }
     }
@@ -174,7 +175,7 @@ pub fn traffic_by_kind(
         .into_iter()
         .filter(|(_, sent)| sent.messages > 0)
         .map(|(kind, sent)| (kind.to_owned(), wire(sent.messages, sent.bytes)))
-        .collect();
+        .collect_map();
     let (messages, bytes) =
         (traffic.messages + traffic.gossip_messages, traffic.bytes + traffic.gossip_bytes);
     kinds.insert("all".to_owned(), wire(messages, bytes));

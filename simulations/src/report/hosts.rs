@@ -1,5 +1,7 @@
 //! The third chart: one row per host, showing its state and replica count over time.
 
+use shoal_model::collections::IndirectSort;
+
 use super::svg::{Axis, Drawing, LEFT};
 use crate::kernel::time::At;
 use crate::report::history::{History, HostRow};
@@ -30,7 +32,7 @@ fn merged(rows: &[HostRow]) -> HostRow {
     let mut moments: Vec<At> =
         rows.iter().flat_map(|row| row.states.iter().map(|(at, _)| *at)).collect();
     moments.extend(rows.iter().flat_map(|row| row.replicas.iter().map(|(at, _)| *at)));
-    moments.sort();
+    moments.sort_indirect();
     moments.dedup();
     let mut merged =
         HostRow { name: format!("{} +{}", rows[0].name, rows.len() - 1), ..HostRow::default() };

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
 use membership::member::MemberState;
+use shoal_model::collections::IndirectSort;
 use shoal_model::io::command::Command;
 use shoal_model::io::floating::{AddressChange, AddressInfo};
 use shoal_model::spec::floating::Address;
@@ -156,7 +157,7 @@ impl Run {
         };
         holder_of(&LAN_ADDRESS)?;
         let mut ips = Vec::from_iter(ready.iter().map(|host| self.world.hosts[host.i()].addr.ip()));
-        ips.sort();
+        ips.sort_indirect();
         ips.dedup();
         let records = Vec::from_iter(ips.iter().map(ToString::to_string));
         for (address, expected) in

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use shoal_model::collections::CollectMap;
 use shoal_model::slot::{SlotId, TemplateId};
 
 use super::Run;
@@ -119,7 +120,7 @@ impl Run {
             .map(|container| {
                 (SlotId { service: container.service, slot: container.slot }, container.template)
             })
-            .collect()
+            .collect_map()
     }
 }
 

@@ -45,6 +45,7 @@ use std::net::SocketAddr;
 use membership::fact::FactKey;
 use membership::id::{Incarnation, NodeId, ServiceId};
 use membership::message::Message;
+use shoal_model::collections::CollectMap;
 use shoal_model::io::Input;
 
 use crate::kernel::queue::Queue;
@@ -334,10 +335,10 @@ impl World {
         let mut world = Self {
             now: At::ZERO,
             queue: Queue::default(),
-            by_id: hosts.iter().map(|host| (host.id, host.ix)).collect(),
+            by_id: hosts.iter().map(|host| (host.id, host.ix)).collect_map(),
             clones: BTreeMap::new(),
             engine: spec.engine,
-            by_addr: hosts.iter().map(|host| (host.addr, host.ix)).collect(),
+            by_addr: hosts.iter().map(|host| (host.addr, host.ix)).collect_map(),
             seeds: hosts.iter().map(|host| host.ix).take(3).collect(),
             founder: hosts.first().map(|host| host.id),
             links: Links::new(spec.quality),

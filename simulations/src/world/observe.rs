@@ -12,6 +12,7 @@ use membership::wire;
 use placement::host::{Accepts, Host};
 use shoal_core::desired::schedule::TickRecord;
 use shoal_core::view::networks::Blocks;
+use shoal_model::collections::CollectMap;
 use shoal_model::io::answers::MemberInfo;
 use shoal_model::io::runtime::RuntimeAction;
 use shoal_model::io::{Effect, Notice};
@@ -387,7 +388,7 @@ impl World {
                 };
                 Some((view.id, own))
             })
-            .collect()
+            .collect_map()
     }
 
     /// The member as placement would see it.

@@ -3,9 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use membership::id::NodeId;
 use shoal_core::what_if::{NewHost, PlanChange, Snapshot, WhatIfPlan};
-use shoal_metrics::HostLoad;
+use shoal_model::collections::CollectMap;
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::scale::Metric;
 
@@ -21,7 +20,7 @@ async fn measure_usage(api: &Api) -> (BTreeMap<String, u64>, u64) {
     let sample = || async {
         let loads = api.backend.loads(false).await;
         let known = loads.into_iter().filter_map(|(id, load)| Some((id, load.ok()?)));
-        known.collect::<BTreeMap<NodeId, HostLoad>>()
+        known.collect_map()
     };
     let before = sample().await;
     tokio::time::sleep(SAMPLE_INTERVAL).await;

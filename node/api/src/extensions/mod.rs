@@ -38,6 +38,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use shoal_core::query::volumes::VolumeCatalog;
 use shoal_engine::plugins;
+use shoal_model::collections::CollectMap;
 use shoal_model::io::answers::{ConflictInfo, MemberInfo, ServiceInfo};
 use shoal_model::io::command::Command;
 use shoal_model::rfc3339::from_wall;
@@ -203,7 +204,8 @@ fn member(member: &MemberInfo) -> v1::Member {
         labels: member.labels.clone(),
         replicas: member.replicas,
         zone: profile.map(|profile| profile.zone.clone()),
-        host_labels: host_labels.map(|all| all.filter(|(key, _)| key != plugins::LABEL).collect()),
+        host_labels: host_labels
+            .map(|all| all.filter(|(key, _)| key != plugins::LABEL).collect_map()),
         runtime: profile.map(|profile| profile.runtime.clone()),
         engine_version: profile.map(|profile| profile.engine_version.clone()),
         shoal_version: profile.map(|profile| profile.shoal_version.clone()),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use shoal_compose::writers::{contested_volumes, describe_contested};
 use shoal_core::query::outages::{Outage, OutageKind};
+use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::ServiceInfo;
 
 use crate::backend::HostReport;
@@ -40,7 +41,7 @@ pub(super) fn outages(
             text: format!("host {host}: {disk}{remedy}"),
         }));
     }
-    outages.sort();
+    outages.sort_indirect();
     outages.dedup_by(|a, b| {
         a.kind == OutageKind::Frozen && (a.kind, &a.subject) == (b.kind, &b.subject)
     });

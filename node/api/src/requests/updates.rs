@@ -1,9 +1,8 @@
 //! Carries parts of a service's stored spec over to the spec of an update.
 
-use std::collections::BTreeMap;
-
 use serde_json::Value;
 use shoal_kubernetes::names::OBJECT_LABEL;
+use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::spec::{composition, is_equivalent, template_id};
 
@@ -48,8 +47,8 @@ pub(crate) fn keep_list_order(spec: &mut Value, stored: &Value) {
         if let Some(Value::Array(new)) = reordered.pointer_mut(pointer)
             && let Some(Value::Array(old)) = stored.pointer(pointer)
         {
-            let positions = BTreeMap::from_iter(old.iter().map(entry_name).zip(0_usize..));
-            new.sort_by_key(|entry| positions.get(&entry_name(entry)).copied());
+            let positions = old.iter().map(entry_name).zip(0_usize..).collect_map();
+            new.sort_indirect_by_key(|entry| positions.get(&entry_name(entry)).copied());
         }
     }
     if template_id(&reordered) == template_id(stored) {

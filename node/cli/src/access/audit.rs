@@ -8,6 +8,7 @@ use membership::time::Millis;
 use serde_json::json;
 use shoal_api::audit::{AuditEntry, AuditQuery, MAX_ENTRIES};
 use shoal_api::v1::Audit;
+use shoal_model::collections::IndirectSort;
 use shoal_model::units::parse_duration;
 
 use crate::client::{Client, url_encode};
@@ -94,7 +95,7 @@ async fn fetch(
         }
     }
     let mut entries: Vec<AuditEntry> = entries.into_values().collect();
-    entries.sort_by(|a, b| a.time.cmp(&b.time));
+    entries.sort_indirect_by(|a, b| a.time.cmp(&b.time));
     Ok((entries, unresponsive))
 }
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use shoal_api::v1;
+use shoal_model::collections::IndirectSort;
 
 use super::cluster::DemoCluster;
 use super::{Member, Replica, desired_tasks_path};
@@ -122,6 +123,6 @@ async fn running(client: &Client) -> Result<(Vec<Replica>, Option<String>), Fail
             task_error = Some(error.to_owned());
         }
     }
-    replicas.sort_by_key(|replica| replica.slot);
+    replicas.sort_indirect_by_key(|replica| replica.slot);
     Ok((replicas, task_error))
 }

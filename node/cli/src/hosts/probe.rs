@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::json::text;
 use serde_json::Value;
+use shoal_model::collections::CollectMap;
 
 const NEEDS_ROOT: &str =
     "root access is required: log in as root, or as a user who can run sudo without a password";
@@ -63,7 +64,7 @@ impl HostProbe {
             .lines()
             .filter_map(|line| line.trim_end().split_once('='))
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
-            .collect();
+            .collect_map();
         let node = facts.remove("node").and_then(|text| serde_json::from_str(&text).ok());
         Self { facts, node: node.unwrap_or_default() }
     }

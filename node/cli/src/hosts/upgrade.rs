@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use shoal_api::v1::{Member, Status, Volume};
+use shoal_model::collections::IndirectSort;
 use tokio::time::{Instant, sleep};
 
 use super::health::{self, Problems, Subject};
@@ -225,7 +226,7 @@ fn logins(mut members: Vec<&Member>, flags: &UpgradeFlags) -> Vec<SshTarget> {
     if !flags.hosts.is_empty() {
         return flags.hosts.iter().map(by_destination).collect();
     }
-    members.sort_by_key(|member| (member.is_me, member.name.clone()));
+    members.sort_indirect_by_key(|member| (member.is_me, member.name.clone()));
     let by_address = |member: &Member| {
         if is_local(member) {
             return SshTarget::local(&member.name);

@@ -12,6 +12,7 @@ use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
 use hyper::StatusCode;
 use serde_json::{Value, json};
+use shoal_model::collections::CollectMap;
 use zeroize::Zeroizing;
 
 use crate::client::{Client, ClientError};
@@ -150,7 +151,7 @@ fn ids(list: &Value) -> BTreeMap<String, String> {
         .filter_map(|object| {
             Some((translate::name_of(object).to_owned(), object["ID"].as_str()?.to_owned()))
         })
-        .collect()
+        .collect_map()
 }
 
 fn network_ids(list: &Value) -> BTreeMap<String, String> {
@@ -159,7 +160,7 @@ fn network_ids(list: &Value) -> BTreeMap<String, String> {
         .filter_map(|object| {
             Some((object["Name"].as_str()?.to_owned(), object["Id"].as_str()?.to_owned()))
         })
-        .collect()
+        .collect_map()
 }
 
 fn import_options(flags: &SwarmFlags, swarm: &Swarm) -> Result<ImportOptions, Failure> {

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use crate::json::{items, text};
 use serde_json::{Value, json};
+use shoal_model::collections::{CollectMap, IndirectSort};
 
 /// The objects read from a Swarm manager.
 #[derive(Clone, Debug, Default)]
@@ -131,7 +132,7 @@ pub(super) fn plan(
             });
         }
     }
-    items.sort_by(|a, b| (a.kind, &a.name).cmp(&(b.kind, &b.name)));
+    items.sort_indirect_by(|a, b| (a.kind, &a.name).cmp(&(b.kind, &b.name)));
     items
 }
 
@@ -367,7 +368,7 @@ fn networks(spec: &mut Value, swarm: &Swarm, options: &ImportOptions, notes: &mu
         .networks
         .iter()
         .filter_map(|n| Some((n["Id"].as_str()?, n["Name"].as_str()?)))
-        .collect();
+        .collect_map();
     let mut all = take_list(spec, "Networks");
     all.extend(take_list(&mut spec["TaskTemplate"], "Networks"));
     let mut kept = Vec::new();

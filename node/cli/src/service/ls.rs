@@ -2,6 +2,7 @@
 
 use clap::Args;
 use serde_json::{Value, json};
+use shoal_model::collections::IndirectSort;
 
 use super::FormatFlag;
 use crate::client::Client;
@@ -21,7 +22,7 @@ pub(crate) struct LsFlags {
 pub(super) async fn run(client: &Client, flags: &LsFlags) -> Outcome {
     let mut services =
         client.get("/services?status=true").await?.as_array().cloned().unwrap_or_default();
-    services.sort_by(|a, b| service_name(a).cmp(service_name(b)));
+    services.sort_indirect_by(|a, b| service_name(a).cmp(service_name(b)));
     if flags.quiet {
         return services
             .iter()

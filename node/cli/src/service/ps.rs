@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use serde_json::{Map, Value, json};
+use shoal_model::collections::{CollectMap, IndirectSort};
 
 use super::{FormatFlag, find};
 use crate::age;
@@ -66,7 +67,7 @@ pub(crate) async fn print_tasks(
     let nodes = names(&nodes, |node| text(&node["Description"]["Hostname"]));
     let mut rows: Vec<TaskRow> =
         items(&tasks).map(|task| TaskRow::new(task, &services, &nodes)).collect();
-    rows.sort_by(|a, b| a.order().cmp(&b.order()));
+    rows.sort_indirect_by(|a, b| a.order().cmp(&b.order()));
     if quiet {
         let id = |row: &TaskRow| if no_trunc { row.id.clone() } else { short_id(&row.id) };
         return rows.iter().try_for_each(|row| output::print_line(id(row)));
@@ -86,7 +87,7 @@ pub(crate) async fn print_tasks(
 }
 
 fn names(list: &Value, name: impl Fn(&Value) -> &str) -> BTreeMap<String, String> {
-    items(list).map(|item| (text(&item["ID"]).to_owned(), name(item).to_owned())).collect()
+    items(list).map(|item| (text(&item["ID"]).to_owned(), name(item).to_owned())).collect_map()
 }
 
 struct TaskRow {

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
+use shoal_model::collections::CollectMap;
 
 use super::flags::{ChangeFlags, CreateFlags, HealthFlags, ProcessFlags, SharedFlags, value_name};
 use super::values;
@@ -154,7 +155,7 @@ fn variable(entry: &str) -> &str {
 fn merge_env(old: &[String], new: &[String]) -> Vec<String> {
     let all: Vec<&String> = old.iter().chain(new).collect();
     let last: BTreeMap<&str, usize> =
-        all.iter().enumerate().map(|(at, entry)| (variable(entry), at)).collect();
+        all.iter().enumerate().map(|(at, entry)| (variable(entry), at)).collect_map();
     all.iter()
         .enumerate()
         .filter(|(at, entry)| last.get(variable(entry)) == Some(at))

@@ -8,6 +8,7 @@ use clap::ValueEnum;
 use serde_json::Value;
 use shoal_api::v1::Load;
 use shoal_metrics::HostLoad;
+use shoal_model::collections::IndirectSort;
 use shoal_model::units::format_size;
 
 use crate::json::{items, service_spec};
@@ -147,7 +148,7 @@ impl Usage {
     /// The services, highest usage first, and by name among equals.
     pub(super) fn sorted(&self, sort: Sort) -> Vec<(&String, &ServiceUsage)> {
         let mut services: Vec<_> = self.services.iter().collect();
-        services.sort_by_key(|(_, service)| {
+        services.sort_indirect_by_key(|(_, service)| {
             std::cmp::Reverse(match sort {
                 Sort::Cpu => service.used,
                 Sort::Memory => service.memory,

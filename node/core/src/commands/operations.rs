@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use membership::time::{Now, Wall};
+use shoal_model::collections::CollectMap;
 use shoal_model::io::command::{CommandError, Outcome, conflict, done, invalid, not_found};
 use shoal_model::io::operations::{Ending, Operation, OperationChange, OperationRecord};
 
@@ -104,5 +105,5 @@ pub(crate) fn still_stopped(view: &View, operation: &Operation) -> BTreeMap<Stri
     let idle = services.filter(|service| service.active().is_some_and(|spec| spec.replicas == 0));
     idle.filter_map(|service| operation.stopped.get_key_value(service.name()))
         .map(|(name, count)| (name.clone(), *count))
-        .collect()
+        .collect_map()
 }

@@ -12,6 +12,7 @@ use membership::registers::Registers;
 use membership::time::{Millis, Wall};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use shoal_model::collections::CollectMap;
 use shoal_model::record_keys;
 
 /// A published expiry time may differ from the current estimate by this much before the record is rewritten.
@@ -104,7 +105,7 @@ pub(crate) fn with_discarded(
     registers: &Registers,
 ) -> impl Iterator<Item = (u128, ConflictCopyRecord, bool)> {
     let mut all: BTreeMap<u128, (ConflictCopyRecord, bool)> =
-        ConflictCopyRecord::all(registers).map(|(id, copy)| (id, (copy, false))).collect();
+        ConflictCopyRecord::all(registers).map(|(id, copy)| (id, (copy, false))).collect_map();
     for (_, Discard { discarded: copy, .. }) in bodies(registers) {
         all.insert(ConflictCopyRecord::key(copy.host, &copy.name).id, (copy, true));
     }

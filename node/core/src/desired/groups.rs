@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::id::{NodeId, ServiceId};
+use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::volume_policy::VolumePolicy;
 use shoal_model::spec::volumes::{VolumeReplication, is_writable};
@@ -166,7 +167,7 @@ pub(super) fn resolve<'a>(
     let active = services.filter(|service| service.shadowed_by.is_none());
     let mut users: Vec<VolumeUser> = active.filter_map(VolumeUser::of).collect();
     let terms: BTreeMap<String, WriterTerm> =
-        terms.iter().map(|term| (term.volume.clone(), term.clone())).collect();
+        terms.iter().map(|term| (term.volume.clone(), term.clone())).collect_map();
     let labelled: BTreeSet<String> = users.iter().flat_map(VolumeUser::labelled).collect();
     if terms.is_empty() && labelled.is_empty() {
         return BTreeMap::new();
@@ -179,7 +180,7 @@ pub(super) fn resolve<'a>(
     }
     users.retain(|user| !user.follows.names.is_empty());
     let by_volume = form_groups(&users, &terms);
-    users.iter().map(|user| (user.service.id, membership(user, &by_volume))).collect()
+    users.iter().map(|user| (user.service.id, membership(user, &by_volume))).collect_map()
 }
 
 /// A slot of a service, with the replicated volumes that it mounts.
@@ -257,7 +258,7 @@ fn membership(
     let volumes = user.follows.names.iter().flat_map(|source| user.expansions(source));
     let groups: BTreeMap<String, Arc<ReplicationGroup>> = volumes
         .filter_map(|name| by_volume.get(&name).cloned().map(|group| (name, group)))
-        .collect();
+        .collect_map();
     let mut follows = user.follows.clone();
     follows.copies = groups.values().map(|group| group.copies).fold(follows.copies, u32::max);
     let mut spec = user.spec.clone();

@@ -14,6 +14,7 @@ use membership::record::{Digest, Key, Kind, Record};
 use membership::registers::Registers;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::network::config::Subnet;
 use shoal_model::io::network::encryption;
 use shoal_model::spec::json::LazySpec;
@@ -206,9 +207,10 @@ impl Networks {
         let engine_local = records()
             .filter_map(LocalNetwork::read)
             .map(|engine_local| (engine_local.id, engine_local))
-            .collect();
+            .collect_map();
         let all = records().filter_map(Network::read);
-        let all: BTreeMap<NetworkId, Network> = all.map(|network| (network.id, network)).collect();
+        let all: BTreeMap<NetworkId, Network> =
+            all.map(|network| (network.id, network)).collect_map();
         let stored_ingress = all.get(&INGRESS).cloned();
         let mut networks = Self { all, stored_ingress, engine_local };
         networks.resolve_conflicts();
@@ -252,7 +254,7 @@ impl Networks {
             self.all.extend(network.map(|network| (INGRESS, network)));
         }
         let mut order: Vec<NetworkId> = self.all.keys().copied().collect();
-        order.sort_by_key(|id| self.all.get(id).map(Network::order));
+        order.sort_indirect_by_key(|id| self.all.get(id).map(Network::order));
         let mut names: BTreeMap<String, NetworkId> = BTreeMap::new();
         let mut ranges: Vec<(Subnet, String)> = Vec::new();
         let mut vnis = BTreeSet::new();

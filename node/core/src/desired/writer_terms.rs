@@ -12,6 +12,7 @@ use membership::record::{AUTOMATIC, Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::{Millis, Wall};
 use serde::{Deserialize, Serialize};
+use shoal_model::collections::CollectMap;
 use shoal_model::io::volumes::{History, Origin};
 use shoal_model::record_keys;
 
@@ -158,7 +159,7 @@ impl WriterTerm {
     }
 
     pub(crate) fn history(&self) -> History {
-        let last_rounds = self.gaps.iter().map(|(epoch, gap)| (*epoch, gap.after)).collect();
+        let last_rounds = self.gaps.iter().map(|(epoch, gap)| (*epoch, gap.after)).collect_map();
         History { last_rounds, epochs: self.known_epochs.clone() }
     }
 

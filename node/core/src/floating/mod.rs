@@ -18,6 +18,7 @@ use membership::member::MemberState;
 use membership::time::{Instant, Millis, Now, Wall};
 use membership::wire;
 use placement::{Constraint, Host};
+use shoal_model::collections::CollectMap;
 use shoal_model::io::Effect;
 use shoal_model::io::event::{Event, EventKind};
 use shoal_model::io::floating::{
@@ -150,7 +151,8 @@ impl FloatingAddresses {
         if current.clone().eq(&self.published.0) {
             return;
         }
-        self.published.0 = current.map(|(address, own)| (address.clone(), own.clone())).collect();
+        self.published.0 =
+            current.map(|(address, own)| (address.clone(), own.clone())).collect_map();
         let result = wire::encode(&self.published).and_then(|bytes| {
             env.view.apply_candidacies(env.me, Some(&bytes))?;
             Ok(bytes)

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Millis;
+use shoal_model::collections::IndirectSort;
 use shoal_model::spec::volumes::is_writable;
 
 use crate::desired::conflict_copies::ConflictCopyRecord;
@@ -51,7 +52,7 @@ pub(crate) fn describe_losses(view: &View, hosts: &BTreeSet<NodeId>) -> Vec<Stri
             losses.push(format!("the conflict copy {} is only on {host}", copy.name));
         }
     }
-    losses.sort();
+    losses.sort_indirect();
     losses
 }
 

@@ -16,6 +16,7 @@ use membership::fact::FactKey;
 use membership::id::{NetworkId, NodeId, TaskId};
 use membership::time::{Instant, Millis, Now};
 use membership::wire;
+use shoal_model::collections::CollectMap;
 use shoal_model::io::network::config::{DesiredNetworkConfig, Subnet};
 use shoal_model::io::network::engine::{EngineNetwork, ObservedNetwork};
 use shoal_model::io::runtime::{RuntimeAction, StandaloneContainer};
@@ -489,7 +490,7 @@ impl Networking {
         match result {
             Ok((found, failed)) => {
                 let found: BTreeMap<NetworkId, ObservedNetwork> =
-                    found.into_iter().map(|found| (found.id, found)).collect();
+                    found.into_iter().map(|found| (found.id, found)).collect_map();
                 self.recreating.retain(|id| found.contains_key(id));
                 self.engine_networks = Some(found);
                 // Failures are retried on each start and each resync, but reported only once.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use membership::time::{Millis, Now, Wall};
+use shoal_model::collections::CollectMap;
 use shoal_model::io::answers::{Availability, MemberInfo};
 use shoal_model::io::notifications::{Alert, AlertKey, AlertKind, Urgency};
 use shoal_model::slot::{Phase, Slot, SlotId, TaskState, TaskStatus};
@@ -35,11 +36,11 @@ impl Node {
         let moving = self.urgency_of_moves(now);
         let mut alerts =
             Vec::from_iter(self.members().iter().filter_map(|host| self.host_alert(host)));
-        let services = BTreeMap::from_iter(
-            view.services()
-                .iter()
-                .filter_map(|service| Some((service.name(), (service, service.active()?)))),
-        );
+        let services = view
+            .services()
+            .iter()
+            .filter_map(|service| Some((service.name(), (service, service.active()?))))
+            .collect_map();
         for Outage { kind, subject, text } in self.service_outages(now.wall) {
             let class = match (kind, services.get(subject.as_str())) {
                 (OutageKind::ServiceDown | OutageKind::ServiceDegraded, Some((service, spec))) => {

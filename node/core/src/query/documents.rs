@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::time::Wall;
+use shoal_model::collections::CollectMap;
 use shoal_model::io::answers::{DesiredState, ServiceInfo};
 use shoal_model::io::pod::PodStatus;
 use shoal_model::slot::{Phase, Protocol, Slot, TaskState, TemplateId};
@@ -159,7 +160,7 @@ impl Node {
         if with_tasks {
             found.tasks = self.tasks_of(id);
             found.pods =
-                view.pods_of(id).map(|(node, pod)| (pod.task, (node, pod.clone()))).collect();
+                view.pods_of(id).map(|(node, pod)| (pod.task, (node, pod.clone()))).collect_map();
             let live = live_endpoints(&self.env, id);
             found.endpoints = live.map(|(node, endpoint)| (node, endpoint.clone())).collect();
             let draining = found
@@ -183,7 +184,7 @@ impl Node {
                 self.task_view(id, Some(service), Some(node), task.clone(), DesiredState::Shutdown)
             }));
             let claims = view.claims().slots(id).flat_map(|(_, holders)| holders);
-            found.failures = claims.map(|(_, claim)| (claim.task.id, claim.failures)).collect();
+            found.failures = claims.map(|(_, claim)| (claim.task.id, claim.failures)).collect_map();
         }
         Some(found)
     }

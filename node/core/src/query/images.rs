@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::member::MemberState;
 use placement::Constraint;
+use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Phase, Slot};
 
 use crate::desired::services::Service;
@@ -65,7 +66,7 @@ impl Node {
         }
         let hosts = self.image_peers().into_iter().map(|peer| peer.id).chain([self.env.me]);
         let is_draining = |id| self.env.view.members().state(id) == Some(MemberState::Draining);
-        catalog.hosts = hosts.map(|id| (id, is_draining(id))).collect();
+        catalog.hosts = hosts.map(|id| (id, is_draining(id))).collect_map();
         Some(catalog)
     }
 

@@ -4,6 +4,7 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use membership::time::{Millis, Wall};
+use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::{DesiredState, TaskInfo};
 use shoal_model::slot::{Phase, Slot, SlotId, TaskState, TaskStatus};
 use shoal_model::spec::ServiceSpec;
@@ -76,7 +77,7 @@ impl Node {
         outages.extend(self.service_outages(now));
         outages.extend(self.backup_outages(now));
         outages.extend(self.operation_outages(now));
-        outages.sort();
+        outages.sort_indirect();
         outages
     }
 
@@ -259,7 +260,7 @@ impl Node {
             (has_failed(task.state()) || task.state() == TaskState::Complete)
                 && task.iteration >= iteration.checked_sub(1)
         });
-        tasks.sort_by_key(|task| task.status.since);
+        tasks.sort_indirect_by_key(|task| task.status.since);
         let [.., before, last] = tasks.as_slice() else { return None };
         (has_failed(before.state()) && has_failed(last.state()))
             .then(|| format!("the job keeps failing{}", self.cause(last)))

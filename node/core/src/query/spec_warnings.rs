@@ -2,6 +2,7 @@
 //! as long as they apply.
 
 use membership::time::{Millis, Wall};
+use shoal_model::collections::IndirectSort;
 use shoal_model::spec::deployment::Deployment;
 use shoal_model::spec::lifecycle::Lifecycle;
 use shoal_model::spec::schema::STACK_LABEL;
@@ -30,7 +31,7 @@ impl Node {
     pub fn spec_warnings(&self, wall: Wall) -> Vec<String> {
         let mut services: Vec<&Service> =
             self.env.view.services().iter().filter(|service| service.origin.is_none()).collect();
-        services.sort_by_key(|service| service.name());
+        services.sort_indirect_by_key(|service| service.name());
         let mut warnings = Vec::new();
         for service in &services {
             let spec = &service.submitted;

@@ -7,6 +7,7 @@ use membership::member::MemberState;
 use membership::record::Record;
 use membership::time::{Millis, Wall};
 use serde_json::{Value, json};
+use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::VolumeInfo;
 use shoal_model::spec::template;
 
@@ -155,11 +156,13 @@ impl Node {
             }
         };
         let mut copies: Vec<_> = conflict_copies::with_discarded(registers).map(copy).collect();
-        copies.sort_by(|a, b| (&a.volume, a.created, a.id).cmp(&(&b.volume, b.created, b.id)));
+        copies.sort_indirect_by(|a, b| {
+            (&a.volume, a.created, a.id).cmp(&(&b.volume, b.created, b.id))
+        });
         VolumeCatalog {
             writers: terms
                 .map(|term| (term.volume.clone(), self.volume_host(term.writer)))
-                .collect(),
+                .collect_map(),
             mounts: self.service_mounts(),
             shared: volumes::all(registers),
             conflict_copies: copies,

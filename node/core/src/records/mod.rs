@@ -19,6 +19,7 @@ use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::{Instant, Now, Wall};
 use serde::Serialize;
+use shoal_model::collections::CollectMap;
 use shoal_model::io::command::{CommandError, CommandErrorKind, invalid, refused};
 use shoal_model::io::{Effect, Notice, PersistId};
 use shoal_model::slot::{SlotId, TemplateId};
@@ -405,8 +406,7 @@ impl Records {
         if self.writes.busy() {
             return;
         }
-        let overwritten: BTreeMap<_, _> =
-            removals::overwritten(env.view.registers()).into_iter().collect();
+        let overwritten = removals::overwritten(env.view.registers()).into_iter().collect_map();
         for (id, removal) in overwritten {
             self.write_own(env, peers, Kind::Admission, id.0, &removal, now);
         }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::{NodeId, ServiceId};
 use placement::host::DEDICATED;
 use placement::{Constraint, Host, MaxPerNode, Neighbors, Request};
+use shoal_model::collections::IndirectSort;
 use shoal_model::slot::SlotId;
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::sharing::refers_to;
@@ -50,7 +51,7 @@ fn resolve(services: &Services) -> BTreeMap<ServiceId, Relations> {
     let mut all: BTreeMap<ServiceId, Relations> = BTreeMap::new();
     let mut definers =
         Vec::from_iter(services.index().with_affinity.iter().filter_map(|id| services.get(*id)));
-    definers.sort_by_key(|service| (service.created, service.id));
+    definers.sort_indirect_by_key(|service| (service.created, service.id));
     for service in definers {
         let (Some(spec), Some(own)) = (service.active(), original(service)) else { continue };
         for affinity in &spec.affinities {

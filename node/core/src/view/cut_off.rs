@@ -6,6 +6,7 @@
 use membership::id::NodeId;
 use membership::paths::redial::newcomer_delay;
 use membership::time::{Instant, Millis};
+use shoal_model::collections::IndirectSort;
 use shoal_model::io::network::encryption::is_private;
 use shoal_model::io::paths::Obstacle;
 
@@ -43,7 +44,7 @@ impl View {
             pending.extend(reached.filter(connects_others));
         }
         let mut names = Vec::from_iter(unreached.into_iter().map(|id| self.node_name(id)));
-        names.sort();
+        names.sort_indirect();
         names
     }
 

@@ -13,6 +13,7 @@ use membership::registers::Merge;
 use membership::time::{Instant, Millis, Now, Wall};
 use membership::wire::{self, WireError};
 use shoal_model::access::Access;
+use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Claim, History, Slot};
 use shoal_model::spec::files::AssetKind;
 
@@ -188,7 +189,7 @@ impl View {
             .iter()
             .filter(|(_, k)| k.belongs())
             .map(|(id, k)| (id, k.incarnation))
-            .collect();
+            .collect_map();
         self.aggregator.set_members(&incarnations);
         let restricted = self.members.iter().filter(|(_, member)| member.pool.is_some());
         self.aggregator.set_passive(restricted.map(|(id, _)| id));

@@ -13,6 +13,7 @@ use membership::id::NodeId;
 use membership::member::{Fingerprint, MemberState};
 use membership::time::Millis;
 use membership::wire::{self, WireError};
+use shoal_model::collections::IndirectSort;
 use shoal_model::io::network::encryption::is_private;
 use shoal_model::io::paths::{Obstacle, PathReport};
 
@@ -178,7 +179,7 @@ impl View {
 
     fn pair_warning(&self, pair: [NodeId; 2]) -> String {
         let mut names = pair.map(|id| self.node_name(id));
-        names.sort();
+        names.sort_indirect();
         let alternative = if pair.iter().any(|id| self.pool_of(*id).is_some()) {
             "; restricted hosts cannot use relays"
         } else if pair.iter().any(|id| self.lacks_relays(*id)) {

@@ -10,6 +10,7 @@ use membership::id::NodeId;
 use placement::{
     Accepts, Closed, Cluster, Holder, Request, eligible, misplaced, next_stateful_move,
 };
+use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Phase, Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::volume_policy::FAILOVER;
@@ -232,7 +233,7 @@ impl View {
                     Slot::Node(_) => None,
                 };
                 let holders: BTreeMap<u32, Holder> =
-                    occupancy.best_holders().filter_map(holder).collect();
+                    occupancy.best_holders().filter_map(holder).collect_map();
                 let mut request = desired.request.clone();
                 if !needs_data {
                     self.ignore_data(service, &mut request);

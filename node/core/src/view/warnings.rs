@@ -7,6 +7,7 @@ use membership::id::NodeId;
 use membership::member::{MemberState, Profile};
 use membership::time::Instant;
 use placement::Constraint;
+use shoal_model::collections::IndirectSort;
 use shoal_model::spec::volumes::COPIES;
 use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec};
 
@@ -116,7 +117,7 @@ impl View {
         }
         let last_resort = if down.iter().all(|id| self.members().is_long_down(*id, at)) {
             let mut names = Vec::from_iter(down.iter().map(|id| self.node_reference(*id)));
-            names.sort();
+            names.sort_indirect();
             format!("run `shoal node rm {}`", names.join(" "))
         } else {
             "see \"Recovering from failures\" in the manual".to_owned()

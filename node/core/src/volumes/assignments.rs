@@ -7,6 +7,7 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::Millis;
+use shoal_model::collections::CollectMap;
 use shoal_model::io::Effect;
 use shoal_model::io::volumes::{Labels, PromotionRequest, VolumeAssignment, VolumeRole};
 use shoal_model::slot::SlotId;
@@ -118,7 +119,7 @@ impl Volumes {
                 .rechecking
                 .iter()
                 .map(|volume| (volume.clone(), self.last_recheck))
-                .collect(),
+                .collect_map(),
             promotions,
         }
     }

@@ -10,6 +10,7 @@ use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::time::{Millis, Now};
 use placement::{Cluster, misplaced, race};
+use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::Availability;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
@@ -77,7 +78,7 @@ impl Volumes {
             .filter(|(_, member)| member.is_member() && member.state == MemberState::Down)
             .map(|(id, member)| (id, member.since + grace))
             .filter(|(_, until)| now.at < *until)
-            .collect();
+            .collect_map();
         let full = self.full.keys().filter(|(volume, _)| *volume == term.volume);
         let full = full.map(|(_, id)| *id).collect();
         let order = |id: NodeId| race(service.id, index, id, weight_of(cluster, id));
@@ -88,7 +89,7 @@ impl Volumes {
         let is_drained = |id: &NodeId| env.view.members().state(*id) == Some(MemberState::Draining);
         let candidates = StandbyCandidates {
             drained: term.copies.iter().copied().filter(is_drained).collect(),
-            unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect(),
+            unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect_map(),
             target: rebalancing_target(env, slot_id, now),
             open,
             full,
@@ -121,7 +122,7 @@ pub(super) fn likely_former_standbys(
         .map(|host| host.id)
         .filter(|id| *id != env.me && !known.contains(id) && env.view.members().holds_claims(*id));
     let mut others: Vec<NodeId> = others.filter(|id| !env.view.is_foreign(*id)).collect();
-    others.sort_by_key(|id| race(slot_id.service, index, *id, weight_of(cluster, *id)));
+    others.sort_indirect_by_key(|id| race(slot_id.service, index, *id, weight_of(cluster, *id)));
     others.truncate(MAX_POLLED_MEMBERS);
     others
 }

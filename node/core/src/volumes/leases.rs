@@ -18,6 +18,7 @@ use membership::feature::Feature;
 use membership::id::{NodeId, TaskId};
 use membership::message::{Message, VolumeLeaseRequest};
 use membership::time::{Instant, Millis, Now};
+use shoal_model::collections::CollectMap;
 use shoal_model::io::Effect;
 use shoal_model::io::volumes::{Lease, Leases};
 use shoal_model::slot::SlotId;
@@ -249,7 +250,7 @@ impl Volumes {
             let found =
                 found.filter(|_| env.view.services().get(stopping.slot_id.service).is_none());
             let mut volumes: BTreeMap<String, bool> =
-                found.map(|volume| (volume.clone(), true)).collect();
+                found.map(|volume| (volume.clone(), true)).collect_map();
             volumes.extend(before.remove(task).unwrap_or_default());
             volumes.extend(named_volumes(&env.view, stopping.slot_id));
             for (volume, is_fenced) in &volumes {
@@ -330,7 +331,7 @@ impl VolumeReconciler<'_> {
         let uses = self.volumes.volume_uses(self.env, self.tasks);
         let fenced = uses.iter().filter(|(_, used)| used.is_fenced);
         let desired: BTreeMap<u128, u64> =
-            fenced.map(|(volume, used)| (WriterTerm::key(volume).id, used.epoch)).collect();
+            fenced.map(|(volume, used)| (WriterTerm::key(volume).id, used.epoch)).collect_map();
         let received = &mut self.volumes.leases.received;
         let released: Vec<u128> =
             received.keys().copied().filter(|id| !desired.contains_key(id)).collect();
@@ -366,7 +367,7 @@ impl VolumeReconciler<'_> {
                 },
             )
         };
-        let mut leases: Leases = uses.into_iter().map(lease).collect();
+        let mut leases: Leases = uses.into_iter().map(lease).collect_map();
         leases.extend(deadline.map(|lease| (STOP_DEADLINE.to_owned(), lease)));
         if leases != *self.volumes.leases.last_reported {
             self.volumes.leases.last_reported = Arc::new(leases);
@@ -424,5 +425,5 @@ fn named_volumes(view: &View, slot_id: SlotId) -> BTreeMap<String, bool> {
         return BTreeMap::new();
     };
     let is_fenced = service.active().is_some_and(|spec| spec.partition == Partition::Fenced);
-    service.volumes_of(slot_id.slot).into_iter().map(|volume| (volume, is_fenced)).collect()
+    service.volumes_of(slot_id.slot).into_iter().map(|volume| (volume, is_fenced)).collect_map()
 }

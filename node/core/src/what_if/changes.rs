@@ -7,6 +7,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::member::{MemberState, Resources};
 use placement::host::DISK_FULL;
 use placement::{Accepts, Closed, Host};
+use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::Availability;
 use shoal_model::spec::{MAX_JOB_SLOTS, MAX_REPLICAS};
 
@@ -139,7 +140,7 @@ impl Snapshot {
         }
         for claims in self.services.values_mut().flat_map(|service| service.claims.values_mut()) {
             claims.iter_mut().filter(|claim| claim.node == node).for_each(|gone| gone.live = false);
-            claims.sort_by_key(|claim| !claim.live);
+            claims.sort_indirect_by_key(|claim| !claim.live);
         }
         Ok(())
     }

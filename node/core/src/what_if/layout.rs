@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::ServiceId;
 use placement::{Cluster, Refusal, ReplicaClaims, ServiceLayout};
+use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Phase, Slot};
 use shoal_model::spec::{Mode, Partition};
 
@@ -106,6 +107,6 @@ impl Snapshot {
             })
         };
         let layouts = self.services.iter();
-        layouts.filter_map(|(id, service)| Some((*id, work(service)?))).collect()
+        layouts.filter_map(|(id, service)| Some((*id, work(service)?))).collect_map()
     }
 }

@@ -39,6 +39,7 @@ use membership::id::{NodeId, ServiceId, TaskId};
 use membership::member::MemberState;
 use membership::time::{Millis, Wall};
 use placement::{Cluster, Holder, Host, Request, race};
+use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::Availability;
 use shoal_model::slot::{Claim, Epoch, Phase, Slot, SlotGaps};
 use shoal_model::spec::floating::Address;
@@ -196,7 +197,7 @@ pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
             };
             (id, member)
         })
-        .collect();
+        .collect_map();
     let mut snapshot = Snapshot {
         me: env.me,
         members,
@@ -220,7 +221,7 @@ pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
         .services()
         .iter()
         .map(|service| (service.id, snapshot_service(env, peers, store, service, &cluster)))
-        .collect();
+        .collect_map();
     snapshot
 }
 
@@ -287,7 +288,7 @@ fn snapshot_service(
             strength(claim, *node, race(service.id, index, *node, weight_of(cluster, *node)))
         });
         let best = best.map(|(node, _)| *node);
-        all.sort_by_key(|(node, _)| (Reverse(Some(*node) == best), !live(*node), *node));
+        all.sort_indirect_by_key(|(node, _)| (Reverse(Some(*node) == best), !live(*node), *node));
         let to_snapshot = |(node, claim): (NodeId, &Claim)| claim_snapshot(node, live(node), claim);
         (slot, all.into_iter().map(to_snapshot).collect())
     });
@@ -419,6 +420,6 @@ impl ServiceSnapshot {
                 Slot::Node(_) => None,
             })
             .filter(|(_, claims)| !claims.is_empty())
-            .collect()
+            .collect_map()
     }
 }

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use membership::id::NodeId;
+use shoal_model::collections::IndirectSort;
 use shoal_model::io::paths::Obstacle;
 
 use crate::view::View;
@@ -105,7 +106,7 @@ impl Snapshot {
                 ));
             }
         }
-        notes.sort();
+        notes.sort_indirect();
         if notes.len() > MAX_PAIR_NOTES {
             let more = notes.split_off(MAX_PAIR_NOTES).len();
             notes.push(format!("{more} more pairs of members would lose their connection"));
@@ -122,7 +123,7 @@ impl Snapshot {
 
     fn sorted_names(&self, members: &[NodeId]) -> Vec<String> {
         let mut names = Vec::from_iter(members.iter().map(|id| self.name(*id)));
-        names.sort();
+        names.sort_indirect();
         names
     }
 }

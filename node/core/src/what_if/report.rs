@@ -7,6 +7,7 @@ use membership::member::{MemberState, Resources};
 use placement::{
     Cluster, Load, PlannedChanges, RebalanceMove, ReplicaClaims, ServiceLayout, plan_rebalance,
 };
+use shoal_model::collections::IndirectSort;
 use shoal_model::slot::Slot;
 use shoal_model::spec::Partition;
 
@@ -67,7 +68,7 @@ pub(super) fn compare(before: &Snapshot, after: Snapshot, changes: &[PlanChange]
             forecast
         })
         .collect();
-    services.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    services.sort_indirect_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     let hosts = this.hosts([&before.cluster(), &immediate.0, &cluster]);
     let moving = services.iter().filter(|service| !service.global && !service.moves.is_empty());
     let notes = this.notes(changes, moving.count(), &rebalance_moves, rebalancing.err());
@@ -212,7 +213,7 @@ impl Comparison<'_> {
                 backups: Vec::new(),
             });
         }
-        forecast.moves.sort_by_key(|one| one.slot);
+        forecast.moves.sort_indirect_by_key(|one| one.slot);
     }
 
     fn waiting(
@@ -267,7 +268,7 @@ impl Comparison<'_> {
                 reason: barred.clone(),
             });
         }
-        forecast.pending.sort_by_key(|waiting| waiting.slot);
+        forecast.pending.sort_indirect_by_key(|waiting| waiting.slot);
     }
 
     fn global(
@@ -344,7 +345,7 @@ impl Comparison<'_> {
             forecast.stops.retain(|stop| stop.slot != *slot);
             forecast.stops.push(PredictedStop { slot: *slot, node: holder.node, reason });
         }
-        forecast.stops.sort_by_key(|stop| stop.slot);
+        forecast.stops.sort_indirect_by_key(|stop| stop.slot);
     }
 
     /// Describes the unreplicated data that moving replicas leave behind.
@@ -444,7 +445,7 @@ impl Comparison<'_> {
                 })
             })
             .collect();
-        hosts.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+        hosts.sort_indirect_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         hosts
     }
 

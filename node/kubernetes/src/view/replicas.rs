@@ -10,6 +10,7 @@ use std::ops::Range;
 use membership::id::{NodeId, TaskId};
 use membership::time::Wall;
 use shoal_core::view::networks::EndpointPhase;
+use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::{DesiredState, TaskInfo};
 use shoal_model::slot::{Slot, TaskState, TaskStatus};
 use shoal_model::spec::controller::{UNREADY_PREDECESSOR, is_same_pod, pod_uid};
@@ -145,9 +146,12 @@ impl Workload {
 
     pub(super) fn replicas(&self) -> Vec<Replica<'_>> {
         let Some(current) = self.stored.revisions.last() else { return Vec::new() };
-        let endpoints = BTreeMap::from_iter(
-            self.service.endpoints.iter().map(|(_, endpoint)| (endpoint.task, endpoint)),
-        );
+        let endpoints = self
+            .service
+            .endpoints
+            .iter()
+            .map(|(_, endpoint)| (endpoint.task, endpoint))
+            .collect_map();
         let mut replicas = Vec::new();
         for (slot, tasks) in self.tasks_by_slot() {
             let desired = tasks.iter().filter(|task| task.desired <= DesiredState::Complete);
@@ -179,9 +183,9 @@ impl Workload {
             .endpoints
             .iter()
             .filter(|(_, endpoint)| endpoint.phase == EndpointPhase::Draining);
-        let stopping = BTreeMap::from_iter(
-            stopping.map(|(node, endpoint)| ((Some(*node), endpoint.slot), endpoint.task)),
-        );
+        let stopping = stopping
+            .map(|(node, endpoint)| ((Some(*node), endpoint.slot), endpoint.task))
+            .collect_map();
         let reuses_names = matches!(self.manifest.kind, Kind::StatefulSet | Kind::DaemonSet);
         for replica in &mut replicas {
             // In a stop-first update the claim shows the new task, but the name belongs to the old pod until that is gone.
@@ -247,7 +251,7 @@ impl Workload {
         tasks.for_each(|task| by_slot.entry(task.slot()).or_default().push(task));
         by_slot
             .values_mut()
-            .for_each(|tasks| tasks.sort_by_key(|task| (task.status.created, task.id())));
+            .for_each(|tasks| tasks.sort_indirect_by_key(|task| (task.status.created, task.id())));
         by_slot
     }
 

@@ -7,6 +7,7 @@ use super::endpoints::{self, SelectorEndpoint};
 use super::lifecycle::{Labels, label_error, parse_command, parse_number, quoted};
 use super::schema::SubmittedSpec;
 use super::{Mode, ServiceSpec, SpecError};
+use crate::collections::CollectMap;
 use crate::units::parse_duration;
 
 pub const PREDEPLOY_LABEL: &str = "shoal.predeploy";
@@ -123,7 +124,8 @@ impl Deployment {
         let own = spec.labels.iter().filter(|(name, _)| {
             LABELS.contains(&name.as_str()) || name.starts_with(endpoints::PREFIX)
         });
-        let mut labels = Labels(own.map(|(name, value)| (name.as_str(), value.as_str())).collect());
+        let mut labels =
+            Labels(own.map(|(name, value)| (name.as_str(), value.as_str())).collect_map());
         if labels.0.is_empty() {
             return Ok(None);
         }

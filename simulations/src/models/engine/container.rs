@@ -5,6 +5,7 @@ use std::net::Ipv4Addr;
 
 use membership::id::{AssetId, NetworkId, ServiceId, TaskId};
 use membership::time::Wall;
+use shoal_model::collections::CollectMap;
 use shoal_model::io::pod::ContainerStatus;
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
 use shoal_model::slot::{Epoch, PortStatus, Slot, SlotId, TemplateId};
@@ -145,7 +146,7 @@ impl Container {
             ports: ports.collect(),
             named_resources: start.generic_resources(),
             addresses: start.networks.iter().map(|on| (on.network.id, on.address)).collect(),
-            configs: start.files.files.iter().map(|f| (f.id, f.content.clone())).collect(),
+            configs: start.files.files.iter().map(|f| (f.id, f.content.clone())).collect_map(),
             volumes: mounted(&start.task_template),
             stopping: false,
             marked: false,

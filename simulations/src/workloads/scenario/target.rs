@@ -1,5 +1,7 @@
 //! Host selectors of a step: `all`, a name, `random`, `3`, `30%`, `2 of zone-1`, `a rack`, or a list of these.
 
+use shoal_model::collections::IndirectSort;
+
 use super::amount;
 use super::layout::Layout;
 use crate::kernel::rng::SimRng;
@@ -83,7 +85,7 @@ impl Target {
             rng.shuffle(&mut rest);
             picked.extend(first.into_iter().chain(rest).take(count));
         }
-        picked.sort();
+        picked.sort_indirect();
         picked.dedup();
         picked
     }

@@ -5,7 +5,8 @@
 //! whether or not their routers have found it.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+
+use shoal_model::collections::CollectMap;
 
 use crate::models::links::{HostIx, Links};
 use crate::world::World;
@@ -50,8 +51,7 @@ impl World {
             return false;
         }
         let indirect = self.active_pairs().into_iter().filter(|(a, b)| !self.is_adjacent(*a, *b));
-        let detours: BTreeMap<_, _> =
-            indirect.map(|(a, b)| ((a, b), self.possible_relays(a, b))).collect();
+        let detours = indirect.map(|(a, b)| ((a, b), self.possible_relays(a, b))).collect_map();
         if detours == self.paths.detours {
             return false;
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use membership::id::{ServiceId, TaskId};
 use membership::record::{Key, Kind};
 use serde_json::Value;
+use shoal_model::collections::CollectMap;
 use shoal_model::spec::PARTITION_LABEL;
 
 use super::keeper::Keeper;
@@ -58,7 +59,7 @@ impl World {
                     (container.volumes.clone(), container.task, container.service),
                 )
             })
-            .collect()
+            .collect_map()
     }
 
     /// Whether a running container on this host uses the volume.

@@ -17,6 +17,7 @@ use shoal_core::query::volumes::LostWrites;
 use shoal_kubernetes::names::OBJECT_LABEL;
 use shoal_kubernetes::view::Workload;
 use shoal_model::access::role::Role;
+use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::{DesiredState, MemberInfo, ServiceInfo, TaskInfo};
 use shoal_model::rfc3339;
 use shoal_model::slot::TaskState;
@@ -64,13 +65,13 @@ pub(crate) async fn overview(api: Api, Query(query): Query<OverviewQuery>) -> Js
         .into_iter()
         .filter(|member| member.state != membership::member::MemberState::Left)
         .collect();
-    members.sort_by(|a, b| a.name.cmp(&b.name));
+    members.sort_indirect_by(|a, b| a.name.cmp(&b.name));
     let hosts: BTreeMap<NodeId, usize> =
-        members.iter().enumerate().map(|(at, member)| (member.id, at)).collect();
+        members.iter().enumerate().map(|(at, member)| (member.id, at)).collect_map();
     let mut services = services;
-    services.sort_by(|a, b| a.name.cmp(&b.name));
+    services.sort_indirect_by(|a, b| a.name.cmp(&b.name));
     let known: BTreeMap<ServiceId, usize> =
-        services.iter().enumerate().map(|(at, service)| (service.id, at)).collect();
+        services.iter().enumerate().map(|(at, service)| (service.id, at)).collect_map();
     let present = |task: &&TaskInfo| {
         matches!(task.desired, DesiredState::Ready | DesiredState::Running)
             && !task.state().is_terminal()
@@ -168,8 +169,7 @@ async fn details(api: &Api) -> Value {
     // The new writer has a warning about the same loss.
     warnings.retain(|warning| !lost_writes.iter().any(|lost| warning.starts_with(&lost.summary)));
     let describe = |lost: &LostWrites| json!({ "subject": lost.volume, "text": lost.to_string() });
-    let disks =
-        BTreeMap::from_iter(reports.iter().map(|(host, report)| (host, &report.disk_usage)));
+    let disks = reports.iter().map(|(host, report)| (host, &report.disk_usage)).collect_map();
     json!({
         "lost_writes": lost_writes.iter().map(describe).collect::<Vec<_>>(),
         "outages": problems::outages(outages, &reports),
@@ -258,5 +258,5 @@ fn latest_errors(tasks: &[TaskInfo]) -> BTreeMap<ServiceId, String> {
             *known = task;
         }
     }
-    latest.into_iter().filter_map(|(id, task)| Some((id, task.status.error.clone()?))).collect()
+    latest.into_iter().filter_map(|(id, task)| Some((id, task.status.error.clone()?))).collect_map()
 }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use membership::fact::FactKey;
 use membership::id::{NetworkId, ServiceId, TaskId};
 use serde_json::Value;
+use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Slot, SlotId, TemplateId};
 use shoal_model::spec::document::Content;
 use shoal_model::spec::network_policy::{AddressSet, Peer, Port, PortRange, Rule, allow_from};
@@ -112,7 +113,7 @@ fn updating_templates(view: &View) -> BTreeMap<TaskId, TemplateId> {
         .flat_map(|service| view.claims().slots(service.id))
         .flat_map(|(_, holders)| holders)
         .map(|(_, claim)| (claim.task.id, claim.task.template))
-        .collect()
+        .collect_map()
 }
 
 fn identify(
@@ -148,7 +149,7 @@ fn describe_pod(service: &Service, slot: Slot) -> Option<Pod> {
     let with_prefix = |prefix: &str| -> StringMap {
         let all = service.submitted.labels.iter();
         all.filter_map(|(key, value)| Some((key.strip_prefix(prefix)?.to_owned(), value.clone())))
-            .collect()
+            .collect_map()
     };
     let mut labels = with_prefix(&format!("pod.{namespace}."));
     match object.split_once('/') {

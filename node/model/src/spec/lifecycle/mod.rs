@@ -17,6 +17,7 @@ pub use variables::{AssetRef, Reference, Source, TaskField, Variable};
 
 use super::schema::StringMap;
 use super::{SpecError, invalid};
+use crate::collections::CollectMap;
 
 /// The labels with fixed names.
 pub const LABELS: [&str; 7] = [STARTUP, READINESS, LIVENESS, POST_START, PRE_STOP, GROUP, ENV_FROM];
@@ -92,7 +93,7 @@ impl Lifecycle {
                 .iter()
                 .filter(|(name, _)| is_label(name))
                 .map(|(name, value)| (name.as_str(), value.as_str()))
-                .collect(),
+                .collect_map(),
         );
         if unread.0.is_empty() {
             return Ok(None);
