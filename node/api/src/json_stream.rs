@@ -8,6 +8,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream;
 use serde::Serialize;
+use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
 
 use crate::error::ApiError;
@@ -62,7 +63,7 @@ where
     F: Future<Output = Option<()>> + Send + 'static,
 {
     let (chunks, mut receiver) = mpsc::channel(1);
-    tokio::spawn(write(ListWriter { buffer: opening.into(), has_items: false, chunks }));
+    spawn_task(write(ListWriter { buffer: opening.into(), has_items: false, chunks }));
     let body = match receiver.recv().await {
         None => return ApiError::unavailable("the list could not be built").into_response(),
         Some(Chunk { bytes, is_last: true }) => Body::from(bytes),

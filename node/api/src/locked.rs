@@ -14,6 +14,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use serde_json::json;
 use shoal_secrets::secret_key::SecretKey;
+use shoal_system::task::spawn_task;
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::audit::{AuditEntry, AuditLog};
@@ -64,7 +65,7 @@ pub async fn serve<T: Send + 'static>(
                 Ok::<_, Infallible>(response)
             }
         });
-        tokio::spawn(async move {
+        spawn_task(async move {
             let mut builder = hyper::server::conn::http1::Builder::new();
             let connection =
                 builder.keep_alive(false).serve_connection(TokioIo::new(stream), service);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use shoal_kubernetes::view::State;
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_task;
 use tokio::time::Instant;
 
 /// Since the last use.
@@ -74,7 +75,7 @@ impl RecentLists {
     /// A state may hold decrypted Secrets, so it must also expire when no further request comes.
     fn start_expiry(&self) {
         let lists = Arc::downgrade(&self.lists);
-        tokio::spawn(async move {
+        spawn_task(async move {
             loop {
                 tokio::time::sleep(MAX_AGE).await;
                 let Some(lists) = lists.upgrade() else { return };

@@ -9,6 +9,7 @@ use shoal_kubernetes::Failure;
 use shoal_kubernetes::resources::Target;
 use shoal_kubernetes::view::{Change, Selection, State};
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_task;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{Notify, broadcast};
 use tokio::time::{Instant, sleep};
@@ -84,7 +85,7 @@ impl Feeds {
         let feed = Arc::new(Feed {
             sender: sender.downgrade(),
             has_new_subscriber: Arc::clone(&notify),
-            _task: AbortOnDropHandle::new(tokio::spawn(run(
+            _task: AbortOnDropHandle::new(spawn_task(run(
                 selection, revisions, load, sender, notify,
             ))),
         });

@@ -21,6 +21,7 @@ use shoal_notifications::{Message, Payload, REQUEST_TIMEOUT, SendError};
 use shoal_secrets::server_trust::{Roots, client_config};
 use shoal_secrets::vault::{Vault, notification_target_name};
 use shoal_system::error_chain::root_cause;
+use shoal_system::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
 const MAX_URL_BYTES: usize = 2_048;
@@ -127,7 +128,7 @@ pub(crate) async fn send(
         endpoint.request(message.map(|message| message.encode(target.settings.format)))?;
     let exchange = async {
         let uses_tls = endpoint.origin.starts_with("https:");
-        let connector = tokio::task::spawn_blocking(move || create_connector(uses_tls)).await;
+        let connector = spawn_blocking(move || create_connector(uses_tls)).await;
         let client = Client::builder(TokioExecutor::new())
             .build(connector.map_err(|error| error.to_string())??);
         client.request(request).await.map_err(|error| root_cause(&error))

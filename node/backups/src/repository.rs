@@ -10,7 +10,7 @@ use membership::time::Wall;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_secrets::secret_key::SecretKey;
-use tokio::task::spawn_blocking;
+use shoal_system::task::{spawn_blocking, spawn_task};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::manifest::{DATA, MANIFESTS, MARKER, ObjectSizes, hash_series, series_prefix};
@@ -267,7 +267,7 @@ impl Repository {
         let download = move |part| {
             let (repository, name) = (repository.clone(), id.part_name(index, part));
             // A task of its own does not time out while a slow reader is not polling.
-            let task = AbortOnDropHandle::new(tokio::spawn(async move {
+            let task = AbortOnDropHandle::new(spawn_task(async move {
                 let content = repository.get(&name).await?;
                 content.map(Bytes::from).ok_or(Error::Missing(name))
             }));

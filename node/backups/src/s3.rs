@@ -20,7 +20,7 @@ use hyper::{Method, Request, StatusCode};
 use md5::{Digest, Md5};
 use shoal_system::clock::wall_now;
 use shoal_system::error_chain::root_cause;
-use tokio::task::spawn_blocking;
+use shoal_system::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use self::signature::{CanonicalRequest, percent_encode};

@@ -4,7 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
+use shoal_system::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::manifest::ObjectSizes;

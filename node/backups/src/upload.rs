@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use shoal_system::clock::wall_now;
+use shoal_system::task::spawn_task;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cipher::MAX_CONTENT_BYTES;
@@ -122,7 +123,7 @@ impl Upload {
         let part = self.current_stream()?.parts.len() + self.pending.len();
         let name = self.manifest.id.part_name(self.manifest.streams.len() - 1, part);
         let (repository, content) = (self.repository.clone(), std::mem::take(&mut self.buffer));
-        let task = tokio::spawn(async move { repository.put(name, content).await });
+        let task = spawn_task(async move { repository.put(name, content).await });
         self.pending.push_back(AbortOnDropHandle::new(task));
         Ok(())
     }

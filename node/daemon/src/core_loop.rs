@@ -28,6 +28,7 @@ use shoal_network::floating::AddressDriver;
 use shoal_runtime::{Report, Runtime};
 use shoal_store::Store;
 use shoal_system::clock::Clocks;
+use shoal_system::task::{spawn_blocking, spawn_task};
 use shoal_volumes::SharedStatus;
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
@@ -408,7 +409,7 @@ impl CoreLoop {
         let (store, to_loop) = (Arc::clone(&self.store), state.to_loop.clone());
         // The store returns an incarnation above the time that it is given.
         let wall = self.clocks.now().wall.max(Wall(above.0));
-        tokio::spawn(async move {
+        spawn_task(async move {
             // The core is waiting for this, and a full disk may recover, so keep retrying.
             let drawn = loop {
                 match store.next_incarnation(wall).await {
@@ -443,7 +444,7 @@ impl CoreLoop {
                 Effect::Persist { id, records } => {
                     let (store, to_loop) = (Arc::clone(&self.store), state.to_loop.clone());
                     let (timings, began) = (Arc::clone(&self.gauges.timings), Instant::now());
-                    tokio::spawn(async move {
+                    spawn_task(async move {
                         let result = store.put(records).await.map_err(|e| e.to_string());
                         timings.record_write(began.elapsed());
                         let _ = to_loop.send(Completion::Persisted(id, result)).await;
@@ -451,14 +452,14 @@ impl CoreLoop {
                 }
                 Effect::Rewrite { id, records } => {
                     let (store, to_loop) = (Arc::clone(&self.store), state.to_loop.clone());
-                    tokio::spawn(async move {
+                    spawn_task(async move {
                         let result = store.rewrite(records).await.map_err(|e| e.to_string());
                         let _ = to_loop.send(Completion::Persisted(id, result)).await;
                     });
                 }
                 Effect::Forget(records) => {
                     let store = Arc::clone(&self.store);
-                    tokio::spawn(async move {
+                    spawn_task(async move {
                         // Tombstones left on disk are purged again after the next start.
                         if let Err(error) = store.purge(records).await {
                             warn!(%error, "tombstones could not be deleted from the disk");
@@ -510,9 +511,7 @@ impl CoreLoop {
                 Effect::AssessCapacity(question) => {
                     let (snapshot, to_loop) = (self.node.snapshot(), state.to_loop.clone());
                     self.work.spawn(async move {
-                        let found = tokio::task::spawn_blocking(move || {
-                            snapshot.assess_capacity(&question)
-                        });
+                        let found = spawn_blocking(move || snapshot.assess_capacity(&question));
                         if let Ok(capacity) = found.await {
                             let _ = to_loop.send(Completion::Capacity(capacity)).await;
                         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use nix::sys::statvfs::statvfs;
 use shoal_handle::CoreHandle;
 use shoal_model::io::runtime::RuntimeEvent;
+use shoal_system::task::spawn_blocking;
 
 use super::host_report::Reporter;
 
@@ -21,7 +22,7 @@ pub(super) async fn watch_disk(reporter: Reporter, core: CoreHandle) {
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let Some(root) = reporter.engine_root().await else { continue };
-        let disk = tokio::task::spawn_blocking(move || statvfs(&root)).await;
+        let disk = spawn_blocking(move || statvfs(&root)).await;
         let Ok(Ok(disk)) = disk else { continue };
         // The engine runs as root, so it may use the blocks that the file system reserves.
         let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());

@@ -19,6 +19,7 @@ use shoal_model::units::format_size;
 use shoal_network::DriverStatus;
 use shoal_settings::Profile;
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_blocking;
 use shoal_volumes::admin::VolumeAdmin;
 
 use super::local_status::LocalStatus;
@@ -85,7 +86,7 @@ impl Reporter {
         let data_dir = self.local_status().settings.data_dir.clone();
         let directories = [Some(data_dir), engine_root].into_iter().flatten();
         // A hung file system must not block a runtime thread.
-        let disks = tokio::task::spawn_blocking(|| {
+        let disks = spawn_blocking(|| {
             let mut distinct = Vec::from_iter(directories.clone());
             distinct
                 .dedup_by_key(|directory| directory.metadata().ok().map(|metadata| metadata.dev()));

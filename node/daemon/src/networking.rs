@@ -12,6 +12,7 @@ use shoal_network::{DriverOptions, DriverStatus, WireguardIdentity, drive};
 use shoal_runtime::Runtime;
 use shoal_settings::{RuntimeKind, Settings};
 use shoal_system::problems::Problems;
+use shoal_system::task::spawn_task;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -80,10 +81,10 @@ pub(super) fn start(
             gossip: Some(gossip.clone()),
             wireguard,
         };
-        let driver = tokio::spawn(drive(host, configs.subscribe(), report_tx, stop.clone()));
+        let driver = spawn_task(drive(host, configs.subscribe(), report_tx, stop.clone()));
         let upstream = Upstream::from_file(PathBuf::from(RESOLV_CONF), names::PORT);
         let serving = names::serve(configs.subscribe(), names::PORT, upstream, problems.clone());
-        tokio::spawn(stop.clone().run_until_cancelled_owned(serving));
+        spawn_task(stop.clone().run_until_cancelled_owned(serving));
         NetworkDriverHandle { stop, driver }
     });
     (network_reports, network_driver)

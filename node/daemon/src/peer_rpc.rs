@@ -16,6 +16,7 @@ use shoal_images::Images;
 use shoal_metrics::{HostLoad, ServiceHour, UsageHistory};
 use shoal_runtime::Runtime;
 use shoal_settings::Profile;
+use shoal_system::task::spawn_task;
 use shoal_volumes::{HostVolumes, SharedStatus};
 use std::sync::Arc;
 use std::time::Duration;
@@ -165,7 +166,7 @@ pub(super) fn serve<
         Ok(PeerRequest::Logs { task, options }) => (task, options),
         Ok(PeerRequest::Image(query)) => {
             let Some(images) = images.cloned() else { return };
-            tokio::spawn(async move {
+            spawn_task(async move {
                 if let Ok(stock) = wire::encode(&images.availability(&query, from).await) {
                     // Fails only if the peer is gone.
                     let _ = writer.send(&stock).await;
@@ -175,7 +176,7 @@ pub(super) fn serve<
         }
         Ok(PeerRequest::Load { hour }) => {
             let load = load(hour);
-            tokio::spawn(async move {
+            spawn_task(async move {
                 if let Ok(load) = wire::encode(&load.await) {
                     let _ = writer.send(&load).await;
                 }
@@ -184,7 +185,7 @@ pub(super) fn serve<
         }
         Ok(PeerRequest::Report) => {
             let report = report();
-            tokio::spawn(async move {
+            spawn_task(async move {
                 let report = report.await;
                 let frames = [
                     wire::encode(&report),
@@ -200,7 +201,7 @@ pub(super) fn serve<
         }
         Ok(PeerRequest::Hour { service }) => {
             let hour = hour.of(&service);
-            tokio::spawn(async move {
+            spawn_task(async move {
                 if let Ok(hour) = wire::encode(&hour) {
                     let _ = writer.send(&hour).await;
                 }
@@ -209,7 +210,7 @@ pub(super) fn serve<
         }
         Ok(PeerRequest::Volumes) => {
             let volumes = volumes.all();
-            tokio::spawn(async move {
+            spawn_task(async move {
                 for frame in [
                     wire::encode(&volumes),
                     wire::encode(&volumes.details()),
@@ -232,7 +233,7 @@ pub(super) fn serve<
         }
     };
     let mut log = runtime.logs(task, options);
-    tokio::spawn(async move {
+    spawn_task(async move {
         loop {
             let frame = tokio::select! {
                 frame = log.next() => frame,
@@ -250,7 +251,7 @@ pub(super) fn serve<
 /// Appends a peer's lines, and confirms them with an empty frame.
 fn store(journal: &Journal, lines: Vec<String>, sync: bool, mut writer: CallWriter) {
     let journal = journal.clone();
-    tokio::spawn(async move {
+    spawn_task(async move {
         if journal.store(lines, sync).await {
             let _ = writer.send(&[]).await;
         }

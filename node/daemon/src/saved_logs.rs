@@ -14,6 +14,7 @@ use membership::wire;
 use shoal_handle::peer_request::{ArchiveRequest, PeerRequest};
 use shoal_model::io::event::{Event, EventKind, Level};
 use shoal_runtime::archive::{LogArchive, SavedLog};
+use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 
@@ -58,7 +59,7 @@ impl SavedLogs {
 
     pub(super) fn serve(&self, request: ArchiveRequest, from: NodeId, mut writer: CallWriter) {
         let this = self.clone();
-        tokio::spawn(async move {
+        spawn_task(async move {
             let Some(frames) = this.execute(request, from).await else { return };
             for frame in frames.into_iter().chain([Vec::new()]) {
                 if writer.send(&frame).await.is_err() {

@@ -23,6 +23,7 @@ use shoal_runtime::{HostError, Layout, MemoryFiles, Report, Runtime};
 use shoal_settings::{RuntimeKind, Settings};
 use shoal_system::clock::Clocks;
 use shoal_system::problems::Problems;
+use shoal_system::task::spawn_task;
 use shoal_volumes::{Anchor, Fence, SharedStatus};
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, mpsc};
@@ -314,7 +315,7 @@ impl ApiServer {
         let stop = local.api_stop.clone();
         let keep_socket = Arc::new(AtomicBool::new(false));
         let serving = listeners.serve(Arc::new(local), stop.clone(), Arc::clone(&keep_socket));
-        Self { task: tokio::spawn(serving), stop, keep_socket }
+        Self { task: spawn_task(serving), stop, keep_socket }
     }
 
     async fn stop(self, keep_socket: bool) -> Option<Listeners> {

@@ -8,6 +8,7 @@ use std::panic::{self, AssertUnwindSafe};
 use std::sync::{Mutex, Once};
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use shoal_system::lock::locked;
 use tokio::task::JoinSet;
 
@@ -28,7 +29,7 @@ impl Supervisor {
         name: &'static str,
         work: impl Future<Output = ()> + Send + 'static,
     ) {
-        self.workers.spawn(AssertUnwindSafe(work.boxed()).catch_unwind().map(move |_| Some(name)));
+        self.watch(AssertUnwindSafe(work.boxed()).catch_unwind().map(move |_| Some(name)).boxed());
     }
 
     /// Starts a worker that may return, but must not panic.
@@ -38,7 +39,11 @@ impl Supervisor {
         work: impl Future<Output = ()> + Send + 'static,
     ) {
         let work = AssertUnwindSafe(work.boxed()).catch_unwind();
-        self.workers.spawn(work.map(move |result| result.is_err().then_some(name)));
+        self.watch(work.map(move |result| result.is_err().then_some(name)).boxed());
+    }
+
+    fn watch(&mut self, worker: BoxFuture<'static, Option<&'static str>>) {
+        self.workers.spawn(worker);
     }
 
     /// Waits until a worker fails, and returns its name.

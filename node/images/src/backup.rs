@@ -16,7 +16,7 @@ use shoal_core::images::ImageDigest;
 use shoal_core::images::backup::{ImageCatalog, NeededImage};
 use shoal_core::images::failover::preferred;
 use shoal_system::lock::locked;
-use tokio::task::spawn_blocking;
+use shoal_system::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 

@@ -20,6 +20,7 @@ use membership::wire;
 use shoal_core::images::search::{FetchFailure, ImageSearch, SearchStep};
 use shoal_core::images::{ImageDigest, ImagePeer};
 use shoal_handle::peer_request::PeerRequest;
+use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info};
@@ -200,7 +201,7 @@ impl Images {
         // The containerd store identifies an image by its manifest, the classic store by its configuration.
         if let Some(root) = self.cache.root(fetch.image).filter(|root| root.content == info.content)
         {
-            tokio::spawn(Arc::clone(self).cache_missing_layers(Arc::clone(fetch), root));
+            spawn_task(Arc::clone(self).cache_missing_layers(Arc::clone(fetch), root));
         }
         Ok(info.content.to_string())
     }
@@ -261,7 +262,7 @@ impl Images {
     ) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
         let (out, reader) = mpsc::channel(BUFFERED_FRAMES);
         let images = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn_task(async move {
             if let Err(reason) = images.download_layer(&fetch, part, size, from, &out).await {
                 // Abort before the engine sees the error, because it would retry for a minute.
                 fetch.abort(reason.clone());

@@ -21,6 +21,7 @@ use base64::engine::general_purpose::STANDARD;
 use rand::RngExt;
 use serde_json::json;
 use shoal_model::spec::registry_auth::RegistryAuth;
+use shoal_system::task::spawn_task;
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -97,7 +98,7 @@ impl LoopbackRegistry {
         let stop = CancellationToken::new();
         let routes = routes().layer(middleware::from_fn_with_state(Arc::clone(self), require_auth));
         let until = stop.clone().cancelled_owned();
-        tokio::spawn(async move {
+        spawn_task(async move {
             if let Err(error) = axum::serve(listener, routes).with_graceful_shutdown(until).await {
                 debug!(%error, "the loopback registry failed");
             }

@@ -7,8 +7,8 @@ use std::io;
 use std::path::PathBuf;
 
 use shoal_files::write_atomic;
+use shoal_system::task::spawn_blocking;
 use tokio::sync::Mutex;
-use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use super::Images;

@@ -14,6 +14,7 @@ use shoal_core::images::ImageDigest;
 use shoal_core::images::backup::catalog_key;
 use shoal_core::images::fanout::{UploadDecision, UploadTracker};
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_task;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::sync::mpsc;
 use tracing::{debug, info, warn};
@@ -43,7 +44,7 @@ impl Images {
             tokio::select! {
                 call = calls.recv() => {
                     let Some(call) = call else { return };
-                    tokio::spawn(Arc::clone(&self).handle_call(call));
+                    spawn_task(Arc::clone(&self).handle_call(call));
                 }
                 _ = cleanup.tick() => self.cache.evict_unused(),
             }
@@ -135,7 +136,7 @@ impl Images {
             UploadDecision::DeclineAndCheck(recipients) => recipients,
         };
         let images = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn_task(async move {
             let query = ImageQuery::Part { image, part };
             let answers =
                 join_all(recipients.iter().map(|member| images.query(*member, &query))).await;
@@ -267,7 +268,7 @@ impl Images {
     ) -> Option<Result<Arc<Manifest>, String>> {
         let images = Arc::clone(self);
         // Spawned because other members may still need the push after this requester disconnects.
-        let mut pushing = tokio::spawn(async move { images.ensure_cached(image).await });
+        let mut pushing = spawn_task(async move { images.ensure_cached(image).await });
         loop {
             tokio::select! {
                 pushed = &mut pushing => {

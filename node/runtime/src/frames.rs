@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures_util::stream;
 use shoal_engine::logs::{LogFrame, LogSource, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
+use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
 
 /// Number of frames read ahead. Reading pauses while the channel is full.
@@ -18,7 +19,7 @@ where
     F: Future<Output = ()> + Send + 'static,
 {
     let (sender, receiver) = mpsc::channel(LOG_QUEUE);
-    tokio::spawn(read(FrameSender(sender)));
+    spawn_task(read(FrameSender(sender)));
     Box::pin(stream::unfold(receiver, |mut receiver| async move {
         Some((receiver.recv().await?, receiver))
     }))

@@ -26,6 +26,7 @@ use shoal_model::spec::files::{AssetKind, TaskFile, TaskFiles};
 use shoal_model::spec::template::{Lookup, expand_content};
 use shoal_secrets::pod_tokens::TokenIssuer;
 use shoal_secrets::vault::{Vault, VaultError};
+use shoal_system::task::spawn_blocking;
 use zeroize::Zeroizing;
 
 use super::Owner;
@@ -297,7 +298,7 @@ impl MemoryFiles {
     /// Removes a task's files, if it has any.
     pub(super) async fn remove(&self, task: TaskId) {
         let Ok(dir) = self.dir(task) else { return };
-        let removed = tokio::task::spawn_blocking(move || fs::remove_dir_all(&dir)).await;
+        let removed = spawn_blocking(move || fs::remove_dir_all(&dir)).await;
         if let Ok(Err(error)) = removed
             && error.kind() != io::ErrorKind::NotFound
         {
@@ -467,7 +468,7 @@ fn write_error(file: &TaskFile, host: &Path, source: io::Error) -> FilesError {
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, FilesError> + Send + 'static,
 ) -> Result<T, FilesError> {
-    match tokio::task::spawn_blocking(work).await {
+    match spawn_blocking(work).await {
         Ok(result) => result,
         Err(error) => Err(FilesError::NoMemory(format!("the write task failed: {error}"))),
     }

@@ -7,3 +7,4 @@ pub mod hook;
 pub mod lock;
 pub mod problems;
 pub mod rate;
+pub mod task;

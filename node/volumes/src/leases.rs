@@ -17,8 +17,8 @@ use shoal_model::io::volumes::Leases;
 use shoal_replication::fencing::{WriteLease, write_leases};
 use shoal_system::clock::Clocks;
 use shoal_system::problems::Problems;
+use shoal_system::task::spawn_blocking;
 use shoal_volume_sync::LeaseKeeperClient;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 

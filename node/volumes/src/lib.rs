@@ -39,6 +39,7 @@ use shoal_replication::{
 use shoal_settings::Settings;
 use shoal_system::clock::Clocks;
 use shoal_system::rate::BandwidthLimiter;
+use shoal_system::task::spawn_blocking;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
@@ -179,7 +180,7 @@ fn millis(span: Duration) -> Millis {
 async fn blocking<T: Send + 'static, E: From<String> + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
+    spawn_blocking(work).await.map_err(|error| error.to_string())?
 }
 
 /// The open streams and the running jobs. Dropping it aborts the jobs.

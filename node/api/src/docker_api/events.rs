@@ -17,6 +17,7 @@ use hyper::body::Incoming;
 use serde_json::Value;
 use shoal_model::access::role::Role;
 use shoal_model::rfc3339;
+use shoal_system::task::spawn_task;
 use tokio::sync::{broadcast, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -82,7 +83,7 @@ pub(crate) async fn stream(
     let cancel = CancellationToken::new();
     let part = stream_cluster_events(api.clone(), filters.clone(), since, until, sender.clone());
     let (part, ended) = (cancel.clone().run_until_cancelled_owned(part), cancel.clone());
-    tokio::spawn(async move {
+    spawn_task(async move {
         part.await;
         // With `until`, the engine's stream ends by itself and may still have past events to replay.
         if until.is_none() {
@@ -95,7 +96,7 @@ pub(crate) async fn stream(
         let original_uri =
             head.extensions.get::<OriginalRequestUri>().map(|OriginalRequestUri(uri)| uri.clone());
         let original_uri = original_uri.unwrap_or_else(|| Uri::from_static("/events"));
-        tokio::spawn(async move {
+        spawn_task(async move {
             let ended = stream_engine_events(&api, original_uri, &filters, &sender, &cancel).await;
             // With `until`, the cluster's stream ends by itself too.
             if ended && until.is_none() {

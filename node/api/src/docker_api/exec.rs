@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::response::Response;
+use shoal_system::task::spawn_task;
 use tokio::time::{sleep, timeout};
 
 use crate::docker_api::passthrough;
@@ -21,7 +22,7 @@ pub(crate) async fn start(api: Api, id: String, request: Request) -> Response {
     {
         // The engine responds before it starts the process.
         let api = api.clone();
-        tokio::spawn(async move {
+        spawn_task(async move {
             let _ = timeout(MAX_POSTPONEMENT, wait_for_start(&api, &id)).await;
             drop(postponed);
         });

@@ -26,6 +26,7 @@ use shoal_model::slot::TaskState;
 use shoal_model::terminal::escape_line;
 use shoal_runtime::archive::Output;
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_task;
 use tokio::sync::{OnceCell, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
@@ -120,7 +121,7 @@ fn parse_request(params: &Params) -> Result<LogRequest, ApiError> {
 
 fn respond(api: Api, scope: Scope, tty: bool, request: LogRequest) -> Result<Response, ApiError> {
     let (sender, receiver) = mpsc::channel::<Bytes>(QUEUE);
-    tokio::spawn(collect(api, scope, Arc::new(request), sender));
+    spawn_task(collect(api, scope, Arc::new(request), sender));
     Ok(stream_response(receiver, tty))
 }
 

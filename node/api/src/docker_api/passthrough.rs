@@ -10,6 +10,7 @@ use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
+use shoal_system::task::spawn_task;
 
 use crate::engine::EngineError;
 use crate::error::ApiError;
@@ -98,7 +99,7 @@ pub(crate) async fn relay<E, F: Future<Output = Result<hyper::Response<Incoming>
     if let Some(client) = client.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
         let engine = hyper::upgrade::on(&mut response);
         // After a client's half-close, an idle tunnel no longer polls the client's stream and would miss its closing.
-        tokio::spawn(closed.run_until_cancelled_owned(tunnel(client, engine, permit)));
+        spawn_task(closed.run_until_cancelled_owned(tunnel(client, engine, permit)));
     }
     Ok(response.map(Body::new))
 }

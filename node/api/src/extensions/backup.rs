@@ -17,6 +17,7 @@ use serde::Deserialize;
 use serde_json::json;
 use shoal_core::query::volumes::{ServiceMount, VolumeHost};
 use shoal_model::io::answers::MemberInfo;
+use shoal_system::task::spawn_task;
 use shoal_volumes::admin::{Failure, FailureKind, Incoming, Operation, VolumeAdmin, check_name};
 
 use super::volumes::conflict_copy;
@@ -166,7 +167,7 @@ pub(crate) async fn import(
     let result = imported.await;
     if result.is_err() {
         let drain = async move { while let Some(Ok(_)) = archive.next().await {} };
-        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, drain));
+        spawn_task(tokio::time::timeout(DRAIN_TIMEOUT, drain));
     }
     result
 }

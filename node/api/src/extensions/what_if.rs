@@ -13,6 +13,7 @@ use shoal_model::access::role::Role;
 use shoal_model::collections::IndirectSort;
 use shoal_model::io::answers::TaskInfo;
 use shoal_model::slot::Slot;
+use shoal_system::task::spawn_blocking;
 use tokio::sync::Semaphore;
 
 use crate::docker_api::tasks;
@@ -45,7 +46,7 @@ impl From<ChangeError> for ApiError {
 pub(super) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, ApiError> {
-    tokio::task::spawn_blocking(work)
+    spawn_blocking(work)
         .await
         .map_err(|_| ApiError::unavailable("the computation failed; nothing was changed"))
 }

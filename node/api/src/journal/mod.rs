@@ -15,6 +15,7 @@ use membership::feature::Feature;
 use shoal_handle::peer_request::PeerRequest;
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
+use shoal_system::task::{spawn_blocking, spawn_task};
 use tokio::sync::{mpsc, oneshot};
 use tracing::warn;
 
@@ -104,7 +105,7 @@ impl Journal {
     ) -> (Self, mpsc::Receiver<Outgoing>) {
         let ((disk, writes), (outbox, outgoing)) = (mpsc::channel(QUEUE), mpsc::channel(QUEUE));
         let gap = Arc::default();
-        tokio::spawn(write_all(
+        spawn_task(write_all(
             node.to_owned(),
             BudgetedWriter::new(&dir, policy),
             writes,
@@ -167,7 +168,7 @@ impl Journal {
     ) -> io::Result<T> {
         self.flush().await;
         let dir = self.dir.clone();
-        tokio::task::spawn_blocking(move || search(&budget::segments(&dir)?)).await?
+        spawn_blocking(move || search(&budget::segments(&dir)?)).await?
     }
 
     pub fn warning(&self) -> Option<String> {
@@ -225,7 +226,7 @@ async fn write_all(
             lines.push(gap_line(&node, &format!("{lost} lines since {since}: {reason}")));
             reported = *lost;
         }
-        let written = tokio::task::spawn_blocking(move || (writer.append(lines, sync), writer));
+        let written = spawn_blocking(move || (writer.append(lines, sync), writer));
         let Ok((result, returned)) = written.await else { return };
         writer = returned;
         locked(&gap).take_if(|gap| result.is_ok() && gap.lines == reported);

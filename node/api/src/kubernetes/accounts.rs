@@ -12,6 +12,7 @@ use serde_json::json;
 use shoal_kubernetes::rbac::{self, Policy, Request};
 use shoal_kubernetes::resources::Target;
 use shoal_kubernetes::{Failure, names};
+use shoal_system::task::spawn_task;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::routes::{Handler, Route};
@@ -77,7 +78,7 @@ pub(super) async fn serve(call: Call, route: Route, pod: &Pod) -> Result<Respons
     if response.body().size_hint().exact().is_some() {
         return Ok(response);
     }
-    let recheck = AbortOnDropHandle::new(tokio::spawn(async move {
+    let recheck = AbortOnDropHandle::new(spawn_task(async move {
         loop {
             tokio::time::sleep(RECHECK_INTERVAL).await;
             if authorize(&api, &pod, verb, &target).await.is_err() {

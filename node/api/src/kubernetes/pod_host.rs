@@ -16,6 +16,7 @@ use shoal_kubernetes::Failure;
 use shoal_kubernetes::view::{self, Location};
 use shoal_model::io::command::Command;
 use shoal_model::slot::SlotId;
+use shoal_system::task::spawn_task;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
@@ -210,7 +211,7 @@ pub(super) async fn serve_peer(api: Api, mut request: Request) -> Result<Respons
         CONNECT_PATH => {
             let (container, port): (String, u16) = read_typed(&body)?;
             let mut pod = connect_here(&api, &container, port).await?;
-            tokio::spawn(async move {
+            spawn_task(async move {
                 if let Ok(peer) = upgrade.await {
                     let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(peer), &mut pod).await;
                 }

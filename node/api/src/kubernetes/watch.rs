@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use shoal_kubernetes::Failure;
 use shoal_kubernetes::resources::Target;
 use shoal_kubernetes::view::{Event, Selection, State, Steps};
+use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -43,7 +44,7 @@ pub(super) async fn serve(call: Call) -> Result<Response, Failure> {
         version => versions::recall(&call, &selection, version).map(Some),
     };
     let (sender, mut lines) = mpsc::channel(1);
-    tokio::spawn(async move {
+    spawn_task(async move {
         let expired = Failure::new(
             410,
             format!("too old resource version: {}", call.param("resourceVersion")),

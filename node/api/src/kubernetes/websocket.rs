@@ -8,6 +8,7 @@ use hyper::upgrade::{OnUpgrade, Upgraded};
 use hyper_util::rt::TokioIo;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use shoal_kubernetes::Failure;
+use shoal_system::task::spawn_task;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
@@ -73,7 +74,7 @@ impl Handshake {
         session: impl FnOnce(Socket) -> F + Send + 'static,
     ) -> Response {
         let Self { response, upgrade, permit, closed: ConnectionClosed(closed), .. } = self;
-        tokio::spawn(closed.run_until_cancelled_owned(async move {
+        spawn_task(closed.run_until_cancelled_owned(async move {
             let Ok(stream) = upgrade.await else { return };
             let limit = Some(MAX_MESSAGE_BYTES);
             let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);

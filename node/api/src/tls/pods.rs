@@ -15,6 +15,7 @@ use shoal_model::io::network::devices::POD_API_PORT;
 use shoal_model::spec::account::API_NAME;
 use shoal_secrets::pod_tokens::TokenIssuer;
 use shoal_system::problems::Problems;
+use shoal_system::task::spawn_task;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -109,7 +110,7 @@ impl Server {
             .with_no_client_auth()
             .with_single_cert(chain, key)?;
         let serving = self.clone().serve(socket.listen(BACKLOG)?, subnet, Arc::new(config).into());
-        Ok(AbortOnDropHandle::new(tokio::spawn(serving)))
+        Ok(AbortOnDropHandle::new(spawn_task(serving)))
     }
 
     async fn serve(self, listener: TcpListener, subnet: Subnet, acceptor: TlsAcceptor) {

@@ -23,6 +23,7 @@ use shoal_secrets::vault::Vault;
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
 use shoal_system::problems::Problems;
+use shoal_system::task::{spawn_blocking, spawn_task};
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -87,7 +88,7 @@ impl LogArchive {
     ) -> io::Result<T> {
         let working = async {
             let directory = Arc::clone(&self.directory).lock_owned().await;
-            tokio::task::spawn_blocking(move || work(&directory)).await
+            spawn_blocking(move || work(&directory)).await
         };
         timeout(DISK_TIMEOUT, working)
             .await
@@ -178,7 +179,7 @@ impl LogArchive {
                 &format!(" (output is missing: {})", shoal_model::slot::short_text(reason));
         }
         let archive = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn_task(async move {
             if output.end().is_some() || task.has_failed || problem.is_some() {
                 archive.report(
                     archive.on_disk(move |directory| update(directory, task, &output)).await,

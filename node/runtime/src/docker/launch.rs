@@ -4,6 +4,7 @@ use bollard::models::{ContainerCreateBody, MountPoint};
 use membership::id::TaskId;
 use shoal_engine::{CallError, WRITE_TIMEOUT};
 use shoal_model::io::runtime::{StartFailure, StartTask};
+use shoal_system::task::spawn_blocking;
 
 use super::start::{StartError, bad_spec};
 use super::{
@@ -91,7 +92,7 @@ pub(super) async fn prepare_volumes(
     // Nothing is copied into the volumes of a composition, so no image can give them an owner.
     let opens_volumes = is_composed && requested.iter().any(|mount| mount.volume_options.is_some());
     let prepare = move || volume_setup::prepare(&requested, &mounted, group, opens_volumes);
-    tokio::task::spawn_blocking(prepare)
+    spawn_blocking(prepare)
         .await
         .unwrap_or_else(|error| Err(error.to_string()))
         .map_err(|text| StartError::new(StartFailure::DidNotStart, text))

@@ -19,6 +19,7 @@ use shoal_images::Images;
 use shoal_model::io::runtime::{ActionId, ActionResult, RuntimeAction};
 use shoal_system::lock::locked;
 use shoal_system::problems::Problems;
+use shoal_system::task::spawn_task;
 use shoal_volumes::Fence;
 use tokio::sync::mpsc;
 
@@ -149,7 +150,7 @@ impl DockerRuntime {
             fence: OnceLock::new(),
         });
         let watched = shared.clone();
-        let watch = tokio::spawn(async move {
+        let watch = spawn_task(async move {
             tokio::join!(watch::run(&watched), standalone::run(&watched));
         });
         (Self { shared, watch }, receiver)
@@ -189,10 +190,10 @@ impl Runtime for DockerRuntime {
         let shared = self.shared.clone();
         let Some(queue_permit) = shared.limiter.try_enqueue() else {
             let result = admission::queue_full_result(&action);
-            tokio::spawn(async move { shared.reports.done(id, result).await });
+            spawn_task(async move { shared.reports.done(id, result).await });
             return;
         };
-        tokio::spawn(async move {
+        spawn_task(async move {
             let permit = shared.limiter.acquire(&action).await;
             match action {
                 RuntimeAction::Start(task) => start::start(&shared, id, &task, permit).await,

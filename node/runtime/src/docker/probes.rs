@@ -14,6 +14,7 @@ use nix::unistd::Pid;
 use shoal_engine::{CallError, READ_TIMEOUT};
 use shoal_model::io::runtime::ObservedContainer;
 use shoal_model::lifecycle::probing::Outcome;
+use shoal_system::task::spawn_task;
 
 use super::{RuntimeState, observe};
 use crate::probes::{Target, exited, timed_out};
@@ -70,8 +71,7 @@ impl Target for ContainerTarget {
         // The report may end the probes, and with them the Tokio task that calls this.
         let Some(shared) = self.shared.upgrade() else { return };
         let (container, task) = (self.container.clone(), self.task);
-        let _ =
-            tokio::spawn(async move { observe::observe(&shared, &container, task).await }).await;
+        let _ = spawn_task(async move { observe::observe(&shared, &container, task).await }).await;
     }
 }
 

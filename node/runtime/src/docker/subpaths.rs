@@ -19,6 +19,7 @@ use membership::id::TaskId;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use shoal_engine::CallError;
 use shoal_model::spec::composition::HIDDEN;
+use shoal_system::task::spawn_blocking;
 use tokio::sync::Mutex;
 
 use super::{RuntimeState, observe, volume_setup};
@@ -217,7 +218,7 @@ pub(super) async fn while_staged(
         .map_err(|error| CallError::Unavailable(error.to_string()))?
         .pid();
     let root = PathBuf::from(format!("/proc/{}/root", pid.unwrap_or_default()));
-    let staged = tokio::task::spawn_blocking(move || Staged::mount(task, &inspected, &root)).await;
+    let staged = spawn_blocking(move || Staged::mount(task, &inspected, &root)).await;
     let _staged = staged.map_err(|error| CallError::Unavailable(error.to_string()))??;
     start.await
 }

@@ -24,6 +24,7 @@ use membership::time::Wall;
 use shoal_engine::CallError;
 use shoal_model::io::runtime::{RuntimeEvent, label};
 use shoal_system::clock::wall_now;
+use shoal_system::task::spawn_task;
 use tokio::time::MissedTickBehavior;
 
 use super::engine::Liveness;
@@ -187,7 +188,7 @@ fn handle_event(shared: &RuntimeState, pending: &mut InspectQueue, event: EventM
         if action == "destroy"
             && let Some((shared, name)) = shared.this.upgrade().zip(name.cloned())
         {
-            tokio::spawn(async move { networks::restore(&shared, &name).await });
+            spawn_task(async move { networks::restore(&shared, &name).await });
         } else if name.is_some_and(|name| shared.networks.is_watched(name)) {
             // A container was attached or detached.
             shared.standalone.request_rescan();

@@ -16,6 +16,7 @@ use shoal_model::lifecycle::Problem;
 use shoal_model::lifecycle::probing::{Outcome, Prober, Progress, ROUTINE_DELAY};
 use shoal_model::spec::lifecycle::{Action, Lifecycle};
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_task;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::MemoryFiles;
@@ -70,7 +71,7 @@ impl Probing {
         let verdict = Arc::new(Mutex::new((prober.progress(), prober.problem().cloned())));
         let (shared, lifecycle, files) =
             (Arc::clone(&verdict), Arc::clone(lifecycle), Arc::clone(files));
-        let running = tokio::spawn(async move {
+        let running = spawn_task(async move {
             while let Some((due, check)) = prober.next() {
                 tokio::time::sleep_until(*EPOCH + Duration::from_millis(due.0)).await;
                 let Some((action, timeout)) = check.action(&lifecycle) else { return };

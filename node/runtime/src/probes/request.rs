@@ -13,6 +13,7 @@ use rustls::pki_types::ServerName;
 use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::spec::lifecycle::Action;
 use shoal_network::task_tls;
+use shoal_system::task::spawn_task;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -182,7 +183,7 @@ async fn check_grpc(stream: TcpStream, service: &str) -> io::Result<()> {
     let (mut sender, connection) = http2::handshake(TokioExecutor::new(), TokioIo::new(stream))
         .await
         .map_err(io::Error::other)?;
-    let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
+    let _connection = AbortOnDropHandle::new(spawn_task(connection));
     let (head, body) = sender.send_request(request).await.map_err(io::Error::other)?.into_parts();
     let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(io::Error::other)?;
     // An error has no body, and then its status is in the head.

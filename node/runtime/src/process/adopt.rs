@@ -1,6 +1,7 @@
 //! Adopts the processes that a previous shoal process started on this host.
 
 use shoal_model::spec::schema::TaskTemplate;
+use shoal_system::task::spawn_task;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,8 +65,8 @@ pub(super) fn adopt_all(shared: &Arc<RuntimeState>) {
         shared.tasks().insert(id, task.clone());
         if task.process().is_some() {
             probes::start(shared, &task);
-            tokio::spawn(watch_adopted(shared.clone(), task.clone()));
-            tokio::spawn(health::run(shared.clone(), task));
+            spawn_task(watch_adopted(shared.clone(), task.clone()));
+            spawn_task(health::run(shared.clone(), task));
         }
     }
 }

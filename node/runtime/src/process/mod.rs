@@ -30,6 +30,7 @@ use shoal_model::io::runtime::{
 };
 use shoal_model::spec::files::TaskFiles;
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
@@ -136,9 +137,9 @@ impl ProcessRuntime {
             shutdown: CancellationToken::new(),
         });
         adopt::adopt_all(&shared);
-        tokio::spawn(rotate::run(shared.clone()));
+        spawn_task(rotate::run(shared.clone()));
         let announcing = shared.clone();
-        tokio::spawn(async move {
+        spawn_task(async move {
             let version = env!("CARGO_PKG_VERSION").to_owned();
             announcing.reports.event(RuntimeEvent::EngineBack { version }).await;
         });
@@ -183,10 +184,10 @@ impl Runtime for ProcessRuntime {
         let shared = self.shared.clone();
         let Some(queue_permit) = shared.limiter.try_enqueue() else {
             let result = admission::queue_full_result(&action);
-            tokio::spawn(async move { shared.reports.done(id, result).await });
+            spawn_task(async move { shared.reports.done(id, result).await });
             return;
         };
-        tokio::spawn(async move {
+        spawn_task(async move {
             let _permit = shared.limiter.acquire(&action).await;
             match action {
                 RuntimeAction::Start(task) => start::start(&shared, id, &task).await,

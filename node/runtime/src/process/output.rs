@@ -15,6 +15,7 @@ use membership::time::Wall;
 use shoal_engine::logs::{LogOptions, LogSource, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 use shoal_model::rfc3339;
 use shoal_system::clock::wall_now;
+use shoal_system::task::spawn_blocking;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -75,7 +76,7 @@ async fn read(task: &Arc<Task>, options: &LogOptions, frames: &FrameSender) -> i
         }
         let path = task.dir.join(name);
         let (begin, read_options) = (path.clone(), options.clone());
-        let parts = tokio::task::spawn_blocking(move || parts(&begin, &read_options)).await;
+        let parts = spawn_blocking(move || parts(&begin, &read_options)).await;
         for part in parts.unwrap_or_else(|e| Err(io::Error::other(e)))? {
             let mut lines = LineReader::open(&part.path, source, part.from).await?;
             if !lines.send_lines(Some(part.written), frames).await? {

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use shoal_system::task::spawn_blocking;
+
 use super::{RuntimeState, output};
 
 /// A log file is rotated above this size. Each stream keeps about twice this much: one rotated file and the current
@@ -30,7 +32,7 @@ pub(super) async fn run(shared: Arc<RuntimeState>) {
         if running.is_empty() {
             continue;
         }
-        let rotation = tokio::task::spawn_blocking(move || {
+        let rotation = spawn_blocking(move || {
             for task in running {
                 for name in [output::STDOUT, output::STDERR] {
                     let path = task.dir.join(name);

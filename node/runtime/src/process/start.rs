@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use shoal_model::io::runtime::{ActionId, ActionResult, ContainerState, StartFailure, StartTask};
 use shoal_system::clock::wall_now;
+use shoal_system::task::{spawn_blocking, spawn_task};
 use tokio::process::Child;
 
 use super::launch::Launch;
@@ -90,7 +91,7 @@ async fn run(
         boot_id(),
     );
     let (task_dir, first) = (dir.clone(), record.clone());
-    let prepared = tokio::task::spawn_blocking(move || prepare(&task_dir, &first)).await;
+    let prepared = spawn_blocking(move || prepare(&task_dir, &first)).await;
     prepared
         .unwrap_or_else(|e| Err(io::Error::other(e)))
         .map_err(|e| failed("cannot create its directory", e))?;
@@ -116,8 +117,8 @@ async fn run(
     }
     probes::start(shared, &task);
     shared.tasks().insert(task.id, task.clone());
-    tokio::spawn(watch_child(shared.clone(), task.clone(), child));
-    tokio::spawn(health::run(shared.clone(), task.clone()));
+    spawn_task(watch_child(shared.clone(), task.clone(), child));
+    spawn_task(health::run(shared.clone(), task.clone()));
     Ok(task)
 }
 

@@ -6,6 +6,7 @@ use membership::id::TaskId;
 use membership::time::Millis;
 use nix::sys::signal::Signal;
 use shoal_model::io::runtime::{ActionResult, RuntimeEvent};
+use shoal_system::task::spawn_blocking;
 
 use super::task::Task;
 use super::{RuntimeState, output, probes};
@@ -87,7 +88,7 @@ async fn kill_and_remove(shared: &RuntimeState, task: &Task) -> ActionResult {
     }
     output::save(shared, task.id, REMOVAL_DELAY).await;
     let dir = task.dir.clone();
-    let removed = tokio::task::spawn_blocking(move || std::fs::remove_dir_all(dir)).await;
+    let removed = spawn_blocking(move || std::fs::remove_dir_all(dir)).await;
     match removed.unwrap_or_else(|e| Err(std::io::Error::other(e))) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             let dir = task.dir.display();

@@ -12,6 +12,7 @@ use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContaine
 use shoal_model::spec::lifecycle::Lifecycle;
 use shoal_model::spec::logs::KEEP_LABEL;
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_blocking;
 use tokio::sync::watch;
 
 use super::adopt::UNKNOWN_CODE;
@@ -103,7 +104,7 @@ impl Task {
         let _guard = self.saving.lock().await;
         let record = self.state().record.clone();
         let dir = self.dir.clone();
-        let saved = tokio::task::spawn_blocking(move || record::save(&dir, &record)).await;
+        let saved = spawn_blocking(move || record::save(&dir, &record)).await;
         saved.unwrap_or_else(|e| Err(std::io::Error::other(e)))
     }
 

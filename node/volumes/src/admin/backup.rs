@@ -7,6 +7,7 @@ use bytes::Bytes;
 use membership::time::Millis;
 use shoal_model::io::backups::{CATCH_UP_TIMEOUT, has_caught_up};
 use shoal_model::io::volumes::VolumeRole;
+use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -80,7 +81,7 @@ impl VolumeAdmin {
         let (sender, mut events) = mpsc::channel(QUEUED_CHUNKS);
         let (admin, group) = (Arc::clone(self), names.to_vec());
         let export =
-            tokio::spawn(async move { admin.export(&group, Purpose::Backup, &sender).await });
+            spawn_task(async move { admin.export(&group, Purpose::Backup, &sender).await });
         // The first event follows the snapshot.
         let first = events.recv().await;
         if self.epoch_in_role(names, is_standby) != epoch {

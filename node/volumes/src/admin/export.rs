@@ -14,6 +14,7 @@ use shoal_core::Node;
 use shoal_model::io::volumes::VolumeRole;
 use shoal_model::units::format_size;
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_task;
 use shoal_volume_sync::{Dirs, FreezeError, Frozen, Inspection, Mark, btrfs};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -148,7 +149,7 @@ impl VolumeAdmin {
         let limit = Duration::from_millis(group.policy.max_lag().0 / 2).min(MAX_PAUSE);
         let guard = timeout(limit, self.disks.lock(&group.names())).await.ok()?;
         let (pause, dropped) = oneshot::channel();
-        tokio::spawn(async move {
+        spawn_task(async move {
             let started = Instant::now();
             let role_changed =
                 assignments.wait_for(|all| all.get(&first).is_none_or(|group| group.role != role));

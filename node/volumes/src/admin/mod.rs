@@ -31,6 +31,7 @@ use membership::time::Millis;
 use shoal_core::query::volumes::VolumeCatalog;
 use shoal_handle::CoreHandle;
 use shoal_settings::Settings;
+use shoal_system::task::spawn_blocking;
 use tokio::sync::{Notify, mpsc, watch};
 
 pub use self::backup::{ArchivePart, GroupArchives};
@@ -133,5 +134,5 @@ impl VolumeAdmin {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
+    spawn_blocking(work).await.map_err(|error| error.to_string())?
 }

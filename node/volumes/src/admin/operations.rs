@@ -9,6 +9,7 @@ use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::wire;
 use shoal_model::io::answers::MemberInfo;
+use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tracing::debug;
@@ -75,7 +76,7 @@ impl VolumeAdmin {
             let call = timeout(ABANDONED_AFTER / 10, calls.recv()).await;
             self.transfers.drop_abandoned();
             match call {
-                Ok(Some(call)) => drop(tokio::spawn(Arc::clone(self).respond(call))),
+                Ok(Some(call)) => drop(spawn_task(Arc::clone(self).respond(call))),
                 Ok(None) => return,
                 Err(_) => {}
             }
@@ -100,7 +101,7 @@ impl VolumeAdmin {
     /// The operation is never aborted, so that it can clean up. It notices a cancellation when it sends or receives data.
     fn spawn(self: &Arc<Self>, caller: NodeId, id: u64, operation: Operation) {
         let (admin, events) = (Arc::clone(self), self.transfers.offer(caller, id));
-        tokio::spawn(async move {
+        spawn_task(async move {
             let status = match Arc::clone(&admin).execute(caller, operation, &events).await {
                 Ok(bytes) => Status::Done { bytes },
                 Err(failure) => Status::Failed(failure),

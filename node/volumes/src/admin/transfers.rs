@@ -14,6 +14,7 @@ use membership::id::NodeId;
 use membership::wire;
 use shoal_system::lock::locked;
 use shoal_system::rate::BandwidthLimiter;
+use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
@@ -137,7 +138,7 @@ impl Transfers {
             return Incoming::new(local.map_or(receiver, |transfer| transfer.events));
         }
         let transfers = Arc::clone(self);
-        tokio::spawn(async move {
+        spawn_task(async move {
             match transfers.forward(sender, id, first, &events).await {
                 Ok(true) => return,
                 Ok(false) => {}

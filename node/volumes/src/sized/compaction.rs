@@ -14,8 +14,8 @@ use std::path::Path;
 use std::slice;
 
 use membership::id::NodeId;
+use shoal_system::task::spawn_blocking;
 use shoal_volume_sync::{ConflictCopyDir, Dirs, Relocation, peek};
-use tokio::task::spawn_blocking;
 
 use super::draft::Draft;
 use super::{Image, SizedVolumes};

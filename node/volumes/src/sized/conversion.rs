@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use shoal_model::io::volumes::{VolumeAssignment, VolumeAssignments, VolumeRole};
 use shoal_model::units::format_size;
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_blocking;
 use shoal_volume_sync::{Copy, Mark, Relocation, btrfs};
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 

@@ -10,6 +10,7 @@ use shoal_model::collections::IndirectSort;
 use shoal_model::rfc3339;
 use shoal_model::terminal::escape_line;
 use shoal_runtime::archive::EndedTask;
+use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
 
 use super::{LogRequest, QUEUE, encode, parse_request, stream_response};
@@ -51,7 +52,7 @@ pub(super) async fn respond(
         return Err(ApiError::new(StatusCode::NOT_FOUND, text));
     }
     let (out, receiver) = mpsc::channel(QUEUE);
-    tokio::spawn(async move {
+    spawn_task(async move {
         let _permit = permit;
         for (task, holders) in tasks {
             for line in render(&api, &task, &holders, warning.take(), &request).await {

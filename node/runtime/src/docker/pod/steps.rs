@@ -8,6 +8,7 @@ use shoal_model::io::pod::ExitKind;
 use shoal_model::io::runtime::{ObservedContainer, StartFailure};
 use shoal_model::lifecycle::pod::Step;
 use shoal_model::spec::pod::{PREVIOUS_SUFFIX, SandboxStart};
+use shoal_system::task::spawn_task;
 
 use super::create::{Requests, load_documents};
 use super::report::now;
@@ -36,7 +37,7 @@ impl Pod {
         step: Step,
     ) {
         let (pod, shared) = (Arc::clone(self), shared.this.clone());
-        tokio::spawn(async move {
+        spawn_task(async move {
             if let Step::Wake(at) = step {
                 tokio::time::sleep(Duration::from_millis(at.since(now().at).0)).await;
             }
