@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use shoal_system::lock::locked;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{UnixListener, UnixStream};
@@ -195,7 +195,16 @@ impl Listeners {
     }
 
     /// Serves until `stop` is cancelled. Removes the sockets unless `keep_sockets` is set by then.
-    pub async fn serve(
+    pub fn serve(
+        self,
+        backend: Arc<dyn Backend>,
+        stop: CancellationToken,
+        keep_sockets: Arc<AtomicBool>,
+    ) -> BoxFuture<'static, Self> {
+        Box::pin(self.serve_until_stopped(backend, stop, keep_sockets))
+    }
+
+    async fn serve_until_stopped(
         self,
         backend: Arc<dyn Backend>,
         stop: CancellationToken,

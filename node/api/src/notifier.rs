@@ -35,7 +35,11 @@ enum Completion {
 }
 
 /// Runs until the core stops. `clocks` must be those of the core.
-pub async fn run(backend: Arc<dyn Backend>, clocks: Clocks) {
+pub fn run(backend: Arc<dyn Backend>, clocks: Clocks) -> BoxFuture<'static, ()> {
+    Box::pin(send_notifications(backend, clocks))
+}
+
+async fn send_notifications(backend: Arc<dyn Backend>, clocks: Clocks) {
     let (core, node) = (backend.handles().core, NodeView::unrestricted(backend));
     let (mut notifier, mut changes) = (Notifier::default(), core.changes());
     let mut running = FuturesUnordered::<BoxFuture<'_, Completion>>::new();

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use membership::id::NodeId;
 use membership::time::{Now, Wall};
 use shoal_core::Node;
@@ -27,7 +28,11 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 const POLLS_TO_RESOLVE: u32 = 2;
 
 /// Runs until the core stops. `clocks` must be those of the core.
-pub async fn run(backend: Arc<dyn Backend>, clocks: Clocks) {
+pub fn run(backend: Arc<dyn Backend>, clocks: Clocks) -> BoxFuture<'static, ()> {
+    Box::pin(record_problems(backend, clocks))
+}
+
+async fn record_problems(backend: Arc<dyn Backend>, clocks: Clocks) {
     let Handles { me, core, history, pool, .. } = backend.handles();
     let (mut of_host, mut of_cluster) = (Tracker::default(), Tracker::default());
     loop {

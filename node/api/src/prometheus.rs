@@ -9,6 +9,7 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use futures_util::future::BoxFuture;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
@@ -39,17 +40,19 @@ pub(crate) async fn respond(node: &NodeView) -> Response {
 ///
 /// # Errors
 /// The address cannot be bound.
-pub async fn serve(
+pub fn serve(
     at: SocketAddr,
     backend: Arc<dyn Backend>,
     stop: CancellationToken,
-) -> std::io::Result<()> {
-    let listener = TcpListener::bind(at).await?;
-    let read = |State(node): State<NodeView>| async move { respond(&node).await };
-    let routes =
-        Router::new().route("/metrics", get(read)).with_state(NodeView::unrestricted(backend));
-    stop.run_until_cancelled(accept(listener, routes)).await;
-    Ok(())
+) -> BoxFuture<'static, std::io::Result<()>> {
+    Box::pin(async move {
+        let listener = TcpListener::bind(at).await?;
+        let read = |State(node): State<NodeView>| async move { respond(&node).await };
+        let routes =
+            Router::new().route("/metrics", get(read)).with_state(NodeView::unrestricted(backend));
+        stop.run_until_cancelled(accept(listener, routes)).await;
+        Ok(())
+    })
 }
 
 async fn accept(listener: TcpListener, routes: Router) {

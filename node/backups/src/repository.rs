@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use membership::time::Wall;
@@ -89,12 +90,14 @@ impl Repository {
 
     /// # Errors
     /// The target is unusable, holds no repository, or has another key.
-    pub async fn open(target: &Target) -> Result<Self, Error> {
-        let repository = Self::new(target)?;
-        if !repository.exists().await? {
-            return Err(Error::NoRepository(repository.storage.location.clone()));
-        }
-        Ok(repository)
+    pub fn open(target: &Target) -> BoxFuture<'_, Result<Self, Error>> {
+        Box::pin(async move {
+            let repository = Self::new(target)?;
+            if !repository.exists().await? {
+                return Err(Error::NoRepository(repository.storage.location.clone()));
+            }
+            Ok(repository)
+        })
     }
 
     /// Backups stay readable if the marker is lost, for example to a bucket's expiry rule.
@@ -221,8 +224,8 @@ impl Repository {
 
     /// # Errors
     /// The target fails.
-    pub async fn list(&self) -> Result<Listing, Error> {
-        self.read_manifests(MANIFESTS).await
+    pub fn list(&self) -> BoxFuture<'_, Result<Listing, Error>> {
+        Box::pin(async move { self.read_manifests(MANIFESTS).await })
     }
 
     pub(crate) async fn read_manifests(&self, prefix: &str) -> Result<Listing, Error> {

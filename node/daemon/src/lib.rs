@@ -147,8 +147,6 @@ pub enum ExitReason {
 ///
 /// # Errors
 /// [`RunError`] if the node could not start; nothing is left running in that case.
-// A future and all that it calls are compiled where it is polled. Boxing compiles it once here instead of in every
-// binary.
 #[inline(never)]
 pub fn run(
     settings: Settings,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HOST};
@@ -80,12 +81,17 @@ pub fn filters(filters: &Value) -> String {
 ///
 /// # Errors
 /// A description of the failure.
-pub async fn send_to(socket: &Path, request: Request<Body>) -> Result<Response<Incoming>, String> {
-    let stream = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(socket))
-        .await
-        .map_err(|_| format!("no connection within {CONNECT_TIMEOUT:?}"))?
-        .map_err(|error| error.to_string())?;
-    send_over(stream, request).await
+pub fn send_to(
+    socket: &Path,
+    request: Request<Body>,
+) -> BoxFuture<'_, Result<Response<Incoming>, String>> {
+    Box::pin(async move {
+        let stream = tokio::time::timeout(CONNECT_TIMEOUT, UnixStream::connect(socket))
+            .await
+            .map_err(|_| format!("no connection within {CONNECT_TIMEOUT:?}"))?
+            .map_err(|error| error.to_string())?;
+        send_over(stream, request).await
+    })
 }
 
 /// Sends one request over a connection that is used for nothing else.

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use shoal_core::images::ImageDigest;
 use shoal_core::images::backup::{ImageCatalog, NeededImage};
 use shoal_core::images::failover::preferred;
@@ -58,7 +58,15 @@ enum Progress {
 impl Images {
     /// Reconciles this host's backups with the catalog until the core stops. Those that are unused are kept for `expiry`,
     /// but no longer than a day.
-    pub async fn reconcile_backups(self: Arc<Self>, enabled: bool, expiry: Option<Duration>) {
+    pub fn reconcile_backups(
+        self: Arc<Self>,
+        enabled: bool,
+        expiry: Option<Duration>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_backup_loop(enabled, expiry))
+    }
+
+    async fn run_backup_loop(self: Arc<Self>, enabled: bool, expiry: Option<Duration>) {
         let expiry = expiry.map_or(MAX_UNUSED_TIME, |expiry| expiry.min(MAX_UNUSED_TIME));
         let mut timers = Timers::default();
         let mut retries: BTreeMap<ImageDigest, Retry> = BTreeMap::new();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use membership::id::{NodeId, ServiceId};
 use shoal_core::Node;
 use shoal_core::images::backup::{ImageCatalog, NeededImage, catalog_key};
@@ -128,29 +128,34 @@ impl Images {
     }
 
     /// Returns the services whose planned starts would lack an image, each with the reason.
-    pub async fn blocked_starts(
-        self: &Arc<Self>,
-        starts: &PlannedStarts,
-    ) -> BTreeMap<ServiceId, String> {
-        let catalog = self.core.read(Node::image_catalog).await.flatten().unwrap_or_default();
-        let mut checks = Vec::new();
-        for image in catalog.images.values() {
-            let targets = image.services.keys().filter_map(|id| starts.targets.get(id));
-            let targets: BTreeSet<NodeId> = targets.flatten().copied().collect();
-            // Restricted hosts and those without Docker cannot be asked for their images.
-            let is_known =
-                targets.union(&image.runners).any(|host| catalog.hosts.contains_key(host));
-            if is_known && !targets.is_empty() {
-                checks.push(async move {
-                    Some((image, self.find_obstacle(image, None, &starts.lost, &targets).await?))
-                });
+    pub fn blocked_starts<'a>(
+        self: &'a Arc<Self>,
+        starts: &'a PlannedStarts,
+    ) -> BoxFuture<'a, BTreeMap<ServiceId, String>> {
+        Box::pin(async move {
+            let catalog = self.core.read(Node::image_catalog).await.flatten().unwrap_or_default();
+            let mut checks = Vec::new();
+            for image in catalog.images.values() {
+                let targets = image.services.keys().filter_map(|id| starts.targets.get(id));
+                let targets: BTreeSet<NodeId> = targets.flatten().copied().collect();
+                // Restricted hosts and those without Docker cannot be asked for their images.
+                let is_known =
+                    targets.union(&image.runners).any(|host| catalog.hosts.contains_key(host));
+                if is_known && !targets.is_empty() {
+                    checks.push(async move {
+                        Some((
+                            image,
+                            self.find_obstacle(image, None, &starts.lost, &targets).await?,
+                        ))
+                    });
+                }
             }
-        }
-        let mut blocked = BTreeMap::new();
-        for (image, reason) in join_all(checks).await.into_iter().flatten() {
-            blocked.extend(image.services.keys().map(|id| (*id, reason.clone())));
-        }
-        blocked
+            let mut blocked = BTreeMap::new();
+            for (image, reason) in join_all(checks).await.into_iter().flatten() {
+                blocked.extend(image.services.keys().map(|id| (*id, reason.clone())));
+            }
+            blocked
+        })
     }
 
     /// The services on this host that could not fail over for lack of an image.
@@ -159,7 +164,11 @@ impl Images {
     }
 
     /// Keeps [`Self::unprotected`] up to date until the core stops.
-    pub async fn watch_failover(self: Arc<Self>) {
+    pub fn watch_failover(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(self.run_failover_checks())
+    }
+
+    async fn run_failover_checks(self: Arc<Self>) {
         let mut catalog = ImageCatalog::default();
         let mut changes = self.core.changes();
         let mut confirmed_at: BTreeMap<ImageDigest, Instant> = BTreeMap::new();

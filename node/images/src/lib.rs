@@ -28,7 +28,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::{fmt, io};
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use gossip::GossipHandle;
 use membership::id::NodeId;
 use shoal_core::Node;
@@ -172,12 +172,17 @@ impl Images {
     ///
     /// # Errors
     /// Same as [`Images::fetch`]. Also fails with an explanation if the members disagree.
-    pub async fn fetch_by_name(self: &Arc<Self>, name: &str) -> Result<String, FetchError> {
-        match resolve_name(name, &self.copies(name, None).await) {
-            Ok(Some(content)) => self.fetch(content, name).await,
-            Ok(None) => Err(FetchError::NotFound),
-            Err(reason) => Err(FetchError::Failed(reason)),
-        }
+    pub fn fetch_by_name<'a>(
+        self: &'a Arc<Self>,
+        name: &'a str,
+    ) -> BoxFuture<'a, Result<String, FetchError>> {
+        Box::pin(async move {
+            match resolve_name(name, &self.copies(name, None).await) {
+                Ok(Some(content)) => self.fetch(content, name).await,
+                Ok(None) => Err(FetchError::NotFound),
+                Err(reason) => Err(FetchError::Failed(reason)),
+            }
+        })
     }
 
     /// Returns the source and progress of an image that is being fetched.

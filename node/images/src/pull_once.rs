@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use membership::id::NodeId;
 use shoal_core::images::ImageDigest;
 use shoal_core::images::search::{preceding_pullers, pull_delay};
@@ -70,29 +70,35 @@ pub enum FetchOrPull {
 impl Images {
     /// Fetches an image from a member, waiting for a pull in progress there, or else claims the registry pull for this
     /// host.
-    pub async fn fetch_or_pull(self: &Arc<Self>, image: ImageDigest, name: &str) -> FetchOrPull {
-        let mut reason = FetchError::NotFound;
-        for round in 1..=MAX_ROUNDS {
-            match self.fetch(image, name).await {
-                Ok(image_id) => return FetchOrPull::FromMember(image_id),
-                Err(refused) => reason = refused,
+    pub fn fetch_or_pull<'a>(
+        self: &'a Arc<Self>,
+        image: ImageDigest,
+        name: &'a str,
+    ) -> BoxFuture<'a, FetchOrPull> {
+        Box::pin(async move {
+            let mut reason = FetchError::NotFound;
+            for round in 1..=MAX_ROUNDS {
+                match self.fetch(image, name).await {
+                    Ok(image_id) => return FetchOrPull::FromMember(image_id),
+                    Err(refused) => reason = refused,
+                }
+                if reason != FetchError::NotFound {
+                    break;
+                }
+                let sources = self.sources().await;
+                let members: Vec<NodeId> = sources.into_iter().map(|source| source.id).collect();
+                let before = preceding_pullers(self.me, image, &members);
+                sleep(Duration::from_millis(pull_delay(before.len()).0)).await;
+                // Announce before checking, so that the later of two concurrent hosts sees the earlier.
+                let guard = self.pulls.begin(image);
+                // A host of any rank may have begun since the search. The last round breaks a tie by rank.
+                let rivals = if round < MAX_ROUNDS { &members } else { &before };
+                if !self.is_available_from(rivals, image).await {
+                    return FetchOrPull::Pull(guard, reason);
+                }
             }
-            if reason != FetchError::NotFound {
-                break;
-            }
-            let sources = self.sources().await;
-            let members: Vec<NodeId> = sources.into_iter().map(|source| source.id).collect();
-            let before = preceding_pullers(self.me, image, &members);
-            sleep(Duration::from_millis(pull_delay(before.len()).0)).await;
-            // Announce before checking, so that the later of two concurrent hosts sees the earlier.
-            let guard = self.pulls.begin(image);
-            // A host of any rank may have begun since the search. The last round breaks a tie by rank.
-            let rivals = if round < MAX_ROUNDS { &members } else { &before };
-            if !self.is_available_from(rivals, image).await {
-                return FetchOrPull::Pull(guard, reason);
-            }
-        }
-        FetchOrPull::Pull(self.pulls.begin(image), reason)
+            FetchOrPull::Pull(self.pulls.begin(image), reason)
+        })
     }
 
     /// Returns whether any of `members` has the image by now or is pulling it.

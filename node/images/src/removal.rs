@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use shoal_core::Node;
 use shoal_core::images::ImageDigest;
 use tokio::time::{Instant, sleep};
@@ -100,25 +101,27 @@ impl Timers {
 
 impl Images {
     /// Removes images that have been unused for `expiry`, until the node stops.
-    pub async fn remove_unused(self: Arc<Self>, expiry: Duration) {
-        let mut timers = Timers::default();
-        loop {
-            sleep(expiry.clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
-            let mut unused = match self.find_unused().await {
-                Ok(unused) => unused,
-                Err(error) => {
-                    debug!(%error, "cannot look for unused images");
-                    continue;
-                }
-            };
-            timers.retain_due(&mut unused, expiry, Instant::now());
-            for (id, names) in unused {
-                if let Err(error) = self.remove_names(&id, &names).await {
-                    warn!(?names, %error, "cannot remove an unused image");
-                    timers.0.remove(&id);
+    pub fn remove_unused(self: Arc<Self>, expiry: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut timers = Timers::default();
+            loop {
+                sleep(expiry.clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
+                let mut unused = match self.find_unused().await {
+                    Ok(unused) => unused,
+                    Err(error) => {
+                        debug!(%error, "cannot look for unused images");
+                        continue;
+                    }
+                };
+                timers.retain_due(&mut unused, expiry, Instant::now());
+                for (id, names) in unused {
+                    if let Err(error) = self.remove_names(&id, &names).await {
+                        warn!(?names, %error, "cannot remove an unused image");
+                        timers.0.remove(&id);
+                    }
                 }
             }
-        }
+        })
     }
 
     async fn find_unused(&self) -> Result<BTreeMap<String, Vec<String>>, String> {

@@ -4,7 +4,7 @@ use std::io::SeekFrom;
 use std::sync::{Arc, LazyLock, MutexGuard};
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use gossip::{BlobCall, CallWriter};
 use membership::id::NodeId;
 use membership::time::Instant;
@@ -38,21 +38,34 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(600);
 
 impl Images {
     /// Serves members' requests until the node stops.
-    pub async fn serve_members(self: Arc<Self>, mut calls: mpsc::Receiver<BlobCall>) {
-        let mut cleanup = tokio::time::interval(CLEANUP_INTERVAL);
-        loop {
-            tokio::select! {
-                call = calls.recv() => {
-                    let Some(call) = call else { return };
-                    spawn_task(Arc::clone(&self).handle_call(call));
+    pub fn serve_members(
+        self: Arc<Self>,
+        mut calls: mpsc::Receiver<BlobCall>,
+    ) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let mut cleanup = tokio::time::interval(CLEANUP_INTERVAL);
+            loop {
+                tokio::select! {
+                    call = calls.recv() => {
+                        let Some(call) = call else { return };
+                        spawn_task(Arc::clone(&self).handle_call(call));
+                    }
+                    _ = cleanup.tick() => self.cache.evict_unused(),
                 }
-                _ = cleanup.tick() => self.cache.evict_unused(),
             }
-        }
+        })
     }
 
     /// Responds to a member's availability query.
-    pub async fn availability(
+    pub fn availability<'a>(
+        self: &'a Arc<Self>,
+        query: &'a ImageQuery,
+        requester: NodeId,
+    ) -> BoxFuture<'a, Availability> {
+        Box::pin(self.find_availability(query, requester))
+    }
+
+    async fn find_availability(
         self: &Arc<Self>,
         query: &ImageQuery,
         requester: NodeId,

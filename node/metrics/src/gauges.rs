@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use membership::id::TaskId;
 use shoal_engine::DockerClient;
 use shoal_model::io::{MeasureRequest, Measured};
@@ -45,7 +46,11 @@ impl Gauges {
     }
 
     /// Takes the requested measurements, omitting any that cannot be read.
-    pub async fn read(self, query: MeasureRequest) -> Measured {
+    pub fn read(self, query: MeasureRequest) -> BoxFuture<'static, Measured> {
+        Box::pin(self.measure_tasks(query))
+    }
+
+    async fn measure_tasks(self, query: MeasureRequest) -> Measured {
         let (host, gauges) = (query.host, self.read_gauges(&query).await);
         let received = query.services.into_iter();
         let received = received.map(|(id, name)| (id, self.requests.received(&name))).collect();

@@ -7,6 +7,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use gossip::GossipHandle;
@@ -84,7 +85,16 @@ impl DriverStatus {
 
 /// Reconciles the kernel with the latest desired network config until `stop` is cancelled. Does nothing while
 /// all configs have been empty, and leaves the kernel state in place on exit.
-pub async fn drive(
+pub fn drive(
+    options: DriverOptions,
+    configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+    status: watch::Sender<DriverStatus>,
+    stop: CancellationToken,
+) -> BoxFuture<'static, ()> {
+    Box::pin(reconcile_until_stopped(options, configs, status, stop))
+}
+
+async fn reconcile_until_stopped(
     options: DriverOptions,
     mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     status: watch::Sender<DriverStatus>,
@@ -190,16 +200,18 @@ fn latest(
 ///
 /// # Errors
 /// Returns the first [`EngineNetworkError`]. The remaining steps are still attempted.
-pub async fn clear() -> Result<(), NetworkError> {
-    let mut kernel = Kernel::open()?;
-    let scan = kernel.scan().await?;
-    let found = KernelState { links: scan.links.clone(), ..KernelState::default() };
-    let mut first = Ok(());
-    for step in repair(&DesiredKernelState::default(), &found) {
-        first = first.and(kernel.apply(&step, &scan).await);
-    }
-    let tables = <Tables>::default().ensure(None).await.map(drop);
-    first.and(tables).and(firewall::clear().await)
+pub fn clear() -> BoxFuture<'static, Result<(), NetworkError>> {
+    Box::pin(async move {
+        let mut kernel = Kernel::open()?;
+        let scan = kernel.scan().await?;
+        let found = KernelState { links: scan.links.clone(), ..KernelState::default() };
+        let mut first = Ok(());
+        for step in repair(&DesiredKernelState::default(), &found) {
+            first = first.and(kernel.apply(&step, &scan).await);
+        }
+        let tables = <Tables>::default().ensure(None).await.map(drop);
+        first.and(tables).and(firewall::clear().await)
+    })
 }
 
 /// Link change events. Their content is ignored because all devices are rescanned.

@@ -7,7 +7,7 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 
-use futures_util::future::{join_all, select_ok};
+use futures_util::future::{BoxFuture, join_all, select_ok};
 use hickory_resolver::proto::op::{Message, Query, ResponseCode};
 use hickory_resolver::proto::rr::{Name, RData, RecordType};
 use shoal_model::io::certificates::TxtRecord;
@@ -47,40 +47,49 @@ impl TxtLookup {
     }
 
     /// Returns the fully qualified name at which the CA looks for the TXT record of a certificate's name.
-    pub async fn challenge_name(&self, certificate: &str) -> Result<String, String> {
-        let domain = base_domain(certificate);
-        let mut name = parse_name(&format!("_acme-challenge.{domain}."))?;
-        let mut target = self.cname(&name).await?;
-        // A wildcard CNAME answers for every unused name. It is no delegation, and the new record will override it.
-        let unused = parse_name(&format!("_shoal-unused.{domain}."))?;
-        if target.is_some() && target == self.cname(&unused).await? {
-            target = None;
-        }
-        for _ in 0..=MAX_CNAMES {
-            let Some(next) = target else { return hook_argument(&name) };
-            target = self.cname(&next).await?;
-            name = next;
-        }
-        Err(format!("_acme-challenge.{domain} leads through more than {MAX_CNAMES} CNAME records"))
+    pub fn challenge_name<'a>(
+        &'a self,
+        certificate: &'a str,
+    ) -> BoxFuture<'a, Result<String, String>> {
+        Box::pin(async move {
+            let domain = base_domain(certificate);
+            let mut name = parse_name(&format!("_acme-challenge.{domain}."))?;
+            let mut target = self.cname(&name).await?;
+            // A wildcard CNAME answers for every unused name. It is no delegation, and the new record will override it.
+            let unused = parse_name(&format!("_shoal-unused.{domain}."))?;
+            if target.is_some() && target == self.cname(&unused).await? {
+                target = None;
+            }
+            for _ in 0..=MAX_CNAMES {
+                let Some(next) = target else { return hook_argument(&name) };
+                target = self.cname(&next).await?;
+                name = next;
+            }
+            Err(format!(
+                "_acme-challenge.{domain} leads through more than {MAX_CNAMES} CNAME records"
+            ))
+        })
     }
 
     /// Succeeds if every authoritative server that responds has the record. If none is found or responds, the
     /// resolvers decide.
-    pub async fn check(&self, record: &TxtRecord) -> Result<(), String> {
-        let name = parse_name(&record.name)?;
-        let servers = self.name_servers(&name).await.unwrap_or_default();
-        let queries =
-            servers.iter().take(MAX_SERVERS).map(|server| self.ask_authority(server, &name));
-        let mut responses = Vec::from_iter(join_all(queries).await.into_iter().flatten());
-        if responses.is_empty() {
-            responses
-                .push(("the resolver".to_owned(), self.resolve(&name, RecordType::TXT).await?));
-        }
-        let has_value = |data: &RData| matches!(data, RData::TXT(text) if text.txt_data.concat() == record.value.as_bytes());
-        match responses.iter().find(|(_, response)| !answers(response, &name).any(has_value)) {
-            Some((server, _)) => Err(format!("{server} does not have {record}")),
-            None => Ok(()),
-        }
+    pub fn check<'a>(&'a self, record: &'a TxtRecord) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async move {
+            let name = parse_name(&record.name)?;
+            let servers = self.name_servers(&name).await.unwrap_or_default();
+            let queries =
+                servers.iter().take(MAX_SERVERS).map(|server| self.ask_authority(server, &name));
+            let mut responses = Vec::from_iter(join_all(queries).await.into_iter().flatten());
+            if responses.is_empty() {
+                responses
+                    .push(("the resolver".to_owned(), self.resolve(&name, RecordType::TXT).await?));
+            }
+            let has_value = |data: &RData| matches!(data, RData::TXT(text) if text.txt_data.concat() == record.value.as_bytes());
+            match responses.iter().find(|(_, response)| !answers(response, &name).any(has_value)) {
+                Some((server, _)) => Err(format!("{server} does not have {record}")),
+                None => Ok(()),
+            }
+        })
     }
 
     async fn cname(&self, name: &Name) -> Result<Option<Name>, String> {

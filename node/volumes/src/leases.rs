@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command as Program;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use membership::time::Instant;
 use shoal_engine::DockerClient;
 use shoal_handle::CoreHandle;
@@ -32,7 +33,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Forwards the leases to the keeper until the core ends.
-pub async fn enforce_leases(
+pub fn enforce_leases(
+    fence: Fence,
+    clocks: Clocks,
+    core: CoreHandle,
+    problems: Problems,
+    data_dir: PathBuf,
+) -> BoxFuture<'static, ()> {
+    Box::pin(watch_leases(fence, clocks, core, problems, data_dir))
+}
+
+async fn watch_leases(
     fence: Fence,
     clocks: Clocks,
     core: CoreHandle,
@@ -122,7 +133,15 @@ fn leased_containers(leases: &Leases, now: Instant) -> BTreeSet<String> {
 }
 
 /// Checks that each running container with a lease has a cgroup that can be frozen, and has the core stop it otherwise.
-pub async fn verify_cgroups(fence: Fence, client: DockerClient, core: CoreHandle) {
+pub fn verify_cgroups(
+    fence: Fence,
+    client: DockerClient,
+    core: CoreHandle,
+) -> BoxFuture<'static, ()> {
+    Box::pin(verify_cgroups_periodically(fence, client, core))
+}
+
+async fn verify_cgroups_periodically(fence: Fence, client: DockerClient, core: CoreHandle) {
     let engine = Engine { client };
     let mut lease_changes = fence.leases.clone();
     let mut verified = BTreeSet::new();

@@ -26,6 +26,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use gossip::{BlobCall, GossipHandle};
 use membership::id::Incarnation;
 use membership::time::Millis;
@@ -247,7 +248,17 @@ impl ReplicationDriver {
 }
 
 /// Replicates volumes until the core or the peer connections end.
-pub async fn run(
+pub fn run(
+    context: JobContext,
+    incarnation: Incarnation,
+    clocks: Clocks,
+    assignments: AssignmentWatch,
+    calls: mpsc::Receiver<BlobCall>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(run_jobs(context, incarnation, clocks, assignments, calls))
+}
+
+async fn run_jobs(
     context: JobContext,
     incarnation: Incarnation,
     clocks: Clocks,

@@ -75,14 +75,14 @@ async fn obtain(api: &Api, spec: &SubmittedSpec, headers: &HeaderMap) -> Result<
     }
     let Some(images) = api.node.images() else { return pull(api, image, spec, headers).await };
     if let Some(digest) = digest {
-        return match Box::pin(images.fetch_or_pull(digest, image)).await {
+        return match images.fetch_or_pull(digest, image).await {
             FetchOrPull::FromMember(id) => find(api, &id).await,
             FetchOrPull::Pull(_guard, _) => pull(api, image, spec, headers).await,
         };
     }
     let pulled = pull(api, image, spec, headers).await;
     if pulled.is_err()
-        && let Ok(id) = Box::pin(images.fetch_by_name(image)).await
+        && let Ok(id) = images.fetch_by_name(image).await
     {
         return find(api, &id).await;
     }

@@ -250,7 +250,7 @@ pub(crate) async fn prune(
     let (target, identity) = (find_repository(&api, &name).await?, read_identity(&api).await?);
     let selected = select_series(&api, &name, &request).await?;
     let failed = |error| ApiError::unavailable(format!("cannot prune {name}: {error}"));
-    let repository = Box::pin(Repository::open(&target)).await.map_err(failed)?;
+    let repository = Repository::open(&target).await.map_err(failed)?;
     let (mut plans, mut released) = (Vec::new(), Vec::new());
     for SeriesInfo { series, rules, .. } in &selected {
         let stored = stored_series_name(series);

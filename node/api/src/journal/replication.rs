@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use gossip::GossipHandle;
 use gossip::calls::MAX_REQUEST_BYTES;
 use membership::id::NodeId;
@@ -31,7 +32,16 @@ struct Replicator {
 }
 
 /// Runs until the log is dropped.
-pub async fn replicate(
+pub fn replicate(
+    log: Journal,
+    queue: mpsc::Receiver<Outgoing>,
+    core: CoreHandle,
+    gossip: GossipHandle,
+) -> BoxFuture<'static, ()> {
+    Box::pin(send_lines(log, queue, core, gossip))
+}
+
+async fn send_lines(
     log: Journal,
     mut queue: mpsc::Receiver<Outgoing>,
     core: CoreHandle,

@@ -24,7 +24,7 @@ pub(crate) async fn watch(node: LocalNode) {
             if let Ok(target) = decrypt_target(&node.vault, &name, &stored)
                 && matches!(target.location, Location::Directory(_))
                 && let Err(Error::NoRepository(_) | Error::Storage { .. }) =
-                    Box::pin(Repository::open(&target)).await
+                    Repository::open(&target).await
             {
                 // Viewers see warnings, but must not see the location.
                 warnings.push(format!(

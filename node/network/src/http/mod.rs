@@ -43,6 +43,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Version};
@@ -112,7 +113,15 @@ impl HttpIngress {
     ///
     /// # Errors
     /// [`StartError`]. No listener remains open in that case.
-    pub async fn start(
+    pub fn start(
+        settings: &HttpSettings,
+        configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+        acme: AcmeCertificates,
+    ) -> BoxFuture<'_, Result<Self, StartError>> {
+        Box::pin(Self::bind_and_serve(settings, configs, acme))
+    }
+
+    async fn bind_and_serve(
         settings: &HttpSettings,
         mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
         mut acme: AcmeCertificates,

@@ -14,6 +14,7 @@ use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use hickory_server::Server;
 use membership::id::NetworkId;
 use shoal_model::io::network::config::DesiredNetworkConfig;
@@ -37,7 +38,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Serves DNS on this host's addresses in the desired network config, until the config channel closes.
 ///
 /// A bind failure is reported and retried. The other addresses are still served.
-pub async fn serve(
+pub fn serve(
+    configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
+    port: u16,
+    upstream: Upstream,
+    problems: Problems,
+) -> BoxFuture<'static, ()> {
+    Box::pin(serve_networks(configs, port, upstream, problems))
+}
+
+async fn serve_networks(
     mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     port: u16,
     upstream: Upstream,

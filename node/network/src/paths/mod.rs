@@ -14,6 +14,7 @@ use std::net::{IpAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, stream};
 use membership::id::NodeId;
 use shoal_engine::DockerClient;
@@ -64,26 +65,32 @@ impl PathChecker {
     }
 
     /// Runs a round. `peers` has the names of the healthy hosts. Nothing is probed unless this host is among them.
-    pub async fn check(&mut self, peers: &BTreeMap<NodeId, String>, depth: Depth) -> Round {
-        let (config, mtus) = (self.configs.borrow().clone(), self.driver.borrow().mtus.clone());
-        let targets = target::list(&config, &mtus, peers, self.me, self.address);
-        let due = self.schedule.select(&targets, depth);
-        let remaining = targets.len() - due.len();
-        let is_routine = depth == Depth::Sample && !self.schedule.has_failures();
-        let (engine, bridges) = (&self.engine, &overlay::Bridges::default());
-        let probes = stream::iter(due).map(|target: Target| async move {
-            let outcome = match target.endpoints {
-                Endpoints::Dns { server } => dns::probe(engine, &target.network, server).await,
-                Endpoints::Overlay(path) => overlay::probe(bridges, path).await,
-            };
-            (target, outcome.unwrap_or_else(|error| Outcome::Unknown(error.to_string())))
-        });
-        let probed: Vec<_> =
-            probes.buffered(if is_routine { 1 } else { MAX_CONCURRENT_PROBES }).collect().await;
-        for (target, outcome) in &probed {
-            self.schedule.record(target, outcome, Instant::now());
-        }
-        Round { probed, remaining }
+    pub fn check<'a>(
+        &'a mut self,
+        peers: &'a BTreeMap<NodeId, String>,
+        depth: Depth,
+    ) -> BoxFuture<'a, Round> {
+        Box::pin(async move {
+            let (config, mtus) = (self.configs.borrow().clone(), self.driver.borrow().mtus.clone());
+            let targets = target::list(&config, &mtus, peers, self.me, self.address);
+            let due = self.schedule.select(&targets, depth);
+            let remaining = targets.len() - due.len();
+            let is_routine = depth == Depth::Sample && !self.schedule.has_failures();
+            let (engine, bridges) = (&self.engine, &overlay::Bridges::default());
+            let probes = stream::iter(due).map(|target: Target| async move {
+                let outcome = match target.endpoints {
+                    Endpoints::Dns { server } => dns::probe(engine, &target.network, server).await,
+                    Endpoints::Overlay(path) => overlay::probe(bridges, path).await,
+                };
+                (target, outcome.unwrap_or_else(|error| Outcome::Unknown(error.to_string())))
+            });
+            let probed: Vec<_> =
+                probes.buffered(if is_routine { 1 } else { MAX_CONCURRENT_PROBES }).collect().await;
+            for (target, outcome) in &probed {
+                self.schedule.record(target, outcome, Instant::now());
+            }
+            Round { probed, remaining }
+        })
     }
 
     /// One message for each path that keeps failing.

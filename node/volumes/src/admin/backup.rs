@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use membership::time::Millis;
 use shoal_model::io::backups::{CATCH_UP_TIMEOUT, has_caught_up};
 use shoal_model::io::volumes::VolumeRole;
@@ -65,7 +66,15 @@ impl VolumeAdmin {
     ///
     /// # Errors
     /// This host does not have the expected role throughout, or its standby copy does not catch up.
-    pub async fn archive_group(
+    pub fn archive_group<'a>(
+        self: &'a Arc<Self>,
+        names: &'a [String],
+        is_standby: bool,
+    ) -> BoxFuture<'a, Result<GroupArchives, String>> {
+        Box::pin(self.start_archive(names, is_standby))
+    }
+
+    async fn start_archive(
         self: &Arc<Self>,
         names: &[String],
         is_standby: bool,

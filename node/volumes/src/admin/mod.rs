@@ -26,6 +26,7 @@ mod usage;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
+use futures_util::future::BoxFuture;
 use gossip::BlobCall;
 use membership::time::Millis;
 use shoal_core::query::volumes::VolumeCatalog;
@@ -101,17 +102,19 @@ impl VolumeAdmin {
     }
 
     /// Runs the background work and responds to peers, until the node stops.
-    pub async fn run(self: Arc<Self>, calls: mpsc::Receiver<BlobCall>) {
-        let (passes, catalogs) = watch::channel(VolumeCatalog::default());
-        tokio::select! {
-            () = self.serve(calls) => {}
-            _ = async { tokio::join!(self.watch_engine(), self.remove_orphans()) } => {}
-            () = self.run_housekeeping(passes) => {}
-            () = self.maintain_conflict_copies(catalogs.clone()) => {}
-            () = Box::pin(self.compact_conflict_copies(catalogs)) => {}
-            () = self.sized.maintain(self.assignments.clone()) => {}
-            () = self.sized.convert_standbys(self.assignments.clone()) => {}
-        }
+    pub fn run(self: Arc<Self>, calls: mpsc::Receiver<BlobCall>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let (passes, catalogs) = watch::channel(VolumeCatalog::default());
+            tokio::select! {
+                () = self.serve(calls) => {}
+                _ = async { tokio::join!(self.watch_engine(), self.remove_orphans()) } => {}
+                () = self.run_housekeeping(passes) => {}
+                () = self.maintain_conflict_copies(catalogs.clone()) => {}
+                () = Box::pin(self.compact_conflict_copies(catalogs)) => {}
+                () = self.sized.maintain(self.assignments.clone()) => {}
+                () = self.sized.convert_standbys(self.assignments.clone()) => {}
+            }
+        })
     }
 
     async fn host_name(&self) -> String {

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 use shoal_compose::data::is_system_path;
@@ -52,29 +53,31 @@ pub struct SecondWriter {
 impl VolumeAdmin {
     /// # Errors
     /// Returns the engine's error.
-    pub async fn usage(&self, names: &[String]) -> Result<VolumeUsage, String> {
-        let containers = self.running_containers().await?;
-        let mut volumes = BTreeMap::new();
-        for name in names {
-            let found = self.engine.volume(name).await?;
-            let Some(volume) = found.filter(|volume| !volume.is_external()) else { continue };
-            let writers = containers.iter().filter(|container| {
-                is_suspect(container) && container.written().any(|source| source == name)
-            });
-            let containers = writers.map(|container| container.name().to_owned()).collect();
-            let inspected = blocking(move || {
-                let project =
-                    volume.label(STACK_LABEL).or(volume.label("com.docker.compose.project"));
-                Ok(LocalVolume {
-                    has_files: !volume.is_empty(),
-                    is_marked: shoal_volume_sync::is_marked(&volume.dirs()),
-                    is_of_project: project.is_some(),
-                    containers,
-                })
-            });
-            volumes.insert(name.clone(), inspected.await?);
-        }
-        Ok(VolumeUsage { volumes, second_writers: self.second_writers(&containers).await })
+    pub fn usage<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<VolumeUsage, String>> {
+        Box::pin(async move {
+            let containers = self.running_containers().await?;
+            let mut volumes = BTreeMap::new();
+            for name in names {
+                let found = self.engine.volume(name).await?;
+                let Some(volume) = found.filter(|volume| !volume.is_external()) else { continue };
+                let writers = containers.iter().filter(|container| {
+                    is_suspect(container) && container.written().any(|source| source == name)
+                });
+                let containers = writers.map(|container| container.name().to_owned()).collect();
+                let inspected = blocking(move || {
+                    let project =
+                        volume.label(STACK_LABEL).or(volume.label("com.docker.compose.project"));
+                    Ok(LocalVolume {
+                        has_files: !volume.is_empty(),
+                        is_marked: shoal_volume_sync::is_marked(&volume.dirs()),
+                        is_of_project: project.is_some(),
+                        containers,
+                    })
+                });
+                volumes.insert(name.clone(), inspected.await?);
+            }
+            Ok(VolumeUsage { volumes, second_writers: self.second_writers(&containers).await })
+        })
     }
 
     /// Returns the warnings for `shoal status`. While the engine does not respond, these are the last ones that were found.
