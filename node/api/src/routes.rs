@@ -1,14 +1,17 @@
 //! All routes, each with the permission that it needs and its name in the audit log. A request without a route goes to the
 //! engine, and needs the role admin.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
+use axum::extract::{DefaultBodyLimit, Request};
 use axum::handler::Handler;
 use axum::http::Method;
 use axum::middleware::{from_fn, from_fn_with_state};
+use axum::response::Response;
 use axum::routing::{MethodFilter, MethodRouter, on};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use shoal_model::access::role::Role;
 
 use crate::docker_api::assets::{self, configs, secrets};
@@ -31,6 +34,9 @@ const DEPLOYER: Need = Need::Role(Role::Deployer);
 const CLUSTER_VIEWER: Need = Need::ClusterRole(Role::Viewer);
 const ADMIN: Need = Need::ClusterRole(Role::Admin);
 
+/// All routes share this type, because axum compiles its stack of services for each type of handler.
+type ErasedHandler = Arc<dyn Fn(Request) -> BoxFuture<'static, Response> + Send + Sync>;
+
 struct Route {
     method: Method,
     path: &'static str,
@@ -46,9 +52,20 @@ impl Route {
         rule: Rule,
         handler: impl Handler<T, ()>,
     ) -> Self {
+        let call = move |request| handler.clone().call(request, ()).boxed();
+        Self::with_erased_handler(method, path, rule, Arc::new(call))
+    }
+
+    fn with_erased_handler(
+        method: Method,
+        path: &'static str,
+        rule: Rule,
+        call: ErasedHandler,
+    ) -> Self {
         let filter =
             MethodFilter::try_from(method.clone()).expect("the routes use standard methods");
-        Self { method, path, rule, is_open_to_peers: false, handler: on(filter, handler) }
+        let handler = on(filter, move |request: Request| call(request));
+        Self { method, path, rule, is_open_to_peers: false, handler }
     }
 
     fn audit(mut self, audit: Audit, action: &'static str) -> Self {
