@@ -1,37 +1,8 @@
 //! A node's view of its own condition, which the API, the metrics and peers read.
 
-use std::path::PathBuf;
-
-use membership::member::EngineState;
-use membership::time::{Millis, Wall};
 use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};
-use shoal_model::io::certificates::CertificateInfo;
-
-/// This node's own status, for `shoal status` and the synthesized `/info`.
-#[derive(Clone, Debug, PartialEq)]
-pub struct StatusInfo {
-    pub name: String,
-    pub shoal_version: String,
-    pub started: Wall,
-    pub data_dir: PathBuf,
-    /// "local", "lan" or "wan".
-    pub profile: String,
-    /// "docker" or "process".
-    pub runtime: String,
-    pub engine: EngineState,
-    pub engine_version: String,
-    pub os: String,
-    pub arch: String,
-    pub cpus: u64,
-    pub memory_bytes: u64,
-    /// Set while this node suspends failover and failure reports.
-    pub failover_suspension: Option<FailoverSuspension>,
-    /// Warnings for the operator, newest last.
-    pub warnings: Vec<String>,
-    /// Certificates issued by a CA.
-    pub certificates: Vec<CertificateInfo>,
-}
+pub use shoal_model::io::status::{FailoverSuspension, StatusInfo, UnprotectedImage};
 
 /// The problems that only a host itself can see. Part of the peer wire format.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,18 +44,4 @@ impl HostReport {
         let text = "no response to the status request, so problems with disks, images and containers there are not listed";
         Self { warnings: vec![text.to_owned()], ..Self::default() }
     }
-}
-
-/// A service that could not fail over from a host for lack of an image. Part of the peer wire format.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct UnprotectedImage {
-    pub service: String,
-    pub reason: String,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FailoverSuspension {
-    pub reason: String,
-    pub at_most: Millis,
-    pub since: Wall,
 }

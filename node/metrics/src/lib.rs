@@ -26,13 +26,12 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use gossip::{Stats, Traffic};
 use membership::member::{EngineState, MemberState};
-use shoal_core::view::ranks::NamespaceUsage;
 use shoal_engine::DockerClient;
-use shoal_handle::status::{StatusInfo, UnprotectedImage};
 use shoal_model::io::answers::{JobState, MemberInfo, ServiceInfo, TaskInfo, WriterTermInfo};
 use shoal_model::io::backups::SeriesInfo;
 use shoal_model::io::notifications::{DeliveryLog, NotificationTarget};
-use shoal_volumes::HostVolumes;
+use shoal_model::io::status::{NamespaceUsage, StatusInfo, UnprotectedImage};
+use shoal_model::io::volume_status::HostVolumes;
 
 pub use gauges::Gauges;
 pub use history::UsageHistory;

@@ -1,7 +1,7 @@
 //! The reservations of namespaces, against their quotas and fair shares.
 
 use membership::member::Resources;
-use shoal_core::view::ranks::NamespaceUsage;
+use shoal_model::io::status::NamespaceUsage;
 
 use super::text::{Kind, Page};
 

@@ -1,7 +1,7 @@
 //! The standby copies of replicated volumes: their number according to the records, and the age of this host's.
 
 use shoal_model::io::answers::WriterTermInfo;
-use shoal_volumes::{HostVolumes, RoundMethod};
+use shoal_model::io::volume_status::{HostVolumes, RoundMethod};
 
 use super::text::{Kind, Page};
 

@@ -54,7 +54,7 @@ pub use self::fence::Fence;
 pub use self::freezer::SharedFreezer;
 pub use self::leases::{enforce_leases, verify_cgroups};
 pub use self::status::SharedStatus;
-pub use self::status::{HostVolumes, ReplicationState, RoundMethod, RoundStats};
+pub use shoal_model::io::volume_status::{HostVolumes, ReplicationState, RoundMethod, RoundStats};
 pub use shoal_replication::TAG;
 
 /// The hidden command of the process that thaws frozen containers if the daemon dies.

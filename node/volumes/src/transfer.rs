@@ -26,8 +26,8 @@ use tracing::debug;
 use super::disk::{disk_failure, has_files, stored};
 use super::disk_space::{self, SpaceCheckedReader};
 use super::snapshots::{SnapshotSender, SpaceWatch};
-use super::status::RoundMethod;
 use super::{JobContext, SharedFreezer, blocking, failure, millis, pipe, repair};
+use crate::RoundMethod;
 
 const BROKEN: &str = "the connection broke";
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,7 +2,7 @@
 
 use membership::id::NetworkId;
 use serde_json::json;
-use shoal_core::network::names::addresses;
+use shoal_model::io::network::names::addresses;
 use simulations::checks::mutants::Mutation;
 use simulations::run::RunSpec;
 use simulations::run::operators::service;

@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 use axum::Json;
 use axum::body::Bytes;
 use axum::extract::Path;
-use shoal_core::view::ranks::NamespaceUsage;
 use shoal_model::access::AccessChange;
 use shoal_model::access::allowance::Allowance;
 use shoal_model::access::namespace::ShareChange;
 use shoal_model::access::role::Role;
 use shoal_model::io::command::{Command, Reply};
+use shoal_model::io::status::NamespaceUsage;
 
 use crate::error::ApiError;
 use crate::state::{Api, read_typed};

@@ -14,7 +14,7 @@
 //!
 //! Modules: `networking` reconciles the networks of this node's tasks, `blocks` allocates parts of a range to nodes,
 //! `addresses` provides addresses to tasks, `build` builds the config, `routed` adds its HTTP routes, `plain` covers
-//! standalone containers, [`policy`] resolves network policies, and [`names`] resolves DNS names. The network records
+//! standalone containers, and [`policy`] resolves network policies. The network records
 //! are interpreted in [`desired`](crate::desired).
 
 pub(crate) mod addresses;
@@ -24,7 +24,6 @@ mod canaries;
 mod canary_routes;
 pub(crate) mod confinement;
 mod documents;
-pub mod names;
 pub(crate) mod networking;
 mod plain;
 mod pod_api;

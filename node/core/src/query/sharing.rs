@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use membership::id::{NodeId, ServiceId};
 use membership::time::Wall;
 use shoal_model::collections::{CollectMap, IndirectSort};
+use shoal_model::io::status::NamespaceUsage;
 use shoal_model::slot::Slot;
 use shoal_model::spec::sharing::parse_priority;
 
@@ -13,7 +14,6 @@ use crate::node::Node;
 use crate::view::drain_turns::DrainTurn;
 use crate::view::members::MemberEntry;
 use crate::view::preemption::preemption_reason;
-use crate::view::ranks::NamespaceUsage;
 
 impl Node {
     /// Empty unless a namespace has a weight, a quota or a priority limit.

@@ -12,6 +12,7 @@ use membership::member::Resources;
 use placement::generic::{Stock, declared};
 use placement::{Accepts, Closed, Cluster, Host, Request};
 use shoal_model::access::namespace::{Namespace, Share};
+use shoal_model::io::status::NamespaceUsage;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::pool::RESTRICTED_LABEL;
@@ -147,17 +148,6 @@ const DEFAULT: Standing = Standing {
     first_borrowed: u32::MAX,
     first_excess: u32::MAX,
 };
-
-/// The reservations of a namespace.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NamespaceUsage {
-    pub name: String,
-    pub share: Share,
-    /// Of all desired replicas, of those within its quota and fair share, and of those that a host has claimed.
-    pub desired: Resources,
-    pub owed: Resources,
-    pub running: Resources,
-}
 
 pub(crate) fn add_to(sum: &mut Resources, each: Resources, count: u64) {
     sum.cpu_milli = sum.cpu_milli.saturating_add(each.cpu_milli.saturating_mul(count));

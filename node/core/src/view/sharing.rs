@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 
 use membership::id::{NodeId, ServiceId};
 use placement::plan_orphans;
+use shoal_model::io::status::NamespaceUsage;
 use shoal_model::slot::{Claim, Slot, SlotId};
 
 use crate::view::View;
 use crate::view::occupancy::Occupancy;
 use crate::view::preemption::{Contender, Preemption, Residents, preemption_reason};
-use crate::view::ranks::{Demand, NamespaceUsage, Ranks, Tenancy, add_to, global_slots};
+use crate::view::ranks::{Demand, Ranks, Tenancy, add_to, global_slots};
 use crate::view::to_placement::request;
 
 /// Bounds the cost of one plan. The remaining slots follow as these are claimed.

@@ -17,6 +17,8 @@ pub mod paths;
 pub mod pod;
 pub mod retention;
 pub mod runtime;
+pub mod status;
+pub mod volume_status;
 pub mod volumes;
 
 use std::collections::{BTreeMap, BTreeSet};

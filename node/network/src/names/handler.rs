@@ -11,8 +11,8 @@ use hickory_server::proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use hickory_server::server::{Request, RequestHandler, ResponseHandler, ResponseInfo};
 use hickory_server::zone_handler::MessageResponseBuilder;
 use membership::id::NetworkId;
-use shoal_core::network::names;
 use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::network::names;
 use tokio::sync::watch;
 
 use super::Upstream;

@@ -1,7 +1,7 @@
 //! The DNS server for this host's containers.
 //!
 //! It listens on this host's address in each network, which containers use as their name server. The core resolves
-//! names (`shoal_core::network::names`) from the current desired network config, and responses have a TTL of zero, so they
+//! names (`shoal_model::io::network::names`) from the current desired network config, and responses have a TTL of zero, so they
 //! are never staler than this node's view. Other names are forwarded to the host's resolvers. A container's second name
 //! server is on another host, so names still resolve while this process is down.
 

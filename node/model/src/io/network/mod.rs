@@ -6,4 +6,5 @@ pub mod devices;
 pub mod eligible;
 pub mod encryption;
 pub mod engine;
+pub mod names;
 pub mod policy;

@@ -11,10 +11,11 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use membership::id::{NetworkId, TaskId};
-use shoal_model::io::network::config::{
+
+use crate::io::network::config::{
     AttachedEndpoint, AttachedService, Backend, DesiredNetworkConfig, Network,
 };
-use shoal_model::io::network::eligible::eligible;
+use crate::io::network::eligible::eligible;
 
 /// Prefix of a query for all replicas of a service.
 const TASKS: &str = "tasks.";

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use membership::id::{NodeId, ServiceId};
-use shoal_model::io::network::config::{MappedPort, StandaloneEndpoint, Subnet};
-use shoal_model::slot::Protocol;
 
 use super::*;
+use crate::io::network::config::{MappedPort, StandaloneEndpoint, Subnet};
+use crate::slot::Protocol;
 
 fn at(text: &str) -> Ipv4Addr {
     text.parse().unwrap()
