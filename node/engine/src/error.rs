@@ -34,6 +34,30 @@ impl CallError {
         matches!(self, Self::Refused { status: 409, .. })
     }
 
+    // The engine tells the following errors apart only by their text.
+
+    pub fn is_name_taken(&self) -> bool {
+        self.is_conflict() && self.to_string().contains("already in use by container")
+    }
+
+    pub fn is_image_missing(&self) -> bool {
+        let text = self.to_string().to_ascii_lowercase();
+        self.is_missing() && (text.contains("no such image") || text.contains("manifest"))
+    }
+
+    pub fn is_network_missing(&self) -> bool {
+        let text = self.to_string().to_ascii_lowercase();
+        text.contains("network") && text.contains("not found")
+    }
+
+    pub fn is_network_in_use(&self) -> bool {
+        matches!(self, Self::Refused { message, .. } if message.contains("active endpoints"))
+    }
+
+    pub fn is_already_connected(&self) -> bool {
+        matches!(self, Self::Refused { message, .. } if message.contains("already exists in network"))
+    }
+
     pub fn from_bollard(error: BollardError) -> Self {
         match error {
             BollardError::DockerResponseServerError { status_code, message } => {

@@ -188,6 +188,9 @@ pub enum Failure {
     /// Unlike [`Self::NoSpace`], this would be the same on any other host.
     #[error("the writer's changes do not fit into this host's image: raise the label {SIZE}")]
     ImageFull,
+    /// Not a fault: a stream that scans has found that the next one can send snapshots.
+    #[error("the stream restarts to use snapshots")]
+    SnapshotsAvailable,
     #[error("{0}")]
     Other(String),
 }

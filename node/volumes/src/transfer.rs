@@ -502,7 +502,7 @@ impl ScanSender {
         } else if self.checked_at.is_some_and(|at| at.elapsed() > METHOD_CHECK_INTERVAL) {
             self.checked_at = Some(Instant::now());
             if Bases::find(group).is_some() {
-                return Err("the stream restarts to use snapshots".into());
+                return Err(Failure::SnapshotsAvailable);
             }
         }
         self.source.prescan().map_err(failure)

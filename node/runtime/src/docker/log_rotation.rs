@@ -13,7 +13,7 @@ use shoal_engine::{CallError, WRITE_TIMEOUT};
 use shoal_system::lock::locked;
 use tokio::sync::OnceCell;
 
-use super::{RuntimeState, start, stop};
+use super::{RuntimeState, stop};
 
 /// The engine's default driver, and the only one that writes files without a limit.
 const UNLIMITED_DRIVER: &str = "json-file";
@@ -46,7 +46,7 @@ impl LogRotation {
                 add_limits(host.log_config.get_or_insert_default(), engine);
             }
             // An authorization plugin may refuse the probe and still allow the task.
-            Err(error @ CallError::Refused { .. }) if !start::is_image_missing(&error) => {
+            Err(error @ CallError::Refused { .. }) if !error.is_image_missing() => {
                 tracing::warn!(%error, "cannot read the engine's log options, so a container gets no default log limit");
             }
             Err(error) => return Err(error),

@@ -386,9 +386,7 @@ pub(super) async fn remove(shared: &RuntimeState, name: &str) -> Result<bool, Ca
     match removed {
         Ok(()) => Ok(true),
         Err(error) if error.is_missing() => Ok(true),
-        Err(CallError::Refused { message, .. }) if message.contains("active endpoints") => {
-            Ok(false)
-        }
+        Err(error) if error.is_network_in_use() => Ok(false),
         Err(error) => Err(error),
     }
 }
@@ -457,11 +455,7 @@ pub(super) async fn connect(
         })
         .await;
     match connected {
-        Err(CallError::Refused { message, .. })
-            if message.contains("already exists in network") =>
-        {
-            Ok(())
-        }
+        Err(error) if error.is_already_connected() => Ok(()),
         other => other,
     }
 }

@@ -218,7 +218,7 @@ async fn run(
     let _pin = shared.networks.pin(&task.networks);
     ensure_networks(shared, task).await?;
     let created = match create(shared, task.task, &task.name, body.clone()).await {
-        Err(error) if is_network_missing(&error) => {
+        Err(error) if error.is_network_missing() => {
             // The network was removed externally.
             shared.networks.clear_cache().await;
             ensure_networks(shared, task).await?;
@@ -228,13 +228,13 @@ async fn run(
     };
     let (container, _permit) = match created {
         Ok(container) => (container, permit),
-        Err(error) if is_name_taken(&error) => match inspect_earlier_attempt(shared, task).await? {
+        Err(error) if error.is_name_taken() => match inspect_earlier_attempt(shared, task).await? {
             EarlierAttempt::Created(container) => (container, permit),
             EarlierAttempt::AlreadyStarted(container) => {
                 return Ok(StartedContainer { container, params: None });
             }
         },
-        Err(error) if is_image_missing(&error) => {
+        Err(error) if error.is_image_missing() => {
             drop(permit);
             body = with_image(shared, task.task, body, task.registry_auth.as_ref()).await?;
             let permit = shared.limiter.acquire_start().await;
@@ -346,26 +346,12 @@ pub(super) async fn ensure_networks(
     engine_local::ensure(shared, task).await.map_err(failed)
 }
 
-fn is_network_missing(error: &CallError) -> bool {
-    let text = error.to_string().to_ascii_lowercase();
-    text.contains("network") && text.contains("not found")
-}
-
 /// Accepts that an earlier attempt has created the container.
 pub(super) fn unless_name_taken(created: Result<String, CallError>) -> Result<(), StartError> {
     match created {
-        Err(error) if !is_name_taken(&error) => Err(not_created(error)),
+        Err(error) if !error.is_name_taken() => Err(not_created(error)),
         _ => Ok(()),
     }
-}
-
-pub(super) fn is_name_taken(error: &CallError) -> bool {
-    error.is_conflict() && error.to_string().contains("already in use by container")
-}
-
-pub(super) fn is_image_missing(error: &CallError) -> bool {
-    let text = error.to_string().to_ascii_lowercase();
-    error.is_missing() && (text.contains("no such image") || text.contains("manifest"))
 }
 
 /// Handles [`shoal_model::io::runtime::RuntimeAction::Prepare`] by fetching the image if it is missing.

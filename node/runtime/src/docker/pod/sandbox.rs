@@ -133,8 +133,9 @@ pub(super) async fn create(
     body: &ContainerCreateBody,
 ) -> Result<(), StartError> {
     let create = || Box::pin(start::create(shared, task, name, body.clone()));
-    let lacks_image =
-        |result: &Result<String, CallError>| result.as_ref().is_err_and(start::is_image_missing);
+    let lacks_image = |result: &Result<String, CallError>| {
+        result.as_ref().is_err_and(CallError::is_image_missing)
+    };
     let mut created = create().await;
     if lacks_image(&created) {
         let _importing = IMPORTING.lock().await;
