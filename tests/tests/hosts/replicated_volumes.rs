@@ -327,6 +327,8 @@ fn is_advancing(bed: &Testbed, host: usize, before: u64) -> Result<()> {
 
 fn is_frozen(bed: &Testbed, host: usize) -> Result<()> {
     let before = last_number(bed, host, "numbers")?;
-    std::thread::sleep(secs(1));
-    require(is_advancing(bed, host, before).is_err(), "the counter is still advancing")
+    tests::holds_for("the counter to stand still", secs(1), || {
+        let now = last_number(bed, host, "numbers")?;
+        require(now == before, format!("{now} after {before}"))
+    })
 }

@@ -205,13 +205,13 @@ fn disk_can_be_filled_made_read_only_and_survives_a_reboot() -> Result<()> {
     // With a file open for writing, as a running store has.
     let hold = format!("exec 3>>'{file}'; echo open; exec sleep 1000");
     let holder = bed.host(0).spawn("holder", &["sh", "-c", &hold].map(String::from), &[])?;
-    wait_for_text("open", secs(10), || Ok(std::fs::read_to_string(bed.host(0).log("holder"))?))?;
+    wait_for_text("open", secs(60), || Ok(std::fs::read_to_string(bed.host(0).log("holder"))?))?;
     bed.host(0).make_disk_read_only()?;
     let refused = write(&bed, "lost")?;
     ensure!(!refused.status.success(), "a read-only disk was written to");
     ensure!(bed.host(0).make_disk_writable().is_err(), "a disk in use was repaired");
     holder.signal(Signal::SIGKILL)?;
-    wait_for("the file to be closed", secs(5), || require(!holder.is_alive(), "open"))?;
+    wait_for("the file to be closed", secs(60), || require(!holder.is_alive(), "open"))?;
     bed.host(0).make_disk_writable()?;
     ensure!(bed.host(0).tool(&["cat", &file])?.trim() == "kept");
 

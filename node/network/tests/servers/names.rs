@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hickory_resolver::TokioResolver;
 use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
@@ -20,6 +20,8 @@ use shoal_model::io::network::config::{
 use shoal_network::names::{Upstream, serve};
 use shoal_system::problems::Problems;
 use tokio::sync::watch;
+
+use crate::http_routes::TIMEOUT;
 
 /// Returns an unused loopback address, which stands in for the gateway address of a bridge.
 fn gateway(last: u8) -> Ipv4Addr {
@@ -131,13 +133,15 @@ fn start_server(
 
 /// Waits until a name resolves to `count` addresses.
 async fn wait_for_addresses(client: &TokioResolver, name: &str, count: usize) {
-    for _ in 0..200 {
-        if resolve(client, name).await.len() == count {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let addresses = resolve(client, name).await;
+        if addresses.len() == count {
             return;
         }
+        assert!(Instant::now() < deadline, "{name} has {addresses:?}");
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    panic!("{name} has {:?}", resolve(client, name).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,13 +173,11 @@ async fn answers_follow_the_config_and_large_responses_use_tcp() {
     assert_eq!(resolve(&client(here, port, connections), "web.").await.len(), 200);
     // The server stops listening on an address that is no longer this host's.
     config_tx.send(Arc::default()).unwrap();
-    for _ in 0..200 {
-        if UdpSocket::bind(SocketAddr::from((here, port))).is_ok() {
-            break;
-        }
+    let deadline = Instant::now() + TIMEOUT;
+    while UdpSocket::bind(SocketAddr::from((here, port))).is_err() {
+        assert!(Instant::now() < deadline, "the server still listens");
         tokio::time::sleep(Duration::from_millis(25)).await;
     }
-    assert!(UdpSocket::bind(SocketAddr::from((here, port))).is_ok());
     // The server exits when the config channel closes.
     drop(config_tx);
     tokio::time::timeout(Duration::from_secs(30), server).await.unwrap().unwrap();

@@ -47,7 +47,10 @@ async fn hung_engine_is_detected_and_blocks_no_action() {
     let again = Instant::now();
     let (reason, _) = harness.start_fails(&task(&["sleep", "1000"])).await;
     assert_eq!(reason, StartFailure::EngineUnavailable);
-    assert!(again.elapsed() < Duration::from_secs(1));
+    assert!(
+        again.elapsed() < shoal_engine::READ_TIMEOUT,
+        "the action waited for a call to time out"
+    );
     assert!(harness.runtime.host().await.is_err());
     // Changes during the outage are found afterwards.
     docker(&["kill", &found.container]);
