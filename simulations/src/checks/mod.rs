@@ -19,6 +19,7 @@ mod health;
 mod history;
 mod hosts;
 mod images;
+mod interrupted;
 mod invariant;
 mod jobs;
 mod limits;
@@ -167,6 +168,7 @@ impl Default for Checks {
                 Box::new(load::Load::default()),
                 Box::new(hosts::Hosts),
                 Box::new(shutdown::Shutdowns::default()),
+                Box::new(interrupted::InterruptedTasks::default()),
                 Box::new(volumes::Volumes::default()),
                 Box::new(data_loss::DataLoss::default()),
                 Box::new(standbys::Standbys::default()),
