@@ -134,7 +134,7 @@ invariants! {
     SingleMessage: "one message", floor(10, 100),
         "the loss of a host causes one notification in time, and its return another";
     CopiesInSync: "copies", floor(50, 100), "after healing each volume has one writer, and identical copies";
-    GracefulShutdown: "shutdown", floor(3, 10), "a graceful shutdown loses no writes";
+    GracefulShutdown: "shutdown", floor(15, 25), "a graceful shutdown loses no writes";
     InterruptedTasks: "interrupted", floor(200, 100), "a task that its engine stopped does not count as complete";
     ProvisionalStarts: "provisional", floor(500, 100),
         "only a service that tolerates duplicates starts before its claim is published";

@@ -13,6 +13,7 @@ use crate::checks::Invariant;
 use crate::kernel::time::Span;
 use crate::models::volumes::VolumeMark;
 use crate::world::host::Host;
+use crate::world::observation::Observation;
 
 /// How long copies may take to catch up once writes have stopped: enough to build a new copy and record it.
 const SYNC_TIMEOUT: Span = Span::secs(120);
@@ -21,7 +22,31 @@ const SYNC_TIMEOUT: Span = Span::secs(120);
 const MOVE_PAUSE: Span = Span::secs(150);
 const MAX_MOVES: usize = 6;
 
+/// How long the `shutdown` check requires hosts to have been healthy.
+const CALM_BEFORE_REBOOT: Span = Span::secs(31);
+/// Longer than the timeout of a shutdown.
+const REBOOT_TIMEOUT: Span = Span::secs(400);
+
 impl Run {
+    /// Reboots the writer of a volume in a healthy cluster. Few of the random shutdowns hit one.
+    pub fn reboot_a_writer(&mut self) {
+        if self.writer_terms().next().is_none() {
+            return;
+        }
+        self.pass(CALM_BEFORE_REBOOT);
+        let writer = self.writer_terms().filter(|term| !term.removed).find_map(|term| {
+            self.world.active_hosts().find(|host| host.id == term.writer).map(|host| host.ix)
+        });
+        let Some(writer) = writer else { return };
+        if !self.world.shut_down(writer, Span::secs(10)) {
+            return;
+        }
+        self.note(Observation::Disturbed);
+        // A host that does not come back fails the liveness checks.
+        self.run_until(REBOOT_TIMEOUT, |run| !run.world.hosts[writer.i()].powered);
+        self.run_until(REBOOT_TIMEOUT, |run| run.world.hosts[writer.i()].process.is_some());
+    }
+
     /// The writer terms, as stored on the first active host.
     fn writer_terms(&self) -> impl Iterator<Item = WriterTerm> {
         let host = self.world.hosts.iter().find(|host| host.is_active());

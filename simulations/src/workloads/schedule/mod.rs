@@ -111,6 +111,9 @@ pub struct Schedule {
     /// Whether an inadmissible rollback is tried after healing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rollback: bool,
+    /// Whether the writer of a volume is rebooted after healing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reboot: bool,
     /// Whether a backup is restored on a new host after healing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub restore: bool,
@@ -201,6 +204,7 @@ impl Schedule {
             Workload::Nat => self.draw_nat(rng),
             Workload::Stack => self.draw_stack(rng),
             Workload::Rollback => self.rollback = true,
+            Workload::WriterReboot => self.reboot = true,
             Workload::Restore => self.restore = true,
             Workload::Backups => self.backups = true,
             Workload::Addresses => self.addresses = true,
@@ -351,6 +355,9 @@ impl Schedule {
             run.require_restore_to_hold(shared());
         }
         run.require_autoscaling();
+        if self.reboot {
+            run.reboot_a_writer();
+        }
         run.require_liveness();
         let mut outcome = run.finish();
         let mut others = Vec::new();

@@ -73,6 +73,8 @@ pub enum Workload {
     Nat,
     /// A second cluster that is too large for all-to-all probing.
     Observers,
+    /// After healing, a graceful reboot of a volume's writer, if there is one.
+    WriterReboot,
 }
 
 /// The number of runs in a thousand that have each workload.
@@ -113,6 +115,7 @@ const SHARES: &[(Workload, u32)] = &[
     (Workload::Addresses, 100),
     (Workload::Nat, 150),
     (Workload::Observers, 50),
+    (Workload::WriterReboot, 350),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
