@@ -121,6 +121,8 @@ pub enum Feature {
     DnsChallenges,
     /// A backup retention that outlasts a change of the policy. Older members delete the surplus backups at once.
     BackupRetention,
+    /// Requests to load an image before a move. Older members cannot read the message.
+    ImagePreloads,
 }
 
 impl Feature {
@@ -181,6 +183,7 @@ impl Feature {
             | Self::DnsChallenges
             | Self::VoterList => 17,
             Self::BackupRetention => 18,
+            Self::ImagePreloads => 19,
         }
     }
 }
