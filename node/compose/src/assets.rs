@@ -20,22 +20,29 @@ pub(crate) fn parse_mode(mode: &Value) -> Option<u64> {
     mode.as_u64().or_else(|| u64::from_str_radix(text(mode), 8).ok())
 }
 
+/// A secret cannot be empty, but its template can expand to nothing.
+const EMPTY_TEMPLATE: &[u8] = br#"{{""}}"#;
+
 impl Translator<'_> {
-    pub(crate) fn attach_assets(
-        &mut self,
-        source: &Value,
-        service: &mut Service,
-    ) -> Result<(), String> {
+    /// Returns the refusals.
+    pub(crate) fn attach_assets(&mut self, source: &Value, service: &mut Service) -> Vec<String> {
+        let mut refusals = Vec::new();
         for (kind, section) in [(AssetKind::Secret, "secrets"), (AssetKind::Config, "configs")] {
             for reference in items(&source[section]) {
                 let key = text(&reference["source"]);
                 let definition = &self.project[section][key];
                 let name = self.name_of(key, definition);
                 if !self.has_asset(kind, &name) {
-                    let content = self
-                        .read_content(kind, definition)
-                        .map_err(|reason| format!("{section}: {key}: {reason}"))?;
-                    self.add_asset(kind, &name, definition, content);
+                    match self.read_content(kind, definition) {
+                        Ok(content) => self.add_asset(kind, &name, definition, content),
+                        Err(reason) => refusals.push(format!("{section}: {key}: {reason}")),
+                    }
+                }
+                if reference["mode"].is_null() && self.has_special_mode(definition) {
+                    service.notes.push(format!(
+                        "{} {key} gets the mode 0444, not that of its file; `mode` changes that",
+                        kind.name()
+                    ));
                 }
                 let mut target = reference["target"].as_str().unwrap_or(key);
                 if kind == AssetKind::Secret {
@@ -44,7 +51,14 @@ impl Translator<'_> {
                 add_reference(service, kind, &name, target, reference);
             }
         }
-        Ok(())
+        refusals
+    }
+
+    /// Whether the file of a secret or config is private or executable. Compose mounts the file itself, with its mode.
+    fn has_special_mode(&self, definition: &Value) -> bool {
+        let files =
+            definition["file"].as_str().and_then(|path| self.environment.read_files(path).ok());
+        files.iter().flatten().any(|file| file.mode & 0o104 != 0o004)
     }
 
     fn read_content(
@@ -98,7 +112,12 @@ impl Translator<'_> {
         }
         let mode = if file.mode & 0o100 != 0 { 0o555 } else { 0o444 };
         if !self.has_asset(AssetKind::Secret, &name) {
-            self.add_asset(AssetKind::Secret, &name, &Value::Null, Some(file.content));
+            let (definition, content) = if file.content.bytes().is_empty() {
+                (json!({"template_driver": "golang"}), RedactedBytes::new(EMPTY_TEMPLATE))
+            } else {
+                (Value::Null, file.content)
+            };
+            self.add_asset(AssetKind::Secret, &name, &definition, Some(content));
         }
         add_reference(service, AssetKind::Secret, &name, target, &json!({"mode": mode}));
     }

@@ -3,13 +3,16 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use shoal_model::spec::template;
 
 use crate::json::{entries, items, push, scalar, text};
 
-pub(crate) fn translate(source: &Value, container: &mut Value) -> Result<(), String> {
+/// Returns the refusals.
+pub(crate) fn translate(source: &Value, container: &mut Value) -> Vec<String> {
+    let mut refusals = Vec::new();
     let variables = entries(&source["environment"]).map(|(name, value)| match value {
         Value::Null => name.clone(),
-        value => format!("{name}={}", escape_template(scalar(value))),
+        value => format!("{name}={}", escape_template(&scalar(value))),
     });
     BTreeSet::from_iter(variables)
         .into_iter()
@@ -27,23 +30,43 @@ pub(crate) fn translate(source: &Value, container: &mut Value) -> Result<(), Str
     // In a spec, an empty entrypoint means the image's.
     if source["entrypoint"] == json!([]) || source["entrypoint"] == json!([""]) {
         if items(&source["command"]).next().is_none() {
-            return Err("entrypoint: an empty entrypoint needs a command".to_owned());
+            refusals.push("entrypoint: an empty entrypoint needs a command".to_owned());
         }
         container["Command"] = container["Args"].take();
     }
     set_capabilities(source, container);
-    set_hosts(&source["extra_hosts"], container)?;
-    set_devices(source, container)?;
-    items(&source["security_opt"])
-        .try_for_each(|option| set_security_option(text(option), &mut container["Privileges"]))
+    refusals.extend(set_hosts(&source["extra_hosts"], container).err());
+    refusals.extend(set_devices(source, container).err());
+    for option in items(&source["security_opt"]) {
+        refusals.extend(set_security_option(text(option), &mut container["Privileges"]).err());
+    }
+    refusals
 }
 
-/// Variables are Go templates in a spec. A template that uses none of a task's placeholders is meant for the application.
-fn escape_template(value: String) -> String {
-    if [".Service.", ".Node.", ".Task."].iter().any(|placeholder| value.contains(placeholder)) {
-        return value;
+/// Variables are Go templates in a spec. Braces that use none of a task's placeholders are meant for the application.
+fn escape_template(value: &str) -> String {
+    let escape = |text: &str| text.replace("{{", r#"{{"{{"}}"#);
+    if ![".Service.", ".Node.", ".Task."].iter().any(|placeholder| value.contains(placeholder)) {
+        return escape(value);
     }
-    value.replace("{{", r#"{{"{{"}}"#)
+    let mut escaped = String::new();
+    for piece in value.split_inclusive("}}") {
+        let action = piece.find("{{").map_or("", |start| &piece[start..]);
+        let has_placeholder =
+            [".Service", ".Node", ".Task"].iter().any(|root| action.contains(root));
+        if has_placeholder && template::check_content(action.as_bytes()).is_err() {
+            // It opens a block, to which the following actions belong.
+            return value.to_owned();
+        }
+        let is_constant =
+            action.starts_with("{{\"") || template::expand(action, &json!({})).is_ok();
+        escaped.push_str(&if has_placeholder || is_constant {
+            piece.to_owned()
+        } else {
+            escape(piece)
+        });
+    }
+    escaped
 }
 
 fn set_capabilities(source: &Value, container: &mut Value) {

@@ -133,18 +133,30 @@ const REMEDIES: &[(&str, &str)] = &[
     ("runtime", "make it the default runtime of the hosts' engines"),
     ("domainname", "put the full name in hostname"),
     ("driver driver_opts", "create the secret with `docker secret create --driver`, and declare it as external"),
-    ("x-shoal", "it belongs at the top level of the file"),
+    ("x-shoal", "it belongs at the top level of the main file"),
 ];
+
+fn paths(table: &[(&str, &str)]) -> Vec<String> {
+    let mut all = Vec::new();
+    for (prefix, keys) in table {
+        all.extend(keys.split(' ').map(|key| format!("{prefix}{key}")));
+    }
+    all
+}
+
+/// The paths of all keys that have an effect, such as `services.*.ports.target`.
+pub fn honoured_keys() -> Vec<String> {
+    let mut all = paths(TRANSLATED);
+    for (prefix, _, fields) in COPIED {
+        all.extend(fields.iter().map(|(key, ..)| format!("services.*.{prefix}{key}")));
+    }
+    all
+}
 
 /// Returns a message for each key of the project that is refused.
 pub(crate) fn check(project: &Value) -> Vec<String> {
-    let mut known = Vec::new();
-    for (prefix, keys) in TRANSLATED.iter().chain(WITHOUT_EFFECT) {
-        known.extend(keys.split(' ').map(|key| format!("{prefix}{key}.")));
-    }
-    for (prefix, _, fields) in COPIED {
-        known.extend(fields.iter().map(|(key, ..)| format!("services.*.{prefix}{key}.")));
-    }
+    let known = honoured_keys().into_iter().chain(paths(WITHOUT_EFFECT));
+    let known = Vec::from_iter(known.map(|path| path + "."));
     let mut refusals = Vec::new();
     check_below(&Vec::from_iter(known.iter().map(String::as_str)), "", project, &mut refusals);
     refusals
@@ -175,8 +187,9 @@ fn check_below(known: &[&str], path: &str, value: &Value, refusals: &mut Vec<Str
     }
 }
 
-/// Copies the keys that correspond to one field of the spec.
-pub(crate) fn copy_fields(source: &Value, spec: &mut Value) -> Result<(), String> {
+/// Copies the keys that correspond to one field of the spec, and returns the refusals.
+pub(crate) fn copy_fields(source: &Value, spec: &mut Value) -> Vec<String> {
+    let mut refusals = Vec::new();
     for (prefix, parent, fields) in COPIED {
         for (key, name, format) in *fields {
             let path = format!("{prefix}{key}");
@@ -190,9 +203,11 @@ pub(crate) fn copy_fields(source: &Value, spec: &mut Value) -> Result<(), String
                 Duration => parse_nanos::<i64>(&scalar(value)).ok().map(Value::from),
                 Cpus => scale_decimal::<i64>(&scalar(value), 1_000_000_000).map(Value::from),
             };
-            *field(field(spec, parent), name) =
-                converted.ok_or_else(|| format!("{path}: {value} is out of range"))?;
+            match converted {
+                Some(converted) => *field(field(spec, parent), name) = converted,
+                None => refusals.push(format!("{path}: {value} is out of range")),
+            }
         }
     }
-    Ok(())
+    refusals
 }

@@ -2,12 +2,14 @@
 //!
 //! The input is the output of `docker compose config --format json`, in which Compose has resolved variables, profiles and
 //! override files. Each key is translated, has no effect in a cluster, or is refused with a remedy. Where `docker stack deploy`
-//! supports a key, the task template is the same, so a stack can switch between the two commands without a restart.
+//! supports a key, the task template is the same, so a stack can switch to `shoal deploy` without a restart.
 
+mod additions;
 mod adoption;
 mod assets;
 mod container;
 pub mod data;
+mod defaults;
 mod json;
 mod keys;
 mod mounts;
@@ -26,7 +28,10 @@ use std::collections::BTreeSet;
 use serde_json::Value;
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 
-pub use translator::translate;
+pub use additions::Addition;
+pub use keys::honoured_keys;
+pub use storage::REPLICATION_NOTE;
+pub use translator::{translate, translate_partially};
 pub use update::set_image;
 
 #[derive(Clone, Debug, Default)]
@@ -61,6 +66,8 @@ pub struct Service {
     pub discards_anonymous_volumes: bool,
     /// Explains where the service behaves differently than under Compose.
     pub notes: Vec<String>,
+    /// The parts of the spec that [`Self::align_with`] may postpone.
+    pub additions: Vec<Addition>,
 }
 
 #[derive(Clone, Debug)]
@@ -88,6 +95,8 @@ pub struct ProjectFile {
     pub content: RedactedBytes,
     /// The permission bits.
     pub mode: u32,
+    /// It is a symbolic link to another file of the directory, and has that file's content.
+    pub is_link: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,6 +114,10 @@ pub trait Environment {
     fn project_host(&self) -> Option<&str>;
     /// Reads a file, or all files below a small directory.
     fn read_files(&self, path: &str) -> Result<Vec<ProjectFile>, String>;
+    /// Whether it is certain that nothing exists at a path in the project directory.
+    fn is_missing(&self, path: &str) -> bool;
+    /// The variables that the project uses although they are not set.
+    fn unset_variables(&self) -> &[String];
     fn read_variable(&self, name: &str) -> Result<String, String>;
     /// Looks up an existing volume.
     fn find_volume(&self, name: &str) -> Option<VolumeScope>;

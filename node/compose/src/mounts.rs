@@ -17,17 +17,18 @@ impl Translator<'_> {
     pub(crate) fn add_mounts(&mut self, source: &Value, service: &mut Service) {
         for volume in items(&source["volumes"]) {
             let result = self.add_mount(source, volume, service);
-            self.report(&service.key, result.map_err(|reason| format!("volumes: {reason}")));
+            self.report(&service.key, result.err().map(|reason| format!("volumes: {reason}")));
         }
         let shared_memory =
             source.get("shm_size").map(|size| format!("/dev/shm:size={}", scalar(size)));
         for entry in items(&source["tmpfs"]).map(scalar).chain(shared_memory) {
             let result =
                 parse_tmpfs(&entry).map(|mount| push(&mut service.container()["Mounts"], mount));
-            self.report(&service.key, result);
+            self.report(&service.key, result.err());
         }
     }
 
+    /// A refused mount is added too, so that later checks do not report its target as uncovered.
     fn add_mount(
         &mut self,
         source: &Value,
@@ -42,13 +43,14 @@ impl Translator<'_> {
             "ReadOnly": volume["read_only"],
             "Consistency": volume["consistency"],
         });
+        let mut result = Ok(());
         match text(&volume["type"]) {
             "volume" => {
                 let mut options = json!({"NoCopy": volume["volume"]["nocopy"], "Subpath": volume["volume"]["subpath"]});
                 let definition = &self.project["volumes"][origin];
                 if origin.is_empty() {
                     if !service.discards_anonymous_volumes {
-                        return Err(format!(
+                        result = Err(format!(
                             "every restart would delete the anonymous volume at {target}. Name it, or accept that with the top-level setting `x-shoal: {{anonymous_volumes: {{{}: discard}}}}`",
                             service.key
                         ));
@@ -69,11 +71,11 @@ impl Translator<'_> {
                         && !device.starts_with("//")
                         && !self.is_declared_host_path(device)
                     {
-                        self.require_pin(
+                        result = self.require_pin(
                             service,
                             device,
                             "Remove the volume's driver_opts to have it replicated",
-                        )?;
+                        );
                     }
                 }
                 mount["VolumeOptions"] = options;
@@ -86,11 +88,13 @@ impl Translator<'_> {
                 if self.is_declared_host_path(origin) {
                     self.stack.shared_sources.insert(origin.to_owned());
                 }
-                if let Some(files) =
-                    self.check_bind(origin, volume["read_only"] == true, service)?
-                {
-                    self.attach_files(source, (origin, target), files, service);
-                    return Ok(());
+                match self.check_bind(origin, volume["read_only"] == true, service) {
+                    Ok(Some(files)) => {
+                        self.attach_files(source, (origin, target), files, service);
+                        return Ok(());
+                    }
+                    Ok(None) => {}
+                    Err(reason) => result = Err(reason),
                 }
                 if !volume["bind"]["selinux"].is_null() {
                     service.notes.push(format!(
@@ -108,12 +112,12 @@ impl Translator<'_> {
             }
         }
         push(&mut service.container()["Mounts"], mount);
-        Ok(())
+        result
     }
 
     /// Returns the files that replace a bind mount, or `None` if the host's path is mounted.
     fn check_bind(
-        &self,
+        &mut self,
         path: &str,
         is_read_only: bool,
         service: &mut Service,
@@ -123,7 +127,20 @@ impl Translator<'_> {
         if self.is_declared_host_path(path) || is_system_path(path) && !is_in_project {
             return Ok(None);
         }
-        let alternative = if is_read_only && !self.is_written(path) {
+        let host = self.host_for_binds(service);
+        let is_on_project_host =
+            host.is_some() && host.as_deref() == self.environment.project_host();
+        let is_copied = is_read_only && !self.is_written(path);
+        if is_in_project
+            && (is_on_project_host || host.is_none() && self.environment.project_host().is_some())
+            && self.environment.is_missing(path)
+        {
+            self.missing_paths.insert(path.to_owned());
+            if is_copied {
+                return Ok(None);
+            }
+        }
+        let alternative = if is_copied {
             if !is_in_project && self.project["x-shoal"]["pin"].is_null() {
                 service
                     .notes
@@ -131,6 +148,15 @@ impl Translator<'_> {
                 return Ok(None);
             }
             match self.read_project_files(path, is_in_project) {
+                // Earlier releases could not copy such files, so a running service has the mount.
+                Ok(files)
+                    if is_on_project_host
+                        && files
+                            .iter()
+                            .any(|file| file.is_link || file.content.bytes().is_empty()) =>
+                {
+                    "Put it in the image".to_owned()
+                }
                 Ok(files) => return Ok(Some(files)),
                 Err(reason)
                     if pinned_host(&service.fields()).is_none()
@@ -152,13 +178,33 @@ impl Translator<'_> {
             "Use a named volume to have the data replicated".to_owned()
         };
         self.require_pin(service, path, &alternative)?;
-        let host = pinned_host(&service.fields());
-        if is_in_project && (host.is_none() || host.as_deref() != self.environment.project_host()) {
+        if is_in_project && !is_on_project_host {
             return Err(format!(
                 "{path} is in the project directory, which is not on the service's host. {alternative}, or mount an absolute path of that host"
             ));
         }
         Ok(None)
+    }
+
+    /// The host to which the service is pinned, or would be if it mounted a host's directory.
+    fn host_for_binds(&self, service: &Service) -> Option<String> {
+        let fields = service.fields();
+        let setting = if fields.mode.kind().is_global() {
+            None
+        } else {
+            self.project["x-shoal"]["pin"].as_str()
+        };
+        pinned_host(&fields).or(setting.map(str::to_owned))
+    }
+
+    pub(crate) fn report_missing_paths(&mut self) {
+        if !self.missing_paths.is_empty() {
+            let paths = Vec::from_iter(self.missing_paths.iter().map(|path| quote(path)));
+            self.refusals.push(format!(
+                "volumes: some mounted paths do not exist, and are not created so that no database starts empty by mistake. If they are new directories, run `mkdir -p {}`",
+                paths.join(" ")
+            ));
+        }
     }
 
     fn read_project_files(
@@ -172,8 +218,8 @@ impl Translator<'_> {
         let mut files = self.environment.read_files(path)?;
         files.retain(|file| !file.path.ends_with("/.gitkeep"));
         let limit = AssetKind::Secret.limit();
-        match files.iter().find(|file| !(1..limit).contains(&file.content.bytes().len())) {
-            Some(file) => Err(format!("{path}{} must have 1 to {} bytes", file.path, limit - 1)),
+        match files.iter().find(|file| file.content.bytes().len() >= limit) {
+            Some(file) => Err(format!("{path}{} has more than {} bytes", file.path, limit - 1)),
             None if files.is_empty() => Err(format!("{path} has no files")),
             None => Ok(files),
         }
@@ -188,6 +234,12 @@ impl Translator<'_> {
     ) {
         let targets = items(&source["volumes"]).map(|other| text(&other["target"]));
         let nested = Vec::from_iter(targets.filter(|other| !is_below(target, other)));
+        if files.iter().any(|file| !file.path.is_empty()) {
+            service.add_empty_directory(target);
+        }
+        service.notes.push(format!(
+            "{target} is a copy that belongs to root, and changes only with a deploy"
+        ));
         for file in files {
             let [from, to] =
                 [origin, target].map(|base| format!("{}{}", base.trim_end_matches('/'), file.path));
@@ -225,7 +277,7 @@ impl Translator<'_> {
         }
         let Some(host) = self.project["x-shoal"]["pin"].as_str() else {
             return Err(format!(
-                "{path} would be missing or different after a failover. {alternative}, or add a top-level setting: `x-shoal: {{pin: {}}}` keeps such services on that host, and `x-shoal: {{host_paths: [PATH]}}` declares that every host has the path",
+                "{path} would be missing or different after a failover. {alternative}, or add a top-level setting to the main file: `x-shoal: {{pin: {}}}` keeps such services on that host, and `x-shoal: {{host_paths: [PATH]}}` declares that every host has the path",
                 self.environment.project_host().unwrap_or("HOST")
             ));
         };
@@ -235,6 +287,14 @@ impl Translator<'_> {
             .push(format!("runs only on {host} and does not fail over, because it mounts {path}"));
         Ok(())
     }
+}
+
+/// Quotes a path for a shell, if it needs that.
+fn quote(path: &str) -> String {
+    if path.chars().all(|letter| letter.is_alphanumeric() || "/._-".contains(letter)) {
+        return path.to_owned();
+    }
+    format!("'{}'", path.replace('\'', r"'\''"))
 }
 
 /// Parses `PATH[:OPTION,...]`.

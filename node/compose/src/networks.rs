@@ -112,25 +112,30 @@ impl Translator<'_> {
     }
 }
 
-fn is_predefined(network: &str) -> bool {
+pub(crate) fn is_predefined(network: &str) -> bool {
     matches!(network, "host" | "bridge")
 }
 
-pub(crate) fn publish_ports(source: &Value, service: &mut Service) -> Result<(), String> {
+/// Returns the refusals.
+pub(crate) fn publish_ports(source: &Value, service: &mut Service) -> Vec<String> {
     if source["network_mode"] == "host" {
         // The engine ignores them too: the container listens on the host's own ports.
-        return Ok(());
+        return Vec::new();
     }
-    let mut ports = Vec::new();
+    let (mut ports, mut refusals) = (Vec::new(), Vec::new());
     for port in items(&source["ports"]) {
         let (address, published) = (text(&port["host_ip"]), scalar(&port["published"]));
         if !matches!(address, "" | "0.0.0.0" | "::") {
-            return Err(format!(
+            refusals.push(format!(
                 "ports: a published port is open on all addresses, not only on {address}. Remove the port if only other services use it, or else remove the address"
             ));
+            continue;
         }
         let number = if published.is_empty() { Ok(0) } else { published.parse::<u16>() };
-        let number = number.map_err(|_| format!("ports: all replicas share one published port, so replace {published} with one number"))?;
+        let Ok(number) = number else {
+            refusals.push(format!("ports: all replicas share one published port, so replace {published} with one number"));
+            continue;
+        };
         let translated = json!({
             "Protocol": port["protocol"].as_str().unwrap_or("tcp"),
             "TargetPort": port["target"],
@@ -144,5 +149,6 @@ pub(crate) fn publish_ports(source: &Value, service: &mut Service) -> Result<(),
     ports.sort_by_key(|port| port["PublishedPort"].as_u64());
     // An empty list would give the template another id than a missing one.
     ports.into_iter().for_each(|port| push(&mut service.spec["EndpointSpec"]["Ports"], port));
-    Ok(())
+    refusals.dedup();
+    refusals
 }

@@ -28,6 +28,13 @@ impl Translator<'_> {
                 && !names.contains(&key.as_str())
             {
                 names.push(key);
+                let check = &services[key]["healthcheck"];
+                if dependency["condition"] == "service_started"
+                    && check.is_object()
+                    && check["disable"] != true
+                {
+                    service.notes.push(format!("waits until {key} is healthy, not only started"));
+                }
                 service.spec["Labels"][start_order::LABEL] =
                     json!(names.join(",").replace('.', "-"));
             }

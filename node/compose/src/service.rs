@@ -50,18 +50,22 @@ impl Translator<'_> {
             discards_anonymous_volumes: anonymous == "discard" || anonymous[key] == "discard",
             ..Service::default()
         };
+        let mut refusals = keys::copy_fields(source, &mut service.spec);
         let results = [
-            keys::copy_fields(source, &mut service.spec),
             set_mode(source, self.must_complete(key), &mut service),
             set_restart_policy(source, &mut service),
             set_resources(source, &mut service.spec["TaskTemplate"]["Resources"]),
             set_placement(source, &mut service),
-            container::translate(source, service.container()),
-            networks::publish_ports(source, &mut service),
             self.attach_networks(source, &mut service),
-            self.attach_assets(source, &mut service),
         ];
-        results.into_iter().for_each(|result| self.report(key, result));
+        refusals.extend(results.into_iter().filter_map(Result::err));
+        refusals.extend(container::translate(source, service.container()));
+        refusals.extend(networks::publish_ports(source, &mut service));
+        refusals.extend(self.attach_assets(source, &mut service));
+        self.report(key, refusals);
+        if let Some(name) = source["container_name"].as_str() {
+            service.notes.push(format!("{name} is only a DNS name, not the name of a container"));
+        }
         self.add_mounts(source, &mut service);
         self.add_dependencies(source, &mut service);
         copy_routes(source, &mut service);
@@ -96,7 +100,7 @@ fn set_mode(source: &Value, must_complete: bool, service: &mut Service) -> Resul
     Ok(())
 }
 
-/// Without a policy a service is always restarted, as in a stack. A job that `depends_on` implies gets one attempt, as in Compose.
+/// A service without a policy gets its default later. A job that `depends_on` implies gets one attempt, as in Compose.
 fn set_restart_policy(source: &Value, service: &mut Service) -> Result<(), String> {
     if !source["deploy"]["restart_policy"].is_null() {
         return Ok(());

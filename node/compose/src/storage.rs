@@ -10,6 +10,10 @@ use crate::json::{entries, text};
 use crate::translator::Translator;
 use crate::{Service, VolumeScope};
 
+/// The end of the note on each volume that is replicated by default.
+pub const REPLICATION_NOTE: &str =
+    "is replicated if there is a second host; a crash loses its latest writes";
+
 impl Translator<'_> {
     pub(crate) fn protect_volumes(&mut self) {
         let mut undecided = Vec::new();
@@ -105,8 +109,6 @@ fn replicate(service: &mut Service, volume: &str) -> Result<(), String> {
         return Err(format!("the replicas of {} cannot share it between hosts", service.key));
     }
     service.spec["Labels"][format!("{COPIES}.{volume}")] = json!("1");
-    service.notes.push(format!(
-        "volume {volume} is replicated if there is a second host; a crash loses its latest writes"
-    ));
+    service.notes.push(format!("volume {volume} {REPLICATION_NOTE}"));
     Ok(())
 }

@@ -1,35 +1,52 @@
 //! Translations of projects in the form that `docker compose config` prints.
 
+mod defaults;
+
 use serde_json::{Value, json};
 use shoal_model::spec::files::RedactedBytes;
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_model::spec::{is_equivalent, template_id, with_replicas};
+use shoal_model::spec::{is_equivalent, template, template_id, with_replicas};
 
 use crate::data::{pinned_host, redefined_volume};
 use crate::writers::contested_volumes;
 use crate::{Environment, ProjectFile, Stack, VolumeScope, translate};
 
-struct Laptop;
+struct Machine {
+    host: Option<&'static str>,
+    unset: Vec<String>,
+}
 
-impl Environment for Laptop {
+static LAPTOP: Machine = Machine { host: None, unset: Vec::new() };
+
+impl Environment for Machine {
     fn project_directory(&self) -> &str {
         "/src/shop"
     }
 
     fn project_host(&self) -> Option<&str> {
-        None
+        self.host
     }
 
     fn read_files(&self, path: &str) -> Result<Vec<ProjectFile>, String> {
         let file = |path: &str| ProjectFile {
             path: path.to_owned(),
-            content: RedactedBytes::new(&b"text"[..]),
+            content: RedactedBytes::new(if path.ends_with(".py") { "" } else { "text" }.as_bytes()),
+            is_link: false,
             mode: if path.ends_with(".sh") { 0o755 } else { 0o644 },
         };
         match path {
             "/src/shop/init" => Ok(vec![file("/a.sh"), file("/b.sql")]),
+            "/src/shop/module" => Ok(vec![file("/__init__.py")]),
             _ => Err("no such file".to_owned()),
         }
+    }
+
+    fn is_missing(&self, path: &str) -> bool {
+        self.read_files(path).is_err()
+    }
+
+    fn unset_variables(&self) -> &[String] {
+        &self.unset
     }
 
     fn read_variable(&self, name: &str) -> Result<String, String> {
@@ -57,7 +74,7 @@ fn project(services: Value) -> Value {
 }
 
 fn stack(services: Value) -> Stack {
-    translate(&project(services), &Laptop).unwrap()
+    translate(&project(services), &LAPTOP).unwrap()
 }
 
 fn volume(source: &str) -> Value {
@@ -73,7 +90,7 @@ fn specs_equal_those_of_docker_stack_deploy() {
     let [project, expected] =
         [include_str!("../samples/stack.json"), include_str!("../samples/stack.specs.json")]
             .map(|text| serde_json::from_str::<Value>(text).unwrap());
-    let Stack { services, assets, .. } = translate(&project, &Laptop).unwrap();
+    let Stack { services, assets, .. } = translate(&project, &LAPTOP).unwrap();
     assert_eq!(services.len(), 4);
     for mut service in services {
         for asset in &assets {
@@ -82,6 +99,7 @@ fn specs_equal_those_of_docker_stack_deploy() {
         // The API fills in a missing replica count.
         let sent = &expected[&service.name];
         let stored = with_replicas(sent, SubmittedSpec::of(sent).mode.count().unwrap_or(1));
+        let service = service.without_new_additions(&stored);
         assert!(is_equivalent(&service.spec, &stored), "{}", service.spec);
         assert_eq!(template_id(&service.spec), template_id(&stored), "{}", service.name);
     }
@@ -126,10 +144,10 @@ fn each_refusal_names_the_key_and_a_remedy() {
         (json!({"volumes": [volume("data")], "scale": 2}), "cannot share it between hosts"),
         (json!({"deploy": {"labels": {"shoal.after": "web"}}}), "cycle"),
     ] {
-        let refusals = translate(&project(json!({"web": service})), &Laptop).unwrap_err();
+        let refusals = translate(&project(json!({"web": service})), &LAPTOP).unwrap_err();
         assert!(refusals.len() == 1 && refusals[0].contains(expected), "{refusals:?}");
     }
-    assert!(translate(&project(json!({})), &Laptop).is_err());
+    assert!(translate(&project(json!({})), &LAPTOP).is_err());
 }
 
 #[test]
@@ -145,7 +163,7 @@ fn anonymous_volumes_are_discarded_only_for_the_services_that_the_file_names() {
         ),
     ] {
         project["x-shoal"] = json!({"anonymous_volumes": setting});
-        let refusals = translate(&project, &Laptop).err().unwrap_or_default();
+        let refusals = translate(&project, &LAPTOP).err().unwrap_or_default();
         let keys: Vec<&str> = refusals.iter().filter_map(|text| text.split(':').next()).collect();
         assert_eq!(keys.join(" "), expected);
     }
@@ -179,7 +197,7 @@ fn a_pin_reaches_every_service_that_needs_the_same_data() {
         "web": {"volumes": [bind("/nfs/uploads", false)]},
     }));
     project["x-shoal"] = json!({"pin": "a", "host_paths": ["/nfs"]});
-    for service in translate(&project, &Laptop).unwrap().services {
+    for service in translate(&project, &LAPTOP).unwrap().services {
         assert_eq!(
             pinned_host(&service.fields()).is_some(),
             service.key != "web",
@@ -188,7 +206,7 @@ fn a_pin_reaches_every_service_that_needs_the_same_data() {
         );
     }
     project["services"]["web"]["volumes"] = json!([bind("/src/shop/db", false)]);
-    assert!(translate(&project, &Laptop).unwrap_err()[0].contains("not on the service's host"));
+    assert!(translate(&project, &LAPTOP).unwrap_err()[0].contains("not on the service's host"));
 }
 
 #[test]
@@ -201,7 +219,77 @@ fn read_only_project_files_are_copied() {
         Vec::from_iter(files.map(|file| (file.name.as_str(), file.mode))),
         [("/mnt/a.sh", Some(0o555)), ("/mnt/b.sql", Some(0o444))]
     );
-    assert_eq!((stack.assets.len(), fields.container().mounts.len()), (2, 0));
+    assert_eq!(stack.assets.len(), 2);
+    let [mount] = &fields.container().mounts[..] else { panic!("{fields:?}") };
+    assert_eq!((&*mount.kind, &*mount.target, mount.read_only), ("tmpfs", "/mnt", true));
+}
+
+#[test]
+fn an_empty_file_is_copied_unless_its_directory_can_be_mounted() {
+    let mut project = project(json!({"a": {"volumes": [bind("/src/shop/module", true)]}}));
+    project["x-shoal"] = json!({"pin": "a"});
+    let asset = translate(&project, &LAPTOP).unwrap().assets.remove(0);
+    let content = String::from_utf8(asset.content.unwrap().bytes().to_vec()).unwrap();
+    assert_eq!(asset.spec["Templating"]["Name"], "golang");
+    assert_eq!(template::expand(&content, &json!({})).unwrap(), "");
+    let on_host = translate(&project, &Machine { host: Some("a"), unset: Vec::new() }).unwrap();
+    assert_eq!(on_host.services[0].fields().container().mounts[0].kind, "bind");
+}
+
+#[test]
+fn all_obstacles_are_reported_at_once() {
+    let project = project(json!({
+        "db": {"volumes": [bind("/src/shop/my db", false), volume("")]},
+        "web": {
+            "volumes": [bind("/src/shop/library", false)],
+            "entrypoint": [],
+            "security_opt": ["one", "two"],
+            "ports": [{"target": 80, "host_ip": "127.0.0.1"}, {"target": 81, "published": "1-2"}],
+        },
+    }));
+    let machine = Machine { host: Some("a"), unset: vec!["TOKEN".to_owned()] };
+    let refusals = translate(&project, &machine).unwrap_err();
+    let expected = [
+        "not set: TOKEN",
+        "{pin: a}",
+        "anonymous volume",
+        "needs a command",
+        "one is not",
+        "two is not",
+        "all addresses",
+        "one number",
+        "{pin: a}",
+        "`mkdir -p /src/shop/library '/src/shop/my db'`",
+    ];
+    assert_eq!(refusals.len(), expected.len(), "{refusals:#?}");
+    for (refusal, text) in refusals.iter().zip(expected) {
+        assert!(refusal.contains(text), "{refusal}");
+    }
+}
+
+#[test]
+fn only_braces_with_a_placeholder_are_expanded() {
+    for (value, expected) in [
+        ("{{.Labels.name}}", "{{.Labels.name}}"),
+        ("{{.Node.Hostname}}: {{.Labels.name}} {{ user }}", "h: {{.Labels.name}} {{ user }}"),
+        (r#"{{.Node.Hostname}} {{"{{"}}a{{"}}"}}"#, "h {{a}}"),
+    ] {
+        let fields = stack(json!({"a": {"environment": {"A": value}}})).services[0].fields();
+        let context = json!({"Node": {"Hostname": "h"}});
+        assert_eq!(
+            template::expand(&fields.container().env[0], &context).unwrap(),
+            format!("A={expected}")
+        );
+    }
+}
+
+#[test]
+fn a_passed_variable_must_not_lose_its_value() {
+    let [set, unset] = [json!("secret"), Value::Null]
+        .map(|value| stack(json!({"db": {"environment": {"PASSWORD": value}}})).services.remove(0));
+    assert!(unset.check_passed_variables(&set.spec)[0].contains("PASSWORD is not set"));
+    assert!(unset.check_passed_variables(&unset.spec).is_empty());
+    assert!(set.check_passed_variables(&set.spec).is_empty());
 }
 
 #[test]
@@ -275,7 +363,7 @@ fn stacks_contest_a_volume_only_if_both_define_it_and_can_reach_the_same_data() 
         project["name"] = json!(name);
         project["volumes"]["share"] =
             json!({"name": "share", "driver_opts": {"type": "nfs", "device": ":/a"}});
-        translate(&project, &Laptop).unwrap().services[0].fields()
+        translate(&project, &LAPTOP).unwrap().services[0].fields()
     };
     for (source, pins, is_contested) in [
         ("data", [None, None], true),
@@ -295,7 +383,7 @@ fn a_volume_with_new_options_is_found() {
     let [old, new] = [":/a", ":/b"].map(|device| {
         let mut project = project(json!({"db": {"volumes": [volume("data")]}}));
         project["volumes"]["data"]["driver_opts"] = json!({"type": "nfs", "device": device});
-        translate(&project, &Laptop).unwrap().services[0].fields()
+        translate(&project, &LAPTOP).unwrap().services[0].fields()
     });
     assert_eq!(
         (redefined_volume(&old, &old), redefined_volume(&old, &new)),

@@ -1,27 +1,45 @@
 //! The steps of a translation, and the state that they share.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 use shoal_model::spec::schema::STACK_LABEL;
 
 use crate::json::{entries, items, remove_nulls, text};
-use crate::{Environment, Stack, keys};
+use crate::{Environment, Stack, defaults, keys};
 
 pub(crate) struct Translator<'a> {
     pub(crate) project: &'a Value,
     pub(crate) environment: &'a dyn Environment,
     pub(crate) stack: Stack,
     pub(crate) refusals: Vec<String>,
+    /// The sources of bind mounts that the user has to create.
+    pub(crate) missing_paths: BTreeSet<String>,
 }
 
 /// # Errors
 /// One message for each refused key, with its path and a remedy.
 pub fn translate(project: &Value, environment: &dyn Environment) -> Result<Stack, Vec<String>> {
+    let (stack, refusals) = translate_partially(project, environment);
+    if refusals.is_empty() { Ok(stack) } else { Err(refusals) }
+}
+
+/// Returns the refusals together with what could be translated. If there are any, the stack serves only to find further obstacles.
+pub fn translate_partially(project: &Value, environment: &dyn Environment) -> (Stack, Vec<String>) {
     let stack = Stack { name: text(&project["name"]).to_owned(), ..Stack::default() };
-    let mut translator = Translator { project, environment, stack, refusals: keys::check(project) };
+    let mut translator = Translator {
+        project,
+        environment,
+        stack,
+        refusals: keys::check(project),
+        missing_paths: BTreeSet::new(),
+    };
+    translator.check_variables();
     translator.check_settings();
     for (key, source) in entries(&project["services"]) {
         translator.add_service(key, source);
     }
+    translator.report_missing_paths();
     translator.check_ports();
     translator.protect_volumes();
     translator.sort_services();
@@ -32,11 +50,25 @@ pub fn translate(project: &Value, environment: &dyn Environment) -> Result<Stack
                 .to_owned(),
         );
     }
-    stack.services.iter_mut().for_each(|service| remove_nulls(&mut service.spec));
-    if refusals.is_empty() { Ok(stack) } else { Err(refusals) }
+    for service in &mut stack.services {
+        remove_nulls(&mut service.spec);
+        defaults::apply(&project["services"][&service.key], service);
+    }
+    (stack, refusals)
 }
 
 impl Translator<'_> {
+    /// In a cluster, an empty password or path would be rolled out with nobody there to read a warning.
+    fn check_variables(&mut self) {
+        let unset = self.environment.unset_variables();
+        if !unset.is_empty() {
+            self.refusals.push(format!(
+                "the project uses variables that are not set: {}. Set them in .env, write ${{NAME:-}} if one may be empty, or write $$ for a dollar sign",
+                unset.join(", ")
+            ));
+        }
+    }
+
     fn check_settings(&mut self) {
         let settings = &self.project["x-shoal"];
         let (pin, paths) = (&settings["pin"], &settings["host_paths"]);
@@ -60,11 +92,10 @@ impl Translator<'_> {
         }
     }
 
-    /// Records a refusal, which begins with the path of a key below the service.
-    pub(crate) fn report(&mut self, service: &str, result: Result<(), String>) {
-        if let Err(refusal) = result {
-            self.refusals.push(format!("services.{service}.{refusal}"));
-        }
+    /// Records refusals, each of which begins with the path of a key below the service.
+    pub(crate) fn report(&mut self, service: &str, refusals: impl IntoIterator<Item = String>) {
+        self.refusals
+            .extend(refusals.into_iter().map(|refusal| format!("services.{service}.{refusal}")));
     }
 
     /// Returns these labels and the stack's.

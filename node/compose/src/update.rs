@@ -80,8 +80,33 @@ impl Service {
         }
     }
 
-    /// Takes over the parts of the stored spec that the file does not decide, so that they cause no restart and no drift.
+    /// Returns a refusal for each variable that has a value in the stored spec, and that the file now passes on from an environment
+    /// that lacks it. Compose does not warn of that, so a deploy from another machine would silently remove a password.
+    pub fn check_passed_variables(&self, stored: &Value) -> Vec<String> {
+        let (old, new) = (SubmittedSpec::of(stored), self.fields());
+        let assignments = old.container().env.iter().filter_map(|entry| entry.split_once('='));
+        assignments
+            .filter(|(name, value)| !value.is_empty() && new.container().env.iter().any(|entry| entry == name))
+            .map(|(name, _)| format!(
+                "services.{}.environment: {name} is not set here, so the service would lose its value. Set it, or remove it from the file",
+                self.key
+            ))
+            .collect()
+    }
+
+    /// Takes over the parts of the stored spec that the file does not decide, so that they cause no restart and no drift. The
+    /// additions that it lacks are left out unless its tasks are replaced anyway.
     pub fn align_with(&mut self, stored: &Value, must_rerun: bool) {
+        let mut earlier = self.without_new_additions(stored);
+        earlier.align_fields(stored, must_rerun);
+        if earlier.keeps_tasks_of(stored) {
+            *self = earlier;
+        } else {
+            self.align_fields(stored, must_rerun);
+        }
+    }
+
+    fn align_fields(&mut self, stored: &Value, must_rerun: bool) {
         let (old, new) = (SubmittedSpec::of(stored), self.fields());
         self.spec["TaskTemplate"]["ForceUpdate"] =
             json!(old.task_template.force_update.saturating_add(must_rerun.into()));

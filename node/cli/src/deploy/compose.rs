@@ -1,9 +1,11 @@
 //! Runs Docker Compose, which loads the project and builds its images.
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::OnceLock;
 
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
@@ -14,6 +16,7 @@ use crate::exit::{Failure, Outcome};
 use crate::output::note;
 
 const PROGRAMS: [&[&str]; 2] = [&["docker", "compose"], &["docker-compose"]];
+const UNSET_WARNING: &str = " variable is not set";
 const DEFAULT_FILES: [&str; 4] =
     ["compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml"];
 
@@ -24,6 +27,7 @@ pub(super) struct Compose<'a> {
     working_directory: PathBuf,
     /// The directory of the first Compose file, to which relative paths refer.
     pub(super) directory: PathBuf,
+    unset_variables: OnceLock<Vec<String>>,
 }
 
 impl<'a> Compose<'a> {
@@ -41,7 +45,14 @@ impl<'a> Compose<'a> {
                 "the repository has no such Compose file: name one of its files with --file",
             ));
         }
-        Ok(Self { program: find_program()?, target, flags, working_directory, directory })
+        Ok(Self {
+            program: find_program()?,
+            target,
+            flags,
+            working_directory,
+            directory,
+            unset_variables: OnceLock::new(),
+        })
     }
 
     pub(super) fn checkout_root(&self) -> Option<&Path> {
@@ -56,6 +67,8 @@ impl<'a> Compose<'a> {
             .current_dir(&self.working_directory)
             .env_remove("PWD")
             .stdin(Stdio::null());
+        // Otherwise a built image would be named PROJECT_SERVICE instead of PROJECT-SERVICE.
+        command.env("COMPOSE_COMPATIBILITY", "false");
         for file in &self.flags.env_file {
             command.arg("--env-file").arg(file);
         }
@@ -77,27 +90,35 @@ impl<'a> Compose<'a> {
         let file = NamedTempFile::new()
             .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file))
             .map_err(|error| Failure::failed(format!("cannot write a temporary file: {error}")))?;
-        let mut command = self.base_command();
-        command.arg("--project-directory").arg(&self.directory).arg("--file").arg(file.path());
-        Ok((command, file))
+        Ok((self.command_at(file.path()), file))
     }
 
+    fn command_at(&self, file: &Path) -> Command {
+        let mut command = self.base_command();
+        command.arg("--project-directory").arg(&self.directory).arg("--file").arg(file);
+        command
+    }
+
+    /// Unset variables are no error here, so that the translation can report them with all other obstacles.
     pub(super) fn load(&self) -> Result<Value, Failure> {
-        let (output, warnings) = run(self.command().args(["config", "--format", "json"]))?;
-        // In a cluster, an empty password or path would be rolled out with nobody there to read a warning.
-        let unset = warnings
-            .lines()
-            .filter_map(|line| line.split_once(" variable is not set")?.0.rsplit(' ').next());
-        let unset =
-            std::collections::BTreeSet::from_iter(unset.map(|name| name.trim_matches(['"', '\\'])));
-        if !unset.is_empty() {
-            return Err(Failure::failed(format!(
-                "the project uses variables that are not set: {}. Set them in .env, write ${{NAME:-}} if one may be empty, or write $$ for a dollar sign. Nothing was changed",
-                Vec::from_iter(unset).join(", ")
-            )));
+        let (mut model, unset) = resolve_model(|| self.command())?;
+        self.unset_variables.get_or_init(|| unset);
+        // Only the YAML output has nested extensions.
+        let (yaml, warnings) = run(self.command().arg("config"))?;
+        warnings.lines().filter(|line| !line.contains(UNSET_WARNING)).for_each(note);
+        for (section, key) in find_nested_settings(&yaml) {
+            if let Some(Value::Object(entry)) =
+                model.get_mut(section).and_then(|all| all.get_mut(key))
+            {
+                entry.insert("x-shoal".to_owned(), json!({}));
+            }
         }
-        warnings.lines().for_each(note);
-        parse(&output)
+        Ok(model)
+    }
+
+    /// The variables that the loaded project uses although they are not set.
+    pub(super) fn unset_variables(&self) -> &[String] {
+        self.unset_variables.get().map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Whether the project has this name only because its directory has. Compose's output does not tell.
@@ -130,13 +151,19 @@ impl<'a> Compose<'a> {
     /// Compose omits the values of secrets from its output, so it gets a file that has only this variable.
     pub(super) fn read_variable(&self, name: &str) -> Result<String, Failure> {
         let model = json!({"name": "variable", "services": {"only": {"image": "none", "user": format!("${{{name}:?set it in the environment or in .env}}")}}});
-        let (mut command, _file) = self.command_for(&model.to_string())?;
-        let (output, _) = run(command.args(["config", "--format", "json"])).map_err(|_| {
+        let (_, file) = self.command_for(&model.to_string())?;
+        let (model, unset) = resolve_model(|| self.command_at(file.path())).map_err(|_| {
             Failure::failed(format!(
                 "the variable {name} has no value. Set it in the environment or in .env"
             ))
         })?;
-        Ok(crate::json::text(&parse(&output)?["services"]["only"]["user"]).to_owned())
+        if !unset.is_empty() {
+            return Err(Failure::failed(format!(
+                "the value of {name} uses variables that are not set: {}. Set them, or put the value in single quotes",
+                unset.join(", ")
+            )));
+        }
+        Ok(crate::json::text(&model["services"]["only"]["user"]).to_owned())
     }
 
     /// Builds on the node's engine, which has the cluster's architecture and the cache of earlier deploys.
@@ -163,6 +190,71 @@ impl<'a> Compose<'a> {
             "the build has failed, and no service was changed. Building needs the role admin; --no-build uses existing images instead",
         ))
     }
+}
+
+/// Returns the project, and the unset variables on which it depends. Compose also warns of those in the services of other profiles,
+/// and before version 5.0.2 of those in the unused branch of a substitution.
+fn resolve_model(command: impl Fn() -> Command) -> Result<(Value, Vec<String>), Failure> {
+    const CONFIG: [&str; 3] = ["config", "--format", "json"];
+    let (output, warnings) = run(command().args(CONFIG))?;
+    let model = parse(&output)?;
+    let names =
+        warnings.lines().filter_map(|line| line.split_once(UNSET_WARNING)?.0.rsplit(' ').next());
+    let mut unset = BTreeSet::from_iter(names.map(|name| name.trim_matches(['"', '\\'])));
+    unset.retain(|name| {
+        // This value is also valid as a port, a size and a count.
+        let other =
+            run(command().args(CONFIG).env(name, "1")).and_then(|(output, _)| parse(&output));
+        let sections = ["name", "services", "networks", "volumes", "secrets", "configs", "x-shoal"];
+        let has_no_effect =
+            other.is_ok_and(|other| sections.iter().all(|key| other[*key] == model[*key]));
+        !has_no_effect
+            && !run(command().args(["config", "--no-interpolate"]))
+                .is_ok_and(|(text, _)| is_only_used_if_set(&text, name))
+    });
+    Ok((model, unset.into_iter().map(str::to_owned).collect()))
+}
+
+/// Whether the text mentions the variable, and does so only within `${NAME:+...}`.
+fn is_only_used_if_set(text: &str, name: &str) -> bool {
+    let guard = format!("${{{name}:+");
+    let (mut outside, mut rest) = (String::new(), text);
+    while let Some((before, inside)) = rest.split_once(&guard) {
+        let mut depth = 1;
+        let end = inside.find(|letter: char| {
+            depth += i32::from(letter == '{') - i32::from(letter == '}');
+            depth == 0
+        });
+        let Some(end) = end else { return false };
+        outside.push_str(before);
+        rest = &inside[end..];
+    }
+    outside.push_str(rest);
+    text.contains(&guard)
+        && !outside.contains(&format!("${name}"))
+        && !outside.contains(&format!("${{{name}}}"))
+}
+
+/// The section and the key of each service, volume or other definition in Compose's YAML output that has `x-shoal`.
+fn find_nested_settings(yaml: &str) -> Vec<(&str, &str)> {
+    let (mut section, mut key, mut found) = ("", "", Vec::new());
+    for line in yaml.lines() {
+        let Some((name, _)) = line.trim_start().split_once(':') else { continue };
+        match line.len() - line.trim_start().len() {
+            0 => section = name,
+            2 => key = name.trim_matches('"'),
+            4 if name == "x-shoal" && !section.starts_with("x-") => found.push((section, key)),
+            _ => {}
+        }
+    }
+    found
+}
+
+/// Before 2.17, the output does not escape `$`. Version 2.24.7 prints the unresolved project, and 2.25.0 ignores `--format`.
+fn is_unusable(version: &str) -> bool {
+    let numbers = version.trim().trim_start_matches('v').split(['.', '-', '+']);
+    let numbers = Vec::from_iter(numbers.map_while(|number| number.parse::<u32>().ok()));
+    matches!(numbers[..], [1, ..] | [2, 0..=16 | 25, ..] | [2, 24, 7, ..])
 }
 
 fn resolve(path: &Path) -> Result<PathBuf, Failure> {
@@ -202,7 +294,7 @@ fn find_program() -> Result<&'static [&'static str], Failure> {
     let mut problem = "neither `docker compose` nor `docker-compose` is installed".to_owned();
     for program in PROGRAMS {
         match run(Command::new(program[0]).args(&program[1..]).args(["version", "--short"])) {
-            Ok((version, _)) if version.starts_with("1.") => {
+            Ok((version, _)) if is_unusable(&version) => {
                 problem = format!("`{}` is version {}", program.join(" "), version.trim())
             }
             Ok(_) => return Ok(program),
@@ -210,7 +302,7 @@ fn find_program() -> Result<&'static [&'static str], Failure> {
         }
     }
     Err(Failure::failed(format!(
-        "this command needs Docker Compose 2 or later to read the project, but {problem}. Install the Compose plugin on this machine; the hosts do not need it"
+        "this command needs Docker Compose 2.26 or later to read the project, but {problem}. Install the Compose plugin on this machine; the hosts do not need it"
     )))
 }
 
@@ -234,4 +326,38 @@ fn parse(output: &str) -> Result<Value, Failure> {
     serde_json::from_str(&output.replace("$$", "$")).map_err(|error| {
         Failure::failed(format!("cannot read Compose's output as JSON: {error}. Upgrade Compose"))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_unset_variables_that_reach_the_project_count() {
+        let script = r#"
+            for name in USED OTHER_PROFILE OPTIONAL; do echo "The \"$name\" variable is not set." >&2; done
+            case "$*" in
+            *--no-interpolate) echo '${USED:+a} ${USED} $OTHER_PROFILE ${OPTIONAL:+--password ${OPTIONAL}}' ;;
+            *) echo "{\"services\": \"$USED ${OPTIONAL:+--password}\"}" ;;
+            esac"#;
+        let compose = || {
+            let mut command = Command::new("/bin/sh");
+            command.env_clear().args(["-c", script, "compose"]);
+            command
+        };
+        assert_eq!(resolve_model(compose).ok().unwrap().1, ["USED"]);
+    }
+
+    #[test]
+    fn settings_below_a_service_are_found() {
+        let yaml =
+            "services:\n  a:\n    image: a\n  b:\n    x-shoal:\n      pin: h\nx-shoal:\n  pin: h\n";
+        assert_eq!(find_nested_settings(yaml), [("services", "b")]);
+    }
+
+    #[test]
+    fn versions_with_a_wrong_output_are_unusable() {
+        assert!(["1.29.2\n", "v2.16.0", "2.24.7", "2.25.0-desktop.1"].into_iter().all(is_unusable));
+        assert!(!["2.24.6", "2.26.1-4", "5.5.1", "dev"].into_iter().any(is_unusable));
+    }
 }

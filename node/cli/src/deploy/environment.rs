@@ -98,9 +98,18 @@ impl Environment for LocalEnvironment<'_> {
             return Err(format!("{path} leads out of the repository"));
         }
         let mut files = Vec::new();
-        collect(Path::new(path), "", &mut files).map_err(|error| format!("{path}: {error}"))?;
+        collect(Path::new(path), Path::new(path), "", &mut files)
+            .map_err(|error| format!("{path}: {error}"))?;
         files.sort_by(|one, other| one.path.cmp(&other.path));
         Ok(files)
+    }
+
+    fn is_missing(&self, path: &str) -> bool {
+        matches!(Path::new(path).try_exists(), Ok(false))
+    }
+
+    fn unset_variables(&self) -> &[String] {
+        self.compose.unset_variables()
     }
 
     fn read_variable(&self, name: &str) -> Result<String, String> {
@@ -112,10 +121,28 @@ impl Environment for LocalEnvironment<'_> {
     }
 }
 
-fn collect(path: &Path, relative: &str, files: &mut Vec<ProjectFile>) -> io::Result<()> {
-    // A link inside a mounted directory refers to the container's files, not to this machine's.
-    let metadata =
-        if relative.is_empty() { fs::metadata(path) } else { fs::symlink_metadata(path) }?;
+/// Whether a link leads to a file of the mounted directory. Any other refers to the container's files, not to this machine's.
+fn is_internal_link(root: &Path, link: &Path) -> io::Result<bool> {
+    let (root, Ok(target)) = (root.canonicalize()?, link.canonicalize()) else { return Ok(false) };
+    let is_copied =
+        target.strip_prefix(root).is_ok_and(|rest| rest.iter().all(|name| name != ".git"));
+    Ok(is_copied && target.is_file() && fs::read_link(link)?.is_relative())
+}
+
+fn collect(
+    root: &Path,
+    path: &Path,
+    relative: &str,
+    files: &mut Vec<ProjectFile>,
+) -> io::Result<()> {
+    let is_link = !relative.is_empty() && path.is_symlink();
+    if is_link && !is_internal_link(root, path)? {
+        return Err(io::Error::other(format!(
+            "{} is not a relative link to a file in this directory",
+            relative.trim_start_matches('/')
+        )));
+    }
+    let metadata = fs::metadata(path)?;
     if metadata.is_dir() {
         return fs::read_dir(path)?.try_for_each(|entry| {
             let entry = entry?;
@@ -127,7 +154,7 @@ fn collect(path: &Path, relative: &str, files: &mut Vec<ProjectFile>) -> io::Res
             if name == ".git" {
                 return Ok(());
             }
-            collect(&entry.path(), &format!("{relative}/{name}"), files)
+            collect(root, &entry.path(), &format!("{relative}/{name}"), files)
         });
     }
     let (name, limit) =
@@ -147,6 +174,28 @@ fn collect(path: &Path, relative: &str, files: &mut Vec<ProjectFile>) -> io::Res
         path: relative.to_owned(),
         content: RedactedBytes::new(fs::read(path)?),
         mode: metadata.permissions().mode(),
+        is_link,
     });
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_links_within_the_directory_are_copied() {
+        let project = tempfile::tempdir().unwrap();
+        let root = project.path().join("sites");
+        fs::create_dir(&root).unwrap();
+        fs::write(root.join("shop"), "inside").unwrap();
+        fs::write(project.path().join("key"), "outside").unwrap();
+        for (target, is_copied) in
+            [("shop", true), ("../key", false), (".", false), ("gone", false)]
+        {
+            std::os::unix::fs::symlink(target, root.join("link")).unwrap();
+            assert_eq!(collect(&root, &root, "", &mut Vec::new()).is_ok(), is_copied, "{target}");
+            fs::remove_file(root.join("link")).unwrap();
+        }
+    }
 }

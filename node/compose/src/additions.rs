@@ -1,0 +1,107 @@
+//! The parts of a spec that neither the file states nor earlier releases and `docker stack deploy` add.
+//!
+//! A service that is stored without them gets them only with the next change of its tasks, so that an upgrade of shoal causes
+//! neither a restart nor a difference in `shoal diff`.
+
+use serde_json::{Value, json};
+use shoal_model::spec::template_id;
+
+use crate::Service;
+use crate::json::{field, items, push, text};
+use crate::networks::is_predefined;
+
+#[derive(Clone, Debug)]
+pub struct Addition {
+    /// The dotted path of an object or a list in the spec.
+    parent: &'static str,
+    part: Part,
+    note: Option<String>,
+}
+
+#[derive(Clone, Debug)]
+enum Part {
+    Field(String),
+    /// The mount with this target.
+    Mount(String),
+}
+
+impl Addition {
+    fn pointer(&self) -> String {
+        self.parent.split_terminator('.').flat_map(|key| ["/", key]).collect()
+    }
+
+    fn is_in(&self, spec: &Value) -> bool {
+        spec.pointer(&self.pointer()).is_some_and(|parent| match &self.part {
+            Part::Field(name) => !parent[name].is_null(),
+            Part::Mount(target) => items(parent).any(|mount| mount["Target"] == *target),
+        })
+    }
+
+    fn remove_from(&self, spec: &mut Value) {
+        match (spec.pointer_mut(&self.pointer()), &self.part) {
+            (Some(Value::Object(fields)), Part::Field(name)) => fields.retain(|key, _| key != name),
+            (Some(Value::Array(mounts)), Part::Mount(target)) => {
+                mounts.retain(|mount| mount["Target"] != *target)
+            }
+            _ => {}
+        }
+    }
+}
+
+impl Service {
+    /// Sets a field of the object at `parent`, which is empty for the spec itself.
+    pub(crate) fn add_field(
+        &mut self,
+        parent: &'static str,
+        name: &str,
+        value: Value,
+        note: Option<String>,
+    ) {
+        let object = if parent.is_empty() { &mut self.spec } else { field(&mut self.spec, parent) };
+        object[name] = value;
+        self.notes.extend(note.clone());
+        self.additions.push(Addition { parent, part: Part::Field(name.to_owned()), note });
+    }
+
+    /// Hides the image's files in a directory, and makes it read-only. The engine still mounts files below it.
+    pub(crate) fn add_empty_directory(&mut self, target: &str) {
+        let parent = "TaskTemplate.ContainerSpec.Mounts";
+        let mount = json!({"Type": "tmpfs", "Target": target, "ReadOnly": true, "TmpfsOptions": {"Mode": 0o755}});
+        push(field(&mut self.spec, parent), mount);
+        self.additions.push(Addition { parent, part: Part::Mount(target.to_owned()), note: None });
+    }
+
+    /// The service without the additions that `stored` lacks.
+    pub(crate) fn without_new_additions(&self, stored: &Value) -> Self {
+        let mut earlier = self.clone();
+        for addition in self.additions.iter().filter(|addition| !addition.is_in(stored)) {
+            addition.remove_from(&mut earlier.spec);
+            earlier.notes.retain(|note| addition.note.as_ref() != Some(note));
+        }
+        // The earlier form has no empty list.
+        if let Some(Value::Object(container)) =
+            earlier.spec.pointer_mut("/TaskTemplate/ContainerSpec")
+        {
+            container.retain(|name, value| name != "Mounts" || items(value).next().is_some());
+        }
+        earlier
+    }
+
+    /// Whether storing the spec would replace no task of `stored`. It ignores what the API fills in, because a wrong `true` only
+    /// postpones the additions.
+    pub(crate) fn keeps_tasks_of(&self, stored: &Value) -> bool {
+        let has_predefined_network = items(&self.spec["TaskTemplate"]["Networks"])
+            .any(|network| is_predefined(text(&network["Target"])));
+        let [own, theirs] = [&self.spec, stored].map(|spec| {
+            let mut spec = spec.clone();
+            *field(&mut spec, "TaskTemplate.Runtime") = Value::Null;
+            *field(&mut spec, "TaskTemplate.ContainerSpec.Isolation") = Value::Null;
+            if has_predefined_network {
+                // The API replaces its name with an id.
+                spec["TaskTemplate"]["Networks"] = Value::Null;
+            }
+            template_id(&spec)
+        });
+        !stored.is_null() && own == theirs
+    }
+}

@@ -1,0 +1,107 @@
+//! Chooses how a service is updated and restarted if the file does not say.
+
+use serde_json::{Value, json};
+use shoal_model::spec::lifecycle::STARTUP;
+use shoal_model::spec::scale::SCALE_LABEL;
+use shoal_model::spec::schema::SubmittedSpec;
+use shoal_model::spec::{PARTITION_LABEL, routes};
+
+use crate::Service;
+use crate::data::is_replicated;
+use crate::json::{items, text};
+
+const CONTAINER_LABELS: &str = "TaskTemplate.ContainerSpec.Labels";
+
+/// Must follow the decisions about the service's volumes.
+pub(crate) fn apply(source: &Value, service: &mut Service) {
+    let fields = service.fields();
+    if fields.mode.kind().is_job() {
+        return;
+    }
+    let port = served_port(source, &fields);
+    if let Some(port) = port
+        && source["deploy"]["update_config"].is_null()
+        && can_overlap(&fields)
+    {
+        start_first(service);
+        if !has_check(&fields) {
+            wait_for_port(service, port);
+        }
+    }
+    if has_health_check(&fields) {
+        service.notes.push("gets traffic only when healthy, and fails when unhealthy".to_owned());
+    }
+    if service.spec["TaskTemplate"]["RestartPolicy"].is_null() {
+        let is_server = port.is_some()
+            || ["ports", "expose"].iter().any(|key| items(&source[*key]).next().is_some())
+            || has_check(&fields)
+            || fields.label(SCALE_LABEL).is_some();
+        set_restart_policy(service, is_server);
+    }
+}
+
+/// The port of the first route, or else the first TCP port in the file.
+fn served_port(source: &Value, fields: &SubmittedSpec) -> Option<u64> {
+    let route = routes::of_spec(fields).0.into_iter().find(|route| route.blocked.is_none());
+    route.map(|route| u64::from(route.port)).or_else(|| {
+        items(&source["ports"]).find(|port| matches!(text(&port["protocol"]), "" | "tcp"))?
+            ["target"]
+            .as_u64()
+    })
+}
+
+/// Whether an old and a new task can run side by side on one host.
+fn can_overlap(fields: &SubmittedSpec) -> bool {
+    let (task, container) = (&fields.task_template, fields.container());
+    let has_data = container.mounts.iter().any(|mount| {
+        !mount.source.is_empty() && (!mount.read_only || is_replicated(fields, &mount.source))
+    });
+    let has_host_port = fields.endpoint_spec.ports.iter().any(|port| port.publish_mode == "host")
+        || task.networks.iter().any(|network| network.target == "host");
+    let has_device = container.labels.contains_key("shoal.devices")
+        || container.labels.contains_key("shoal.privileged")
+        || !task.resources.reservations.generic_resources.is_empty();
+    !(has_data || has_host_port || has_device || fields.label(PARTITION_LABEL) == Some("fenced"))
+}
+
+fn has_health_check(fields: &SubmittedSpec) -> bool {
+    let check = fields.container().healthcheck.as_ref();
+    check.is_some_and(|check| check.test.first().is_none_or(|kind| kind != "NONE"))
+}
+
+fn has_check(fields: &SubmittedSpec) -> bool {
+    has_health_check(fields)
+        || fields.container().labels.keys().any(|name| name.starts_with("shoal.probe."))
+}
+
+fn start_first(service: &mut Service) {
+    for name in ["UpdateConfig", "RollbackConfig"] {
+        if service.spec[name].is_null() {
+            service.add_field("", name, json!({"Parallelism": 1, "Order": "start-first"}), None);
+        }
+    }
+}
+
+/// A young task is probed much more often than the period says. The period and the largest permitted number of failures give it
+/// more than a day to start.
+fn wait_for_port(service: &mut Service, port: u64) {
+    let note = format!("is ready when port {port} accepts connections");
+    service.add_field(CONTAINER_LABELS, STARTUP, json!(format!("tcp://:{port}")), Some(note));
+    for (setting, value) in [("period", "1s"), ("failures", "100000")] {
+        service.add_field(CONTAINER_LABELS, &format!("{STARTUP}.{setting}"), json!(value), None);
+    }
+}
+
+/// Compose restarts nothing without `restart`, but a cluster has to repair failures. A server that exits with 0 has failed too,
+/// and only the condition `any` makes that fail its update. A task that the engine or a shutdown stops returns under every policy.
+fn set_restart_policy(service: &mut Service, is_server: bool) {
+    if is_server {
+        service
+            .notes
+            .push("is restarted whenever it exits, although it has no `restart`".to_owned());
+    } else {
+        let note = "is restarted unless it exits with 0, although it has no `restart`".to_owned();
+        let policy = json!({"Condition": "on-failure"});
+        service.add_field("TaskTemplate", "RestartPolicy", policy, Some(note));
+    }
+}

@@ -1,0 +1,123 @@
+//! The defaults of updates and restarts, and their introduction to running stacks.
+
+use serde_json::{Value, json};
+use shoal_model::spec::is_equivalent;
+use shoal_model::spec::lifecycle::{Action, Lifecycle};
+
+use super::{bind, stack, volume};
+use crate::Service;
+
+fn service(source: Value) -> Service {
+    stack(json!({"web": source})).services.remove(0)
+}
+
+fn with_port(mut source: Value) -> Service {
+    source["ports"] =
+        json!([{"target": 53, "protocol": "udp"}, {"target": 80, "published": "8080"}]);
+    service(source)
+}
+
+fn probed_port(service: &Service) -> Option<u16> {
+    match Lifecycle::parse(&service.fields().container().labels).unwrap()?.startup?.action {
+        Action::Tcp { port } => Some(port),
+        _ => None,
+    }
+}
+
+fn starts_first(service: &Service) -> bool {
+    ["UpdateConfig", "RollbackConfig"]
+        .iter()
+        .all(|name| service.spec[*name]["Order"] == "start-first")
+}
+
+#[test]
+fn only_a_stateless_server_starts_first() {
+    let route = json!({
+        "traefik.enable": "true",
+        "traefik.http.routers.web.rule": "Host(`a`)",
+        "traefik.http.services.web.loadbalancer.server.port": "3000",
+    });
+    for (source, port) in [
+        (json!({}), Some(80)),
+        (json!({"labels": route}), Some(3000)),
+        (json!({"volumes": [bind("/src/shop/init", true)], "tmpfs": ["/tmp"]}), Some(80)),
+        (json!({"healthcheck": {"disable": true}}), Some(80)),
+        (json!({"healthcheck": {"test": ["CMD", "true"]}}), None),
+        (json!({"labels": {"shoal.probe.ready": "tcp://:81"}}), None),
+    ] {
+        let web = with_port(source);
+        assert!(starts_first(&web) && probed_port(&web) == port, "{}", web.spec);
+    }
+    for other in [
+        service(json!({})),
+        service(json!({"ports": [{"target": 80, "mode": "host"}]})),
+        with_port(json!({"volumes": [volume("cache")]})),
+        with_port(json!({"network_mode": "host"})),
+        with_port(json!({"devices": ["/dev/dri"]})),
+        with_port(json!({"deploy": {"labels": {"shoal.partition": "fenced"}}})),
+        with_port(json!({"deploy": {"update_config": {"parallelism": 2}}})),
+        with_port(json!({"deploy": {"mode": "replicated-job"}})),
+    ] {
+        assert!(!starts_first(&other) && probed_port(&other).is_none(), "{}", other.spec);
+    }
+}
+
+#[test]
+fn only_a_server_is_restarted_after_exit_code_0_by_default() {
+    for (source, condition) in [
+        (json!({}), "on-failure"),
+        (json!({"restart": "always"}), "any"),
+        (json!({"ports": [{"target": 53, "protocol": "udp"}]}), ""),
+        (json!({"expose": ["80"]}), ""),
+        (json!({"healthcheck": {"test": ["CMD", "true"]}}), ""),
+    ] {
+        assert_eq!(service(source).fields().task_template.restart_policy.condition, condition);
+    }
+}
+
+/// Adds what the API fills in.
+fn store(mut spec: Value) -> Value {
+    spec["TaskTemplate"]["Runtime"] = json!("container");
+    spec["TaskTemplate"]["ContainerSpec"]["Isolation"] = json!("default");
+    spec
+}
+
+fn deploy(mut service: Service, stored: &Value) -> Value {
+    service.align_with(stored, false);
+    store(service.spec)
+}
+
+#[test]
+fn a_running_service_gets_the_additions_with_the_next_change_of_its_tasks() {
+    let source = json!({"image": "web:1", "volumes": [bind("/src/shop/init", true)]});
+    for translate in [with_port, service] {
+        let current = store(translate(source.clone()).spec);
+        let mut earlier = current.clone();
+        for pointer in [
+            "/UpdateConfig",
+            "/RollbackConfig",
+            "/TaskTemplate/RestartPolicy",
+            "/TaskTemplate/ContainerSpec/Mounts",
+        ] {
+            if let Some(value) = earlier.pointer_mut(pointer) {
+                value.take();
+            }
+        }
+        earlier["TaskTemplate"]["ContainerSpec"]["Labels"] =
+            json!({"com.docker.stack.namespace": "shop"});
+        assert!(is_equivalent(&deploy(translate(source.clone()), &Value::Null), &current));
+        for stored in [&earlier, &current] {
+            assert!(is_equivalent(&deploy(translate(source.clone()), stored), stored));
+            let rollback = Service { spec: earlier.clone(), ..Service::default() };
+            assert!(is_equivalent(&deploy(rollback, stored), &earlier));
+        }
+
+        let mut changed = source.clone();
+        changed["deploy"] = json!({"replicas": 3, "labels": {"team": "a"}});
+        let scaled = deploy(translate(changed.clone()), &earlier);
+        assert!(is_equivalent(&scaled["TaskTemplate"], &earlier["TaskTemplate"]));
+        changed["image"] = json!("web:2");
+        let updated = deploy(translate(changed.clone()), &earlier);
+        assert!(is_equivalent(&updated, &store(translate(changed).spec)));
+    }
+}
