@@ -198,6 +198,7 @@ find_compose() {
         PATH="${found%/*}:$PATH"
     else
         lacks "Docker Compose" deploy::
+        lacks "Docker Compose" same_as_compose::
         lacks "Docker Compose" tutorial::
     fi
 }

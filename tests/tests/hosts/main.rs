@@ -55,6 +55,7 @@ mod release;
 mod remote_containers;
 mod replicated_volumes;
 mod run;
+mod same_as_compose;
 mod scaling;
 mod shared_volumes;
 mod sharing;
