@@ -14,6 +14,8 @@ mod notifications;
 mod operations;
 pub mod outages;
 pub mod preview;
+mod progress;
+mod releases;
 mod sharing;
 mod spec_warnings;
 pub mod tasks;

@@ -9,6 +9,7 @@
 //! | `Hosts` | 0 | The provisioned hosts |
 //! | `Hosts` | From 1 to 2^64 - 1 | Silences, unfinished operations, the dismissed hint |
 //! | `Hosts` | A target's id in the upper half | Its request for a backup or its delivery log; with a lower half, the progress of a series |
+//! | `Hosts` | One of the two highest upper halves | Releases, and their specs |
 //! | `Volume` | Hashes | Shared volumes, writer terms, conflict copies and their removal |
 //! | `Config` | Hashes | Documents, beside the random ids of configs |
 //!
@@ -27,6 +28,8 @@ pub const LINEAGE: Key = Key { kind: Kind::Cluster, id: 0x6c69_6e65_6167_6500 };
 pub const PROVISIONED_HOSTS: Key = Key { kind: Kind::Hosts, id: 0 };
 /// The ids of silences, operations and the dismissed hint.
 pub const SHORT_IDS: RangeInclusive<u128> = 1..=u64::MAX as u128;
+/// The ids of the releases of all stacks.
+pub const RELEASE_IDS: RangeInclusive<u128> = u128::MAX << 64..=u128::MAX;
 
 fn hash(text: &str) -> u128 {
     Digest::of_bytes(text.as_bytes()).0
@@ -78,6 +81,16 @@ pub fn backup_progress(target: u64, series: &str) -> Key {
     Key { kind: Kind::Hosts, id: target_state(target).id | short_hash(series) }
 }
 
+/// The releases of a stack are adjacent.
+pub fn release(stack: &str, id: u32) -> Key {
+    let stack = hash(&format!("releases {stack}")) >> 96;
+    Key { kind: Kind::Hosts, id: RELEASE_IDS.start() | stack << 32 | u128::from(id) }
+}
+
+pub fn release_specs(stack: &str, id: u32) -> Key {
+    Key { kind: Kind::Hosts, id: release(stack, id).id - (1 << 64) }
+}
+
 pub fn shared_volume(name: &str) -> Key {
     Key { kind: Kind::Volume, id: hash(&format!("volume {name}")) }
 }
@@ -120,6 +133,8 @@ mod tests {
             dismissed_hint(),
             target_state(1),
             backup_progress(1, "a"),
+            release("a", 1),
+            release_specs("a", 1),
             shared_volume("a"),
             writer_term("a"),
             conflict_copy(NodeId(1), "a"),
@@ -136,6 +151,8 @@ mod tests {
             let targets = [backup_target(name), notification_target(name), floating_address(&name)];
             assert!(targets.iter().chain(&[AUTOLOCK, LINEAGE]).all(|key| key.id % 2 == 0));
             assert!([silence(name), operation(name)].iter().all(|key| SHORT_IDS.contains(&key.id)));
+            assert!([0, u32::MAX].iter().all(|id| RELEASE_IDS.contains(&release(name, *id).id)));
+            assert!(!RELEASE_IDS.contains(&release_specs(name, u32::MAX).id));
             assert!(target_state(1).id > *SHORT_IDS.end());
             assert!(
                 (target_state(1).id + 1..target_state(2).id).contains(&backup_progress(1, name).id)

@@ -34,6 +34,7 @@ pub(super) fn subject_of(command: &Command) -> u128 {
     match command {
         Command::UpdateService { id, .. }
         | Command::RollbackService { id, .. }
+        | Command::RevertService { id, .. }
         | Command::PromoteService { id, .. }
         | Command::ResumeService { id }
         | Command::RemoveService { id } => id.0,
@@ -66,6 +67,7 @@ pub(super) fn subject_of(command: &Command) -> u128 {
         | Command::Address(_)
         | Command::Notification(_)
         | Command::Operation(_)
+        | Command::Release(_)
         | Command::DismissHint
         | Command::BackupTarget(_)
         | Command::BackupResult { .. }

@@ -17,6 +17,7 @@ use crate::commands::autoscaled::{accept_count, check_autoscaling, keep_count};
 use crate::commands::backups::check_backup_labels;
 use crate::commands::controllers::check_controller;
 use crate::commands::durations::check_durations;
+use crate::commands::gates::check_deployment;
 use crate::commands::groups::{accept_volumes, check_sizes};
 use crate::commands::lifecycle::check_lifecycle;
 use crate::commands::limits::{check_replicas, peak_replicas};
@@ -24,7 +25,6 @@ use crate::commands::namespaces::enforce_service_policy;
 use crate::commands::networks::allocate_endpoint;
 use crate::commands::pools::accept_pool;
 use crate::commands::predeploy::{check_predeploy_volumes, job_spec, runs_predeploy};
-use crate::commands::releases::check_deployment;
 use crate::commands::require_feature;
 use crate::commands::routes::check_routes;
 use crate::commands::sharing::{

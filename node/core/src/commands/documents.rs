@@ -21,6 +21,7 @@ use crate::commands::limits::check_replicas;
 use crate::commands::namespaces::enforce_definition;
 use crate::commands::require_feature;
 use crate::commands::routes::check_document_routes;
+use crate::commands::services::Direction;
 use crate::commands::services::service_at;
 use crate::desired::attached::endpoint_id;
 use crate::desired::documents::{self, Document, DocumentBody, parse_routes};
@@ -45,7 +46,8 @@ impl Drafter<'_> {
             }
             DocumentChange::PutService { current: Some((id, version)), spec, document, auth } => {
                 let service = service_at(&self.env.view, id, version)?;
-                self.update_service(&service, spec, AuthChange::Set(auth), Some(document), now)
+                let (auth, document) = (AuthChange::Set(auth), Some(document));
+                self.update_service(&service, spec, auth, document, Direction::Forward, now)
             }
         }
     }

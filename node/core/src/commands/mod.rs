@@ -13,6 +13,7 @@ mod documents;
 pub(crate) mod drafter;
 mod durations;
 mod floating;
+pub(crate) mod gates;
 mod groups;
 pub(crate) mod holds;
 pub(crate) mod join_policy;
@@ -53,6 +54,7 @@ use shoal_model::io::command::{
 };
 use shoal_model::io::floating::AddressChange;
 use shoal_model::io::{CommandId, Effect, JoinPolicy};
+use shoal_model::record_keys;
 use shoal_model::slot::SlotId;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
@@ -61,7 +63,7 @@ use crate::backups::BackupScheduler;
 use crate::certificates::CertificateState;
 use crate::commands::drafter::Drafter;
 use crate::commands::networks::attach_here;
-use crate::commands::services::{require_own_spec, service_at};
+use crate::commands::services::{Direction, require_own_spec, service_at};
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::hosts::ProvisionerState;
@@ -207,7 +209,11 @@ impl Executor<'_> {
             }
             Command::UpdateService { id, version, spec, auth } => {
                 let service = service_at(&self.env.view, id, version)?;
-                self.drafter().update_service(&service, spec, auth, None, now)
+                self.drafter().update_service(&service, spec, auth, None, Direction::Forward, now)
+            }
+            Command::RevertService { id, version, spec, auth } => {
+                let service = service_at(&self.env.view, id, version)?;
+                self.drafter().update_service(&service, spec, auth, None, Direction::Back, now)
             }
             Command::RollbackService { id, version } => {
                 let service = service_at(&self.env.view, id, version)?;
@@ -272,6 +278,7 @@ impl Executor<'_> {
             Command::Address(change) => self.drafter().change_address(change, now),
             Command::Notification(change) => self.drafter().change_notifications(change, now),
             Command::Operation(change) => self.drafter().change_operation(change, now),
+            Command::Release(change) => self.drafter().change_release(change, now),
             Command::DismissHint => self.drafter().dismiss_hint(now),
             Command::BackupTarget(change) => self.drafter().change_backup_target(change, now),
             Command::BackupResult { id, result } => {
@@ -311,6 +318,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
     let (id, kinds): (u128, &[Kind]) = match command {
         Command::UpdateService { id, .. }
         | Command::RollbackService { id, .. }
+        | Command::RevertService { id, .. }
         | Command::PromoteService { id, .. }
         | Command::ResumeService { id }
         | Command::RemoveService { id } => (id.0, &[Kind::Service, Kind::Scale, Kind::Rollout]),
@@ -336,6 +344,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         Command::Operation(change) => {
             return vec![crate::desired::operations::operation_key(change.name())];
         }
+        Command::Release(change) => return vec![record_keys::release(&change.stack, change.id)],
         Command::UpdateCluster { .. } => (0, &[Kind::Cluster]),
         Command::Volume(event) => return crate::volumes::report_keys(event),
         Command::Access(

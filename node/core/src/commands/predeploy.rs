@@ -12,7 +12,7 @@ use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::deployment::{PREDEPLOY_LABEL, PREDEPLOY_VOLUMES_LABEL};
 use shoal_model::spec::volumes::COPIES;
 
-use crate::commands::releases::{has_failed_predeploy, local_volumes, next_execution};
+use crate::commands::gates::{has_failed_predeploy, local_volumes, next_execution};
 use crate::commands::require_feature;
 use crate::desired::edits::{copy_template, predeploy_spec};
 use crate::desired::service_records::PredeployJob;

@@ -1,267 +1,274 @@
-//! Predeploy jobs and canaries in service commands, and the stable version that an update or a rollback refers to.
+//! Commands that begin, renew and end the releases of a stack. A release's specs are copied from the stored services, so they have
+//! passed admission.
 
-use membership::feature::Feature;
-use membership::record::Kind;
+use std::collections::BTreeSet;
+
+use membership::id::ServiceId;
+use membership::record::{Digest, Key, MAX_BODY_BYTES, Record};
 use membership::time::{Now, Wall};
-use serde_json::Value;
-use shoal_model::io::command::{CommandError, Outcome, conflict, done, invalid};
-use shoal_model::spec::deployment::{CANARY_LABEL, Deployment, PREDEPLOY_LABEL};
-use shoal_model::spec::{RestartCondition, ServiceSpec};
+use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, invalid};
+use shoal_model::io::releases::{
+    Contents, MAX_LISTED, Release, ReleaseChange, ReleaseKind, ReleaseOutcome, ReleaseSpecs,
+    ReleaseStep, find_winner, prune,
+};
+use shoal_model::record_keys;
+use shoal_model::slot::{Phase, TaskState, short_text};
+use shoal_model::spec::version_id;
 
 use crate::commands::drafter::Drafter;
-use crate::commands::predeploy::next_job;
-use crate::commands::require_feature;
-use crate::desired::derived::{Derived, PredeployState};
-use crate::desired::rollout::{Rollout, RolloutState, UPDATING};
-use crate::desired::service_records::{Gates, PredeployJob, StableSpec};
-use crate::desired::services::{JobBody, Service, ServiceBody};
-use crate::desired::volumes;
+use crate::desired::releases::{read_all_releases, read_releases, services_of};
+use crate::desired::services::Service;
 use crate::records::json_body;
 use crate::view::View;
 
-/// Docker's limit for the name of a service.
-const MAX_NAME_BYTES: usize = 63;
-
-/// The named volumes of a spec whose data is on one host at a time.
-pub(super) fn local_volumes<'s>(view: &View, spec: &'s ServiceSpec) -> Vec<&'s String> {
-    spec.local_volumes
-        .iter()
-        .filter(|name| volumes::read(view.registers(), name).is_none())
-        .collect()
-}
-
-/// Validates the [deployment](Deployment) of a submitted spec, and returns warnings.
-///
-/// # Errors
-/// A label is invalid or does not suit the service, or an older member would ignore it.
-pub(super) fn check_deployment(
-    view: &View,
-    old: Option<&Service>,
-    spec: &ServiceSpec,
-) -> Result<Vec<String>, CommandError> {
-    if Deployment::parse(&spec.submitted)?.is_none() {
-        return Ok(Vec::new());
-    }
-    require_feature(
-        view,
-        Feature::Deployments,
-        "a predeploy job, a canary, an ordered start or an endpoint",
-    )?;
-    let used = [
-        (Derived::Predeploy, PREDEPLOY_LABEL, spec.predeploy().is_some()),
-        (Derived::Canary, CANARY_LABEL, spec.canary().is_some()),
-    ];
-    for (kind, label, _) in used.into_iter().filter(|(.., is_used)| *is_used) {
-        let name = kind.name(&spec.name);
-        let problem = if spec.submitted.pool().is_some() {
-            "a service in a pool cannot use it".to_owned()
-        } else if name.len() > MAX_NAME_BYTES {
-            format!("it needs the name {name}, which is longer than {MAX_NAME_BYTES} characters")
-        } else if view.services().named(&name).is_some_and(|other| other.origin.is_none()) {
-            format!("it needs the name {name}, which another service has")
-        } else {
-            continue;
-        };
-        return Err(invalid(format!("label {label}: {problem}")));
-    }
-    let warnings = Vec::from_iter(check_canary(view, old, spec)?);
-    for endpoint in spec.endpoints() {
-        if !spec.networks.iter().any(|attachment| view.networks().get(attachment.network).is_some())
-        {
-            return Err(invalid(format!(
-                "endpoint {} needs an overlay network: attach the service to one",
-                endpoint.name
-            )));
-        }
-        let mut aliases =
-            spec.networks.iter().flat_map(|attachment| &attachment.aliases).chain([&spec.name]);
-        if aliases.any(|name| name.eq_ignore_ascii_case(&endpoint.name)) {
-            return Err(invalid(format!(
-                "endpoint {} has a name of the service itself: choose another",
-                endpoint.name
-            )));
-        }
-    }
-    Ok(warnings)
-}
-
-fn check_canary(
-    view: &View,
-    old: Option<&Service>,
-    spec: &ServiceSpec,
-) -> Result<Option<String>, CommandError> {
-    let Some(canary) = spec.canary() else { return Ok(None) };
-    let old = old.and_then(Service::active).filter(|old| old.template != spec.template);
-    // Without a fallback, the update would go ahead without a canary.
-    for version in old.into_iter().chain([spec]) {
-        if let Some(name) = local_volumes(view, version).first() {
-            return Err(invalid(format!(
-                "label {CANARY_LABEL}: two versions cannot share volume {name}, whose data is on one host"
-            )));
-        }
-        if version.restart.condition == RestartCondition::Never {
-            return Err(invalid(format!(
-                "label {CANARY_LABEL}: a service whose tasks run once has no canary"
-            )));
-        }
-    }
-    Ok(old.filter(|_| canary.watch.is_none()).map(|_| {
-        format!(
-            "the update starts a canary, and then waits for `shoal service promote {}`",
-            spec.name
-        )
-    }))
-}
-
-/// Whether the service's current spec is a version that replicas can return to.
-fn is_stable(view: &View, service: &Service) -> bool {
-    // A replica that was updated may have converted its data, which an older version must not open.
-    let has_written = |rollout: &Rollout| {
-        !rollout.permitted.is_empty() && service.task_template.has_writable_mounts()
-    };
-    view.closed_gate(service).is_none()
-        && service
-            .rollout
-            .as_ref()
-            .is_none_or(|rollout| !rollout.is_pending_update() || has_written(rollout))
-}
-
-/// Sets the stable version in the body that replaces a service's current spec.
-pub(super) fn set_stable(view: &View, service: &Service, body: &mut ServiceBody) {
-    (body.stable, body.stable_registry_auth) = (None, None);
-    if !is_stable(view, service) {
-        let (spec, auth) = service.body.stable_spec().unzip();
-        body.stable = Some(StableSpec { spec: spec.cloned() });
-        body.stable_registry_auth = auth.cloned().flatten();
-    }
-}
-
-/// Whether an update that changes nothing else runs the predeploy job again.
-pub(crate) fn has_failed_predeploy(service: &Service) -> bool {
-    matches!(service.predeploy, Some(PredeployState::Failed(_)))
-}
-
-/// Returns the gates of a new or updated service.
-pub(super) fn gates(
-    view: &View,
-    old: Option<&Service>,
-    spec: &ServiceSpec,
-    json: &Value,
-    wall: Wall,
-) -> Option<Gates> {
-    let predeploy = next_job(view, old, spec, json, wall);
-    (predeploy.is_some() || spec.canary().is_some()).then_some(Gates { predeploy })
-}
-
-pub(super) fn next_execution(last: Option<&PredeployJob>, wall: Wall) -> JobBody {
-    let iteration = last.map_or(0, |last| last.execution.iteration.saturating_add(1));
-    JobBody { iteration, executed_ms: wall.0, ..JobBody::default() }
-}
-
-/// The body after a rollback, apart from its allocations and its job. A gated update that has not completed returns to the
-/// stable version and is forgotten, so that no rollback releases a version that has not passed its gates.
-///
-/// # Errors
-/// There is no version to return to.
-pub(crate) fn rolled_back(
-    view: &View,
-    service: &Service,
-    wall: Wall,
-) -> Result<ServiceBody, CommandError> {
-    let current = &service.body;
-    let is_abandoned = current.gates.is_some() && !is_stable(view, service);
-    let target = match is_abandoned {
-        true => current.stable_spec(),
-        false => current.previous.as_ref().map(|spec| (spec, &current.previous_registry_auth)),
-    };
-    let (spec, auth) = target.ok_or_else(|| {
-        invalid(format!("service {} does not have a previous spec", service.name()))
-    })?;
-    let keep_job = |job: &PredeployJob| {
-        let cancelled = JobBody { is_idle: true, ..next_execution(Some(job), wall) };
-        let execution = if service.predeploy == Some(PredeployState::Pending) {
-            cancelled
-        } else {
-            job.execution
-        };
-        PredeployJob { spec: job.spec.clone(), execution, is_required: false }
-    };
-    Ok(ServiceBody {
-        previous: (!is_abandoned).then(|| service.api_spec.clone()),
-        registry_auth: auth.clone(),
-        previous_registry_auth: if is_abandoned { None } else { current.registry_auth.clone() },
-        hold: current.hold.clone(),
-        stable: current.gates.as_ref().map(|_| StableSpec { spec: None }),
-        gates: current
-            .gates
-            .as_ref()
-            .map(|gates| Gates { predeploy: gates.predeploy.as_ref().map(keep_job) }),
-        ..ServiceBody::new(service.created, spec.clone())
-    })
-}
-
-/// The rollout with which a gated update continues after a change that replaces no task. Clearing it would lose its promotion,
-/// or open its gate.
-pub(super) fn continued_rollout(view: &View, service: &Service, wall: Wall) -> Option<Rollout> {
-    service.body.gates.as_ref()?;
-    let template = service.active()?.template;
-    match &service.rollout {
-        Some(rollout) => (rollout.state == RolloutState::Paused).then(|| rollout.resumed(wall)),
-        None => (service.fallback.is_some() && view.closed_gate(service).is_some())
-            .then(|| Rollout::begin(template, false, UPDATING, wall)),
-    }
-}
-
-/// # Errors
-/// The service is derived from another, and so has no records to change.
-pub(crate) fn require_original(view: &View, service: &Service) -> Result<(), CommandError> {
-    let origin = service.origin.and_then(|(id, _)| view.services().get(id));
-    origin.map_or(Ok(()), |origin| {
-        Err(invalid(format!(
-            "service {} is part of service {}: update, roll back or remove that one",
-            service.name(),
-            origin.name()
-        )))
-    })
-}
-
-/// Returns the rollout of a service whose canary may be promoted.
-pub(crate) fn check_promotion<'s>(
-    view: &View,
-    service: &'s Service,
-    force: bool,
-) -> Result<&'s Rollout, CommandError> {
-    let name = service.name();
-    if view.closed_gate(service) == Some(Derived::Predeploy) {
-        return Err(conflict(format!(
-            "service {name} cannot be promoted before {} has succeeded",
-            Derived::Predeploy.name(name)
-        )));
-    }
-    let Some((rollout, (ready, desired))) =
-        service.rollout.as_ref().zip(view.canary_replicas(service))
-    else {
-        return Err(conflict(format!("service {name} has no canary to promote")));
-    };
-    if ready < desired && !force && !rollout.is_promoted {
-        return Err(conflict(format!(
-            "only {ready} of {desired} canary replicas are ready: see `shoal service ps {}`, or promote with --force",
-            Derived::Canary.name(name)
-        )));
-    }
-    Ok(rollout)
-}
+const MAX_STACK_BYTES: usize = 63;
+/// In each namespace. It bounds the records that a deployer can write without creating a service.
+const MAX_RUNNING: usize = 64;
 
 impl Drafter<'_> {
-    /// Lets a canary's template replace the replicas. Unless `force` is set, all canary replicas must be ready.
-    pub(super) fn promote(&mut self, service: &Service, force: bool, now: Now) -> Outcome {
-        let rollout = check_promotion(&self.env.view, service, force)?;
-        if rollout.is_promoted {
-            return Ok((Vec::new(), done()));
+    pub(super) fn change_release(&mut self, change: ReleaseChange, now: Now) -> Outcome {
+        let ReleaseChange { stack, id, step } = change;
+        let wall = self.peers.schedule_time(self.env, now);
+        let stored = read_releases(self.env.view.registers(), &stack);
+        let (mut releases, mut records, mut warnings) = (stored.clone(), Vec::new(), Vec::new());
+        match step {
+            ReleaseStep::Begin { after, kind, author, origin } => {
+                check_free(&self.env.view, &stack, &stored, after, wall)?;
+                let origin = short_text(&origin.replace(char::is_control, " "));
+                let (started, last_seen) = (wall, wall);
+                let base = Release { v: 1, stack, started, last_seen, ..Release::default() };
+                records.extend(self.forget_removed_stacks(&base.stack, wall, now)?);
+                for release in releases.iter_mut().filter(|release| release.outcome.is_none()) {
+                    release.outcome = Some(ReleaseOutcome::Abandoned);
+                }
+                if is_undescribed(&self.env.view, &base.stack, &stored) {
+                    let mut found = found_release(&base, after + 1);
+                    records.extend(self.store_specs(&mut found, now)?);
+                    releases.push(found);
+                }
+                let number = releases.last().map_or(0, |latest| latest.number) + 1;
+                releases.push(Release { id, number, kind, author, origin, ..base });
+            }
+            ReleaseStep::Withdraw => {
+                releases.retain(|release| release.id != id || release.outcome.is_some());
+            }
+            ReleaseStep::Renew => _ = renew(&mut releases, id, wall)?,
+            ReleaseStep::Fail { reason } => {
+                let own = renew(&mut releases, id, wall)?;
+                own.reason = short_text(&reason.replace(char::is_control, " "));
+                records.extend(self.store_specs(own, now)?);
+            }
+            ReleaseStep::End { outcome } => {
+                let own = renew(&mut releases, id, wall)?;
+                own.outcome = Some(outcome);
+                if outcome != ReleaseOutcome::Failed {
+                    records.extend(self.store_specs(own, now)?);
+                    if own.contents.is_none() {
+                        warnings.push(format!(
+                            "the stack's specs exceed {MAX_BODY_BYTES} bytes, so no rollback can return to this release"
+                        ));
+                    }
+                }
+                prune(&mut releases);
+                if services_of(self.env.view.services(), &stack).is_empty() {
+                    (releases, records) = (Vec::new(), Vec::new());
+                }
+            }
         }
-        let running =
-            if rollout.is_running() { rollout.clone() } else { rollout.resumed(now.wall) };
-        let body = json_body(&Rollout { is_promoted: true, ..running })?;
-        Ok((Vec::from_iter(self.draft(Kind::Rollout, service.id.0, body, now)?), done()))
+        // Releases that are all abandoned never end, and must not pile up.
+        if releases.len() > 2 * MAX_LISTED {
+            prune(&mut releases);
+        }
+        records.extend(self.replace_releases(&stored, &releases, now)?);
+        Ok((records, Reply::Done { warnings }))
+    }
+
+    /// Deletes the history together with the stack's last service, because the specs may have passwords in their variables.
+    pub(super) fn forget_releases_with(
+        &mut self,
+        removed: ServiceId,
+        stack: &str,
+        now: Now,
+    ) -> Result<Vec<Record>, CommandError> {
+        let (view, wall) = (&self.env.view, self.peers.schedule_time(self.env, now));
+        let stored = read_releases(view.registers(), stack);
+        if stored.is_empty()
+            || stored.iter().any(|release| release.is_running(wall))
+            || services_of(view.services(), stack).iter().any(|service| service.id != removed)
+        {
+            return Ok(Vec::new());
+        }
+        self.replace_releases(&stored, &[], now)
+    }
+
+    /// Deletes the histories that an older member, or a client that has gone, has left without a service.
+    fn forget_removed_stacks(
+        &mut self,
+        except: &str,
+        wall: Wall,
+        now: Now,
+    ) -> Result<Vec<Record>, CommandError> {
+        let view = &self.env.view;
+        let mut leftovers = read_all_releases(view.registers());
+        let mut in_use = BTreeSet::from([except.to_owned()]);
+        let stacks = view.services().iter().filter_map(|service| service.submitted.stack());
+        in_use.extend(stacks.map(str::to_owned));
+        let running = leftovers.iter().filter(|release| release.is_running(wall));
+        in_use.extend(running.map(|release| release.stack.clone()));
+        leftovers.retain(|release| !in_use.contains(&release.stack));
+        self.replace_releases(&leftovers, &[], now)
+    }
+
+    /// Copies the stack's specs into the release. It gets no contents if they do not fit into a record.
+    fn store_specs(
+        &mut self,
+        release: &mut Release,
+        now: Now,
+    ) -> Result<Option<Record>, CommandError> {
+        let services = services_of(self.env.view.services(), &release.stack);
+        let specs = services.iter().map(|service| service.api_spec.clone()).collect();
+        let body = json_body(&ReleaseSpecs { v: 1, services: specs })?;
+        if body.as_ref().is_some_and(|body| body.len() > MAX_BODY_BYTES) {
+            return Ok(None);
+        }
+        release.contents = Some(contents_of(&self.env.view, &services));
+        let Key { kind, id } = record_keys::release_specs(&release.stack, release.id);
+        self.draft(kind, id, body, now)
+    }
+
+    /// Drafts the records that turn `old` into `new`.
+    fn replace_releases(
+        &mut self,
+        old: &[Release],
+        new: &[Release],
+        now: Now,
+    ) -> Result<Vec<Record>, CommandError> {
+        let mut writes = Vec::new();
+        for release in new.iter().filter(|release| !old.contains(release)) {
+            writes.push((record_keys::release(&release.stack, release.id), json_body(release)?));
+        }
+        for Release { stack, id, contents, .. } in old {
+            let kept = new.iter().find(|release| release.id == *id);
+            if kept.is_none() {
+                writes.push((record_keys::release(stack, *id), None));
+            }
+            if contents.is_some() && kept.is_none_or(|kept| kept.contents.is_none()) {
+                writes.push((record_keys::release_specs(stack, *id), None));
+            }
+        }
+        let mut records = Vec::new();
+        for (key, body) in writes {
+            records.extend(self.draft(key.kind, key.id, body, now)?);
+        }
+        Ok(records)
+    }
+}
+
+fn check_free(
+    view: &View,
+    stack: &str,
+    stored: &[Release],
+    after: u64,
+    wall: Wall,
+) -> Result<(), CommandError> {
+    if !(1..=MAX_STACK_BYTES).contains(&stack.len()) || stack.contains(char::is_control) {
+        return Err(invalid(format!("the name of a stack has 1 to {MAX_STACK_BYTES} bytes")));
+    }
+    if let Some(running) = stored.iter().find(|release| release.is_running(wall)) {
+        return Err(conflict(format!("{} is in progress", running.describe())));
+    }
+    if stored.last().map_or(0, |latest| latest.number) != after {
+        return Err(conflict(format!("stack {stack} has had a release since the plan was made")));
+    }
+    let namespace_of = |stack: &str| view.services().namespace_of(stack);
+    let mut running = read_all_releases(view.registers());
+    running.retain(|other| {
+        other.is_running(wall) && namespace_of(&other.stack) == namespace_of(stack)
+    });
+    if running.len() >= MAX_RUNNING {
+        return Err(invalid(format!("{MAX_RUNNING} releases are in progress: try again later")));
+    }
+    Ok(())
+}
+
+/// A release keeps an expired lease unless another has begun.
+fn renew(releases: &mut [Release], id: u32, wall: Wall) -> Result<&mut Release, CommandError> {
+    let index = find_holder(releases, id, wall)?;
+    releases[index].last_seen = wall;
+    Ok(&mut releases[index])
+}
+
+/// Returns the position of a release, if it may go on.
+pub(crate) fn find_holder(
+    releases: &[Release],
+    id: u32,
+    wall: Wall,
+) -> Result<usize, CommandError> {
+    let index = releases.iter().position(|release| release.id == id);
+    let index = index.ok_or_else(|| conflict("the stack was removed during this release"))?;
+    match find_winner(&releases[index], releases, wall) {
+        Some(winner) => Err(conflict(format!("{} has taken over", winner.describe()))),
+        None if releases[index].outcome.is_some() => {
+            Err(conflict("this release has expired or ended"))
+        }
+        None => Ok(index),
+    }
+}
+
+/// Whether it is neither a job nor a service whose tasks have all exited successfully, which a rollback must not run again.
+pub(crate) fn keeps_running(view: &View, service: &Service) -> bool {
+    let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
+    let mut claims = claims.map(|(_, claim)| claim).peekable();
+    let has_completed = (claims.peek().is_some() || !service.finished.done.is_empty())
+        && claims
+            .all(|claim| claim.phase == Phase::Complete && claim.task.state == TaskState::Complete);
+    service.job.is_none() && !has_completed
+}
+
+fn contents_of(view: &View, services: &[&Service]) -> Contents {
+    let mut contents = Contents::default();
+    for service in services {
+        if keeps_running(view, service) {
+            let version = version_id(&service.api_spec.parse());
+            contents.versions.insert(service.name().to_owned(), version);
+        }
+        contents.images.extend(service.task_template.images().map(str::to_owned));
+        let files = service.task_template.files().unwrap_or_default();
+        contents.assets.extend(files.iter().map(|file| file.id.to_string()));
+    }
+    contents
+}
+
+/// Whether the stack works, but was deployed or changed without a release, which a rollback could then not return to.
+fn is_undescribed(view: &View, stack: &str, releases: &[Release]) -> bool {
+    let services = services_of(view.services(), stack);
+    let is_described = releases.last().is_some_and(|latest| match latest.outcome {
+        Some(ReleaseOutcome::Succeeded) => latest
+            .contents
+            .as_ref()
+            .is_none_or(|contents| contents.versions == contents_of(view, &services).versions),
+        Some(ReleaseOutcome::Unverified) => false,
+        _ => true,
+    });
+    let works = |service: &&Service| {
+        let Some(spec) = service.active().filter(|_| service.job.is_none()) else { return true };
+        let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
+        let mut live = claims.filter(|(node, _)| view.members().holds_claims(*node)).peekable();
+        (live.peek().is_some() || spec.replicas == 0 || !service.finished.done.is_empty())
+            && live.all(|(_, claim)| {
+                claim.task.template == spec.template && claim.phase != Phase::Starting
+            })
+    };
+    !is_described && !services.is_empty() && services.iter().all(works)
+}
+
+/// Two claims that find the same stack write the same record.
+fn found_release(base: &Release, number: u64) -> Release {
+    Release {
+        id: Digest::of_bytes(&number.to_be_bytes()).0 as u32,
+        number,
+        kind: ReleaseKind::Found,
+        outcome: Some(ReleaseOutcome::Succeeded),
+        ..base.clone()
     }
 }

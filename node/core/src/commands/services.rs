@@ -17,7 +17,7 @@ use shoal_model::spec::{Mode, ServiceSpec, with_replicas};
 use crate::commands::admission::{Admitted, Operation, admit};
 use crate::commands::autoscaled::keep_range;
 use crate::commands::drafter::Drafter;
-use crate::commands::releases::{self, continued_rollout, require_original};
+use crate::commands::gates::{self, continued_rollout, require_original};
 use crate::commands::start_conditions::{
     first_execution, first_run_notice, is_forced, next_execution,
 };
@@ -26,6 +26,13 @@ use crate::desired::service_records::BODY_VERSION;
 use crate::desired::services::{ScaleBody, Service, ServiceBody};
 use crate::records::json_body;
 use crate::view::View;
+
+/// Whether an update leads to a new version, or returns to one that has run before and needs no gate.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Direction {
+    Forward,
+    Back,
+}
 
 impl Drafter<'_> {
     pub(super) fn create_service(
@@ -47,7 +54,7 @@ impl Drafter<'_> {
             job: first_execution(&parsed, job_time),
             partition,
             document,
-            gates: releases::gates(&self.env.view, None, &parsed, &spec, now.wall),
+            gates: gates::gates(&self.env.view, None, &parsed, &spec, now.wall),
             ..ServiceBody::new(created, (&spec).into())
         };
         let mut records = Vec::new();
@@ -68,6 +75,7 @@ impl Drafter<'_> {
         mut spec: Value,
         auth: AuthChange,
         document: Option<JsonText>,
+        direction: Direction,
         now: Now,
     ) -> Outcome {
         let old = service.spec.as_ref().ok();
@@ -95,7 +103,9 @@ impl Drafter<'_> {
             AuthChange::Set(auth) => auth,
         };
         let scaled = parsed.mode == Mode::Replicated && parsed.replicas != count;
-        let retries = releases::has_failed_predeploy(service) && !scaled;
+        let is_forward = direction == Direction::Forward;
+        let retries = is_forward && gates::has_failed_predeploy(service) && !scaled;
+        let rolls = old.is_none_or(|old| old.template != parsed.template);
         if changed || retries || is_edited || auth != current.registry_auth {
             // New credentials alone are not a spec change, so the rollback target stays the same.
             let mut body = ServiceBody {
@@ -108,9 +118,7 @@ impl Drafter<'_> {
                 ..current.clone()
             };
             if changed {
-                body.previous = Some(service.api_spec.clone());
-                body.previous_registry_auth.clone_from(&current.registry_auth);
-                releases::set_stable(&self.env.view, service, &mut body);
+                gates::keep_versions(&self.env.view, service, &mut body);
                 let wall = self.job_time(&parsed, now, now.wall);
                 body.job = next_execution(
                     &self.env.view,
@@ -120,9 +128,10 @@ impl Drafter<'_> {
                     wall,
                 );
             }
-            if changed || retries {
-                body.gates =
-                    releases::gates(&self.env.view, Some(service), &parsed, &spec, now.wall);
+            if is_forward && (changed || retries) {
+                body.gates = gates::gates(&self.env.view, Some(service), &parsed, &spec, now.wall);
+            } else if changed && rolls {
+                gates::open_gates(service, &mut body, now.wall);
             }
             records.extend(self.draft(Kind::Service, service.id.0, json_body(&body)?, now)?);
         }
@@ -134,8 +143,9 @@ impl Drafter<'_> {
             records.extend(self.draft(Kind::Scale, service.id.0, json_body(&scale)?, now)?);
         }
         if changed && !parsed.mode.is_job() {
-            let rolls = old.is_none_or(|old| old.template != parsed.template);
-            let rollout = rolls.then(|| Rollout::begin(parsed.template, false, UPDATING, now.wall));
+            let message = if is_forward { UPDATING } else { "rollback to an earlier release" };
+            let rollout =
+                rolls.then(|| Rollout::begin(parsed.template, !is_forward, message, now.wall));
             let rollout = rollout.or_else(|| continued_rollout(&self.env.view, service, now.wall));
             records.extend(self.draft_rollout(service, rollout.as_ref(), now)?);
         }
@@ -165,6 +175,9 @@ impl Drafter<'_> {
         let body = match rollout {
             Some(rollout) => json_body(rollout)?,
             None if service.rollout.as_ref().is_none_or(Rollout::is_running) => return Ok(None),
+            None if service.paused.is_some() => {
+                json_body(&NoopUpdate { v: 1, noop_update: None, paused: service.paused })?
+            }
             None => None,
         };
         self.draft(Kind::Rollout, service.id.0, body, now)
@@ -181,7 +194,7 @@ impl Drafter<'_> {
         let running = service.rollout.clone().filter(Rollout::is_running);
         let body = match running.or_else(|| continued_rollout(&self.env.view, service, now.wall)) {
             Some(running) => json_body(&Rollout { noop_update: taken, ..running })?,
-            None => json_body(&NoopUpdate { v: 1, noop_update: taken })?,
+            None => json_body(&NoopUpdate { v: 1, noop_update: taken, paused: service.paused })?,
         };
         self.draft(Kind::Rollout, service.id.0, body, now)
     }
@@ -192,8 +205,9 @@ impl Drafter<'_> {
         reason: &str,
         now: Now,
     ) -> Outcome {
-        let body = releases::rolled_back(&self.env.view, service, now.wall)?;
-        let operation = Operation::Rollback { service, is_abandoned: body.previous.is_none() };
+        let is_abandoned = gates::is_abandoned(&self.env.view, service);
+        let body = gates::rolled_back(&self.env.view, service, now.wall)?;
+        let operation = Operation::Rollback { service, is_abandoned };
         let Admitted { parsed, chosen, partition, warnings } =
             admit(&mut self.env.view, operation, &body.spec.parse(), now.wall)?;
         let job = next_execution(
@@ -224,7 +238,11 @@ impl Drafter<'_> {
             return Err(not_found(format!("service {id} not found")));
         };
         require_original(&self.env.view, service)?;
+        let stack = service.submitted.stack().map(str::to_owned);
         let mut records = Vec::new();
+        if let Some(stack) = stack {
+            records.extend(self.forget_releases_with(id, &stack, now)?);
+        }
         for kind in [Kind::Service, Kind::Scale, Kind::Rollout] {
             let key = Key { kind, id: id.0 };
             if self.env.view.registers().get(&key).is_some_and(|r| !r.is_tombstone()) {

@@ -15,6 +15,7 @@ pub(crate) mod local_networks;
 pub mod networks;
 pub(crate) mod notifications;
 pub(crate) mod operations;
+pub(crate) mod releases;
 pub(crate) mod rollout;
 pub mod schedule;
 pub(crate) mod service_index;

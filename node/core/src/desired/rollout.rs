@@ -41,6 +41,10 @@ impl RolloutState {
         matches!(self, Self::Completed | Self::RollbackCompleted)
     }
 
+    pub(crate) fn is_paused(self) -> bool {
+        matches!(self, Self::Paused | Self::RollbackPaused)
+    }
+
     pub(crate) fn is_running(self) -> bool {
         matches!(self, Self::Updating | Self::RollbackStarted)
     }
@@ -76,6 +80,9 @@ pub(crate) struct NoopUpdate {
     pub v: u16,
     #[serde(rename = "taken")]
     pub noop_update: Option<Stamp>,
+    /// The template whose update had paused before its status was cleared.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub paused: Option<u64>,
 }
 
 impl Rollout {
@@ -151,7 +158,8 @@ mod tests {
         let stored = r#"{"v":1,"template":7,"state":"updating","started_ms":9,"completed_ms":null,"message":"update in progress","permitted":[]}"#;
         assert_eq!(serde_json::to_string(&rollout).unwrap(), stored);
         assert_eq!(serde_json::from_str::<NoopUpdate>(stored).unwrap().noop_update, None);
-        let taken = NoopUpdate { v: 1, noop_update: Some(Stamp { ms: 5, counter: 6 }) };
+        let taken =
+            NoopUpdate { v: 1, noop_update: Some(Stamp { ms: 5, counter: 6 }), paused: None };
         let stored = serde_json::to_string(&taken).unwrap();
         assert_eq!(stored, r#"{"v":1,"taken":{"ms":5,"counter":6}}"#);
         assert!(serde_json::from_str::<Rollout>(&stored).is_err());

@@ -42,6 +42,8 @@ pub(crate) struct Service {
     pub stamp: Stamp,
     /// Stamp of the last update that changed nothing.
     pub noop_update: Option<Stamp>,
+    /// The current template, if its update has paused. This outlasts the update's status.
+    pub paused: Option<u64>,
     pub body: ServiceBody,
     /// The spec as returned to clients: the stored spec with the replica count from the scale register.
     pub api_spec: JsonText,
@@ -97,6 +99,7 @@ impl Service {
             created,
             stamp: created,
             noop_update: None,
+            paused: None,
             api_spec: scaled.as_ref().map_or_else(|| body.spec.clone(), JsonText::from),
             task_template: Arc::clone(&submitted.task_template),
             submitted,
@@ -560,8 +563,8 @@ fn read_service(
     }
     let scaled = chosen.and_then(|(scale, when)| Some((scale.reason?, when)));
     let rollout = rollout.and_then(|r| r.body.as_deref());
-    let noop_update =
-        rollout.and_then(|bytes| serde_json::from_slice::<NoopUpdate>(bytes).ok()?.noop_update);
+    let noop = rollout.and_then(|bytes| serde_json::from_slice::<NoopUpdate>(bytes).ok());
+    let noop_update = noop.and_then(|noop| noop.noop_update);
     let template = service.spec.as_ref().ok().map(|spec| spec.template.0);
     let rollout = rollout
         .and_then(|bytes| serde_json::from_slice::<Rollout>(bytes).ok())
@@ -574,5 +577,9 @@ fn read_service(
         .stamp
         .max(scale.map(|r| r.stamp).unwrap_or_default())
         .max(noop_update.unwrap_or_default());
-    Some(Service { stamp, noop_update, rollout, scaled, ..service })
+    let paused = match &rollout {
+        Some(rollout) => rollout.state.is_paused().then_some(rollout.template),
+        None => noop.and_then(|noop| noop.paused).filter(|paused| template == Some(*paused)),
+    };
+    Some(Service { stamp, noop_update, paused, rollout, scaled, ..service })
 }

@@ -13,8 +13,8 @@ use shoal_model::spec::{PARTITION_LABEL, Partition, ServiceSpec, is_equivalent, 
 
 use crate::commands::admission::{Admitted, Operation, check};
 use crate::commands::autoscaled::keep_range;
+use crate::commands::gates::{has_failed_predeploy, require_original};
 use crate::commands::predeploy::runs_predeploy;
-use crate::commands::releases::{has_failed_predeploy, require_original};
 use crate::desired::rollout::RolloutState;
 use crate::desired::services::{Service, ServiceBody};
 use crate::network::routed::closed_route_warnings;

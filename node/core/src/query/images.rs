@@ -9,7 +9,7 @@ use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Phase, Slot};
 
 use crate::desired::services::Service;
-use crate::images::backup::{ImageCatalog, catalog_key};
+use crate::images::backup::{ImageCatalog, NeededImage, catalog_key};
 use crate::images::{ImageDigest, ImagePeer};
 use crate::node::Node;
 
@@ -30,10 +30,12 @@ impl Node {
             .collect()
     }
 
-    /// Returns the images of all services' current and previous specs.
+    /// Returns the images of all services' current and previous specs, and of the kept releases.
     pub fn needed_images(&self) -> BTreeSet<ImageDigest> {
         let services = self.env.view.services().iter();
-        services.flat_map(all_images).filter_map(ImageDigest::pinned).collect()
+        let released = self.release_images();
+        let names = services.flat_map(all_images).chain(released.iter().map(String::as_str));
+        names.filter_map(ImageDigest::pinned).collect()
     }
 
     /// `None` before the initial sync, when services may be missing from it.
@@ -63,6 +65,11 @@ impl Node {
             if self.has_movable_task(service) {
                 catalog.local_services.insert(service.id);
             }
+        }
+        for name in self.release_images() {
+            // Its service's credentials are unknown, so it is treated like an image that a registry may refuse.
+            let image = NeededImage { name, lacks_credentials: true, ..NeededImage::default() };
+            catalog.images.entry(catalog_key(&image.name)).or_insert(image);
         }
         let hosts = self.image_peers().into_iter().map(|peer| peer.id).chain([self.env.me]);
         let is_draining = |id| self.env.view.members().state(id) == Some(MemberState::Draining);

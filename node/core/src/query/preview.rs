@@ -8,7 +8,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{Mode, ServiceSpec, UpdateConfig, with_replicas};
 
 use crate::commands::admission::{Admitted, Operation, check};
-use crate::commands::releases::{check_promotion, require_original, rolled_back};
+use crate::commands::gates::{check_promotion, is_abandoned, require_original, rolled_back};
 use crate::desired::edits::force_update;
 use crate::node::Node;
 use crate::slots::replace::can_overlap;
@@ -79,7 +79,7 @@ impl Node {
         let mut operation = Operation::Update(service);
         if action == ServiceAction::Rollback {
             let body = rolled_back(view, service, wall)?;
-            operation = Operation::Rollback { service, is_abandoned: body.previous.is_none() };
+            operation = Operation::Rollback { service, is_abandoned: is_abandoned(view, service) };
             after = body.spec.parse();
         }
         let (spec, mut warnings) = if action == ServiceAction::Promote {

@@ -31,6 +31,8 @@ const RESTART_WAIT: Millis = Millis(60_000);
 pub(crate) fn unmet_dependency(view: &View, service: &Service) -> Option<String> {
     let service = service.origin.and_then(|(id, _)| view.services().get(id)).unwrap_or(service);
     let (spec, dependencies) = (service.active()?, Dependencies::of(view.services()));
+    let is_rolled_back =
+        service.rollout.as_ref().is_some_and(|rollout| rollout.state.is_rollback());
     spec.after.iter().find_map(|name| {
         let found = dependencies
             .resolve(spec, name)
@@ -43,6 +45,10 @@ pub(crate) fn unmet_dependency(view: &View, service: &Service) -> Option<String>
             };
             return Some(format!("waiting for service {name}, which does not exist{scope}"));
         };
+        // The version that a rollback has restored does not need the migration that has failed.
+        if is_rolled_back && dependency.job.is_some() && !dependency.ended().failed.is_empty() {
+            return None;
+        }
         let problem = unavailability(view, dependency)?;
         let reason = format!("waiting for service {}, which {problem}", dependency.name());
         dependencies.ignored_cycle(service, name).is_none().then_some(reason)

@@ -16,6 +16,7 @@ use crate::io::floating::AddressChange;
 use crate::io::hosts::ProvisionResult;
 use crate::io::notifications::NotificationChange;
 use crate::io::operations::OperationChange;
+use crate::io::releases::ReleaseChange;
 use crate::io::volumes::VolumeReport as VolumeEvent;
 use crate::slot::SlotId;
 use crate::spec::SpecError;
@@ -42,6 +43,13 @@ pub enum Command {
     RollbackService {
         id: ServiceId,
         version: u64,
+    },
+    /// Like `UpdateService`, but as a rollback: neither a predeploy job nor a canary runs first.
+    RevertService {
+        id: ServiceId,
+        version: u64,
+        spec: Value,
+        auth: AuthChange,
     },
     /// Let the canary's version replace all replicas. With `force`, the canary need not be ready.
     PromoteService {
@@ -172,6 +180,7 @@ pub enum Command {
     Address(AddressChange),
     Notification(NotificationChange),
     Operation(OperationChange),
+    Release(ReleaseChange),
     /// Hide the hint about missing backup and notification targets on all nodes.
     DismissHint,
     BackupTarget(TargetChange),
@@ -209,6 +218,7 @@ impl Command {
             | Self::CreateNetwork { spec } => Subject::Named(name_of(spec)?),
             Self::UpdateService { id, .. }
             | Self::RollbackService { id, .. }
+            | Self::RevertService { id, .. }
             | Self::PromoteService { id, .. }
             | Self::ResumeService { id }
             | Self::RemoveService { id } => Subject::Service(*id),
@@ -219,6 +229,7 @@ impl Command {
             Self::ReplaceConfig { id, .. } => Subject::Asset(AssetKind::Config, *id),
             Self::RemoveNetwork { id } => Subject::Network(*id),
             Self::RemoveVolume { name, .. } => Subject::Named(name),
+            Self::Release(change) => Subject::Named(&change.stack),
             Self::Document { change, .. } => Subject::Named(match &**change {
                 DocumentChange::Put { name, .. } | DocumentChange::Remove { name, .. } => name,
                 DocumentChange::PutService { spec, .. } => name_of(spec)?,

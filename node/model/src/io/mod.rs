@@ -15,6 +15,8 @@ pub mod notifications;
 pub mod operations;
 pub mod paths;
 pub mod pod;
+pub mod progress;
+pub mod releases;
 pub mod retention;
 pub mod runtime;
 pub mod status;

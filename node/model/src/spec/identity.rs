@@ -25,6 +25,15 @@ pub fn template_id(spec: &Value) -> TemplateId {
     TemplateId(membership::record::Digest::of_bytes(text.as_bytes()).0 as u64)
 }
 
+/// Like [`template_id`], but the same after a forced restart. It tells which release a service runs.
+pub fn version_id(spec: &Value) -> TemplateId {
+    let mut spec = spec.clone();
+    if let Some(template) = spec.get_mut("TaskTemplate").and_then(Value::as_object_mut) {
+        template.remove("ForceUpdate");
+    }
+    template_id(&spec)
+}
+
 /// Whether two values are equal, apart from key order and the empty fields that Docker's clients add or omit.
 pub fn is_equivalent(one: &Value, other: &Value) -> bool {
     let [one, other] = [one, other].map(|value| {

@@ -1,0 +1,119 @@
+//! The history of a stack's releases, and the warning about one that was abandoned.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::id::ServiceId;
+use membership::time::Wall;
+use serde_json::Value;
+use shoal_model::io::command::CommandError;
+use shoal_model::io::releases::{History, Release, Serving};
+use shoal_model::slot::TemplateId;
+use shoal_model::spec::json::JsonText;
+use shoal_model::spec::{template_id, version_id};
+
+use super::progress::is_serving;
+use crate::commands::releases::{find_holder, keeps_running};
+use crate::desired::releases::{read_all_releases, read_releases, read_specs, services_of};
+use crate::desired::services::Service;
+use crate::node::Node;
+
+impl Node {
+    /// Oldest first.
+    pub fn releases(&self, stack: &str) -> Vec<Release> {
+        read_releases(self.env.view.registers(), stack)
+    }
+
+    pub fn release_history(&self, stack: &str) -> History {
+        let services = services_of(self.env.view.services(), stack);
+        let serving = services.into_iter().filter_map(|service| self.serving(service));
+        History { releases: self.releases(stack), serving: serving.collect() }
+    }
+
+    /// `None` if the release does not keep its specs.
+    pub fn release_specs(&self, stack: &str, id: u32) -> Option<Vec<Value>> {
+        let specs = read_specs(self.env.view.registers(), stack, id)?;
+        Some(specs.services.iter().map(JsonText::parse).collect())
+    }
+
+    /// # Errors
+    /// The release has ended, or must give way to another.
+    pub fn check_release(&self, stack: &str, id: u32, now: Wall) -> Result<(), CommandError> {
+        find_holder(&self.releases(stack), id, now).map(drop)
+    }
+
+    pub fn stack_services(&self, stack: &str) -> Vec<ServiceId> {
+        services_of(self.env.view.services(), stack).iter().map(|service| service.id).collect()
+    }
+
+    /// The stacks that have services and releases.
+    pub fn released_stacks(&self) -> BTreeSet<String> {
+        self.live_releases().into_iter().map(|release| release.stack).collect()
+    }
+
+    /// The images of the releases that keep their specs.
+    pub(super) fn release_images(&self) -> BTreeSet<String> {
+        let contents = self.live_releases().into_iter().filter_map(|release| release.contents);
+        contents.flat_map(|contents| contents.images).collect()
+    }
+
+    /// An older member removes a stack without its history.
+    fn live_releases(&self) -> Vec<Release> {
+        let mut releases = read_all_releases(self.env.view.registers());
+        if !releases.is_empty() {
+            let services = self.env.view.services().iter();
+            let stacks = BTreeSet::from_iter(services.filter_map(|one| one.submitted.stack()));
+            releases.retain(|release| stacks.contains(release.stack.as_str()));
+        }
+        releases
+    }
+
+    pub fn release_warnings(&self, now: Wall) -> Vec<String> {
+        let all = self.live_releases();
+        let is_latest = |release: &Release| {
+            !all.iter().any(|other| other.stack == release.stack && other.order() > release.order())
+        };
+        let abandoned =
+            all.iter().filter(|release| release.is_abandoned(now) && is_latest(release));
+        let describe = |release: &Release| {
+            format!(
+                "{} was interrupted, and the stack may be partly updated. Run `shoal deploy` again, or `shoal rollback -p {}`",
+                release.describe(),
+                release.stack
+            )
+        };
+        abandoned.map(describe).collect()
+    }
+
+    fn serving(&self, service: &Service) -> Option<Serving> {
+        if !keeps_running(&self.env.view, service) {
+            return None;
+        }
+        let spec = service.active()?;
+        let mut slots = BTreeMap::new();
+        for task in self.tasks_of(service.id).distinct {
+            if is_serving(&task) {
+                slots.insert(task.slot(), task.status.template);
+            }
+        }
+        let body = &service.body;
+        let known =
+            [Some(&body.spec), body.previous.as_ref(), body.stable_spec().map(|(spec, _)| spec)];
+        let known = Vec::from_iter(known.into_iter().flatten().map(|text| {
+            let spec = text.parse();
+            (template_id(&spec), version_id(&spec))
+        }));
+        let version_of = |template: TemplateId| {
+            known.iter().find(|(id, _)| *id == template).map_or(template, |(_, version)| *version)
+        };
+        let desired =
+            if spec.mode.is_global() { slots.len().max(1) as u64 } else { spec.replicas.into() };
+        let mut versions = BTreeMap::new();
+        for template in slots.into_values() {
+            *versions.entry(version_of(template)).or_default() += 1;
+        }
+        if desired == 0 {
+            versions.insert(version_of(spec.template), 0);
+        }
+        Some(Serving { service: service.name().to_owned(), desired, versions })
+    }
+}
