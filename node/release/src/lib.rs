@@ -1,0 +1,17 @@
+//! Rolls out a release of a stack, without IO.
+//!
+//! A driver, which is the CLI or the simulator, shows a [`Rollout`] the progress of the services, executes the [`Action`]s that it
+//! asks for, and reports their results, until there is a [`Verdict`]. The cluster replaces the tasks of each service. This crate
+//! decides when each spec is stored, when a service has failed, and whether the others go back.
+
+mod rollout;
+mod step;
+#[cfg(test)]
+mod tests;
+mod verdict;
+mod watch;
+
+pub use rollout::{Action, Options, Rollout, WriteError};
+pub use step::{Change, Step, Work};
+pub use verdict::{Failure, Verdict};
+pub use watch::{CRASH_LOOP_LIMIT, STABLE_TIME};

@@ -1,0 +1,371 @@
+//! The state machine of a rollout.
+//!
+//! A spec is stored as soon as its dependencies are ready, so independent services roll out together. After the first failure no
+//! further spec is stored, and the stateless services go back. They do not once a migration has run or a new version has started on
+//! a volume, because the old version may not work with that data. An update whose old tasks are still serving is then only
+//! cancelled.
+
+mod display;
+
+use std::collections::BTreeMap;
+
+use membership::time::{Instant, Millis};
+use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
+
+use crate::step::{Change, Step, Work};
+use crate::verdict::{Failure, Verdict};
+use crate::watch::{Health, Watch};
+
+/// The changes that store a spec.
+const WRITES: [Change; 2] = [Change::Create, Change::Update];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Options {
+    /// How long each service may take.
+    pub timeout: Millis,
+    /// Store all specs at once, and wait for none.
+    pub detach: bool,
+    /// The specs are those of an earlier release.
+    pub is_rollback: bool,
+    /// Whether services go back after a failure.
+    pub may_go_back: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Create or update the service with its planned spec.
+    Submit(String),
+    Remove(String),
+    /// Store this reason and the current specs in the release. It precedes every `Restore` and `Revert`.
+    RecordFailure(String),
+    /// Roll the service back to the spec that it had before the rollout.
+    Restore(String),
+    /// Roll the service back to the last spec that has converged, because the one before the rollout had not.
+    Revert(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WriteError {
+    pub message: String,
+    /// The node has not refused it, but has not confirmed it either.
+    pub may_be_stored: bool,
+}
+
+#[derive(Clone, Debug)]
+enum Stage {
+    Waiting,
+    /// Its spec is stored, or stays as it is.
+    Forward(Watch),
+    Back(Watch),
+    Removed,
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    step: Step,
+    stage: Stage,
+    /// The service when its spec was stored.
+    before: Option<ServiceProgress>,
+    /// Since when it has been waiting only for a job of an earlier release.
+    blocked_since: Option<Instant>,
+}
+
+#[derive(Clone, Debug)]
+pub struct Rollout {
+    entries: Vec<Entry>,
+    options: Options,
+    now: Instant,
+    progress: BTreeMap<String, ServiceProgress>,
+    failure: Option<Failure>,
+    /// A rollback would hide it.
+    failed_task: Option<TaskFailure>,
+    is_failure_recorded: bool,
+    no_return: Option<String>,
+    is_interrupted: bool,
+}
+
+impl Action {
+    pub fn service(&self) -> Option<&str> {
+        match self {
+            Self::Submit(name) | Self::Remove(name) | Self::Restore(name) | Self::Revert(name) => {
+                Some(name)
+            }
+            Self::RecordFailure(_) => None,
+        }
+    }
+}
+
+impl Entry {
+    fn watch(&self) -> Option<&Watch> {
+        match &self.stage {
+            Stage::Forward(watch) | Stage::Back(watch) => Some(watch),
+            Stage::Waiting | Stage::Removed => None,
+        }
+    }
+
+    fn is_waiting_to(&self, changes: &[Change]) -> bool {
+        matches!(self.stage, Stage::Waiting) && changes.contains(&self.step.change)
+    }
+}
+
+impl Rollout {
+    /// Each step follows its dependencies. `progress` has the stack's services before any change.
+    pub fn new(
+        steps: Vec<Step>,
+        options: Options,
+        now: Instant,
+        progress: Vec<ServiceProgress>,
+    ) -> Self {
+        let entry = |step: Step| {
+            let before = progress.iter().find(|service| service.name == step.name).cloned();
+            let stage = match step.change {
+                Change::Keep => Stage::Forward(Watch::new(now, step.watch, before.clone())),
+                _ => Stage::Waiting,
+            };
+            Entry { step, stage, before, blocked_since: None }
+        };
+        let mut rollout = Self {
+            entries: steps.into_iter().map(entry).collect(),
+            options,
+            now,
+            progress: BTreeMap::new(),
+            failure: None,
+            failed_task: None,
+            is_failure_recorded: false,
+            no_return: None,
+            is_interrupted: false,
+        };
+        rollout.observe(now, progress);
+        rollout
+    }
+
+    /// `progress` must come from the node that has confirmed the writes, and must be later than these.
+    pub fn observe(&mut self, now: Instant, progress: Vec<ServiceProgress>) {
+        (self.now, self.progress) = (now, BTreeMap::new());
+        self.progress.extend(progress.into_iter().map(|service| (service.name.clone(), service)));
+        let Options { timeout, detach, is_rollback, .. } = self.options;
+        let mut failures = Vec::new();
+        for index in 0..self.entries.len() {
+            let is_blocked =
+                self.is_due(&self.entries[index]) && self.is_blocked(&self.entries[index]);
+            let Entry { step, stage, blocked_since, .. } = &mut self.entries[index];
+            let (name, progress) = (&step.name, self.progress.get(&step.name));
+            *blocked_since = is_blocked.then(|| blocked_since.unwrap_or(now));
+            if blocked_since.is_some_and(|since| now.since(since) > timeout) {
+                failures.push((name.clone(), "its earlier run has not ended in time".to_owned()));
+            }
+            match stage {
+                Stage::Forward(watch) if !detach => {
+                    watch.observe(now, progress, timeout, is_rollback);
+                    let has_run = progress.is_some_and(|one| one.state == ProgressState::Completed);
+                    if has_run && step.change != Change::Keep {
+                        self.no_return.get_or_insert_with(|| format!("{name} has run"));
+                    }
+                }
+                Stage::Back(watch) => watch.observe(now, progress, timeout, true),
+                _ => {}
+            }
+        }
+        // A service that was broken before may be repaired by the changes, and must not keep them from being stored.
+        let is_sent = !self.entries.iter().any(|entry| entry.is_waiting_to(&WRITES));
+        for Entry { step, stage, .. } in &self.entries {
+            if let Stage::Forward(Watch {
+                health: Health::Failed(why) | Health::Replaced(why), ..
+            }) = stage
+                && (step.change != Change::Keep || is_sent || step.work == Work::Migration)
+            {
+                failures.push((step.name.clone(), why.clone()));
+            }
+        }
+        if let Some((service, reason)) = failures.into_iter().next() {
+            self.fail(Some(service), reason);
+        }
+    }
+
+    /// The user gives up. The services go back as after a failure, but nothing else is waited for.
+    pub fn interrupt(&mut self) {
+        self.is_interrupted = true;
+        self.fail(None, "interrupted".to_owned());
+    }
+
+    fn fail(&mut self, service: Option<String>, reason: String) {
+        if self.failure.is_none() {
+            let entry =
+                self.entries.iter().find(|entry| Some(&entry.step.name) == service.as_ref());
+            self.failed_task = entry.and_then(Entry::watch).and_then(Watch::failed_task);
+            self.failure = Some(Failure { service, reason, ..Failure::default() });
+        }
+    }
+
+    /// The service that has failed, and the task whose log may tell why.
+    pub fn failed_task(&self) -> Option<(&str, &TaskFailure)> {
+        self.failure.as_ref()?.service.as_deref().zip(self.failed_task.as_ref())
+    }
+
+    /// The driver must [report](Self::report) its result before it asks for the next.
+    pub fn next_action(&self) -> Option<Action> {
+        let name_of = |entry: &Entry| entry.step.name.clone();
+        let find = |change| self.entries.iter().find(|entry| entry.is_waiting_to(&[change]));
+        if let Some(failure) = &self.failure {
+            if !self.is_failure_recorded {
+                return Some(Action::RecordFailure(failure.summary()));
+            }
+            let entry = self.entries.iter().rfind(|entry| self.must_go_back(entry))?;
+            let before = entry.before.as_ref()?;
+            let was_rolled_out = before.outdated == 0 && before.state != ProgressState::Failed;
+            let action = if was_rolled_out { Action::Restore } else { Action::Revert };
+            return Some(action(name_of(entry)));
+        }
+        if let Some(first) = find(Change::RemoveFirst) {
+            return Some(Action::Remove(name_of(first)));
+        }
+        let mut entries = self.entries.iter();
+        if let Some(due) = entries.find(|entry| self.is_due(entry) && !self.is_blocked(entry)) {
+            return Some(Action::Submit(name_of(due)));
+        }
+        find(Change::Remove).filter(|_| self.all_work()).map(name_of).map(Action::Remove)
+    }
+
+    pub fn report(&mut self, now: Instant, action: &Action, result: Result<(), WriteError>) {
+        let Some(name) = action.service() else {
+            // Going back matters more than the record.
+            self.is_failure_recorded = true;
+            return;
+        };
+        let Some(entry) = self.entries.iter_mut().find(|entry| entry.step.name == name) else {
+            return;
+        };
+        let (step, progress) = (&entry.step, self.progress.get(name).cloned());
+        let may_be_stored = result.as_ref().err().is_none_or(|error| error.may_be_stored);
+        let mut no_return = None;
+        match action {
+            Action::Restore(_) | Action::Revert(_) => {
+                let mut watch = Watch::new(now, Millis::ZERO, progress);
+                if let Err(error) = result {
+                    watch.health = Health::Failed(error.message);
+                }
+                entry.stage = Stage::Back(watch);
+                return;
+            }
+            Action::Remove(_) if may_be_stored => {
+                entry.stage = Stage::Removed;
+                no_return = Some(format!("{name} was removed"));
+            }
+            Action::Submit(_) if may_be_stored => {
+                let mut watch = Watch::new(now, step.watch, progress.clone());
+                if let Err(error) = &result {
+                    // A rollback of a spec that was not stored would go one version too far.
+                    watch.health = Health::Replaced(error.message.clone());
+                }
+                (entry.stage, entry.before) = (Stage::Forward(watch), progress);
+                no_return = match step.work {
+                    Work::Migration => Some(format!("the migration of {name} has started")),
+                    Work::OpensData => {
+                        Some(format!("a new version of {name} has started on its data"))
+                    }
+                    Work::None => None,
+                };
+            }
+            _ => {}
+        }
+        self.no_return = self.no_return.take().or(no_return);
+        if let Err(error) = result {
+            self.fail(Some(name.to_owned()), error.message);
+        }
+    }
+
+    fn is_due(&self, entry: &Entry) -> bool {
+        let is_in_the_way = |other: &Entry| {
+            let is_awaited =
+                other.step.change != Change::Keep || other.step.work == Work::Migration;
+            entry.step.after.contains(&other.step.name)
+                && is_awaited
+                && !other.watch().is_some_and(|watch| watch.is_ready() || self.options.detach)
+        };
+        entry.is_waiting_to(&WRITES)
+            && (entry.step.after.is_empty() || !self.entries.iter().any(is_in_the_way))
+    }
+
+    /// Storing a spec would kill the job that an interrupted release has left running.
+    fn is_blocked(&self, entry: &Entry) -> bool {
+        self.progress.get(&entry.step.name).is_some_and(|progress| progress.is_migrating)
+    }
+
+    fn all_work(&self) -> bool {
+        self.entries.iter().all(|entry| match entry.watch() {
+            Some(watch) => watch.health == Health::Works || self.options.detach,
+            None => !entry.is_waiting_to(&WRITES),
+        })
+    }
+
+    fn must_go_back(&self, Entry { step, stage, before, .. }: &Entry) -> bool {
+        let (Stage::Forward(watch), Some(before), Some(failure)) = (stage, before, &self.failure)
+        else {
+            return false;
+        };
+        if !self.options.may_go_back
+            || step.change != Change::Update
+            || step.has_data
+            || before.is_down()
+            || matches!(watch.health, Health::Replaced(_))
+        {
+            return false;
+        }
+        let progress = self.progress.get(&step.name);
+        let has_failed = matches!(watch.health, Health::Failed(_));
+        let is_stalled = has_failed || self.is_interrupted && watch.health == Health::Starting;
+        let can_cancel = progress.is_some_and(|one| one.outdated > 0 && !one.is_migrating);
+        // The changes are not to blame for a service that did not work before them.
+        let was_broken = self.entries.iter().any(|other| {
+            Some(&other.step.name) == failure.service.as_ref()
+                && other.step.change == Change::Keep
+                && !other.before.as_ref().is_some_and(ServiceProgress::is_converged)
+        });
+        self.no_return.is_none() && !was_broken || is_stalled && can_cancel
+    }
+
+    /// `None` while there is an action, or something to wait for.
+    pub fn verdict(&self) -> Option<Verdict> {
+        if self.next_action().is_some() {
+            return None;
+        }
+        let Some(failure) = &self.failure else {
+            let awaits =
+                |progress: &ServiceProgress| progress.state == ProgressState::AwaitsPromotion;
+            let is_unverified = self.options.detach || self.progress.values().any(awaits);
+            let verdict = if is_unverified { Verdict::Unverified } else { Verdict::Succeeded };
+            return self.all_work().then_some(verdict);
+        };
+        let mut failure = Failure { no_return: self.no_return.clone(), ..failure.clone() };
+        for Entry { step, stage, .. } in &self.entries {
+            let name = step.name.clone();
+            match stage {
+                Stage::Back(watch) => match &watch.health {
+                    Health::Starting | Health::Watched => return None,
+                    Health::Works => failure.went_back.push(name),
+                    Health::Failed(why) | Health::Replaced(why) => {
+                        failure.stuck.push((name, why.clone()))
+                    }
+                },
+                Stage::Forward(_) if step.change == Change::Keep => {}
+                Stage::Forward(watch)
+                    if watch.is_pending() && !self.is_interrupted && self.waits_for(step) =>
+                {
+                    return None;
+                }
+                Stage::Forward(Watch { health: Health::Replaced(_), .. }) | Stage::Removed => {}
+                Stage::Forward(_) => failure.updated.push(name),
+                Stage::Waiting if WRITES.contains(&step.change) => failure.not_deployed.push(name),
+                Stage::Waiting => {}
+            }
+        }
+        Some(Verdict::Failed(failure))
+    }
+
+    /// After a failure, an update that is under way is seen to its end, and so is a migration. A new service may be waiting for the
+    /// one that has failed.
+    fn waits_for(&self, step: &Step) -> bool {
+        let is_migrating = self.progress.get(&step.name).is_some_and(|one| one.is_migrating);
+        !self.options.detach && (step.change == Change::Update || is_migrating)
+    }
+}

@@ -1,0 +1,59 @@
+//! Describes the state of each service of a rollout.
+
+use shoal_model::io::progress::{ProgressState, ServiceProgress};
+
+use super::{Rollout, Stage};
+use crate::step::Change;
+use crate::watch::{Health, Watch};
+
+impl Rollout {
+    /// A line of progress for each service that the rollout changes or waits for, after its name.
+    pub fn describe(&self) -> Vec<(&str, String)> {
+        let lines = self.entries.iter().filter_map(|entry| {
+            let progress = self.progress.get(&entry.step.name);
+            let text = match &entry.stage {
+                Stage::Waiting if entry.blocked_since.is_some() => {
+                    "waiting for its earlier run to end".to_owned()
+                }
+                Stage::Waiting if entry.step.after.is_empty() || self.failure.is_some() => {
+                    return None;
+                }
+                Stage::Waiting => {
+                    format!("after {}", Vec::from_iter(entry.step.after.iter().cloned()).join(", "))
+                }
+                Stage::Removed => "removed".to_owned(),
+                Stage::Forward(watch) if entry.step.change == Change::Keep && watch.is_ready() => {
+                    return None;
+                }
+                Stage::Forward(_) if self.options.detach => "stored".to_owned(),
+                Stage::Forward(watch) => describe_watch(watch, progress?),
+                Stage::Back(watch) => format!("going back: {}", describe_watch(watch, progress?)),
+            };
+            Some((entry.step.name.as_str(), text))
+        });
+        lines.collect()
+    }
+}
+
+fn describe_watch(watch: &Watch, progress: &ServiceProgress) -> String {
+    let ServiceProgress { ready, desired, outdated, detail, hosts, state, .. } = progress;
+    let word =
+        if *state == ProgressState::Completed || progress.is_migrating { "done" } else { "ready" };
+    let mut text = match &watch.health {
+        Health::Failed(_) | Health::Replaced(_) => return "failed".to_owned(),
+        _ if progress.is_scheduled => return "scheduled".to_owned(),
+        _ => format!("{ready} of {desired} {word}"),
+    };
+    if !hosts.is_empty() {
+        text += &format!(" on {}", hosts.join(", "));
+    }
+    if watch.health == Health::Watched {
+        text +=
+            &format!(", watched for {} s to see that it stays up", watch.period.0.div_ceil(1_000));
+    } else if !detail.is_empty() {
+        text += &format!(" ({detail})");
+    } else if *outdated > 0 {
+        text += &format!(" ({outdated} of the old version serving)");
+    }
+    text
+}

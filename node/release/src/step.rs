@@ -1,0 +1,80 @@
+//! One service's part in a rollout.
+
+use std::collections::BTreeSet;
+
+use membership::time::Millis;
+use shoal_model::spec::schedule;
+use shoal_model::spec::schema::SubmittedSpec;
+
+use crate::watch::STABLE_TIME;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Step {
+    pub name: String,
+    pub change: Change,
+    pub work: Work,
+    /// Whether it can write a volume or a directory. Such a service never goes back by itself.
+    pub has_data: bool,
+    /// The services that must be ready before its spec is stored, if the rollout changes them or they are jobs.
+    pub after: BTreeSet<String>,
+    /// How long new tasks must keep running before they count as working.
+    pub watch: Millis,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// It is only checked, so that repeating a failed deploy does not succeed just because its specs are stored.
+    Keep,
+    Create,
+    Update,
+    /// It is removed once all others work.
+    Remove,
+    /// It is removed before any other change, because a successor needs its port or its data.
+    RemoveFirst,
+}
+
+/// The effect of a change beyond the service's own tasks, which decides whether going back is safe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    None,
+    /// A new version starts on a volume or a directory, and may convert the data.
+    OpensData,
+    /// It is a job, or has a predeploy job that runs.
+    Migration,
+}
+
+impl Step {
+    /// `starts_tasks`: the change creates the service or replaces its tasks. `runs_predeploy`: it starts a predeploy job.
+    pub fn new(
+        spec: &SubmittedSpec,
+        change: Change,
+        starts_tasks: bool,
+        runs_predeploy: bool,
+    ) -> Self {
+        let is_scheduled = spec.label(schedule::LABEL).is_some_and(|text| !text.trim().is_empty());
+        let has_data = spec.task_template.has_writable_mounts();
+        let work = if runs_predeploy || spec.mode.kind().is_job() && !is_scheduled {
+            Work::Migration
+        } else if has_data && starts_tasks && !is_scheduled {
+            Work::OpensData
+        } else {
+            Work::None
+        };
+        let (name, after) = (spec.name.clone(), BTreeSet::new());
+        Self { name, change, work, has_data, after, watch: watch_time(spec) }
+    }
+}
+
+/// A task that has passed a check has shown that it works. Any other can show that only by staying up.
+fn watch_time(spec: &SubmittedSpec) -> Millis {
+    let monitor = spec.update_config.as_ref().map_or(0, |config| config.monitor);
+    let test = spec.container().healthcheck.as_ref().and_then(|check| check.test.first());
+    let probes = spec.task_template.lifecycle.as_deref();
+    let is_checked = test.is_some_and(|test| test != "NONE")
+        || probes.is_some_and(|probes| probes.startup.is_some() || probes.readiness.is_some());
+    match monitor {
+        1.. => Millis::from_nanos(monitor),
+        _ if is_checked || spec.mode.kind().is_job() => Millis::ZERO,
+        _ => STABLE_TIME,
+    }
+}

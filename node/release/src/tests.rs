@@ -1,0 +1,277 @@
+//! Rollouts against a scripted cluster.
+
+use std::collections::BTreeMap;
+
+use membership::time::{Instant, Millis, Wall};
+use serde_json::json;
+use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
+use shoal_model::slot::TemplateId;
+use shoal_model::spec::schema::SubmittedSpec;
+
+use crate::{
+    Action, Change, Failure, Options, Rollout, STABLE_TIME, Step, Verdict, Work, WriteError,
+};
+
+const TIMEOUT: Millis = Millis::from_secs(600);
+
+fn step(name: &str, change: Change, work: Work, after: &[&str]) -> Step {
+    let after = after.iter().map(|name| (*name).to_owned()).collect();
+    let has_data = work == Work::OpensData;
+    Step { name: name.to_owned(), change, work, has_data, after, watch: Millis::ZERO }
+}
+
+fn stateless(name: &str, after: &[&str]) -> Step {
+    step(name, Change::Update, Work::None, after)
+}
+
+/// Every service has one replica, which is replaced start-first.
+struct Cluster {
+    rollout: Rollout,
+    services: BTreeMap<String, ServiceProgress>,
+    now: Instant,
+    refusal: Option<WriteError>,
+}
+
+impl Cluster {
+    fn new(steps: Vec<Step>) -> Self {
+        Self::with(steps, |_| {})
+    }
+
+    fn with(steps: Vec<Step>, edit: impl Fn(&mut ServiceProgress)) -> Self {
+        let mut services = BTreeMap::new();
+        for Step { name, .. } in steps.iter().filter(|step| step.change != Change::Create) {
+            let (name, state) = (name.clone(), ProgressState::Ready);
+            let mut service =
+                ServiceProgress { name, state, desired: 1, ready: 1, ..Default::default() };
+            edit(&mut service);
+            services.insert(service.name.clone(), service);
+        }
+        let options =
+            Options { timeout: TIMEOUT, detach: false, is_rollback: false, may_go_back: true };
+        let rollout =
+            Rollout::new(steps, options, Instant(0), services.values().cloned().collect());
+        Self { rollout, services, now: Instant(0), refusal: None }
+    }
+
+    /// Lets time pass, and returns the writes to services that follow.
+    fn pass(&mut self, time: Millis) -> String {
+        self.now += time;
+        self.rollout.observe(self.now, self.services.values().cloned().collect());
+        let mut writes = Vec::new();
+        while let Some(action) = self.rollout.next_action() {
+            let result = self.refusal.take().map_or(Ok(()), Err);
+            match &action {
+                Action::Submit(name) => {
+                    writes.push(format!("submit {name}"));
+                    let service = self.services.entry(name.clone()).or_default();
+                    (service.name, service.template) = (name.clone(), TemplateId(1));
+                    (service.state, service.outdated) = (ProgressState::Converging, service.ready);
+                    (service.ready, service.desired) = (0, 1);
+                }
+                Action::Restore(name) | Action::Revert(name) => {
+                    let verb = if let Action::Revert(_) = action { "revert" } else { "restore" };
+                    writes.push(format!("{verb} {name}"));
+                    self.set(name, ProgressState::Ready);
+                    let service = self.services.get_mut(name).unwrap();
+                    (service.template, service.rolled_back) = (TemplateId(0), Some(Wall(1)));
+                }
+                Action::Remove(name) => writes.push(format!("remove {name}")),
+                Action::RecordFailure(_) => {}
+            }
+            self.rollout.report(self.now, &action, result);
+        }
+        writes.join(", ")
+    }
+
+    fn set(&mut self, name: &str, state: ProgressState) {
+        let service = self.services.get_mut(name).unwrap();
+        (service.state, service.is_migrating) = (state, false);
+        if service.is_converged() {
+            (service.ready, service.outdated, service.ready_since) = (1, 0, Wall(self.now.0 + 1));
+        }
+    }
+
+    fn then(&mut self, name: &str, state: ProgressState) -> String {
+        self.set(name, state);
+        self.pass(Millis(100))
+    }
+
+    fn failure(&mut self) -> Failure {
+        assert_eq!(self.pass(Millis(100)), "");
+        match self.rollout.verdict() {
+            Some(Verdict::Failed(failure)) => failure,
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn independent_services_roll_out_together_and_others_after_their_dependencies() {
+    let mut cluster = Cluster::new(vec![
+        step("old", Change::Remove, Work::None, &[]),
+        step("db", Change::Keep, Work::None, &[]),
+        step("migrate", Change::Update, Work::Migration, &["db"]),
+        stateless("proxy", &[]),
+        stateless("web", &["db", "migrate"]),
+        step("rival", Change::RemoveFirst, Work::None, &[]),
+    ]);
+    assert_eq!(cluster.pass(Millis(0)), "remove rival, submit migrate, submit proxy");
+    assert_eq!(cluster.then("proxy", ProgressState::Ready), "");
+    assert_eq!(cluster.then("migrate", ProgressState::Completed), "submit web");
+    assert_eq!(cluster.rollout.verdict(), None);
+    assert_eq!(cluster.then("web", ProgressState::Ready), "remove old");
+    assert_eq!(cluster.rollout.verdict(), Some(Verdict::Succeeded));
+}
+
+#[test]
+fn a_failure_takes_the_updated_stateless_services_back() {
+    let labelled = Step { has_data: true, ..stateless("db", &[]) };
+    let steps = vec![
+        labelled,
+        stateless("api", &[]),
+        stateless("web", &["api"]),
+        stateless("last", &["web"]),
+    ];
+    let mut cluster = Cluster::new(steps);
+    cluster.pass(Millis(0));
+    cluster.set("db", ProgressState::Ready);
+    cluster.then("api", ProgressState::Ready);
+    assert_eq!(cluster.then("web", ProgressState::Failed), "restore web, restore api");
+    let failure = cluster.failure();
+    assert_eq!((failure.service.as_deref(), failure.no_return), (Some("web"), None));
+    assert_eq!(failure.went_back, ["api", "web"]);
+    assert_eq!(
+        (failure.updated, failure.not_deployed),
+        (vec!["db".to_owned()], vec!["last".to_owned()])
+    );
+}
+
+#[test]
+fn after_a_migration_or_a_new_database_only_an_update_that_still_has_old_tasks_is_cancelled() {
+    for (work, done) in
+        [(Work::Migration, ProgressState::Completed), (Work::OpensData, ProgressState::Ready)]
+    {
+        let first = step("first", Change::Update, work, &[]);
+        let mut cluster = Cluster::new(vec![
+            first,
+            stateless("api", &["first"]),
+            stateless("web", &["first"]),
+            stateless("worker", &["first"]),
+        ]);
+        cluster.pass(Millis(0));
+        cluster.then("first", done);
+        assert_eq!(cluster.then("web", ProgressState::Failed), "restore web");
+        cluster.services.get_mut("worker").unwrap().outdated = 0;
+        assert_eq!(cluster.then("worker", ProgressState::Failed), "");
+        assert_eq!(cluster.rollout.verdict(), None, "api is still being updated");
+        assert_eq!(cluster.then("api", ProgressState::Ready), "");
+        let failure = cluster.failure();
+        assert!(failure.no_return.unwrap().contains("first"));
+        assert_eq!(failure.updated, ["first", "api", "worker"]);
+    }
+}
+
+#[test]
+fn a_service_does_not_return_to_a_spec_whose_update_had_paused() {
+    let mut cluster = Cluster::with(vec![stateless("web", &[])], |web| {
+        (web.state, web.outdated) = (ProgressState::Failed, 1);
+    });
+    cluster.pass(Millis(0));
+    assert_eq!(cluster.then("web", ProgressState::Failed), "revert web");
+}
+
+#[test]
+fn a_running_migration_is_not_replaced() {
+    let steps = || vec![step("migrate", Change::Update, Work::Migration, &[])];
+    let mut cluster = Cluster::with(steps(), |job| job.is_migrating = true);
+    assert_eq!(cluster.pass(Millis::from_secs(60)), "");
+    assert_eq!(cluster.then("migrate", ProgressState::Completed), "submit migrate");
+
+    let mut cluster = Cluster::with(steps(), |job| job.is_migrating = true);
+    assert_eq!(cluster.pass(TIMEOUT), "");
+    assert_eq!(cluster.failure().not_deployed, ["migrate"]);
+}
+
+#[test]
+fn another_change_of_a_service_is_neither_a_success_nor_undone() {
+    let mut cluster = Cluster::new(vec![stateless("web", &[])]);
+    cluster.pass(Millis(0));
+    cluster.pass(Millis(0));
+    cluster.services.get_mut("web").unwrap().template = TemplateId(2);
+    assert_eq!(cluster.then("web", ProgressState::Ready), "");
+    assert_eq!(cluster.failure().reason, "someone else has changed it");
+}
+
+#[test]
+fn a_write_without_a_reply_is_not_rolled_back() {
+    let mut cluster = Cluster::new(vec![stateless("api", &[]), stateless("web", &["api"])]);
+    cluster.pass(Millis(0));
+    cluster.refusal = Some(WriteError { message: "timeout".to_owned(), may_be_stored: true });
+    assert_eq!(cluster.then("api", ProgressState::Ready), "submit web, restore api");
+    assert_eq!(cluster.failure().summary(), "web: timeout");
+}
+
+#[test]
+fn an_interruption_goes_back_unless_a_migration_has_started() {
+    let mut cluster = Cluster::new(vec![stateless("web", &[])]);
+    cluster.pass(Millis(0));
+    cluster.rollout.interrupt();
+    assert_eq!(cluster.pass(Millis(0)), "restore web");
+    assert_eq!(cluster.failure().went_back, ["web"]);
+
+    let mut cluster = Cluster::new(vec![step("migrate", Change::Update, Work::Migration, &[])]);
+    cluster.pass(Millis(0));
+    cluster.services.get_mut("migrate").unwrap().is_migrating = true;
+    cluster.rollout.interrupt();
+    assert_eq!(cluster.failure().updated, ["migrate"]);
+}
+
+#[test]
+fn a_service_that_was_broken_before_fails_the_release_but_keeps_its_changes() {
+    let steps = vec![step("broken", Change::Keep, Work::None, &[]), stateless("web", &["broken"])];
+    let mut cluster = Cluster::with(steps, |service| {
+        if service.name == "broken" {
+            service.state = ProgressState::Failed;
+        }
+    });
+    assert_eq!(cluster.pass(Millis(0)), "submit web");
+    assert_eq!(cluster.then("web", ProgressState::Ready), "");
+    assert_eq!(cluster.failure().updated, ["web"]);
+}
+
+#[test]
+fn an_unchecked_task_must_stay_up_and_a_crash_loop_fails() {
+    let new = Step { watch: STABLE_TIME, ..step("worker", Change::Create, Work::None, &[]) };
+    let mut cluster = Cluster::new(vec![new.clone()]);
+    cluster.pass(Millis(0));
+    cluster.then("worker", ProgressState::Ready);
+    assert!(cluster.rollout.describe()[0].1.contains("watched for 5"));
+    cluster.pass(Millis(STABLE_TIME.0 - 1));
+    assert_eq!(cluster.rollout.verdict(), None);
+    cluster.pass(Millis(1));
+    assert_eq!(cluster.rollout.verdict(), Some(Verdict::Succeeded));
+
+    let mut cluster = Cluster::new(vec![new]);
+    cluster.pass(Millis(0));
+    for attempt in 0..16 {
+        assert_eq!(cluster.rollout.verdict(), None);
+        let failure = TaskFailure { task: attempt.to_string(), ..TaskFailure::default() };
+        cluster.services.get_mut("worker").unwrap().last_failure = Some(failure);
+        cluster.then("worker", ProgressState::Ready);
+        cluster.pass(Millis::from_secs(4));
+    }
+    assert_eq!(cluster.failure().reason, "its tasks keep exiting");
+}
+
+#[test]
+fn only_a_task_without_a_check_is_watched() {
+    let watch = |container, update| {
+        let spec = json!({"Name": "a", "TaskTemplate": {"ContainerSpec": container}, "UpdateConfig": update});
+        Step::new(&SubmittedSpec::of(&spec), Change::Update, true, false).watch
+    };
+    let checked = json!({"Healthcheck": {"Test": ["CMD", "true"]}});
+    assert_eq!(watch(json!({}), json!({})), STABLE_TIME);
+    assert_eq!(watch(json!({"Healthcheck": {"Test": ["NONE"]}}), json!({})), STABLE_TIME);
+    assert_eq!(watch(checked.clone(), json!({})), Millis::ZERO);
+    assert_eq!(watch(checked, json!({"Monitor": 9_000_000_000_u64})), Millis::from_secs(9));
+}

@@ -1,0 +1,46 @@
+//! The result of a rollout.
+
+use shoal_model::io::releases::ReleaseOutcome;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Succeeded,
+    /// The specs are stored, but nobody has seen them reach all replicas.
+    Unverified,
+    Failed(Failure),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Failure {
+    /// The first service that has failed. `None` after an interruption.
+    pub service: Option<String>,
+    pub reason: String,
+    /// The event after which going back is the user's decision, such as "the migration db_migrate has run".
+    pub no_return: Option<String>,
+    /// The services that run their previous version again.
+    pub went_back: Vec<String>,
+    /// The services that could not go back, each with the reason.
+    pub stuck: Vec<(String, String)>,
+    /// The services whose new spec is stored.
+    pub updated: Vec<String>,
+    pub not_deployed: Vec<String>,
+}
+
+impl Verdict {
+    pub fn outcome(&self) -> ReleaseOutcome {
+        match self {
+            Self::Succeeded => ReleaseOutcome::Succeeded,
+            Self::Unverified => ReleaseOutcome::Unverified,
+            Self::Failed(_) => ReleaseOutcome::Failed,
+        }
+    }
+}
+
+impl Failure {
+    pub fn summary(&self) -> String {
+        match &self.service {
+            Some(service) => format!("{service}: {}", self.reason),
+            None => self.reason.clone(),
+        }
+    }
+}

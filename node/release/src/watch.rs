@@ -1,0 +1,150 @@
+//! Decides from a service's progress over time whether it works.
+//!
+//! An update pauses when a task fails. A new service has no update, and its tasks would be restarted until the timeout.
+
+use membership::time::{Instant, Millis, Wall};
+use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
+use shoal_model::slot::TemplateId;
+
+/// How long tasks may keep failing. Many applications exit until their database has initialised itself.
+pub const CRASH_LOOP_LIMIT: Millis = Millis::from_secs(60);
+/// How long a task without a check must keep running. This is also the default monitor period of an update.
+pub const STABLE_TIME: Millis = Millis::from_secs(5);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Health {
+    Starting,
+    /// It is ready, and must stay so for a while.
+    Watched,
+    Works,
+    Failed(String),
+    /// The cluster has rolled it back, or someone else has changed or removed it. It must not be changed again.
+    Replaced(String),
+}
+
+#[derive(Clone, Debug)]
+pub(crate) struct Watch {
+    pub(crate) health: Health,
+    pub(crate) period: Millis,
+    /// The service before the change.
+    before: Option<ServiceProgress>,
+    /// The template that was first seen after the change.
+    template: Option<TemplateId>,
+    /// When the wait began, or when the service stopped working.
+    since: Instant,
+    /// The time at which its tasks became ready by their own report, and when that was first seen.
+    ready: Option<(Wall, Instant)>,
+    last_failure: Option<TaskFailure>,
+    failures: u32,
+}
+
+impl Watch {
+    pub(crate) fn new(now: Instant, period: Millis, before: Option<ServiceProgress>) -> Self {
+        Self {
+            health: Health::Starting,
+            period,
+            before,
+            template: None,
+            since: now,
+            ready: None,
+            last_failure: None,
+            failures: 0,
+        }
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        matches!(self.health, Health::Watched | Health::Works)
+    }
+
+    pub(crate) fn is_pending(&self) -> bool {
+        matches!(self.health, Health::Starting | Health::Watched)
+    }
+
+    pub(crate) fn failed_task(&self) -> Option<TaskFailure> {
+        self.last_failure.clone()
+    }
+
+    /// A failure is final. `is_rollback`: the change itself is a rollback.
+    pub(crate) fn observe(
+        &mut self,
+        now: Instant,
+        progress: Option<&ServiceProgress>,
+        timeout: Millis,
+        is_rollback: bool,
+    ) {
+        if matches!(self.health, Health::Failed(_) | Health::Replaced(_)) {
+            return;
+        }
+        if self.health == Health::Works {
+            (self.since, self.failures) = (now, 0);
+        }
+        self.health = match progress {
+            Some(progress) => self.judge(now, progress, timeout, is_rollback),
+            None => Health::Replaced("it was removed by someone else".to_owned()),
+        };
+    }
+
+    fn judge(
+        &mut self,
+        now: Instant,
+        progress: &ServiceProgress,
+        timeout: Millis,
+        is_rollback: bool,
+    ) -> Health {
+        let rolled_back_before = self.before.as_ref().and_then(|before| before.rolled_back);
+        if !is_rollback && progress.rolled_back.is_some_and(|at| Some(at) != rolled_back_before) {
+            return Health::Replaced(format!(
+                "its update was undone: {}",
+                progress.rollback_reason
+            ));
+        }
+        // Each run of a scheduled job has its own template.
+        let template = *self.template.get_or_insert(progress.template);
+        if template != progress.template && !progress.is_scheduled {
+            return Health::Replaced("someone else has changed it".to_owned());
+        }
+        let has_just_failed =
+            progress.last_failure.is_some() && progress.last_failure != self.last_failure;
+        if has_just_failed {
+            self.last_failure.clone_from(&progress.last_failure);
+        }
+        self.failures += u32::from(has_just_failed);
+        let waited = now.since(self.since);
+        let health = match progress.state {
+            ProgressState::Failed => return Health::Failed(progress.detail.clone()),
+            ProgressState::Completed | ProgressState::AwaitsPromotion => Health::Works,
+            ProgressState::Ready => self.watch_ready_tasks(now, progress),
+            ProgressState::Converging => Health::Starting,
+        };
+        match health {
+            Health::Works => Health::Works,
+            _ if waited > CRASH_LOOP_LIMIT && self.failures > 2 && has_just_failed => {
+                Health::Failed("its tasks keep exiting".to_owned())
+            }
+            _ if waited > timeout + self.period => {
+                let detail = if progress.detail.is_empty() { "" } else { ": " };
+                Health::Failed(format!(
+                    "it is not ready after {} s{detail}{}",
+                    timeout.0 / 1_000,
+                    progress.detail
+                ))
+            }
+            pending => pending,
+        }
+    }
+
+    fn watch_ready_tasks(&mut self, now: Instant, progress: &ServiceProgress) -> Health {
+        let has_same_tasks = self.before.as_ref().is_some_and(|before| {
+            before.state == ProgressState::Ready
+                && (before.template, before.ready_since)
+                    == (progress.template, progress.ready_since)
+        });
+        // A replica that moves or is added later does not prolong the rollout of the others.
+        if has_same_tasks || progress.ready == 0 || self.health == Health::Works {
+            return Health::Works;
+        }
+        let seen = self.ready.filter(|(since, _)| *since == progress.ready_since);
+        let (_, seen) = *self.ready.insert(seen.unwrap_or((progress.ready_since, now)));
+        if now < seen + self.period { Health::Watched } else { Health::Works }
+    }
+}
