@@ -171,7 +171,8 @@ pub(crate) async fn update(
     // Set only if the update changes the image or is forced.
     let mut image = String::new();
     let command = match params.get("rollback").unwrap_or_default() {
-        "" | "none" => 'update: {
+        // `spec` is shoal's own: a rollback to the spec in the body.
+        rollback @ ("" | "none" | "spec") => 'update: {
             let mut spec = read_json(&body)?;
             if let Some(spec) = scale_translated(&spec, &view)? {
                 break 'update Command::UpdateService {
@@ -205,7 +206,10 @@ pub(crate) async fn update(
                 image.clone_from(&submitted.container().image);
             }
             let auth = registry_auth::change(&headers, params.get("registryAuthFrom"))?;
-            Command::UpdateService { id: view.id, version, spec, auth }
+            match rollback {
+                "spec" => Command::RevertService { id: view.id, version, spec, auth },
+                _ => Command::UpdateService { id: view.id, version, spec, auth },
+            }
         }
         "previous" if view.previous_spec.is_none() => {
             return Err(ApiError::bad_request(format!(

@@ -17,6 +17,7 @@ pub(super) mod notifications;
 pub(super) mod operations;
 mod peers;
 mod problems;
+pub(super) mod releases;
 pub(super) mod stacks;
 pub(super) mod timeline;
 pub(super) mod trust;

@@ -29,11 +29,10 @@ use crate::requests::{asset, drafts, no_effect, updates};
 use crate::responses::spec_changes;
 use crate::state::{Api, read_json, read_typed};
 use crate::v1::{
-    AssetRequest, AssetVersion, ServiceChange, StackPlan, StackPlanRequest, VERSION_OF_LABEL,
+    AssetRequest, AssetVersion, MAX_PLANNED_SERVICES, ServiceChange, StackPlan, StackPlanRequest,
+    VERSION_OF_LABEL,
 };
 
-/// The core admits all services of a plan in one step.
-const MAX_SERVICES: usize = 200;
 const MAX_ASSETS: usize = 1_000;
 /// Leaves room for a version number in the 64 characters of a name.
 const MAX_STEM_CHARS: usize = 57;
@@ -45,11 +44,11 @@ pub(crate) async fn plan(
 ) -> Result<Json<StackPlan>, ApiError> {
     api.claim(&stack)?;
     let request: StackPlanRequest = read_typed(&body)?;
-    if request.services.len().max(request.remove.len()) > MAX_SERVICES
+    if request.services.len().max(request.remove.len()) > MAX_PLANNED_SERVICES
         || request.assets.len().max(request.new_networks.len()) > MAX_ASSETS
     {
         return Err(ApiError::bad_request(format!(
-            "a plan can have at most {MAX_SERVICES} services, and {MAX_ASSETS} secrets and configs: split the stack"
+            "a plan can have at most {MAX_PLANNED_SERVICES} services, and {MAX_ASSETS} secrets and configs: split the stack"
         )));
     }
     request.new_networks.iter().try_for_each(|name| api.claim(name))?;
@@ -168,8 +167,11 @@ fn published_ports(spec: &SubmittedSpec) -> BTreeSet<i64> {
     spec.endpoint_spec.ports.iter().map(|port| port.published_port).collect()
 }
 
-fn name_service(name: &str, error: &ApiError) -> ApiError {
-    ApiError::new(error.status, format!("service {name}: {error}"))
+/// Joins the refusals of all services, one on each line.
+fn refuse_all(refusals: &[(String, ApiError)]) -> Result<(), ApiError> {
+    let Some((_, first)) = refusals.first() else { return Ok(()) };
+    let lines = refusals.iter().map(|(name, error)| format!("service {name}: {error}"));
+    Err(ApiError::new(first.status, Vec::from_iter(lines).join("\n")))
 }
 
 async fn plan_services(
@@ -185,7 +187,7 @@ async fn plan_services(
             removed.push(service.id);
         }
     }
-    let (mut drafts, mut stored) = (Vec::new(), Vec::new());
+    let (mut drafts, mut stored, mut refusals) = (Vec::new(), Vec::new(), Vec::new());
     for mut spec in request.services {
         let mut warnings = normalise(&mut spec);
         let name = name_of(&spec).unwrap_or_default().to_owned();
@@ -198,7 +200,13 @@ async fn plan_services(
             &released_ports,
             &mut warnings,
         );
-        let draft = draft.await.map_err(|error| name_service(&name, &error))?;
+        let draft = match draft.await {
+            Ok(draft) => draft,
+            Err(error) => {
+                refusals.push((name, error));
+                continue;
+            }
+        };
         if let Some(current) = &current {
             released_ports.extend(
                 &published_ports(current.spec.fields())
@@ -222,12 +230,21 @@ async fn plan_services(
     .await?;
     let networks = network_names(api, request.new_networks).await;
     for ((change, preview), current) in plan.services.iter_mut().zip(services).zip(stored) {
-        let preview = preview.map_err(|error| name_service(&change.name, &error.into()))?;
-        describe_spec(change, &preview, current.as_ref(), &networks);
+        let mut preview = match preview {
+            Ok(preview) => preview,
+            Err(error) => {
+                refusals.push((change.name.clone(), error.into()));
+                continue;
+            }
+        };
+        let skips_gates = request.is_rollback && current.is_some();
+        preview.runs_predeploy &= !skips_gates;
+        describe_spec(change, &preview, current.as_ref(), skips_gates, &networks);
         if let Some(index) = forecasts.iter().position(|forecast| forecast.id == preview.id) {
             describe_tasks(change, &preview, &forecasts.remove(index), &before);
         }
     }
+    refuse_all(&refusals)?;
     for other in forecasts.iter().filter(|other| !other.stops.is_empty()) {
         // Only the stops that the deploy causes are of interest.
         if baseline.iter().any(|anyway| anyway.id == other.id && anyway.stops == other.stops) {
@@ -286,6 +303,7 @@ fn describe_spec(
     change: &mut ServiceChange,
     preview: &ServicePreview,
     current: Option<&ServiceInfo>,
+    skips_gates: bool,
     networks: &BTreeMap<String, String>,
 ) {
     if let Some(current) = current {
@@ -293,9 +311,10 @@ fn describe_spec(
             .map(|spec| drafts::without_ids(spec, networks));
         change.fields = spec_changes::between(&old, &new);
     }
-    change.is_changed = preview.is_paused
-        || !change.fields.is_empty()
+    change.starts_tasks = preview.is_paused
         || current.is_none_or(|current| template_id(&current.spec) != template_id(&preview.after));
+    change.is_changed = change.starts_tasks || !change.fields.is_empty();
+    change.runs_predeploy = change.is_changed && preview.runs_predeploy;
     change.needs_fencing = preview.needs_fencing;
     change.warnings.extend_from_slice(&preview.warnings);
     let spec = &preview.spec;
@@ -303,7 +322,10 @@ fn describe_spec(
         (preview.is_paused && change.fields.is_empty(), "the paused update is retried"),
         (spec.mode.is_job() && spec.schedule.is_none(), "the job runs"),
         (preview.runs_predeploy, "the migration runs first"),
-        (spec.canary().is_some() && !preview.outdated.is_empty(), "a canary runs first"),
+        (
+            spec.canary().is_some() && !skips_gates && !preview.outdated.is_empty(),
+            "a canary runs first",
+        ),
     ];
     for (applies, note) in notes {
         if applies && change.is_changed {

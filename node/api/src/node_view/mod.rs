@@ -6,6 +6,7 @@
 
 mod io;
 mod paths;
+mod releases;
 pub(crate) mod saved_logs;
 
 use std::collections::BTreeSet;
@@ -403,6 +404,7 @@ impl NodeView {
             warnings.push(NO_TLS_ON_RESTRICTED_HOST.to_owned());
         }
         warnings.extend(self.read(move |node| node.operation_warnings(wall)).await);
+        warnings.extend(self.read(move |node| node.release_warnings(wall)).await);
         warnings.extend(self.read(Node::closed_routes).await);
         warnings.extend(self.read(Node::network_remarks).await);
         warnings.extend(self.read(Node::active_warnings).await);

@@ -24,6 +24,7 @@ mod jobs;
 mod notifications;
 mod operations;
 mod placement;
+mod releases;
 mod sharing;
 mod stacks;
 
@@ -39,5 +40,6 @@ pub use jobs::*;
 pub use notifications::*;
 pub use operations::*;
 pub use placement::*;
+pub use releases::*;
 pub use sharing::*;
 pub use stacks::*;

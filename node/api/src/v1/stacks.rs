@@ -7,6 +7,8 @@ use shoal_volumes::admin::VolumeUsage;
 
 /// On a secret or config that a deploy has created: the name that all its versions have in the Compose file.
 pub const VERSION_OF_LABEL: &str = "shoal.version-of";
+/// The core admits all services of a plan in one step.
+pub const MAX_PLANNED_SERVICES: usize = 200;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -18,6 +20,9 @@ pub struct StackPlanRequest {
     pub services: Vec<Value>,
     /// The names of the services that the deploy removes.
     pub remove: Vec<String>,
+    /// The updates are rollbacks, which start neither a predeploy job nor a canary.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_rollback: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -63,6 +68,10 @@ responses! {
         pub pending: std::collections::BTreeMap<String, Vec<String>>,
         /// Both sides of a partition would write its volumes, only because it was created with fewer than three hosts.
         pub needs_fencing: bool,
+        /// Whether storing the spec starts its predeploy job.
+        pub runs_predeploy: bool,
+        /// Whether it is created, or gets another task template.
+        pub starts_tasks: bool,
         pub notes: Vec<String>,
         pub warnings: Vec<String>,
     }

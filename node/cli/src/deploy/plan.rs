@@ -160,6 +160,7 @@ impl Plan {
     /// Plans the services as they are bound now.
     pub(super) async fn check_services(&mut self, client: &Client) -> Outcome {
         let body = StackPlanRequest {
+            is_rollback: false,
             assets: Vec::new(),
             new_networks: self.new_networks.keys().cloned().collect(),
             services: self.stack.services.iter().map(|service| service.spec.clone()).collect(),
