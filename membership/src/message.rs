@@ -123,6 +123,17 @@ pub enum Message {
         volumes: Vec<u128>,
         fingerprint: Fingerprint,
     },
+    /// Asks the receiver to load the images of a service, at this version or a later one, because a task is about to move there.
+    /// Answered by `ImageStatus`. Since protocol 19.
+    FetchImages {
+        service: ServiceId,
+        stamp: Stamp,
+    },
+    /// Whether the sender is still fetching the images. If not, it has them or has failed. Since protocol 19.
+    ImageStatus {
+        service: ServiceId,
+        is_fetching: bool,
+    },
 }
 
 impl Message {

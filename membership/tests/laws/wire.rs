@@ -244,6 +244,11 @@ fn messages() {
             "0101001b010102030104",
         ),
         (Message::Voters(vec![NodeId(2)]), "0101001a0102"),
+        (
+            Message::FetchImages { service: ServiceId(2), stamp: Stamp { ms: 3, counter: 4 } },
+            "0101001c020304",
+        ),
+        (Message::ImageStatus { service: ServiceId(2), is_fetching: true }, "0101001d0201"),
     ];
     for (message, expected) in messages {
         golden(&Envelope { cell: CellId(0), message }, expected);

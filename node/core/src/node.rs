@@ -37,6 +37,7 @@ use crate::desired::services::Service;
 use crate::env::Env;
 use crate::floating::FloatingAddresses;
 use crate::hosts::ProvisionerState;
+use crate::images::preload::Preloads;
 use crate::network::networking::Networking;
 use crate::peers::state::Peers;
 use crate::records::Records;
@@ -91,6 +92,7 @@ pub struct Node {
     pub(crate) provisioning: ProvisionerState,
     pub(crate) volumes: Volumes,
     backups: BackupScheduler,
+    preloads: Preloads,
     pub(crate) floating: FloatingAddresses,
     /// The members that have refused this node as removed since they were last connected.
     refused_by: BTreeSet<NodeId>,
@@ -175,6 +177,7 @@ impl Node {
             provisioning: ProvisionerState::default(),
             volumes: Volumes::at_start(),
             backups: BackupScheduler::default(),
+            preloads: Preloads::default(),
             floating: FloatingAddresses::default(),
             refused_by: BTreeSet::new(),
             env,
@@ -270,6 +273,7 @@ impl Node {
                 if let Some(networks) = networks {
                     self.networking.on_networks_result(&mut self.env, &self.tasks, networks, now);
                 }
+                self.preloads.on_result(&mut self.env, id, &result, now.at);
                 self.tasks.on_action_result(id, result, self.env.view.services(), now);
                 if listed {
                     self.peers.engine_listed();
@@ -484,6 +488,7 @@ impl Node {
             self.maintain_pools(now);
             self.advance_drain_turn(now);
             self.volume_reconciler().maintain_idle_volumes(now);
+            self.preloads.load_for_standbys(&self.env, &mut self.tasks, now.at);
         }
         let every = self.env.settings.rebalance_every;
         if every > Millis::ZERO && now.at >= self.timers.rebalance {

@@ -2,8 +2,7 @@
 //!
 //! [`ImageCatalog::backup_hosts`] chooses the hosts. A chosen host takes the layers from its engine or from members, and stores them in
 //! its [`Archive`](super::archive::Archive) without unpacking them. A host that is no longer chosen deletes its backup only after
-//! all chosen hosts have theirs. The backup of an image that no service names expires like an unused image, because a stack is often
-//! removed only to be deployed again.
+//! all chosen hosts have theirs. The backup of an image that no service names expires like an unused image.
 //!
 //! A name without a digest is resolved again periodically, so that its backups follow a rebuild.
 
@@ -22,7 +21,7 @@ use tracing::{debug, info, warn};
 
 use super::fetch_state::FetchState;
 use super::manifest::Manifest;
-use super::removal::Timers;
+use super::removal::{Timers, expiry_of};
 use super::{Availability, FetchError, ImageQuery, Images};
 
 /// Minimum interval for reading the catalog from the core. The engine and members are not queried while all backups are
@@ -71,6 +70,8 @@ impl Images {
         let mut timers = Timers::default();
         let mut retries: BTreeMap<ImageDigest, Retry> = BTreeMap::new();
         let mut catalog = ImageCatalog::default();
+        // The names that the backups had in the catalog.
+        let mut names: BTreeMap<ImageDigest, String> = BTreeMap::new();
         let mut changes = self.core.changes();
         loop {
             // A backup can be lost or wait for a retry without any change in the core.
@@ -91,11 +92,16 @@ impl Images {
             catalog = latest;
             locked(&self.backup_errors).retain(|key, _| catalog.images.contains_key(key));
             locked(&self.registry_lookups).retain(|key, _| catalog.images.contains_key(key));
-            let unused =
-                self.archive.keys().into_iter().filter(|key| !catalog.images.contains_key(key));
+            let stored = self.archive.keys();
+            names.retain(|key, _| stored.contains(key));
+            names.extend(catalog.images.iter().map(|(key, image)| (*key, image.name.clone())));
+            let unused = stored.into_iter().filter(|key| !catalog.images.contains_key(key));
             let mut expired = BTreeMap::from_iter(unused.map(|key| (key.to_string(), key)));
             if enabled {
-                timers.retain_due(&mut expired, expiry, Instant::now());
+                let expiry_of_backup = |key: &ImageDigest| {
+                    names.get(key).map_or(expiry, |name| expiry_of(name, &catalog, expiry))
+                };
+                timers.retain_due(&mut expired, expiry_of_backup, Instant::now());
             }
             let keys: BTreeSet<_> =
                 catalog.images.keys().copied().chain(expired.into_values()).collect();
@@ -236,6 +242,9 @@ impl Images {
             .all(|answer| matches!(answer, Some(Availability::Has { .. })))
         {
             return false;
+        }
+        if !catalog.images.contains_key(&image) {
+            self.evict(image).await;
         }
         self.edit_archive(move |images| images.archive.release(image)).await.is_ok()
     }

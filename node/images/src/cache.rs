@@ -4,7 +4,7 @@
 //! serve the identical bytes. The cache is disposable: it is cleared at startup, entries unused for an hour are
 //! evicted, and the engine can refill it at any time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,6 +43,24 @@ struct CacheIndex {
     images: BTreeMap<ImageDigest, ImageDigest>,
     /// Bytes reserved for uploads in progress.
     reserved: u64,
+}
+
+impl CacheIndex {
+    /// The blobs that these manifests refer to, directly or through other manifests.
+    fn blobs_of(&self, mut manifests: Vec<ImageDigest>) -> BTreeSet<ImageDigest> {
+        let mut blobs = BTreeSet::new();
+        while let Some(content) = manifests.pop() {
+            let Some((manifest, _)) = self.manifests.get(&content) else { continue };
+            for part in &manifest.parts {
+                if part.is_manifest {
+                    manifests.push(part.content);
+                } else {
+                    blobs.insert(part.content);
+                }
+            }
+        }
+        blobs
+    }
 }
 
 #[derive(Debug)]
@@ -144,6 +162,18 @@ impl LayerCache {
     /// Removes the mapping from an image to its root manifest.
     pub(super) fn forget(&self, image: ImageDigest) {
         self.index().images.remove(&image);
+    }
+
+    /// Removes an image, with the layers that no other image has.
+    pub(super) fn remove_image(&self, image: ImageDigest) {
+        let unshared = {
+            let mut index = self.index();
+            let Some(root) = index.images.remove(&image) else { return };
+            &index.blobs_of(vec![root]) - &index.blobs_of(index.images.values().copied().collect())
+        };
+        for content in unshared {
+            self.remove(content);
+        }
     }
 
     /// Adds a verified file of the same file system as a hard link, which takes no space.
@@ -349,6 +379,24 @@ mod tests {
 
         let cache = LayerCache::empty(cache.dir.clone()).unwrap();
         assert!(!cache.has(image) && files(&cache.dir) == 0);
+    }
+
+    #[tokio::test]
+    async fn removing_an_image_keeps_the_layers_that_it_shares() {
+        let dir = tempfile::tempdir().unwrap();
+        let cache = Arc::new(LayerCache::empty(dir.path().join("images")).unwrap());
+        let (base, old, new) = (b"base".as_slice(), b"old".as_slice(), b"new".as_slice());
+        let part = |bytes: &[u8]| json!({ "digest": digest_of(bytes).to_string(), "size": 1 });
+        put(&cache, base, digest_of(base)).await.unwrap();
+        for config in [old, new] {
+            put(&cache, config, digest_of(config)).await.unwrap();
+            let manifest = json!({ "config": part(config), "layers": [part(base)] }).to_string();
+            let manifest = Arc::new(Manifest::read(Bytes::from(manifest)).unwrap());
+            cache.insert_manifest(manifest, Some(digest_of(config)));
+        }
+        cache.remove_image(digest_of(old));
+        assert!(cache.complete_root(digest_of(new)).is_some());
+        assert_eq!(files(&cache.dir), 2);
     }
 
     #[tokio::test(start_paused = true)]

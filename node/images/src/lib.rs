@@ -35,6 +35,7 @@ use shoal_core::Node;
 use shoal_core::images::failover::resolve_name;
 use shoal_core::images::fanout::UploadTracker;
 use shoal_core::images::resolve::HostImage;
+use shoal_core::images::tags::{LOCAL_REGISTRY, base_name};
 use shoal_core::images::{ImageDigest, ImagePeer};
 use shoal_engine::DockerClient;
 use shoal_handle::CoreHandle;
@@ -48,6 +49,7 @@ pub use failover::PlannedStarts;
 pub use fetch::FetchError;
 pub use protocol::{Availability, ImageQuery};
 pub use pull_once::FetchOrPull;
+pub use shoal_core::images::tags::local_tag;
 
 use self::archive::Archive;
 use self::cache::LayerCache;
@@ -57,8 +59,6 @@ use self::pull_once::ActivePulls;
 use self::pulled::PulledImages;
 use self::registry::RegistryState;
 
-/// The registry host in the tags of images fetched from members. No such host exists.
-const LOCAL_REGISTRY: &str = "cluster.shoal";
 /// The repository in the tag that an untagged image gets when it is uploaded.
 const UNNAMED: &str = "image";
 /// The layer cache's subdirectory of the data directory.
@@ -241,19 +241,6 @@ impl Images {
             })
             .collect()
     }
-}
-
-/// Returns the local tag for a fetched image that a service refers to as `name`.
-pub fn local_tag(name: &str, content: ImageDigest) -> String {
-    format!("{LOCAL_REGISTRY}/{}:{}", base_name(name), content.hex())
-}
-
-/// Returns the last path component of an image name, without registry, tag or digest.
-fn base_name(name: &str) -> &str {
-    let name = name.split('@').next().unwrap_or_default();
-    let last = name.rsplit('/').next().unwrap_or_default();
-    let last = last.split(':').next().unwrap_or_default();
-    if last.is_empty() { "image" } else { last }
 }
 
 impl ImageInfo {

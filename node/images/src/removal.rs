@@ -1,7 +1,7 @@
-//! Removes the images that shoal brought to this host, some time after the last service stops referring to them.
+//! Removes the images that shoal built or brought to this host, some time after the last service stops referring to them.
 //!
-//! An image from a member loses only shoal's own tag, so it remains under any other. An image that shoal [pulled](super::pulled) is
-//! removed unless a user has tagged it since. Nothing is removed by force, and backups are not in the engine.
+//! A build or an image from a member loses only shoal's own tag, so it remains under any other. An image that shoal
+//! [pulled](super::pulled) is removed unless a user has tagged it since. Nothing is removed by force, and backups are not in the engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,15 +10,35 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use shoal_core::Node;
 use shoal_core::images::ImageDigest;
+use shoal_core::images::backup::ImageCatalog;
+use shoal_core::images::tags::{BUILD_REPOSITORY, base_name, local_tag};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use super::engine::{ListedImage, repository};
 use super::pulled::PulledNames;
-use super::{Images, LOCAL_REGISTRY, UNNAMED, base_name};
+use super::{Images, LOCAL_REGISTRY, UNNAMED};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
-const MAX_INTERVAL: Duration = Duration::from_secs(600);
+const MAX_INTERVAL: Duration = Duration::from_secs(60);
+/// The expiry of an old version of an image that services still use.
+const SUPERSEDED_EXPIRY: Duration = Duration::from_secs(300);
+/// A build's temporary tag that is this old belongs to a command that was killed.
+const BUILD_TAG_EXPIRY: Duration = Duration::from_secs(86_400);
+/// The repository in which earlier releases of `shoal diff` left their builds.
+const PREVIEW_REPOSITORY: &str = "shoal.invalid/diff";
+
+/// Returns how long the unused image `name` is kept. Without another version in the catalog, it may belong to a stack that was
+/// removed only to be deployed again.
+pub(super) fn expiry_of(name: &str, catalog: &ImageCatalog, expiry: Duration) -> Duration {
+    let is_superseded =
+        catalog.images.values().any(|image| base_name(&image.name) == base_name(name));
+    if is_superseded { expiry.min(SUPERSEDED_EXPIRY) } else { expiry }
+}
+
+fn is_build_tag(tag: &str) -> bool {
+    [BUILD_REPOSITORY, PREVIEW_REPOSITORY].contains(&repository(tag))
+}
 
 /// The images of the services' current and previous specs.
 #[derive(Debug, Default)]
@@ -65,7 +85,8 @@ fn unused(
     let mut unused = BTreeMap::new();
     for image in images {
         let names = || image.tags.iter().chain(&image.digests).chain([&image.id]);
-        if names().any(|name| needed.has_digest_of(name) || supplied.contains(&name)) {
+        let is_needed = names().any(|name| needed.has_digest_of(name) || supplied.contains(&name));
+        if is_needed || image.tags.iter().any(|tag| is_build_tag(tag)) {
             continue;
         }
         let is_only_ours = pulled.get(&image.id).is_some_and(|pulls| {
@@ -87,15 +108,15 @@ fn unused(
 pub(super) struct Timers(BTreeMap<String, Instant>);
 
 impl Timers {
-    /// Keeps the entries of `unused` that have been in it for `expiry` without interruption.
+    /// Keeps the entries of `unused` that have been in it for their `expiry` without interruption.
     pub(super) fn retain_due<T>(
         &mut self,
         unused: &mut BTreeMap<String, T>,
-        expiry: Duration,
+        expiry: impl Fn(&T) -> Duration,
         now: Instant,
     ) {
         self.0.retain(|id, _| unused.contains_key(id));
-        unused.retain(|id, _| now - *self.0.entry(id.clone()).or_insert(now) >= expiry);
+        unused.retain(|id, entry| now - *self.0.entry(id.clone()).or_insert(now) >= expiry(entry));
     }
 }
 
@@ -103,17 +124,27 @@ impl Images {
     /// Removes images that have been unused for `expiry`, until the node stops.
     pub fn remove_unused(self: Arc<Self>, expiry: Duration) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            let mut timers = Timers::default();
+            let (mut timers, mut build_timers) = (Timers::default(), Timers::default());
             loop {
                 sleep(expiry.clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
-                let mut unused = match self.find_unused().await {
-                    Ok(unused) => unused,
+                if let Err(error) = self.expire_build_tags(&mut build_timers).await {
+                    debug!(%error, "cannot remove the tags of abandoned builds");
+                }
+                let (mut unused, catalog) = match self.find_unused().await {
+                    Ok(found) => found,
                     Err(error) => {
                         debug!(%error, "cannot look for unused images");
                         continue;
                     }
                 };
-                timers.retain_due(&mut unused, expiry, Instant::now());
+                let shortest = |names: &Vec<String>| {
+                    names
+                        .iter()
+                        .map(|name| expiry_of(name, &catalog, expiry))
+                        .min()
+                        .unwrap_or(expiry)
+                };
+                timers.retain_due(&mut unused, shortest, Instant::now());
                 for (id, names) in unused {
                     if let Err(error) = self.remove_names(&id, &names).await {
                         warn!(?names, %error, "cannot remove an unused image");
@@ -124,7 +155,24 @@ impl Images {
         })
     }
 
-    async fn find_unused(&self) -> Result<BTreeMap<String, Vec<String>>, String> {
+    /// Replaces the tags that killed commands have left with shoal's own, which stays only if a service needs the image.
+    async fn expire_build_tags(&self, timers: &mut Timers) -> Result<(), String> {
+        let mut tags = BTreeMap::new();
+        for image in self.engine.all().await? {
+            let Some(id) = digest_of(&image.id) else { continue };
+            tags.extend(
+                image.tags.into_iter().filter(|tag| is_build_tag(tag)).map(|tag| (tag, id)),
+            );
+        }
+        timers.retain_due(&mut tags, |_| BUILD_TAG_EXPIRY, Instant::now());
+        for (tag, id) in tags {
+            self.engine.tag(id, repository(&local_tag(&tag, id)), &id.hex()).await?;
+            self.engine.untag(&tag).await?;
+        }
+        Ok(())
+    }
+
+    async fn find_unused(&self) -> Result<(BTreeMap<String, Vec<String>>, ImageCatalog), String> {
         let pulled = self.pulled.get().await;
         let images = self.engine.all().await?;
         for id in pulled.keys() {
@@ -133,18 +181,19 @@ impl Images {
                 self.pulled.update(|names| drop(names.remove(id))).await;
             }
         }
-        let specs =
-            self.core.read(|node: &Node| Some((node.image_catalog()?, node.needed_images())));
-        let (catalog, digests) = specs.await.flatten().ok_or("the services are not known yet")?;
+        let catalog = self.core.read(Node::image_catalog).await.flatten();
+        let catalog = catalog.ok_or("the services are not known yet")?;
+        let names = catalog.images.values().map(|image| image.name.as_str());
+        let digests = names.filter_map(ImageDigest::pinned).collect();
         let mut needed = NeededImages { digests, unpinned: Vec::new() };
-        for image in catalog.images.into_values() {
+        for image in catalog.images.values() {
             if ImageDigest::pinned(&image.name).is_none() {
                 let id = self.engine.id_of(&image.name).await?;
                 needed.digests.extend(id.as_deref().and_then(digest_of));
-                needed.unpinned.push(image.name);
+                needed.unpinned.push(image.name.clone());
             }
         }
-        Ok(unused(&images, &pulled, &needed))
+        Ok((unused(&images, &pulled, &needed), catalog))
     }
 
     async fn remove_names(&self, id: &str, names: &[String]) -> Result<(), String> {
@@ -159,15 +208,26 @@ impl Images {
             }
         }
         self.pulled.update(|pulled| drop(pulled.remove(id))).await;
+        let digests: BTreeSet<ImageDigest> =
+            names.iter().map(String::as_str).chain([id]).filter_map(digest_of).collect();
+        for digest in digests {
+            self.evict(digest).await;
+        }
         info!(?names, "removed an image that no service uses");
         Ok(())
+    }
+
+    /// Removes an image from the layer cache.
+    pub(super) async fn evict(&self, image: ImageDigest) {
+        // A push relies on cached layers before its manifest names them.
+        let _guard = self.push_lock.lock().await;
+        self.cache.remove_image(image);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local_tag;
 
     fn digest(byte: u8) -> ImageDigest {
         ImageDigest([byte; 32])
@@ -218,12 +278,32 @@ mod tests {
     }
 
     #[test]
+    fn a_build_is_kept_while_it_has_a_temporary_tag() {
+        let (own, build) = (local_tag("app", digest(1)), format!("{BUILD_REPOSITORY}:1f-0"));
+        let is_removed = |tags: &[&str]| {
+            !unused(&[image(1, tags)], &PulledNames::new(), &NeededImages::default()).is_empty()
+        };
+        assert!(is_removed(&[&own]) && !is_removed(&[&own, &build]));
+    }
+
+    #[test]
+    fn only_an_old_version_of_an_image_in_use_expires_early() {
+        let mut catalog = ImageCatalog::default();
+        catalog.images.entry(digest(1)).or_default().name = format!("team/app:1@{}", digest(1));
+        let day = Duration::from_secs(86_400);
+        let expiry = |name, limit| expiry_of(&local_tag(name, digest(2)), &catalog, limit);
+        assert_eq!(expiry("app", day), SUPERSEDED_EXPIRY);
+        assert_eq!(expiry("app", MIN_INTERVAL), MIN_INTERVAL);
+        assert_eq!(expiry("other", day), day);
+    }
+
+    #[test]
     fn using_an_image_again_resets_its_timer() {
         let (mut timers, start, hour) =
             (Timers::default(), Instant::now(), Duration::from_secs(3600));
         let mut is_due = |id: &str, hours: u32| {
             let mut unused = BTreeMap::from([(id.to_owned(), ())]);
-            timers.retain_due(&mut unused, hour * 24, start + hour * hours);
+            timers.retain_due(&mut unused, |()| hour * 24, start + hour * hours);
             !unused.is_empty()
         };
         assert!(!is_due("a", 100) && !is_due("a", 123) && is_due("a", 124));

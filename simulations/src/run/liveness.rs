@@ -447,6 +447,7 @@ impl Run {
         self.require_zone_preference();
         self.require_copies_in_sync();
         self.require_image_backups();
+        self.require_standby_images();
         if self.world.has_nat() {
             self.require_rerouting();
         }

@@ -1,9 +1,10 @@
-//! Operations whose outcome is defined only in a healed cluster: a forced removal, autoscaling, and the choice of hosts
-//! for image backups.
+//! Operations whose outcome is defined only in a healed cluster: a forced removal, autoscaling, and the hosts that keep
+//! images.
 
 use std::collections::BTreeSet;
 
 use membership::id::ServiceId;
+use membership::member::MemberState;
 use shoal_core::images::backup::catalog_key;
 use shoal_model::io::answers::ServiceInfo;
 
@@ -17,6 +18,8 @@ use crate::world::observation::Observation;
 const EXPULSION: Span = Span::secs(120);
 /// Time limit for scaling workers down to one: twice the sum of a rollout, the warm-up and five steps of a minute.
 const SCALE_DOWN_TIMEOUT: Span = Span::secs(1_200);
+/// Longer than the longest interval at which a standby checks its images.
+const PRELOAD_TIMEOUT: Span = Span::secs(900);
 /// The number of workers that an operator asks for.
 const WORKERS: u64 = 4;
 
@@ -91,6 +94,56 @@ impl Run {
     /// The services according to the first active host.
     pub(super) fn services(&self) -> Vec<ServiceInfo> {
         self.first_active_host().map(|host| self.core(host).services()).unwrap_or_default()
+    }
+
+    /// Returns the active standbys of the running containers' volumes, each with the image that it would need. The model records
+    /// which images an engine has only if there is no registry.
+    fn standby_images(&self) -> Vec<(HostIx, String)> {
+        let mut needed = Vec::new();
+        for writer in self.world.active_hosts().filter(|host| !host.engine.behavior.registry) {
+            let Some(core) = writer.core() else { continue };
+            let (volumes, members) = (core.node().replicated_volumes(), core.members());
+            for service in core.services() {
+                let image = &service.spec["TaskTemplate"]["ContainerSpec"]["Image"];
+                let image = image.as_str().unwrap_or_default();
+                let is_mounted = |volume: &String| {
+                    writer.engine.running().any(|container| {
+                        container.service_name == service.name && container.volumes.contains(volume)
+                    })
+                };
+                let mounted = volumes.iter().filter(|info| is_mounted(&info.volume));
+                let mut standbys: BTreeSet<_> =
+                    mounted.flat_map(|info| info.copies.keys()).collect();
+                standbys.retain(|id| {
+                    members
+                        .iter()
+                        .any(|member| member.id == **id && member.state == MemberState::Alive)
+                });
+                if writer.engine.has_image(image) {
+                    let hosts =
+                        self.world.active_hosts().filter(|host| standbys.contains(&host.id));
+                    needed.extend(hosts.map(|host| (host.ix, image.to_owned())));
+                }
+            }
+        }
+        needed
+    }
+
+    /// Checks that a failover to a standby would not have to fetch an image.
+    pub(super) fn require_standby_images(&mut self) {
+        if self.standby_images().is_empty() {
+            return;
+        }
+        let find_missing = |run: &Self| {
+            let mut needed = run.standby_images().into_iter();
+            needed.find(|(host, image)| !run.world.hosts[host.i()].engine.has_image(image))
+        };
+        self.run_until(PRELOAD_TIMEOUT, |run| find_missing(run).is_none());
+        self.checks.findings.judge(Invariant::StandbyImages);
+        if let Some((host, image)) = find_missing(self) {
+            let text = format!("the standby {host} lacks {image}");
+            self.checks.findings.push(self.world.now, Invariant::StandbyImages, text);
+        }
     }
 
     /// Checks that two hosts, each by its own view, back up every image of a current or previous spec.

@@ -36,6 +36,8 @@ fn kind(message: &Message) -> usize {
         | Message::Borrow { .. }
         | Message::Extend { .. }
         | Message::Restarting
+        | Message::FetchImages { .. }
+        | Message::ImageStatus { .. }
         | Message::ListVoters
         | Message::Voters(_)
         | Message::LentBy { .. }

@@ -1,16 +1,18 @@
 //! Clusters without a registry: an image built on one host reaches all hosts despite failures.
 
+use serde_json::{Value, json};
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::disk::DiskBehavior;
 use simulations::models::links::NetPartition;
 use simulations::models::node_core::CoreFactory;
+use simulations::models::volumes::mount;
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::script::h;
 use simulations::world::observation::Observation;
 
-use crate::harness::{NONE, assert_detected, heal_and_check, mutated, real};
+use crate::harness::{NONE, assert_detected, heal_and_check, hosts_of, mutated, real};
 
 /// Creates `hosts` hosts and a service with as many replicas, whose image was built on the fourth host.
 fn with_local_image(seed: u64, hosts: usize, maker: CoreFactory) -> Run {
@@ -79,4 +81,61 @@ fn checker_detects_missing_image_requests_and_retries() {
     let mut no_retries = with_local_image(91, 9, real());
     no_retries.world.images.impatient = true;
     assert_detected(heal_and_check(no_retries), "images");
+}
+
+/// Runs one replica of the service `db` on three hosts without a registry.
+fn with_database(maker: CoreFactory, change: impl FnOnce(&mut Value)) -> Run {
+    let mut spec = RunSpec::plain(93, 3);
+    spec.engine.registry = false;
+    let mut run = Run::new(&spec, maker);
+    run.until(At(10_000_000));
+    let mut db = service("db", "db:dev", 1);
+    change(&mut db);
+    run.operators.create(&mut run.world, h(0), db);
+    run.pass(Span::secs(60));
+    run
+}
+
+#[test]
+fn a_standby_loads_its_image_again_after_a_prune() {
+    let check = |maker| {
+        let mut run = with_database(maker, |db| mount(db, 2));
+        let writer = hosts_of(&run, "db")[0];
+        for host in run.world.hosts.iter_mut().filter(|host| host.ix != writer) {
+            host.engine.images.clear();
+        }
+        heal_and_check(run)
+    };
+    assert_eq!(check(real()), NONE);
+    assert_detected(check(mutated(Mutation::SkipsPreloads)), "standby images");
+}
+
+#[test]
+fn a_drain_stops_a_task_only_when_its_destination_has_the_image() {
+    let had_image = |maker, change: fn(&mut Value)| {
+        let mut run = with_database(maker, change);
+        let source = hosts_of(&run, "db")[0];
+        for host in run.world.hosts.iter_mut().filter(|host| host.ix != source) {
+            host.engine.images.clear();
+        }
+        let id = run.world.hosts[source.i()].id;
+        run.operators.availability(&mut run.world, h(0), id, "drain");
+        let is_stopped = |run: &Run| !hosts_of(run, "db").contains(&source);
+        let (mut holders, end) = (Vec::new(), run.world.now + Span::secs(60));
+        while !is_stopped(&run) {
+            assert!(run.world.now < end, "the task was not stopped");
+            let has_image = run.world.hosts.iter().filter(|host| host.engine.has_image("db:dev"));
+            holders = has_image.map(|host| host.ix).collect();
+            run.pass(Span::ms(10));
+        }
+        run.pass(Span::secs(60));
+        holders.contains(&hosts_of(&run, "db")[0])
+    };
+    let replicated: fn(&mut Value) = |db| mount(db, 2);
+    let runs_once: fn(&mut Value) =
+        |db| db["TaskTemplate"]["RestartPolicy"] = json!({ "Condition": "none" });
+    for change in [replicated, runs_once] {
+        assert!(had_image(real(), change));
+        assert!(!had_image(mutated(Mutation::SkipsPreloads), change));
+    }
 }

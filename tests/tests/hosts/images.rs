@@ -29,6 +29,36 @@ fn locally_built_image_runs_on_all_hosts() -> Result<()> {
     bed.done()
 }
 
+#[test]
+fn a_standby_has_the_image_before_a_drain_stops_the_task() -> Result<()> {
+    let bed = Testbed::cluster(2)?;
+    build(&bed, 0, "db:1", "data")?;
+    docker(&bed, 0, "node update --availability pause h1")?;
+    docker(
+        &bed,
+        0,
+        "service create --detach --stop-signal SIGKILL --name db --label shoal.partition=available --mount type=volume,source=data,target=/data,volume-label=shoal.copies=1 db:1",
+    )?;
+    bed.wait_running_on(&[0], "db", 1, TRANSFER_TIMEOUT)?;
+    docker(&bed, 0, "node update --availability active h1")?;
+    bed.wait_copied("data", 1, TRANSFER_TIMEOUT)?;
+    wait_for("the standby to load the image", TRANSFER_TIMEOUT, || {
+        let found = bed.host(1).docker(["images", "--quiet", "cluster.shoal/db"])?;
+        require(!found.is_empty(), found)
+    })?;
+    bed.host(1).docker(["image", "prune", "--all", "--force"])?;
+    docker(&bed, 0, "node update --availability drain h0")?;
+    bed.wait_running_on(&[1], "db", 1, TRANSFER_TIMEOUT)?;
+    let last_event = |host: usize, filter: &str| -> Result<u64> {
+        let line =
+            format!("events --since 1h --until 0s --format {{{{.TimeNano}}}} --filter {filter}");
+        let times = bed.host(host).docker_with(&Vec::from_iter(line.split(' ')))?;
+        Ok(times.lines().last().unwrap_or_default().parse()?)
+    };
+    ensure!(last_event(1, "event=tag")? < last_event(0, "event=die")?, "the task stopped first");
+    bed.done()
+}
+
 fn update_deploys_a_newer_build(bed: &Testbed) -> Result<()> {
     build(bed, 0, "app:dev", "second")?;
     docker(bed, 0, "service update --detach --force --image app:dev app")?;

@@ -13,6 +13,7 @@ use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::tasks::Tasks;
+use crate::tasks::own_slot::AWAITS_IMAGE;
 use crate::view::View;
 use crate::view::occupancy::is_desired;
 use crate::view::quorum::Suffrage;
@@ -93,7 +94,8 @@ fn pending_for_drain(view: &View, peers: &Peers, host: NodeId) -> Vec<String> {
 /// Describes a task that the host still has, with the reason if it cannot move.
 fn describe_pending_task(view: &View, slot_id: SlotId, host: NodeId) -> Option<String> {
     let claims = view.claims().on(slot_id);
-    claims.iter().find(|(id, claim)| *id == host && claim.phase != Phase::Complete)?;
+    let (_, own) =
+        claims.iter().find(|(id, claim)| *id == host && claim.phase != Phase::Complete)?;
     let task = task_name(view, slot_id);
     let mut others = claims.iter().filter(|(id, _)| view.members().holds_claims(*id));
     if let Some((other, claim)) = others.find(|(id, _)| *id != host) {
@@ -103,6 +105,9 @@ fn describe_pending_task(view: &View, slot_id: SlotId, host: NodeId) -> Option<S
     }
     if let Some(budget) = view.budget_blocking_drain(slot_id, host) {
         return Some(format!("{task} is waiting, because {budget}"));
+    }
+    if let Some(wait) = own.task.error.as_ref().filter(|error| error.starts_with(AWAITS_IMAGE)) {
+        return Some(format!("{task} is still on {}: {wait}", view.node_name(host)));
     }
     let spec = view.services().active_spec(slot_id.service);
     Some(match spec.and_then(|spec| why_unmovable(view, slot_id, spec)) {

@@ -7,8 +7,10 @@
 pub mod backup;
 pub mod failover;
 pub mod fanout;
+pub(crate) mod preload;
 pub mod resolve;
 pub mod search;
+pub mod tags;
 
 use std::fmt;
 use std::str::FromStr;

@@ -32,6 +32,16 @@ impl Node {
             Message::OpenRequests(busy) => {
                 self.tasks.on_open_requests(self.env.view.services(), from, &busy, now.at)
             }
+            Message::FetchImages { service, stamp } => self.preloads.on_request(
+                &mut self.env,
+                &mut self.tasks,
+                from,
+                (service, stamp),
+                now.at,
+            ),
+            Message::ImageStatus { service, is_fetching } => {
+                self.slots.on_image_status(&mut self.env, from, service, is_fetching)
+            }
             Message::HostLoad(milli) => self.provisioning.on_host_load(from, milli, now),
             Message::Borrow { seq, wishes, back } => {
                 let volumes =

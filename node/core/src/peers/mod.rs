@@ -395,6 +395,8 @@ impl Peers {
             | Message::HostLoad(_)
             | Message::Leaving
             | Message::Restarting
+            | Message::FetchImages { .. }
+            | Message::ImageStatus { .. }
             | Message::ListVoters
             | Message::Voters(_)
             | Message::Extend { .. }

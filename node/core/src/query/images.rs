@@ -9,8 +9,8 @@ use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Phase, Slot};
 
 use crate::desired::services::Service;
+use crate::images::ImagePeer;
 use crate::images::backup::{ImageCatalog, NeededImage, catalog_key};
-use crate::images::{ImageDigest, ImagePeer};
 use crate::node::Node;
 
 /// The number of a service's hosts that are asked first for an image without a digest.
@@ -28,14 +28,6 @@ impl Node {
             })
             .map(|(id, known)| ImagePeer { id, name: known.name() })
             .collect()
-    }
-
-    /// Returns the images of all services' current and previous specs, and of the kept releases.
-    pub fn needed_images(&self) -> BTreeSet<ImageDigest> {
-        let services = self.env.view.services().iter();
-        let released = self.release_images();
-        let names = services.flat_map(all_images).chain(released.iter().map(String::as_str));
-        names.filter_map(ImageDigest::pinned).collect()
     }
 
     /// `None` before the initial sync, when services may be missing from it.

@@ -118,7 +118,8 @@ impl Reconciler<'_> {
             self.apply_step(Step::Claim { replaces: None }, pass, slot_id);
         }
         if should_join_companions(self.env, pass, slot_id, group) {
-            if self.volumes.prepare_move(self.env, self.tasks, slot_id, pass.now) {
+            let has_images = self.preload_on_successor(pass, slot_id);
+            if self.volumes.prepare_move(self.env, self.tasks, slot_id, pass.now) && has_images {
                 let reason = "this node does not satisfy the constraints of a service that shares its volume";
                 self.decide_own(pass, slot_id, |_, own| depart(own, reason));
             }

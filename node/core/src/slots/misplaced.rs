@@ -121,7 +121,8 @@ impl Reconciler<'_> {
         };
         if spec.runs_once() {
             for slot_id in self.tasks.slot_ids(service.id) {
-                if !self.may_stop_for_move(pass, slot_id) {
+                let has_images = spec.mode.is_job() || self.preload_on_successor(pass, slot_id);
+                if !self.may_stop_for_move(pass, slot_id) || !has_images {
                     continue;
                 }
                 self.decide_own(pass, slot_id, |_, own| match own.outcome {
@@ -215,10 +216,12 @@ impl Reconciler<'_> {
                 continue;
             }
             let stays = waits && !others_could_run(self.env, slot_id, spec);
+            // The download runs alongside the other waits.
+            let lacks_images = !stays && !self.preload_on_successor(pass, slot_id);
             let stays = stays || !self.may_stop_for_move(pass, slot_id);
             let stays = stays || !self.volumes.prepare_move(self.env, self.tasks, slot_id, now);
             let is_shared = service.group_of(slot_id.slot).is_some_and(|group| group.is_shared);
-            self.decide_own(pass, slot_id, |_, own| match stays {
+            self.decide_own(pass, slot_id, |_, own| match stays || lacks_images {
                 true => vec![Step::RecheckAt(now.at + RECHECK_DELAY * 5)],
                 false if is_abandoned => vec![Step::Release(format!("this node {refusal}"))],
                 false if is_shared => depart(own, &format!("this node {refusal}")),

@@ -14,6 +14,7 @@ mod disruption;
 mod fallback;
 mod fence;
 pub(crate) mod gates;
+mod image_wait;
 mod job_limits;
 pub(crate) mod jobs;
 mod lingering;
@@ -65,6 +66,7 @@ pub(crate) struct Slots {
     /// When a disruption budget last kept this node from taking each slot. The takeover delays count from then.
     blocked_at: BTreeMap<SlotId, Instant>,
     move_waits: BTreeMap<SlotId, disruption::MoveWait>,
+    image_waits: BTreeMap<SlotId, image_wait::ImageWait>,
     rollouts: BTreeMap<ServiceId, rollout::RolloutTimer>,
     /// Services that keep running here although an update excludes this node, with the stamp of the node's labels.
     exempt: BTreeMap<ServiceId, Stamp>,

@@ -71,7 +71,12 @@ pub(super) fn is_due(
 }
 
 impl Slots {
-    fn holders(&self, id: ServiceId, occupancy: &Occupancy, now: Now) -> BTreeMap<u32, Holder> {
+    pub(super) fn holders(
+        &self,
+        id: ServiceId,
+        occupancy: &Occupancy,
+        now: Now,
+    ) -> BTreeMap<u32, Holder> {
         let holders = occupancy.best_holders().filter_map(|(slot, node)| {
             let Slot::Index(index) = slot else { return None };
             if occupancy.is_finished(index) {
@@ -248,7 +253,11 @@ impl Reconciler<'_> {
             if first_candidate != Some(&to) {
                 continue;
             }
-            if !self.volumes.prepare_move(self.env, self.tasks, slot_id, now) {
+            let Some(service) = self.env.view.services().snapshot(id) else { continue };
+            let Some(spec) = service.active() else { continue };
+            let has_images =
+                self.preload_on(Some(to), ServicePass { service: &service, spec, now }, slot_id);
+            if !self.volumes.prepare_move(self.env, self.tasks, slot_id, now) || !has_images {
                 return true;
             }
             self.tasks.edit(slot_id, SlotEdit::HandOver);

@@ -45,6 +45,7 @@ impl Reconciler<'_> {
     pub(crate) fn reconcile(&mut self, id: ServiceId, now: Now) -> Option<String> {
         // An exited task may have been the last writer of a volume, even if its service is gone.
         self.volumes.note_change();
+        self.expire_image_waits(id, now.at);
         let Some(service) = self.env.view.services().snapshot(id) else {
             release_removed_service(self.env, self.tasks, id, now, "its service was removed");
             self.slots.forget(self.env, self.tasks, id);

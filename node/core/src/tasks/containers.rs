@@ -80,8 +80,8 @@ impl Tasks {
             (PendingAction::List { requested_at }, ActionResult::Listed(found)) => {
                 self.on_listed(requested_at, found, services, now);
             }
-            // Handled by the network module.
-            (PendingAction::Networks, _) => {}
+            // Handled by the modules that requested them.
+            (PendingAction::Networks | PendingAction::Preload, _) => {}
             (PendingAction::Refresh { slot_id, task, digests: editions }, result) => {
                 let failed = match &result {
                     ActionResult::Refreshed => None,

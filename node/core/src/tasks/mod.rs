@@ -55,6 +55,8 @@ use crate::tasks::start::NodeContext;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum PendingAction {
     Prepare(SlotId, TaskId),
+    /// Loads the images of a service that has no task here yet.
+    Preload,
     Start(SlotId, TaskId),
     Stop(TaskId),
     /// Lists the engine's networks and reconciles them with the desired ones.

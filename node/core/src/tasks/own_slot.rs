@@ -25,6 +25,8 @@ pub(crate) const NO_DEPENDENCY: &str =
     "its update is pending: a service that shoal.after names is not available";
 /// Precedes the reason why the new task of a start-first update is not ready.
 pub(crate) const UNREADY_REPLACEMENT: &str = "its replacement is not ready";
+/// Precedes the name of the host that is fetching the image of a task that moves there.
+pub(crate) const AWAITS_IMAGE: &str = "its move is waiting for its image to reach";
 /// The status message with which a ready replacement tells the previous owner why it has taken the slot.
 pub(crate) const REBALANCING: &str = "started to rebalance the load";
 /// The remarks that mean that an update is blocked.
@@ -185,6 +187,8 @@ pub(crate) struct OwnSlot {
     pub is_provisional: bool,
     /// Whether the slot is released once its task has stopped, so that another host with its data can take it.
     pub handing_over: bool,
+    /// The name of the host that has to load the image before the task stops for a move.
+    pub awaits_image_on: Option<String>,
     /// The final status, once the slot has completed.
     pub outcome: Option<TaskStatus>,
     /// The last ended attempt, reported while there is no current one.
@@ -244,6 +248,11 @@ impl OwnSlot {
         let mut task = task.clone();
         if self.rebalances && self.is_ready() {
             task.message = REBALANCING.to_owned();
+        }
+        if let Some(host) = &self.awaits_image_on
+            && self.is_ready()
+        {
+            task.error = Some(short_text(&format!("{AWAITS_IMAGE} {host}")));
         }
         if let Some(reason) = self.run.as_ref().and_then(TaskRun::freeze_reason) {
             task.error = Some(format!("{FROZEN_PREFIX}{reason}"));

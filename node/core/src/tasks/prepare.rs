@@ -40,6 +40,16 @@ impl Tasks {
         }
     }
 
+    /// Sets the name of the host for whose image download the slot's move is waiting.
+    pub(crate) fn show_image_wait(&mut self, slot_id: SlotId, host: Option<String>) {
+        if self.slots.get(&slot_id).is_some_and(|own| own.awaits_image_on != host)
+            && let Some(own) = self.slots.get_mut(&slot_id)
+        {
+            own.awaits_image_on = host;
+            self.changed.insert(slot_id.service);
+        }
+    }
+
     /// Records progress of a task's image pull.
     pub(crate) fn on_pull_progress(&mut self, task: TaskId, text: &str, now: Now) {
         let Some(slot_id) = self.slot_of(task) else { return };

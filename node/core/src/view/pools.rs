@@ -238,6 +238,8 @@ fn is_open_to_restricted(message: &Message) -> bool {
         | Message::Welcome { .. }
         | Message::Leaving
         | Message::Restarting
+        | Message::FetchImages { .. }
+        | Message::ImageStatus { .. }
         | Message::ListVoters
         | Message::Voters(_)
         | Message::HostLoad(_)

@@ -25,6 +25,7 @@ mod outages;
 mod overtaking;
 mod pauses;
 mod pods;
+mod preloads;
 mod ranges;
 mod removal;
 mod restore;

@@ -223,6 +223,13 @@ impl Mutant {
             {
                 return None;
             }
+            (
+                Mutation::SkipsPreloads,
+                Effect::Runtime { id, action: RuntimeAction::Prepare { task, .. } },
+            ) if task.0 == 0 => {
+                self.injected.push_back(Input::Done { id: *id, result: ActionResult::Prepared });
+                return None;
+            }
             (Mutation::KeepsOneBackup, Effect::Backup(jobs)) => {
                 let rules = jobs.iter_mut().filter_map(|job| Arc::make_mut(job).rules.as_mut());
                 rules.flatten().for_each(|rule| rule.keep = 1);

@@ -89,6 +89,8 @@ pub enum Mutation {
     SkipsWarmUp,
     /// Chooses a single host for the backups of all images.
     KeepsOneImageBackup,
+    /// Loads no image before a task needs it.
+    SkipsPreloads,
     /// Counts learners as voters.
     CountsLearners,
     /// Does not notice that it was removed from the cluster.
