@@ -51,7 +51,7 @@ END
     done
 )
 
-# Unpacks ufw, and the newest of Debian's engines that runs with this machine's libraries. See tests/src/platform.rs.
+# Unpacks ufw, buildx, and the newest of Debian's engines that runs with this machine's libraries. See tests/src/platform.rs.
 unpack_host_software() (
     mkdir -p "$cache"
     exec 9>"$cache/unpack.lock"
@@ -70,6 +70,11 @@ unpack_host_software() (
         unpack "$work/ufw" "$(debian_codename)" ufw
         [ ! -d "$work/ufw/root/lib" ] || cp -a "$work/ufw/root/lib" "$work/ufw/root/usr"
         mv "$work/ufw/root" "$cache/ufw"
+    fi
+    # Compose refuses the buildx of Debian 13 as too old, and that of conda-forge because it has no version.
+    if [ ! -d "$cache/buildx" ]; then
+        unpack "$work/buildx" testing docker-buildx
+        mv "$work/buildx/root/usr/libexec/docker/cli-plugins" "$cache/buildx"
     fi
     [ -d "$cache/engine" ]
 )
@@ -197,6 +202,7 @@ find_compose() {
     if found="$(provide docker-compose compose 'docker-compose>=2')"; then
         PATH="${found%/*}:$PATH"
     else
+        lacks "Docker Compose" builds::
         lacks "Docker Compose" deploy::
         lacks "Docker Compose" same_as_compose::
         lacks "Docker Compose" tutorial::

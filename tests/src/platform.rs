@@ -1,4 +1,4 @@
-//! Gives a host software that the machine does not run: cgroup v2, a current engine and ufw.
+//! Gives a host software that the machine does not run: cgroup v2, a current engine, buildx and ufw.
 //!
 //! tests/run unpacks the packages into its cache, and only the host's own processes see them.
 
@@ -40,6 +40,11 @@ fn unpacked(name: &str) -> Result<String> {
 /// Returns a `PATH` that begins with the current engine.
 pub(crate) fn current_engine_path() -> Result<String> {
     Ok(format!("{}:{}", unpacked("engine")?, std::env::var("PATH")?))
+}
+
+/// Returns the directory of the docker CLI's plugin that Compose needs for BuildKit.
+pub fn buildx_directory() -> Result<String> {
+    unpacked("buildx")
 }
 
 impl Host {

@@ -36,7 +36,7 @@ The node's address comes from --host, SHOAL_HOST, --context or DOCKER_HOST, in t
 Without a context, a tcp:// address needs ca.pem in DOCKER_CERT_PATH, and either cert.pem and key.pem there or a token in SHOAL_API_TOKEN.
 The docker CLI also works: docker -H unix:///run/shoal/docker.sock service ls";
 
-const DEPLOY_HELP: &str = "Needs Docker Compose 2 or later on this machine. --host also accepts ssh://[USER@]HOST[:PORT].";
+const DEPLOY_HELP: &str = "Needs Docker Compose 2.26 or later on this machine. --host also accepts ssh://[USER@]HOST[:PORT].";
 
 /// Runs containers on many Docker hosts without a manager.
 #[derive(Parser, Clone, Debug)]
@@ -126,6 +126,10 @@ enum Command {
     /// Show what a deploy would change and which tasks it would restart; exits with 3 if there is a difference
     #[command(after_help = DEPLOY_HELP)]
     Diff(Box<deploy::DiffFlags>),
+    /// List the releases of a stack, and show which one is serving
+    Releases(deploy::history::ReleasesFlags),
+    /// Return a stack to its last good release, or to a chosen one, without running its migrations
+    Rollback(deploy::rollback::RollbackFlags),
     /// Create, list, update and remove services
     #[command(subcommand)]
     Service(ServiceCommand),
@@ -208,6 +212,8 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Host(command) => hosts::run(&client()?, command).await,
         Command::Node(command) => nodes::run(&client()?, command).await,
         Command::Deploy(flags) => Box::pin(deploy::deploy(&target()?, &flags)).await,
+        Command::Releases(flags) => Box::pin(deploy::history::list(&target()?, &flags)).await,
+        Command::Rollback(flags) => Box::pin(deploy::rollback::run(&target()?, &flags)).await,
         Command::Diff(flags) => Box::pin(deploy::diff(&target()?, &flags)).await,
         Command::Service(command) => service::run(&client()?, command).await,
         Command::Stack(command) => stacks::run(&client()?, command).await,

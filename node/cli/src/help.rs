@@ -8,7 +8,10 @@ use crate::layout;
 
 /// Each heading with its commands. The others follow under "Other".
 const GROUPS: [(&str, &str); 6] = [
-    ("Run applications", "deploy diff service stack logs exec jobs network config import"),
+    (
+        "Run applications",
+        "deploy diff releases rollback service stack logs exec jobs network config import",
+    ),
     (
         "Monitor and troubleshoot",
         "status events top dashboard notify explain queue doctor conflicts",
@@ -22,7 +25,7 @@ const GROUPS: [(&str, &str); 6] = [
 /// The commands that may be suggested: running one by mistake stops, removes and replaces nothing. A new command is not
 /// suggested until it is listed.
 const HARMLESS: &str = "add address audit backup ca completion config conflicts create dashboard demo diff doctor events exec explain \
-    export help host inspect jobs kubeconfig list login logs ls namespace network node notify plan ps queue \
+    export help host inspect jobs kubeconfig list login logs ls namespace network node notify plan ps queue releases \
     service show simulate stack status target token top trust user verify version volume whoami";
 const DESTRUCTIVE_FLAGS: [&str; 3] = ["--force", "--revoke", "--rollback"];
 

@@ -9,6 +9,7 @@ mod ansible;
 mod backup;
 mod backup_dumps;
 mod backup_restore;
+mod builds;
 mod certificates;
 mod confinement;
 mod conformance;

@@ -10,18 +10,21 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_compose::Stack;
 use shoal_engine::containers::{InspectedContainer, ListedContainer, RestartPolicy};
+use shoal_release::Verdict;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::Project;
 use super::apply::{self, Options};
+use super::driver::Finished;
 use super::environment::list_containers;
 use super::old_project::{OldProject, describe_own_files, is_pinned};
 use super::original_states::OriginalStates;
-use super::plan::{Cluster, Fencing, Plan, stack_filter};
+use super::plan::{Cluster, Fencing, Plan, Purpose, stack_filter};
+use super::release::{Release, describe_failure};
 use crate::client::{Client, ClientError, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
-use crate::json::items;
+use crate::json::{items, service_name};
 use crate::operation::{self, Ending, Operation, Tracker};
 use crate::output::note;
 
@@ -35,6 +38,7 @@ pub(super) async fn run(
     old: &OldProject,
     project: &Project<'_>,
     options: &Options,
+    release: &Release,
 ) -> Outcome {
     let (name, host) = (&project.stack.name, &old.host.name);
     let operation = |remedy: String, is_outage: bool| Operation {
@@ -49,18 +53,27 @@ pub(super) async fn run(
     if !old.is_replaced {
         let remedy = format!("{finish}. To return to Compose, run {}", old.original.way_back(name));
         let tracker = Tracker::begin(client, operation(remedy, true)).await?;
-        Box::pin(switch(client, old, project, options, tracker)).await?;
+        Box::pin(switch(client, old, project, options, release, tracker)).await?;
     }
     // From here on the data may move to another host, so the containers are no way back.
     let finished = async {
         let tracker = Tracker::begin(client, operation(finish.clone(), false)).await?;
-        let outcome = Box::pin(release(client, old, project, options)).await;
+        let outcome = Box::pin(finish_adoption(client, old, project, options, release)).await;
         tracker.end(if outcome.is_ok() { Ending::Finished } else { Ending::Unfinished }).await;
         outcome
     };
     finished.await.map_err(|failure| {
         Failure::new(failure.code, format!("{failure}\nThe stack has replaced Compose's containers, but may not fail over yet. {finish}"))
     })
+}
+
+async fn roll_out(client: &Client, plan: &Plan, options: &Options, release: &Release) -> Outcome {
+    match apply::run(client, plan, options, Some(release)).await? {
+        Finished { verdict: Verdict::Failed(failure), code } => {
+            Err(Failure::new(code, describe_failure(&failure)))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn operation_name(stack: &str) -> String {
@@ -89,6 +102,7 @@ async fn switch(
     old: &OldProject,
     project: &Project<'_>,
     options: &Options,
+    release: &Release,
     tracker: Tracker,
 ) -> Outcome {
     let (name, mut held) = (&project.stack.name, project.stack.clone());
@@ -102,7 +116,7 @@ async fn switch(
                 "stack {name} has changed since the plan was made: run the command again. Nothing was changed"
             )));
         }
-        let plan = Plan::new(client, held, project.cluster.clone(), false).await?;
+        let plan = Plan::new(client, held, project.cluster.clone(), Purpose::Deploy).await?;
         let mut original = old.original.clone();
         original.created.extend(paths_of_new_objects(&plan));
         let plan = apply::prepare(client, plan).await?;
@@ -122,7 +136,7 @@ async fn switch(
     ));
     let switched = async {
         stop(client, old).await?;
-        apply::run(client, &plan, options).await
+        roll_out(client, &plan, options, release).await
     };
     let Err(failure) = switched.await else {
         tracker.end(Ending::Finished).await;
@@ -142,9 +156,7 @@ async fn switch(
         return Err(Failure::failed(message));
     }
     let message = format!(
-        "{}\nThe adoption was undone: the services are removed, and Compose's containers are back as they were",
-        // A timeout's remark that the change continues is no longer true.
-        failure.message.split("; the change").next().unwrap_or_default()
+        "{failure}\nThe adoption was undone: the services are removed, and Compose's containers are back as they were"
     );
     let is_repeat = tracker.is_repeat();
     tracker.end(Ending::Unchanged).await;
@@ -166,17 +178,18 @@ fn paths_of_new_objects(plan: &Plan) -> Vec<String> {
 }
 
 /// The second stage: deploys the stack as the file describes it, and removes the containers that have no data of their own.
-async fn release(
+async fn finish_adoption(
     client: &Client,
     old: &OldProject,
     project: &Project<'_>,
     options: &Options,
+    release: &Release,
 ) -> Outcome {
     OriginalStates::forget(client, &project.stack.name).await?;
     let cluster = Cluster::read(client, &project.stack, &project.compose).await?;
-    let mut plan = Plan::new(client, project.stack.clone(), cluster, false).await?;
+    let mut plan = Plan::new(client, project.stack.clone(), cluster, Purpose::Deploy).await?;
     plan.fence(client, Fencing::Propose).await?;
-    apply::run(client, &apply::prepare(client, plan).await?, options).await?;
+    roll_out(client, &apply::prepare(client, plan).await?, options, release).await?;
     let mut removed = Vec::new();
     for container in &old.containers {
         if let Some(data) = describe_own_data(client, old, container, &project.stack).await {
@@ -230,6 +243,7 @@ async fn stop(client: &Client, old: &OldProject) -> Outcome {
 async fn undo(client: &Client, old: &OldProject, stack: &str, created: &[String]) -> Outcome {
     let services = client.get(&format!("/services?{}", stack_filter(stack))).await?;
     for service in items(&services) {
+        note(format!("removing {}", service_name(service)));
         apply::remove(client, service).await?;
     }
     // The cluster forgets a removed service's tasks at once, so only the engine knows when they have stopped.

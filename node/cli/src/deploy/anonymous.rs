@@ -1,17 +1,20 @@
 //! Finds the anonymous volumes of images and of running tasks. Compose passes them on to a new container, but a task's are deleted
 //! with it, also after a crash. The file must therefore name them or give them up before the first task writes there.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
 use hyper::Method;
 use serde_json::{Value, json};
+use shoal_compose::Service;
 use shoal_engine::containers::InspectedContainer;
 use shoal_model::spec::schema::SubmittedSpec;
 
 use super::environment::ask_engine;
+use super::images::look_up_each;
 use super::plan::Plan;
-use super::{refuse, registry};
+use super::{refuse, refuse_all, registry};
 use crate::client::{Client, decode, filters, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
@@ -36,43 +39,82 @@ pub(super) async fn check_images(
     plan: &Plan,
     with_registry_auth: bool,
 ) -> Outcome {
-    let route = format!("/shoal/v1/stacks/{}/image-volumes", url_encode(&plan.stack.name));
-    let mut undecided = Vec::new();
-    for (service, _) in plan.changed() {
-        let (key, spec) = (&service.key, service.fields());
-        if service.discards_anonymous_volumes || spec.mode.kind().is_job() {
-            continue;
-        }
-        let image = &spec.container().image;
-        let auth = if with_registry_auth { registry::credentials(image)? } else { None };
-        let mut request = Box::pin(client.send_with_registry_auth(
-            Method::POST,
-            &route,
-            Some(&service.spec),
-            auth.as_deref(),
-        ));
-        let response = if let Ok(response) = tokio::time::timeout(SILENT_WAIT, &mut request).await {
-            response
-        } else {
-            note(format!("fetching the image of {}", service.name));
-            request.await
-        };
-        let mut paths: Vec<String> = response.and_then(decode).map_err(|error| {
-            Failure::failed(format!(
-                "cannot check the image of {} for volumes, so nothing was changed: {error}",
-                service.name
-            ))
-        })?;
-        paths.retain(|path| !is_covered(&spec, path));
-        undecided.extend(paths.iter().map(|path| format!("{key}: {path}")));
-    }
-    if undecided.is_empty() {
+    let changed = plan.changed().map(|(service, _)| service);
+    let (undecided, errors) =
+        find_undecided(client, &plan.stack.name, changed, with_registry_auth).await;
+    let checked = if errors.is_empty() {
+        Ok(())
+    } else {
+        Err(refuse("some images cannot be checked", &errors))
+    };
+    refuse_all([refuse_undecided(&undecided), checked])
+}
+
+pub(super) fn refuse_undecided(volumes: &[String]) -> Outcome {
+    if volumes.is_empty() {
         return Ok(());
     }
     Err(refuse(
         "these images keep data in anonymous volumes, which every restart would delete. Mount a named volume at each path or, if the data is temporary, add the top-level setting `x-shoal: {anonymous_volumes: {SERVICE: discard}}`",
-        &undecided,
+        volumes,
     ))
+}
+
+/// Returns the volumes that the file does not decide on, and the errors of the images that cannot be checked.
+pub(super) async fn find_undecided(
+    client: &Client,
+    stack: &str,
+    services: impl Iterator<Item = &Service>,
+    with_registry_auth: bool,
+) -> (Vec<String>, Vec<String>) {
+    let route = format!("/shoal/v1/stacks/{}/image-volumes", url_encode(stack));
+    let mut checked = Vec::new();
+    let mut first_users = BTreeMap::new();
+    for service in services {
+        let spec = service.fields();
+        if !service.discards_anonymous_volumes && !spec.mode.kind().is_job() {
+            first_users.entry(spec.container().image.clone()).or_insert(service);
+            checked.push((service, spec));
+        }
+    }
+    let look_up = async |image: &str| {
+        find_image_volumes(client, &route, first_users[image], with_registry_auth).await
+    };
+    let volumes = look_up_each(first_users.keys().cloned(), look_up).await;
+    let mut obstacles = Vec::new();
+    for (service, spec) in &checked {
+        let Some(Ok(paths)) = volumes.get(&spec.container().image) else { continue };
+        let undecided = paths.iter().filter(|path| !is_covered(spec, path));
+        obstacles.extend(undecided.map(|path| format!("{}: {path}", service.key)));
+    }
+    (obstacles, volumes.into_values().filter_map(Result::err).collect())
+}
+
+/// Returns the paths of the `VOLUME`s of a service's image, which the node fetches if necessary.
+async fn find_image_volumes(
+    client: &Client,
+    route: &str,
+    service: &Service,
+    with_registry_auth: bool,
+) -> Result<Vec<String>, String> {
+    let image = service.fields().container().image.clone();
+    let auth = if with_registry_auth { registry::credentials(&image) } else { Ok(None) };
+    let auth = auth.map_err(|failure| failure.to_string())?;
+    let mut request = Box::pin(client.send_with_registry_auth(
+        Method::POST,
+        route,
+        Some(&service.spec),
+        auth.as_deref(),
+    ));
+    let response = if let Ok(response) = tokio::time::timeout(SILENT_WAIT, &mut request).await {
+        response
+    } else {
+        note(format!("fetching the image of {}", service.name));
+        request.await
+    };
+    response
+        .and_then(decode)
+        .map_err(|error| format!("cannot check the image of {} for volumes: {error}", service.name))
 }
 
 /// Warns of the anonymous volumes of the services that the deploy leaves running as they are.

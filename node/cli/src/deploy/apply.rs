@@ -1,30 +1,41 @@
-//! Applies a plan. A service is updated only after its dependencies, so a failed migration leaves the application as it was.
+//! Applies a plan: turns it into the steps of a rollout, and sends the writes that the rollout asks for.
 
 use std::collections::BTreeSet;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use hyper::Method;
+use futures_util::FutureExt;
+use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_api::v1::VERSION_OF_LABEL;
+use shoal_api::v1::{ReleaseUpdate, VERSION_OF_LABEL};
 use shoal_compose::Stack;
 use shoal_compose::data::common_data;
+use shoal_model::io::releases::KEPT_GOOD;
 use shoal_model::spec::objects::AssetSpec;
 use shoal_model::spec::routes::CLOSED_ROUTE;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{is_equivalent, scale, with_replicas};
+use shoal_release::{Action, Change, Step, Verdict};
 
-use super::plan::{Plan, stack_filter};
-use super::{health, registry};
-use crate::client::Client;
+use super::driver::{self, Driver, Finished, Written};
+use super::plan::{Plan, Purpose, stack_filter};
+use super::release::{self, Release, stack_path};
+use super::{history, registry};
+use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_name, service_spec, text};
+use crate::json::{items, service_spec, text};
 use crate::output::note;
 use crate::service::flags::WaitFlags;
 
 pub(super) struct Options {
-    pub(super) wait: WaitFlags,
-    pub(super) with_registry_auth: bool,
+    pub(super) rollout: shoal_release::Options,
+    with_registry_auth: bool,
+}
+
+impl Options {
+    pub(super) fn new(wait: &WaitFlags, with_registry_auth: bool) -> Self {
+        Self { rollout: driver::options_of(wait), with_registry_auth }
+    }
 }
 
 /// Creates the networks, secrets and configs, which affects no task. The services are then checked again with these.
@@ -65,115 +76,139 @@ pub(super) async fn prepare(client: &Client, mut plan: Plan) -> Result<Plan, Fai
     Ok(plan)
 }
 
-pub(super) async fn run(client: &Client, plan: &Plan, options: &Options) -> Outcome {
-    let mut remaining = Vec::from_iter(plan.changed().map(|(service, _)| service.name.as_str()));
-    let outcome = tokio::select! {
-        biased;
-        _ = tokio::signal::ctrl_c() => Err(Failure::not_converged("interrupted; the change is stored as far as it was sent, which may include the next service")),
-        outcome = Box::pin(roll_out(client, plan, options, &mut remaining)) => outcome,
-    };
-    outcome.map_err(|mut failure| {
-        if !remaining.is_empty() {
-            failure.message += &format!("\nNot deployed: {}", remaining.join(", "));
-        }
-        failure
-    })
-}
-
-async fn roll_out(
+/// Rolls the plan out. One without a release must be empty.
+pub(super) async fn run(
     client: &Client,
     plan: &Plan,
     options: &Options,
-    remaining: &mut Vec<&str>,
-) -> Outcome {
-    let (first, last): (Vec<&String>, Vec<&String>) =
-        plan.removals.iter().partition(|name| is_in_the_way(plan, name));
-    for name in first {
-        remove(client, plan.cluster.service(name)).await?;
+    release: Option<&Release>,
+) -> Result<Finished, Failure> {
+    let query = release.map(|release| format!("?release={}", release.record.id));
+    let path = format!("{}/progress{}", stack_path(&plan.stack.name), query.unwrap_or_default());
+    let write = |action| write(client, plan, options, release, action).boxed_local();
+    let driver = Driver { client, path, is_quiet: false, write: &write };
+    let is_rollback = plan.purpose == Purpose::Rollback;
+    let rollout = shoal_release::Options { is_rollback, ..options.rollout };
+    let Some(release) = release else {
+        return driver.run(steps_of(plan), rollout, &mut driver::catch_interrupts()?).await;
+    };
+    let finished =
+        driver.run(steps_of(plan), rollout, &mut *release.interrupts.lock().await).await?;
+    // The lock is still held, so no other deploy has a version that it is about to use.
+    if finished.verdict == Verdict::Succeeded
+        && let Err(error) = remove_old_versions(client, &plan.stack).await
+    {
+        note(format!("warning: old versions of secrets and configs were kept: {error}"));
     }
-    let mut stored: Vec<(&str, &Value)> = Vec::new();
-    let mut ready = BTreeSet::new();
-    for (service, change) in plan.changed() {
-        let before = plan.cluster.service(&service.name);
-        // The cluster itself holds back the tasks of a new service.
-        if !before.is_null() {
-            let dependencies = plan
-                .stack
-                .services
-                .iter()
-                .filter(|other| service.dependencies.contains(&other.key));
-            for name in dependencies.map(|other| other.name.clone()) {
-                // An unchanged job may still be running, after a deploy that was interrupted.
-                let is_job = service_spec(plan.cluster.service(&name)).mode.kind().is_job();
-                if (is_job || stored.iter().any(|(other, _)| *other == name))
-                    && ready.insert(name.clone())
-                {
-                    health::wait(client, &name, plan.cluster.service(&name), &options.wait).await?;
-                }
-            }
-        }
-        note(format!(
-            "{} {}",
-            if before.is_null() { "creating" } else { "updating" },
-            service.name
+    Ok(finished)
+}
+
+/// Waits until the services of an empty plan work. This stores nothing.
+pub(super) async fn check(client: &Client, plan: &Plan, options: &Options) -> Outcome {
+    let (Finished { verdict, code }, stack) =
+        (run(client, plan, options, None).await?, &plan.stack.name);
+    let history = history::read(client, stack).await?;
+    if let Verdict::Failed(failure) = verdict {
+        let advice = release::advise(&history, stack, None);
+        return Err(Failure::new(
+            code,
+            format!("{}\n{advice}", release::describe_failure(&failure)),
         ));
-        let warnings = submit(client, &service.spec, before, options.with_registry_auth).await?;
-        for warning in warnings {
-            // The plan has checked the routes against the whole stack, of which only a part is stored yet.
-            if !change.warnings.contains(&warning) && !warning.contains(CLOSED_ROUTE) {
-                note(format!("warning: {}: {warning}", service.name));
-            }
-        }
-        remaining.retain(|name| *name != service.name);
-        stored.push((service.name.as_str(), before));
     }
-    for service in plan.stack.services.iter().filter(|service| !ready.contains(&service.name)) {
-        let (name, before) = (service.name.as_str(), plan.cluster.service(&service.name));
-        // Repeating a deploy that has failed must not succeed just because its specs are stored.
-        if !stored.iter().any(|(other, _)| *other == name) {
-            if health::is_settled(client, name, before).await? {
-                continue;
-            }
-            stored.push((name, before));
-        }
-        health::wait(client, name, before, &options.wait).await?;
-    }
-    health::verify(client, &stored, &options.wait).await?;
-    for name in last {
-        remove(client, plan.cluster.service(name)).await?;
-    }
-    if !plan.is_empty() && !options.wait.detach {
-        remove_old_versions(client, &plan.stack).await?;
-        note(format!("deployed stack {}", plan.stack.name));
+    if !history.releases.is_empty() {
+        note(history::describe_serving(&history));
     }
     Ok(())
+}
+
+fn steps_of(plan: &Plan) -> Vec<Step> {
+    let mut steps: Vec<Step> = Vec::new();
+    for (service, change) in plan.stack.services.iter().zip(&plan.changes.services) {
+        let kind = match change.version {
+            None => Change::Create,
+            Some(_) if change.is_changed => Change::Update,
+            Some(_) => Change::Keep,
+        };
+        let spec = service.fields();
+        let mut step = Step::new(&spec, kind, change.starts_tasks, change.runs_predeploy);
+        let dependencies =
+            plan.stack.services.iter().filter(|other| service.dependencies.contains(&other.key));
+        step.after.extend(dependencies.map(|other| other.name.clone()));
+        if !spec.endpoint_spec.ports.is_empty() {
+            // The plan has counted on an earlier service to give up the port.
+            let has_port = |other: &&Step| {
+                share_port(&SubmittedSpec::of(plan.cluster.spec_of(&other.name)), &spec)
+            };
+            step.after.extend(steps.iter().filter(has_port).map(|other| other.name.clone()));
+        }
+        steps.push(step);
+    }
+    for name in &plan.removals {
+        let change = if is_in_the_way(plan, name) { Change::RemoveFirst } else { Change::Remove };
+        steps.push(Step::new(&SubmittedSpec::of(plan.cluster.spec_of(name)), change, false, false));
+    }
+    steps
+}
+
+async fn write(
+    client: &Client,
+    plan: &Plan,
+    options: &Options,
+    release: Option<&Release>,
+    action: Action,
+) -> Written {
+    match action {
+        Action::Submit(name) => {
+            let Some((service, change)) = plan.changed().find(|(service, _)| service.name == name)
+            else {
+                return Ok(Vec::new());
+            };
+            let (before, is_rollback) =
+                (plan.cluster.service(&name), plan.purpose == Purpose::Rollback);
+            let mut warnings =
+                submit(client, &service.spec, before, options.with_registry_auth, is_rollback)
+                    .await?;
+            // The plan has checked the routes against the whole stack, of which only a part is stored yet.
+            warnings.retain(|text| !change.warnings.contains(text) && !text.contains(CLOSED_ROUTE));
+            Ok(warnings)
+        }
+        Action::Remove(name) => {
+            remove(client, plan.cluster.service(&name)).await.map(|()| Vec::new())
+        }
+        Action::Restore(name) => roll_back(client, &name, Some(plan.cluster.spec_of(&name))).await,
+        Action::Revert(name) => roll_back(client, &name, None).await,
+        Action::RecordFailure(reason) => match release {
+            Some(release) => release.update(&ReleaseUpdate::Fail { reason }).await,
+            None => Ok(Vec::new()),
+        },
+    }
+}
+
+fn share_port(one: &SubmittedSpec, other: &SubmittedSpec) -> bool {
+    let numbers = |spec: &SubmittedSpec| {
+        BTreeSet::from_iter(spec.endpoint_spec.ports.iter().map(|port| port.published_port))
+    };
+    numbers(one).intersection(&numbers(other)).any(|number| *number != 0)
 }
 
 /// Whether a service that is pruned has a port or data that its successor needs. Any other stays until the deploy has succeeded.
 fn is_in_the_way(plan: &Plan, name: &str) -> bool {
     let old = SubmittedSpec::of(plan.cluster.spec_of(name));
-    let ports = |spec: &SubmittedSpec| {
-        BTreeSet::from_iter(
-            spec.endpoint_spec
-                .ports
-                .iter()
-                .map(|port| port.published_port)
-                .filter(|number| *number != 0),
-        )
-    };
     let mut successors = plan.changed().map(|(service, _)| service.fields());
-    successors
-        .any(|new| !common_data(&old, &new).is_empty() || !ports(&old).is_disjoint(&ports(&new)))
+    successors.any(|new| !common_data(&old, &new).is_empty() || share_port(&old, &new))
 }
 
-pub(super) async fn remove(client: &Client, service: &Value) -> Outcome {
-    note(format!("removing {}", service_name(service)));
-    client.delete(&format!("/services/{}", text(&service["ID"]))).await?;
-    Ok(())
+pub(super) async fn remove(client: &Client, service: &Value) -> Result<(), ClientError> {
+    client.delete(&format!("/services/{}", text(&service["ID"]))).await.map(drop)
+}
+
+/// An error of this command that, like a node's refusal, has left the service as it was.
+fn refusal(message: String) -> ClientError {
+    ClientError::Refused { status: StatusCode::CONFLICT, message }
 }
 
 /// Reads a service again. Its version also advances with rollouts and autoscaling, so the specs are compared instead.
-async fn read_unchanged(client: &Client, name: &str, before: &Value) -> Result<Value, Failure> {
+async fn read_unchanged(client: &Client, name: &str, before: &Value) -> Result<Value, ClientError> {
     let current = client.get(&format!("/services/{name}")).await?;
     let [old, new] =
         [before, &current].map(|service| match service_spec(service).label(scale::SCALE_LABEL) {
@@ -181,58 +216,89 @@ async fn read_unchanged(client: &Client, name: &str, before: &Value) -> Result<V
             None => service["Spec"].clone(),
         });
     if !is_equivalent(&old, &new) {
-        return Err(Failure::failed(format!(
+        return Err(refusal(format!(
             "{name} has changed since the plan was made: run the command again"
         )));
     }
     Ok(current)
 }
 
-/// Creates a service if `before` is null, and otherwise updates it. Returns the node's warnings.
+fn update_path(service: &Value, rollback: &str) -> String {
+    let (id, version) = (text(&service["ID"]), &service["Version"]["Index"]);
+    format!("/services/{id}/update?version={version}&rollback={rollback}")
+}
+
+/// Repeats a write whose service has got another version in between, as it does when it is autoscaled.
+async fn write_in_sequence(send: impl AsyncFn() -> Result<Value, ClientError>) -> Written {
+    let mut retries = 3;
+    loop {
+        match send().await {
+            Err(error) if error.is_out_of_sequence() && retries > 0 => retries -= 1,
+            response => {
+                return Ok(items(&response?["Warnings"]).map(|one| text(one).to_owned()).collect());
+            }
+        }
+    }
+}
+
+/// Creates a service if `before` is null, and otherwise updates it.
 pub(super) async fn submit(
     client: &Client,
     spec: &Value,
     before: &Value,
     with_registry_auth: bool,
-) -> Result<Vec<String>, Failure> {
+    is_rollback: bool,
+) -> Written {
     let fields = SubmittedSpec::of(spec);
-    let auth =
-        if with_registry_auth { registry::credentials(&fields.container().image)? } else { None };
-    let mut retries = 3;
-    loop {
+    let auth = if with_registry_auth {
+        registry::credentials(&fields.container().image)
+    } else {
+        Ok(None)
+    };
+    let auth = auth.map_err(|failure| refusal(failure.message))?;
+    write_in_sequence(async || {
         let path = if before.is_null() {
             "/services/create".to_owned()
         } else {
             let current = read_unchanged(client, &fields.name, before).await?;
-            format!(
-                "/services/{}/update?version={}",
-                text(&current["ID"]),
-                current["Version"]["Index"]
-            )
+            update_path(&current, if is_rollback { "spec" } else { "none" })
         };
-        match client.send_with_registry_auth(Method::POST, &path, Some(spec), auth.as_deref()).await
-        {
-            Ok(response) => {
-                return Ok(items(&response["Warnings"])
-                    .map(|warning| text(warning).to_owned())
-                    .collect());
-            }
-            Err(error) if error.is_out_of_sequence() && retries > 0 => retries -= 1,
-            Err(error) => return Err(error.into()),
-        }
-    }
+        client.send_with_registry_auth(Method::POST, &path, Some(spec), auth.as_deref()).await
+    })
+    .await
 }
 
-/// Removes the earlier versions of the file's secrets and configs that neither a service nor its rollback needs. One that has left
-/// the file stays, because it may be the key to the volume of a removed service.
+/// Without a spec, the service returns to its own rollback target.
+async fn roll_back(client: &Client, name: &str, spec: Option<&Value>) -> Written {
+    write_in_sequence(async || {
+        let current = client.get(&format!("/services/{name}")).await?;
+        let path = update_path(&current, if spec.is_some() { "spec" } else { "previous" });
+        client.post(&path, spec.unwrap_or(&current["Spec"])).await
+    })
+    .await
+}
+
+/// Removes the earlier versions of the file's secrets and configs that no service, rollback or kept release needs. One that
+/// has left the file stays, because it may be the key to the volume of a removed service.
 async fn remove_old_versions(
     client: &Client,
     Stack { name: stack, assets, .. }: &Stack,
 ) -> Outcome {
+    if assets.is_empty() {
+        return Ok(());
+    }
     // An id is random, so it occurs only where it is used. Running tasks may be older than the previous spec.
     let mut users = client.get("/services").await?.to_string();
     let tasks = client.get(&format!("/tasks?{}", stack_filter(stack))).await?;
-    users.extend(items(&tasks).filter(|task| !health::has_ended(task)).map(Value::to_string));
+    let is_live = |task: &&Value| {
+        let state = text(&task["Status"]["State"]);
+        !matches!(state, "complete" | "failed" | "rejected" | "shutdown" | "remove" | "orphaned")
+    };
+    users.extend(items(&tasks).filter(is_live).map(Value::to_string));
+    // The release in progress is about to take the place of the oldest.
+    let releases = history::read(client, stack).await?.releases.into_iter().rev();
+    let kept = releases.filter(|release| release.state == "succeeded").take(KEPT_GOOD - 1);
+    users.extend(kept.flat_map(|release| release.assets));
     for kind in ["secrets", "configs"] {
         for asset in items(&client.get(&format!("/{kind}?{}", stack_filter(stack))).await?) {
             let (id, fields) = (text(&asset["ID"]), AssetSpec::from(&asset["Spec"]));

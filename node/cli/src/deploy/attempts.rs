@@ -51,9 +51,9 @@ impl LastAttempt {
         Ok(())
     }
 
-    pub(super) async fn replace(self, client: &Client, value: &str) -> Outcome {
+    pub(super) async fn replace(&self, client: &Client, value: &str) -> Outcome {
         let mut labels = json!({LABEL: value});
-        if let Some(stack) = self.stack {
+        if let Some(stack) = &self.stack {
             labels[STACK_LABEL] = json!(stack);
         }
         let path = match &self.config {

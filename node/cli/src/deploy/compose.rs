@@ -121,6 +121,12 @@ impl<'a> Compose<'a> {
         self.unset_variables.get().map(Vec::as_slice).unwrap_or_default()
     }
 
+    /// The name of the project, even if its variables are not set.
+    pub(super) fn read_name(&self) -> Result<String, Failure> {
+        let (output, _) = run(self.command().args(["config", "--format", "json"]))?;
+        Ok(crate::json::text(&parse(&output)?["name"]).to_owned())
+    }
+
     /// Whether the project has this name only because its directory has. Compose's output does not tell.
     pub(super) fn has_default_name(&self, name: &str) -> bool {
         let directory =
@@ -166,23 +172,19 @@ impl<'a> Compose<'a> {
         Ok(crate::json::text(&model["services"]["only"]["user"]).to_owned())
     }
 
-    /// Builds on the node's engine, which has the cluster's architecture and the cache of earlier deploys.
-    pub(super) fn build(&self) -> Outcome {
-        self.run_build(self.command())
-    }
-
-    /// Builds a project that is derived from the result of [`Self::load`].
-    pub(super) fn build_model(&self, model: &Value) -> Outcome {
-        let (command, _file) = self.command_for(&model.to_string().replace('$', "$$"))?;
-        self.run_build(command)
-    }
-
-    fn run_build(&self, mut command: Command) -> Outcome {
+    /// Builds these services of a project that is derived from the result of [`Self::load`]. It uses the node's engine, which has
+    /// the cluster's architecture and the cache of earlier deploys.
+    pub(super) fn build(&self, model: &Value, services: &[&str]) -> Outcome {
+        let (mut command, _file) = self.command_for(&model.to_string().replace('$', "$$"))?;
         self.target.configure(&mut command);
         // Without BuildKit, parallel builds of one Dockerfile leave two cache entries, and the next build may pick the other.
         command.arg("--parallel=1");
         // An attestation has a timestamp, which would give an unchanged image a new digest.
-        command.arg("build").env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1").stdout(io::stderr());
+        command
+            .args(["build", "--"])
+            .args(services)
+            .env("BUILDX_NO_DEFAULT_ATTESTATIONS", "1")
+            .stdout(io::stderr());
         if command.status().map_err(|error| cannot_run(&error))?.success() {
             return Ok(());
         }

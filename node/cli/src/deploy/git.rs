@@ -52,6 +52,13 @@ pub(super) async fn find_remote(directory: &Path) -> Option<(String, String)> {
     Some((url, git(directory, &["rev-parse", "--show-prefix"]).await.ok()?))
 }
 
+/// The commit that a directory has checked out, with a suffix if its files differ from it.
+pub(super) async fn describe_commit(directory: &Path) -> Option<String> {
+    git(directory, &["describe", "--always", "--abbrev=12", "--exclude=*", "--dirty=+changes"])
+        .await
+        .ok()
+}
+
 async fn git(directory: &Path, arguments: &[&str]) -> Result<String, Failure> {
     let failed = |reason: &str| {
         Failure::failed(format!(

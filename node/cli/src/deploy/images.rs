@@ -3,22 +3,27 @@
 //! As with `docker compose up`, a tag that is already running is not resolved again. A deploy therefore does not upgrade a
 //! database by accident.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use futures_util::future::join_all;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_compose::{Service, set_image};
-use shoal_core::images::registry_of;
+use shoal_core::images::tags::local_tag;
+use shoal_core::images::{ImageDigest, registry_of};
 use shoal_model::spec::schema::SubmittedSpec;
+use tokio::sync::Semaphore;
 
-use super::{Project, ProjectFlags, registry};
+use super::builds::{Build, Builds, id_of};
+use super::{Project, ProjectFlags, refuse, registry};
 use crate::client::{Client, ClientError, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::json::{items, text};
 use crate::output::note;
 
-/// Its tags stay, because removing the last tag of an image deletes it even if a rollback needs it.
-const PREVIEW_REPOSITORY: &str = "shoal.invalid/diff";
+const MAX_CONCURRENT_LOOKUPS: usize = 8;
+const RESOLVE_ADVICE: &str =
+    "Check the name; a private registry needs `docker login` and --with-registry-auth";
 
 pub(super) struct PinnedImage {
     pub(super) reference: String,
@@ -36,12 +41,15 @@ impl PinnedImage {
         tag: &str,
         image: &str,
     ) -> Result<Self, Failure> {
-        let found = client.get(&format!("/images/{}/json", encode(image))).await?;
+        Ok(Self::from_inspected(tag, &inspect(client, image).await?))
+    }
+
+    fn from_inspected(tag: &str, found: &Value) -> Self {
         let repository = tag.rsplit_once(':').map_or(tag, |(repository, _)| repository);
         let pulled = items(&found["RepoDigests"])
             .find_map(|name| text(name).strip_prefix(repository)?.strip_prefix('@'));
         let reference = format!("{tag}@{}", pulled.unwrap_or(text(&found["Id"])));
-        Ok(Self { reference, platforms: json!([platform(&found["Os"], &found["Architecture"])]) })
+        Self { reference, platforms: json!([platform(&found["Os"], &found["Architecture"])]) }
     }
 
     /// Asks the registry, and then the hosts.
@@ -50,7 +58,17 @@ impl PinnedImage {
         tag: &str,
         with_registry_auth: bool,
     ) -> Result<Self, Failure> {
-        let auth = if with_registry_auth { registry::credentials(tag)? } else { None };
+        let found = Self::look_up(client, tag, with_registry_auth).await;
+        found.map_err(|reason| {
+            Failure::failed(format!(
+                "cannot resolve the image {tag}: {reason}. {RESOLVE_ADVICE}. Nothing was changed"
+            ))
+        })
+    }
+
+    async fn look_up(client: &Client, tag: &str, with_registry_auth: bool) -> Result<Self, String> {
+        let auth = if with_registry_auth { registry::credentials(tag) } else { Ok(None) };
+        let auth = auth.map_err(|failure| failure.to_string())?;
         let path = format!("/distribution/{}/json", encode(tag));
         match client.send_with_registry_auth(Method::GET, &path, None, auth.as_deref()).await {
             Ok(found) => {
@@ -66,9 +84,7 @@ impl PinnedImage {
             Err(ClientError::Refused { status: StatusCode::NOT_IMPLEMENTED, .. }) => {
                 Ok(Self { reference: tag.to_owned(), platforms: Value::Null })
             }
-            Err(error) => Err(Failure::failed(format!(
-                "cannot resolve the image {tag}: {error}. Check the name; a private registry needs `docker login` and --with-registry-auth. Nothing was changed"
-            ))),
+            Err(error) => Err(error.to_string()),
         }
     }
 }
@@ -82,7 +98,7 @@ pub(super) fn familiar_image(image: &str) -> String {
     if has_version { name.to_owned() } else { format!("{name}:latest") }
 }
 
-fn encode(image: &str) -> String {
+pub(super) fn encode(image: &str) -> String {
     url_encode(image).replace("%2F", "/").replace("%3A", ":")
 }
 
@@ -91,107 +107,167 @@ fn platform(os: &Value, architecture: &Value) -> Value {
     json!({"Architecture": if architecture == "arm" { "" } else { text(architecture) }, "OS": os})
 }
 
-/// The tags that a build sets.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum BuildTags {
-    FromFile,
-    /// Tags that no service follows, so that the build cannot be rolled out by accident.
-    Preview,
+/// Runs a lookup once for each distinct image, several at a time.
+pub(super) async fn look_up_each<T>(
+    images: impl IntoIterator<Item = String>,
+    look_up: impl AsyncFn(&str) -> T,
+) -> BTreeMap<String, T> {
+    let (permits, look_up) = (&Semaphore::new(MAX_CONCURRENT_LOOKUPS), &look_up);
+    let lookups = BTreeSet::from_iter(images).into_iter().map(|image| async move {
+        // The semaphore is never closed.
+        let _permit = permits.acquire().await;
+        let found = look_up(&image).await;
+        (image, found)
+    });
+    join_all(lookups).await.into_iter().collect()
 }
 
-/// Builds the project's images. Returns the name of each in the node's engine, by its tag in the file.
-fn build(
-    project: &Project<'_>,
-    flags: &ProjectFlags,
-    tags: BuildTags,
-) -> Result<BTreeMap<String, String>, Failure> {
-    let mut names = BTreeMap::new();
-    let mut preview = json!({"name": project.stack.name});
-    for service in project.stack.services.iter().filter(|service| service.is_built) {
-        let tag = service.fields().container().image.clone();
-        let name = match tags {
-            BuildTags::FromFile => tag.clone(),
-            BuildTags::Preview => format!("{PREVIEW_REPOSITORY}:{}", service.name),
-        };
-        let mut source =
-            project.model["services"][&service.key].as_object().cloned().unwrap_or_default();
-        source.retain(|key, _| key == "build" || key == "platform");
-        let entry = &mut preview["services"][&service.key];
-        *entry = Value::Object(source);
-        entry["image"] = json!(names.entry(tag).or_insert(name));
-        entry["build"]["tags"] = json!([]);
-        entry["build"]["cache_to"] = json!([]);
-    }
-    if let Some(secrets) = project.model.get("secrets") {
-        preview["secrets"] = secrets.clone();
-    }
-    match tags {
-        _ if flags.no_build || names.is_empty() => {}
-        BuildTags::FromFile => project.compose.build()?,
-        BuildTags::Preview => project.compose.build_model(&preview)?,
-    }
-    Ok(names)
+fn image_of(service: &Service) -> String {
+    service.fields().container().image.clone()
 }
 
+async fn inspect(client: &Client, image: &str) -> Result<Value, ClientError> {
+    client.get(&format!("/images/{}/json", encode(image))).await
+}
+
+/// Builds the project's images, and pins the image of every service. The file's tags do not move.
 pub(super) async fn pin_all(
     client: &Client,
     project: &mut Project<'_>,
     flags: &ProjectFlags,
-    tags: BuildTags,
+) -> Result<Builds, Failure> {
+    let mut builds = if flags.no_build { Builds::default() } else { Builds::plan(project) };
+    match build_and_pin(client, project, flags, &mut builds).await {
+        Ok(()) => Ok(builds),
+        Err(failure) => {
+            builds.discard(client).await;
+            Err(failure)
+        }
+    }
+}
+
+async fn build_and_pin(
+    client: &Client,
+    project: &mut Project<'_>,
+    flags: &ProjectFlags,
+    builds: &mut Builds,
 ) -> Outcome {
-    let builds = build(project, flags, tags)?;
-    for service in &mut project.stack.services {
+    let tags = Vec::from_iter(project.stack.services.iter().map(image_of));
+    let built = project.stack.services.iter().filter(|service| service.is_built);
+    let built = BTreeSet::from_iter(built.map(image_of));
+    builds.run(project)?;
+    let mut unresolved = Vec::new();
+    for (service, tag) in project.stack.services.iter_mut().zip(&tags) {
         let stored = project.cluster.spec_of(&service.name);
-        let tag = service.fields().container().image.clone();
-        let is_pinned = tag.contains('@');
         let is_refreshed = flags.pull || service.always_pulls;
         if !is_refreshed {
             service.keep_auxiliary_images(stored);
         }
         // A worker often has no `build`, and names the image that another service builds.
-        service.is_built = builds.contains_key(&tag);
-        if let (Some(built), false) = (builds.get(&tag), flags.no_build) {
-            if !(is_same_build(client, built, stored).await && service.keep_image(stored)) {
-                PinnedImage::from_engine(client, &tag, built).await?.write_to(&mut service.spec);
-            }
-        } else if is_pinned {
+        service.is_built = built.contains(tag);
+        if service.is_built && !flags.no_build {
+            continue;
+        }
+        if tag.contains('@') {
             service.keep_image(stored);
         } else if is_refreshed || service.is_built || !service.keep_image(stored) {
-            PinnedImage::resolve(client, &tag, flags.with_registry_auth)
-                .await?
-                .write_to(&mut service.spec);
+            unresolved.push((service, tag));
         }
-        // This is only advice. A deployer may not inspect images, and the node's host need not have this one.
-        if let Ok(local) = client.get(&format!("/images/{}/json", encode(&tag))).await {
-            compare_with_local_image(service, &tag, &local);
+    }
+    resolve_all(client, unresolved, flags.with_registry_auth).await?;
+    for (tag, build) in builds.iter_mut() {
+        pin_build(client, project, tag, build).await?;
+    }
+    // This is only advice. A deployer may not inspect images, and the node's host need not have them.
+    let pulled = tags.iter().filter(|tag| !built.contains(*tag)).cloned();
+    let local = look_up_each(pulled, async |tag: &str| inspect(client, tag).await).await;
+    for (service, tag) in project.stack.services.iter().zip(&tags) {
+        if let Some(Ok(local)) = local.get(tag) {
+            compare_with_local_image(service, tag, local);
         }
     }
     Ok(())
 }
 
-/// Whether a new build differs from the stored spec's image only in its date and in Compose's labels, which include its version.
-async fn is_same_build(client: &Client, tag: &str, stored: &Value) -> bool {
-    let read_content = async |image: &str| {
-        let mut found = client.get(&format!("/images/{}/json", encode(image))).await.ok()?;
-        let mut config = found["Config"].take();
-        // The classic builder records the parent image.
-        config["Image"] = Value::Null;
-        if let Value::Object(labels) = &mut config["Labels"] {
-            labels.retain(|name, _| !name.starts_with("com.docker.compose."));
+async fn resolve_all(
+    client: &Client,
+    services: Vec<(&mut Service, &String)>,
+    with_registry_auth: bool,
+) -> Outcome {
+    let tags = Vec::from_iter(services.iter().map(|(_, tag)| (*tag).clone()));
+    let look_up = async |tag: &str| PinnedImage::look_up(client, tag, with_registry_auth).await;
+    let resolved = look_up_each(tags, look_up).await;
+    for (service, tag) in services {
+        if let Some(Ok(image)) = resolved.get(tag) {
+            image.write_to(&mut service.spec);
         }
-        Some((found["RootFS"].take(), config))
-    };
-    let fields = SubmittedSpec::of(stored);
-    let Some((_, digest)) = fields.container().image.split_once('@') else { return false };
-    let running = read_content(digest).await;
-    running.is_some() && running == read_content(tag).await
+    }
+    let errors = Vec::from_iter(resolved.iter().filter_map(|(tag, found)| {
+        found.as_ref().err().map(|reason| format!("cannot resolve the image {tag}: {reason}"))
+    }));
+    if errors.is_empty() {
+        return Ok(());
+    }
+    Err(refuse(&format!("some images were not found. {RESOLVE_ADVICE}"), &errors))
+}
+
+/// Pins the services that name `tag` to its build, unless they already run the same content.
+async fn pin_build(
+    client: &Client,
+    project: &mut Project<'_>,
+    tag: &str,
+    build: &mut Build,
+) -> Outcome {
+    let new = inspect(client, &build.temporary_tag).await?;
+    let mut inspected = BTreeMap::new();
+    for service in project.stack.services.iter_mut().filter(|service| image_of(service) == tag) {
+        let stored = project.cluster.spec_of(&service.name);
+        let reference = SubmittedSpec::of(stored).container().image.clone();
+        if !inspected.contains_key(&reference) {
+            let found = inspect_pinned(client, &reference).await;
+            inspected.insert(reference.clone(), found);
+        }
+        let running = inspected[&reference].as_ref();
+        // An image of another name is not a build of this file, so it may be the user's.
+        if reference.split('@').next() == Some(tag) {
+            build.running.extend(running.and_then(id_of));
+        }
+        if running.is_some_and(|running| content_of(running) == content_of(&new))
+            && service.keep_image(stored)
+        {
+            build.deployed = build.deployed.or(running.and_then(id_of));
+        } else {
+            PinnedImage::from_inspected(tag, &new).write_to(&mut service.spec);
+            build.deployed = id_of(&new);
+        }
+    }
+    Ok(())
+}
+
+/// Inspects a pinned image, which has another id if it came from a host with another image store.
+async fn inspect_pinned(client: &Client, reference: &str) -> Option<Value> {
+    let digest = ImageDigest::pinned(reference)?;
+    match inspect(client, &digest.to_string()).await {
+        Ok(found) => Some(found),
+        Err(_) => inspect(client, &local_tag(reference, digest)).await.ok(),
+    }
+}
+
+/// An inspected image without its date and without Compose's labels, which include its version.
+fn content_of(image: &Value) -> (&Value, Value) {
+    let mut config = image["Config"].clone();
+    // The classic builder records the parent image.
+    config["Image"] = Value::Null;
+    if let Value::Object(labels) = &mut config["Labels"] {
+        labels.retain(|name, _| !name.starts_with("com.docker.compose."));
+    }
+    (&image["RootFS"], config)
 }
 
 fn compare_with_local_image(service: &Service, tag: &str, local: &Value) {
     let fields = service.fields();
     let (name, container) = (&fields.name, fields.container());
     if let Some((_, digest)) = container.image.split_once('@')
-        && !service.is_built
         && !items(&local["RepoDigests"])
             .chain([&local["Id"]])
             .any(|known| text(known).ends_with(digest))

@@ -1,41 +1,50 @@
 //! `shoal deploy` and `shoal diff`: run a Compose project as a stack.
 //!
-//! Compose loads the project, `shoal_compose` translates it, and a node plans the change. The changes are then sent one by
-//! one through Docker's API. There is no transaction: after an interruption, the same command completes the stack.
+//! Compose loads the project, `shoal_compose` translates it, and a node plans the change. After the confirmation a release locks
+//! the stack, and `shoal_release` decides which change is sent when.
 
 mod adopt;
 mod anonymous;
 mod apply;
 mod attempts;
+mod builds;
 mod compose;
+mod driver;
 mod environment;
 mod git;
-mod health;
+pub(crate) mod history;
 mod images;
 mod old_project;
 mod origin;
 mod original_states;
 mod plan;
+mod progress;
 pub(crate) mod pull;
 mod registry;
+mod release;
 mod report;
+pub(crate) mod rollback;
 mod target;
 mod volumes;
 
+use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
+use shoal_api::v1::{MAX_PLANNED_SERVICES, NewRelease, ReleaseHistory};
 use shoal_compose::Stack;
 
 use self::attempts::LastAttempt;
+use self::builds::Builds;
 use self::compose::Compose;
 use self::environment::LocalEnvironment;
 use self::git::Checkout;
-use self::images::BuildTags;
 use self::old_project::OldProject;
 use self::origin::Origins;
-use self::plan::{Cluster, Fencing, Plan};
+use self::plan::{Cluster, Fencing, Plan, Purpose};
+use self::release::Release;
 pub(crate) use self::target::Target;
 use self::volumes::Survey;
 use crate::client::Client;
@@ -44,8 +53,11 @@ use crate::output::{self, Format, note};
 use crate::prompt;
 use crate::service::flags::WaitFlags;
 
+/// Both of two simultaneous releases may give way, so each waits for a random part of this time.
+const MAX_BACKOFF_MS: u64 = 1_000;
+
 /// The flags that select a project and its images.
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 struct ProjectFlags {
     /// Compose file; later ones override earlier ones [default: as for docker compose]
     #[arg(long, short = 'f', value_name = "FILE")]
@@ -107,17 +119,15 @@ pub(crate) struct DeployFlags {
     /// Store all changes at once, without waiting for any service
     #[arg(long, short = 'd')]
     detach: bool,
-    /// How long to wait for each service
+    /// How long to wait for each service, and for another release
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::service::timeout)]
-    timeout: std::time::Duration,
+    timeout: Duration,
 }
 
 impl DeployFlags {
     fn options(&self) -> apply::Options {
-        apply::Options {
-            wait: WaitFlags { detach: self.detach, quiet: false, timeout: Some(self.timeout) },
-            with_registry_auth: self.project.with_registry_auth,
-        }
+        let wait = WaitFlags { detach: self.detach, quiet: false, timeout: Some(self.timeout) };
+        apply::Options::new(&wait, self.project.with_registry_auth)
     }
 }
 
@@ -129,6 +139,8 @@ struct Project<'a> {
     model: Value,
     stack: Stack,
     cluster: Cluster,
+    /// It is read before `cluster`, so a release that follows it is noticed.
+    history: ReleaseHistory,
 }
 
 impl<'a> Project<'a> {
@@ -139,21 +151,44 @@ impl<'a> Project<'a> {
         };
         let compose = Compose::find(target, flags, checkout.as_ref())?;
         let model = compose.load()?;
-        plan::check_node(&target.client, crate::json::text(&model["name"])).await?;
+        let history = history::read(&target.client, crate::json::text(&model["name"])).await?;
+        let count = model["services"].as_object().map_or(0, serde_json::Map::len);
+        if count > MAX_PLANNED_SERVICES {
+            return Err(Failure::failed(format!(
+                "the project has {count} services, and a stack can have at most {MAX_PLANNED_SERVICES}: split it. Nothing was changed"
+            )));
+        }
         let is_on_host = target.is_local() && checkout.is_none();
         let environment = LocalEnvironment::new(&target.client, &compose, is_on_host).await?;
-        let mut stack = shoal_compose::translate(&model, &environment)
-            .map_err(|refusals| refuse("the project cannot be deployed as it is", &refusals))?;
+        let (mut stack, mut refusals) = shoal_compose::translate_partially(&model, &environment);
         for service in &mut stack.services {
             let image = images::familiar_image(&service.fields().container().image);
             shoal_compose::set_image(&mut service.spec, &image, &Value::Null);
         }
         let cluster = Cluster::read(&target.client, &stack, &compose).await?;
-        Ok(Self { compose, checkout, model, stack, cluster })
+        for service in &stack.services {
+            refusals.extend(service.check_passed_variables(cluster.spec_of(&service.name)));
+        }
+        if !refusals.is_empty() {
+            let refusal = refuse("the project cannot be deployed as it is", &refusals);
+            // A built image does not exist yet, and the others are fetched now instead of in the next run.
+            let pulled = stack.services.iter().filter(|service| {
+                !service.is_built && !cluster.services.contains_key(&service.name)
+            });
+            let images = anonymous::find_undecided(
+                &target.client,
+                &stack.name,
+                pulled,
+                flags.with_registry_auth,
+            );
+            refuse_all([Err(refusal), anonymous::refuse_undecided(&images.await.0)])?;
+        }
+        Ok(Self { compose, checkout, model, stack, cluster, history })
     }
 
     async fn plan(&self, client: &Client, prune: bool, fencing: Fencing) -> Result<Plan, Failure> {
-        let mut plan = Plan::new(client, self.stack.clone(), self.cluster.clone(), prune).await?;
+        let purpose = if prune { Purpose::Prune } else { Purpose::Deploy };
+        let mut plan = Plan::new(client, self.stack.clone(), self.cluster.clone(), purpose).await?;
         plan.fence(client, fencing).await?;
         Ok(plan)
     }
@@ -165,7 +200,13 @@ impl<'a> Project<'a> {
 
 pub(crate) async fn diff(target: &Target, flags: &DiffFlags) -> Outcome {
     let mut project = Project::load(target, &flags.project).await?;
-    images::pin_all(&target.client, &mut project, &flags.project, BuildTags::Preview).await?;
+    let builds = images::pin_all(&target.client, &mut project, &flags.project).await?;
+    let outcome = show_difference(target, &project, flags).await;
+    builds.discard(&target.client).await;
+    outcome
+}
+
+async fn show_difference(target: &Target, project: &Project<'_>, flags: &DiffFlags) -> Outcome {
     let plan = project.plan(&target.client, flags.project.prune, Fencing::Propose).await?;
     let volumes = Survey::take(&target.client, &plan.stack).await?;
     if flags.format == Format::Json {
@@ -181,7 +222,7 @@ pub(crate) async fn diff(target: &Target, flags: &DiffFlags) -> Outcome {
     } else {
         report::print(&plan, &volumes)?;
     }
-    let origin = Origins::read(&target.client, &project).await?.check(&project);
+    let origin = Origins::read(&target.client, project).await?.check(project);
     let writers = volumes.check_writers(&plan, project.directory(), None);
     let containers = OldProject::find(&target.client, &plan.stack, &plan.cluster, false).await;
     let data = check_data(&target.client, &plan, None, &flags.project, false).await;
@@ -189,12 +230,10 @@ pub(crate) async fn diff(target: &Target, flags: &DiffFlags) -> Outcome {
     {
         note(format!("warning: a deploy would be refused: {refusal}"));
     }
-    for (name, service) in &plan.cluster.services {
-        if health::find_working_tasks(&target.client, name, service).await?.is_none() {
-            note(format!(
-                "warning: {name} lacks replicas or has a paused update; see `shoal service ps {name}`"
-            ));
-        }
+    for name in plan.cluster.unready() {
+        note(format!(
+            "warning: {name} lacks replicas or has a paused update; see `shoal service ps {name}`"
+        ));
     }
     if plan.is_empty() {
         Ok(())
@@ -203,19 +242,49 @@ pub(crate) async fn diff(target: &Target, flags: &DiffFlags) -> Outcome {
     }
 }
 
+/// How an attempt to deploy has ended, unless it has failed.
+enum Attempt {
+    Done,
+    /// Another release has come first, for this reason.
+    Outdated(String),
+}
+
 pub(crate) async fn deploy(target: &Target, flags: &DeployFlags) -> Outcome {
-    let client = &target.client;
-    let mut project = Project::load(target, &flags.project).await?;
+    let (client, deadline) = (&target.client, Instant::now() + flags.timeout);
+    loop {
+        let project = Project::load(target, &flags.project).await?;
+        if project.history.releases.iter().any(|release| release.state == "running") {
+            release::wait_until_free(client, &project.stack.name, deadline).await?;
+            continue;
+        }
+        let Attempt::Outdated(reason) = Box::pin(deploy_if_new(client, project, flags)).await?
+        else {
+            return Ok(());
+        };
+        if Instant::now() >= deadline {
+            return Err(Failure::failed(format!("{reason}. Nothing was changed")));
+        }
+        note(format!("{reason}: making a new plan"));
+        tokio::time::sleep(Duration::from_millis(RandomState::new().hash_one(()) % MAX_BACKOFF_MS))
+            .await;
+    }
+}
+
+async fn deploy_if_new(
+    client: &Client,
+    mut project: Project<'_>,
+    flags: &DeployFlags,
+) -> Result<Attempt, Failure> {
     let commit = match &project.checkout {
         Some(checkout) if flags.if_new => checkout.commit.clone(),
-        _ => return plan_and_apply(client, project, flags).await,
+        _ => return build_and_apply(client, project, flags).await,
     };
     let name = &project.stack.name;
     let last = LastAttempt::read(client, name, "last-commit", Some(name)).await?;
     if !last.is(&commit) {
-        let outcome = plan_and_apply(client, project, flags).await;
+        let outcome = build_and_apply(client, project, flags).await;
         // Any other failure may be temporary, so the next run tries again.
-        if outcome.as_ref().err().is_none_or(|failure| failure.code == Code::NotConverged) {
+        if matches!(outcome, Ok(Attempt::Done) | Err(Failure { code: Code::NotConverged, .. })) {
             last.replace(client, &commit).await?;
         }
         return outcome;
@@ -224,47 +293,95 @@ pub(crate) async fn deploy(target: &Target, flags: &DeployFlags) -> Outcome {
     let plan = project.plan(client, flags.project.prune, Fencing::Keep).await?;
     report::print(&plan, &Survey::take(client, &plan.stack).await?)?;
     if plan.is_empty() {
-        // This stores nothing, but fails while a service does not work.
-        return apply::run(client, &plan, &flags.options()).await;
+        return apply::check(client, &plan, &flags.options()).await.map(|()| Attempt::Done);
     }
     Err(Failure::not_converged(format!(
         "the stack differs from commit {commit:.12}, which has failed or was changed afterwards. Nothing was changed: push a new commit, or deploy without --if-new"
     )))
 }
 
-async fn plan_and_apply(client: &Client, mut project: Project<'_>, flags: &DeployFlags) -> Outcome {
+async fn build_and_apply(
+    client: &Client,
+    mut project: Project<'_>,
+    flags: &DeployFlags,
+) -> Result<Attempt, Failure> {
     let origins = Origins::read(client, &project).await?;
     origins.check(&project)?;
     let old = OldProject::find(client, &project.stack, &project.cluster, flags.adopt).await?;
-    let unreplaced = old.as_ref().filter(|old| !old.is_replaced);
-    if let (Some(old), false) = (unreplaced, flags.project.pull) {
+    if let Some(old) = old.as_ref().filter(|old| !old.is_replaced && !flags.project.pull) {
         old.keep_images(client, &mut project.stack).await?;
     }
-    images::pin_all(client, &mut project, &flags.project, BuildTags::FromFile).await?;
+    let builds = images::pin_all(client, &mut project, &flags.project).await?;
+    let outcome = Box::pin(plan_and_apply(client, &project, old, origins, &builds, flags)).await;
+    builds.discard(client).await;
+    outcome
+}
+
+async fn plan_and_apply(
+    client: &Client,
+    project: &Project<'_>,
+    old: Option<OldProject>,
+    origins: Origins,
+    builds: &Builds,
+    flags: &DeployFlags,
+) -> Result<Attempt, Failure> {
+    let plan = review(client, project, old.as_ref(), flags).await?;
+    let (has_changes, mut options) = (!plan.is_empty() || old.is_some(), flags.options());
+    if !has_changes && (flags.detach || !history::is_unsettled(&project.history)) {
+        builds.publish(client).await?;
+        origins.save(client).await;
+        return apply::check(client, &plan, &options).await.map(|()| Attempt::Done);
+    }
+    if has_changes && !flags.yes {
+        prompt::confirm("\nDeploy?", "nothing was changed", "--yes")?;
+    }
+    let (after, origin) =
+        (history::latest_number(&project.history), origin::describe(project).await);
+    let request = NewRelease { after, origin, returns_to: None };
+    let release = match Release::begin(client, &plan.stack.name, &request).await? {
+        Ok(release) => release,
+        Err(reason) => return Ok(Attempt::Outdated(reason)),
+    };
+    if let Some(old) = old {
+        let adopted = async {
+            builds.publish(client).await?;
+            Box::pin(adopt::run(client, &old, project, &options, &release)).await
+        };
+        release.end_with(adopted.await).await?;
+        origins.save(client).await;
+        return Ok(Attempt::Done);
+    }
+    options.rollout.may_go_back = true;
+    let finished = async {
+        builds.publish(client).await?;
+        let plan = apply::prepare(client, plan).await?;
+        origins.save(client).await;
+        adopt::abandon(client, &plan).await?;
+        apply::run(client, &plan, &options, Some(&release)).await
+    };
+    release.end(Box::pin(finished).await).await.map(|()| Attempt::Done)
+}
+
+/// Prints the plan, and refuses it with all its obstacles.
+async fn review(
+    client: &Client,
+    project: &Project<'_>,
+    old: Option<&OldProject>,
+    flags: &DeployFlags,
+) -> Result<Plan, Failure> {
     let plan = project.plan(client, flags.project.prune, Fencing::Propose).await?;
     let volumes = Survey::take(client, &plan.stack).await?;
     report::print(&plan, &volumes)?;
-    if let Some(old) = unreplaced {
-        volumes.check_adoption(&plan.stack, &old.host.name)?;
-    }
-    volumes.check_writers(&plan, project.directory(), old.as_ref())?;
-    if let Some(old) = &old {
+    if let Some(old) = old {
         old.print(client).await?;
     }
-    check_data(client, &plan, unreplaced, &flags.project, flags.leave_data).await?;
-    if (!plan.is_empty() || old.is_some()) && !flags.yes {
-        prompt::confirm("\nDeploy?", "nothing was changed", "--yes")?;
-    }
-    let options = flags.options();
-    if let Some(old) = old {
-        Box::pin(adopt::run(client, &old, &project, &options)).await?;
-        origins.save(client).await;
-        return Ok(());
-    }
-    let plan = apply::prepare(client, plan).await?;
-    origins.save(client).await;
-    adopt::abandon(client, &plan).await?;
-    apply::run(client, &plan, &options).await
+    let unreplaced = old.filter(|old| !old.is_replaced);
+    refuse_all([
+        unreplaced.map_or(Ok(()), |old| volumes.check_adoption(&plan.stack, &old.host.name)),
+        volumes.check_writers(&plan, project.directory(), old),
+        check_data(client, &plan, unreplaced, &flags.project, flags.leave_data).await,
+    ])?;
+    Ok(plan)
 }
 
 async fn check_data(
@@ -275,26 +392,44 @@ async fn check_data(
     may_leave_data: bool,
 ) -> Outcome {
     anonymous::warn_of_unchanged(client, plan).await;
-    let deleted = plan.data_deleted();
-    if !deleted.is_empty() {
-        return Err(refuse(
-            "restarts would delete these anonymous volumes. If their data is temporary, set `x-shoal: {anonymous_volumes: {SERVICE: discard}}`. Otherwise save it with `docker cp` or a dump, mount a named volume there, and restore it",
-            &deleted,
-        ));
-    }
     let mut losses = plan.data_left_behind();
     losses.extend(old.iter().flat_map(|old| old.data_left_behind(&plan.stack)));
+    refuse_all([
+        check_deletions(plan),
+        check_losses(&losses, may_leave_data),
+        anonymous::check_images(client, plan, flags.with_registry_auth).await,
+    ])
+}
+
+fn check_deletions(plan: &Plan) -> Outcome {
+    let deleted = plan.data_deleted();
+    if deleted.is_empty() {
+        return Ok(());
+    }
+    Err(refuse(
+        "restarts would delete these anonymous volumes. If their data is temporary, set `x-shoal: {anonymous_volumes: {SERVICE: discard}}`. Otherwise save it with `docker cp` or a dump, mount a named volume there, and restore it",
+        &deleted,
+    ))
+}
+
+fn check_losses(losses: &[String], may_leave_data: bool) -> Outcome {
     if !losses.is_empty() && !may_leave_data {
         return Err(refuse(
             "services would lose access to their data. If that is intended, add --leave-data",
-            &losses,
+            losses,
         ));
     }
     losses.iter().for_each(|loss| note(format!("warning: {loss}")));
-    anonymous::check_images(client, plan, flags.with_registry_auth).await
+    Ok(())
 }
 
 fn refuse(summary: &str, reasons: &[String]) -> Failure {
     let lines = Vec::from_iter(reasons.iter().map(|reason| crate::escape::line(reason)));
     Failure::failed(format!("{summary}. Nothing was changed.\n- {}", lines.join("\n- ")))
+}
+
+/// Fails with the messages of all checks that have failed, and the code of the first.
+fn refuse_all(checks: impl IntoIterator<Item = Outcome>) -> Outcome {
+    let join = |all: Failure, next: Failure| Failure::new(all.code, format!("{all}\n{next}"));
+    checks.into_iter().filter_map(Result::err).reduce(join).map_or(Ok(()), Err)
 }

@@ -35,8 +35,7 @@ impl Origins {
                     .unwrap_or_default(),
             );
         }
-        let machine = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let (machine, directory) = (machine.trim(), &project.compose.directory);
+        let (machine, directory) = (&machine_name(), &project.compose.directory);
         let remote = git::find_remote(directory).await;
         let mut own =
             Vec::from_iter(remote.map(|(url, prefix)| name_repository(&url, &prefix, machine)));
@@ -85,6 +84,30 @@ impl Origins {
             note(format!("warning: cannot record where the stack was deployed from: {error}"));
         }
     }
+}
+
+fn machine_name() -> String {
+    fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+}
+
+/// `USER@MACHINE`. A node does not know who uses its socket.
+pub(super) fn describe_user() -> String {
+    let mut names = ["SUDO_USER", "USER"].into_iter().filter_map(|name| std::env::var(name).ok());
+    names.next().map_or_else(machine_name, |user| format!("{user}@{}", machine_name()))
+}
+
+/// Says where a release comes from: the directory or the repository, and the commit if there is one.
+pub(super) async fn describe(project: &Project<'_>) -> String {
+    let directory = &project.compose.directory;
+    let place = match git::find_remote(directory).await {
+        Some((url, prefix)) if project.checkout.is_some() => {
+            name_repository(&url, &prefix, &machine_name())
+        }
+        _ => format!("{}:{}", describe_user(), directory.display()),
+    };
+    git::describe_commit(directory)
+        .await
+        .map_or(place.clone(), |commit| format!("{place} at {commit}"))
 }
 
 /// Names the directory `prefix` of a repository. The name is the same for ssh and https, and has no credentials.

@@ -3,18 +3,20 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use shoal_api::v1::{self, AssetRequest, ServiceChange, StackPlan, StackPlanRequest};
-use shoal_compose::{Network, Service, Stack, data};
+use shoal_api::v1::{AssetRequest, ServiceChange, StackPlan, StackPlanRequest};
+use shoal_compose::{Network, REPLICATION_NOTE, Service, Stack, data};
+use shoal_model::io::progress::{ProgressState, ServiceProgress};
 use shoal_model::spec::PARTITION_LABEL;
 use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::spec::schema::{STACK_LABEL, SubmittedSpec};
 use shoal_secrets::credentials;
 
 use super::compose::Compose;
-use super::{anonymous, health};
-use crate::client::{Client, decode, filters, url_encode};
+use super::release::stack_path;
+use super::{anonymous, refuse_all};
+use crate::client::{Client, decode, filters};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_name, text};
+use crate::json::{items, service_name, service_spec, text};
 
 /// The stored services of a stack.
 #[derive(Clone)]
@@ -22,8 +24,7 @@ pub(super) struct Cluster {
     pub(super) services: BTreeMap<String, Value>,
     /// The services that no profile of the project has.
     pub(super) orphans: Vec<String>,
-    /// The jobs and one-shot services that have failed, which a deploy runs again.
-    failed: Vec<String>,
+    progress: Vec<ServiceProgress>,
 }
 
 pub(super) fn stack_filter(stack: &str) -> String {
@@ -36,11 +37,8 @@ impl Cluster {
         stack: &Stack,
         compose: &Compose<'_>,
     ) -> Result<Self, Failure> {
-        let listed = client.get(&format!("/services?{}", stack_filter(&stack.name))).await?;
-        let services = BTreeMap::from_iter(
-            items(&listed).map(|service| (service_name(service).to_owned(), service.clone())),
-        );
-        let mut orphans = Vec::from_iter(services.keys().cloned());
+        let mut cluster = Self::read_stored(client, &stack.name).await?;
+        let mut orphans = Vec::from_iter(cluster.services.keys().cloned());
         orphans.retain(|name| !stack.services.iter().any(|service| service.name == *name));
         if !orphans.is_empty() {
             let keys = compose.list_all_services()?;
@@ -48,15 +46,35 @@ impl Cluster {
                 !keys.iter().any(|key| shoal_compose::service_name(&stack.name, key) == *name)
             });
         }
-        let mut jobs: Vec<v1::Job> = client.get_as("/shoal/v1/jobs").await?;
-        jobs.retain(|job| job.state == "failed" && job.schedule.is_none());
-        let mut failed = Vec::from_iter(jobs.into_iter().map(|job| job.name));
-        for (name, service) in &services {
-            if health::has_given_up(client, service).await? {
-                failed.push(name.clone());
-            }
-        }
-        Ok(Self { services, orphans, failed })
+        cluster.orphans = orphans;
+        Ok(cluster)
+    }
+
+    /// Like [`Self::read`], without orphans.
+    pub(super) async fn read_stored(client: &Client, stack: &str) -> Result<Self, Failure> {
+        let listed = client.get(&format!("/services?{}", stack_filter(stack))).await?;
+        let mut services = BTreeMap::new();
+        services.extend(
+            items(&listed).map(|service| (service_name(service).to_owned(), service.clone())),
+        );
+        let progress = client.get_as(&format!("{}/progress", stack_path(stack))).await?;
+        Ok(Self { services, orphans: Vec::new(), progress })
+    }
+
+    /// The names of the services that lack replicas, have a paused update, or are jobs that have not succeeded.
+    pub(super) fn unready(&self) -> Vec<&str> {
+        let unready = self.progress.iter().filter(|service| !service.is_converged());
+        unready.map(|service| service.name.as_str()).collect()
+    }
+
+    /// Whether it is a job or a one-shot service that has failed, which a deploy runs again.
+    fn has_given_up(&self, name: &str) -> bool {
+        let (service, mut progress) = (self.service(name), self.progress.iter());
+        let spec = service_spec(service);
+        let condition = spec.task_template.restart_policy.condition.as_str();
+        (spec.mode.kind().is_job() || matches!(condition, "none" | "on-failure"))
+            && service["UpdateStatus"]["State"] != "paused"
+            && progress.any(|one| one.name == name && one.state == ProgressState::Failed)
     }
 
     /// Null if the service does not exist.
@@ -69,7 +87,17 @@ impl Cluster {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Deploy,
+    /// A deploy that also removes the orphans.
+    Prune,
+    /// It removes the services that were added after its release.
+    Rollback,
+}
+
 pub(super) struct Plan {
+    pub(super) purpose: Purpose,
     /// Bound to the networks, secrets and configs that exist.
     pub(super) stack: Stack,
     pub(super) cluster: Cluster,
@@ -94,24 +122,8 @@ async fn request(
     stack: &str,
     request: &StackPlanRequest,
 ) -> Result<StackPlan, Failure> {
-    let path = format!("/shoal/v1/stacks/{}/plan", url_encode(stack));
+    let path = format!("{}/plan", stack_path(stack));
     Ok(decode(client.post(&path, &json!(request)).await?)?)
-}
-
-/// Checks the node's version and the user's role with an empty plan.
-pub(super) async fn check_node(client: &Client, stack: &str) -> Outcome {
-    let Err(failure) = request(client, stack, &StackPlanRequest::default()).await else {
-        return Ok(());
-    };
-    // A node takes an unknown path for one of its engine, which only an admin may use.
-    if failure.message.starts_with("page not found")
-        || failure.message.contains("/plan needs the role admin")
-    {
-        return Err(Failure::failed(
-            "this is an older shoal or a plain Docker engine, which cannot plan a deploy: use an upgraded member, or `docker stack deploy`. Nothing was changed",
-        ));
-    }
-    Err(failure)
 }
 
 impl Plan {
@@ -119,10 +131,12 @@ impl Plan {
         client: &Client,
         stack: Stack,
         cluster: Cluster,
-        prune: bool,
+        purpose: Purpose,
     ) -> Result<Self, Failure> {
-        let removals = if prune { cluster.orphans.clone() } else { Vec::new() };
+        let removals =
+            if purpose == Purpose::Deploy { Vec::new() } else { cluster.orphans.clone() };
         let mut plan = Self {
+            purpose,
             stack,
             cluster,
             new_networks: BTreeMap::new(),
@@ -130,22 +144,30 @@ impl Plan {
             changes: StackPlan::default(),
             anonymous: BTreeMap::new(),
         };
-        plan.check_orphans()?;
+        let mut checks = vec![plan.check_orphans()];
         let networks = client.get("/networks").await?;
         for network in plan.stack.networks.clone() {
-            plan.bind_network(network, &networks)?;
+            checks.push(plan.bind_network(network, &networks));
         }
-        plan.bind_assets(client).await?;
+        checks.push(plan.bind_assets(client).await);
         for service in &mut plan.stack.services {
             let stored = SubmittedSpec::of(plan.cluster.spec_of(&service.name));
             if let Some(volume) = data::redefined_volume(&stored, &service.fields()) {
-                return Err(Failure::failed(format!(
+                checks.push(Err(Failure::failed(format!(
                     "volume {volume} exists with another driver or other options, which cannot be changed: give the volume another `name`. Nothing was changed"
-                )));
+                ))));
             }
-            let has_failed = plan.cluster.failed.contains(&service.name);
+            let is_known = |note: &String| {
+                let volume = note
+                    .strip_prefix("volume ")
+                    .and_then(|rest| rest.strip_suffix(REPLICATION_NOTE));
+                volume.is_some_and(|volume| data::is_replicated(&stored, volume.trim()))
+            };
+            service.notes.retain(|note| !is_known(note));
+            let has_failed = plan.cluster.has_given_up(&service.name);
             service.align_with(plan.cluster.spec_of(&service.name), has_failed);
         }
+        refuse_all(checks)?;
         plan.check_services(client).await?;
         for change in &plan.changes.services {
             if !change.restarts.is_empty() || !change.stops.is_empty() {
@@ -160,11 +182,11 @@ impl Plan {
     /// Plans the services as they are bound now.
     pub(super) async fn check_services(&mut self, client: &Client) -> Outcome {
         let body = StackPlanRequest {
-            is_rollback: false,
             assets: Vec::new(),
             new_networks: self.new_networks.keys().cloned().collect(),
             services: self.stack.services.iter().map(|service| service.spec.clone()).collect(),
             remove: self.removals.clone(),
+            is_rollback: self.purpose == Purpose::Rollback,
         };
         let planned = request(client, &self.stack.name, &body).await.map_err(|mut failure| {
             if self.removals.is_empty()
@@ -217,7 +239,10 @@ impl Plan {
 
     fn check_orphans(&self) -> Outcome {
         let name = &self.stack.name;
-        if !self.removals.is_empty() && self.removals.len() == self.cluster.services.len() {
+        if self.purpose == Purpose::Prune
+            && !self.removals.is_empty()
+            && self.removals.len() == self.cluster.services.len()
+        {
             return Err(Failure::failed(format!(
                 "--prune would remove every service of stack {name}, so this may be another project. If it is not, remove them with `shoal service rm`. Nothing was changed"
             )));

@@ -1,13 +1,17 @@
 //! `shoal service pull`: updates services whose image tag has moved. A scheduled job can run it to follow a tag.
 
 use clap::Args;
+use futures_util::FutureExt;
+use shoal_model::spec::schema::SubmittedSpec;
+use shoal_release::{Action, Change, Step, Verdict};
 
 use super::attempts::LastAttempt;
+use super::driver::{self, Driver, Finished};
 use super::images::PinnedImage;
-use super::{apply, health};
+use super::{apply, release};
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::json::service_spec;
+use crate::json::{service_spec, text};
 use crate::output::print_line;
 use crate::service::flags::WaitFlags;
 use crate::service::try_each;
@@ -52,11 +56,27 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
     let mut spec = service["Spec"].clone();
     latest.write_to(&mut spec);
     print_line(format!("updating {name} to {image}"))?;
-    apply::submit(client, &spec, &service, flags.with_registry_auth)
-        .await?
-        .iter()
-        .for_each(|warning| crate::output::note(format!("warning: {warning}")));
-    last.replace(client, image).await?;
-    health::wait(client, name, &service, &flags.wait).await?;
-    health::verify(client, &[(name.as_str(), &service)], &flags.wait).await
+    let (spec, service, last) = (&spec, &service, &last);
+    let write = |action| {
+        let written = async move {
+            let Action::Submit(_) = action else { return Ok(Vec::new()) };
+            let mut warnings =
+                apply::submit(client, spec, service, flags.with_registry_auth, false).await?;
+            if let Err(error) = last.replace(client, image).await {
+                warnings.push(format!("this image may be tried again after a rollback: {error}"));
+            }
+            Ok(warnings)
+        };
+        written.boxed_local()
+    };
+    let path = format!("/shoal/v1/services/{}/progress", text(&service["ID"]));
+    let driver = Driver { client, path, is_quiet: flags.wait.quiet, write: &write };
+    let step = Step::new(&SubmittedSpec::of(spec), Change::Update, true, false);
+    let options = driver::options_of(&flags.wait);
+    match driver.run(vec![step], options, &mut driver::catch_interrupts()?).await? {
+        Finished { verdict: Verdict::Failed(failure), code } => {
+            Err(Failure::new(code, release::describe_failure(&failure)))
+        }
+        _ => Ok(()),
+    }
 }

@@ -37,7 +37,11 @@ pub(super) fn print(plan: &Plan, volumes: &Survey) -> Outcome {
         print_wrapped("warning: ", &escape::line(&warning))?;
     }
     if plan.is_empty() {
-        return print_line(format!("Stack {} is up to date", plan.stack.name));
+        let (name, unready) = (&plan.stack.name, plan.cluster.unready());
+        return print_line(match unready[..] {
+            [] => format!("Stack {name} is up to date"),
+            _ => format!("Stack {name} is up to date, but not ready: {}", unready.join(", ")),
+        });
     }
     let count =
         |list: fn(&ServiceChange) -> usize| plan.changes.services.iter().map(list).sum::<usize>();
@@ -82,6 +86,10 @@ fn print_service(service: &Service, change: &ServiceChange) -> Outcome {
         .fields
         .iter()
         .filter(|field| field.path != "Labels.com.docker.stack.image" || change.fields.len() == 1);
+    // The name of a file's secret or config says that the file is added or removed.
+    let fields = fields.filter(|field| {
+        !field.path.contains("].File.") || field.old.is_some() && field.new.is_some()
+    });
     let mut lines = Vec::from_iter(fields.map(describe_field));
     for (verb, replicas) in [
         ("starts", &change.starts),
@@ -107,6 +115,9 @@ fn describe_field(FieldChange { path, old, new }: &FieldChange) -> String {
         path.trim_start_matches("TaskTemplate.").replace("ContainerSpec.Labels", "ContainerLabels");
     let [old, new] = [old, new].map(|value| {
         let value = value.as_deref().unwrap_or("(none)");
+        if let (true, Ok(mode)) = (path.ends_with(".Mode"), value.parse::<u32>()) {
+            return format!("{mode:04o}");
+        }
         value
             .split_once("@sha256:")
             .map_or_else(|| value.to_owned(), |(tag, digest)| format!("{tag}@{digest:.12}"))

@@ -1,0 +1,272 @@
+//! Builds a project's images under tags that belong to one command, so that overlapping deploys never get each other's build,
+//! and a build never takes the last tag from an image that a service needs.
+//!
+//! This command deletes no image. It gives each one a [`local_tag`], which the node removes once no service needs the image.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::{SystemTime, UNIX_EPOCH};
+use std::{fs, io};
+
+use serde_json::{Value, json};
+use shoal_core::images::ImageDigest;
+use shoal_core::images::tags::{BUILD_REPOSITORY, local_tag};
+
+use super::Project;
+use super::images::{encode, familiar_image};
+use crate::client::{Client, ClientError, url_encode};
+use crate::exit::{Failure, Outcome};
+use crate::json::{items, text};
+use crate::output::note;
+
+/// The builds of one command, by the image's name in the file.
+#[derive(Default)]
+#[must_use = "the temporary tags stay for a day unless they are discarded"]
+pub(super) struct Builds(BTreeMap<String, Build>);
+
+pub(super) struct Build {
+    pub(super) temporary_tag: String,
+    /// From `build.tags`.
+    extra_tags: BTreeSet<String>,
+    /// The id of the image that the services get. It is the running one if the build has the same content.
+    pub(super) deployed: Option<ImageDigest>,
+    /// The ids of the running images, which a rollback needs.
+    pub(super) running: BTreeSet<ImageDigest>,
+}
+
+impl Builds {
+    /// Chooses a tag for each image that the project builds.
+    pub(super) fn plan(project: &Project<'_>) -> Self {
+        let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
+        let mut builds = BTreeMap::new();
+        let built = project.stack.services.iter().filter(|service| service.is_built);
+        for (index, service) in built.enumerate() {
+            let name = service.fields().container().image.clone();
+            let build = builds.entry(name).or_insert_with(|| Build {
+                temporary_tag: format!(
+                    "{BUILD_REPOSITORY}:{time:x}-{}-{index}",
+                    std::process::id()
+                ),
+                extra_tags: BTreeSet::new(),
+                deployed: None,
+                running: BTreeSet::new(),
+            });
+            let tags = items(&project.model["services"][&service.key]["build"]["tags"]);
+            build.extra_tags.extend(tags.map(|tag| familiar_image(text(tag))));
+        }
+        Self(builds)
+    }
+
+    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&String, &mut Build)> {
+        self.0.iter_mut()
+    }
+
+    /// Runs the builds, each after those whose images it uses.
+    pub(super) fn run(&self, project: &Project<'_>) -> Outcome {
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let cannot_write =
+            |error: io::Error| Failure::failed(format!("cannot write a temporary file: {error}"));
+        let directory = tempfile::tempdir().map_err(cannot_write)?;
+        let mut model = json!({"name": project.stack.name});
+        if let Some(secrets) = project.model.get("secrets") {
+            model["secrets"] = secrets.clone();
+        }
+        // Each service's key and tag, and the tags that its build uses.
+        let mut waiting = Vec::new();
+        for service in project.stack.services.iter().filter(|service| service.is_built) {
+            let name = service.fields().container().image.clone();
+            let Some(own) = self.0.get(&name) else { continue };
+            let mut source =
+                project.model["services"][&service.key].as_object().cloned().unwrap_or_default();
+            source.retain(|key, _| key == "build" || key == "platform");
+            let entry = &mut model["services"][&service.key];
+            *entry = Value::Object(source);
+            entry["image"] = json!(own.temporary_tag);
+            entry["build"]["tags"] = json!([]);
+            let mut bases = BTreeSet::new();
+            let redirect = |image: &str| {
+                let tag = self.temporary_tag_of(image).filter(|tag| *tag != own.temporary_tag)?;
+                bases.insert(tag.to_owned());
+                Some(tag.to_owned())
+            };
+            let copy = directory.path().join(&service.key);
+            redirect_bases(&mut entry["build"], &copy, redirect).map_err(cannot_write)?;
+            waiting.push((service.key.as_str(), own.temporary_tag.as_str(), bases));
+        }
+        while !waiting.is_empty() {
+            let unbuilt = BTreeSet::from_iter(waiting.iter().map(|(_, tag, _)| *tag));
+            let (ready, blocked): (Vec<_>, Vec<_>) = waiting
+                .into_iter()
+                .partition(|(_, _, bases)| bases.iter().all(|tag| !unbuilt.contains(tag.as_str())));
+            if ready.is_empty() {
+                let keys = Vec::from_iter(blocked.iter().map(|(key, ..)| *key));
+                return Err(Failure::failed(format!(
+                    "cannot build {}, because their base images form a cycle. Nothing was changed",
+                    keys.join(", ")
+                )));
+            }
+            project.compose.build(&model, &Vec::from_iter(ready.iter().map(|(key, ..)| *key)))?;
+            waiting = blocked;
+        }
+        Ok(())
+    }
+
+    fn temporary_tag_of(&self, image: &str) -> Option<&str> {
+        let image = familiar_image(image);
+        let mut builds = self.0.iter();
+        let found =
+            builds.find(|(name, build)| **name == image || build.extra_tags.contains(&image));
+        found.map(|(_, build)| build.temporary_tag.as_str())
+    }
+
+    /// Moves the file's tags to the images that are deployed.
+    pub(super) async fn publish(&self, client: &Client) -> Outcome {
+        for (name, build) in &self.0 {
+            let Some(deployed) = build.deployed else { continue };
+            let failed = |error: ClientError| {
+                Failure::failed(format!("cannot tag the build of {name}: {error}. Deploy again"))
+            };
+            for id in build.running.iter().chain([&deployed]) {
+                match add_tag(client, *id, &local_tag(name, *id)).await {
+                    // It was pruned since the plan was made.
+                    Err(error) if error.is_not_found() && *id != deployed => {}
+                    outcome => outcome.map_err(failed)?,
+                }
+            }
+            for tag in build.extra_tags.iter().chain([name]) {
+                add_tag(client, deployed, tag).await.map_err(failed)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the temporary tags.
+    pub(super) async fn discard(self, client: &Client) {
+        for (name, build) in &self.0 {
+            let tag = &build.temporary_tag;
+            match replace_temporary_tag(client, name, tag).await {
+                Err(error) if !error.is_not_found() => note(format!(
+                    "warning: cannot remove the tag {tag}, which expires in a day: {error}"
+                )),
+                _ => {}
+            }
+        }
+    }
+}
+
+/// Removing an image's last tag would delete it, although an identical build may be running.
+async fn replace_temporary_tag(client: &Client, name: &str, tag: &str) -> Result<(), ClientError> {
+    let found = client.get(&format!("/images/{}/json", encode(tag))).await?;
+    let id =
+        id_of(&found).ok_or_else(|| ClientError::Malformed("the image has no id".to_owned()))?;
+    add_tag(client, id, &local_tag(name, id)).await?;
+    client.delete(&format!("/images/{}", encode(tag))).await.map(drop)
+}
+
+/// Returns the id of an inspected image.
+pub(super) fn id_of(image: &Value) -> Option<ImageDigest> {
+    text(&image["Id"]).parse().ok()
+}
+
+async fn add_tag(client: &Client, id: ImageDigest, name: &str) -> Result<(), ClientError> {
+    let (repository, tag) = name.rsplit_once(':').unwrap_or((name, "latest"));
+    let path = format!("/images/{id}/tag?repo={}&tag={}", url_encode(repository), url_encode(tag));
+    client.post(&path, &json!({})).await.map(drop)
+}
+
+/// Makes a `build` section use the images that `redirect` returns. A changed Dockerfile is written to `copy`.
+fn redirect_bases(
+    build: &mut Value,
+    copy: &Path,
+    mut redirect: impl FnMut(&str) -> Option<String>,
+) -> io::Result<()> {
+    // Such a build takes its bases from their registries.
+    if build["pull"] == true {
+        return Ok(());
+    }
+    let mut context_names = BTreeSet::new();
+    let contexts = build.get_mut("additional_contexts").and_then(Value::as_object_mut);
+    for (name, source) in contexts.into_iter().flatten() {
+        context_names.insert(name.to_lowercase());
+        if let Some(tag) = text(source).strip_prefix("docker-image://").and_then(&mut redirect) {
+            *source = json!(format!("docker-image://{tag}"));
+        }
+    }
+    if let Some(inline) = build["dockerfile_inline"].as_str() {
+        if let Some(changed) = rewrite_dockerfile(inline, context_names, redirect) {
+            build["dockerfile_inline"] = json!(changed);
+        }
+        return Ok(());
+    }
+    let file = build["dockerfile"].as_str().unwrap_or("Dockerfile");
+    let path = Path::new(text(&build["context"])).join(file);
+    // The context may be a URL. Otherwise Compose reports the error.
+    let Ok(original) = fs::read_to_string(&path) else { return Ok(()) };
+    let Some(changed) = rewrite_dockerfile(&original, context_names, redirect) else {
+        return Ok(());
+    };
+    fs::write(copy, changed)?;
+    let ignore_file = |dockerfile: &Path| format!("{}.dockerignore", dockerfile.display());
+    if Path::new(&ignore_file(&path)).exists() {
+        fs::copy(ignore_file(&path), ignore_file(copy))?;
+    }
+    build["dockerfile"] = json!(copy.to_string_lossy());
+    Ok(())
+}
+
+/// Replaces the images of `FROM` and `COPY --from`, except for names of stages and contexts. Returns `None` if nothing changes.
+fn rewrite_dockerfile(
+    original: &str,
+    mut local_names: BTreeSet<String>,
+    mut redirect: impl FnMut(&str) -> Option<String>,
+) -> Option<String> {
+    let mut rewritten = String::new();
+    for line in original.split_inclusive('\n') {
+        let mut words = line.split_whitespace();
+        let instruction = words.next().unwrap_or_default().to_uppercase();
+        let (prefix, image, stage) = match instruction.as_str() {
+            "FROM" => ("", words.find(|word| !word.starts_with("--")), words.nth(1)),
+            "COPY" => ("--from=", words.find_map(|word| word.strip_prefix("--from=")), None),
+            _ => ("", None, None),
+        };
+        let image = image.filter(|image| !local_names.contains(&image.to_lowercase()));
+        match image.and_then(|image| Some((image, redirect(image)?))) {
+            Some((image, tag)) => {
+                let (old, new) = (format!("{prefix}{image}"), format!("{prefix}{tag}"));
+                let mut words = Vec::from_iter(line.split_whitespace().map(str::to_owned));
+                if let Some(word) = words.iter_mut().find(|word| **word == old) {
+                    *word = new;
+                }
+                rewritten.push_str(&words.join(" "));
+                rewritten.push('\n');
+            }
+            None => rewritten.push_str(line),
+        }
+        local_names.extend(stage.map(str::to_lowercase));
+    }
+    (rewritten != original).then_some(rewritten)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dockerfile_gets_the_new_build_of_its_base_unless_a_stage_has_that_name() {
+        let rewrite = |original: &str| {
+            let redirect = |image: &str| (image == "base").then(|| "new:1".to_owned());
+            rewrite_dockerfile(original, BTreeSet::new(), redirect)
+        };
+        assert_eq!(rewrite("FROM other\nRUN echo base\n"), None);
+        assert_eq!(
+            rewrite("FROM other\nCOPY --from=base base /\n").unwrap(),
+            "FROM other\nCOPY --from=new:1 base /\n"
+        );
+        assert_eq!(
+            rewrite("from --platform=linux base AS base\nFROM base\n").unwrap(),
+            "from --platform=linux new:1 AS base\nFROM base\n"
+        );
+    }
+}

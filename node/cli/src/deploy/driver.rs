@@ -1,0 +1,179 @@
+//! Executes the actions of a rollout, and shows it the progress of the services. [`shoal_release`] makes all decisions.
+
+use std::cell::Cell;
+use std::time::{Duration, Instant};
+
+use futures_util::future::LocalBoxFuture;
+use hyper::StatusCode;
+use membership::time::{self, Millis};
+use shoal_model::io::operations::LEASE;
+use shoal_model::io::progress::{ServiceProgress, TaskFailure};
+use shoal_release::{Action, Options, Rollout, Step, Verdict, WriteError};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::time::sleep;
+
+use super::progress::Display;
+use crate::client::{Client, ClientError};
+use crate::escape;
+use crate::exit::{Code, Failure};
+use crate::output::note;
+use crate::service::flags::WaitFlags;
+use crate::service::logs::{self, LogFlags};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The share of the time that a node may spend on the queries of one rollout is the inverse of this.
+const POLL_BACKOFF: u32 = 4;
+/// A node that restarts is back before the release's lease has expired.
+const MAX_SILENCE: Duration = Duration::from_millis(LEASE.0);
+const MAX_BATCH_TIME: Duration = Duration::from_secs(2);
+const LOG_LINES: u64 = 20;
+
+/// The result of a write: the node's warnings, or why it has failed.
+pub(super) type Written = Result<Vec<String>, ClientError>;
+
+pub(super) struct Driver<'a> {
+    pub(super) client: &'a Client,
+    /// Where the progress of the services is read.
+    pub(super) path: String,
+    pub(super) is_quiet: bool,
+    pub(super) write: &'a dyn Fn(Action) -> LocalBoxFuture<'a, Written>,
+}
+
+pub(super) struct Finished {
+    pub(super) verdict: Verdict,
+    /// The exit code if the verdict is a failure.
+    pub(super) code: Code,
+}
+
+pub(super) fn options_of(wait: &WaitFlags) -> Options {
+    let timeout = wait.timeout.map_or(u32::MAX.into(), |limit| limit.as_millis() as u64);
+    Options {
+        timeout: Millis(timeout),
+        detach: wait.detach,
+        is_rollback: false,
+        may_go_back: false,
+    }
+}
+
+/// From this call on, Ctrl-C no longer ends the process.
+pub(super) fn catch_interrupts() -> Result<Signal, Failure> {
+    signal(SignalKind::interrupt())
+        .map_err(|error| Failure::failed(format!("cannot handle Ctrl-C: {error}")))
+}
+
+impl Driver<'_> {
+    /// The first Ctrl-C interrupts the rollout between two writes, and the second ends this call.
+    pub(super) async fn run(
+        &self,
+        steps: Vec<Step>,
+        options: Options,
+        interrupts: &mut Signal,
+    ) -> Result<Finished, Failure> {
+        let is_interrupted = Cell::new(false);
+        let interrupted_twice = async {
+            interrupts.recv().await;
+            is_interrupted.set(true);
+            interrupts.recv().await
+        };
+        tokio::select! {
+            biased;
+            _ = interrupted_twice => Err(Failure::not_converged("interrupted twice")),
+            finished = Box::pin(self.drive(steps, options, &is_interrupted)) => finished,
+        }
+    }
+
+    async fn drive(
+        &self,
+        steps: Vec<Step>,
+        options: Options,
+        is_interrupted: &Cell<bool>,
+    ) -> Result<Finished, Failure> {
+        let started = Instant::now();
+        let now = || time::Instant(started.elapsed().as_millis() as u64);
+        let mut display = Display::new(steps.len(), self.is_quiet);
+        let mut rollout = Rollout::new(steps, options, now(), self.read_progress().await?);
+        let (mut code, mut pause) = (Code::NotConverged, Duration::ZERO);
+        loop {
+            let observed = Instant::now();
+            // A slow write ends the batch, so that none is based on an old observation or an expired lease.
+            while observed.elapsed() < MAX_BATCH_TIME {
+                if is_interrupted.take() {
+                    display.print_line("interrupted; press Ctrl-C again to leave at once");
+                    rollout.interrupt();
+                }
+                let Some(action) = rollout.next_action() else { break };
+                let result = self.execute(&action, &display).await;
+                if let (Err(error), Action::Submit(_) | Action::Remove(_)) = (&result, &action) {
+                    code = Failure::from(error.clone()).code;
+                }
+                rollout.report(now(), &action, result.map_err(describe_error));
+                pause = Duration::ZERO;
+            }
+            if let Some(verdict) = rollout.verdict() {
+                display.show(&rollout.describe(), true);
+                drop(display);
+                if let Some((service, task)) = rollout.failed_task() {
+                    self.show_log(service, task).await;
+                }
+                return Ok(Finished { verdict, code });
+            }
+            sleep(pause).await;
+            let asked = Instant::now();
+            let progress = self.read_progress().await?;
+            pause = POLL_INTERVAL.max(asked.elapsed().min(POLL_INTERVAL * 5) * POLL_BACKOFF);
+            rollout.observe(now(), progress);
+            display.show(&rollout.describe(), false);
+        }
+    }
+
+    async fn execute(&self, action: &Action, display: &Display) -> Result<(), ClientError> {
+        let name = action.service().unwrap_or("the release");
+        for warning in (self.write)(action.clone()).await? {
+            display.print_line(&format!("warning: {name}: {warning}"));
+        }
+        Ok(())
+    }
+
+    async fn read_progress(&self) -> Result<Vec<ServiceProgress>, ClientError> {
+        let started = Instant::now();
+        loop {
+            match self.client.get_as(&self.path).await {
+                Err(error) if is_temporary(&error) && started.elapsed() < MAX_SILENCE => {
+                    sleep(POLL_INTERVAL * 5).await
+                }
+                response => return response,
+            }
+        }
+    }
+
+    async fn show_log(
+        &self,
+        service: &str,
+        TaskFailure { task, reason, has_started }: &TaskFailure,
+    ) {
+        note(escape::line(&format!("task {task:.12} of {service}: {reason}")));
+        if !has_started {
+            return;
+        }
+        note("the end of its log, if it has one:");
+        if let Err(error) =
+            Box::pin(logs::run(self.client, &LogFlags::tail_of(task, LOG_LINES))).await
+        {
+            note(format!("cannot show the log: {error}"));
+        }
+    }
+}
+
+fn is_temporary(error: &ClientError) -> bool {
+    !matches!(error, ClientError::Refused { status, .. } if *status != StatusCode::SERVICE_UNAVAILABLE)
+}
+
+fn describe_error(error: ClientError) -> WriteError {
+    let is_unsent = matches!(
+        error,
+        ClientError::Unreachable { .. }
+            | ClientError::UnreachableTls { .. }
+            | ClientError::Denied(_)
+    );
+    WriteError { may_be_stored: is_temporary(&error) && !is_unsent, message: error.to_string() }
+}

@@ -1,0 +1,159 @@
+//! `shoal releases`: lists the releases of a stack, and says which one is serving.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use hyper::StatusCode;
+use shoal_api::v1::{Release, ReleaseHistory, ServingService};
+
+use super::compose::Compose;
+use super::release::stack_path;
+use super::{ProjectFlags, Target};
+use crate::age;
+use crate::client::{Client, ClientError};
+use crate::exit::{Failure, Outcome};
+use crate::output::{self, Format, print_line};
+
+const MAX_LISTED_SERVICES: usize = 8;
+
+#[derive(Args, Clone, Debug)]
+pub(super) struct StackFlag {
+    /// Name of the stack [default: that of the Compose project in this directory]
+    #[arg(long, short = 'p', value_name = "NAME")]
+    project_name: Option<String>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct ReleasesFlags {
+    #[command(flatten)]
+    stack: StackFlag,
+    /// Output format
+    #[arg(long, value_enum, default_value_t)]
+    format: Format,
+}
+
+impl StackFlag {
+    /// The stack is never guessed from the cluster, because `--yes` would then roll back whichever one exists.
+    pub(super) async fn resolve(&self, target: &Target) -> Result<String, Failure> {
+        if let Some(name) = &self.project_name {
+            return Ok(name.clone());
+        }
+        let flags = ProjectFlags::default();
+        match Compose::find(target, &flags, None).and_then(|compose| compose.read_name()) {
+            Ok(name) => Ok(name),
+            Err(failure) => {
+                let stacks: Vec<String> = get(&target.client, "/shoal/v1/released-stacks").await?;
+                let stacks = if stacks.is_empty() { "none".to_owned() } else { stacks.join(", ") };
+                Err(Failure::usage(format!(
+                    "name the stack with -p. Stacks with releases: {stacks}\nThis directory does not name one: {failure}"
+                )))
+            }
+        }
+    }
+}
+
+async fn get<T: serde::de::DeserializeOwned>(client: &Client, path: &str) -> Result<T, Failure> {
+    client.get_as(path).await.map_err(|error| match &error {
+        // A node takes an unknown path for one of its engine, which only an admin may use.
+        ClientError::Refused { status, message }
+            if matches!(*status, StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED)
+                || message.contains("needs the role admin") =>
+        {
+            Failure::failed(
+                "this is an older shoal or a plain Docker engine, which has no releases: use an upgraded member, or `docker stack deploy`. Nothing was changed",
+            )
+        }
+        _ => error.into(),
+    })
+}
+
+pub(super) async fn read(client: &Client, stack: &str) -> Result<ReleaseHistory, Failure> {
+    get(client, &format!("{}/releases", stack_path(stack))).await
+}
+
+pub(super) fn latest_number(history: &ReleaseHistory) -> u64 {
+    history.releases.last().map_or(0, |release| release.number)
+}
+
+/// Whether the latest release has left something open, so that even a command without changes is recorded.
+pub(super) fn is_unsettled(history: &ReleaseHistory) -> bool {
+    history.releases.last().is_some_and(|release| release.state != "succeeded")
+}
+
+pub(super) fn rollback_target(history: &ReleaseHistory) -> Option<&Release> {
+    history.releases.iter().find(|release| Some(release.id) == history.rollback_target)
+}
+
+/// The author, unless it is only the node's socket, and the origin.
+pub(super) fn describe_source(release: &Release) -> String {
+    match release.kind.as_str() {
+        "found" => "found running".to_owned(),
+        _ if release.author.starts_with('(') => release.origin.clone(),
+        _ => format!("{} from {}", release.author, release.origin),
+    }
+}
+
+pub(super) fn describe_serving(history: &ReleaseHistory) -> String {
+    let is_complete = |service: &ServingService| {
+        !service.replicas.is_empty() && service.replicas.values().sum::<u64>() >= service.desired
+    };
+    if let Some(number) = history.current
+        && history.services.iter().all(is_complete)
+    {
+        return format!("Serving now: release {number}");
+    }
+    let mut groups = BTreeMap::<String, Vec<String>>::new();
+    for service @ ServingService { name, desired, replicas } in &history.services {
+        if replicas.is_empty() {
+            groups.entry("down".to_owned()).or_default().push(name.clone());
+        }
+        for (number, count) in replicas {
+            let version = match number {
+                0 => "a version without a release".to_owned(),
+                number => format!("release {number}"),
+            };
+            let is_whole = is_complete(service) && replicas.len() == 1;
+            let name =
+                if is_whole { name.clone() } else { format!("{name} ({count} of {desired})") };
+            groups.entry(version).or_default().push(name);
+        }
+    }
+    let groups = Vec::from_iter(groups.into_iter().rev().map(|(version, mut names)| {
+        let others = names.split_off(names.len().min(MAX_LISTED_SERVICES)).len();
+        let others = if others > 0 { format!(" and {others} more") } else { String::new() };
+        format!("{version}: {}{others}", names.join(", "))
+    }));
+    format!(
+        "Serving now: {}",
+        if groups.is_empty() { "nothing".to_owned() } else { groups.join("; ") }
+    )
+}
+
+pub(crate) async fn list(target: &Target, flags: &ReleasesFlags) -> Outcome {
+    let stack = flags.stack.resolve(target).await?;
+    let history = read(&target.client, &stack).await?;
+    if flags.format == Format::Json {
+        return output::json(&serde_json::json!(history));
+    }
+    if history.releases.is_empty() {
+        return print_line(format!("Stack {stack} has no releases"));
+    }
+    let row = |release: &Release| {
+        let note = match release.returns_to {
+            _ if !release.reason.is_empty() => release.reason.clone(),
+            Some(target) => format!("rollback to {target}"),
+            None => String::new(),
+        };
+        let is_lost = release.state == "succeeded" && !release.is_kept;
+        vec![
+            release.number.to_string(),
+            age::ago(&release.started),
+            if is_lost { "expired".to_owned() } else { release.state.clone() },
+            describe_source(release),
+            note,
+        ]
+    };
+    let rows = Vec::from_iter(history.releases.iter().map(row));
+    output::table(&["RELEASE", "STARTED", "STATE", "FROM", "NOTE"], &rows)?;
+    print_line(describe_serving(&history))
+}

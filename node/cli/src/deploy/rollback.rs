@@ -1,0 +1,175 @@
+//! `shoal rollback`: returns a stack to the specs of an earlier release. It is a release too, with the same plan and rollout.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde_json::{Value, json};
+use shoal_api::v1::{self, NewRelease, ReleaseHistory, ReleaseSpecs};
+use shoal_compose::{Service, Stack};
+use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::schema::SubmittedSpec;
+use shoal_model::spec::start_order;
+
+use super::history::{self, StackFlag};
+use super::plan::{Cluster, Fencing, Plan, Purpose};
+use super::release::{self, Release, stack_path};
+use super::volumes::Survey;
+use super::{Target, apply, check_losses, origin, refuse_all, report};
+use crate::client::Client;
+use crate::exit::{Failure, Outcome};
+use crate::output::note;
+use crate::prompt;
+use crate::service::flags::WaitFlags;
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RollbackFlags {
+    /// Number of the release, from `shoal releases` [default: the last good one before what is serving]
+    release: Option<u64>,
+    #[command(flatten)]
+    stack: StackFlag,
+    /// Apply the plan without a prompt
+    #[arg(long, short = 'y')]
+    yes: bool,
+    /// Proceed although a service would lose access to a volume or directory
+    #[arg(long)]
+    leave_data: bool,
+    /// Send the credentials of `docker login`; by default each service keeps its own
+    #[arg(long)]
+    with_registry_auth: bool,
+    /// How long to wait for each service, and for another release
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::service::timeout)]
+    timeout: Duration,
+}
+
+pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
+    let (client, stack) = (&target.client, flags.stack.resolve(target).await?);
+    let deadline = Instant::now() + flags.timeout;
+    let wait = WaitFlags { timeout: Some(flags.timeout), ..WaitFlags::default() };
+    let options = apply::Options::new(&wait, flags.with_registry_auth);
+    release::wait_until_free(client, &stack, deadline).await?;
+    let history = history::read(client, &stack).await?;
+    let chosen = choose(&history, &stack, flags.release)?;
+    let (number, started) = (chosen.number, crate::age::ago(&chosen.started));
+    note(format!("returning to release {number}: {}, {started}", history::describe_source(chosen)));
+    let plan = plan(client, &stack, chosen.id).await?;
+    let volumes = Survey::take(client, &plan.stack).await?;
+    report::print(&plan, &volumes)?;
+    refuse_all([
+        volumes.check_writers(&plan, "/nonexistent", None),
+        check_losses(&plan.data_left_behind(), flags.leave_data),
+    ])?;
+    if plan.is_empty() && !history::is_unsettled(&history) {
+        return apply::check(client, &plan, &options).await;
+    }
+    if !plan.is_empty() && !flags.yes {
+        prompt::confirm("\nRoll back?", "nothing was changed", "--yes")?;
+    }
+    let (after, origin) = (history::latest_number(&history), origin::describe_user());
+    let request = NewRelease { after, origin, returns_to: Some(number) };
+    // After another release, the default target would be a different one. That is not what the user has asked for.
+    let release = Release::begin(client, &stack, &request).await?;
+    let release =
+        release.map_err(|reason| Failure::failed(format!("{reason}. Nothing was changed")))?;
+    release.end(apply::run(client, &plan, &options, Some(&release)).await).await
+}
+
+fn choose<'h>(
+    history: &'h ReleaseHistory,
+    stack: &str,
+    number: Option<u64>,
+) -> Result<&'h v1::Release, Failure> {
+    let is_usable = |release: &&v1::Release| release.state == "succeeded" && release.is_kept;
+    let chosen = match number {
+        // Both sides of a partition may have used the number.
+        Some(number) => history.releases.iter().filter(is_usable).rfind(|one| one.number == number),
+        None => history::rollback_target(history).filter(is_usable),
+    };
+    chosen.ok_or_else(|| {
+        let usable = history.releases.iter().filter(is_usable).map(|one| one.number.to_string());
+        let usable = Vec::from_iter(usable).join(", ");
+        let problem = match number {
+            _ if usable.is_empty() => {
+                return Failure::failed(format!(
+                    "stack {stack} has no good release. Nothing was changed"
+                ));
+            }
+            Some(number) => {
+                format!("release {number} of stack {stack} has not succeeded, or is not kept")
+            }
+            None => format!("stack {stack} has no earlier good release that is kept"),
+        };
+        Failure::failed(format!("{problem}. The good ones are {usable}. Nothing was changed"))
+    })
+}
+
+async fn plan(client: &Client, name: &str, id: u32) -> Result<Plan, Failure> {
+    let path = format!("{}/releases/{id}", stack_path(name));
+    let ReleaseSpecs { services, jobs } = client.get_as(&path).await?;
+    let mut cluster = Cluster::read_stored(client, name).await?;
+    let jobs = BTreeSet::from_iter(jobs.iter().map(|spec| SubmittedSpec::of(spec).name));
+    let services = services.into_iter().map(|spec| restore_service(name, spec, &jobs, &cluster));
+    let stack = Stack { name: name.to_owned(), services: services.collect(), ..Stack::default() };
+    let is_added = |name: &&String| {
+        !jobs.contains(*name) && stack.services.iter().all(|service| service.name != **name)
+    };
+    cluster.orphans = cluster.services.keys().filter(is_added).cloned().collect();
+    let mut plan = Plan::new(client, stack, cluster, Purpose::Rollback).await?;
+    plan.fence(client, Fencing::Keep).await?;
+    for (service, change) in plan.stack.services.iter_mut().zip(&plan.changes.services) {
+        let stored = SubmittedSpec::of(plan.cluster.spec_of(&service.name));
+        service.notes.extend(describe_risks(&stored, &service.fields(), change.starts_tasks));
+    }
+    if !jobs.is_empty() {
+        let jobs = Vec::from_iter(jobs).join(", ");
+        plan.changes.warnings.push(format!("{jobs}: not run again, and no data is changed back"));
+    }
+    Ok(plan)
+}
+
+/// `jobs` are not created again, so the service must not wait for one that has been removed.
+fn restore_service(
+    stack: &str,
+    spec: Value,
+    jobs: &BTreeSet<String>,
+    cluster: &Cluster,
+) -> Service {
+    let fields = SubmittedSpec::of(&spec);
+    let key = fields.name.strip_prefix(&format!("{stack}_")).unwrap_or(&fields.name).to_owned();
+    let mut service = Service { key, name: fields.name.clone(), spec, ..Service::default() };
+    let after = start_order::parse(&fields).unwrap_or_default();
+    let is_gone = |key: &&String| {
+        let name = shoal_compose::service_name(stack, key);
+        jobs.contains(&name) && cluster.service(&name).is_null()
+    };
+    let (gone, kept): (Vec<&String>, Vec<&String>) = after.iter().partition(is_gone);
+    service.dependencies = kept.into_iter().cloned().collect();
+    if !gone.is_empty() {
+        let names = Vec::from_iter(service.dependencies.iter().map(String::as_str));
+        service.spec["Labels"][start_order::LABEL] = json!(names.join(","));
+    }
+    service
+}
+
+fn describe_risks(now: &SubmittedSpec, older: &SubmittedSpec, starts_tasks: bool) -> Vec<String> {
+    let [in_use, wanted] = [now, older].map(|spec| spec.task_template.files().unwrap_or_default());
+    let secrets = wanted.iter().filter(|file| {
+        file.kind == AssetKind::Secret && in_use.iter().all(|other| other.id != file.id)
+    });
+    let mut risks = Vec::from_iter(secrets.map(|secret| {
+        format!(
+            "warning: the older secret {} comes back, although it may have been revoked",
+            secret.name
+        )
+    }));
+    if starts_tasks
+        && older.task_template.has_writable_mounts()
+        && !now.name.is_empty()
+        && now.container().image != older.container().image
+    {
+        risks.push(
+            "warning: the older image opens data that the newer one may have converted".to_owned(),
+        );
+    }
+    risks
+}

@@ -1,0 +1,115 @@
+//! The builds of `shoal deploy`, with the real Compose and the containerd image store.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+
+use anyhow::{Result, ensure};
+use serde_json::json;
+use tests::{Options, Testbed, secs};
+
+use crate::tutorial::shell_setup;
+
+const COMPOSE: &str = r#"
+services:
+  base:
+    image: base
+    build: { context: base, args: { WORD: "${WORD}" }, tags: ["base:extra"] }
+    deploy: { replicas: 0 }
+  web:
+    image: app
+    build: web
+    command: sleep 1d
+    stop_signal: SIGKILL
+    healthcheck: { test: "true", interval: 1s }
+"#;
+
+/// Stands in for the docker CLI. It deploys another stack as soon as the first command has built both images.
+const OVERLAPPING_DOCKER: &str = r#"#!/bin/sh
+PATH=${PATH#*:}
+shift
+if docker compose version >/dev/null 2>&1; then docker compose "$@"; else docker-compose "$@"; fi || exit
+case "$*" in *" build -- web") WORD=staging "$SHOAL" deploy -y -p staging ;; esac
+"#;
+
+fn with_project() -> Result<Testbed> {
+    let bed = Testbed::cluster_with(Options::current(1))?;
+    let project = bed.directory().join("shop");
+    for (directory, file, text) in [
+        ("", "compose.yaml", COMPOSE),
+        ("base", "Dockerfile", "FROM shoal/busybox:1\nARG WORD\nENV WORD=$WORD\n"),
+        ("web", "Dockerfile", "FROM base\nCOPY Dockerfile /\n"),
+    ] {
+        fs::create_dir_all(project.join(directory))?;
+        fs::write(project.join(directory).join(file), text)?;
+    }
+    Ok(bed)
+}
+
+fn run_in_project(bed: &Testbed, script: &str) -> Result<()> {
+    let line = format!("{}; cd shop; {script}", shell_setup(bed, bed.host(0))?);
+    let output = bed.host(0).run(&["sh", "-c", &line], secs(180))?;
+    ensure!(output.status.success(), "{script}:\n{}{}", output.stdout, output.error_text());
+    Ok(())
+}
+
+/// Returns a field of a container or an image.
+fn inspect(bed: &Testbed, name: &str, field: &str) -> Result<String> {
+    bed.host(0).docker(["inspect", "--format", &format!("{{{{{field}}}}}"), name])
+}
+
+fn container_of(bed: &Testbed, service: &str) -> Result<String> {
+    let filter = format!("label=com.docker.swarm.service.name={service}");
+    bed.host(0).docker(["ps", "--quiet", "--filter", &filter])
+}
+
+fn assert_word(bed: &Testbed, name: &str, word: &str) -> Result<()> {
+    let variables = inspect(bed, name, ".Config.Env")?;
+    ensure!(variables.contains(&format!("WORD={word}")), "{name} has {variables}");
+    Ok(())
+}
+
+#[test]
+fn overlapping_deploys_each_get_their_own_build() -> Result<()> {
+    let bed = with_project()?;
+    let bin = bed.directory().join("overlap");
+    fs::create_dir(&bin)?;
+    fs::write(bin.join("docker"), OVERLAPPING_DOCKER)?;
+    fs::set_permissions(bin.join("docker"), fs::Permissions::from_mode(0o755))?;
+    let (bin, shoal) = (bin.display(), &bed.host(0).shoal_up_argv()?[0]);
+    let setup = format!("export DOCKER_BUILDKIT=0 WORD=prod SHOAL='{shoal}' PATH='{bin}':$PATH");
+    run_in_project(&bed, &format!("{setup}; shoal deploy -y -p prod"))?;
+    for stack in ["prod", "staging"] {
+        assert_word(&bed, &container_of(&bed, &format!("{stack}_web"))?, stack)?;
+    }
+    assert_word(&bed, "base:extra", "prod")?;
+    bed.done()
+}
+
+#[test]
+fn a_refused_deploy_with_buildkit_leaves_the_running_image_and_its_tag() -> Result<()> {
+    let bed = with_project()?;
+    let config = bed.directory().join("docker-config");
+    fs::create_dir(&config)?;
+    let plugins = json!({ "cliPluginsExtraDirs": [tests::buildx_directory()?] });
+    fs::write(config.join("config.json"), plugins.to_string())?;
+    let setup = format!("export DOCKER_BUILDKIT=1 DOCKER_CONFIG='{}'", config.display());
+    let run =
+        |word: &str, script: &str| run_in_project(&bed, &format!("{setup} WORD={word}; {script}"));
+    run("first", "shoal deploy -y")?;
+    let container = container_of(&bed, "shop_web")?;
+    let image = inspect(&bed, &container, ".Image")?;
+
+    run("second", "shoal deploy </dev/null 2>&1 | grep -e --yes")?;
+    assert_word(&bed, &image, "first")?;
+    assert_word(&bed, "app:latest", "first")?;
+    run("first", "shoal deploy -y")?;
+    ensure!(container_of(&bed, "shop_web")? == container, "an unchanged service was restarted");
+
+    run("second", "shoal deploy -y")?;
+    assert_word(&bed, "app:latest", "second")?;
+    // A rollback needs the first build.
+    assert_word(&bed, &image, "first")?;
+    let left = bed.host(0).docker(["images", "--quiet", "shoal.invalid/build"])?;
+    ensure!(left.is_empty(), "temporary tags were left on {left}");
+    bed.done()
+}
