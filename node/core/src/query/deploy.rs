@@ -15,7 +15,6 @@ use crate::commands::admission::{Admitted, Operation, check};
 use crate::commands::autoscaled::keep_range;
 use crate::commands::gates::{has_failed_predeploy, require_original};
 use crate::commands::predeploy::runs_predeploy;
-use crate::desired::rollout::RolloutState;
 use crate::desired::services::{Service, ServiceBody};
 use crate::network::routed::closed_route_warnings;
 use crate::node::Node;
@@ -39,7 +38,7 @@ pub struct ServicePreview {
     pub spec: ServiceSpec,
     /// The slots whose tasks have another template. Empty for a job.
     pub outdated: Vec<Slot>,
-    /// The last update has paused, so submitting the same spec retries it.
+    /// The last update or rollback has paused, so submitting the same spec retries it.
     pub is_paused: bool,
     pub runs_predeploy: bool,
     /// The service would be `fenced` if it were created now, and nobody has chosen otherwise.
@@ -126,7 +125,7 @@ impl Node {
         let outdated = outdated.map(|(slot, _)| slot).collect();
         let is_paused = old.is_some_and(|old| {
             has_failed_predeploy(old)
-                || old.rollout.as_ref().is_some_and(|rollout| rollout.state == RolloutState::Paused)
+                || old.rollout.as_ref().is_some_and(|rollout| rollout.state.is_paused())
         });
         let runs_predeploy = runs_predeploy(old, &spec);
         Ok(ServicePreview {
