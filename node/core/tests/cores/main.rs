@@ -27,6 +27,7 @@ mod pauses;
 mod pods;
 mod preloads;
 mod ranges;
+mod releases;
 mod removal;
 mod restore;
 mod retained;
