@@ -148,6 +148,8 @@ invariants! {
     Admission: "admission", floor(3, 50), "a rollback is refused like an update to the same spec";
     StackDeploys: "deploy", floor(5, 100),
         "after healing a repeated deploy completes its stack, and a plan names the tasks that restart";
+    Releases: "releases", floor(10, 30),
+        "releases of a stack exclude each other, a failed one leaves the last good version, and a rollback restores one";
     RestoreHolds: "holds", floor(3, 50),
         "after a restore no schedule runs and no task starts on an empty volume until an operator resumes it";
     UnaskedRebalancing: "rebalancing", floor(20, 100),

@@ -19,6 +19,7 @@ use shoal_model::io::answers::{AssetInfo, ConflictInfo, MemberInfo, ServiceInfo,
 use shoal_model::io::command::Maintenance;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::notifications::AlertSnapshot;
+use shoal_model::io::releases::Release;
 use shoal_model::io::{Effect, Input};
 use shoal_model::slot::SlotId;
 use shoal_model::spec::files::AssetKind;
@@ -90,6 +91,11 @@ pub trait Core: std::fmt::Debug {
         wall: Wall,
     ) -> DeployPreview {
         self.node().preview_deploy(drafts, removed, wall)
+    }
+
+    /// Its answer to a member that has claimed the stack.
+    fn releases(&self, stack: &str) -> Vec<Release> {
+        self.node().releases(stack)
     }
 
     fn excluded_slots(&self) -> BTreeSet<SlotId> {

@@ -23,6 +23,7 @@ pub mod operators;
 mod paths;
 mod policies;
 mod pools;
+mod releases;
 mod restore;
 mod revocation;
 mod sharing;
@@ -343,7 +344,7 @@ impl Run {
                     watcher.second(&self.snapshot(&mut cursor));
                     (self.watcher, self.cursor) = (Some(watcher), cursor);
                 }
-                self.operators.continue_deploys(&mut self.world, &self.replies);
+                self.operators.continue_releases(&mut self.world, &self.replies);
                 self.plan(self.world.now + Span::secs(1), RunnerEvent::Tick);
             }
             RunnerEvent::Operator => {
@@ -418,7 +419,7 @@ impl Run {
     pub fn heal(&mut self) {
         self.world.log(format_args!("heal"));
         self.set_operators_enabled(false);
-        self.operators.abort_deploys();
+        self.operators.abort_releases();
         self.set_fault_mix(None);
         self.healed = true;
         self.world.links.set_base(Quality::default());

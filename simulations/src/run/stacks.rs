@@ -7,11 +7,12 @@ use shoal_model::collections::CollectMap;
 use shoal_model::slot::{SlotId, TemplateId};
 
 use super::Run;
-use super::operators::stacks::{PREFIX, StackPlan, StackService, Write};
+use super::operators::releases::Request;
+use super::operators::stacks::{PREFIX, StackPlan, StackService};
+use super::releases::patient_request;
 use crate::checks::Invariant;
 use crate::kernel::time::Span;
 use crate::models::engine::Container;
-use crate::models::links::HostIx;
 
 /// Twice the time that the cluster has to converge after healing, since a rollout may follow that.
 const TIMEOUT: Span = Span::secs(600);
@@ -19,8 +20,15 @@ const RETRY_INTERVAL: Span = Span::secs(5);
 
 impl Run {
     pub fn require_deploys(&mut self, file: &[StackService]) {
-        let result = self.complete_deploy(file).and_then(|()| self.compare_restarts(&edit(file)));
+        let file = Vec::from_iter(file.iter().map(|entry| entry.without_defects()));
+        let edited = edit(&file);
+        let mut result = self.complete_deploy(&file).and_then(|()| self.compare_restarts(&edited));
+        if result.is_ok() {
+            let restored = self.check_going_back(&edited);
+            result = self.complete_deploy(&restored);
+        }
         self.verify(Invariant::StackDeploys, result);
+        self.check_exclusive_releases();
     }
 
     /// Deploys until the stack runs. The remains of a fault may still fail a write or pause an update.
@@ -31,9 +39,7 @@ impl Run {
                 return Err(format!("repeated deploys do not complete the stack: {reason}"));
             }
             if let (Some(on), Ok(_)) = (self.first_active_host(), self.agreed()) {
-                for write in StackPlan::request(&self.world, on, file)?.writes {
-                    self.write_and_wait(on, write);
-                }
+                self.release_and_wait(&[on], patient_request(Some(file)));
             }
             self.pass(RETRY_INTERVAL);
         }
@@ -45,8 +51,10 @@ impl Run {
         let Some(on) = self.active_hosts().last() else { return Ok(()) };
         let before = self.running_templates();
         let mut plan = StackPlan::request(&self.world, on, file)?;
-        let first = plan.writes.pop_front().ok_or("the plan of an edited stack is empty")?;
-        self.write_and_wait(on, first);
+        if plan.changes().is_empty() {
+            return Err("the plan of an edited stack is empty".to_owned());
+        }
+        self.release_and_wait(&[on], Request { max_writes: 1, ..patient_request(Some(file)) });
         self.complete_deploy(file)?;
         // A slot that an earlier deploy has emptied may still be claimed.
         plan.restarts.retain(|slot| before.contains_key(slot));
@@ -65,30 +73,25 @@ impl Run {
         ))
     }
 
-    /// A write that fails is part of the next plan.
-    fn write_and_wait(&mut self, on: HostIx, write: Write) {
-        if let Some(command) = self.operators.send_write(&mut self.world, on, write) {
-            _ = self.wait_for_reply(command);
-        }
-    }
-
     /// Checks that the engines run exactly the file's tasks, and that every node knows that and plans no further change.
-    fn check_stack(&self, file: &[StackService]) -> Result<(), String> {
+    pub(super) fn check_stack(&self, file: &[StackService]) -> Result<(), String> {
         self.agreed()?;
         for on in self.active_hosts() {
             let plan = StackPlan::request(&self.world, on, file)?;
-            if !plan.writes.is_empty() || !plan.restarts.is_empty() {
-                return Err(format!("{on} plans a further change: {plan:?}"));
+            let (changes, restarts) = (plan.changes(), &plan.restarts);
+            if !changes.is_empty() || !restarts.is_empty() {
+                return Err(format!("{on} plans a further change: {changes:?}, {restarts:?}"));
             }
             for service in self.core(on).services() {
+                let (count, desired) = match service.job {
+                    Some(_) => (service.completed, 1),
+                    None => (service.running, service.desired),
+                };
                 if service.name.starts_with(PREFIX)
                     && service.shadowed_by.is_none()
-                    && service.running != service.desired
+                    && count != desired
                 {
-                    return Err(format!(
-                        "{on} counts {} tasks of {}",
-                        service.running, service.name
-                    ));
+                    return Err(format!("{on} counts {count} tasks of {}", service.name));
                 }
             }
         }
@@ -109,7 +112,7 @@ impl Run {
         others.first().map_or(Ok(()), |other| Err(format!("{} still runs", other.name)))
     }
 
-    fn stack_containers(&self) -> impl Iterator<Item = &Container> {
+    pub(super) fn stack_containers(&self) -> impl Iterator<Item = &Container> {
         let running = self.world.active_hosts().flat_map(|host| host.engine.running());
         running.filter(|container| container.service_name.starts_with(PREFIX))
     }
@@ -129,7 +132,7 @@ fn edit(file: &[StackService]) -> Vec<StackService> {
     let mut edited = file.to_vec();
     edited.resize(
         if file.len() > 2 { 2 } else { 3 },
-        StackService { replicas: 1, variable: 0, label: 0 },
+        StackService { replicas: 1, ..StackService::default() },
     );
     edited[0].label += 1;
     edited[0].replicas += 1;

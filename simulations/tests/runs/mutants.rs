@@ -1,11 +1,13 @@
 //! Each mutant is detected by the check designed for it, and the unmodified node passes the same workload.
 
 use serde_json::json;
+use simulations::checks::Invariant;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
 use simulations::models::gossip::GossipTiming;
 use simulations::models::links::NetPartition;
 use simulations::models::node_core::CoreFactory;
+use simulations::run::operators::stacks::StackService;
 use simulations::run::operators::{OperatorAction, ServiceParams, service};
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::outage::{self, OutageSpec};
@@ -410,5 +412,28 @@ fn a_stop_without_an_event_is_detected() {
         run.operators.remove(&mut run.world, h(0), id);
         run.pass(Span::secs(10));
         assert_eq!(check_names(&run.finish().violations), expected);
+    }
+}
+
+#[test]
+fn checker_detects_concurrent_releases_and_a_failed_one_that_stays() {
+    let release = |factory| {
+        let mut run = formed_cluster(85, 2, factory);
+        run.require_deploys(&[StackService { replicas: 1, ..StackService::default() }; 3]);
+        run.finish()
+    };
+    let outcome = release(real());
+    assert_eq!(outcome.violations, []);
+    let cases = outcome.coverage.of(Invariant::Releases);
+    assert!(cases.judged >= 3, "a race, a rollback and a failure are judged: {cases:?}");
+    for (mutation, text) in [
+        (Mutation::HidesReleases, "both wrote"),
+        (Mutation::IgnoresRollbacks, "after a failed release"),
+    ] {
+        let violations = release(mutated(mutation)).violations;
+        let is_detected = violations.iter().any(|violation| {
+            violation.check == Invariant::Releases && violation.text.contains(text)
+        });
+        assert!(is_detected, "{mutation:?}: {violations:#?}");
     }
 }

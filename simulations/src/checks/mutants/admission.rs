@@ -1,4 +1,4 @@
-//! Mutations that let a rollback or a restored service bypass its checks.
+//! Mutations that let a rollback or a restored service bypass its checks, or skip a rollback.
 
 use membership::record::{Kind, Record};
 use serde_json::{Map, Value};
@@ -13,6 +13,18 @@ pub(super) fn skip_rollback_checks(node: &Node, command: &mut Command) {
     let mut spec = Value::clone(&previous);
     spec["Labels"].take();
     *command = Command::UpdateService { id, version, spec, auth: AuthChange::FromPrevious };
+}
+
+/// Turns a rollback into an update that changes nothing.
+pub(super) fn skip_rollback(node: &Node, command: &mut Command) {
+    let (Command::RollbackService { id, version } | Command::RevertService { id, version, .. }) =
+        *command
+    else {
+        return;
+    };
+    let Some(service) = node.service(id) else { return };
+    let spec = Value::clone(&service.spec);
+    *command = Command::UpdateService { id, version, spec, auth: AuthChange::Keep };
 }
 
 pub(super) fn drop_holds(records: &mut [Record]) {

@@ -36,6 +36,7 @@ use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::io::event::EventKind;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::notifications::AlertSnapshot;
+use shoal_model::io::releases::Release;
 use shoal_model::io::runtime::{ActionResult, RuntimeAction, StartTask};
 use shoal_model::io::{Effect, Input, Notice};
 use shoal_model::slot::{ClaimPart, Epoch, Phase, SlotId};
@@ -352,6 +353,9 @@ impl Core for Mutant {
             if self.mutation == Mutation::RollsBackUnchecked {
                 admission::skip_rollback_checks(self.core.node(), command);
             }
+            if self.mutation == Mutation::IgnoresRollbacks {
+                admission::skip_rollback(self.core.node(), command);
+            }
             if self.mutation == Mutation::ForcesUpdates
                 && let Command::UpdateService { spec, .. } = command
             {
@@ -464,6 +468,14 @@ impl Core for Mutant {
             }
         }
         preview
+    }
+
+    fn releases(&self, stack: &str) -> Vec<Release> {
+        if self.mutation == Mutation::HidesReleases {
+            Vec::new()
+        } else {
+            self.core.releases(stack)
+        }
     }
 
     fn image_catalog(&self) -> Option<ImageCatalog> {

@@ -209,6 +209,10 @@ pub enum Mutation {
     UnderstatesRestarts,
     /// Stores every update as a forced one.
     ForcesUpdates,
+    /// Tells a member that has claimed a stack of no release.
+    HidesReleases,
+    /// Confirms the rollback of a service, but keeps its spec.
+    IgnoresRollbacks,
     /// Ignores the holds of a restore.
     IgnoresHolds,
     /// Rebalances databases and only replicas without being asked to.

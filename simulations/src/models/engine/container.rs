@@ -18,7 +18,8 @@ use crate::kernel::time::Span;
 use crate::models::volumes::mounted;
 
 /// A service's behaviour, selected by its image: `sim/web`, `sim/crash`, `sim/flaky`, `sim/job`,
-/// `sim/flaky-job`, `sim/missing`, `sim/slow`, `sim/sick`. Any other name is a well-behaved server.
+/// `sim/flaky-job`, `sim/failing-job`, `sim/missing`, `sim/slow`, `sim/sick`, `sim/unready`, `sim/stuck`. Any other name
+/// is a well-behaved server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImageBehavior {
     Web,
@@ -30,12 +31,16 @@ pub enum ImageBehavior {
     Job,
     /// As `Job`, but three attempts in ten fail.
     FlakyJob,
-    /// A job on an engine on which everything dies within seconds.
+    /// A job whose attempts all fail within seconds.
     CrashingJob,
     Missing,
     SlowPull,
     /// Sometimes turns unhealthy, if it has a health check.
     Sick,
+    /// Passes its health check only once image faults have ended.
+    Unready,
+    /// Never passes its health check, even after healing.
+    Stuck,
 }
 
 impl ImageBehavior {
@@ -49,6 +54,9 @@ impl ImageBehavior {
             "sim/flaky" => Self::Flaky,
             "sim/job" => Self::Job,
             "sim/flaky-job" => Self::FlakyJob,
+            "sim/failing-job" => Self::CrashingJob,
+            "sim/unready" => Self::Unready,
+            "sim/stuck" => Self::Stuck,
             "sim/missing" => Self::Missing,
             "sim/slow" => Self::SlowPull,
             "sim/sick" => Self::Sick,
@@ -182,6 +190,10 @@ impl Container {
         )
     }
 
+    pub(super) fn is_held_unready(&self, image_faults: bool) -> bool {
+        image_faults && self.behavior == ImageBehavior::Unready && self.is_running()
+    }
+
     pub fn slot_id(&self) -> SlotId {
         SlotId { service: self.service, slot: self.slot }
     }
@@ -198,7 +210,7 @@ impl Container {
                 EngineEvent::Application { container: container.clone() },
             ));
         }
-        if self.health_check {
+        if self.health_check && self.behavior != ImageBehavior::Stuck {
             let health = ContainerHealth::Healthy;
             let after = rng.long_tailed(Span::ms(500), Span::secs(8));
             out.later.push((

@@ -374,7 +374,15 @@ impl Engine {
             }
             EngineEvent::Application { container } => self.advance_application(container, rng, out),
             EngineEvent::Health { container, generation, health } => {
-                self.health(&container, generation, health, rng, out);
+                let found = self.containers.get(&container);
+                if found.is_some_and(|found| found.is_held_unready(self.behavior.image_faults)) {
+                    out.later.push((
+                        Span::secs(5),
+                        EngineEvent::Health { container, generation, health },
+                    ));
+                } else {
+                    self.health(&container, generation, health, rng, out);
+                }
             }
         }
     }

@@ -31,6 +31,7 @@ impl fmt::Display for OperatorAction {
             Self::Request { service } => write!(f, "request to s{service}"),
             Self::Share { service, .. } => write!(f, "set the share of s{service}"),
             Self::Deploy { file, .. } => write!(f, "deploy a stack of {} services", file.len()),
+            Self::RollBackStack => write!(f, "roll the stack back"),
             Self::Kubectl(request) => write!(f, "kubectl {request:?}"),
             Self::QueueDrain { host } => write!(f, "queue h{host} to drain"),
             Self::Drain { host } => write!(f, "drain h{host}"),
@@ -343,11 +344,16 @@ pub enum OperatorAction {
         change: ShareChange,
     },
     Kubectl(Kubectl),
-    /// Plans a stack and applies the plan. The operator dies after `max_writes` changes.
+    /// Releases a stack. The operator dies if it needs more than `max_writes` changes.
     Deploy {
         file: Vec<StackService>,
         max_writes: usize,
+        /// The operator presses Ctrl-C instead of dying.
+        #[serde(default, skip_serializing_if = "is_default")]
+        interrupts: bool,
     },
+    /// Returns the stack to its last good release.
+    RollBackStack,
     /// Queues a host to drain in turn.
     QueueDrain {
         host: u32,

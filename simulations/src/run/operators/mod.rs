@@ -6,6 +6,7 @@ pub mod assets;
 mod deployments;
 pub mod kubernetes;
 pub mod networks;
+pub(crate) mod releases;
 mod sharing;
 pub mod stacks;
 
@@ -60,7 +61,9 @@ pub struct Operators {
     /// Networks, by their numbers in operator actions.
     networks: BTreeMap<u32, NetworkId>,
     generator: ActionGenerator,
-    deploys: stacks::Deploys,
+    clients: Vec<releases::Client>,
+    /// All releases that operators have begun, in that order.
+    pub(crate) releases: Vec<releases::ReleaseLog>,
     /// The shares that operators asked for.
     pub shares: BTreeMap<String, Share>,
     pub refused: u64,
@@ -78,7 +81,8 @@ impl Operators {
             assets: BTreeMap::new(),
             networks: BTreeMap::new(),
             generator: ActionGenerator::new(max_services, max_replicas, 1),
-            deploys: BTreeMap::new(),
+            clients: Vec::new(),
+            releases: Vec::new(),
             shares: BTreeMap::new(),
             refused: 0,
             acknowledged: 0,
@@ -292,8 +296,16 @@ impl Operators {
             OperatorAction::Label { host, on: with } => {
                 self.set_label(world, on, HostIx(*host), ("lab", with.then_some("on")))
             }
-            OperatorAction::Deploy { file, max_writes } => {
-                self.begin_deploy(world, on, file, *max_writes)
+            OperatorAction::Deploy { file, max_writes, interrupts } => {
+                let request = releases::Request {
+                    max_writes: *max_writes,
+                    interrupts: *interrupts,
+                    ..releases::Request::new(Some(file.as_slice()))
+                };
+                return self.begin_release(world, on, request).is_some();
+            }
+            OperatorAction::RollBackStack => {
+                return self.begin_release(world, on, releases::Request::new(None)).is_some();
             }
             OperatorAction::Kubectl(request) => self.kubectl(world, on, *request),
             OperatorAction::QueueDrain { host } => {

@@ -1,25 +1,33 @@
-//! An operator who runs `shoal deploy --prune`: a node plans the stack, and the changes are then written one by one. The
-//! operator stops at the first write that fails, and may die after any.
+//! The stack file of random runs, and the plan that a node makes of it.
+//!
+//! The first service follows the migration job, and the second follows the first. Both start their new tasks first. The third is
+//! an independent worker, which stops first.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 
-use membership::id::ServiceId;
+use membership::time::Millis;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shoal_core::query::deploy::ServiceDraft;
-use shoal_model::io::command::{CommandError, Reply};
+use shoal_model::io::answers::ServiceInfo;
 use shoal_model::slot::SlotId;
 use shoal_model::spec::is_equivalent;
+use shoal_model::spec::schema::STACK_LABEL;
+use shoal_release::{Change, Step, Work};
 
-use super::{CommandNo, Operators, service};
+use super::service;
 use crate::models::links::HostIx;
 use crate::world::World;
 
+pub(crate) const STACK: &str = "stack";
 /// The stack's services are named with this prefix and their position in the file.
 pub(crate) const PREFIX: &str = "stack_";
+pub(crate) const MIGRATION: &str = "stack_migrate";
+/// Each service with the one that it follows.
+const DEPENDENCIES: [(&str, &str); 2] = [("stack_0", MIGRATION), ("stack_1", "stack_0")];
 
 /// One service of a stack file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct StackService {
     pub replicas: u64,
@@ -27,6 +35,31 @@ pub struct StackService {
     pub variable: u64,
     /// The value of a service label. A change restarts nothing.
     pub label: u64,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub defect: Option<Defect>,
+    /// The stack's migration job. Only that of the first service counts.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration: Option<Migration>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Defect {
+    /// Its tasks exit, until healing.
+    Crash,
+    /// Its tasks do not get ready until healing.
+    Unready,
+    /// Its tasks never get ready.
+    Stuck,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Migration {
+    /// A change runs the job again.
+    pub version: u64,
+    /// Every attempt fails, until healing.
+    pub fails: bool,
 }
 
 impl StackService {
@@ -34,26 +67,50 @@ impl StackService {
         [format!("V={}", self.variable)]
     }
 
+    pub(crate) fn without_defects(self) -> Self {
+        let migration = self.migration.map(|migration| Migration { fails: false, ..migration });
+        Self { defect: None, migration, ..self }
+    }
+
     fn spec(self, index: usize) -> Value {
-        let mut spec = service(&format!("{PREFIX}{index}"), "sim/web", self.replicas);
-        spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(self.environment());
-        spec["Labels"] = json!({ "note": self.label.to_string() });
+        let image = match self.defect {
+            None => "sim/web",
+            Some(Defect::Crash) => "sim/crash",
+            Some(Defect::Unready) => "sim/unready",
+            Some(Defect::Stuck) => "sim/stuck",
+        };
+        let mut spec = service(&format!("{PREFIX}{index}"), image, self.replicas);
+        let container = &mut spec["TaskTemplate"]["ContainerSpec"];
+        container["Env"] = json!(self.environment());
+        if matches!(self.defect, Some(Defect::Unready | Defect::Stuck)) {
+            container["Healthcheck"] = json!({ "Test": ["CMD", "true"] });
+        }
+        spec["Labels"] = json!({ STACK_LABEL: STACK, "note": self.label.to_string() });
+        if index < 2 {
+            spec["UpdateConfig"] = json!({ "Order": "start-first", "Parallelism": 1 });
+            spec["RollbackConfig"] = spec["UpdateConfig"].clone();
+        }
         spec
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Write {
-    Create(Value),
-    Update(ServiceId, Value),
-    /// Submits the stored spec again, because its update has paused.
-    Retry(ServiceId),
-    Remove(ServiceId),
+impl Migration {
+    fn spec(self) -> Value {
+        let mut spec =
+            service(MIGRATION, if self.fails { "sim/failing-job" } else { "sim/job" }, 1);
+        spec["Mode"] = json!({ "ReplicatedJob": { "TotalCompletions": 1, "MaxConcurrent": 1 } });
+        spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!([format!("V={}", self.version)]);
+        spec["Labels"] = json!({ STACK_LABEL: STACK });
+        spec
+    }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct StackPlan {
-    pub(crate) writes: VecDeque<Write>,
+    pub(super) steps: Vec<Step>,
+    pub(super) specs: BTreeMap<String, Value>,
+    /// The services that exist.
+    pub(super) stored: BTreeMap<String, ServiceInfo>,
     pub(crate) restarts: BTreeSet<SlotId>,
 }
 
@@ -64,96 +121,77 @@ impl StackPlan {
         on: HostIx,
         file: &[StackService],
     ) -> Result<Self, String> {
+        let migration = file.first().and_then(|first| first.migration).map(Migration::spec);
+        let services = file.iter().enumerate().map(|(index, entry)| entry.spec(index));
+        Self::of_specs(world, on, migration.into_iter().chain(services).collect(), false)
+    }
+
+    /// Plans the return to the specs of a release. The job is neither run nor removed.
+    pub(super) fn of_rollback(
+        world: &World,
+        on: HostIx,
+        mut specs: Vec<Value>,
+    ) -> Result<Self, String> {
+        specs.retain(|spec| spec["Name"] != MIGRATION);
+        specs.sort_by_key(|spec| spec["Name"].to_string());
+        Self::of_specs(world, on, specs, true)
+    }
+
+    fn of_specs(
+        world: &World,
+        on: HostIx,
+        specs: Vec<Value>,
+        ignores_job: bool,
+    ) -> Result<Self, String> {
         let host = &world.hosts[on.i()];
         let core = host.core().ok_or_else(|| format!("{on} is not running"))?;
-        let specs: Vec<Value> =
-            file.iter().enumerate().map(|(index, entry)| entry.spec(index)).collect();
         let mut stored = core.services();
-        stored.retain(|service| service.name.starts_with(PREFIX));
-        let orphans: Vec<ServiceId> = stored
-            .iter()
-            .filter(|service| specs.iter().all(|spec| spec["Name"] != service.name.as_str()))
-            .map(|service| service.id)
-            .collect();
+        stored.retain(|service| service.name.starts_with(PREFIX) && service.shadowed_by.is_none());
+        stored.retain(|service| !ignores_job || service.name != MIGRATION);
+        let orphans = Vec::from_iter(
+            stored
+                .iter()
+                .filter(|service| specs.iter().all(|spec| spec["Name"] != service.name.as_str())),
+        );
+        let removed = Vec::from_iter(orphans.iter().map(|service| service.id));
         let drafts =
             specs.iter().map(|spec| ServiceDraft { spec: spec.clone(), admissible: spec.clone() });
-        let previews = core.preview_deploy(drafts.collect(), &orphans, host.now(world.now).wall);
+        let previews = core.preview_deploy(drafts.collect(), &removed, host.now(world.now).wall);
         let mut plan = Self::default();
+        plan.stored.extend(stored.iter().map(|service| (service.name.clone(), service.clone())));
         for (spec, preview) in specs.into_iter().zip(previews.services) {
             let preview = preview.map_err(|error| format!("{on} refuses the stack: {error}"))?;
             let id = preview.id;
-            plan.writes.extend(match stored.iter().find(|service| service.id == id) {
-                None => Some(Write::Create(spec)),
-                Some(old) if !is_equivalent(&old.spec, &preview.after) => {
-                    Some(Write::Update(id, spec))
+            let change = match stored.iter().find(|service| service.id == id) {
+                None => Change::Create,
+                Some(old) if preview.is_paused || !is_equivalent(&old.spec, &preview.after) => {
+                    Change::Update
                 }
-                Some(_) => preview.is_paused.then_some(Write::Retry(id)),
-            });
+                Some(_) => Change::Keep,
+            };
+            let starts_tasks = change == Change::Create || !preview.outdated.is_empty();
+            let mut step =
+                Step::new(&preview.spec.submitted, change, starts_tasks, preview.runs_predeploy);
+            let dependency = DEPENDENCIES.into_iter().find(|(name, _)| *name == step.name);
+            step.after.extend(dependency.map(|(_, after)| after.to_owned()));
+            plan.specs.insert(step.name.clone(), spec);
+            plan.steps.push(step);
             plan.restarts
                 .extend(preview.outdated.iter().map(|slot| SlotId { service: id, slot: *slot }));
         }
-        plan.writes.extend(orphans.into_iter().map(Write::Remove));
+        plan.steps.extend(orphans.into_iter().map(|service| Step {
+            name: service.name.clone(),
+            change: Change::Remove,
+            work: Work::None,
+            has_data: false,
+            after: BTreeSet::new(),
+            watch: Millis::ZERO,
+        }));
         Ok(plan)
     }
-}
 
-/// The host and the remaining writes of each deploy in progress, by the command whose reply it awaits.
-pub(super) type Deploys = BTreeMap<CommandNo, (HostIx, VecDeque<Write>)>;
-
-impl Operators {
-    pub(super) fn begin_deploy(
-        &mut self,
-        world: &mut World,
-        on: HostIx,
-        file: &[StackService],
-        max_writes: usize,
-    ) -> Option<CommandNo> {
-        let mut writes = StackPlan::request(world, on, file).ok()?.writes;
-        writes.truncate(max_writes);
-        self.send_next_write(world, on, writes)
-    }
-
-    /// Sends the next write of each deploy whose last one was acknowledged.
-    pub(crate) fn continue_deploys(
-        &mut self,
-        world: &mut World,
-        replies: &BTreeMap<CommandNo, Result<Reply, CommandError>>,
-    ) {
-        for (command, (on, writes)) in std::mem::take(&mut self.deploys) {
-            match replies.get(&command) {
-                None => _ = self.deploys.insert(command, (on, writes)),
-                Some(Ok(_)) => _ = self.send_next_write(world, on, writes),
-                Some(Err(_)) => {}
-            }
-        }
-    }
-
-    pub(crate) fn abort_deploys(&mut self) {
-        self.deploys.clear();
-    }
-
-    fn send_next_write(
-        &mut self,
-        world: &mut World,
-        on: HostIx,
-        mut writes: VecDeque<Write>,
-    ) -> Option<CommandNo> {
-        let command = self.send_write(world, on, writes.pop_front()?)?;
-        self.deploys.insert(command, (on, writes));
-        Some(command)
-    }
-
-    pub(crate) fn send_write(
-        &mut self,
-        world: &mut World,
-        on: HostIx,
-        write: Write,
-    ) -> Option<CommandNo> {
-        match write {
-            Write::Create(spec) => Some(self.create(world, on, spec)),
-            Write::Update(id, spec) => self.update(world, on, id, |stored| *stored = spec),
-            Write::Retry(id) => self.update(world, on, id, |_| {}),
-            Write::Remove(id) => Some(self.remove(world, on, id)),
-        }
+    pub(crate) fn changes(&self) -> Vec<(&str, Change)> {
+        let changed = self.steps.iter().filter(|step| step.change != Change::Keep);
+        changed.map(|step| (step.name.as_str(), step.change)).collect()
     }
 }

@@ -55,7 +55,7 @@ pub enum Workload {
     Backups,
     /// A notification target, and an outage that lasts throughout the faults.
     Notifications,
-    /// Deploys of a stack that are interrupted and repeated.
+    /// Releases of a stack that overlap, fail, are interrupted and are rolled back.
     Stack,
     /// A second cluster with network policies.
     Policies,
