@@ -1,7 +1,7 @@
 //! Chooses the standby hosts of a replication group.
 //!
-//! A standby copy stays where it is, unless a host that suits the group's companions better is free or rebalancing needs the copy
-//! on its target. A new copy goes to another zone first, then to the host with the fewest standby copies, then by the slot's hash.
+//! A standby copy stays where it is, unless its host is paused, a host that suits the group's companions better is free, or
+//! rebalancing needs the copy on its target. A new copy goes to another zone first, then to the host with the fewest standby copies, then by the slot's hash.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,7 +87,12 @@ impl Volumes {
         let unsuited =
             |id: NodeId| companions.iter().filter(|request| !suits(cluster, request, id)).count();
         let is_drained = |id: &NodeId| env.view.members().state(*id) == Some(MemberState::Draining);
+        let is_paused = |id: &NodeId| {
+            let member = env.view.members().get(*id);
+            member.is_some_and(|member| member.settings.availability == Availability::Pause)
+        };
         let candidates = StandbyCandidates {
+            paused: open.iter().chain(away.keys()).copied().filter(is_paused).collect(),
             drained: term.copies.iter().copied().filter(is_drained).collect(),
             unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect_map(),
             target: rebalancing_target(env, slot_id, now),
@@ -163,6 +168,8 @@ struct StandbyCandidates<'t> {
     open: BTreeSet<NodeId>,
     /// Hosts that had no space for the copy. They are chosen only as a last resort, and then report the problem.
     full: BTreeSet<NodeId>,
+    /// Hosts that accept no new task, so that their copy could not take over.
+    paused: BTreeSet<NodeId>,
     /// Current standbys that have been down for only a short time.
     away: BTreeSet<NodeId>,
     /// Drained hosts that have a copy, in sync or not.
@@ -183,7 +190,7 @@ fn choose<O: Ord>(
     standbys: impl FnOnce() -> BTreeMap<NodeId, (usize, usize)>,
     order: impl Fn(NodeId) -> O,
 ) -> BTreeSet<NodeId> {
-    let StandbyCandidates { open, full, away, drained, unsuited, target, writer, term } =
+    let StandbyCandidates { open, full, paused, away, drained, unsuited, target, writer, term } =
         candidates;
     let standbys = LazyCell::new(standbys);
     let zone = |id: NodeId| cluster.host(id).map(|host| host.zone.clone()).unwrap_or_default();
@@ -194,7 +201,8 @@ fn choose<O: Ord>(
         let free = open.iter().chain(waited_for).copied().filter(|id| !chosen.contains(id));
         let has_copy = |id: &NodeId| term.copies.contains(id) && !full.contains(id);
         let rank = |id: &NodeId| {
-            let fit = (full.contains(id), *target != Some(*id), unsuited.get(id));
+            let fit =
+                (full.contains(id), paused.contains(id), *target != Some(*id), unsuited.get(id));
             let is_in_sync = has_copy(id) && term.in_sync.contains(id);
             (fit, !has_copy(id), !is_in_sync, away.contains(id))
         };
@@ -261,6 +269,7 @@ mod tests {
                 let candidates = StandbyCandidates {
                     open: nodes(open),
                     full: nodes(full),
+                    paused: nodes(&[5]),
                     away: nodes(away),
                     drained: &term.copies - &(&nodes(open) | &nodes(away)),
                     unsuited: BTreeMap::new(),
@@ -291,6 +300,13 @@ mod tests {
         );
         assert_eq!(pick(1, &[1, 2, 4], &[], &[], &kept), [2, 3], "until the new copy is in sync");
         assert_eq!(pick(1, &[1, 2, 4], &[], &[], &term(&[2, 3], &[2, 3])), [2]);
+        assert_eq!(
+            pick(1, &[1, 5], &[], &[], &term(&[5], &[5])),
+            [1, 5],
+            "a paused host is replaced"
+        );
+        assert_eq!(pick(1, &[1, 5], &[], &[], &term(&[1, 5], &[1, 5])), [1]);
+        assert_eq!(pick(1, &[5], &[], &[], &none), [5], "but is better than none");
         let damaged = term(&[3], &[]);
         assert_eq!(pick(1, &[], &[], &[], &damaged), [3], "a drained host is better than none");
         assert_eq!(pick(1, &[2], &[], &[], &damaged), [2]);
