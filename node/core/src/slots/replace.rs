@@ -40,6 +40,16 @@ pub(super) fn replace(
     if own.next.as_ref().is_some_and(outdated) {
         steps.push(Step::SupersedeNext);
     }
+    // A rollback has ended the attempts that have failed beside this task. They must not delay a later update.
+    let has_failed_other = own.last.as_ref().is_some_and(|last| last.template != cx.spec.template);
+    if own.failures > 0
+        && has_failed_other
+        && own.next.is_none()
+        && run.is_ready()
+        && !outdated(run)
+    {
+        steps.push(Step::Edit(SlotEdit::ForgetFailures(cx.at)));
+    }
     let next = own.next.as_ref().filter(|next| !outdated(next));
     // A queued task may wait forever for something that only its old template needs, such as a removed network. It
     // serves no traffic, so a paused rollout gains nothing by keeping it.
