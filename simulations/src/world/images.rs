@@ -108,7 +108,14 @@ impl World {
         let available = self.available_sources(host, &fetch.image);
         fetch.steady.retain(|source| available.contains(source));
         let complete = fetch.from.is_some_and(|(source, boot)| {
-            available.contains(&source) && self.hosts[source.i()].runs(boot)
+            // A draining host serves its images too.
+            let is_draining = process.core.members().iter().any(|member| {
+                member.id == self.hosts[source.i()].id && member.state == MemberState::Draining
+            });
+            let serves = is_draining
+                && self.can_serve_image(host, source)
+                && self.hosts[source.i()].engine.has_image(&fetch.image);
+            (serves || available.contains(&source)) && self.hosts[source.i()].runs(boot)
         });
         self.end_upload(host, &fetch, complete);
         if complete && self.hosts[host.i()].disk.behavior().full {
