@@ -53,6 +53,7 @@ pub mod view;
 pub(crate) mod volumes;
 pub mod what_if;
 
+pub use commands::gates::promotion_warning;
 pub use commands::holds::{RestorePlan, hold_for_restore};
 pub use commands::join_policy::join_policy_of;
 pub use commands::restore::restored_records;

@@ -11,10 +11,11 @@ use std::collections::BTreeMap;
 
 use membership::time::{Instant, Millis};
 use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
+use shoal_model::slot::TaskState;
 
 use crate::step::{Change, Step, Work};
 use crate::verdict::{Failure, Verdict};
-use crate::watch::{Health, Watch};
+use crate::watch::{CRASH_LOOP_LIMIT, Health, Watch};
 
 /// The changes that store a spec.
 const WRITES: [Change; 2] = [Change::Create, Change::Update];
@@ -143,7 +144,17 @@ impl Rollout {
     pub fn observe(&mut self, now: Instant, progress: Vec<ServiceProgress>) {
         (self.now, self.progress) = (now, BTreeMap::new());
         self.progress.extend(progress.into_iter().map(|service| (service.name.clone(), service)));
+        for Step { name, check, .. } in self.entries.iter().map(|entry| &entry.step) {
+            // While an old task serves, its host does not report the new one.
+            if let (Some(progress), Some(check)) = (self.progress.get_mut(name), check)
+                && progress.state == ProgressState::Converging
+                && ["", TaskState::Starting.name()].contains(&progress.detail.as_str())
+            {
+                progress.detail = format!("waiting for {check}");
+            }
+        }
         let Options { timeout, detach, is_rollback, .. } = self.options;
+        let has_changes = self.entries.iter().any(|entry| entry.step.change != Change::Keep);
         let mut failures = Vec::new();
         for index in 0..self.entries.len() {
             let is_blocked =
@@ -152,10 +163,17 @@ impl Rollout {
             let (name, progress) = (&step.name, self.progress.get(&step.name));
             *blocked_since = is_blocked.then(|| blocked_since.unwrap_or(now));
             if blocked_since.is_some_and(|since| now.since(since) > timeout) {
-                failures.push((name.clone(), "its earlier run has not ended in time".to_owned()));
+                failures.push((name.clone(), "its earlier run has not ended in time. If it hangs, `docker kill` its container".to_owned()));
             }
             match stage {
                 Stage::Forward(watch) if !detach => {
+                    // A service on a host that is down must not hold up every change to the others.
+                    let is_bystander = step.change == Change::Keep
+                        && step.work != Work::Migration
+                        && has_changes
+                        && progress.is_none_or(|one| one.outdated == 0);
+                    let timeout =
+                        if is_bystander { timeout.min(CRASH_LOOP_LIMIT) } else { timeout };
                     watch.observe(now, progress, timeout, is_rollback);
                     let has_run = progress.is_some_and(|one| one.state == ProgressState::Completed);
                     if has_run && step.change != Change::Keep {
@@ -259,9 +277,10 @@ impl Rollout {
                 }
                 (entry.stage, entry.before) = (Stage::Forward(watch), progress);
                 no_return = match step.work {
-                    Work::Migration => Some(format!("the migration of {name} has started")),
+                    Work::Migration => Some(format!("the job {name} has started")),
+                    Work::Predeploy => Some(format!("the migration of {name} has started")),
                     Work::OpensData => {
-                        Some(format!("a new version of {name} has started on its data"))
+                        Some(format!("the update of {name}, which writes data, has begun"))
                     }
                     Work::None => None,
                 };
@@ -348,13 +367,15 @@ impl Rollout {
                     }
                 },
                 Stage::Forward(_) if step.change == Change::Keep => {}
-                Stage::Forward(watch)
-                    if watch.is_pending() && !self.is_interrupted && self.waits_for(step) =>
-                {
-                    return None;
-                }
+                Stage::Forward(watch) if watch.is_pending() && self.waits_for(step) => return None,
                 Stage::Forward(Watch { health: Health::Replaced(_), .. }) | Stage::Removed => {}
-                Stage::Forward(_) => failure.updated.push(name),
+                Stage::Forward(_) => {
+                    let state = self.progress.get(&name).map(|progress| progress.state);
+                    if state == Some(ProgressState::Converging) && step.change == Change::Update {
+                        failure.in_progress.push(name.clone());
+                    }
+                    failure.updated.push(name);
+                }
                 Stage::Waiting if WRITES.contains(&step.change) => failure.not_deployed.push(name),
                 Stage::Waiting => {}
             }
@@ -363,9 +384,13 @@ impl Rollout {
     }
 
     /// After a failure, an update that is under way is seen to its end, and so is a migration. A new service may be waiting for the
-    /// one that has failed.
+    /// one that has failed. After an interruption, only a predeploy job is waited for, to cancel the update that would follow it.
     fn waits_for(&self, step: &Step) -> bool {
         let is_migrating = self.progress.get(&step.name).is_some_and(|one| one.is_migrating);
+        if self.is_interrupted {
+            let can_cancel = self.options.may_go_back && !step.has_data;
+            return step.work == Work::Predeploy && is_migrating && can_cancel;
+        }
         !self.options.detach && (step.change == Change::Update || is_migrating)
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use membership::time::Millis;
+use shoal_model::spec::lifecycle::STARTUP;
 use shoal_model::spec::schedule;
 use shoal_model::spec::schema::SubmittedSpec;
 
@@ -19,6 +20,8 @@ pub struct Step {
     pub after: BTreeSet<String>,
     /// How long new tasks must keep running before they count as working.
     pub watch: Millis,
+    /// What makes a task ready, as a noun phrase. `None` if it is ready as soon as it runs.
+    pub check: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,8 +42,10 @@ pub enum Work {
     None,
     /// A new version starts on a volume or a directory, and may convert the data.
     OpensData,
-    /// It is a job, or has a predeploy job that runs.
+    /// It is a job without a schedule.
     Migration,
+    /// Its predeploy job runs, after which the cluster updates it.
+    Predeploy,
 }
 
 impl Step {
@@ -53,28 +58,47 @@ impl Step {
     ) -> Self {
         let is_scheduled = spec.label(schedule::LABEL).is_some_and(|text| !text.trim().is_empty());
         let has_data = spec.task_template.has_writable_mounts();
-        let work = if runs_predeploy || spec.mode.kind().is_job() && !is_scheduled {
+        let work = if runs_predeploy {
+            Work::Predeploy
+        } else if spec.mode.kind().is_job() && !is_scheduled {
             Work::Migration
         } else if has_data && starts_tasks && !is_scheduled {
             Work::OpensData
         } else {
             Work::None
         };
-        let (name, after) = (spec.name.clone(), BTreeSet::new());
-        Self { name, change, work, has_data, after, watch: watch_time(spec) }
+        let check = describe_check(spec);
+        // An open port does not show that a task works: many programs listen first, and then fail to reach their database.
+        let is_proven = check.is_some() && awaited_port(spec).is_none();
+        let watch = match spec.update_config.as_ref().map_or(0, |config| config.monitor) {
+            monitor @ 1.. => Millis::from_nanos(monitor),
+            _ if is_proven || spec.mode.kind().is_job() => Millis::ZERO,
+            _ => STABLE_TIME,
+        };
+        Self {
+            name: spec.name.clone(),
+            change,
+            work,
+            has_data,
+            after: BTreeSet::new(),
+            watch,
+            check,
+        }
     }
 }
 
-/// A task that has passed a check has shown that it works. Any other can show that only by staying up.
-fn watch_time(spec: &SubmittedSpec) -> Millis {
-    let monitor = spec.update_config.as_ref().map_or(0, |config| config.monitor);
-    let test = spec.container().healthcheck.as_ref().and_then(|check| check.test.first());
-    let probes = spec.task_template.lifecycle.as_deref();
-    let is_checked = test.is_some_and(|test| test != "NONE")
-        || probes.is_some_and(|probes| probes.startup.is_some() || probes.readiness.is_some());
-    match monitor {
-        1.. => Millis::from_nanos(monitor),
-        _ if is_checked || spec.mode.kind().is_job() => Millis::ZERO,
-        _ => STABLE_TIME,
+fn awaited_port(spec: &SubmittedSpec) -> Option<&str> {
+    spec.container().labels.get(STARTUP)?.strip_prefix("tcp://:")
+}
+
+fn describe_check(spec: &SubmittedSpec) -> Option<String> {
+    let (container, probes) = (spec.container(), spec.task_template.lifecycle.as_deref());
+    let test = container.healthcheck.as_ref().and_then(|check| check.test.first());
+    if let Some(port) = awaited_port(spec) {
+        Some(format!("port {port} to accept connections"))
+    } else if probes.is_some_and(|probes| probes.startup.is_some() || probes.readiness.is_some()) {
+        Some("its probe".to_owned())
+    } else {
+        test.is_some_and(|test| test != "NONE").then(|| "its health check".to_owned())
     }
 }

@@ -9,7 +9,8 @@ use shoal_model::slot::TemplateId;
 use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::{
-    Action, Change, Failure, Options, Rollout, STABLE_TIME, Step, Verdict, Work, WriteError,
+    Action, CRASH_LOOP_LIMIT, Change, Failure, Options, Rollout, STABLE_TIME, Step, Verdict, Work,
+    WriteError,
 };
 
 const TIMEOUT: Millis = Millis::from_secs(600);
@@ -17,7 +18,7 @@ const TIMEOUT: Millis = Millis::from_secs(600);
 fn step(name: &str, change: Change, work: Work, after: &[&str]) -> Step {
     let after = after.iter().map(|name| (*name).to_owned()).collect();
     let has_data = work == Work::OpensData;
-    Step { name: name.to_owned(), change, work, has_data, after, watch: Millis::ZERO }
+    Step { name: name.to_owned(), change, work, has_data, after, watch: Millis::ZERO, check: None }
 }
 
 fn stateless(name: &str, after: &[&str]) -> Step {
@@ -223,7 +224,32 @@ fn an_interruption_goes_back_unless_a_migration_has_started() {
     cluster.pass(Millis(0));
     cluster.services.get_mut("migrate").unwrap().is_migrating = true;
     cluster.rollout.interrupt();
-    assert_eq!(cluster.failure().updated, ["migrate"]);
+    assert_eq!(cluster.failure().in_progress, ["migrate"]);
+}
+
+#[test]
+fn an_interrupted_update_is_cancelled_when_its_predeploy_job_has_ended() {
+    let mut cluster = Cluster::new(vec![step("web", Change::Update, Work::Predeploy, &[])]);
+    cluster.pass(Millis(0));
+    cluster.services.get_mut("web").unwrap().is_migrating = true;
+    cluster.pass(Millis(0));
+    cluster.rollout.interrupt();
+    assert_eq!((cluster.pass(Millis(0)).as_str(), cluster.rollout.verdict()), ("", None));
+    assert_eq!(cluster.then("web", ProgressState::Converging), "restore web");
+}
+
+#[test]
+fn an_unchanged_service_that_stays_down_is_given_up_before_the_timeout() {
+    let steps = vec![step("lost", Change::Keep, Work::None, &[]), stateless("web", &[])];
+    let mut cluster = Cluster::with(steps, |service| {
+        if service.name == "lost" {
+            (service.state, service.ready) = (ProgressState::Converging, 0);
+        }
+    });
+    cluster.pass(Millis(0));
+    cluster.then("web", ProgressState::Ready);
+    assert_eq!(cluster.pass(CRASH_LOOP_LIMIT), "");
+    assert_eq!(cluster.failure().service.as_deref(), Some("lost"));
 }
 
 #[test]
@@ -272,6 +298,10 @@ fn only_a_task_without_a_check_is_watched() {
     let checked = json!({"Healthcheck": {"Test": ["CMD", "true"]}});
     assert_eq!(watch(json!({}), json!({})), STABLE_TIME);
     assert_eq!(watch(json!({"Healthcheck": {"Test": ["NONE"]}}), json!({})), STABLE_TIME);
+    assert_eq!(
+        watch(json!({"Labels": {"shoal.probe.start": "tcp://:80"}}), json!({})),
+        STABLE_TIME
+    );
     assert_eq!(watch(checked.clone(), json!({})), Millis::ZERO);
     assert_eq!(watch(checked, json!({"Monitor": 9_000_000_000_u64})), Millis::from_secs(9));
 }

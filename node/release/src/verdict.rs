@@ -15,14 +15,16 @@ pub struct Failure {
     /// The first service that has failed. `None` after an interruption.
     pub service: Option<String>,
     pub reason: String,
-    /// The event after which going back is the user's decision, such as "the migration db_migrate has run".
+    /// The event after which going back is the user's decision, such as "the job shop_migrate has started".
     pub no_return: Option<String>,
     /// The services that run their previous version again.
     pub went_back: Vec<String>,
     /// The services that could not go back, each with the reason.
     pub stuck: Vec<(String, String)>,
-    /// The services whose new spec is stored.
+    /// The other services whose new spec is stored.
     pub updated: Vec<String>,
+    /// Those of `updated` that the cluster is still updating, or whose job is still running.
+    pub in_progress: Vec<String>,
     pub not_deployed: Vec<String>,
 }
 

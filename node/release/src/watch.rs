@@ -111,7 +111,7 @@ impl Watch {
         self.failures += u32::from(has_just_failed);
         let waited = now.since(self.since);
         let health = match progress.state {
-            ProgressState::Failed => return Health::Failed(progress.detail.clone()),
+            ProgressState::Failed => return Health::Failed(describe_failure(progress)),
             ProgressState::Completed | ProgressState::AwaitsPromotion => Health::Works,
             ProgressState::Ready => self.watch_ready_tasks(now, progress),
             ProgressState::Converging => Health::Starting,
@@ -146,5 +146,17 @@ impl Watch {
         let seen = self.ready.filter(|(since, _)| *since == progress.ready_since);
         let (_, seen) = *self.ready.insert(seen.unwrap_or((progress.ready_since, now)));
         if now < seen + self.period { Health::Watched } else { Health::Works }
+    }
+}
+
+/// The message of a paused update names the task and its error in Swarm's words, which are long.
+fn describe_failure(progress: &ServiceProgress) -> String {
+    match &progress.last_failure {
+        Some(TaskFailure { task, reason, .. })
+            if progress.detail.ends_with(&format!("{task}: {reason}")) =>
+        {
+            format!("a new task has failed: {reason}")
+        }
+        _ => progress.detail.clone(),
     }
 }

@@ -143,12 +143,12 @@ invariants! {
         "drains, scale-downs and broken updates keep the pods that Kubernetes would, and Jobs end at their deadline";
     Autoscaling: "load", floor(2, 50), "autoscaling follows the load and spares busy replicas";
     Images: "images", floor(5, 50), "an image on a reachable member is found, and two hosts back up each pinned image";
-    StandbyImages: "standby images", floor(3, 100), "after healing every standby has the image of its volume's writer";
+    StandbyImages: "standby images", floor(15, 100), "after healing every standby has the image of its volume's writer";
     HostProvisioning: "hosts", None, "provisioning respects the maximum, and deletes only empty hosts";
     Admission: "admission", floor(3, 50), "a rollback is refused like an update to the same spec";
     StackDeploys: "deploy", floor(5, 100),
         "after healing a repeated deploy completes its stack, and a plan names the tasks that restart";
-    Releases: "releases", floor(10, 30),
+    Releases: "releases", floor(90, 60),
         "releases of a stack exclude each other, a failed one leaves the last good version, and a rollback restores one";
     RestoreHolds: "holds", floor(3, 50),
         "after a restore no schedule runs and no task starts on an empty volume until an operator resumes it";

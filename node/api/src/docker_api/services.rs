@@ -191,8 +191,10 @@ pub(crate) async fn update(
             keep_legacy_networks(&mut spec, &view.spec);
             legacy_networks::mark(&mut spec, is_legacy);
             check_immutable_fields(&submitted, &view)?;
-            notes.extend(stale_images::keep_digest(&api.failed_lookups, &mut spec, &view.spec));
-            notes.extend(stale_images::check_age(&api, &mut spec, &view.spec).await);
+            if rollback != "spec" {
+                notes.extend(stale_images::keep_digest(&api.failed_lookups, &mut spec, &view.spec));
+                notes.extend(stale_images::check_age(&api, &mut spec, &view.spec).await);
+            }
             notes.extend(auxiliary_images::pin(&api, &mut spec, Some(&view), &headers).await);
             keep_list_order(&mut spec, &view.spec);
             // The service may have kept its current image.

@@ -6,6 +6,7 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::Path;
 use membership::time::Wall;
+use serde_json::Value;
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::io::event::{Event, EventKind, Level};
 use shoal_model::io::progress::ServiceProgress;
@@ -13,8 +14,7 @@ use shoal_model::io::releases::{
     History, Release, ReleaseChange, ReleaseKind, ReleaseOutcome, ReleaseStep, find_rival,
 };
 use shoal_model::rfc3339;
-use shoal_model::spec::schedule;
-use shoal_model::spec::schema::SubmittedSpec;
+use shoal_model::spec::json::name_of;
 use shoal_system::clock::wall_now;
 
 use super::peers;
@@ -47,7 +47,7 @@ pub(crate) async fn begin(
     api: Api,
     Path(stack): Path<String>,
     body: Bytes,
-) -> Result<Json<v1::Release>, ApiError> {
+) -> Result<Json<v1::StartedRelease>, ApiError> {
     api.claim(&stack)?;
     let v1::NewRelease { after, origin, returns_to } = read_typed(&body)?;
     let (id, author) = (rand::random(), api.caller.name().to_owned());
@@ -56,6 +56,13 @@ pub(crate) async fn begin(
     let query = serde_urlencoded::to_string([("stack", &stack)]).unwrap_or_default();
     let responses =
         peers::get_from_all::<Vec<Release>>(&api, &format!("{LOCAL_PATH}?{query}")).await;
+    let down = responses.iter().filter(|(member, _)| !member.state.holds_claims()).count();
+    let warnings = Vec::from_iter((2 * down > responses.len()).then(|| {
+        format!(
+            "this node cannot reach {down} of the {} members. If they are running, they get this release only when the partition ends, and may run their own",
+            responses.len() + 1
+        )
+    }));
     let known = api.backend.releases(&stack).await?;
     let mut theirs = known.clone();
     theirs.extend(responses.into_iter().filter_map(|(_, releases)| releases).flatten());
@@ -65,7 +72,7 @@ pub(crate) async fn begin(
         return Err(ApiError::conflict(format!("{} has begun at the same time", rival.describe())));
     }
     record_event(&api, own, EventKind::OperationStarted, Level::Info, "began");
-    Ok(Json(show_release(own, wall_now())))
+    Ok(Json(v1::StartedRelease { release: show_release(own, wall_now()), warnings }))
 }
 
 pub(crate) async fn update(
@@ -105,11 +112,9 @@ pub(crate) async fn specs(
         let text = format!("release {} of stack {stack} no longer has its specs", release.number);
         return Err(ApiError::conflict(text));
     };
-    let (services, jobs) = specs.into_iter().partition(|spec| {
-        let spec = SubmittedSpec::of(spec);
-        contents.versions.contains_key(&spec.name)
-            || spec.label(schedule::LABEL).is_some_and(|text| !text.trim().is_empty())
-    });
+    let is_restorable =
+        |spec: &Value| contents.versions.contains_key(name_of(spec).unwrap_or_default());
+    let (services, jobs) = specs.into_iter().partition(is_restorable);
     Ok(Json(v1::ReleaseSpecs { services, jobs }))
 }
 
@@ -170,6 +175,9 @@ fn show_history(history: &History, now: Wall) -> v1::ReleaseHistory {
     v1::ReleaseHistory {
         releases: history.releases.iter().map(|release| show_release(release, now)).collect(),
         current: history.current().map(|release| release.number),
+        is_edited: history
+            .current()
+            .is_some_and(|release| release.digest() != Some(history.digest)),
         rollback_target: history.rollback_target().map(|release| release.id),
         services,
     }

@@ -16,7 +16,7 @@ use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
 use shoal_model::spec::objects::AssetSpec;
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_model::spec::template_id;
+use shoal_model::spec::{routes, template_id};
 use shoal_secrets::credentials;
 
 use crate::docker_api::{auxiliary_images, local_images, networks, user_images};
@@ -238,7 +238,10 @@ async fn plan_services(
             }
         };
         let skips_gates = request.is_rollback && current.is_some();
-        preview.runs_predeploy &= !skips_gates;
+        if skips_gates {
+            preview.runs_predeploy = false;
+            preview.warnings.retain(|text| *text != shoal_core::promotion_warning(&change.name));
+        }
         describe_spec(change, &preview, current.as_ref(), skips_gates, &networks);
         if let Some(index) = forecasts.iter().position(|forecast| forecast.id == preview.id) {
             describe_tasks(change, &preview, &forecasts.remove(index), &before);
@@ -310,6 +313,11 @@ fn describe_spec(
         let [old, new] = [Value::clone(&current.spec), preview.after.clone()]
             .map(|spec| drafts::without_ids(spec, networks));
         change.fields = spec_changes::between(&old, &new);
+        if current.running > 0 {
+            change
+                .warnings
+                .extend(describe_moved_port(current.spec.fields(), &preview.spec.submitted));
+        }
     }
     change.starts_tasks = preview.is_paused
         || current.is_none_or(|current| template_id(&current.spec) != template_id(&preview.after));
@@ -332,6 +340,24 @@ fn describe_spec(
             change.notes.push(note.to_owned());
         }
     }
+}
+
+/// All tasks of a service get their traffic on the container ports of its current spec, also those of the previous version.
+fn describe_moved_port(old: &SubmittedSpec, new: &SubmittedSpec) -> Option<String> {
+    let [old, new] = [old, new].map(|spec| {
+        let ports = spec.endpoint_spec.ports.iter().filter(|port| port.publish_mode != "host");
+        let ports = ports
+            .map(|port| (format!("{}/{}", port.published_port, port.protocol), port.target_port));
+        let routes = routes::of_spec(spec).0.into_iter();
+        Vec::from_iter(ports.chain(routes.map(|route| (route.name, route.port.into()))))
+    });
+    let (from, to) = new.iter().find_map(|(entry, to)| {
+        let (_, from) = old.iter().find(|(other, _)| other == entry)?;
+        (!old.contains(&(entry.clone(), *to))).then_some((from, to))
+    })?;
+    Some(format!(
+        "traffic moves from container port {from} to {to} at once, so requests fail until the update has ended. To avoid that, first deploy a version that listens on both"
+    ))
 }
 
 fn describe_tasks(
@@ -367,4 +393,23 @@ fn describe_tasks(
     }
     change.rebalanced = forecast.rebalancing.iter().map(|moved| name(moved.slot)).collect();
     change.restarts = restarts.into_iter().map(name).collect();
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_another_container_port_behind_the_same_entry_interrupts_requests() {
+        let spec = |published: u16, target: u16| {
+            let ports = json!([{"PublishedPort": published, "TargetPort": target}]);
+            SubmittedSpec::of(&json!({"EndpointSpec": {"Ports": ports}}))
+        };
+        let warning = describe_moved_port(&spec(8080, 80), &spec(8080, 81)).unwrap();
+        assert!(warning.contains("from container port 80 to 81"), "{warning}");
+        assert_eq!(describe_moved_port(&spec(8080, 80), &spec(8081, 81)), None);
+        assert_eq!(describe_moved_port(&spec(8080, 80), &spec(8080, 80)), None);
+    }
 }

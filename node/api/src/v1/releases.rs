@@ -31,9 +31,11 @@ responses! {
         pub releases: Vec<Release>,
         /// The number of the release that all services run, if there is one.
         pub current: Option<u64>,
+        /// Whether the stored specs differ from those of `current`, for example in a replica count.
+        pub is_edited: bool,
         /// The id of the release to which a rollback returns by default.
         pub rollback_target: Option<u32>,
-        /// The services that keep running, unlike jobs.
+        /// The services that keep running or have a schedule.
         pub services: Vec<ServingService>,
     }
 
@@ -55,6 +57,11 @@ responses! {
         pub images: BTreeSet<String>,
         /// The ids of its secrets and configs.
         pub assets: BTreeSet<String>,
+    }
+
+    pub struct StartedRelease {
+        pub release: Release,
+        pub warnings: Vec<String>,
     }
 
     pub struct ServingService {

@@ -149,11 +149,15 @@ async fn every_change_that_is_declared_for_deployers_reaches_the_core() {
         let body = match kind {
             "services" => service_spec("shop_a", "shop/a:1", 0),
             "networks" => json!({"Name": "shop_a", "Driver": "overlay"}),
+            _ if pattern.ends_with("/releases") => json!({"after": 0, "origin": "here"}),
+            "stacks" => json!({"step": "renew"}),
             _ if pattern.ends_with("/update") => json!({"Name": "shop_a"}),
             _ => json!({"Name": "shop_a", "Data": "YQ=="}),
         };
         let mut path = pattern.replace("{id}", "shop_a").replace("{name}", "shop_a");
-        if method == "POST" && path != pattern {
+        if kind == "stacks" {
+            path = path.replace("releases/shop_a", "releases/1");
+        } else if method == "POST" && path != pattern {
             path +=
                 &format!("?replicas=1&version={}", ann.version(&format!("/{kind}/shop_a")).await);
         }

@@ -144,7 +144,7 @@ pub(super) async fn find_paths(client: &Client, service: &Value) -> Result<Vec<S
     }
     let filter = filters(&json!({"service": [service["ID"]], "desired-state": ["running"]}));
     let tasks = client.get(&format!("/tasks?{filter}")).await?;
-    let mut outcome = Ok(Vec::new());
+    let mut unreachable = None;
     for task in items(&tasks).filter(|task| task["Status"]["State"] == "running") {
         let id = text(&task["Status"]["ContainerStatus"]["ContainerID"]);
         match client.get_as::<InspectedContainer>(&format!("/containers/{id}/json")).await {
@@ -158,13 +158,28 @@ pub(super) async fn find_paths(client: &Client, service: &Value) -> Result<Vec<S
             }
             // The task has just ended.
             Err(error) if error.is_not_found() => {}
-            Err(error) => {
-                outcome = Err(Failure::failed(format!(
-                    "cannot check {} for anonymous volumes: {error}. Try again",
-                    spec.name
-                )))
-            }
+            Err(error) => unreachable = Some(error),
         }
     }
-    outcome
+    let Some(error) = unreachable else { return Ok(Vec::new()) };
+    // A deploy may be the way off a host that has failed. The image and the spec say which volumes its container has.
+    let route =
+        format!("/shoal/v1/stacks/{}/image-volumes", url_encode(spec.stack().unwrap_or_default()));
+    let declared =
+        client.post_and_wait(&route, &service["Spec"]).await.and_then(decode::<Vec<String>>);
+    let mut paths = declared.map_err(|_| {
+        Failure::failed(format!(
+            "cannot check {} for anonymous volumes: {error}. Try again",
+            spec.name
+        ))
+    })?;
+    paths.extend(
+        spec.container()
+            .mounts
+            .iter()
+            .filter(|mount| !mount.read_only)
+            .map(|mount| mount.target.clone()),
+    );
+    paths.retain(|path| !is_covered(&spec, path));
+    Ok(paths)
 }

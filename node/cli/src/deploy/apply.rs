@@ -10,14 +10,13 @@ use serde_json::{Value, json};
 use shoal_api::v1::{ReleaseUpdate, VERSION_OF_LABEL};
 use shoal_compose::Stack;
 use shoal_compose::data::common_data;
-use shoal_model::io::releases::KEPT_GOOD;
 use shoal_model::spec::objects::AssetSpec;
 use shoal_model::spec::routes::CLOSED_ROUTE;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{is_equivalent, scale, with_replicas};
 use shoal_release::{Action, Change, Step, Verdict};
 
-use super::driver::{self, Driver, Finished, Written};
+use super::driver::{self, Driver, Finished, Interrupts, Written};
 use super::plan::{Plan, Purpose, stack_filter};
 use super::release::{self, Release, stack_path};
 use super::{history, registry};
@@ -90,7 +89,7 @@ pub(super) async fn run(
     let is_rollback = plan.purpose == Purpose::Rollback;
     let rollout = shoal_release::Options { is_rollback, ..options.rollout };
     let Some(release) = release else {
-        return driver.run(steps_of(plan), rollout, &mut driver::catch_interrupts()?).await;
+        return driver.run(steps_of(plan), rollout, &mut Interrupts::catch()?).await;
     };
     let finished =
         driver.run(steps_of(plan), rollout, &mut *release.interrupts.lock().await).await?;
@@ -192,7 +191,7 @@ fn share_port(one: &SubmittedSpec, other: &SubmittedSpec) -> bool {
 }
 
 /// Whether a service that is pruned has a port or data that its successor needs. Any other stays until the deploy has succeeded.
-fn is_in_the_way(plan: &Plan, name: &str) -> bool {
+pub(super) fn is_in_the_way(plan: &Plan, name: &str) -> bool {
     let old = SubmittedSpec::of(plan.cluster.spec_of(name));
     let mut successors = plan.changed().map(|(service, _)| service.fields());
     successors.any(|new| !common_data(&old, &new).is_empty() || share_port(&old, &new))
@@ -295,10 +294,9 @@ async fn remove_old_versions(
         !matches!(state, "complete" | "failed" | "rejected" | "shutdown" | "remove" | "orphaned")
     };
     users.extend(items(&tasks).filter(is_live).map(Value::to_string));
-    // The release in progress is about to take the place of the oldest.
-    let releases = history::read(client, stack).await?.releases.into_iter().rev();
-    let kept = releases.filter(|release| release.state == "succeeded").take(KEPT_GOOD - 1);
-    users.extend(kept.flat_map(|release| release.assets));
+    let releases = history::read(client, stack).await?.releases.into_iter();
+    let good = releases.filter(|release| release.state == "succeeded");
+    users.extend(good.flat_map(|release| release.assets));
     for kind in ["secrets", "configs"] {
         for asset in items(&client.get(&format!("/{kind}?{}", stack_filter(stack))).await?) {
             let (id, fields) = (text(&asset["ID"]), AssetSpec::from(&asset["Spec"]));

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
+use hyper::StatusCode;
 use serde_json::{Value, json};
 use shoal_core::images::ImageDigest;
 use shoal_core::images::tags::{BUILD_REPOSITORY, local_tag};
@@ -147,6 +148,8 @@ impl Builds {
         for (name, build) in &self.0 {
             let tag = &build.temporary_tag;
             match replace_temporary_tag(client, name, tag).await {
+                // A user who may not inspect images has built none.
+                Err(ClientError::Refused { status: StatusCode::FORBIDDEN, .. }) => {}
                 Err(error) if !error.is_not_found() => note(format!(
                     "warning: cannot remove the tag {tag}, which expires in a day: {error}"
                 )),

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::LocalBoxFuture;
 use hyper::StatusCode;
 use membership::time::{self, Millis};
+use serde_json::json;
 use shoal_model::io::operations::LEASE;
 use shoal_model::io::progress::{ServiceProgress, TaskFailure};
 use shoal_release::{Action, Options, Rollout, Step, Verdict, WriteError};
@@ -13,9 +14,10 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::sleep;
 
 use super::progress::Display;
-use crate::client::{Client, ClientError};
+use crate::client::{Client, ClientError, filters};
 use crate::escape;
 use crate::exit::{Code, Failure};
+use crate::json::{items, text};
 use crate::output::note;
 use crate::service::flags::WaitFlags;
 use crate::service::logs::{self, LogFlags};
@@ -55,10 +57,25 @@ pub(super) fn options_of(wait: &WaitFlags) -> Options {
     }
 }
 
-/// From this call on, Ctrl-C no longer ends the process.
-pub(super) fn catch_interrupts() -> Result<Signal, Failure> {
-    signal(SignalKind::interrupt())
-        .map_err(|error| Failure::failed(format!("cannot handle Ctrl-C: {error}")))
+/// Ctrl-C, and the signal with which a CI job is cancelled.
+pub(super) struct Interrupts([Signal; 2]);
+
+impl Interrupts {
+    /// From this call on, they no longer end the process.
+    pub(super) fn catch() -> Result<Self, Failure> {
+        let catch = |kind| {
+            signal(kind).map_err(|error| Failure::failed(format!("cannot handle signals: {error}")))
+        };
+        Ok(Self([catch(SignalKind::interrupt())?, catch(SignalKind::terminate())?]))
+    }
+
+    async fn next(&mut self) {
+        let [interrupt, terminate] = &mut self.0;
+        tokio::select! {
+            _ = interrupt.recv() => {}
+            _ = terminate.recv() => {}
+        }
+    }
 }
 
 impl Driver<'_> {
@@ -67,17 +84,19 @@ impl Driver<'_> {
         &self,
         steps: Vec<Step>,
         options: Options,
-        interrupts: &mut Signal,
+        interrupts: &mut Interrupts,
     ) -> Result<Finished, Failure> {
         let is_interrupted = Cell::new(false);
         let interrupted_twice = async {
-            interrupts.recv().await;
+            interrupts.next().await;
             is_interrupted.set(true);
-            interrupts.recv().await
+            interrupts.next().await
         };
         tokio::select! {
             biased;
-            _ = interrupted_twice => Err(Failure::not_converged("interrupted twice")),
+            () = interrupted_twice => Err(Failure::not_converged(
+                "interrupted twice; the cluster continues the updates that are stored"
+            )),
             finished = Box::pin(self.drive(steps, options, &is_interrupted)) => finished,
         }
     }
@@ -98,7 +117,7 @@ impl Driver<'_> {
             // A slow write ends the batch, so that none is based on an old observation or an expired lease.
             while observed.elapsed() < MAX_BATCH_TIME {
                 if is_interrupted.take() {
-                    display.print_line("interrupted; press Ctrl-C again to leave at once");
+                    display.print_line("interrupted: going back where that is safe. Press Ctrl-C again to leave at once");
                     rollout.interrupt();
                 }
                 let Some(action) = rollout.next_action() else { break };
@@ -114,6 +133,13 @@ impl Driver<'_> {
                 drop(display);
                 if let Some((service, task)) = rollout.failed_task() {
                     self.show_log(service, task).await;
+                } else if let Verdict::Failed(shoal_release::Failure {
+                    service: Some(service), ..
+                }) = &verdict
+                    && code == Code::NotConverged
+                    && let Some(task) = self.find_unready_task(service).await
+                {
+                    self.show_log(service, &task).await;
                 }
                 return Ok(Finished { verdict, code });
             }
@@ -144,6 +170,20 @@ impl Driver<'_> {
                 response => return response,
             }
         }
+    }
+
+    /// The latest task of a service, if it has started without becoming ready. It is only advice, so an error is ignored.
+    async fn find_unready_task(&self, service: &str) -> Option<TaskFailure> {
+        let path = format!("/tasks?{}", filters(&json!({"service": [service]})));
+        let tasks = self.client.get(&path).await.ok()?;
+        let latest = items(&tasks).max_by_key(|task| text(&task["CreatedAt"]))?;
+        let (task, status) = (text(&latest["ID"]).to_owned(), &latest["Status"]);
+        let reason = status["Err"].as_str().unwrap_or("it has not become ready").to_owned();
+        matches!(text(&status["State"]), "starting" | "shutdown").then_some(TaskFailure {
+            task,
+            reason,
+            has_started: true,
+        })
     }
 
     async fn show_log(

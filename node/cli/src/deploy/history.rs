@@ -8,6 +8,7 @@ use shoal_api::v1::{Release, ReleaseHistory, ServingService};
 
 use super::compose::Compose;
 use super::release::stack_path;
+use super::report::shorten_digest;
 use super::{ProjectFlags, Target};
 use crate::age;
 use crate::client::{Client, ClientError};
@@ -100,9 +101,11 @@ pub(super) fn describe_serving(history: &ReleaseHistory) -> String {
     if let Some(number) = history.current
         && history.services.iter().all(is_complete)
     {
-        return format!("Serving now: release {number}");
+        let suffix = if history.is_edited { ", with later changes to its specs" } else { "" };
+        return format!("Serving now: release {number}{suffix}");
     }
     let mut groups = BTreeMap::<String, Vec<String>>::new();
+    let is_up = history.services.iter().any(|service| !service.replicas.is_empty());
     for service @ ServingService { name, desired, replicas } in &history.services {
         if replicas.is_empty() {
             groups.entry("down".to_owned()).or_default().push(name.clone());
@@ -118,15 +121,20 @@ pub(super) fn describe_serving(history: &ReleaseHistory) -> String {
             groups.entry(version).or_default().push(name);
         }
     }
-    let groups = Vec::from_iter(groups.into_iter().rev().map(|(version, mut names)| {
+    let groups = groups.into_iter().rev().map(|(version, mut names)| {
         let others = names.split_off(names.len().min(MAX_LISTED_SERVICES)).len();
         let others = if others > 0 { format!(" and {others} more") } else { String::new() };
         format!("{version}: {}{others}", names.join(", "))
-    }));
-    format!(
-        "Serving now: {}",
-        if groups.is_empty() { "nothing".to_owned() } else { groups.join("; ") }
-    )
+    });
+    let groups = Vec::from_iter((!is_up).then(|| "nothing".to_owned()).into_iter().chain(groups));
+    format!("Serving now: {}", groups.join("; "))
+}
+
+/// Nothing is known if the earlier release has expired.
+fn describe_new_images(release: &Release, earlier: Option<&Release>) -> String {
+    let Some(earlier) = earlier.filter(|earlier| earlier.is_kept) else { return String::new() };
+    Vec::from_iter(release.images.difference(&earlier.images).map(|image| shorten_digest(image)))
+        .join(", ")
 }
 
 pub(crate) async fn list(target: &Target, flags: &ReleasesFlags) -> Outcome {
@@ -138,11 +146,12 @@ pub(crate) async fn list(target: &Target, flags: &ReleasesFlags) -> Outcome {
     if history.releases.is_empty() {
         return print_line(format!("Stack {stack} has no releases"));
     }
-    let row = |release: &Release| {
+    let row = |(index, release): (usize, &Release)| {
+        let earlier = history.releases[..index].iter().rfind(|other| other.state == "succeeded");
         let note = match release.returns_to {
             _ if !release.reason.is_empty() => release.reason.clone(),
             Some(target) => format!("rollback to {target}"),
-            None => String::new(),
+            None => describe_new_images(release, earlier),
         };
         let is_lost = release.state == "succeeded" && !release.is_kept;
         vec![
@@ -153,7 +162,7 @@ pub(crate) async fn list(target: &Target, flags: &ReleasesFlags) -> Outcome {
             note,
         ]
     };
-    let rows = Vec::from_iter(history.releases.iter().map(row));
+    let rows = Vec::from_iter(history.releases.iter().enumerate().map(row));
     output::table(&["RELEASE", "STARTED", "STATE", "FROM", "NOTE"], &rows)?;
     print_line(describe_serving(&history))
 }

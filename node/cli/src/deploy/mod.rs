@@ -24,6 +24,7 @@ mod registry;
 mod release;
 mod report;
 pub(crate) mod rollback;
+mod routes;
 mod target;
 mod volumes;
 
@@ -226,7 +227,9 @@ async fn show_difference(target: &Target, project: &Project<'_>, flags: &DiffFla
     let writers = volumes.check_writers(&plan, project.directory(), None);
     let containers = OldProject::find(&target.client, &plan.stack, &plan.cluster, false).await;
     let data = check_data(&target.client, &plan, None, &flags.project, false).await;
-    for refusal in [origin.err(), containers.err(), writers.err(), data.err()].into_iter().flatten()
+    let routes = routes::check(&plan, &volumes.others);
+    for refusal in
+        [origin, containers.map(drop), writers, routes, data].into_iter().filter_map(Result::err)
     {
         note(format!("warning: a deploy would be refused: {refusal}"));
     }
@@ -379,6 +382,7 @@ async fn review(
     refuse_all([
         unreplaced.map_or(Ok(()), |old| volumes.check_adoption(&plan.stack, &old.host.name)),
         volumes.check_writers(&plan, project.directory(), old),
+        routes::check(&plan, &volumes.others),
         check_data(client, &plan, unreplaced, &flags.project, flags.leave_data).await,
     ])?;
     Ok(plan)

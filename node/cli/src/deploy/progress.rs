@@ -5,6 +5,7 @@ use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use terminal_size::{Width, terminal_size_of};
 
 use crate::escape;
 use crate::output::note;
@@ -46,8 +47,13 @@ impl Display {
         let elapsed = self.started.elapsed().as_secs_f32();
         if let Some(block) = &self.block {
             let width = lines.iter().map(|(name, _)| name.len()).max().unwrap_or(0);
-            let rows =
-                lines.iter().map(|(name, text)| escape::line(&format!("{name:width$}  {text}")));
+            // A line that wraps would not be erased.
+            let columns = terminal_size_of(std::io::stderr())
+                .map_or(usize::MAX, |(Width(columns), _)| columns.into());
+            let rows = lines.iter().map(|(name, text)| {
+                let row = escape::line(&format!("{name:width$}  {text}"));
+                String::from_iter(row.chars().take(columns.saturating_sub(1)))
+            });
             let rows = Vec::from_iter(rows.chain([format!("{elapsed:.1} s")]));
             return block.set_message(if lines.is_empty() {
                 String::new()

@@ -6,7 +6,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 use shoal_release::{Action, Change, Step, Verdict};
 
 use super::attempts::LastAttempt;
-use super::driver::{self, Driver, Finished};
+use super::driver::{self, Driver, Finished, Interrupts};
 use super::images::PinnedImage;
 use super::{apply, release};
 use crate::client::{Client, url_encode};
@@ -73,7 +73,7 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
     let driver = Driver { client, path, is_quiet: flags.wait.quiet, write: &write };
     let step = Step::new(&SubmittedSpec::of(spec), Change::Update, true, false);
     let options = driver::options_of(&flags.wait);
-    match driver.run(vec![step], options, &mut driver::catch_interrupts()?).await? {
+    match driver.run(vec![step], options, &mut Interrupts::catch()?).await? {
         Finished { verdict: Verdict::Failed(failure), code } => {
             Err(Failure::new(code, release::describe_failure(&failure)))
         }

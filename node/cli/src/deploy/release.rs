@@ -4,16 +4,17 @@ use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
 use serde_json::json;
-use shoal_api::v1::{self, NewRelease, ReleaseHistory, ReleaseUpdate, ReleaseWarnings};
+use shoal_api::v1::{
+    self, NewRelease, ReleaseHistory, ReleaseUpdate, ReleaseWarnings, StartedRelease,
+};
 use shoal_model::io::operations::LEASE;
 use shoal_model::io::releases::ReleaseOutcome;
 use shoal_release::Verdict;
-use tokio::signal::unix::Signal;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::driver::{Finished, Written, catch_interrupts};
+use super::driver::{Finished, Interrupts, Written};
 use super::history;
 use crate::client::{Client, ClientError, decode, url_encode};
 use crate::escape;
@@ -29,7 +30,7 @@ pub(super) struct Release {
     stack: String,
     pub(super) record: v1::Release,
     /// It receives every Ctrl-C since the release began, so that none leaves the stack locked.
-    pub(super) interrupts: Mutex<Signal>,
+    pub(super) interrupts: Mutex<Interrupts>,
     started: Instant,
     _renewal: AbortOnDropHandle<()>,
 }
@@ -77,18 +78,20 @@ impl Release {
         request: &NewRelease,
     ) -> Result<Result<Self, String>, Failure> {
         let path = format!("{}/releases", stack_path(stack));
-        let record: v1::Release = match client.post(&path, &json!(request)).await {
-            Err(ClientError::Refused { status: StatusCode::CONFLICT, message }) => {
-                return Ok(Err(escape::line(&message)));
-            }
-            response => decode(response?)?,
-        };
+        let StartedRelease { release: record, warnings } =
+            match client.post(&path, &json!(request)).await {
+                Err(ClientError::Refused { status: StatusCode::CONFLICT, message }) => {
+                    return Ok(Err(escape::line(&message)));
+                }
+                response => decode(response?)?,
+            };
+        warnings.iter().for_each(|text| note(format!("warning: {text}")));
         let renewal = tokio::spawn(renew(client.clone(), format!("{path}/{}", record.id)));
         Ok(Ok(Self {
             client: client.clone(),
             stack: stack.to_owned(),
             record,
-            interrupts: Mutex::new(catch_interrupts()?),
+            interrupts: Mutex::new(Interrupts::catch()?),
             started: Instant::now(),
             _renewal: AbortOnDropHandle::new(renewal),
         }))
@@ -162,6 +165,10 @@ impl Release {
             return Ok(());
         };
         let advice = match history {
+            // Both remedies would undo the work of whoever has taken over.
+            Ok(history) if history::latest_number(&history) > number => {
+                history::describe_serving(&history)
+            }
             Ok(history) => advise(&history, stack, no_return.as_deref()),
             Err(_) => format!(
                 "It is not known what is serving. Run `shoal releases -p {stack}` through any node, and then `shoal deploy` or `shoal rollback`"
@@ -183,7 +190,8 @@ pub(super) fn describe_failure(failure: &shoal_release::Failure) -> String {
     let mut lines = vec![escape::line(&failure.summary())];
     for (title, names) in [
         ("Went back", &failure.went_back),
-        ("Keep their new spec", &failure.updated),
+        ("Not taken back", &failure.updated),
+        ("Still in progress, which the cluster continues", &failure.in_progress),
         ("Not deployed", &failure.not_deployed),
     ] {
         if !names.is_empty() {

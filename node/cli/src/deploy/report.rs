@@ -3,6 +3,7 @@
 use shoal_api::v1::{FieldChange, ServiceChange};
 use shoal_compose::Service;
 
+use super::apply::is_in_the_way;
 use super::plan::Plan;
 use super::volumes::{AddedVolume, Survey};
 use crate::escape;
@@ -26,6 +27,12 @@ pub(super) fn print(plan: &Plan, volumes: &Survey) -> Outcome {
     }
     for name in &plan.removals {
         heading(Colour::Red, &format!("- service {name}"))?;
+        if is_in_the_way(plan, name) {
+            print_wrapped(
+                "    ",
+                "stops before its successor starts, which needs its port or its data",
+            )?;
+        }
     }
     let kept = plan.cluster.orphans.iter().filter(|name| !plan.removals.contains(name));
     let kept = kept.map(|name| {
@@ -105,9 +112,22 @@ fn print_service(service: &Service, change: &ServiceChange) -> Outcome {
     lines.extend(change.pending.iter().map(|(reason, replicas)| {
         format!("warning: no host can take {}: {reason}", list(replicas))
     }));
-    lines.extend(change.notes.iter().chain(&service.notes).cloned());
+    lines.extend(change.notes.iter().cloned());
+    if is_new || change.fields.is_empty() || !change.fields.iter().all(is_routine) {
+        lines.extend(service.notes.iter().cloned());
+    }
     lines.extend(change.warnings.iter().map(|warning| format!("warning: {warning}")));
     lines.iter().try_for_each(|line| print_wrapped("    ", &escape::line(line)))
+}
+
+/// Whether a change is of the daily kind, whose plan need not repeat how the service differs from Compose.
+fn is_routine(FieldChange { path, old, new }: &FieldChange) -> bool {
+    let is_replaced = old.is_some() && new.is_some();
+    path.starts_with("TaskTemplate.ContainerSpec.Env.")
+        || is_replaced
+            && [".Image", ".image", ".SecretName", ".ConfigName"]
+                .iter()
+                .any(|end| path.ends_with(end))
 }
 
 fn describe_field(FieldChange { path, old, new }: &FieldChange) -> String {
@@ -118,11 +138,14 @@ fn describe_field(FieldChange { path, old, new }: &FieldChange) -> String {
         if let (true, Ok(mode)) = (path.ends_with(".Mode"), value.parse::<u32>()) {
             return format!("{mode:04o}");
         }
-        value
-            .split_once("@sha256:")
-            .map_or_else(|| value.to_owned(), |(tag, digest)| format!("{tag}@{digest:.12}"))
+        shorten_digest(value)
     });
     format!("{}: {old} -> {new}", path.trim_start_matches("ContainerSpec."))
+}
+
+pub(super) fn shorten_digest(image: &str) -> String {
+    let parts = image.split_once("@sha256:");
+    parts.map_or_else(|| image.to_owned(), |(tag, digest)| format!("{tag}@{digest:.12}"))
 }
 
 fn list(replicas: &[String]) -> String {

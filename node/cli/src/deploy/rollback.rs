@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::Value;
 use shoal_api::v1::{self, NewRelease, ReleaseHistory, ReleaseSpecs};
 use shoal_compose::{Service, Stack};
 use shoal_model::spec::files::AssetKind;
@@ -15,7 +15,7 @@ use super::history::{self, StackFlag};
 use super::plan::{Cluster, Fencing, Plan, Purpose};
 use super::release::{self, Release, stack_path};
 use super::volumes::Survey;
-use super::{Target, apply, check_losses, origin, refuse_all, report};
+use super::{Target, apply, check_losses, origin, refuse_all, report, routes};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
@@ -46,17 +46,32 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
     let (client, stack) = (&target.client, flags.stack.resolve(target).await?);
     let deadline = Instant::now() + flags.timeout;
     let wait = WaitFlags { timeout: Some(flags.timeout), ..WaitFlags::default() };
-    let options = apply::Options::new(&wait, flags.with_registry_auth);
+    let mut options = apply::Options::new(&wait, flags.with_registry_auth);
+    options.rollout.may_go_back = true;
     release::wait_until_free(client, &stack, deadline).await?;
     let history = history::read(client, &stack).await?;
     let chosen = choose(&history, &stack, flags.release)?;
     let (number, started) = (chosen.number, crate::age::ago(&chosen.started));
-    note(format!("returning to release {number}: {}, {started}", history::describe_source(chosen)));
-    let plan = plan(client, &stack, chosen.id).await?;
+    let source = match chosen.returns_to {
+        Some(target) => format!("a rollback to {target}"),
+        None => history::describe_source(chosen),
+    };
+    note(format!("returning to release {number}: {source}, {started}"));
+    if history.releases.iter().filter(|release| release.number == number).count() > 1 {
+        note(format!(
+            "warning: both sides of a partition have had a release {number}; this is the later good one"
+        ));
+    }
+    let plan = plan(client, &stack, chosen.id).await.map_err(|failure| {
+        Failure::new(failure.code, format!(
+            "{failure}\nRelease {number} was not restored. If a network or a secret that it used was removed, deploy its files again"
+        ))
+    })?;
     let volumes = Survey::take(client, &plan.stack).await?;
     report::print(&plan, &volumes)?;
     refuse_all([
         volumes.check_writers(&plan, "/nonexistent", None),
+        routes::check(&plan, &volumes.others),
         check_losses(&plan.data_left_behind(), flags.leave_data),
     ])?;
     if plan.is_empty() && !history::is_unsettled(&history) {
@@ -116,9 +131,9 @@ async fn plan(client: &Client, name: &str, id: u32) -> Result<Plan, Failure> {
     cluster.orphans = cluster.services.keys().filter(is_added).cloned().collect();
     let mut plan = Plan::new(client, stack, cluster, Purpose::Rollback).await?;
     plan.fence(client, Fencing::Keep).await?;
-    for (service, change) in plan.stack.services.iter_mut().zip(&plan.changes.services) {
+    for (service, change) in plan.stack.services.iter().zip(&mut plan.changes.services) {
         let stored = SubmittedSpec::of(plan.cluster.spec_of(&service.name));
-        service.notes.extend(describe_risks(&stored, &service.fields(), change.starts_tasks));
+        change.warnings.extend(describe_risks(&stored, &service.fields(), change.starts_tasks));
     }
     if !jobs.is_empty() {
         let jobs = Vec::from_iter(jobs).join(", ");
@@ -146,7 +161,7 @@ fn restore_service(
     service.dependencies = kept.into_iter().cloned().collect();
     if !gone.is_empty() {
         let names = Vec::from_iter(service.dependencies.iter().map(String::as_str));
-        service.spec["Labels"][start_order::LABEL] = json!(names.join(","));
+        service.set_label(start_order::LABEL, &names.join(","));
     }
     service
 }
@@ -157,19 +172,14 @@ fn describe_risks(now: &SubmittedSpec, older: &SubmittedSpec, starts_tasks: bool
         file.kind == AssetKind::Secret && in_use.iter().all(|other| other.id != file.id)
     });
     let mut risks = Vec::from_iter(secrets.map(|secret| {
-        format!(
-            "warning: the older secret {} comes back, although it may have been revoked",
-            secret.name
-        )
+        format!("the secret {} comes back, which a later release has replaced", secret.name)
     }));
     if starts_tasks
         && older.task_template.has_writable_mounts()
         && !now.name.is_empty()
         && now.container().image != older.container().image
     {
-        risks.push(
-            "warning: the older image opens data that the newer one may have converted".to_owned(),
-        );
+        risks.push("the older image opens data that the newer one may have converted".to_owned());
     }
     risks
 }

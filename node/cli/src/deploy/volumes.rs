@@ -24,7 +24,7 @@ pub(super) struct Survey {
     writers: BTreeMap<String, String>,
     hosts: Vec<HostVolumeUsage>,
     /// The services of all other stacks.
-    others: Vec<SubmittedSpec>,
+    pub(super) others: Vec<SubmittedSpec>,
     /// The stack's services before the deploy.
     stored: Vec<SubmittedSpec>,
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use shoal_model::spec::{Mode, scale, schedule};
+use shoal_release::CRASH_LOOP_LIMIT;
 
 use super::display::ProgressDisplay;
 use super::flags::WaitFlags;
@@ -133,6 +134,7 @@ async fn watch(
     let mut since: Option<Instant> = None;
     // The reason for the failure, if the update is rolled back while we wait.
     let mut failed: Option<String> = None;
+    let (started, mut crashes) = (Instant::now(), BTreeSet::new());
     loop {
         let service = client.get(&format!("/services/{id}")).await?;
         let tasks = client
@@ -183,6 +185,16 @@ async fn watch(
                 progress.reasons.insert(message.to_owned(), progress.desired);
             }
             _ => {}
+        }
+        // A rollback that has completed does not pause if its tasks fail later.
+        let failures = items(&tasks).filter(|task| task["Status"]["State"] == "failed");
+        let known = crashes.len();
+        crashes.extend(failures.map(|task| text(&task["ID"]).to_owned()));
+        if matches!(operation, Operation::Rollback)
+            && started.elapsed() > Duration::from_millis(CRASH_LOOP_LIMIT.0)
+            && crashes.len() > known.max(2)
+        {
+            return Err(Failure::not_converged("the tasks of the earlier version keep exiting"));
         }
         // A new service has no update that could pause.
         if let Some(reason) =

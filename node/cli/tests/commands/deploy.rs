@@ -40,6 +40,13 @@ async fn expect(server: &Server, line: &str, project: &Value, code: i32, text: &
     output
 }
 
+/// The commands that the node has got, apart from the records of releases.
+fn changes(server: &Server) -> Vec<CoreCommand> {
+    let mut commands = server.cluster().commands.clone();
+    commands.retain(|command| !matches!(command, CoreCommand::Release(_)));
+    commands
+}
+
 #[tokio::test]
 async fn a_changed_secret_restarts_only_its_users_and_a_repeated_deploy_writes_nothing() {
     let server = Server::start().await;
@@ -54,7 +61,7 @@ async fn a_changed_secret_restarts_only_its_users_and_a_repeated_deploy_writes_n
     expect(&server, "deploy", &project, 0, "up to date").await;
     expect(&server, "diff", &project, 0, "up to date").await;
     // The secret, the two services, and the record of the project's directory.
-    assert_eq!(server.cluster().commands.len(), 4);
+    assert_eq!(changes(&server).len(), 4);
 
     let tasks = || ["shop_web.1", "shop_cache.1"].map(|name| server.cluster().task(name).id());
     let before = tasks();
@@ -68,15 +75,15 @@ async fn a_changed_secret_restarts_only_its_users_and_a_repeated_deploy_writes_n
         server.cluster().core().assets(AssetKind::Secret).into_iter().map(|secret| secret.name),
     );
     names.sort();
-    assert_eq!(names, ["shop_key-v2", "shop_key-v3"]);
+    assert_eq!(names, ["shop_key", "shop_key-v2", "shop_key-v3"]);
 
     server.ok(&words("service scale -d shop_web=3")).await;
     expect(&server, "diff", &project, 3, "Replicas: 3 -> 2").await;
 
     // The secret of a pruned service may be needed to read its data.
     let pruned = json!({"name": "shop", "services": {"cache": project["services"]["cache"]}});
-    expect(&server, "deploy -y --prune", &pruned, 0, "removing shop_web").await;
-    assert_eq!(server.cluster().core().assets(AssetKind::Secret).len(), 2);
+    expect(&server, "deploy -y --prune", &pruned, 0, "shop_web: removed").await;
+    assert_eq!(server.cluster().core().assets(AssetKind::Secret).len(), 3);
 }
 
 #[tokio::test]
@@ -97,18 +104,16 @@ async fn renames_and_pruning_keep_data_safe() {
     let mut unreplicated = project("postgres", "data");
     unreplicated["volumes"]["data"]["labels"] = json!({"shoal.copies": "0"});
     expect(&server, "deploy -yd --prune", &unreplicated, 1, "shoal service rm shop_db").await;
-    assert_eq!(server.cluster().commands.len(), 3);
+    assert_eq!(changes(&server).len(), 3);
 
     // The script lists `debug` as the service of another profile, so it is not pruned.
     expect(&server, "deploy -yd", &other, 0, "shop_db is no longer in the file").await;
-    expect(
-        &server,
-        "deploy -yd --prune",
-        &project("postgres", "data"),
-        0,
-        "removing shop_db\ncreating shop_postgres",
-    )
-    .await;
+    expect(&server, "deploy -yd --prune", &project("postgres", "data"), 0, "shop_db: removed")
+        .await;
+    assert!(matches!(
+        changes(&server)[..],
+        [.., CoreCommand::RemoveService { .. }, CoreCommand::CreateService { .. }]
+    ));
     assert_eq!(server.cluster().core().services().len(), 3);
     expect(&server, "deploy -yd --leave-data", &project("postgres", "files"), 0, "not copied")
         .await;
@@ -144,6 +149,7 @@ async fn a_second_stack_writes_a_volume_only_if_it_is_external_or_already_shared
 async fn a_second_stack_does_not_write_the_same_project_directory() {
     let server = Server::start().await;
     let data = server.dir().canonicalize().unwrap().join("postgres");
+    fs::create_dir(&data).unwrap();
     let project = |name: &str| {
         json!({"name": name, "x-shoal": {"pin": "alpha"}, "services": {
             "db": {"image": "db", "volumes": [{"type": "bind", "source": data, "target": "/data"}]},
@@ -176,9 +182,9 @@ async fn a_default_name_does_not_take_over_the_stack_of_another_directory() {
         .unwrap();
     let refused = deploy("wiki", "", "").await;
     assert!(refused.code == 1 && refused.err.contains("other services"), "{refused:?}");
-    let before = server.cluster().commands.len();
+    let before = changes(&server).len();
     assert_eq!(deploy("blog", "", "").await.code, 0);
-    assert!(matches!(server.cluster().commands[before..], [CoreCommand::CreateAsset { .. }]));
+    assert!(matches!(changes(&server)[before..], [CoreCommand::CreateAsset { .. }]));
 
     assert_eq!(deploy("wiki", "-p docker", "").await.code, 0);
     assert_eq!(deploy("wiki", "", "").await.code, 0);
@@ -219,8 +225,109 @@ async fn an_update_waits_for_its_migration() {
         expect(&server, "deploy -y --timeout 1s", &project("app:2"), 3, "Not deployed: shop_app")
             .await;
     }
+    let migration = server.cluster().task("shop_migrate.0").id();
+    expect(&server, "deploy -yd --timeout 1s", &project("app:3"), 3, "its earlier run").await;
+    assert_eq!(server.cluster().task("shop_migrate.0").id(), migration);
     server.cluster().exit("shop_migrate.0", 1, None);
     expect(&server, "diff", &project("app:2"), 3, "the job runs").await;
+}
+
+fn checked(image: &str) -> Value {
+    json!({"image": image, "healthcheck": {"test": ["CMD", "true"]}})
+}
+
+#[tokio::test]
+async fn a_rollback_restores_services_and_secrets_without_files_or_migrations() {
+    let server = Server::start().await;
+    let project = |version: u32| {
+        let mut project = json!({"name": "shop", "secrets": {"key": {"content": version.to_string()}}, "services": {
+            "app": checked(&format!("app:{version}")),
+            "migrate": {"image": format!("app:{version}")},
+            format!("only{version}"): checked("other"),
+        }});
+        let app = &mut project["services"]["app"];
+        app["depends_on"] = json!({"migrate": {"condition": "service_completed_successfully"}});
+        app["secrets"] = json!([{"source": "key"}]);
+        project
+    };
+    let none = &Value::Null;
+    expect(&server, "rollback -y -p shop", none, 1, "no good release").await;
+    for version in 1..=7 {
+        let closing = format!("Serving now: release {version}");
+        expect(&server, "deploy -y --prune", &project(version), 0, &closing).await;
+    }
+    // The version of the release that has just expired goes with the next deploy.
+    assert_eq!(server.cluster().core().assets(AssetKind::Secret).len(), 6);
+    expect(&server, "rollback -y -p shop 2", none, 1, "The good ones are 3, 4, 5, 6, 7").await;
+    expect(&server, "rollback -p shop", none, 1, "the secret shop_key-v6 comes back").await;
+
+    let job = || server.cluster().core().find_service("shop_migrate").unwrap().version;
+    let before = job();
+    for (line, version) in
+        [("rollback -y -p shop", 6), ("rollback -y", 5), ("rollback -y -p shop 7", 7)]
+    {
+        expect(&server, line, &json!({"name": "shop"}), 0, "rolled back stack shop").await;
+        let mut names =
+            Vec::from_iter(server.cluster().core().services().into_iter().map(|one| one.name));
+        names.sort();
+        assert_eq!(names, ["shop_app", "shop_migrate", &format!("shop_only{version}")]);
+        assert_eq!(
+            server.cluster().task("shop_app.1").template.container().image,
+            format!("app:{version}")
+        );
+    }
+    assert_eq!(job(), before);
+    let listed = expect(&server, "releases -p shop", none, 0, "Serving now: release 10").await;
+    assert!(listed.out.contains("rollback to 7"), "{listed:?}");
+    expect(&server, "diff", &project(7), 0, "up to date").await;
+
+    // A change by hand is recorded before the next deploy replaces it.
+    server.ok(&words("service scale -d shop_app=3")).await;
+    expect(&server, "releases -p shop", none, 0, "release 10, with later changes").await;
+    expect(&server, "rollback -p shop", none, 1, "returning to release 10").await;
+    expect(&server, "deploy -y", &project(7), 0, "returns to release 11").await;
+    expect(&server, "rollback -p shop", none, 1, "Replicas: 1 -> 3").await;
+}
+
+#[tokio::test]
+async fn a_second_stack_does_not_take_the_route_of_the_first() {
+    let server = Server::start().await;
+    let project = |name: &str, host: &str| {
+        let labels = json!({
+            "traefik.enable": "true",
+            format!("traefik.http.routers.{name}.rule"): format!("Host(`{host}`)"),
+            format!("traefik.http.services.{name}.loadbalancer.server.port"): "80",
+        });
+        json!({"name": name, "services": {"web": {"image": "web", "labels": labels}}})
+    };
+    expect(&server, "deploy -yd", &project("live", "shop.example"), 0, "1 to create").await;
+    expect(&server, "deploy -yd", &project("trial", "shop.example"), 1, "service live_web routes")
+        .await;
+    expect(&server, "deploy -yd", &project("trial", "trial.example"), 0, "1 to create").await;
+}
+
+#[tokio::test]
+async fn a_stack_that_lacks_a_service_does_not_become_the_rollback_target() {
+    let server = Server::start().await;
+    let project = |image: &str| json!({"name": "shop", "services": {"web": checked(image), "side": checked("side")}});
+    expect(&server, "deploy -y", &project("web:1"), 0, "Serving now: release 1").await;
+    server.ok(&words("service rm shop_web")).await;
+    expect(&server, "deploy -y", &project("web:2"), 0, "returns to release 1").await;
+}
+
+#[tokio::test]
+async fn all_obstacles_are_reported_before_any_change() {
+    let server = Server::start().await;
+    let project = json!({"name": "shop", "services": {
+        "a": {"image": "a", "deploy": {"labels": {"shoal.schedule": "never"}}},
+        "b": {"image": "b", "labels": {"shoal.probe.redy": "tcp://:80"}},
+    }});
+    let output = expect(&server, "deploy -y", &project, 1, "service shop_a").await;
+    assert!(output.err.contains("service shop_b"), "{output:?}");
+    let services = (0..201).map(|index| (format!("s{index}"), json!({"image": "a"})));
+    let project = json!({"name": "shop", "services": Value::Object(services.collect())});
+    expect(&server, "deploy -y", &project, 1, "has 201 services").await;
+    assert!(server.cluster().commands.is_empty());
 }
 
 #[tokio::test]
@@ -230,7 +337,7 @@ async fn credentials_go_only_to_the_services_of_their_registry() {
     fs::write(server.dir().join("config.json"), config.to_string()).unwrap();
     let project = json!({"name": "shop", "services": {"a": {"image": "registry.example/a"}, "b": {"image": "other.example/b"}}});
     expect(&server, "deploy -yd --with-registry-auth", &project, 0, "2 to create").await;
-    let commands = server.cluster().commands.clone();
+    let commands = changes(&server);
     assert!(matches!(
         commands[..],
         [
@@ -278,11 +385,14 @@ async fn an_older_node_is_named_as_the_cause() {
     let listener = UnixListener::bind(&server.socket).unwrap();
     for (status, message) in [
         (404, "page not found"),
-        (403, "permission denied: POST /shoal/v1/stacks/shop/plan needs the role admin"),
+        (403, "permission denied: GET /shoal/v1/stacks/shop/releases needs the role admin"),
     ] {
         let respond = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            while stream.read_u8().await.unwrap() != b'}' {}
+            let mut request = Vec::new();
+            while !request.ends_with(b"\r\n\r\n") {
+                request.push(stream.read_u8().await.unwrap());
+            }
             let response =
                 format!("HTTP/1.1 {status} Refused\r\n\r\n{}", json!({"message": message}));
             stream.write_all(response.as_bytes()).await.unwrap();

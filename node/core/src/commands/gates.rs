@@ -5,7 +5,7 @@ use membership::record::Kind;
 use membership::time::{Now, Wall};
 use serde_json::Value;
 use shoal_model::io::command::{CommandError, Outcome, conflict, done, invalid};
-use shoal_model::slot::Phase;
+use shoal_model::slot::{Claim, Phase};
 use shoal_model::spec::deployment::{CANARY_LABEL, Deployment, PREDEPLOY_LABEL};
 use shoal_model::spec::{RestartCondition, ServiceSpec};
 
@@ -107,12 +107,12 @@ fn check_canary(
             )));
         }
     }
-    Ok(old.filter(|_| canary.watch.is_none()).map(|_| {
-        format!(
-            "the update starts a canary, and then waits for `shoal service promote {}`",
-            spec.name
-        )
-    }))
+    Ok(old.filter(|_| canary.watch.is_none()).map(|_| promotion_warning(&spec.name)))
+}
+
+/// It does not apply to an update that returns to an earlier release.
+pub fn promotion_warning(service: &str) -> String {
+    format!("the update starts a canary, and then waits for `shoal service promote {service}`")
 }
 
 /// Whether the service's current spec is a version that replicas can return to.
@@ -129,7 +129,7 @@ fn is_stable(view: &View, service: &Service) -> bool {
 }
 
 /// Whether the current spec has reached all replicas. The period for which an update is monitored may still be running.
-fn has_converged(view: &View, service: &Service) -> bool {
+fn has_converged(view: &View, service: &Service, wall: Wall) -> bool {
     let Some(spec) = service.active() else { return true };
     match &service.rollout {
         Some(rollout) if !rollout.is_running() => return rollout.state.is_completed(),
@@ -143,16 +143,20 @@ fn has_converged(view: &View, service: &Service) -> bool {
         .peekable();
     (claims.peek().is_some() || spec.replicas == 0)
         && claims.all(|(_, claim)| {
-            claim.task.template == spec.template && claim.phase != Phase::Starting
+            let Claim { task, phase, failures, .. } = &**claim;
+            // A task that keeps crashing is ready for a moment after each restart.
+            let stays_up = *failures == 0 || wall.since(task.since) >= spec.update.monitor;
+            task.template == spec.template && *phase != Phase::Starting && stays_up
         })
 }
 
 /// Sets the rollback target and the stable version in the body that replaces a service's current spec. A spec that has not
 /// converged does not replace the rollback target. Kubernetes has its own revisions, which are derived from the previous spec.
-pub(super) fn keep_versions(view: &View, service: &Service, body: &mut ServiceBody) {
+pub(super) fn keep_versions(view: &View, service: &Service, body: &mut ServiceBody, wall: Wall) {
     let current = &service.body;
-    let is_target =
-        current.previous.is_none() || current.document.is_some() || has_converged(view, service);
+    let is_target = current.previous.is_none()
+        || current.document.is_some()
+        || has_converged(view, service, wall);
     if is_target {
         body.previous = Some(service.api_spec.clone());
         body.previous_registry_auth.clone_from(&current.registry_auth);
@@ -218,7 +222,7 @@ pub(crate) fn rolled_back(
         hold: current.hold.clone(),
         ..ServiceBody::new(service.created, spec.clone())
     };
-    if !is_abandoned && has_converged(view, service) {
+    if !is_abandoned && has_converged(view, service, wall) {
         body.previous = Some(service.api_spec.clone());
         body.previous_registry_auth.clone_from(&current.registry_auth);
     }

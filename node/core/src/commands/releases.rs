@@ -13,7 +13,7 @@ use shoal_model::io::releases::{
 };
 use shoal_model::record_keys;
 use shoal_model::slot::{Phase, TaskState, short_text};
-use shoal_model::spec::version_id;
+use shoal_model::spec::{spec_id, version_id, with_replicas};
 
 use crate::commands::drafter::Drafter;
 use crate::desired::releases::{read_all_releases, read_releases, services_of};
@@ -41,11 +41,7 @@ impl Drafter<'_> {
                 for release in releases.iter_mut().filter(|release| release.outcome.is_none()) {
                     release.outcome = Some(ReleaseOutcome::Abandoned);
                 }
-                if is_undescribed(&self.env.view, &base.stack, &stored) {
-                    let mut found = found_release(&base, after + 1);
-                    records.extend(self.store_specs(&mut found, now)?);
-                    releases.push(found);
-                }
+                records.extend(self.describe_working_stack(&mut releases, &base, now)?);
                 let number = releases.last().map_or(0, |latest| latest.number) + 1;
                 releases.push(Release { id, number, kind, author, origin, ..base });
             }
@@ -81,6 +77,40 @@ impl Drafter<'_> {
         }
         records.extend(self.replace_releases(&stored, &releases, now)?);
         Ok((records, Reply::Done { warnings }))
+    }
+
+    /// Makes sure that a rollback can return to a working stack that was deployed or changed without waiting, or without a release.
+    fn describe_working_stack(
+        &mut self,
+        releases: &mut Vec<Release>,
+        base: &Release,
+        now: Now,
+    ) -> Result<Option<Record>, CommandError> {
+        let view = &self.env.view;
+        let services = services_of(view.services(), &base.stack);
+        if services.is_empty() || !services.iter().all(|service| works(view, service)) {
+            return Ok(None);
+        }
+        let Contents { digest, versions, .. } = contents_of(view, &services);
+        if let Some(latest) = releases.last_mut() {
+            // A service is often removed only to be created again, for example in another mode.
+            let mut earlier = latest.contents.iter().flat_map(|contents| contents.versions.keys());
+            if earlier.any(|name| !versions.contains_key(name))
+                || !matches!(
+                    latest.outcome,
+                    Some(ReleaseOutcome::Succeeded | ReleaseOutcome::Unverified)
+                )
+            {
+                return Ok(None);
+            } else if latest.digest().is_none_or(|its| its == digest) {
+                latest.outcome = Some(ReleaseOutcome::Succeeded);
+                return Ok(None);
+            }
+        }
+        let mut found = found_release(base, releases.last().map_or(0, |latest| latest.number) + 1);
+        let record = self.store_specs(&mut found, now)?;
+        releases.push(found);
+        Ok(record)
     }
 
     /// Deletes the history together with the stack's last service, because the specs may have passwords in their variables.
@@ -215,22 +245,27 @@ pub(crate) fn find_holder(
     }
 }
 
-/// Whether it is neither a job nor a service whose tasks have all exited successfully, which a rollback must not run again.
-pub(crate) fn keeps_running(view: &View, service: &Service) -> bool {
+/// Whether a rollback restores its spec. It must not run a job again, or a service whose tasks have all exited successfully.
+pub(crate) fn is_restorable(view: &View, service: &Service) -> bool {
     let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
     let mut claims = claims.map(|(_, claim)| claim).peekable();
     let has_completed = (claims.peek().is_some() || !service.finished.done.is_empty())
         && claims
             .all(|claim| claim.phase == Phase::Complete && claim.task.state == TaskState::Complete);
-    service.job.is_none() && !has_completed
+    service.schedule().is_some() || service.job.is_none() && !has_completed
 }
 
-fn contents_of(view: &View, services: &[&Service]) -> Contents {
+pub(crate) fn contents_of(view: &View, services: &[&Service]) -> Contents {
     let mut contents = Contents::default();
     for service in services {
-        if keeps_running(view, service) {
-            let version = version_id(&service.api_spec.parse());
-            contents.versions.insert(service.name().to_owned(), version);
+        if is_restorable(view, service) {
+            let mut spec = service.api_spec.parse();
+            if service.active().is_some_and(|spec| spec.scale.is_some()) {
+                spec = with_replicas(&spec, 0);
+            }
+            contents.versions.insert(service.name().to_owned(), version_id(&spec));
+            // A service that is created again has another position.
+            contents.digest ^= spec_id(&spec);
         }
         contents.images.extend(service.task_template.images().map(str::to_owned));
         let files = service.task_template.files().unwrap_or_default();
@@ -239,27 +274,18 @@ fn contents_of(view: &View, services: &[&Service]) -> Contents {
     contents
 }
 
-/// Whether the stack works, but was deployed or changed without a release, which a rollback could then not return to.
-fn is_undescribed(view: &View, stack: &str, releases: &[Release]) -> bool {
-    let services = services_of(view.services(), stack);
-    let is_described = releases.last().is_some_and(|latest| match latest.outcome {
-        Some(ReleaseOutcome::Succeeded) => latest
-            .contents
-            .as_ref()
-            .is_none_or(|contents| contents.versions == contents_of(view, &services).versions),
-        Some(ReleaseOutcome::Unverified) => false,
-        _ => true,
-    });
-    let works = |service: &&Service| {
-        let Some(spec) = service.active().filter(|_| service.job.is_none()) else { return true };
-        let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
-        let mut live = claims.filter(|(node, _)| view.members().holds_claims(*node)).peekable();
-        (live.peek().is_some() || spec.replicas == 0 || !service.finished.done.is_empty())
-            && live.all(|(_, claim)| {
-                claim.task.template == spec.template && claim.phase != Phase::Starting
-            })
+/// Whether all its tasks have the current spec and are ready. Of a job, only a failure counts.
+fn works(view: &View, service: &Service) -> bool {
+    let Some(spec) = service.active().filter(|_| service.job.is_none()) else {
+        return service.schedule().is_some() || service.ended().failed.is_empty();
     };
-    !is_described && !services.is_empty() && services.iter().all(works)
+    let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
+    let mut live = claims.filter(|(node, _)| view.members().holds_claims(*node)).peekable();
+    service.paused.is_none()
+        && (live.peek().is_some() || spec.replicas == 0 || !service.finished.done.is_empty())
+        && live.all(|(_, claim)| {
+            claim.task.template == spec.template && claim.phase != Phase::Starting
+        })
 }
 
 /// Two claims that find the same stack write the same record.

@@ -104,6 +104,7 @@ impl Drafter<'_> {
         };
         let scaled = parsed.mode == Mode::Replicated && parsed.replicas != count;
         let is_forward = direction == Direction::Forward;
+        warnings.retain(|text| is_forward || *text != gates::promotion_warning(service.name()));
         let retries = is_forward && gates::has_failed_predeploy(service) && !scaled;
         let rolls = old.is_none_or(|old| old.template != parsed.template);
         if changed || retries || is_edited || auth != current.registry_auth {
@@ -118,7 +119,7 @@ impl Drafter<'_> {
                 ..current.clone()
             };
             if changed {
-                gates::keep_versions(&self.env.view, service, &mut body);
+                gates::keep_versions(&self.env.view, service, &mut body, now.wall);
                 let wall = self.job_time(&parsed, now, now.wall);
                 body.job = next_execution(
                     &self.env.view,

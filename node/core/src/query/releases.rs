@@ -12,7 +12,7 @@ use shoal_model::spec::json::JsonText;
 use shoal_model::spec::{template_id, version_id};
 
 use super::progress::is_serving;
-use crate::commands::releases::{find_holder, keeps_running};
+use crate::commands::releases::{contents_of, find_holder, is_restorable};
 use crate::desired::releases::{read_all_releases, read_releases, read_specs, services_of};
 use crate::desired::services::Service;
 use crate::node::Node;
@@ -25,8 +25,9 @@ impl Node {
 
     pub fn release_history(&self, stack: &str) -> History {
         let services = services_of(self.env.view.services(), stack);
+        let digest = contents_of(&self.env.view, &services).digest;
         let serving = services.into_iter().filter_map(|service| self.serving(service));
-        History { releases: self.releases(stack), serving: serving.collect() }
+        History { releases: self.releases(stack), serving: serving.collect(), digest }
     }
 
     /// `None` if the release does not keep its specs.
@@ -85,10 +86,15 @@ impl Node {
     }
 
     fn serving(&self, service: &Service) -> Option<Serving> {
-        if !keeps_running(&self.env.view, service) {
+        if !is_restorable(&self.env.view, service) {
             return None;
         }
-        let spec = service.active()?;
+        let (spec, name) = (service.active()?, service.name().to_owned());
+        if spec.schedule.is_some() || spec.replicas == 0 && !spec.mode.is_global() {
+            let mut versions = BTreeMap::new();
+            versions.insert(version_id(&service.api_spec.parse()), 0);
+            return Some(Serving { service: name, desired: 0, versions });
+        }
         let mut slots = BTreeMap::new();
         for task in self.tasks_of(service.id).distinct {
             if is_serving(&task) {
@@ -111,9 +117,6 @@ impl Node {
         for template in slots.into_values() {
             *versions.entry(version_of(template)).or_default() += 1;
         }
-        if desired == 0 {
-            versions.insert(version_of(spec.template), 0);
-        }
-        Some(Serving { service: service.name().to_owned(), desired, versions })
+        Some(Serving { service: name, desired, versions })
     }
 }

@@ -91,7 +91,7 @@ fn a_release_locks_its_stack_until_its_lease_expires() {
         assert!(send(&mut host, 1, ReleaseStep::Renew));
     }
     assert!(!begin(&mut host, 2));
-    assert!(reply(&host).ends_with("(user1, /shop) is in progress"), "{}", reply(&host));
+    assert!(reply(&host).ends_with("from /shop is in progress"), "{}", reply(&host));
     assert!(host.node.release_warnings(now(host.at).wall).is_empty());
 
     host.advance(LEASE.0);
@@ -146,7 +146,9 @@ fn the_history_and_its_specs_are_bounded() {
     let mut host = shop();
     let ids = 1..=MAX_LISTED as u32 + 2;
     for id in ids.clone() {
-        assert!(begin(&mut host, id) && succeed(&mut host, id), "{}", reply(&host));
+        assert!(begin(&mut host, id), "{}", reply(&host));
+        set_image(&mut host, &format!("web:{id}"));
+        assert!(succeed(&mut host, id), "{}", reply(&host));
     }
     let listed = Vec::from_iter(host.node.releases(STACK).iter().map(|release| release.id));
     assert_eq!(listed, Vec::from_iter(ids.clone().skip(2)));

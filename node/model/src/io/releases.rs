@@ -15,7 +15,7 @@ use crate::spec::json::JsonText;
 
 /// The number of releases that are listed, apart from older ones that keep their specs.
 pub const MAX_LISTED: usize = 20;
-/// The number of good releases that keep their specs, images, secrets and configs.
+/// The number of different good releases that keep their specs, images, secrets and configs.
 pub const KEPT_GOOD: usize = 5;
 
 /// The body of a release's record.
@@ -65,8 +65,10 @@ pub enum ReleaseOutcome {
 /// The parts of a release's specs that are needed without reading them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contents {
-    /// The [version](crate::spec::version_id) of each service that keeps running, unlike a job.
+    /// The [version](crate::spec::version_id) of each service that keeps running or has a schedule.
     pub versions: BTreeMap<String, TemplateId>,
+    /// A hash of the whole specs of those services. A rollback usually has that of its target.
+    pub digest: u64,
     pub images: BTreeSet<String>,
     /// The ids of the secrets and configs.
     pub assets: BTreeSet<String>,
@@ -93,6 +95,10 @@ impl Release {
         !self.is_running(now) && matches!(self.outcome, None | Some(ReleaseOutcome::Abandoned))
     }
 
+    pub fn digest(&self) -> Option<u64> {
+        self.contents.as_ref().map(|contents| contents.digest)
+    }
+
     /// Its position in the history.
     pub fn order(&self) -> (u64, Wall, u32) {
         (self.number, self.started, self.id)
@@ -100,10 +106,7 @@ impl Release {
 
     /// Names it for a second person.
     pub fn describe(&self) -> String {
-        format!(
-            "release {} of stack {} ({}, {})",
-            self.number, self.stack, self.author, self.origin
-        )
+        format!("release {} of stack {} from {}", self.number, self.stack, self.origin)
     }
 }
 
@@ -135,12 +138,12 @@ pub enum ReleaseStep {
     },
 }
 
-/// The tasks of a service that keeps running.
+/// The tasks of a service that keeps running or has a schedule.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Serving {
     pub service: String,
     pub desired: u64,
-    /// The number of ready replicas of each version. A service without replicas has its spec's version, with 0.
+    /// The number of ready replicas of each version. A service without replicas, or a scheduled job, has its spec's version, with 0.
     pub versions: BTreeMap<TemplateId, u64>,
 }
 
@@ -149,6 +152,8 @@ pub struct Serving {
 pub struct History {
     pub releases: Vec<Release>,
     pub serving: Vec<Serving>,
+    /// The [digest](Contents::digest) of the stored specs.
+    pub digest: u64,
 }
 
 impl History {
@@ -166,7 +171,10 @@ impl History {
     pub fn release_of(&self, service: &str, version: TemplateId) -> Option<&Release> {
         let has_version = |contents: &Contents| contents.versions.get(service) == Some(&version);
         let current = self.current().filter(|one| one.contents.as_ref().is_some_and(has_version));
-        current.or_else(|| self.find(has_version))
+        // A release gets its specs only when it fails or ends.
+        let unfinished =
+            self.releases.last().filter(|one| one.contents.is_none() && !one.is_good());
+        current.or_else(|| self.find(has_version)).or(unfinished)
     }
 
     /// The release whose services all serve, each with that release's version only, while no other service does.
@@ -185,11 +193,7 @@ impl History {
     pub fn rollback_target(&self) -> Option<&Release> {
         let mut good = self.releases.iter().rev().filter(|release| release.is_good());
         let last = good.next()?;
-        let is_edited = last.contents.as_ref().is_some_and(|contents| {
-            self.serving.iter().any(|Serving { service, versions, .. }| {
-                versions.keys().any(|version| contents.versions.get(service) != Some(version))
-            })
-        });
+        let is_edited = last.digest().is_some_and(|digest| digest != self.digest);
         if is_edited || self.releases.last() != Some(last) {
             return Some(last);
         }
@@ -197,7 +201,9 @@ impl History {
         for release in self.releases.iter().rev().filter(|release| release.is_good()) {
             match release.kind {
                 ReleaseKind::Rollback(target) if release.number == before => before = target,
-                _ if release.number < before => return Some(release),
+                _ if release.number < before && release.digest() != last.digest() => {
+                    return Some(release);
+                }
                 _ => {}
             }
         }
@@ -232,11 +238,14 @@ pub fn find_winner<'r>(own: &Release, known: &'r [Release], now: Wall) -> Option
 
 /// Drops the contents of the releases that are too old, and returns those that leave the history.
 pub fn prune(releases: &mut Vec<Release>) -> Vec<Release> {
-    let (mut good, total) = (0, releases.len());
+    let (mut kept, total) = (BTreeSet::new(), releases.len());
     for (age, release) in releases.iter_mut().rev().enumerate() {
-        good += usize::from(release.is_good());
-        // The specs of a failed release describe the services that have not gone back, until a good one follows.
-        let is_kept = if release.is_good() { good <= KEPT_GOOD } else { good == 0 && age < 2 };
+        let is_kept = match release.digest().filter(|_| release.is_good()) {
+            Some(digest) if kept.contains(&digest) => age < MAX_LISTED,
+            Some(digest) => kept.len() < KEPT_GOOD && kept.insert(digest),
+            // The specs of a failed release describe the services that have not gone back, until a good one follows.
+            None => kept.is_empty() && age < 2,
+        };
         if !is_kept {
             release.contents = None;
         }
@@ -256,7 +265,7 @@ mod tests {
 
     fn release(number: u64, outcome: Option<ReleaseOutcome>, version: u64) -> Release {
         let versions = [("web".to_owned(), TemplateId(version))].into();
-        let contents = Some(Contents { versions, ..Contents::default() });
+        let contents = Some(Contents { versions, digest: version, ..Contents::default() });
         Release { id: number as u32, number, outcome, contents, ..Release::default() }
     }
 
@@ -265,14 +274,15 @@ mod tests {
     }
 
     fn history(releases: &[Release], versions: &[u64]) -> History {
+        let digest = versions.last().copied().or_else(|| releases.last()?.digest()).unwrap();
         let versions = versions.iter().map(|version| (TemplateId(*version), 1)).collect();
         let serving = vec![Serving { service: "web".to_owned(), desired: 1, versions }];
-        History { releases: releases.to_vec(), serving }
+        History { releases: releases.to_vec(), serving, digest }
     }
 
     #[test]
     fn the_stored_format_is_fixed() {
-        let json = r#"{"v":1,"stack":"s","id":7,"number":2,"kind":{"rollback":1},"author":"a","origin":"o","started":5,"last_seen":6,"outcome":"succeeded","reason":"","contents":{"versions":{"s_web":9},"images":["i"],"assets":["x"]}}"#;
+        let json = r#"{"v":1,"stack":"s","id":7,"number":2,"kind":{"rollback":1},"author":"a","origin":"o","started":5,"last_seen":6,"outcome":"succeeded","reason":"","contents":{"versions":{"s_web":9},"digest":3,"images":["i"],"assets":["x"]}}"#;
         assert_eq!(
             serde_json::to_string(&serde_json::from_str::<Release>(json).unwrap()).unwrap(),
             json
@@ -296,9 +306,10 @@ mod tests {
         assert_eq!(target(&[good(1, 1), good(2, 2)], &[]), Some(1), "release 2 crashes later");
         assert_eq!(target(&[good(1, 1), good(2, 2)], &[9]), Some(2), "an edit by hand");
         assert_eq!(target(&[good(1, 1), good(2, 2), failed(3), failed(4)], &[]), Some(2));
+        assert_eq!(target(&[good(1, 1), good(2, 2), good(3, 2)], &[2]), Some(1), "an equal one");
         let mut releases = vec![good(1, 1), good(2, 2), good(3, 3), back(4, 2)];
         assert_eq!(target(&releases, &[2]), Some(1));
-        releases.push(back(5, 4));
+        releases.push(Release { kind: ReleaseKind::Rollback(4), ..good(5, 2) });
         assert_eq!(target(&releases, &[2]), Some(1));
         releases.push(back(6, 1));
         assert_eq!(target(&releases, &[1]), None);
@@ -328,6 +339,16 @@ mod tests {
         let kept = releases.iter().filter(|release| release.contents.is_some());
         assert_eq!(Vec::from_iter(kept.map(|release| release.number)), [4, 5, 6, 7, 8, 59, 60]);
         assert_eq!(releases.len(), MAX_LISTED + KEPT_GOOD);
+    }
+
+    #[test]
+    fn rollbacks_do_not_displace_the_releases_that_they_may_return_to() {
+        let mut releases = Vec::new();
+        for (number, version) in (1..).zip([1, 2, 3, 4, 5, 4, 3, 2]) {
+            releases.push(good(number, version));
+            prune(&mut releases);
+        }
+        assert!(releases.iter().all(|release| release.contents.is_some()));
     }
 
     #[test]

@@ -27,11 +27,22 @@ pub fn template_id(spec: &Value) -> TemplateId {
 
 /// Like [`template_id`], but the same after a forced restart. It tells which release a service runs.
 pub fn version_id(spec: &Value) -> TemplateId {
+    template_id(&without_restarts(spec))
+}
+
+/// Hashes a whole spec, apart from forced restarts. Equivalent specs have the same hash.
+pub fn spec_id(spec: &Value) -> u64 {
+    let mut text = String::new();
+    canonical(&without_restarts(spec), &mut text);
+    membership::record::Digest::of_bytes(text.as_bytes()).0 as u64
+}
+
+fn without_restarts(spec: &Value) -> Value {
     let mut spec = spec.clone();
     if let Some(template) = spec.get_mut("TaskTemplate").and_then(Value::as_object_mut) {
         template.remove("ForceUpdate");
     }
-    template_id(&spec)
+    spec
 }
 
 /// Whether two values are equal, apart from key order and the empty fields that Docker's clients add or omit.

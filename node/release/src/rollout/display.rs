@@ -3,7 +3,7 @@
 use shoal_model::io::progress::{ProgressState, ServiceProgress};
 
 use super::{Rollout, Stage};
-use crate::step::Change;
+use crate::step::{Change, Step, Work};
 use crate::watch::{Health, Watch};
 
 impl Rollout {
@@ -26,8 +26,10 @@ impl Rollout {
                     return None;
                 }
                 Stage::Forward(_) if self.options.detach => "stored".to_owned(),
-                Stage::Forward(watch) => describe_watch(watch, progress?),
-                Stage::Back(watch) => format!("going back: {}", describe_watch(watch, progress?)),
+                Stage::Forward(watch) => describe_watch(&entry.step, watch, progress?),
+                Stage::Back(watch) => {
+                    format!("going back: {}", describe_watch(&entry.step, watch, progress?))
+                }
             };
             Some((entry.step.name.as_str(), text))
         });
@@ -35,10 +37,13 @@ impl Rollout {
     }
 }
 
-fn describe_watch(watch: &Watch, progress: &ServiceProgress) -> String {
+fn describe_watch(step: &Step, watch: &Watch, progress: &ServiceProgress) -> String {
     let ServiceProgress { ready, desired, outdated, detail, hosts, state, .. } = progress;
-    let word =
-        if *state == ProgressState::Completed || progress.is_migrating { "done" } else { "ready" };
+    let word = if *state == ProgressState::Completed || step.work == Work::Migration {
+        "done"
+    } else {
+        "ready"
+    };
     let mut text = match &watch.health {
         Health::Failed(_) | Health::Replaced(_) => return "failed".to_owned(),
         _ if progress.is_scheduled => return "scheduled".to_owned(),
@@ -52,8 +57,9 @@ fn describe_watch(watch: &Watch, progress: &ServiceProgress) -> String {
             &format!(", watched for {} s to see that it stays up", watch.period.0.div_ceil(1_000));
     } else if !detail.is_empty() {
         text += &format!(" ({detail})");
-    } else if *outdated > 0 {
-        text += &format!(" ({outdated} of the old version serving)");
+    }
+    if *outdated > 0 {
+        text += &format!("; {outdated} still on the old version");
     }
     text
 }

@@ -15,7 +15,7 @@ pub(super) fn skip_rollback_checks(node: &Node, command: &mut Command) {
     *command = Command::UpdateService { id, version, spec, auth: AuthChange::FromPrevious };
 }
 
-/// Turns a rollback into an update that changes nothing.
+/// Turns the rollback after a failed release into an update that changes nothing.
 pub(super) fn skip_rollback(node: &Node, command: &mut Command) {
     let (Command::RollbackService { id, version } | Command::RevertService { id, version, .. }) =
         *command
@@ -23,6 +23,10 @@ pub(super) fn skip_rollback(node: &Node, command: &mut Command) {
         return;
     };
     let Some(service) = node.service(id) else { return };
+    let releases = node.releases(service.spec.fields().stack().unwrap_or_default());
+    if releases.last().is_none_or(|release| release.reason.is_empty()) {
+        return;
+    }
     let spec = Value::clone(&service.spec);
     *command = Command::UpdateService { id, version, spec, auth: AuthChange::Keep };
 }

@@ -160,7 +160,7 @@ impl Operators {
             on,
             boot,
             plan: plan.ok()?,
-            options: Options { timeout, detach: false, is_rollback, may_go_back: !is_rollback },
+            options: Options { timeout, detach: false, is_rollback, may_go_back: true },
             writes_left: max_writes,
             interrupts,
             rollout: None,

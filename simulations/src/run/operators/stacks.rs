@@ -186,6 +186,7 @@ impl StackPlan {
             has_data: false,
             after: BTreeSet::new(),
             watch: Millis::ZERO,
+            check: None,
         }));
         Ok(plan)
     }
