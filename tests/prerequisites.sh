@@ -204,6 +204,7 @@ find_compose() {
     else
         lacks "Docker Compose" builds::
         lacks "Docker Compose" deploy::
+        lacks "Docker Compose" releases::
         lacks "Docker Compose" same_as_compose::
         lacks "Docker Compose" tutorial::
     fi

@@ -77,5 +77,5 @@ pub use router::{Nat, Site};
 pub use run::words;
 pub use steps::HOST_NETWORK;
 pub use testbed::Testbed;
-pub use wait::{holds_for, require, secs, wait_for, wait_for_text};
+pub use wait::{holds_for, is_long_run, require, secs, wait_for, wait_for_text};
 pub use watch::{ContainerEvent, EventKind, Watch};

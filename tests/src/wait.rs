@@ -14,6 +14,11 @@ pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Upper limit of the polling interval.
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
+/// Whether a test should run all its repetitions, as in `tests/run --long`.
+pub fn is_long_run() -> bool {
+    std::env::var_os("SHOAL_LONG").is_some()
+}
+
 /// Shorthand for [`Duration::from_secs`].
 pub const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)

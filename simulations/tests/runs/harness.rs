@@ -14,6 +14,11 @@ use simulations::world::host::Host;
 /// The expected result of a run in which no check fails.
 pub(crate) const NONE: [&str; 0] = [];
 
+/// Whether a test should run all its repetitions, as in `tests/run --long`.
+pub(crate) fn is_long_run() -> bool {
+    std::env::var_os("SHOAL_LONG").is_some()
+}
+
 /// Creates unmodified nodes with the default settings.
 pub(crate) fn real() -> CoreFactory {
     node_factory::real(node_factory::settings())

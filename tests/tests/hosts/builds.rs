@@ -54,12 +54,13 @@ fn run_in_project(bed: &Testbed, script: &str) -> Result<()> {
 
 /// Returns a field of a container or an image.
 fn inspect(bed: &Testbed, name: &str, field: &str) -> Result<String> {
-    bed.host(0).docker(["inspect", "--format", &format!("{{{{{field}}}}}"), name])
+    let format = format!("{{{{{field}}}}}");
+    Ok(bed.host(0).docker(["inspect", "--format", &format, name])?.trim().to_owned())
 }
 
 fn container_of(bed: &Testbed, service: &str) -> Result<String> {
     let filter = format!("label=com.docker.swarm.service.name={service}");
-    bed.host(0).docker(["ps", "--quiet", "--filter", &filter])
+    Ok(bed.host(0).docker(["ps", "--quiet", "--filter", &filter])?.trim().to_owned())
 }
 
 fn assert_word(bed: &Testbed, name: &str, word: &str) -> Result<()> {

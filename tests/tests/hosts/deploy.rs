@@ -75,7 +75,11 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
     host.exec("shop-web-1", "echo kept >/www/data/note")?;
     expect("shoal deploy -y", 1, "--adopt")?;
     // The run that undoes the adoption is not the one that has stopped the containers.
-    expect(&format!("export CODE=7; {}", kill_adoption_at(host, "creating")?), 0, "creating")?;
+    expect(
+        &format!("export CODE=7; {}", kill_adoption_at(host, "] shop_check")?),
+        0,
+        "shop_check",
+    )?;
     expect("export CODE=7; shoal deploy -y --adopt", 1, "checked with 7")?;
     expect(
         "docker inspect -f {{.State.Status}},{{.HostConfig.RestartPolicy.Name}} shop-web-1",
@@ -187,7 +191,7 @@ fn an_adoption_on_two_hosts_keeps_the_projects_data_and_its_only_writer() -> Res
     expect(trial, "docker volume rm -f pinned", 1, "It is on h1")?;
 
     // The command is killed after it has stopped the containers, and the status says so.
-    expect(live, &kill_adoption_at(live, "creating shop_db")?, 0, "creating")?;
+    expect(live, &kill_adoption_at(live, "] shop_db")?, 0, "shop_db")?;
     eventually(trial, "shoal status", 0, "the adoption of project shop on h1")?;
     expect(live, "shoal deploy -y --adopt", 0, "kept the stopped container shop-db-1")?;
     expect(live, "shoal exec shop_db cat /d/rows", 0, "production")?;

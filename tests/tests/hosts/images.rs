@@ -30,10 +30,18 @@ fn locally_built_image_runs_on_all_hosts() -> Result<()> {
 }
 
 #[test]
-fn a_standby_has_the_image_before_a_drain_stops_the_task() -> Result<()> {
+fn a_standby_keeps_its_image_and_a_drain_loads_one_before_it_stops_a_task() -> Result<()> {
     let bed = Testbed::cluster(2)?;
     build(&bed, 0, "db:1", "data")?;
+    build(&bed, 0, "once:1", "once")?;
     docker(&bed, 0, "node update --availability pause h1")?;
+    // It stops before it moves too, but has no standby.
+    docker(
+        &bed,
+        0,
+        "service create --detach --stop-signal SIGKILL --name once --restart-condition none once:1",
+    )?;
+    bed.wait_running_on(&[0], "once", 1, TRANSFER_TIMEOUT)?;
     docker(
         &bed,
         0,
@@ -46,8 +54,8 @@ fn a_standby_has_the_image_before_a_drain_stops_the_task() -> Result<()> {
         let found = bed.host(1).docker(["images", "--quiet", "cluster.shoal/db"])?;
         require(!found.is_empty(), found)
     })?;
-    bed.host(1).docker(["image", "prune", "--all", "--force"])?;
     docker(&bed, 0, "node update --availability drain h0")?;
+    bed.wait_running_on(&[1], "once", 1, TRANSFER_TIMEOUT)?;
     bed.wait_running_on(&[1], "db", 1, TRANSFER_TIMEOUT)?;
     let last_event = |host: usize, filter: &str| -> Result<u64> {
         let line =
@@ -55,7 +63,8 @@ fn a_standby_has_the_image_before_a_drain_stops_the_task() -> Result<()> {
         let times = bed.host(host).docker_with(&Vec::from_iter(line.split(' ')))?;
         Ok(times.lines().last().unwrap_or_default().parse()?)
     };
-    ensure!(last_event(1, "event=tag")? < last_event(0, "event=die")?, "the task stopped first");
+    let stopped = last_event(0, "event=die --filter label=com.docker.swarm.service.name=once")?;
+    ensure!(last_event(1, "event=tag")? < stopped, "the task stopped first");
     bed.done()
 }
 

@@ -53,6 +53,7 @@ mod reboot;
 mod recovery;
 mod registry;
 mod release;
+mod releases;
 mod remote_containers;
 mod replicated_volumes;
 mod run;

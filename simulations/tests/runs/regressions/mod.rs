@@ -9,10 +9,10 @@ use std::collections::BTreeMap;
 use simulations::workloads::schedule::Schedule;
 
 use self::events::Recorder;
-use crate::harness::real;
+use crate::harness::{is_long_run, real};
 
 /// Each case runs with its steps delayed by each of these times. That gives a race several chances, and an unrelated
-/// change of timing is unlikely to make all the runs miss the mark.
+/// change of timing is unlikely to make all the runs miss the mark. Except in a long run, the first run that hits it is the last.
 const DELAYS_MS: [u64; 3] = [0, 370, 1_130];
 
 fn delayed(schedule: &Schedule, delay_ms: u64) -> Schedule {
@@ -43,6 +43,9 @@ fn run_cases(file: &str) {
                 failures.push(format!(
                     "{name}: {violation}\n  tests/run --simulator replay {path} --verbose"
                 ));
+            }
+            if is_hit && !is_long_run() {
+                break;
             }
         }
         if !is_hit {

@@ -27,7 +27,7 @@ services:
     security_opt: [no-new-privileges]
     devices: ["/dev/zero:/dev/other:r"]
     sysctls: { net.core.somaxconn: 500 }
-    ulimits: { nofile: { soft: 1000, hard: 2000 } }
+    ulimits: { locks: { soft: 1000, hard: 2000 } }
     oom_score_adj: 500
     cpus: 0.5
     mem_limit: 64m

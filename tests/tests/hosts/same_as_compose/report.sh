@@ -4,7 +4,7 @@ echo "hostname $(hostname | sed 's/^[0-9a-f]\{12\}$/ID/')"
 echo "user $(id) in $(pwd)"
 echo "process 1: $(tr '\0' ' ' </proc/1/cmdline)"
 grep -E '^(Cap|NoNewPrivs|Seccomp:|Umask)' /proc/self/status
-grep 'open files' /proc/self/limits
+grep 'file locks' /proc/self/limits
 echo "somaxconn $(cat /proc/sys/net/core/somaxconn)"
 grep mail /etc/hosts
 grep -o -E 'shop.example|attempts:1' /etc/resolv.conf
