@@ -14,6 +14,7 @@ use crate::desired::rollout::RolloutState;
 use crate::desired::services::Service;
 use crate::node::Node;
 use crate::slots::gates::describe_gate;
+use crate::slots::misplaced::is_forbidden;
 
 impl Node {
     pub fn progress(&self, id: ServiceId) -> Option<ServiceProgress> {
@@ -35,9 +36,12 @@ impl Node {
         let is_live = |task: &&TaskInfo| {
             task.desired != DesiredState::Shutdown && !task.state().is_terminal()
         };
+        let mut excluded = BTreeSet::from_iter(tasks.iter().filter_map(|task| task.node));
+        excluded.retain(|host| is_forbidden(view, service, *host));
+        let must_move = |task: &TaskInfo| task.node.is_some_and(|host| excluded.contains(&host));
         let is_ready = |task: &&TaskInfo| {
-            task.up_to_date
-                && (is_serving(task) && service.job.is_none() || has_completed(task, spec))
+            let serves = is_serving(task) && service.job.is_none() && !must_move(task);
+            task.up_to_date && (serves || has_completed(task, spec))
         };
         let ready = BTreeSet::from_iter(tasks.iter().filter(is_ready).map(TaskInfo::slot));
         let outdated =
@@ -76,7 +80,13 @@ impl Node {
         (progress.state, progress.detail) = self.judge(service, spec, &progress, &tasks);
         if progress.detail.is_empty() && !progress.is_converged() {
             let mut waiting = tasks.iter().filter(is_live).filter(|task| !is_serving(task));
-            progress.detail = waiting.next().map(describe_wait).unwrap_or_default();
+            progress.detail = match waiting.next() {
+                Some(task) => describe_wait(task),
+                None if tasks.iter().filter(is_live).any(must_move) => {
+                    "a task runs on a host that the constraints exclude".to_owned()
+                }
+                None => String::new(),
+            };
         }
         Some(progress)
     }
