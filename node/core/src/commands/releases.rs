@@ -13,7 +13,7 @@ use shoal_model::io::releases::{
 };
 use shoal_model::record_keys;
 use shoal_model::slot::{Phase, TaskState, short_text};
-use shoal_model::spec::{spec_id, version_id, with_replicas};
+use shoal_model::spec::{Mode, ServiceSpec, spec_id, version_id, with_replicas};
 
 use crate::commands::drafter::Drafter;
 use crate::desired::releases::{read_all_releases, read_releases, services_of};
@@ -106,6 +106,10 @@ impl Drafter<'_> {
                 latest.outcome = Some(ReleaseOutcome::Succeeded);
                 return Ok(None);
             }
+        }
+        // A service is often scaled to zero for maintenance, and a rollback must not return to that.
+        if services.iter().any(|service| is_stopped(service)) {
+            return Ok(None);
         }
         let mut found = found_release(base, releases.last().map_or(0, |latest| latest.number) + 1);
         let record = self.store_specs(&mut found, now)?;
@@ -286,6 +290,13 @@ fn works(view: &View, service: &Service) -> bool {
         && live.all(|(_, claim)| {
             claim.task.template == spec.template && claim.phase != Phase::Starting
         })
+}
+
+fn is_stopped(service: &Service) -> bool {
+    let has_no_replicas = |spec: &ServiceSpec| {
+        spec.mode == Mode::Replicated && spec.replicas == 0 && spec.scale.is_none()
+    };
+    service.active().is_some_and(has_no_replicas)
 }
 
 /// Two claims that find the same stack write the same record.

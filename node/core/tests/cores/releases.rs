@@ -142,6 +142,28 @@ fn a_stack_that_was_deployed_without_a_release_becomes_the_rollback_target() {
 }
 
 #[test]
+fn a_service_that_was_scaled_to_zero_does_not_become_the_rollback_target() {
+    let mut host = shop();
+    assert!(begin(&mut host, 1) && succeed(&mut host, 1));
+    let before = host.node.releases(STACK).len();
+    host.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(0));
+    assert!(begin(&mut host, 2));
+    assert_eq!(host.node.releases(STACK).len(), before + 1);
+}
+
+#[test]
+fn a_task_that_has_to_move_is_not_ready() {
+    let mut host = shop();
+    assert!(host.node.progress(SERVICE).unwrap().is_converged());
+    host.update(|spec| {
+        spec["TaskTemplate"]["Placement"] = json!({ "Constraints": ["node.hostname==other"] });
+    });
+    let progress = host.node.progress(SERVICE).unwrap();
+    assert!(!progress.is_converged(), "{progress:?}");
+    assert_eq!(progress.detail, "a task runs on a host that the constraints exclude");
+}
+
+#[test]
 fn the_history_and_its_specs_are_bounded() {
     let mut host = shop();
     let ids = 1..=MAX_LISTED as u32 + 2;
