@@ -95,6 +95,7 @@ const TRANSLATED: &[(&str, &str)] = &[
     ("services.*.", "build cap_add cap_drop container_name devices environment extra_hosts healthcheck.disable image labels"),
     ("services.*.", "links memswap_limit network_mode platform privileged pull_policy restart scale security_opt shm_size"),
     ("services.*.", "tmpfs ulimits depends_on.*.condition depends_on.*.required networks.*.aliases networks.*.driver_opts"),
+    ("services.*.", "x-shoal.domain"),
     ("services.*.deploy.", "labels mode replicas placement.preferences.spread resources.reservations.generic_resources"),
     ("services.*.ports.", "host_ip mode protocol published target"),
     ("services.*.volumes.", "type source target read_only consistency bind.propagation bind.selinux"),
@@ -176,7 +177,12 @@ fn check_below(known: &[&str], path: &str, value: &Value, refusals: &mut Vec<Str
             let remedy =
                 REMEDIES.iter().find(|(keys, _)| keys.split(' ').any(|listed| listed == key));
             let remedy = match remedy {
-                _ if path == "x-shoal." => "the settings are pin, host_paths and anonymous_volumes",
+                _ if path == "x-shoal." => {
+                    "the top-level settings are pin, host_paths and anonymous_volumes. A domain belongs in the x-shoal of its service"
+                }
+                _ if path.ends_with(".x-shoal.") => {
+                    "a service has only the setting domain. The others belong at the top level of the main file"
+                }
                 Some((_, remedy)) => *remedy,
                 None => "remove it, or keep running this part with `docker compose`",
             };

@@ -10,6 +10,7 @@ mod assets;
 mod container;
 pub mod data;
 mod defaults;
+mod domains;
 mod json;
 mod keys;
 mod mounts;
@@ -64,6 +65,8 @@ pub struct Service {
     pub always_pulls: bool,
     /// The file accepts that a restart deletes its anonymous volumes.
     pub discards_anonymous_volumes: bool,
+    /// The names in its `x-shoal.domain`.
+    pub domains: Vec<String>,
     /// Explains where the service behaves differently than under Compose.
     pub notes: Vec<String>,
     /// The parts of the spec that [`Self::align_with`] may postpone.

@@ -6,7 +6,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::json::{entries, field, items, push, scalar, text};
 use crate::translator::Translator;
-use crate::{Service, container, keys, networks};
+use crate::{Service, container, domains, keys, networks};
 
 impl Service {
     pub fn fields(&self) -> SubmittedSpec {
@@ -69,6 +69,8 @@ impl Translator<'_> {
         self.add_mounts(source, &mut service);
         self.add_dependencies(source, &mut service);
         copy_routes(source, &mut service);
+        let refusals = domains::expand(source, &mut service);
+        self.report(key, refusals);
         for config in ["UpdateConfig", "RollbackConfig"] {
             if let Some(Value::Object(config)) = service.spec.get_mut(config) {
                 config.entry("Parallelism").or_insert(json!(1));

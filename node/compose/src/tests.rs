@@ -1,6 +1,7 @@
 //! Translations of projects in the form that `docker compose config` prints.
 
 mod defaults;
+mod domains;
 
 use serde_json::{Value, json};
 use shoal_model::spec::files::RedactedBytes;

@@ -41,6 +41,7 @@ pub fn translate_partially(project: &Value, environment: &dyn Environment) -> (S
     }
     translator.report_missing_paths();
     translator.check_ports();
+    translator.check_domains();
     translator.protect_volumes();
     translator.sort_services();
     let Translator { mut stack, mut refusals, .. } = translator;

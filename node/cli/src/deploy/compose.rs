@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
 use super::git::Checkout;
+use super::nested_settings::find_nested_settings;
 use super::{ProjectFlags, Target};
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
@@ -106,11 +107,11 @@ impl<'a> Compose<'a> {
         // Only the YAML output has nested extensions.
         let (yaml, warnings) = run(self.command().arg("config"))?;
         warnings.lines().filter(|line| !line.contains(UNSET_WARNING)).for_each(note);
-        for (section, key) in find_nested_settings(&yaml) {
+        for (section, key, settings) in find_nested_settings(&yaml) {
             if let Some(Value::Object(entry)) =
                 model.get_mut(section).and_then(|all| all.get_mut(key))
             {
-                entry.insert("x-shoal".to_owned(), json!({}));
+                entry.insert("x-shoal".to_owned(), settings);
             }
         }
         Ok(model)
@@ -210,7 +211,11 @@ fn resolve_model(command: impl Fn() -> Command) -> Result<(Value, Vec<String>), 
         let sections = ["name", "services", "networks", "volumes", "secrets", "configs", "x-shoal"];
         let has_no_effect =
             other.is_ok_and(|other| sections.iter().all(|key| other[*key] == model[*key]));
-        !has_no_effect
+        let nested = |command: &mut Command| {
+            let (yaml, _) = run(command.arg("config")).ok()?;
+            Some(Vec::from_iter(find_nested_settings(&yaml).into_iter().map(|(.., value)| value)))
+        };
+        !(has_no_effect && nested(&mut command()) == nested(command().env(name, "1")))
             && !run(command().args(["config", "--no-interpolate"]))
                 .is_ok_and(|(text, _)| is_only_used_if_set(&text, name))
     });
@@ -235,21 +240,6 @@ fn is_only_used_if_set(text: &str, name: &str) -> bool {
     text.contains(&guard)
         && !outside.contains(&format!("${name}"))
         && !outside.contains(&format!("${{{name}}}"))
-}
-
-/// The section and the key of each service, volume or other definition in Compose's YAML output that has `x-shoal`.
-fn find_nested_settings(yaml: &str) -> Vec<(&str, &str)> {
-    let (mut section, mut key, mut found) = ("", "", Vec::new());
-    for line in yaml.lines() {
-        let Some((name, _)) = line.trim_start().split_once(':') else { continue };
-        match line.len() - line.trim_start().len() {
-            0 => section = name,
-            2 => key = name.trim_matches('"'),
-            4 if name == "x-shoal" && !section.starts_with("x-") => found.push((section, key)),
-            _ => {}
-        }
-    }
-    found
 }
 
 /// Before 2.17, the output does not escape `$`. Version 2.24.7 prints the unresolved project, and 2.25.0 ignores `--format`.
@@ -348,13 +338,6 @@ mod tests {
             command
         };
         assert_eq!(resolve_model(compose).ok().unwrap().1, ["USED"]);
-    }
-
-    #[test]
-    fn settings_below_a_service_are_found() {
-        let yaml =
-            "services:\n  a:\n    image: a\n  b:\n    x-shoal:\n      pin: h\nx-shoal:\n  pin: h\n";
-        assert_eq!(find_nested_settings(yaml), [("services", "b")]);
     }
 
     #[test]

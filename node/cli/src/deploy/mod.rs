@@ -9,11 +9,13 @@ mod apply;
 mod attempts;
 mod builds;
 mod compose;
+mod domains;
 mod driver;
 mod environment;
 mod git;
 pub(crate) mod history;
 mod images;
+mod nested_settings;
 mod old_project;
 mod origin;
 mod original_states;
@@ -227,7 +229,8 @@ async fn show_difference(target: &Target, project: &Project<'_>, flags: &DiffFla
     let writers = volumes.check_writers(&plan, project.directory(), None);
     let containers = OldProject::find(&target.client, &plan.stack, &plan.cluster, false).await;
     let data = check_data(&target.client, &plan, None, &flags.project, false).await;
-    let routes = routes::check(&plan, &volumes.others);
+    let routes =
+        routes::check(&plan, &volumes.others).and(domains::check(&target.client, &plan).await);
     for refusal in
         [origin, containers.map(drop), writers, routes, data].into_iter().filter_map(Result::err)
     {
@@ -383,6 +386,7 @@ async fn review(
         unreplaced.map_or(Ok(()), |old| volumes.check_adoption(&plan.stack, &old.host.name)),
         volumes.check_writers(&plan, project.directory(), old),
         routes::check(&plan, &volumes.others),
+        domains::check(client, &plan).await,
         check_data(client, &plan, unreplaced, &flags.project, flags.leave_data).await,
     ])?;
     Ok(plan)

@@ -119,6 +119,16 @@ async fn renames_and_pruning_keep_data_safe() {
         .await;
 }
 
+#[tokio::test]
+async fn a_domain_is_refused_if_no_host_accepts_https() {
+    let server = Server::start().await;
+    let web = json!({"image": "web", "x-shoal": {"domain": "shop.example:80"}});
+    let project = json!({"name": "shop", "services": {"web": web}});
+    expect(&server, "diff", &project, 3, "serves https://shop.example from port 80").await;
+    expect(&server, "deploy -yd", &project, 1, "no host accepts HTTPS").await;
+    assert!(changes(&server).is_empty());
+}
+
 fn with_volume(image: &str) -> Value {
     json!({"image": image, "volumes": [{"type": "volume", "source": "data", "target": "/data"}]})
 }
