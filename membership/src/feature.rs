@@ -123,6 +123,8 @@ pub enum Feature {
     BackupRetention,
     /// Requests to load an image before a move. Older members cannot read the message.
     ImagePreloads,
+    /// Ports that are published on one address. Older members do not publish them, and start their tasks without an address for them.
+    PrivatePorts,
 }
 
 impl Feature {
@@ -184,6 +186,7 @@ impl Feature {
             | Self::VoterList => 17,
             Self::BackupRetention => 18,
             Self::ImagePreloads => 19,
+            Self::PrivatePorts => 20,
         }
     }
 }

@@ -16,6 +16,7 @@ mod keys;
 mod mounts;
 mod networks;
 mod order;
+mod ports;
 mod service;
 mod storage;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Translates networks, DNS aliases and published ports.
+//! Translates networks and DNS aliases.
 
 use std::collections::BTreeMap;
 
@@ -93,62 +93,8 @@ impl Translator<'_> {
         self.stack.networks.push(Network { name: name.clone(), spec });
         name
     }
-
-    /// The cluster compares a service's ports only with those of stored services.
-    pub(crate) fn check_ports(&mut self) {
-        let mut owners = BTreeMap::new();
-        for service in &self.stack.services {
-            for port in service.fields().endpoint_spec.ports {
-                let (number, is_ingress) = (port.published_port, port.publish_mode != "host");
-                if let Some((other, was_ingress)) =
-                    owners.insert((number, port.protocol), (&service.key, is_ingress))
-                    && number != 0
-                    && (is_ingress || was_ingress)
-                {
-                    self.refusals.push(format!("services.{}.ports: service {other} already publishes port {number}. Choose another", service.key));
-                }
-            }
-        }
-    }
 }
 
 pub(crate) fn is_predefined(network: &str) -> bool {
     matches!(network, "host" | "bridge")
-}
-
-/// Returns the refusals.
-pub(crate) fn publish_ports(source: &Value, service: &mut Service) -> Vec<String> {
-    if source["network_mode"] == "host" {
-        // The engine ignores them too: the container listens on the host's own ports.
-        return Vec::new();
-    }
-    let (mut ports, mut refusals) = (Vec::new(), Vec::new());
-    for port in items(&source["ports"]) {
-        let (address, published) = (text(&port["host_ip"]), scalar(&port["published"]));
-        if !matches!(address, "" | "0.0.0.0" | "::") {
-            refusals.push(format!(
-                "ports: a published port is open on all addresses, not only on {address}. Remove the port if only other services use it, or else remove the address"
-            ));
-            continue;
-        }
-        let number = if published.is_empty() { Ok(0) } else { published.parse::<u16>() };
-        let Ok(number) = number else {
-            refusals.push(format!("ports: all replicas share one published port, so replace {published} with one number"));
-            continue;
-        };
-        let translated = json!({
-            "Protocol": port["protocol"].as_str().unwrap_or("tcp"),
-            "TargetPort": port["target"],
-            "PublishedPort": number,
-            "PublishMode": port["mode"].as_str().unwrap_or("ingress"),
-        });
-        if !ports.contains(&translated) {
-            ports.push(translated);
-        }
-    }
-    ports.sort_by_key(|port| port["PublishedPort"].as_u64());
-    // An empty list would give the template another id than a missing one.
-    ports.into_iter().for_each(|port| push(&mut service.spec["EndpointSpec"]["Ports"], port));
-    refusals.dedup();
-    refusals
 }

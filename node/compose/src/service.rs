@@ -6,7 +6,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::json::{entries, field, items, push, scalar, text};
 use crate::translator::Translator;
-use crate::{Service, container, domains, keys, networks};
+use crate::{Service, container, domains, keys, ports};
 
 impl Service {
     pub fn fields(&self) -> SubmittedSpec {
@@ -60,7 +60,7 @@ impl Translator<'_> {
         ];
         refusals.extend(results.into_iter().filter_map(Result::err));
         refusals.extend(container::translate(source, service.container()));
-        refusals.extend(networks::publish_ports(source, &mut service));
+        refusals.extend(ports::publish(source, &mut service));
         refusals.extend(self.attach_assets(source, &mut service));
         self.report(key, refusals);
         if let Some(name) = source["container_name"].as_str() {

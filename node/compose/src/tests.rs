@@ -107,6 +107,29 @@ fn specs_equal_those_of_docker_stack_deploy() {
 }
 
 #[test]
+fn a_port_with_an_address_is_never_among_the_public_ones() {
+    let port = |address: &str, number: u16| json!({"target": number, "published": number.to_string(), "host_ip": address});
+    let ports = [
+        ("127.0.0.1", 81),
+        ("::1", 81),
+        ("10.0.0.1", 82),
+        ("fd00::1", 82),
+        ("0.0.0.0", 83),
+        ("::", 83),
+    ];
+    let ports = ports.map(|(address, number)| port(address, number));
+    let fields = stack(json!({"db": {"ports": ports}})).services[0].fields();
+    assert_eq!(
+        fields.container().labels["shoal.publish"],
+        "10.0.0.1:82:82/tcp,127.0.0.1:81:81/tcp"
+    );
+    let public = fields.endpoint_spec.ports.iter().map(|port| port.published_port);
+    assert_eq!(Vec::from_iter(public), [83]);
+    let clash = json!({"a": {"ports": [port("127.0.0.1", 81)]}, "b": {"ports": [port("", 81)]}});
+    assert!(translate(&project(clash), &LAPTOP).unwrap_err()[0].contains("already publishes"));
+}
+
+#[test]
 fn each_refusal_names_the_key_and_a_remedy() {
     for (service, expected) in [
         (json!({"future_key": 1}), "services.web.future_key: not supported"),
@@ -119,8 +142,8 @@ fn each_refusal_names_the_key_and_a_remedy() {
             "default.ipv4_address: not supported: a replica's",
         ),
         (
-            json!({"ports": [{"target": 5432, "published": "5432", "host_ip": "127.0.0.1"}]}),
-            "open on all addresses",
+            json!({"ports": [{"target": 5432, "published": "5432", "host_ip": "fd00::1"}]}),
+            "only IPv4",
         ),
         (json!({"ports": [{"target": 80, "published": "80-89"}]}), "one number"),
         (
@@ -245,7 +268,7 @@ fn all_obstacles_are_reported_at_once() {
             "volumes": [bind("/src/shop/library", false)],
             "entrypoint": [],
             "security_opt": ["one", "two"],
-            "ports": [{"target": 80, "host_ip": "127.0.0.1"}, {"target": 81, "published": "1-2"}],
+            "ports": [{"target": 80, "host_ip": "fd00::1"}, {"target": 81, "published": "1-2"}],
         },
     }));
     let machine = Machine { host: Some("a"), unset: vec!["TOKEN".to_owned()] };
@@ -257,7 +280,7 @@ fn all_obstacles_are_reported_at_once() {
         "needs a command",
         "one is not",
         "two is not",
-        "all addresses",
+        "only IPv4",
         "one number",
         "{pin: a}",
         "`mkdir -p /src/shop/library '/src/shop/my db'`",

@@ -203,6 +203,10 @@ pub enum Protocol {
 }
 
 impl Protocol {
+    pub fn from_name(name: &str) -> Option<Self> {
+        [Self::Tcp, Self::Udp, Self::Sctp].into_iter().find(|protocol| protocol.name() == name)
+    }
+
     /// The name in Docker's API.
     pub fn name(self) -> &'static str {
         match self {

@@ -223,6 +223,7 @@ mod tests {
         let port = socket.local_addr().unwrap().port();
         let ingress = shoal_model::io::network::config::Ingress {
             service: membership::id::ServiceId(1),
+            addresses: [].into(),
             protocol: Protocol::Tcp,
             published: port,
             target: 80,

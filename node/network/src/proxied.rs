@@ -274,6 +274,7 @@ mod tests {
         };
         let ingress = Ingress {
             service: ServiceId(1),
+            addresses: [].into(),
             protocol: Protocol::Tcp,
             published,
             target: replica.port(),

@@ -82,7 +82,8 @@ fn destination_sets(config: &DesiredNetworkConfig, withheld: &WithheldPorts) -> 
     let by_host = confinement.hosts.iter().flat_map(|(host, ports)| {
         ports.iter().map(move |port| format!("{host} . {}", element(*port)))
     });
-    let published = config.ingress.iter().map(|port| (port.protocol, port.published));
+    let public = config.ingress.iter().filter(|port| !port.is_private());
+    let published = public.map(|port| (port.protocol, port.published));
     let open_ports = published.filter(|(protocol, port)| !withheld.has(*protocol, *port));
     [
         set("hosts", "ipv4_addr", hosts.map(|host| host.to_string())),
@@ -113,7 +114,8 @@ fn proxied_targets(config: &DesiredNetworkConfig) -> BTreeSet<String> {
         config.routes.iter().flat_map(|routed| targets(&routed.backends, routed.route.port));
     let (mut proxied, mut direct) = (BTreeSet::from_iter(routes), BTreeSet::new());
     for port in config.ingress.iter().filter(|port| port.protocol == Protocol::Tcp) {
-        let kind = if port.proxy.is_some() { &mut proxied } else { &mut direct };
+        let kind =
+            if port.proxy.is_some() || port.is_private() { &mut proxied } else { &mut direct };
         kind.extend(targets(&port.backends, port.target));
     }
     &proxied - &direct

@@ -1,7 +1,8 @@
 //! The packet rules that isolate networks from each other and from machines outside the cluster.
 //!
 //! - Containers are reached from outside their network through published ports only.
-//! - On the ingress network, only the target ports of published ports and HTTP routes are open.
+//! - On the ingress network, only the target ports of published ports and HTTP routes are open. Those of private ports are
+//!   open only to the hosts.
 //! - The tunnel port accepts packets from members' kernels, but not from their containers.
 //! - The name server can trust a query's source address, because forged ones are dropped.
 //!
@@ -11,13 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::IpAddr;
 
-use shoal_model::io::network::config::{Backend, DesiredNetworkConfig};
+use shoal_model::io::network::config::{Backend, DesiredNetworkConfig, Ingress, ServiceRoute};
 use shoal_model::io::network::confinement::namespace_bridge;
 use shoal_model::io::network::devices::{DNS_PORT, ENCRYPTED, WIREGUARD};
 use shoal_model::slot::Protocol;
 
 use crate::desired::{Host, Overlay};
-use crate::rules::{TABLE, chain, protocol_name, set};
+use crate::rules::{SOCKET, TABLE, chain, protocol_name, set};
 
 /// The bridge of the engine's default network.
 const DEFAULT_BRIDGE: &str = "docker0";
@@ -48,13 +49,22 @@ pub(super) fn ipv4(
             // Connections that another host has translated arrive here as bridged packets.
             let _ = writeln!(
                 forward,
-                "\t\toifname \"{bridge}\" ip daddr . meta l4proto . th dport @targets return\n\t\toifname \"{bridge}\" drop"
+                "\t\toifname \"{bridge}\" ip daddr . meta l4proto . th dport @targets return\n\
+                 \t\toifname \"{bridge}\" ip saddr @ingress_peers ip daddr . meta l4proto . th dport @bound_targets return\n\
+                 \t\toifname \"{bridge}\" drop"
             );
         }
     }
+    let ingress = config.ingress_network.and_then(|id| config.networks.get(&id));
+    let peers = ingress.into_iter().flat_map(|network| network.peers.values());
+    let peers = BTreeSet::from_iter(peers.filter_map(|peer| peer.gateway));
+    let (private, public): (Vec<_>, Vec<_>) =
+        config.ingress.iter().partition(|port| port.is_private());
     [
         set("gateways", "ipv4_addr", gateways),
-        set("targets", "ipv4_addr . inet_proto . inet_service", targets(config).into_iter()),
+        set("targets", SOCKET, targets(&public, &config.routes).into_iter()),
+        set("bound_targets", SOCKET, targets(&private, &[]).into_iter()),
+        set("ingress_peers", "ipv4_addr", peers.iter().map(ToString::to_string)),
         tunnel.declarations,
         chain("foreign", "filter hook prerouting priority -300", &prerouting),
         chain("direct", "filter hook forward priority -5", &forward),
@@ -76,10 +86,9 @@ pub(super) fn ipv6(overlays: &BTreeMap<String, Overlay>, host: &Host) -> String 
 }
 
 /// The address, protocol and port of each replica that a published port or an HTTP route leads to.
-fn targets(config: &DesiredNetworkConfig) -> BTreeSet<String> {
-    let ports = config.ingress.iter().map(|port| (&port.backends, port.protocol, port.target));
-    let routes =
-        config.routes.iter().map(|routed| (&routed.backends, Protocol::Tcp, routed.route.port));
+fn targets(ports: &[&Ingress], routes: &[ServiceRoute]) -> BTreeSet<String> {
+    let ports = ports.iter().map(|port| (&port.backends, port.protocol, port.target));
+    let routes = routes.iter().map(|routed| (&routed.backends, Protocol::Tcp, routed.route.port));
     let target = |backend: &Backend, protocol, port| {
         format!("{} . {} . {port}", backend.address, protocol_name(protocol))
     };

@@ -4,6 +4,8 @@
 //!
 //! - A new connection to a virtual address, or to a published port of this host, goes round-robin to one of the
 //!   service's ready replicas (see [`eligible`]). It is refused if there is none.
+//! - A private port is translated only for its addresses, and only for packets from this host or from the interface that has the
+//!   address. No process listens on it, so the port is closed whenever these rules are missing.
 //! - DNS queries from standalone containers to the host's resolvers are redirected to this host's name server.
 //! - A pod's connections to port 443 of its gateway are redirected to this host's listener for the Kubernetes API.
 //! - Ports that a host process listens on are not redirected (see [`withheld`](super::withheld)).
@@ -17,6 +19,7 @@
 //!
 //! The isolation rules are in `isolation`, `confinement` and `policy`.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
 use std::net::Ipv4Addr;
@@ -42,6 +45,9 @@ pub const FAMILIES: [&str; 3] = ["ip", "ip6", "bridge"];
 
 const SCTP: &str = "132";
 
+/// The type of a set of addresses with protocols and ports.
+pub(super) const SOCKET: &str = "ipv4_addr . inet_proto . inet_service";
+
 /// The largest TCP segment on tunnels that cross NAT, in bytes. It fits into one QUIC datagram, also through a relay and
 /// over PPPoE. Larger packets arrive too, but as streams, which are slower.
 const NAT_MSS: u16 = 1200;
@@ -64,7 +70,18 @@ pub(super) fn is_balancer(chain: &str) -> bool {
 
 /// Whether a set or map has elements for each service, which a [reload](super::reload) changes one by one.
 pub(super) fn grows_with_services(set: &str) -> bool {
-    ["virtual", "virtual_here", "published", "served", "served_ports", "targets"].contains(&set)
+    [
+        "virtual",
+        "virtual_here",
+        "published",
+        "served",
+        "served_ports",
+        "targets",
+        "bound",
+        "served_bound",
+        "bound_targets",
+    ]
+    .contains(&set)
 }
 
 /// Returns a script that deletes all of shoal's tables, whether or not they exist.
@@ -104,7 +121,7 @@ pub(crate) fn script(
         "ipv4_addr . ipv4_addr : ipv4_addr",
         dns_redirects(config, overlays),
     ));
-    script.sets.push_str(&set("kept", "ipv4_addr . inet_proto . inet_service", per_address));
+    script.sets.push_str(&set("kept", SOCKET, per_address));
     let policies = PolicyScript::new(config, host);
     script.chains.push_str(&policies.ipv4);
     script.snat_rules.insert_str(0, policies.postrouting);
@@ -119,6 +136,8 @@ struct Script {
     by_bridge: Vec<String>,
     by_address: Vec<String>,
     by_port: BTreeMap<String, String>,
+    /// The private ports, by address and port.
+    by_socket: BTreeMap<String, String>,
     /// Virtual addresses that have at least one eligible replica.
     served: BTreeSet<Ipv4Addr>,
     /// Containers that may be load-balanced to themselves (hairpin).
@@ -216,12 +235,16 @@ impl Script {
         }
         let (published, port) = (ingress.published, ingress.target);
         let chain = format!("p_{}_{protocol}_{published}", ingress.service);
-        // Two services should never share a port. If the config has a duplicate anyway, the first service keeps it.
         let key = format!("{protocol} . {published}");
-        if self.by_port.contains_key(&key) {
+        if ingress.is_private() {
+            let sockets = ingress.addresses.iter().map(|address| format!("{address} . {key}"));
+            self.by_socket.extend(sockets.map(|socket| (socket, chain.clone())));
+        } else if let Entry::Vacant(entry) = self.by_port.entry(key) {
+            entry.insert(chain.clone());
+        } else {
+            // Two services should never share a port. If the config has a duplicate anyway, the first service keeps it.
             return;
         }
-        self.by_port.insert(key, chain.clone());
         let matches = format!("meta l4proto {protocol} ");
         self.add_counted_chain(&chain, &round_robin(&matches, &replicas, &format!(":{port}")));
     }
@@ -241,6 +264,10 @@ impl Script {
         text.push_str(&map("virtual", "ifname . ipv4_addr : verdict", self.by_bridge.into_iter()));
         text.push_str(&map("virtual_here", "ipv4_addr : verdict", self.by_address.into_iter()));
         text.push_str(&map("published", "inet_proto . inet_service : verdict", ports));
+        let sockets =
+            self.by_socket.iter().map(|(socket, chain)| format!("{socket} : goto {chain}"));
+        text.push_str(&map("bound", &format!("{SOCKET} : verdict"), sockets));
+        text.push_str(&set("served_bound", SOCKET, self.by_socket.keys().cloned()));
         text.push_str(&set("itself", "ipv4_addr . ipv4_addr", hairpin));
         text.push_str(&set("ranges", "ipv4_addr; flags interval", ranges));
         text.push_str(&self.sets);
@@ -285,6 +312,7 @@ const TRANSLATE: &str = "\
 \t\tip daddr @ranges return
 \t\tip daddr . meta l4proto . th dport @kept return
 \t\tfib daddr type local meta l4proto . th dport vmap @published
+\t\tip daddr != 127.0.0.0/8 fib daddr . iif type local ip daddr . meta l4proto . th dport vmap @bound
 \t}
 \tchain leaving {
 \t\ttype nat hook output priority -105
@@ -292,6 +320,7 @@ const TRANSLATE: &str = "\
 \t\tip daddr @ranges return
 \t\tip daddr . meta l4proto . th dport @kept return
 \t\tfib daddr type local meta l4proto . th dport vmap @published
+\t\tfib daddr type local ip daddr . meta l4proto . th dport vmap @bound
 \t}
 ";
 
@@ -303,6 +332,7 @@ const UNTRANSLATED: &str = "\
 \t\tip daddr @ranges return
 \t\tip daddr . meta l4proto . th dport @kept return
 \t\tmeta l4proto . th dport @served_ports fib daddr type local drop
+\t\tip daddr . meta l4proto . th dport @served_bound fib daddr type local drop
 ";
 
 /// Containers that joined a network after they started, or without shoal, send DNS queries to their host's resolvers.

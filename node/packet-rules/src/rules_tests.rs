@@ -89,6 +89,7 @@ fn script_of(backends: Vec<Backend>) -> String {
 fn ingress(protocol: Protocol, published: u16, backends: Vec<Backend>) -> Ingress {
     Ingress {
         service: ServiceId(3),
+        addresses: [].into(),
         protocol,
         published,
         target: 80,
@@ -112,6 +113,19 @@ fn ready_replicas_are_balanced_round_robin() {
         "{script}"
     );
     assert!(script.contains("\"sh000000000000\" . 10.1.0.5 : goto v_"), "{script}");
+}
+
+#[test]
+fn a_private_port_is_in_no_set_of_the_public_ones() {
+    let port = Ingress {
+        addresses: [Ipv4Addr::LOCALHOST].into(),
+        ..ingress(Protocol::Tcp, 5432, vec![backend(1, true, true, false)])
+    };
+    let script = desired_for(&config(Vec::new(), vec![port]), true).rules.unwrap();
+    assert!(script.contains("{ 127.0.0.1 . tcp . 5432 : goto p_"), "{script}");
+    assert!(!script.contains("{ tcp . 5432"), "{script}");
+    assert_eq!(script.matches("10.1.9.1 . tcp . 80").count(), 1, "{script}");
+    assert!(script.contains(&format!("set targets {{\n\t\ttype {SOCKET}\n\t}}")), "{script}");
 }
 
 #[test]

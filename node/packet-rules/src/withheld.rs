@@ -53,6 +53,12 @@ impl WithheldPorts {
             {
                 match listener.address {
                     None => drop(withheld.everywhere.insert(port, listener.program.clone())),
+                    Some(address) if ingress.is_private() => {
+                        if ingress.addresses.contains(&address) {
+                            withheld.per_address.insert((address, port.0, port.1));
+                            withheld.warn(port, Some(address), listener.program.as_deref());
+                        }
+                    }
                     Some(address) => {
                         withheld.per_address.insert((address, port.0, port.1));
                         if !address.is_loopback() && !own.contains(&address) {
@@ -96,6 +102,7 @@ mod tests {
     fn published(protocol: Protocol, port: u16) -> Ingress {
         Ingress {
             service: ServiceId(3),
+            addresses: [].into(),
             protocol,
             published: port,
             target: 80,
@@ -136,6 +143,14 @@ mod tests {
         // No warning: a loopback address is unreachable from outside the host anyway.
         let inside = withheld(published(Protocol::Tcp, 22), Some("127.0.0.53"));
         assert_eq!((inside.per_address.len(), inside.warnings.len()), (1, 0));
+    }
+
+    #[test]
+    fn a_private_port_is_contested_only_on_its_own_address() {
+        let private =
+            Ingress { addresses: [Ipv4Addr::LOCALHOST].into(), ..published(Protocol::Tcp, 22) };
+        assert_eq!(withheld(private.clone(), Some("192.168.2.1")), WithheldPorts::default());
+        assert!(withheld(private, Some("127.0.0.1")).warnings[0].contains("at 127.0.0.1"));
     }
 
     #[test]

@@ -30,7 +30,8 @@ pub(super) type Networks = BTreeMap<NetworkId, AgreedNetwork>;
 /// A service's network requirements.
 struct Attachments {
     networks: Vec<NetworkId>,
-    ports: Vec<u16>,
+    /// Each with its address if it is private.
+    ports: Vec<(u16, Option<Ipv4Addr>)>,
     /// HTTP requests from outside are routed to it.
     routed: bool,
     /// Its current template. If an update is paused, some tasks still have an older one.
@@ -186,7 +187,7 @@ impl Run {
     ) -> Result<(), String> {
         let mut publishers: BTreeMap<u16, BTreeSet<ServiceId>> = BTreeMap::new();
         for (service, attached) in desired {
-            for port in &attached.ports {
+            for (port, _) in &attached.ports {
                 publishers.entry(*port).or_default().insert(*service);
             }
         }
@@ -196,6 +197,14 @@ impl Run {
                 let (ix, service, port) = (host.ix, port.service, port.published);
                 return Err(format!(
                     "the network config of {ix} wrongly has {service} publishing {port}"
+                ));
+            }
+            let wanted = desired[&port.service].ports.iter();
+            let wanted = wanted.filter(|(number, _)| *number == port.published);
+            if port.addresses != wanted.filter_map(|(_, address)| *address).collect() {
+                return Err(format!(
+                    "the network config of {} has port {} on the wrong addresses: {:?}",
+                    host.ix, port.published, port.addresses
                 ));
             }
             self.compare(host, INGRESS, &[port.service], &port.backends)?;

@@ -1,5 +1,7 @@
 //! Inspects specs and output independently of the node's own parser, so that the checks do not share its bugs.
 
+use std::net::{Ipv4Addr, SocketAddrV4};
+
 use membership::id::{AssetId, NetworkId};
 use serde_json::Value;
 use shoal_model::spec::schema::TaskTemplate;
@@ -26,8 +28,12 @@ pub fn networks_in(template: &TaskTemplate) -> Vec<NetworkId> {
     template.networks.iter().filter_map(|network| network.target.parse().ok()).collect()
 }
 
-/// Returns the ports that the spec publishes on every node.
-pub fn published_in(spec: &Value) -> Vec<u16> {
+/// Returns the ports that the spec publishes on every node, each with its address if it is private.
+pub fn published_in(spec: &Value) -> Vec<(u16, Option<Ipv4Addr>)> {
     let all = spec["EndpointSpec"]["Ports"].as_array().into_iter().flatten();
-    all.filter_map(|port| u16::try_from(port["PublishedPort"].as_u64()?).ok()).collect()
+    let public = all.filter_map(|port| u16::try_from(port["PublishedPort"].as_u64()?).ok());
+    let label = spec["TaskTemplate"]["ContainerSpec"]["Labels"]["shoal.publish"].as_str();
+    let private = label.and_then(|text| text.rsplit_once(':')?.0.parse::<SocketAddrV4>().ok());
+    let private = private.map(|socket| (socket.port(), Some(*socket.ip())));
+    public.map(|port| (port, None)).chain(private).collect()
 }

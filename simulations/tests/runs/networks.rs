@@ -391,7 +391,7 @@ fn stale_network_config_is_detected() {
     assert!(run(Some(Mutation::KeepsStaleNetworkConfig)).is_err());
 }
 
-/// Runs a service with a published port and more replicas than one block has addresses, until the cluster is idle.
+/// Runs a service with a private port and more replicas than one block has addresses, until the cluster is idle.
 fn with_networks(maker: CoreFactory) -> Vec<&'static str> {
     let mut run = Run::new(&RunSpec::plain(4_601, 3), maker);
     run.pass(Span::secs(15));
@@ -399,7 +399,7 @@ fn with_networks(maker: CoreFactory) -> Vec<&'static str> {
     let create = OperatorAction::CreateNetwork { network: 1, subnet };
     assert!(run.operators.act(&mut run.world, 0, &create));
     run.pass(Span::secs(3));
-    let draft = ServiceParams { networks: vec![1], port: Some(8_000), ..ServiceParams::web(90) };
+    let draft = ServiceParams { networks: vec![1], port: Some(8_001), ..ServiceParams::web(90) };
     assert!(run.operators.act(&mut run.world, 1, &OperatorAction::Create { service: 1, draft }));
     run.pass(Span::secs(60));
     heal_and_check(run)
@@ -408,9 +408,12 @@ fn with_networks(maker: CoreFactory) -> Vec<&'static str> {
 #[test]
 fn checker_detects_network_mutants() {
     assert_eq!(with_networks(real()), NONE);
-    for mutation in
-        [Mutation::OmitsAddresses, Mutation::DropsAddressBlocks, Mutation::KeepsStaleNetworkConfig]
-    {
+    for mutation in [
+        Mutation::OmitsAddresses,
+        Mutation::DropsAddressBlocks,
+        Mutation::KeepsStaleNetworkConfig,
+        Mutation::ExposesPrivatePorts,
+    ] {
         let checks = with_networks(mutated(mutation));
         assert!(checks.contains(&"networks"), "{mutation:?}: {checks:?}");
     }
@@ -426,7 +429,9 @@ fn random_run_detects_network_mutants() {
         check_names(&schedule.run(false, maker).violations)
     };
     assert_eq!(run(None), NONE);
-    for mutation in [Mutation::OmitsAddresses, Mutation::KeepsStaleNetworkConfig] {
+    for mutation in
+        [Mutation::OmitsAddresses, Mutation::KeepsStaleNetworkConfig, Mutation::ExposesPrivatePorts]
+    {
         let checks = run(Some(mutation));
         assert!(checks.contains(&"networks"), "{mutation:?}: {checks:?}");
     }

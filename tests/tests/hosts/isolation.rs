@@ -6,6 +6,7 @@ use tests::image::BUSYBOX;
 use tests::{Options, Testbed, require, secs, wait_for, wait_for_text};
 
 use crate::heal::wait_balanced;
+use crate::private_ports;
 
 /// Serves a published and an unpublished port.
 const SERVER: &str =
@@ -68,7 +69,7 @@ pub(crate) fn start<'b>(
 
 #[test]
 fn services_on_different_networks_are_isolated() -> Result<()> {
-    let bed = Testbed::cluster_with(Options::current(2))?;
+    let mut bed = Testbed::cluster_with(Options::current(2))?;
     for network in ["shop", "blog"] {
         bed.host(0).shoal(["network", "create", network])?;
     }
@@ -100,6 +101,7 @@ fn services_on_different_networks_are_isolated() -> Result<()> {
     ensure!(kept.contains("NXDOMAIN"), "{kept}");
     // The node may wait longer for that resolver than nslookup waits for the node.
     ensure!(["SERVFAIL", "timed out"].iter().any(|error| forwarded.contains(error)), "{forwarded}");
+    private_ports::check(&mut bed)?;
     bed.done()
 }
 

@@ -46,6 +46,7 @@ mod partition;
 mod passthrough;
 mod plan;
 mod pools;
+mod private_ports;
 mod prometheus;
 mod provisioning;
 mod rare_stack;

@@ -86,7 +86,7 @@ async fn addresses_of(api: &Api, services: &[ServiceInfo]) -> VirtualIps {
     let uses_networks = |view: &ServiceInfo| {
         let spec = view.spec.fields();
         // A published port implies the ingress network.
-        !spec.endpoint_spec.ports.is_empty() || spec.all_networks().next().is_some()
+        !spec.all_ports().is_empty() || spec.all_networks().next().is_some()
     };
     if !services.iter().any(uses_networks) {
         return VirtualIps::new();

@@ -164,7 +164,7 @@ async fn find_in_stack(
 }
 
 fn published_ports(spec: &SubmittedSpec) -> BTreeSet<i64> {
-    spec.endpoint_spec.ports.iter().map(|port| port.published_port).collect()
+    spec.all_ports().iter().map(|port| port.published_port).collect()
 }
 
 /// Joins the refusals of all services, one on each line.
@@ -345,7 +345,7 @@ fn describe_spec(
 /// All tasks of a service get their traffic on the container ports of its current spec, also those of the previous version.
 fn describe_moved_port(old: &SubmittedSpec, new: &SubmittedSpec) -> Option<String> {
     let [old, new] = [old, new].map(|spec| {
-        let ports = spec.endpoint_spec.ports.iter().filter(|port| port.publish_mode != "host");
+        let ports = spec.all_ports().into_iter().filter(|port| port.publish_mode != "host");
         let ports = ports
             .map(|port| (format!("{}/{}", port.published_port, port.protocol), port.target_port));
         let routes = routes::of_spec(spec).0.into_iter();

@@ -6,6 +6,8 @@ use membership::id::{AssetId, NetworkId};
 use serde_json::Value;
 use shoal_core::query::deploy::ServiceDraft;
 use shoal_model::spec::endpoints;
+use shoal_model::spec::private_ports;
+use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::requests::normalise::network_targets;
 use crate::requests::spellings::list;
@@ -56,6 +58,10 @@ pub(crate) fn prepare(
         ports.retain(|port| {
             !port["PublishedPort"].as_i64().is_some_and(|number| released_ports.contains(&number))
         });
+    }
+    if let Ok(mut ports) = private_ports::read(&SubmittedSpec::of(&spec)) {
+        ports.retain(|port| !released_ports.contains(&port.published.into()));
+        private_ports::write(&mut admissible, ports);
     }
     if !placeholders.is_empty() {
         // These labels refer to the service's secrets, configs and networks.

@@ -40,7 +40,7 @@ pub(crate) fn refuse_networks(spec: &SubmittedSpec) -> Result<(), ApiError> {
             ));
         }
     }
-    for Port { publish_mode, target_port, published_port, .. } in &spec.endpoint_spec.ports {
+    for Port { publish_mode, target_port, published_port, .. } in spec.all_ports() {
         if publish_mode != "host" {
             return Err(ApiError::unsupported(
                 "publishing a port in ingress mode",

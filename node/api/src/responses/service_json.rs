@@ -4,8 +4,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shoal_model::io::answers::{ServiceInfo, UpdateStatus};
 use shoal_model::rfc3339;
-use shoal_model::slot::PortStatus;
 use shoal_model::spec::json::JsonText;
+use shoal_model::spec::networks::IngressPort;
 use shoal_model::terminal::escape_line;
 
 use crate::responses::defaults::insert_defaults;
@@ -55,6 +55,9 @@ struct Endpoint<'a> {
     spec: Value,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     ports: Vec<Value>,
+    /// Docker's clients would show these as open on all addresses if they were among the `ports`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    private_ports: Vec<Value>,
     #[serde(rename = "VirtualIPs", skip_serializing_if = "Option::is_none")]
     addresses: Option<&'a Vec<VirtualIp>>,
 }
@@ -110,7 +113,22 @@ fn endpoint<'a>(view: &ServiceInfo, addresses: &'a VirtualIps) -> Endpoint<'a> {
     let ports = ports_of(&spec, &view.published);
     let addresses = addresses.get(&view.id);
     let spec = if ports.is_empty() && addresses.is_none() { json!({}) } else { spec };
-    Endpoint { spec, ports, addresses }
+    Endpoint { spec, ports, private_ports: private_ports(view), addresses }
+}
+
+fn private_ports(view: &ServiceInfo) -> Vec<Value> {
+    let entries = view.published.iter().flat_map(|port| {
+        port.addresses.iter().map(move |address| {
+            json!({
+                "HostIP": address,
+                "Protocol": port.protocol.name(),
+                "TargetPort": port.target,
+                "PublishedPort": port.published,
+                "PublishMode": if port.is_host_mode { "host" } else { "ingress" },
+            })
+        })
+    });
+    entries.collect()
 }
 
 /// Skips the rest of the spec.
@@ -127,13 +145,13 @@ pub(crate) fn ports(view: &ServiceInfo) -> Vec<Value> {
     ports_of(&parse_endpoint_spec(view), &view.published)
 }
 
-fn ports_of(endpoint_spec: &Value, chosen: &[PortStatus]) -> Vec<Value> {
+fn ports_of(endpoint_spec: &Value, chosen: &[IngressPort]) -> Vec<Value> {
     let requested = endpoint_spec["Ports"].as_array().into_iter().flatten();
     requested.map(|requested| port(requested, chosen)).collect()
 }
 
 /// Renders one port. `chosen` lists the ingress ports, including those that were assigned automatically.
-fn port(requested: &Value, chosen: &[PortStatus]) -> Value {
+fn port(requested: &Value, chosen: &[IngressPort]) -> Value {
     let mut port = requested.as_object().cloned().unwrap_or_default();
     for (key, default) in [("Protocol", "tcp"), ("PublishMode", "ingress")] {
         if port.get(key).and_then(Value::as_str).is_none_or(str::is_empty) {
@@ -142,7 +160,7 @@ fn port(requested: &Value, chosen: &[PortStatus]) -> Value {
     }
     if port["PublishMode"] == "ingress" && requested["PublishedPort"].as_u64().unwrap_or(0) == 0 {
         let target = requested["TargetPort"].as_u64();
-        let found = chosen.iter().find(|chosen| {
+        let found = chosen.iter().filter(|chosen| !chosen.is_private()).find(|chosen| {
             Some(u64::from(chosen.target)) == target && port["Protocol"] == chosen.protocol.name()
         });
         if let Some(found) = found {

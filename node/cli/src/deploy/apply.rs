@@ -133,7 +133,7 @@ fn steps_of(plan: &Plan) -> Vec<Step> {
         let dependencies =
             plan.stack.services.iter().filter(|other| service.dependencies.contains(&other.key));
         step.after.extend(dependencies.map(|other| other.name.clone()));
-        if !spec.endpoint_spec.ports.is_empty() {
+        if !spec.all_ports().is_empty() {
             // The plan has counted on an earlier service to give up the port.
             let has_port = |other: &&Step| {
                 share_port(&SubmittedSpec::of(plan.cluster.spec_of(&other.name)), &spec)
@@ -185,7 +185,7 @@ async fn write(
 
 fn share_port(one: &SubmittedSpec, other: &SubmittedSpec) -> bool {
     let numbers = |spec: &SubmittedSpec| {
-        BTreeSet::from_iter(spec.endpoint_spec.ports.iter().map(|port| port.published_port))
+        BTreeSet::from_iter(spec.all_ports().iter().map(|port| port.published_port))
     };
     numbers(one).intersection(&numbers(other)).any(|number| *number != 0)
 }

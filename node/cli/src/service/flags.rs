@@ -3,6 +3,7 @@
 use clap::{Arg, Args, ValueEnum};
 use serde_json::Value;
 
+use super::ports::{self, PortFlag};
 use super::values::{self, AssetMount, NetworkAttachment};
 
 /// Flags shared by both commands.
@@ -198,10 +199,10 @@ pub(crate) struct CreateFlags {
     /// Mount a host path, volume or tmpfs: type=bind|volume|tmpfs,source=…,target=…[,readonly]
     #[arg(long, value_name = "MOUNT", value_parser = values::mount)]
     pub(crate) mount: Vec<Value>,
-    /// Publish a port: [PUBLISHED:]TARGET[/udp] on every node, or mode=host,target=80[,published=8080][,protocol=udp]
+    /// Publish a port: [[ADDRESS:]PUBLISHED:]TARGET[/udp] on every node, or mode=host,target=80[,published=8080][,host_ip=ADDRESS][,protocol=udp]
     /// only on nodes that run a replica
-    #[arg(long, short = 'p', value_name = "PORT", value_parser = values::publish)]
-    pub(crate) publish: Vec<Value>,
+    #[arg(long, short = 'p', value_name = "PORT", value_parser = ports::parse)]
+    pub(crate) publish: Vec<PortFlag>,
     /// Attach to a network: NAME, or name=NAME[,alias=OTHER-NAME]
     #[arg(long, value_name = "NETWORK", value_parser = values::network_attachment)]
     pub(crate) network: Vec<NetworkAttachment>,
@@ -256,8 +257,8 @@ pub(crate) struct ChangeFlags {
     #[arg(long, value_name = "EXPRESSION")]
     pub(crate) constraint_rm: Vec<String>,
     /// Publish a port; same syntax as `service create --publish`
-    #[arg(long, value_name = "PORT", value_parser = values::publish)]
-    pub(crate) publish_add: Vec<Value>,
+    #[arg(long, value_name = "PORT", value_parser = ports::parse)]
+    pub(crate) publish_add: Vec<PortFlag>,
     /// Remove a published port by its target port
     #[arg(long, value_name = "TARGET")]
     pub(crate) publish_rm: Vec<u16>,

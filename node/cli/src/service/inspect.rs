@@ -85,7 +85,7 @@ fn pretty(service: &Value) -> Outcome {
         line("Update policy", rollout(&spec.update_config.clone().unwrap_or_default()));
         line("Rollback policy", rollout(&spec.rollback_config));
     }
-    line("Ports", super::ls::ports(&service["Endpoint"]["Ports"]));
+    line("Ports", super::ls::ports(&super::ls::published_ports(service)));
     output::print_line(lines.join("\n"))
 }
 

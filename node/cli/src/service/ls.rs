@@ -80,18 +80,25 @@ fn row(service: &Value, palette: Palette) -> Vec<String> {
         spec.mode.kind().name().to_owned(),
         palette.paint(colour, &format!("{running}/{desired}{}", completed(service))),
         without_digest(&spec.container().image).to_owned(),
-        ports(&service["Endpoint"]["Ports"]),
+        ports(&published_ports(service)),
     ]
+}
+
+/// The ports on all addresses, and then the private ones.
+pub(super) fn published_ports(service: &Value) -> Value {
+    let endpoint = &service["Endpoint"];
+    items(&endpoint["Ports"]).chain(items(&endpoint["PrivatePorts"])).cloned().collect()
 }
 
 pub(super) fn ports(ports: &Value) -> String {
     let format_port = |port: &Value| {
         let published = port["PublishedPort"].as_u64().unwrap_or_default();
         let (target, protocol) = (&port["TargetPort"], text(&port["Protocol"]));
+        let address = port["HostIP"].as_str().unwrap_or("*");
         if published == 0 {
-            format!("*:any->{target}/{protocol}")
+            format!("{address}:any->{target}/{protocol}")
         } else {
-            format!("*:{published}->{target}/{protocol}")
+            format!("{address}:{published}->{target}/{protocol}")
         }
     };
     let all: Vec<String> = items(ports).map(format_port).collect();
@@ -109,7 +116,7 @@ fn as_json(service: &Value) -> Value {
         "desired": desired,
         "completed": is_job(service).then(|| job_counts(service).0),
         "image": spec.container().image,
-        "ports": service["Endpoint"]["Ports"].as_array().cloned().unwrap_or_default(),
+        "ports": published_ports(service),
         "update": service["UpdateStatus"],
     })
 }

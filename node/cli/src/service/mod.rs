@@ -18,6 +18,7 @@ pub(crate) mod flags;
 mod inspect;
 pub(crate) mod logs;
 mod ls;
+mod ports;
 mod ps;
 mod spec;
 mod values;

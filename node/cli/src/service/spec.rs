@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use shoal_model::collections::CollectMap;
 
 use super::flags::{ChangeFlags, CreateFlags, HealthFlags, ProcessFlags, SharedFlags, value_name};
-use super::values;
+use super::{ports, values};
 use crate::exit::Failure;
 use crate::json::items;
 
@@ -48,9 +48,8 @@ pub(crate) fn create(flags: &CreateFlags) -> Result<Value, Failure> {
     if !flags.constraint.is_empty() {
         spec["TaskTemplate"]["Placement"]["Constraints"] = json!(flags.constraint);
     }
-    if !flags.publish.is_empty() {
-        spec["EndpointSpec"]["Ports"] = json!(flags.publish);
-    }
+    set_list(&mut spec["EndpointSpec"], "Ports", ports::public(&flags.publish));
+    ports::change_private(&mut spec, &flags.publish, &[])?;
     apply_shared_flags(&mut spec, &flags.shared)?;
     Ok(spec)
 }
@@ -133,9 +132,14 @@ pub(crate) fn change(spec: &mut Value, flags: &ChangeFlags) -> Result<(), Failur
         all = all.iter().chain(new).cloned().collect();
         set_list(placement, "Constraints", all.into_iter().map(Value::from).collect());
     }
-    change_list(&mut spec["EndpointSpec"], "Ports", &flags.publish_add, "", |port| {
-        flags.publish_rm.iter().any(|target| port["TargetPort"] == json!(target))
-    });
+    change_list(
+        &mut spec["EndpointSpec"],
+        "Ports",
+        &ports::public(&flags.publish_add),
+        "",
+        |port| flags.publish_rm.iter().any(|target| port["TargetPort"] == json!(target)),
+    );
+    ports::change_private(spec, &flags.publish_add, &flags.publish_rm)?;
     if flags.force {
         let force = spec["TaskTemplate"]["ForceUpdate"].as_u64().unwrap_or(0);
         spec["TaskTemplate"]["ForceUpdate"] = json!(force.wrapping_add(1));

@@ -1,5 +1,4 @@
-//! Parsers for command-line values, in the docker CLI's syntax: `1m30s`, `64m`, `0.5`, `type=bind,source=/a,target=/b`,
-//! `mode=host,target=80,published=8080`.
+//! Parsers for command-line values, in the docker CLI's syntax: `1m30s`, `64m`, `0.5`, `type=bind,source=/a,target=/b`.
 //!
 //! All results are in the API's units: nanoseconds, bytes, billionths of a core.
 
@@ -57,7 +56,7 @@ pub(crate) fn env(text: &str) -> Result<String, String> {
 }
 
 /// Splits at commas, except inside double quotes.
-fn fields(text: &str) -> Vec<String> {
+pub(super) fn fields(text: &str) -> Vec<String> {
     let (mut out, mut field, mut quoted) = (Vec::new(), String::new(), false);
     for c in text.chars() {
         match c {
@@ -68,66 +67,6 @@ fn fields(text: &str) -> Vec<String> {
     }
     out.push(field);
     out
-}
-
-/// `--publish`: the long form, or `[PUBLISHED:]TARGET[/PROTOCOL]`, which means ingress.
-pub(crate) fn publish(text: &str) -> Result<Value, String> {
-    if text.contains('=') { publish_long(text) } else { publish_short(text) }
-}
-
-fn port(text: &str) -> Result<u16, String> {
-    match text.parse() {
-        Ok(port) if port > 0 => Ok(port),
-        _ => Err(format!("'{text}' is not a port: write a number from 1 to 65535")),
-    }
-}
-
-fn publish_long(text: &str) -> Result<Value, String> {
-    let mut out = Map::new();
-    out.insert("Protocol".to_owned(), json!("tcp"));
-    let mut mode = "ingress".to_owned();
-    for field in fields(text) {
-        let (key, value) =
-            field.split_once('=').ok_or(format!("invalid field '{field}' in '{text}'"))?;
-        match key {
-            "protocol" if matches!(value, "tcp" | "udp" | "sctp") => {
-                out.insert("Protocol".to_owned(), json!(value));
-            }
-            "mode" if matches!(value, "host" | "ingress") => value.clone_into(&mut mode),
-            "target" => {
-                out.insert("TargetPort".to_owned(), json!(port(value)?));
-            }
-            "published" => {
-                out.insert("PublishedPort".to_owned(), json!(port(value)?));
-            }
-            _ => return Err(format!("invalid field '{field}' in '{text}'")),
-        }
-    }
-    if !out.contains_key("TargetPort") {
-        return Err(format!("'{text}' has no target port"));
-    }
-    out.insert("PublishMode".to_owned(), json!(mode));
-    Ok(Value::Object(out))
-}
-
-fn publish_short(text: &str) -> Result<Value, String> {
-    let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    if !matches!(protocol, "tcp" | "udp" | "sctp") {
-        return Err(format!("'{protocol}' is not a protocol: tcp, udp or sctp"));
-    }
-    let mut out = Map::new();
-    out.insert("Protocol".to_owned(), json!(protocol));
-    match ports.split_once(':') {
-        Some((published, target)) => {
-            out.insert("TargetPort".to_owned(), json!(port(target)?));
-            out.insert("PublishedPort".to_owned(), json!(port(published)?));
-        }
-        None => {
-            out.insert("TargetPort".to_owned(), json!(port(ports)?));
-        }
-    }
-    out.insert("PublishMode".to_owned(), json!("ingress"));
-    Ok(Value::Object(out))
 }
 
 /// `--mount type=bind|volume|tmpfs,source=…,target=…[,readonly][,…]`
@@ -321,27 +260,6 @@ mod tests {
         for bad in ["", "m", "1q", "-1", "1.2.3", "99999999999999p"] {
             assert!(bytes(bad).is_err(), "{bad}");
             assert!(cpus(bad).is_err(), "{bad}");
-        }
-    }
-
-    #[test]
-    fn ports_in_both_forms() {
-        assert_eq!(
-            publish("mode=host,target=80,published=8080"),
-            Ok(
-                json!({"Protocol": "tcp", "TargetPort": 80, "PublishedPort": 8080, "PublishMode": "host"})
-            )
-        );
-        assert_eq!(
-            publish("53:53/udp"),
-            Ok(
-                json!({"Protocol": "udp", "TargetPort": 53, "PublishedPort": 53, "PublishMode": "ingress"})
-            )
-        );
-        for bad in
-            ["", "x", "80:0", "1.2.3.4:80:80", "mode=host", "mode=x,target=1", "70000", "80/xyz"]
-        {
-            assert!(publish(bad).is_err(), "{bad}");
         }
     }
 

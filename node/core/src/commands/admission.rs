@@ -10,7 +10,7 @@ use serde_json::Value;
 use shoal_model::io::command::{CommandError, CommandErrorKind, conflict, invalid, refused};
 use shoal_model::spec::networks::{EndpointAllocation, Locality, PREFER_LABEL};
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_model::spec::{Partition, ServiceSpec, labels, rebalance, scale};
+use shoal_model::spec::{Partition, ServiceSpec, labels, private_ports, rebalance, scale};
 
 use crate::commands::allow_from::check_allow_from;
 use crate::commands::autoscaled::{accept_count, check_autoscaling, keep_count};
@@ -204,6 +204,9 @@ fn check_references(view: &View, spec: &ServiceSpec, wall: Wall) -> Result<(), C
     check_durations(view, spec)?;
     if rebalance::parse(&spec.submitted)? == Some(false) {
         require_feature(view, Feature::VolumeProtection, &format!("{}=false", rebalance::LABEL))?;
+    }
+    if !private_ports::parse(&spec.submitted)?.is_empty() {
+        require_feature(view, Feature::PrivatePorts, "a port with an address")?;
     }
     if spec.locality == Locality::Zone {
         require_feature(view, Feature::ZonePreference, &format!("{PREFER_LABEL}=zone"))?;

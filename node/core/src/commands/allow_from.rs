@@ -4,6 +4,7 @@ use membership::feature::Feature;
 use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::network_policy::allow_from::{LABEL, parse};
+use shoal_model::spec::networks::IngressPort;
 
 use crate::commands::require_feature;
 use crate::view::View;
@@ -23,7 +24,7 @@ pub(super) fn check_allow_from(
             "label {LABEL}: only overlay networks are filtered. Attach the service to at least one, and to no other kind of network"
         )));
     }
-    if spec.ingress_ports.is_empty() && spec.host_ports.is_empty() {
+    if spec.ingress_ports.iter().all(IngressPort::is_loopback_only) && spec.host_ports.is_empty() {
         return Ok(None);
     }
     Ok(Some(format!("{LABEL} does not limit the clients of the ports that the service publishes")))

@@ -17,6 +17,7 @@ use shoal_model::slot::Protocol;
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::document::DOMAIN_LABEL;
 use shoal_model::spec::networks::EndpointAllocation;
+use shoal_model::spec::networks::IngressPort;
 use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::subnet::BlockLayout;
 
@@ -259,8 +260,7 @@ pub(crate) fn allocate_endpoint(
 
 /// Checks for port conflicts. The error uses Swarm's wording.
 fn check_ports(view: &View, id: ServiceId, spec: &ServiceSpec) -> Result<(), CommandError> {
-    let ports =
-        spec.ingress_ports.iter().chain(&spec.host_ports).filter(|port| port.published != 0);
+    let ports = spec.ports().filter(|port| port.published != 0);
     for port in ports.clone() {
         if let Some(document) = view.attached().document_ports.get(&(port.protocol, port.published))
         {
@@ -281,11 +281,13 @@ fn check_ports(view: &View, id: ServiceId, spec: &ServiceSpec) -> Result<(), Com
             };
             open.into_iter().find(same).map(|port| port.published)
         };
-        let ingress = clash(&spec.ingress_ports, &theirs.ingress_ports)
-            .or_else(|| clash(&spec.host_ports, &theirs.ingress_ports))
+        let [our_ingress, their_ingress] = [spec, theirs]
+            .map(|spec| Vec::from_iter(spec.ingress_ports.iter().map(IngressPort::mapping)));
+        let ingress = clash(&our_ingress, &their_ingress)
+            .or_else(|| clash(&spec.host_ports, &their_ingress))
             .map(|port| (port, "an ingress port"));
-        let host = clash(&spec.ingress_ports, &theirs.host_ports)
-            .map(|port| (port, "a host-published port"));
+        let host =
+            clash(&our_ingress, &theirs.host_ports).map(|port| (port, "a host-published port"));
         if let Some((port, feature)) = ingress.or(host) {
             let text = format!(
                 "port '{port}' is already in use by service '{}' ({}) as {feature}",

@@ -56,6 +56,8 @@ impl Derived {
         own.after.clone_from(&origin.after);
         own.priority = origin.priority;
         own.rebalance = origin.rebalance;
+        // Its copy of the template has the label of the origin's private ports.
+        own.ingress_ports.retain(|port| !port.is_private());
         own.joins_routing_mesh = self == Self::Canary && origin.uses_routing_mesh();
         // The origin decides whether a volume is replicated. The job's spec may be that of an abandoned update.
         own.replication = None;

@@ -53,7 +53,7 @@ impl ServiceIndex {
         include(&mut self.with_priority, id, present && spec.priority.is_some());
         include(&mut self.scaling_to_zero, id, present && service.scales_to_zero());
         include(&mut self.scheduled, id, present && service.schedule().is_some());
-        for port in spec.ingress_ports.iter().chain(&spec.host_ports) {
+        for port in spec.ports() {
             include(&mut self.ports, (port.protocol, port.published, id), present);
         }
     }

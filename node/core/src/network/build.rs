@@ -265,15 +265,20 @@ fn config_for_port(
     let spec = service.active()?;
     let mut ports = spec.ingress_ports.iter();
     let port = ports.find(|port| (port.protocol, port.published) == (protocol, published))?;
+    let mut backends = backends(env, ingress, service);
+    if port.is_host_mode {
+        backends.retain(|backend| backend.local);
+    }
     Some(Ingress {
         service: service.id,
         protocol,
         published,
+        addresses: port.addresses.clone(),
         target: port.target,
         prefer_local: spec.locality == Locality::Host,
         on_other_networks: !spec.networks.is_empty(),
         proxy: if protocol == Protocol::Tcp { spec.proxy } else { None },
-        backends: backends(env, ingress, service),
+        backends,
     })
 }
 

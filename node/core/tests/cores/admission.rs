@@ -101,6 +101,27 @@ fn derived_services_pass_a_namespace_policy_and_are_refused_if_they_could_not_st
 }
 
 #[test]
+fn a_private_port_is_allocated_apart_from_a_public_one_and_not_taken_by_derived_services() {
+    let mut host = Host::new(&web(Value::Null, Value::Null));
+    let publish = |spec: &mut Value, list: &str| {
+        spec["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({ "shoal.publish": list });
+    };
+    host.update(|spec| publish(spec, "localhost:80:80"));
+    assert!(reply(&host).contains("is not a port"), "{}", reply(&host));
+    host.update(|spec| {
+        spec["Labels"] = json!({ "shoal.predeploy": "migrate", "shoal.canary": "1" });
+        spec["EndpointSpec"] = json!({ "Ports": [{ "TargetPort": 80 }] });
+        publish(spec, "127.0.0.1::80");
+    });
+    assert_eq!(reply(&host), "done");
+    let services = host.node.services();
+    assert!(services.len() > 1);
+    let ports = services.iter().flat_map(|service| &service.published);
+    let ports = Vec::from_iter(ports.map(|port| (port.published, port.is_private())));
+    assert_eq!(ports, [(30_000, false), (30_001, true)]);
+}
+
+#[test]
 fn removing_the_copies_label_warns_until_it_is_set_to_zero() {
     let mut host = Host::new(&web(Value::Null, volume("a", Some("1"))));
     for (copies, warns) in [(None, true), (Some("0"), false)] {

@@ -125,13 +125,14 @@ impl<'a> Checker<'a> {
         for attachment in spec.all_networks() {
             self.attachment(&attachment.target, &spec, names);
         }
-        let has_mesh_port = spec.endpoint_spec.ports.iter().any(|port| port.publish_mode != "host");
+        let ports = spec.all_ports();
+        let has_mesh_port = ports.iter().any(|port| port.publish_mode != "host");
         if has_mesh_port || !routes::of_spec(&spec).0.is_empty() {
             self.recent_rule(|checker| {
                 checker.shared_hostname(&spec, "of published ports and HTTP routes")
             });
         }
-        for port in &spec.endpoint_spec.ports {
+        for port in ports {
             match port.published_port {
                 ..=0 => self.refuse("a port without a published number", "choose an allowed one"),
                 port => self.need(format!("port {port}"), AllowanceKind::Ports, &port.to_string()),

@@ -104,6 +104,10 @@ fn each_refusal_names_the_allowance_that_lifts_it() {
         (task(json!({ "Networks": [{ "Target": "host" }] })), "network=host"),
         (task(json!({ "LogDriver": { "Name": "syslog" } })), "log-driver=syslog"),
         (json!({ "EndpointSpec": { "Ports": [{ "PublishedPort": 22 }] } }), "ports=22"),
+        (
+            json!({ "TaskTemplate": { "ContainerSpec": { "Labels": { "shoal.publish": "127.0.0.1:22:22" } } } }),
+            "ports=22",
+        ),
         (router("rule", "Host(`bank.example`)"), "domain=bank.example"),
         (router("rule", r"HostRegexp(`^[^.]+\.bank\.example$`)"), "domain=*.bank.example"),
         (router("tls.domains[0].main", "*.bank.example"), "domain=*.bank.example"),

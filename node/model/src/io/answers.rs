@@ -9,9 +9,10 @@ use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::slot::{PortStatus, Slot, TaskState, TaskStatus};
+use crate::slot::{Slot, TaskState, TaskStatus};
 use crate::spec::files::{AssetKind, RedactedBytes};
 use crate::spec::json::LazySpec;
+use crate::spec::networks::IngressPort;
 use crate::spec::objects::{AssetSpec, VolumeSpec};
 use crate::spec::schema::TaskTemplate;
 use crate::spec::volume_policy::VolumePolicy;
@@ -37,7 +38,7 @@ pub struct ServiceInfo {
     /// Set if an older service with the same name prevents this one from running.
     pub shadowed_by: Option<ServiceId>,
     /// The ingress ports, including automatically allocated port numbers.
-    pub published: Vec<PortStatus>,
+    pub published: Vec<IngressPort>,
 }
 
 /// The current iteration of a job.

@@ -27,6 +27,7 @@ pub mod objects;
 mod partition;
 pub mod pod;
 pub mod pool;
+pub mod private_ports;
 pub mod proxy_protocol;
 pub mod reader;
 pub mod rebalance;
@@ -57,7 +58,7 @@ use crate::spec::controller::Controller;
 use crate::spec::deployment::Deployment;
 pub use crate::spec::identity::{is_equivalent, spec_id, template_id, version_id};
 pub use crate::spec::json::with_replicas;
-use crate::spec::networks::Attachment;
+use crate::spec::networks::{Attachment, IngressPort};
 pub use crate::spec::partition::{PARTITION_LABEL, Partition};
 use crate::spec::proxy_protocol::ProxyProtocol;
 use crate::spec::routes::Route;
@@ -218,8 +219,8 @@ pub struct ServiceSpec {
     /// (os, architecture), empty fields match everything.
     pub platforms: Vec<(String, String)>,
     pub host_ports: Vec<PortStatus>,
-    /// Ports published on every node. `published` is 0 until an unspecified port has been allocated.
-    pub ingress_ports: Vec<PortStatus>,
+    /// Ports published on every node, including the private ones.
+    pub ingress_ports: Vec<IngressPort>,
     /// HTTP routes, which every node serves.
     pub routes: Vec<Route>,
     /// The middlewares that the service defines, for its own routes and those of other services.
@@ -335,6 +336,11 @@ impl ServiceSpec {
         let in_pool = parsed.submitted.pool().and_then(|name| pool::constraint(Some(name)));
         parsed.constraints.extend(in_pool);
         Ok(parsed)
+    }
+
+    /// The ingress ports and the host-mode ports.
+    pub fn ports(&self) -> impl Iterator<Item = PortStatus> + Clone {
+        self.ingress_ports.iter().map(IngressPort::mapping).chain(self.host_ports.iter().cloned())
     }
 
     /// Whether the service uses the routing mesh, so that its replicas need an address that all nodes can reach.

@@ -7,7 +7,7 @@ use membership::id::NetworkId;
 use serde::{Deserialize, Serialize};
 
 use crate::slot::{PortStatus, Protocol};
-use crate::spec::{SpecError, SubmittedSpec, invalid};
+use crate::spec::{SpecError, SubmittedSpec, invalid, private_ports};
 
 /// Maximum number of networks per service. A task's addresses must fit into one fact.
 const MAX_NETWORKS: usize = 256;
@@ -22,13 +22,40 @@ pub struct Attachment {
     pub aliases: Vec<String>,
 }
 
-/// The ports in a service's `EndpointSpec`.
+/// A port that a service takes on every node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IngressPort {
+    pub protocol: Protocol,
+    pub target: u16,
+    /// 0 until an unspecified port has been allocated.
+    pub published: u16,
+    /// The only addresses on which a [private port](private_ports) is open. Empty for any other port.
+    pub addresses: BTreeSet<Ipv4Addr>,
+    /// For a private port: it leads only to the replicas on the same host.
+    pub is_host_mode: bool,
+}
+
+impl IngressPort {
+    pub fn mapping(&self) -> PortStatus {
+        PortStatus { protocol: self.protocol, target: self.target, published: self.published }
+    }
+
+    pub fn is_private(&self) -> bool {
+        !self.addresses.is_empty()
+    }
+
+    /// Whether only the hosts' own processes can connect.
+    pub fn is_loopback_only(&self) -> bool {
+        self.is_private() && self.addresses.iter().all(Ipv4Addr::is_loopback)
+    }
+}
+
+/// The ports that a service publishes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Ports {
     /// Published on the hosts that run a replica.
     pub host: Vec<PortStatus>,
-    /// Published on every node. `published` is 0 until a port has been allocated.
-    pub ingress: Vec<PortStatus>,
+    pub ingress: Vec<IngressPort>,
 }
 
 /// The addresses and ports allocated to a service. They are stored, so that other services cannot change them.
@@ -37,7 +64,7 @@ pub struct EndpointAllocation {
     /// Virtual IPs, by network. For a selector endpoint, the key is `NETWORK/NAME`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub addresses: BTreeMap<String, Ipv4Addr>,
-    /// Published ingress ports, by protocol and target port, such as `tcp/80`.
+    /// Published ingress ports, by protocol and target port, such as `tcp/80` or `tcp/80/private`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub ports: BTreeMap<String, u16>,
 }
@@ -56,7 +83,7 @@ impl EndpointAllocation {
     }
 
     /// Fills in the stored allocations for ports that the spec leaves unspecified.
-    pub fn fill(&self, ports: &mut [PortStatus]) {
+    pub fn fill(&self, ports: &mut [IngressPort]) {
         for port in ports.iter_mut().filter(|port| port.published == 0) {
             port.published = self.ports.get(&port_key(port)).copied().unwrap_or(0);
         }
@@ -65,7 +92,7 @@ impl EndpointAllocation {
     /// Allocates the ports that are still unspecified, avoiding those in `taken`.
     pub fn allocate(
         &mut self,
-        ports: &mut [PortStatus],
+        ports: &mut [IngressPort],
         mut taken: BTreeSet<(Protocol, u16)>,
     ) -> Result<(), String> {
         taken.extend(ports.iter().map(|port| (port.protocol, port.published)));
@@ -87,8 +114,9 @@ impl EndpointAllocation {
     }
 }
 
-fn port_key(port: &PortStatus) -> String {
-    format!("{}/{}", port.protocol.name(), port.target)
+fn port_key(port: &IngressPort) -> String {
+    let suffix = if port.is_private() { "/private" } else { "" };
+    format!("{}/{}{suffix}", port.protocol.name(), port.target)
 }
 
 /// Whether `target` is one of the engine's predefined networks, which are not cluster networks. Clients refer to them
@@ -149,7 +177,7 @@ pub(crate) fn resolvers(servers: &[String]) -> Result<Vec<IpAddr>, SpecError> {
 impl SubmittedSpec {
     /// Returns the target port of the first published port.
     pub fn first_port(&self) -> Option<u16> {
-        self.endpoint_spec.ports.first()?.target_port.try_into().ok()
+        self.all_ports().first()?.target_port.try_into().ok()
     }
 }
 
@@ -179,10 +207,15 @@ pub(crate) fn ports(spec: &SubmittedSpec) -> Result<Ports, SpecError> {
             }
         };
         let published = number(raw.published_port, "PublishedPort")?;
-        let port = PortStatus { protocol, target, published };
         match raw.publish_mode.as_str() {
-            "host" => ports.host.push(port),
-            "" | "ingress" => ports.ingress.push(port),
+            "host" => ports.host.push(PortStatus { protocol, target, published }),
+            "" | "ingress" => ports.ingress.push(IngressPort {
+                protocol,
+                target,
+                published,
+                addresses: BTreeSet::new(),
+                is_host_mode: false,
+            }),
             other => {
                 return Err(invalid(format!(
                     "EndpointSpec.Ports: publish mode '{other}' is not one of ingress, host"
@@ -195,6 +228,8 @@ pub(crate) fn ports(spec: &SubmittedSpec) -> Result<Ports, SpecError> {
             "EndpointSpec: port published with ingress mode can't be used with dnsrr mode",
         ));
     }
+    // Commands refuse an invalid label. An older version may have stored one, which then publishes nothing.
+    ports.ingress.extend(private_ports::parse(spec).unwrap_or_default());
     Ok(ports)
 }
 

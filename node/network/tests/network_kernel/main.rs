@@ -104,6 +104,7 @@ fn config(me: u8, replicas: &[(u8, u8)]) -> DesiredNetworkConfig {
         replicas.iter().map(|(host, last)| backend(me, *host, *last)).collect();
     let ingress = Ingress {
         service: WEB,
+        addresses: [].into(),
         protocol: Protocol::Tcp,
         published: PUBLISHED,
         target: sandbox::PORT,

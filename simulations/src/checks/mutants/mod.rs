@@ -435,6 +435,9 @@ impl Core for Mutant {
         if self.mutation == Mutation::IsolatesOnlyReadyTasks {
             return routing::open_unready_tasks(config);
         }
+        if self.mutation == Mutation::ExposesPrivatePorts {
+            return routing::expose_private_ports(config);
+        }
         if self.mutation == Mutation::IgnoresZonePreference {
             return routing::ignore_zones(config);
         }

@@ -67,6 +67,8 @@ pub enum Mutation {
     OmitsAddresses,
     /// Drops other nodes' address blocks.
     DropsAddressBlocks,
+    /// Publishes private ports on all addresses.
+    ExposesPrivatePorts,
     /// Accepts records with future stamps.
     AcceptsFutureStamps,
     /// Never executes a start.

@@ -8,6 +8,13 @@ use shoal_model::io::network::config::{Backend, DesiredNetworkConfig};
 
 use crate::models::node_core::Core;
 
+pub(super) fn expose_private_ports(
+    mut config: Arc<DesiredNetworkConfig>,
+) -> Arc<DesiredNetworkConfig> {
+    Arc::make_mut(&mut config).ingress.iter_mut().for_each(|port| port.addresses.clear());
+    config
+}
+
 pub(super) fn open_unready_tasks(
     mut config: Arc<DesiredNetworkConfig>,
 ) -> Arc<DesiredNetworkConfig> {

@@ -3,6 +3,7 @@
 use membership::id::{NetworkId, ServiceId};
 use serde_json::{Value, json};
 use shoal_model::io::command::Command;
+use shoal_model::spec::private_ports;
 
 use super::{CommandNo, Operators, PendingCommand};
 use crate::models::links::HostIx;
@@ -10,6 +11,11 @@ use crate::world::World;
 
 /// The target port of every published port.
 const TARGET: u16 = 80;
+
+/// A published port with an odd number is open only on the loopback address.
+fn is_private(port: u16) -> bool {
+    port % 2 == 1
+}
 
 fn name_of(network: u32) -> String {
     format!("n{network}")
@@ -77,10 +83,19 @@ fn attach_to(spec: &mut Value, networks: &[NetworkId], port: Option<u16>) {
     if !targets.is_empty() || !spec["TaskTemplate"]["Networks"].is_null() {
         spec["TaskTemplate"]["Networks"] = json!(targets);
     }
-    if let Some(port) = port {
-        spec["EndpointSpec"] =
-            json!({ "Ports": [{ "TargetPort": TARGET, "PublishedPort": port }] });
-    } else if !spec["EndpointSpec"].is_null() {
+    if !spec["EndpointSpec"].is_null() {
         spec["EndpointSpec"] = json!({});
+    }
+    private_ports::write(spec, Vec::new());
+    match port {
+        Some(port) if is_private(port) => {
+            spec["TaskTemplate"]["ContainerSpec"]["Labels"][private_ports::LABEL] =
+                json!(format!("127.0.0.1:{port}:{TARGET}"));
+        }
+        Some(port) => {
+            spec["EndpointSpec"] =
+                json!({ "Ports": [{ "TargetPort": TARGET, "PublishedPort": port }] });
+        }
+        None => {}
     }
 }

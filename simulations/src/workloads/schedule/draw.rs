@@ -27,7 +27,7 @@ const ZONED: u32 = 850;
 const FENCED: u32 = 900;
 const MIGRATED: u32 = 950;
 
-/// The range of published ports. It is small so that services collide.
+/// The range of published ports. It is small so that services collide. The odd ones are private.
 const FIRST_PORT: u16 = 8_000;
 const PORTS: u64 = 5;
 /// The maximum number of blocks of a small network that one host can need for this workload.

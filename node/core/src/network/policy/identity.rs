@@ -14,6 +14,7 @@ use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Slot, SlotId, TemplateId};
 use shoal_model::spec::document::Content;
 use shoal_model::spec::network_policy::{AddressSet, Peer, Port, PortRange, Rule, allow_from};
+use shoal_model::spec::networks::IngressPort;
 use shoal_model::spec::schema::StringMap;
 
 use crate::desired::documents::Documents;
@@ -181,10 +182,14 @@ fn label_rules(view: &View, service: &Service) -> Option<Vec<Rule>> {
         }
     }
     rules.push(Rule { peers: vec![Peer::Service(spec.name.clone())], ports: Vec::new() });
-    rules.extend(spec.ingress_ports.iter().chain(&spec.host_ports).map(|port| Rule {
-        peers: Vec::new(),
-        ports: vec![Port::Range(PortRange::single(port.protocol, port.target))],
-    }));
+    // A connection to a loopback address comes from a host, and those are always allowed.
+    let open = spec.ingress_ports.iter().filter(|port| !port.is_loopback_only());
+    rules.extend(open.map(IngressPort::mapping).chain(spec.host_ports.iter().cloned()).map(
+        |port| Rule {
+            peers: Vec::new(),
+            ports: vec![Port::Range(PortRange::single(port.protocol, port.target))],
+        },
+    ));
     Some(rules)
 }
 

@@ -6,7 +6,7 @@
 
 use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
@@ -240,6 +240,8 @@ pub struct Ingress {
     pub protocol: crate::slot::Protocol,
     /// On the hosts.
     pub published: u16,
+    /// The only addresses on which a private port is open. Empty for any other port.
+    pub addresses: BTreeSet<Ipv4Addr>,
     /// In the containers.
     pub target: u16,
     /// New connections go to replicas on this host, as long as one is ready.
@@ -251,6 +253,12 @@ pub struct Ingress {
     pub on_other_networks: bool,
     /// The replicas, with their addresses on the ingress network or on the network of an endpoint.
     pub backends: Vec<Backend>,
+}
+
+impl Ingress {
+    pub fn is_private(&self) -> bool {
+        !self.addresses.is_empty()
+    }
 }
 
 /// An HTTP route to a service.
