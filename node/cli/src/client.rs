@@ -1,7 +1,8 @@
-//! HTTP client for a node's Unix socket or TLS API: small requests with timeouts, and unbounded streams.
+//! HTTP client for a node's Unix socket, directly or over ssh, or for its TLS API: small requests with timeouts, and unbounded streams.
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,6 +17,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
 use crate::remote::Remote;
+use crate::tunnel::Tunnel;
 
 /// Timeout for the node to accept the connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,6 +39,8 @@ pub(crate) enum ClientError {
     Unreachable { socket: PathBuf, reason: String },
     #[error("cannot reach a shoal node at tcp://{address}: {reason}")]
     UnreachableTls { address: String, reason: String },
+    #[error("cannot reach a shoal node at ssh://{address}: {reason}")]
+    UnreachableSsh { address: String, reason: String },
     #[error(
         "cannot use unix://{}: permission denied. Use sudo, or add this user to the group docker", .0.display()
     )]
@@ -76,12 +80,35 @@ type BoxError = Box<dyn std::error::Error + Send + Sync>;
 #[derive(Clone, Debug)]
 pub(crate) enum Client {
     Local(PathBuf),
+    Ssh(Arc<Tunnel>),
     Remote(Remote),
 }
 
 impl Client {
     pub(crate) fn new(socket: PathBuf) -> Self {
         Self::Local(socket)
+    }
+
+    /// `ssh` is the program and its options, and `address` is `[USER@]HOST[:PORT][/SOCKET]`.
+    pub(crate) fn over_ssh(ssh: &[String], address: &str) -> Result<Self, ClientError> {
+        match Tunnel::open(ssh, address) {
+            Ok(tunnel) => Ok(Self::Ssh(Arc::new(tunnel))),
+            Err(reason) => Err(ClientError::UnreachableSsh { address: address.to_owned(), reason }),
+        }
+    }
+
+    /// Whether this machine is the node's host.
+    pub(crate) fn is_local(&self) -> bool {
+        matches!(self, Self::Local(_))
+    }
+
+    /// The node's address, in the form of `--host`.
+    pub(crate) fn address(&self) -> String {
+        match self {
+            Self::Local(socket) => format!("unix://{}", socket.display()),
+            Self::Ssh(tunnel) => format!("ssh://{}", tunnel.address),
+            Self::Remote(remote) => format!("tcp://{}", remote.address),
+        }
     }
 
     pub(crate) async fn get(&self, path: &str) -> Result<Value, ClientError> {
@@ -212,6 +239,7 @@ impl Client {
     ) -> Result<Response<Incoming>, ClientError> {
         match self {
             Self::Local(socket) => send_over(connect_local(socket).await?, request, body).await,
+            Self::Ssh(tunnel) => send_over(connect_tunnel(tunnel).await?, request, body).await,
             Self::Remote(remote) => {
                 let bearer = remote.token.iter().map(|token| format!("Bearer {}", **token));
                 let request =
@@ -231,6 +259,13 @@ async fn connect_local(socket: &Path) -> Result<UnixStream, ClientError> {
             io::ErrorKind::PermissionDenied => ClientError::Denied(socket.to_owned()),
             _ => unreachable(reason(&error)),
         })
+}
+
+async fn connect_tunnel(tunnel: &Tunnel) -> Result<UnixStream, ClientError> {
+    connect_local(tunnel.socket()).await.map_err(|_| ClientError::UnreachableSsh {
+        address: tunnel.address.clone(),
+        reason: "the ssh connection has ended".to_owned(),
+    })
 }
 
 async fn connect_remote(remote: &Remote) -> Result<impl Stream + use<>, ClientError> {

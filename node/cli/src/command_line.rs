@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use membership::wire::PROTOCOL_VERSION;
 use shoal_daemon::SHOAL_VERSION;
 
@@ -33,29 +33,20 @@ Exit codes:
   4  no shoal node could be reached
 
 The node's address comes from --host, SHOAL_HOST, --context or DOCKER_HOST, in that order, and defaults to unix:///run/shoal/docker.sock.
+A machine without a node remembers the first ssh:// address of --host, and `shoal login ssh://HOST` replaces it.
 Without a context, a tcp:// address needs ca.pem in DOCKER_CERT_PATH, and either cert.pem and key.pem there or a token in SHOAL_API_TOKEN.
 The docker CLI also works: docker -H unix:///run/shoal/docker.sock service ls";
 
-const DEPLOY_HELP: &str = "Needs Docker Compose 2.26 or later on this machine. --host also accepts ssh://[USER@]HOST[:PORT].";
+const DEPLOY_HELP: &str = "Needs Docker Compose 2.26 or later on this machine.";
 
 /// Runs containers on many Docker hosts without a manager.
 #[derive(Parser, Clone, Debug)]
 #[command(name = "shoal", version = VERSION.as_str(), after_help = EXIT_CODES)]
 pub(crate) struct Cli {
     #[command(flatten)]
-    host: HostFlag,
+    selection: host::Selection,
     #[command(subcommand)]
     command: Command,
-}
-
-#[derive(Args, Clone, Debug)]
-struct HostFlag {
-    /// API of the node, as unix:///path or tcp://HOST:PORT
-    #[arg(long, short = 'H', global = true, env = "SHOAL_HOST", value_name = "ADDRESS")]
-    host: Option<String>,
-    /// Use the address and the key of this docker context, as created by `shoal login`
-    #[arg(long, global = true, env = "SHOAL_CONTEXT", value_name = "NAME")]
-    context: Option<String>,
 }
 
 #[derive(Subcommand, Clone, Debug)]
@@ -86,7 +77,7 @@ enum Command {
     /// Manage namespaces, what their services may do, and their shares of the cluster
     #[command(subcommand)]
     Namespace(namespaces::NamespaceCommand),
-    /// Exchange an invitation for a key, and store it as a docker context
+    /// Remember a cluster's ssh address, or exchange an invitation for a key and store it as a docker context
     Login(login::LoginFlags),
     /// Print a configuration for kubectl and helm
     Kubeconfig(kubeconfig::KubeconfigFlags),
@@ -181,9 +172,9 @@ enum Command {
 }
 
 pub(crate) async fn run(line: Cli) -> Outcome {
-    let context = line.host.context.as_deref();
-    let client = || host::client(line.host.host.as_deref(), context);
-    let target = || deploy::Target::connect(line.host.host.as_deref(), context);
+    let (selection, context) = (&line.selection, line.selection.context());
+    let client = || selection.connect();
+    let target = || deploy::Target::connect(selection);
     match line.command {
         Command::Up(flags) => up::run(*flags).await,
         Command::Demo(flags) => demo::run(flags).await,
@@ -209,7 +200,7 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Address(command) => Box::pin(crate::addresses::run(&client()?, command)).await,
         Command::Notify(command) => Box::pin(crate::notify::run(&client()?, command)).await,
         Command::Join(flags) => join::run(&client()?, &flags).await,
-        Command::Host(command) => hosts::run(&client()?, command).await,
+        Command::Host(command) => hosts::run(selection, command).await,
         Command::Node(command) => nodes::run(&client()?, command).await,
         Command::Deploy(flags) => Box::pin(deploy::deploy(&target()?, &flags)).await,
         Command::Releases(flags) => Box::pin(deploy::history::list(&target()?, &flags)).await,
@@ -227,7 +218,7 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Config(command) => configs::run(&client()?, command).await,
         Command::Import(command) => import::run(&client()?, command).await,
         Command::Conflicts(command) => conflicts::run(&client()?, command).await,
-        Command::Simulate(flags) => simulate::run(line.host.host.as_deref(), context, flags).await,
+        Command::Simulate(flags) => simulate::run(selection, flags).await,
         Command::Version => print_line(Cli::command().render_version().trim_end()),
         Command::Completion { shell } => {
             let mut command = Cli::command().mut_subcommand("simulate", simulate::for_completion);

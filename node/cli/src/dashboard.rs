@@ -66,7 +66,9 @@ pub(crate) async fn run(client: &Client, flags: &DashboardFlags) -> Outcome {
             "Open this URL in a browser on this machine. Anyone with the URL {access}. Press Ctrl-C to stop."
         ),
     )?;
-    print_line(format!("From another machine: ssh -L {port}:127.0.0.1:{port} THIS-HOST"))?;
+    if client.is_local() {
+        print_line("On another machine, run `shoal -H ssh://THIS-HOST dashboard`.")?;
+    }
     loop {
         let Ok((stream, _)) = listener.accept().await else { continue };
         let (client, key) = (client.clone(), key.clone());

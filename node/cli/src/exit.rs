@@ -79,6 +79,7 @@ impl From<ClientError> for Failure {
         let code = match error {
             ClientError::Unreachable { .. }
             | ClientError::UnreachableTls { .. }
+            | ClientError::UnreachableSsh { .. }
             | ClientError::Denied(_) => Code::Unreachable,
             _ => Code::Failed,
         };

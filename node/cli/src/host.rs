@@ -1,35 +1,136 @@
-//! Resolves the address of the node that the CLI connects to.
+//! Chooses the node that the CLI connects to, and remembers an ssh address on a machine that runs none.
+//!
+//! Only the first address is remembered implicitly. One command for another cluster must not redirect the following ones.
 
-use std::path::PathBuf;
+use std::io::{self, IsTerminal};
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use shoal_settings::DEFAULT_DATA_DIR;
 
 use crate::client::Client;
-use crate::exit::Failure;
-use crate::remote::{Context, Remote, TlsFiles};
+use crate::exit::{Failure, Outcome};
+use crate::output::note;
+use crate::remote::{Context, Remote, TlsFiles, create_parent};
+use crate::tunnel::DEFAULT_SOCKET;
 
 pub(crate) const DEFAULT_HOST: &str = "unix:///run/shoal/docker.sock";
+const MAX_ADDRESS_BYTES: u64 = 4_096;
 
-/// Returns a client for a context, for a `tcp://` address with the files in DOCKER_CERT_PATH, or else for a socket.
-pub(crate) fn client(flag: Option<&str>, context: Option<&str>) -> Result<Client, Failure> {
-    let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
-    let flag = flag.filter(|host| !host.is_empty());
-    let remote = |address: &str, files| {
-        Remote::new(address, &files, variable("SHOAL_API_TOKEN")).map(Client::Remote)
-    };
-    let is_tcp = |host: &&str| host.starts_with("tcp://");
-    if let Some(name) = context.filter(|name| !name.is_empty()) {
-        if flag.is_some_and(|host| !is_tcp(&host)) {
-            return Err(Failure::usage(
-                "both a context and a socket are given: leave out --context or --host",
-            ));
+/// The flags that name a node.
+#[derive(Args, Clone, Debug)]
+pub(crate) struct Selection {
+    /// API of the node, as ssh://[USER@]HOST[:PORT], unix:///path or tcp://HOST:PORT
+    #[arg(long, short = 'H', global = true, env = "SHOAL_HOST", value_name = "ADDRESS")]
+    host: Option<String>,
+    /// Use the address and the key of this docker context, as created by `shoal login`
+    #[arg(long, global = true, env = "SHOAL_CONTEXT", value_name = "NAME")]
+    context: Option<String>,
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+impl Selection {
+    pub(crate) fn host(&self) -> Option<&str> {
+        self.host.as_deref().filter(|host| !host.is_empty())
+    }
+
+    pub(crate) fn context(&self) -> Option<&str> {
+        self.context.as_deref().filter(|name| !name.is_empty())
+    }
+
+    /// Whether no cluster is named or remembered.
+    pub(crate) fn is_default(&self) -> bool {
+        self.context().is_none() && self.address().is_ok_and(|address| address.is_none())
+    }
+
+    fn address(&self) -> Result<Option<String>, Failure> {
+        match self.host().map(str::to_owned).or_else(|| variable("DOCKER_HOST")) {
+            None if !has_local_node() => read_remembered(),
+            named => Ok(named),
         }
-        let context = Context::load(name)?;
-        return remote(flag.unwrap_or(&context.address), context.files);
     }
-    let docker_host = variable("DOCKER_HOST");
-    match (flag.or(docker_host.as_deref()).filter(is_tcp), variable("DOCKER_CERT_PATH")) {
-        (Some(address), Some(dir)) => remote(address, TlsFiles::read(dir.as_ref())?),
-        _ => socket(flag, docker_host.as_deref()).map(Client::new),
+
+    /// Returns a client for a context, an `ssh://` address, a `tcp://` address with the files in DOCKER_CERT_PATH, or a socket.
+    pub(crate) fn connect(&self) -> Result<Client, Failure> {
+        let remote = |address: &str, files| {
+            Remote::new(address, &files, variable("SHOAL_API_TOKEN")).map(Client::Remote)
+        };
+        if let Some(name) = self.context() {
+            if self.host().is_some_and(|host| !host.starts_with("tcp://")) {
+                return Err(Failure::usage(
+                    "both a context and a socket are given: leave out --context or --host",
+                ));
+            }
+            let context = Context::load(name)?;
+            return remote(self.host().unwrap_or(&context.address), context.files);
+        }
+        let address = self.address()?.unwrap_or_default();
+        match (address.split_once("://"), variable("DOCKER_CERT_PATH")) {
+            (Some(("ssh", destination)), _) => {
+                let client = Client::over_ssh(&["ssh".to_owned()], destination)?;
+                if self.host().is_some() && self.host() != variable("SHOAL_HOST").as_deref() {
+                    remember(&client.address());
+                }
+                Ok(client)
+            }
+            (Some(("tcp", _)), Some(dir)) => remote(&address, TlsFiles::read(dir.as_ref())?),
+            _ => socket(self.host(), variable("DOCKER_HOST").as_deref()).map(Client::new),
+        }
     }
+}
+
+/// A node that is stopped counts, so that its commands fail instead of reaching another cluster.
+pub(crate) fn has_local_node() -> bool {
+    Path::new(DEFAULT_SOCKET).exists() || Path::new(DEFAULT_DATA_DIR).exists()
+}
+
+fn remembered_path() -> Option<PathBuf> {
+    let home = || Some(Path::new(&variable("HOME")?).join(".config"));
+    Some(variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home)?.join("shoal/host"))
+}
+
+fn read_remembered() -> Result<Option<String>, Failure> {
+    let Some(path) = remembered_path().filter(|path| path.exists()) else { return Ok(None) };
+    let reason = match shoal_files::read_text(&path, MAX_ADDRESS_BYTES) {
+        Ok(text) if text.trim().starts_with("ssh://") => return Ok(Some(text.trim().to_owned())),
+        Ok(_) => "it has no ssh:// address".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(Failure::usage(format!(
+        "cannot use {}: {reason}. Replace it with `shoal login ssh://USER@HOST`",
+        path.display()
+    )))
+}
+
+/// Makes an `ssh://` address the default, unless this machine already has one.
+pub(crate) fn remember(address: &str) {
+    if has_local_node() {
+        return;
+    }
+    match read_remembered() {
+        Ok(None) => match set_default(address) {
+            Ok(()) => note(format!("Commands without --host now use {address}.")),
+            Err(failure) => note(format!("warning: {failure}")),
+        },
+        Ok(Some(default)) if default != address && io::stderr().is_terminal() => note(format!(
+            "Commands without --host still use {default}. To change that, run `shoal login {address}`."
+        )),
+        _ => {}
+    }
+}
+
+/// Replaces the remembered address.
+pub(crate) fn set_default(address: &str) -> Outcome {
+    let path = remembered_path()
+        .ok_or_else(|| Failure::failed("cannot remember the cluster: HOME is not set"))?;
+    create_parent(&path)
+        .and_then(|()| shoal_files::write_atomic(&path, format!("{address}\n").as_bytes()))
+        .map_err(|error| {
+            Failure::failed(format!("cannot remember the cluster in {}: {error}", path.display()))
+        })
 }
 
 /// Returns the socket path from `--host` (or SHOAL_HOST, which clap reads), then DOCKER_HOST, then the default.
@@ -48,7 +149,7 @@ pub(crate) fn socket(flag: Option<&str>, docker_host: Option<&str>) -> Result<Pa
         None if host.starts_with('/') => host,
         _ => {
             return Err(Failure::usage(format!(
-                "cannot use the address '{host}' (from {from}): use the form unix:///path, or tcp://HOST:PORT together with --context or DOCKER_CERT_PATH"
+                "cannot use the address '{host}' (from {from}): use the form ssh://USER@HOST or unix:///path, or tcp://HOST:PORT together with --context or DOCKER_CERT_PATH"
             )));
         }
     };

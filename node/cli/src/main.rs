@@ -56,6 +56,7 @@ mod status;
 mod token;
 mod top;
 mod trust;
+mod tunnel;
 mod up;
 mod volumes;
 

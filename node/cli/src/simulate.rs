@@ -15,7 +15,7 @@ use membership::wire::PROTOCOL_VERSION;
 use shoal_daemon::SHOAL_VERSION;
 
 use crate::exit::{Failure, Outcome};
-use crate::host;
+use crate::host::Selection;
 
 pub(crate) const SIMULATOR: &str = "shoal-simulate";
 /// For shell completion only.
@@ -38,12 +38,11 @@ pub(crate) struct SimulateFlags {
 
 /// Does not return if the simulator starts. It inherits the terminal and the process id, and so receives all signals.
 pub(crate) async fn run(
-    address: Option<&str>,
-    context: Option<&str>,
+    selection: &Selection,
     flags: SimulateFlags,
 ) -> Outcome {
     if let Some(path) = flags.query {
-        let response = host::client(address, context)?.get(&path).await?;
+        let response = selection.connect()?.get(&path).await?;
         // `print_line` would escape characters for a terminal.
         return writeln!(std::io::stdout(), "{response}")
             .map_err(|error| Failure::from_output_error(&error));
@@ -55,8 +54,8 @@ pub(crate) async fn run(
         .args(flags.arguments)
         .env("SHOAL_LAUNCHER", shoal)
         .env("SHOAL_LAUNCHER_VERSION", format!("{SHOAL_VERSION} (protocol {PROTOCOL_VERSION})"))
-        .envs(address.map(|address| ("SHOAL_HOST", address)))
-        .envs(context.map(|context| ("SHOAL_CONTEXT", context)))
+        .envs(selection.host().map(|address| ("SHOAL_HOST", address)))
+        .envs(selection.context().map(|context| ("SHOAL_CONTEXT", context)))
         .exec();
     // Exit code 1 would mean that a simulation found a violation.
     Err(Failure::usage(match error.kind() {

@@ -36,8 +36,8 @@ pub(crate) async fn run(client: &Client, command: StackCommand) -> Outcome {
         StackCommand::Ls(flags) => list(client, flags.format).await,
         StackCommand::Other(words) => {
             let target = match client {
-                Client::Local(socket) => format!("-H unix://{}", socket.display()),
                 Client::Remote(_) => "--context NAME".to_owned(),
+                _ => format!("-H {}", client.address()),
             };
             Err(Failure::usage(format!(
                 "there is no `shoal stack {}`, only `shoal stack ls`. `shoal deploy` deploys a Compose project, and the docker CLI has the other commands: `docker {target} stack --help`",

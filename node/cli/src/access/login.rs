@@ -12,7 +12,7 @@ use crate::client::{Client, decode};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, note, print_line};
 use crate::remote::{Context, Remote, TlsFiles, create_parent, parse_address};
-use crate::secret_input;
+use crate::{host, secret_input};
 
 pub(super) const DEFAULT_CONTEXT: &str = "shoal";
 pub(super) const WHOAMI: &str = "/shoal/v1/whoami";
@@ -21,12 +21,15 @@ pub(super) const WHOAMI: &str = "/shoal/v1/whoami";
 #[command(after_help = "\
 An admin gets the invitation from `shoal user add` or `shoal user invite`. The context is named shoal, unless --context is given.
 
-Example:
+With an ssh:// address, nothing is exchanged: commands without --host use that address from then on.
+
+Examples:
+  shoal login ssh://root@host-a
   shoal login host-a
   docker --context shoal stack deploy -c shop.yml shop")]
 pub(crate) struct LoginFlags {
-    /// A node that serves the TLS API
-    #[arg(value_name = "HOST[:PORT]", required_unless_present = "refresh")]
+    /// HOST[:PORT] of a node that serves the TLS API, or ssh://[USER@]HOST[:PORT]
+    #[arg(value_name = "ADDRESS", required_unless_present = "refresh")]
     address: Option<String>,
     /// Read the invitation from a file; `-` is standard input
     #[arg(long, value_name = "FILE", default_value = "-")]
@@ -43,7 +46,15 @@ pub(crate) struct LoginFlags {
 }
 
 pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
-    let name = context.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_CONTEXT);
+    if let Some(address) = flags.address.as_deref().and_then(|text| text.strip_prefix("ssh://")) {
+        if context.is_some() || flags.refresh || flags.kubeconfig.is_some() {
+            return Err(Failure::usage(
+                "--context, --refresh and --kubeconfig are for the TLS API, not for an ssh:// address",
+            ));
+        }
+        return choose_default(address).await;
+    }
+    let name = context.unwrap_or(DEFAULT_CONTEXT);
     let address =
         flags.address.as_deref().map(parse_address).transpose()?.map(|(address, _)| address);
     let destination = flags.kubeconfig.as_deref().map(Destination::open).transpose()?;
@@ -68,6 +79,18 @@ pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
     let Some(file) = destination else { return Ok(()) };
     file.link_to(&context)?;
     file.write(&kubeconfig::render(&context, &user.user, &user.grants))
+}
+
+async fn choose_default(address: &str) -> Outcome {
+    if host::has_local_node() {
+        return Err(Failure::usage(
+            "this machine has its own node, which stays the default: use --host or SHOAL_HOST",
+        ));
+    }
+    let client = Client::over_ssh(&["ssh".to_owned()], address)?;
+    client.get(WHOAMI).await?;
+    host::set_default(&client.address())?;
+    print_line(format!("Commands without --host now use {}.", client.address()))
 }
 
 async fn redeem(

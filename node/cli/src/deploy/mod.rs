@@ -161,7 +161,7 @@ impl<'a> Project<'a> {
                 "the project has {count} services, and a stack can have at most {MAX_PLANNED_SERVICES}: split it. Nothing was changed"
             )));
         }
-        let is_on_host = target.is_local() && checkout.is_none();
+        let is_on_host = target.client.is_local() && checkout.is_none();
         let environment = LocalEnvironment::new(&target.client, &compose, is_on_host).await?;
         let (mut stack, mut refusals) = shoal_compose::translate_partially(&model, &environment);
         for service in &mut stack.services {

@@ -18,6 +18,7 @@ use shoal_settings::SettingsFile;
 
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
+use crate::host::Selection;
 use crate::output::{self, note, print_line};
 use crate::service::FormatFlag;
 use crate::{age, simulate};
@@ -75,7 +76,8 @@ pub(crate) struct AddFlags {
     ssh: String,
 }
 
-pub(crate) async fn run(client: &Client, command: HostCommand) -> Outcome {
+pub(crate) async fn run(selection: &Selection, command: HostCommand) -> Outcome {
+    let client = &selection.connect()?;
     match command {
         HostCommand::Add(flags) => add(client, &flags).await,
         HostCommand::Upgrade(flags) => Box::pin(upgrade::run(client, &flags)).await,

@@ -1,0 +1,142 @@
+//! Forwards a node's socket through the user's `ssh`, so that its configuration, keys, agent and known hosts apply.
+//!
+//! A command opens one ssh connection, and each of its requests is a channel in it.
+
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use tempfile::TempDir;
+
+pub(crate) const DEFAULT_SOCKET: &str = "/run/shoal/docker.sock";
+/// Precedes the state of the socket, because a login script may print other lines.
+const MARKER: &str = "shoal-socket:";
+/// Ctrl-C reaches ssh too, but an interrupted command still needs the node to clean up. ssh keeps an ignored signal ignored.
+/// It cannot have its own process group, because it may ask for a passphrase.
+const IGNORE_INTERRUPT: &str = r#"trap '' INT; exec "$@""#;
+const OPTIONS: [&str; 5] = [
+    "-T",
+    "-oRemoteCommand=none",
+    "-oConnectTimeout=30",
+    "-oServerAliveInterval=15",
+    "-oStreamLocalBindMask=0177",
+];
+
+#[derive(Debug)]
+pub(crate) struct Tunnel {
+    /// `[USER@]HOST[:PORT][/SOCKET]`.
+    pub(crate) address: String,
+    socket: PathBuf,
+    ssh: Child,
+    _directory: TempDir,
+}
+
+impl Tunnel {
+    /// `ssh` is the program and its options. The error is the reason why the node cannot be reached.
+    pub(crate) fn open(ssh: &[String], address: &str) -> Result<Self, String> {
+        let address = address.trim_end_matches('/');
+        let (destination, remote) =
+            address.find('/').map_or((address, DEFAULT_SOCKET), |at| address.split_at(at));
+        if destination.is_empty() || remote.contains(['\'', '"', '\\', '$', '`', ':', '\n']) {
+            return Err("use the form ssh://[USER@]HOST[:PORT][/SOCKET]".to_owned());
+        }
+        let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let socket = directory.path().join("shoal.sock");
+        let child = Command::new("sh")
+            .args(["-c", IGNORE_INTERRUPT, "shoal"])
+            .args(ssh)
+            .args(OPTIONS)
+            .args(["-L", &format!("{}:{remote}", socket.display())])
+            .args(["--", &format!("ssh://{destination}"), &remote_command(remote)])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .map_err(|error| format!("cannot run ssh: {error}"))?;
+        let mut tunnel =
+            Self { address: address.to_owned(), socket, ssh: child, _directory: directory };
+        match tunnel.read_state().as_deref() {
+            Some("ready") if tunnel.socket.exists() => Ok(tunnel),
+            Some("ready") => Err(
+                "ssh has not forwarded the socket: check that your ssh configuration does not set ClearAllForwardings"
+                    .to_owned(),
+            ),
+            Some("missing") => Err(format!(
+                "no node runs there, because {remote} does not exist. Start it with `systemctl start shoal` on that host, or name another member with --host"
+            )),
+            Some(_) => Err(format!(
+                "this user may not use {remote}. Log in as root, or run `sudo usermod -aG docker $USER` on that host"
+            )),
+            None => Err(
+                "ssh has failed; its message is above. If that host is down, name another member with --host"
+                    .to_owned(),
+            ),
+        }
+    }
+
+    /// The local end.
+    pub(crate) fn socket(&self) -> &Path {
+        &self.socket
+    }
+
+    fn read_state(&mut self) -> Option<String> {
+        let lines = BufReader::new(self.ssh.stdout.as_mut()?).split(b'\n').map_while(Result::ok);
+        let mut lines = lines.map(|line| String::from_utf8_lossy(&line).into_owned());
+        lines.find_map(|line| Some(line.split_once(MARKER)?.1.trim().to_owned()))
+    }
+}
+
+/// Prints the state of the socket, and reads its input to the end, so that ssh also exits if this process is killed.
+fn remote_command(socket: &str) -> String {
+    let state = format!(
+        r#"if [ -w "{socket}" ]; then s=ready; elif LC_ALL=C ls "{socket}" 2>&1 | grep -q "No such"; then s=missing; else s=denied; fi"#
+    );
+    format!("sh -c '{state}; echo {MARKER}$s; exec cat'")
+}
+
+impl Drop for Tunnel {
+    fn drop(&mut self) {
+        // This fails only if ssh has already exited.
+        let _ = self.ssh.kill().and_then(|()| self.ssh.wait());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Stands in for ssh: it creates the local end of `-L`, and runs the last argument after a banner.
+    const FAKE_SSH: &str = r#"
+        while [ "$1" != -L ]; do shift; done
+        touch "${2%%:*}"
+        printf 'Welcome \377\nno newline'
+        exec sh -c "$5""#;
+
+    fn open(ssh: &str, address: &str) -> Result<Tunnel, String> {
+        Tunnel::open(&["sh", "-c", ssh, "ssh"].map(String::from), address)
+    }
+
+    #[test]
+    fn each_failure_names_its_cause() {
+        let node = tempfile::NamedTempFile::new().unwrap();
+        let address = format!("root@host:22{}", node.path().display());
+        assert!(open(FAKE_SSH, &address).unwrap().socket().exists());
+        for (ssh, address, cause) in [
+            (FAKE_SSH, "host/no/such/socket", "no node runs there"),
+            (FAKE_SSH, "host/a'b", "use the form"),
+            (FAKE_SSH, "", "use the form"),
+            ("exit 255", &address, "ssh has failed"),
+            ("echo shoal-socket:denied", &address, "usermod"),
+            ("echo shoal-socket:ready", &address, "ClearAllForwardings"),
+        ] {
+            let reason = open(ssh, address).unwrap_err();
+            assert!(reason.contains(cause), "{reason}");
+        }
+    }
+
+    #[test]
+    fn ssh_survives_an_interrupt() {
+        let node = tempfile::NamedTempFile::new().unwrap();
+        let address = format!("host{}", node.path().display());
+        open(&format!("kill -INT $$; {FAKE_SSH}"), &address).unwrap();
+    }
+}
