@@ -174,6 +174,8 @@ pub struct ProcessStatus {
     pub data_dir: PathBuf,
     /// "local", "lan" or "wan".
     pub timing_profile: &'static str,
+    /// The settings that a new member should get too, by their keys in the configuration file.
+    pub shared_settings: BTreeMap<String, String>,
     pub runtime: &'static str,
     pub failover_suspension: Option<FailoverSuspension>,
     pub warnings: Vec<String>,

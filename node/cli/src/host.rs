@@ -55,6 +55,11 @@ impl Selection {
 
     /// Returns a client for a context, an `ssh://` address, a `tcp://` address with the files in DOCKER_CERT_PATH, or a socket.
     pub(crate) fn connect(&self) -> Result<Client, Failure> {
+        self.connect_with(&["ssh".to_owned()])
+    }
+
+    /// Like [`Self::connect`], with another ssh program or options.
+    pub(crate) fn connect_with(&self, ssh: &[String]) -> Result<Client, Failure> {
         let remote = |address: &str, files| {
             Remote::new(address, &files, variable("SHOAL_API_TOKEN")).map(Client::Remote)
         };
@@ -70,7 +75,7 @@ impl Selection {
         let address = self.address()?.unwrap_or_default();
         match (address.split_once("://"), variable("DOCKER_CERT_PATH")) {
             (Some(("ssh", destination)), _) => {
-                let client = Client::over_ssh(&["ssh".to_owned()], destination)?;
+                let client = Client::over_ssh(ssh, destination)?;
                 if self.host().is_some() && self.host() != variable("SHOAL_HOST").as_deref() {
                     remember(&client.address());
                 }

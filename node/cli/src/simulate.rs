@@ -37,10 +37,7 @@ pub(crate) struct SimulateFlags {
 }
 
 /// Does not return if the simulator starts. It inherits the terminal and the process id, and so receives all signals.
-pub(crate) async fn run(
-    selection: &Selection,
-    flags: SimulateFlags,
-) -> Outcome {
+pub(crate) async fn run(selection: &Selection, flags: SimulateFlags) -> Outcome {
     if let Some(path) = flags.query {
         let response = selection.connect()?.get(&path).await?;
         // `print_line` would escape characters for a terminal.

@@ -5,7 +5,7 @@ use shoal_api::v1::{Outage, Status};
 use crate::client::{Client, decode};
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::{self, Colour, Format, Palette, print_line, short_id};
-use crate::{age, nodes, operation};
+use crate::{age, hosts, nodes, operation};
 
 /// Further outages of one kind are folded into one line.
 const OUTAGES_PER_KIND: usize = 8;
@@ -70,6 +70,9 @@ fn print(status: Status) -> Outcome {
     }
     output::section("Outages", Colour::Red, &outages(&status.outages.unwrap_or_default()))?;
     output::section("Warnings", Colour::Yellow, &warnings)?;
+    // They are no warnings, because a cluster may accept requests on only some of its hosts.
+    let differences = hosts::describe_differences(&status.members);
+    output::section("Settings that differ between hosts", Colour::Yellow, &differences)?;
     output::section("Hint", Colour::Bold, status.hint.as_slice())
 }
 

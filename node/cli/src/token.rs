@@ -55,7 +55,7 @@ pub(crate) async fn run(client: &Client, flags: &TokenFlags) -> Outcome {
     Ok(())
 }
 
-fn print(JoinToken { token, join, minutes }: JoinToken) -> Outcome {
+fn print(JoinToken { token, join, minutes, .. }: JoinToken) -> Outcome {
     // Only the token goes to standard output, so that $(shoal token) works.
     print_line(token)?;
     note(format!(

@@ -166,6 +166,7 @@ impl Backend for LocalNode {
             initial_profile: status.profile.clone(),
             data_dir: status.settings.data_dir.clone(),
             timing_profile: status.settings.profile.name(),
+            shared_settings: status.settings.shared.clone(),
             runtime: self.runtime.name(),
             failover_suspension: status.failover_suspension.clone(),
             warnings: status

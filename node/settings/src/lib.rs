@@ -25,12 +25,14 @@ mod exposure;
 mod hosts;
 mod layers;
 mod parse;
+mod shared;
 
 pub use acme::{AcmeDnsSettings, AcmeSettings};
 pub use declarations::PartialSettings;
 pub use hosts::ProvisioningSettings;
 use layers::{Layers, env_name, flag_name};
 pub use layers::{SettingsFile, Source};
+pub use shared::SharedSettings;
 
 /// The default address for peer connections.
 pub const DEFAULT_LISTEN: &str = "0.0.0.0:7946";
@@ -157,6 +159,8 @@ pub struct Settings {
     /// `--log`: `error`, `warn`, `info`, `debug`, `trace`, or directives such as `info,gossip=debug`.
     /// Default `info`.
     pub log: String,
+    /// Those of the above that a new member should get too.
+    pub shared: SharedSettings,
 }
 
 /// Settings of the HTTP ingress.
@@ -359,6 +363,7 @@ impl Settings {
             hosts: hosts?,
             address_hook: address_hook?,
             log: log?,
+            shared: layers.shared(),
         })
     }
 }

@@ -29,8 +29,8 @@ fn package_install_and_host_add_form_a_cluster_idempotently() -> Result<()> {
         ensure!(depends.contains(needed) && dockerfile.contains(needed), "{needed} is missing");
     }
     // An appended byte makes this another build than the packaged one. `host add` copies it to h1.
-    let alter =
-        "cd /usr/bin; cp shoal other; echo >>other; mv other shoal; systemctl restart shoal";
+    let alter = "cd /usr/bin; cp shoal other; echo >>other; mv other shoal
+        echo \"http = ':8080'\" >>/etc/shoal/shoal.toml; systemctl restart shoal";
     first.tool(&["sh", "-ec", alter])?;
     bed.wait_members(&[0], TIMEOUT)?;
     add_over_ssh(&bed)?;
@@ -150,6 +150,8 @@ fn add_over_ssh(bed: &Testbed) -> Result<()> {
     bed.host(1).tool(&["install", "/bin/false", "/usr/local/bin/shoal"])?;
     bed.host(2).tool(&["cp", &format!("{dir}/shoal-stripped"), "/usr/bin/shoal"])?;
     bed.host(2).tool(&["sh", "-ec", HIDE_DOCKER])?;
+    let own = "mkdir -p /etc/shoal; echo \"zone = 'own'\" >/etc/shoal/shoal.toml";
+    bed.host(2).tool(&["sh", "-ec", own])?;
     let settings = format!("{dir}/shoal.toml");
     fs::write(&settings, "zone = 'added'")?;
 
@@ -158,11 +160,14 @@ fn add_over_ssh(bed: &Testbed) -> Result<()> {
     let ssh = format!("ssh -F {dir}/ssh_config");
     let others = [1, 2].map(|index| format!("root@{}", bed.host(index).address()));
     let add = || -> Result<String> {
-        let add =
-            ["shoal", "host", "add", "--ssh", &ssh, "--config", &settings, &others[0], &others[1]];
-        let output = first.run(&add, secs(180))?;
-        ensure!(output.status.success(), "{output:?}");
-        Ok(output.stdout)
+        let mut printed = String::new();
+        for arguments in [&["--config", &settings, &others[0]][..], &[&others[1]]] {
+            let add = [&["shoal", "host", "add", "--ssh", &ssh], arguments].concat();
+            let output = first.run(&add, secs(180))?;
+            ensure!(output.status.success(), "{output:?}");
+            printed += &output.stdout;
+        }
+        Ok(printed)
     };
     let printed = add()?;
     let count = |text| printed.matches(text).count();
@@ -170,6 +175,11 @@ fn add_over_ssh(bed: &Testbed) -> Result<()> {
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
     ensure!(count("Docker installed") == 1, "{printed}");
     bed.wait_output(0, &["status", "--format", "json"], "\"added\"", TIMEOUT)?;
+    // h2 has got the member's settings besides its own, and h1 only the file.
+    for expected in ["8080 on h0, h2; none on h1", "Settings that differ"] {
+        bed.wait_output(0, &["status"], expected, TIMEOUT)?;
+    }
+    bed.wait_output(0, &["status", "--format", "json"], "\"own\"", TIMEOUT)?;
     let again = add()?;
     ensure!(again.matches("is already a member").count() == 2, "{again}");
     Ok(())

@@ -261,7 +261,9 @@ pub(crate) async fn inspect_member(
 /// Returns the join token. An admin can already run anything on the cluster, so the token grants nothing more.
 pub(crate) async fn token(api: Api) -> Result<Json<v1::JoinToken>, ApiError> {
     let join = api.backend.cluster().await.my_addr;
-    Ok(Json(v1::JoinToken { token: api.backend.as_admin()?.token(), join, minutes: None }))
+    let token = api.backend.as_admin()?.token();
+    let settings = Some(api.backend.as_admin()?.process_status().shared_settings);
+    Ok(Json(v1::JoinToken { token, join, minutes: None, settings }))
 }
 
 /// Rotates the join token and returns the new one.
@@ -287,7 +289,12 @@ pub(crate) async fn pool_token(
 async fn issue_ticket(api: &Api, pool: Option<String>) -> Result<Json<v1::JoinToken>, ApiError> {
     let token = api.backend.as_admin()?.ticket(pool).map_err(ApiError::unavailable)?;
     let minutes = Some(gossip::trust::ticket::TICKET_TTL.as_secs() / 60);
-    Ok(Json(v1::JoinToken { token, join: api.backend.cluster().await.my_addr, minutes }))
+    Ok(Json(v1::JoinToken {
+        token,
+        join: api.backend.cluster().await.my_addr,
+        minutes,
+        settings: None,
+    }))
 }
 
 /// Runs the checks of `shoal doctor` on this host.

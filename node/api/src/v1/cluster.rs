@@ -162,6 +162,9 @@ responses! {
         /// The lifetime of a single-use token.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub minutes: Option<u64>,
+        /// With the join token: this node's settings that a new member should get too. `None` from an older daemon.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub settings: Option<BTreeMap<String, String>>,
     }
 
     pub struct Provisioning {

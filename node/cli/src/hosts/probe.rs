@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::json::text;
+use crate::json::{items, text};
 use serde_json::Value;
 use shoal_model::collections::CollectMap;
 
@@ -26,10 +26,11 @@ pub(crate) struct Installation {
 pub(crate) struct LocalInfo {
     pub(crate) machine: String,
     pub(crate) version: String,
-    pub(crate) cluster: String,
+    /// `None` for the host that starts a new cluster.
+    pub(crate) cluster: Option<String>,
     pub(crate) installs_docker: bool,
-    /// The text of the configuration file for new hosts.
-    pub(crate) config: Option<String>,
+    /// Whether the host gets a new configuration file.
+    pub(crate) configures: bool,
 }
 
 /// A setup step. Steps run in declaration order.
@@ -114,7 +115,27 @@ impl HostProbe {
         self.facts.get("at").map(String::as_str)
     }
 
-    /// Returns the remaining setup steps, or none if the host is already a member.
+    pub(crate) fn is_member_of(&self, cluster: &str) -> bool {
+        self.node["cluster"]["id"] == cluster
+    }
+
+    /// Whether its node has peers or services, and so cannot join another cluster.
+    pub(crate) fn is_in_use(&self) -> bool {
+        items(&self.node["members"]).count() > 1
+            || self.node["services"]["count"].as_u64().is_some_and(|count| count > 0)
+    }
+
+    /// Whether it has the data of a node that does not respond, and whose cluster is therefore unknown.
+    pub(crate) fn has_stopped_node(&self) -> bool {
+        self.node.is_null() && self.fact("data") == "yes"
+    }
+
+    /// Whether a new configuration file takes effect.
+    pub(crate) fn can_be_configured(&self) -> bool {
+        self.node.is_null() || !self.fact("unit").is_empty()
+    }
+
+    /// Returns the remaining setup steps. A member needs none, unless it gets a new configuration.
     ///
     /// # Errors
     /// Describes the unmet prerequisite and how to fix it. The host is unchanged.
@@ -125,9 +146,8 @@ impl HostProbe {
         if self.fact("system") != "Linux" {
             return Err(format!("it runs {}; shoal needs Linux", self.fact("system")));
         }
-        let cluster = text(&self.node["cluster"]["id"]);
-        if cluster == local.cluster {
-            return Ok(Vec::new());
+        if local.cluster.as_deref().is_some_and(|cluster| self.is_member_of(cluster)) {
+            return Ok(Vec::from_iter(local.configures.then_some(SetupStep::Config)));
         }
         let members = self.node["members"].as_array().map_or(0, Vec::len);
         if members > 1 {
@@ -172,8 +192,8 @@ impl HostProbe {
         } else if local.installs_docker && self.fact("firewall_tools") == "missing" {
             steps.push(SetupStep::FirewallTools);
         }
-        if local.config.is_some() {
-            if !self.node.is_null() && self.fact("unit").is_empty() {
+        if local.configures {
+            if !self.can_be_configured() {
                 return Err(
                     "its node does not run under systemd, so --config cannot restart it: configure it by hand".into(),
                 );
@@ -192,7 +212,9 @@ impl HostProbe {
             }
             steps.push(SetupStep::Start);
         }
-        steps.push(SetupStep::Join);
+        if local.cluster.is_some() {
+            steps.push(SetupStep::Join);
+        }
         Ok(steps)
     }
 }
@@ -205,9 +227,9 @@ mod tests {
         LocalInfo {
             machine: "x86_64".into(),
             version: "0.1.0".into(),
-            cluster: "c1".into(),
+            cluster: Some("c1".into()),
             installs_docker: false,
-            config: None,
+            configures: false,
         }
     }
 

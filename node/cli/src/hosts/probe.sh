@@ -14,6 +14,7 @@ else
 fi
 fact system "$(uname -s)"
 fact machine "$(uname -m)"
+if $as_root test -e /var/lib/shoal/node.key; then fact data yes; fi
 if [ -d /run/systemd/system ]; then fact systemd yes; fi
 if $as_root test -S /var/run/docker.sock; then fact engine yes; fi
 if ! command -v nft >/dev/null || ! command -v iptables >/dev/null; then fact firewall_tools missing; fi

@@ -18,10 +18,14 @@ pub(crate) struct SshTarget {
     pub(crate) destination: String,
 }
 
+/// Splits the value of `--ssh`.
+pub(super) fn split_command(command: &str) -> Vec<String> {
+    command.split_whitespace().map(str::to_owned).collect()
+}
+
 impl SshTarget {
     pub(crate) fn new(command: &str, destination: &str) -> Self {
-        let ssh = command.split_whitespace().map(str::to_owned).collect();
-        Self { ssh, destination: destination.to_owned() }
+        Self { ssh: split_command(command), destination: destination.to_owned() }
     }
 
     /// This machine. A shell stands in for ssh, whose arguments are `--`, the destination and the command.

@@ -16,11 +16,12 @@ use tokio::time::{Instant, sleep};
 use super::health::{self, Problems, Subject};
 use super::probe::{HostProbe, Installation};
 use super::release::{Artifact, ArtifactKind, Version};
-use super::ssh::SshTarget;
+use super::ssh::{SshTarget, split_command};
 use super::{OWN_BINARY, PROBE_SCRIPT, read_file, shell_quote};
 use crate::client::{Client, ClientError};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
+use crate::host::Selection;
 use crate::nodes::list_behind_nat;
 use crate::output::{note, print_line};
 use crate::service::timeout;
@@ -146,7 +147,8 @@ impl Host {
     }
 }
 
-pub(super) async fn run(client: &Client, flags: &UpgradeFlags) -> Outcome {
+pub(super) async fn run(selection: &Selection, flags: &UpgradeFlags) -> Outcome {
+    let client = &selection.connect_with(&split_command(&flags.ssh))?;
     if let Some(path) = flags.from.as_ref().filter(|path| !path.exists()) {
         return Err(Failure::usage(format!(
             "--from {}: no such file or directory",
@@ -155,8 +157,10 @@ pub(super) async fn run(client: &Client, flags: &UpgradeFlags) -> Outcome {
     }
     let (status, known) = check_start(client, flags).await?;
     if flags.hosts.is_empty()
-        && let Some(member) =
-            list_behind_nat(client).await?.iter().find(|member| member.path != "self")
+        && let Some(member) = list_behind_nat(client)
+            .await?
+            .iter()
+            .find(|member| member.path != "self" || !client.is_local())
     {
         let reason = "it is behind NAT, so its address may belong to another machine here. List the ssh destinations of all hosts";
         return Err(not_started(&member.name, reason));
@@ -165,7 +169,7 @@ pub(super) async fn run(client: &Client, flags: &UpgradeFlags) -> Outcome {
     let (up, absent): (Vec<&Member>, Vec<&Member>) =
         current.partition(|member| health::is_up(member));
     let mut hosts: Vec<Host> = Vec::new();
-    for login in logins(up, flags) {
+    for login in logins(up, flags, client.is_local()) {
         let probed = Host::probe(&login, &status.members).await;
         let host = probed.map_err(|reason| not_started(&login.destination, &reason))?;
         if hosts.iter().any(|other| other.member.id == host.member.id) {
@@ -210,11 +214,11 @@ fn not_started(host: &str, reason: &str) -> Failure {
     Failure::failed(format!("cannot upgrade {host}: {reason}\nNo host was changed"))
 }
 
-/// This machine needs no ssh. Its node comes last, so that the old version judges the new one for as long as possible.
-fn logins(mut members: Vec<&Member>, flags: &UpgradeFlags) -> Vec<SshTarget> {
+/// This machine needs no ssh if it runs the node that is asked. That node comes last, so that the old version judges the new one for as long as possible.
+fn logins(mut members: Vec<&Member>, flags: &UpgradeFlags, is_node_local: bool) -> Vec<SshTarget> {
     let ip = |member: &Member| member.addr.parse::<SocketAddr>().map(|address| address.ip());
     let is_local = |member: &Member| {
-        member.is_me && ip(member).is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
+        is_node_local && member.is_me && ip(member).is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
     };
     let by_destination = |host: &String| {
         if members.iter().any(|member| member.name == *host && is_local(member)) {

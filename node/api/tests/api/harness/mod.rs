@@ -136,6 +136,7 @@ impl Backend for TestNode {
             initial_profile: profile(ALPHA),
             data_dir: PathBuf::from("/var/lib/shoal"),
             timing_profile: "lan",
+            shared_settings: [].into(),
             runtime: if self.engine.is_some() { "docker" } else { "process" },
             failover_suspension: None,
             warnings: Vec::new(),

@@ -1,0 +1,173 @@
+//! Runs the setup steps of `shoal host add` on one host.
+//!
+//! A new node starts as a single-node cluster and then runs `shoal join`. The token is passed on standard input, so it appears in
+//! no file and no process list.
+
+use std::path::Path;
+use std::time::Duration;
+
+use shoal_api::v1::Status;
+use shoal_settings::{DEFAULT_API, DEFAULT_CONFIG};
+use tokio::time::{Instant, sleep};
+
+use super::probe::SetupStep;
+use super::ssh::SshTarget;
+use super::{OWN_BINARY, read_file, shell_quote};
+use crate::output::note;
+use crate::simulate;
+
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Each poll is a login, and some firewalls limit their rate.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The Debian package's systemd unit. Its binary path is replaced on installation.
+const UNIT: &str = include_str!("../../packaging/shoal.service");
+const INSTALL_SCRIPT: &str = include_str!("../../packaging/install.sh");
+/// Keeps an existing file as `shoal.toml~`.
+const INSTALL_CONFIG: &str = r#"if cmp -s "$1.new" "$1"; then rm "$1.new"; else mv -b "$1.new" "$1"; fi
+if systemctl is-active --quiet shoal.service; then systemctl restart shoal.service; fi"#;
+const PACKAGED_PATH: &str = "/usr/bin/shoal";
+pub(super) const INSTALL_PATH: &str = "/usr/local/bin/shoal";
+const INSTALL_FILE: &str = r#"chmod 644 "$1.new"; mv "$1.new" "$1""#;
+/// Checks that the binary runs before installing it, because the host's C library may be too old.
+const INSTALL_BINARY: &str = r#"chmod 755 "$1.new"
+if ! output="$("$1.new" --version 2>&1)"; then
+    rm "$1.new"
+    echo "this build of shoal does not run there ($output): install a build for that system, then add the host again" >&2
+    exit 1
+fi
+mv "$1.new" "$1""#;
+
+/// Context for the setup steps on one host.
+pub(super) struct HostSetup<'a> {
+    pub(super) login: &'a SshTarget,
+    pub(super) sudo: &'a str,
+    /// Existing or future path of the binary on the host.
+    pub(super) binary: &'a str,
+    pub(super) member: &'a str,
+    pub(super) token: &'a str,
+    pub(super) config: &'a str,
+}
+
+impl HostSetup<'_> {
+    pub(super) async fn run_step(&self, step: SetupStep) -> Result<String, String> {
+        let sudo = self.sudo;
+        match step {
+            SetupStep::Binary => {
+                // The simulator comes first, because this step is not repeated once the host has shoal.
+                if let Some(simulator) = simulate::find_beside(Path::new(OWN_BINARY)) {
+                    let path = Path::new(self.binary).with_file_name(simulate::SIMULATOR);
+                    self.write(&path.to_string_lossy(), INSTALL_BINARY, &read_file(&simulator)?)
+                        .await?;
+                }
+                self.write(self.binary, INSTALL_BINARY, &read_file(Path::new(OWN_BINARY))?).await?;
+                Ok(format!("binary copied to {}", self.binary))
+            }
+            SetupStep::Docker | SetupStep::FirewallTools => {
+                let packages = if step == SetupStep::Docker { "Docker" } else { "firewall tools" };
+                note(format!("{}: installing {packages}", self.login.destination));
+                let line = format!("{sudo}sh -s -- --only-packages");
+                self.login.run(&line, INSTALL_SCRIPT.as_bytes()).await?;
+                Ok(format!("{packages} installed"))
+            }
+            SetupStep::Config => {
+                self.write(DEFAULT_CONFIG, INSTALL_CONFIG, self.config.as_bytes()).await?;
+                Ok("configured".to_owned())
+            }
+            SetupStep::Unit => {
+                let unit = unit_for(self.binary);
+                self.write("/etc/systemd/system/shoal.service", INSTALL_FILE, unit.as_bytes())
+                    .await?;
+                Ok("service installed".to_owned())
+            }
+            SetupStep::Start => {
+                let reload = format!("{sudo}systemctl daemon-reload");
+                let line = format!("{reload} && {sudo}systemctl enable --now shoal.service");
+                self.login.run(&line, b"").await?;
+                Ok("started".to_owned())
+            }
+            SetupStep::Join => {
+                let line = format!(
+                    "{sudo}{} --host {DEFAULT_API} join --wait 60s --token-file - {}",
+                    shell_quote(self.binary),
+                    shell_quote(self.member)
+                );
+                let output = self.login.run(&line, self.token.as_bytes()).await?;
+                Ok(output.trim().to_owned())
+            }
+        }
+    }
+
+    /// Waits until the node has started, and has synced with its peers.
+    pub(super) async fn wait_for_node(&self) -> Result<(), String> {
+        let binary = shell_quote(self.binary);
+        let line = format!("{}{binary} --host {DEFAULT_API} status --format json", self.sudo);
+        let deadline = Instant::now() + START_TIMEOUT;
+        loop {
+            let problem = match self.login.run(&line, b"").await {
+                Ok(output) if has_synced(&output) => return Ok(()),
+                Ok(_) => "it has not finished its initial sync".to_owned(),
+                Err(reason) => reason,
+            };
+            if Instant::now() >= deadline {
+                return Err(format!(
+                    "its node has not started: {problem}\nSee `journalctl -u shoal` there"
+                ));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Writes `PATH.new` and runs `install` on it, so that an interrupted copy replaces nothing.
+    async fn write(&self, path: &str, install: &str, content: &[u8]) -> Result<(), String> {
+        let script = shell_quote(&format!(
+            r#"set -e; mkdir -p "${{1%/*}}"; umask 077; cat >"$1.new"; {install}"#
+        ));
+        let line = format!("{}sh -c {script} sh {}", self.sudo, shell_quote(path));
+        self.login.run(&line, content).await.map(drop)
+    }
+}
+
+/// A login script may print lines before the status.
+fn has_synced(output: &str) -> bool {
+    let status = output.find('{').and_then(|at| serde_json::from_str::<Status>(&output[at..]).ok());
+    status.is_some_and(|status| status.members.iter().any(|one| one.is_me && !one.initial_sync))
+}
+
+/// Returns the package's unit, changed to start the binary at `path`.
+fn unit_for(path: &str) -> String {
+    let escaped = path.replace('%', "%%");
+    UNIT.replace(
+        PACKAGED_PATH,
+        &if path.contains(' ') { format!("\"{escaped}\"") } else { escaped },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unit_uses_the_installed_path() {
+        assert!(unit_for(INSTALL_PATH).contains("ExecStart=/usr/local/bin/shoal up\n"));
+        assert!(unit_for("/opt/100% b/shoal").contains("ExecStart=\"/opt/100%% b/shoal\" up\n"));
+        assert_eq!(shell_quote("a'b"), r"'a'\''b'");
+    }
+
+    #[tokio::test]
+    async fn binary_that_does_not_run_is_not_installed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("it's shoal");
+        let binary = path.to_str().unwrap();
+        let login = SshTarget::local("host");
+        let setup =
+            HostSetup { login: &login, sudo: "", binary, member: "", token: "", config: "" };
+
+        let broken = b"#!/bin/sh\necho GLIBC_2.34 not found >&2; exit 1";
+        let error = setup.write(binary, INSTALL_BINARY, broken).await.unwrap_err();
+        assert!(error.contains("does not run there (GLIBC_2.34 not found)"), "{error}");
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+
+        setup.write(binary, INSTALL_BINARY, b"#!/bin/sh\necho joined").await.unwrap();
+        assert_eq!(setup.run_step(SetupStep::Join).await, Ok("joined".to_owned()));
+    }
+}
