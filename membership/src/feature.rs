@@ -125,6 +125,8 @@ pub enum Feature {
     ImagePreloads,
     /// Ports that are published on one address. Older members do not publish them, and start their tasks without an address for them.
     PrivatePorts,
+    /// The containers of `shoal run`. Older members would start one without its client, and again after a failover.
+    OneOffs,
 }
 
 impl Feature {
@@ -186,7 +188,7 @@ impl Feature {
             | Self::VoterList => 17,
             Self::BackupRetention => 18,
             Self::ImagePreloads => 19,
-            Self::PrivatePorts => 20,
+            Self::PrivatePorts | Self::OneOffs => 20,
         }
     }
 }

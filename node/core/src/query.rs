@@ -113,6 +113,13 @@ impl Node {
         by_id.or_else(|| services.named(reference)).map(|service| self.service_view(service))
     }
 
+    /// The jobs of `shoal run`.
+    pub fn one_offs(&self) -> Vec<ServiceInfo> {
+        let all = self.env.view.services().iter();
+        let one_offs = all.filter(|service| service.submitted.one_off_node().is_some());
+        one_offs.map(|service| self.service_view(service)).collect()
+    }
+
     fn service_view(&self, service: &Service) -> ServiceInfo {
         let (running, completed, desired) = match &service.job {
             Some(job) => self.count_job(service, job),

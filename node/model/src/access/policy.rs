@@ -23,6 +23,7 @@ use crate::spec::schema::{
 };
 use crate::spec::volumes::COPIES;
 use crate::spec::{endpoints, lifecycle, routes, volume_policy};
+use crate::spec::{one_off, private_ports};
 use crate::terminal::escape_line;
 
 /// How many violations an error message lists.
@@ -268,6 +269,8 @@ impl<'a> Checker<'a> {
                 ("shoal.privileged" | "shoal.devices", _) => {
                     self.need(format!("the label {name}"), AllowanceKind::Privileged, "");
                 }
+                // The ports are checked with the others, and a container that waits for a client gains nothing.
+                (private_ports::LABEL | one_off::CONTAINER_LABEL, _) => {}
                 // Probes reach only the task, and its other containers get no more than its main one.
                 _ if lifecycle::is_label(name) => {}
                 _ => self.engine_label(name, value),

@@ -195,10 +195,17 @@ fn an_ordinary_stack_needs_no_allowance() {
         container(json!({ "CapabilityDrop": ["ALL"], "CapabilityAdd": ["CAP_CHOWN"] })),
         container(json!({ "Privileges": { "CredentialSpec": null, "NoNewPrivileges": true } })),
         task(json!({ "LogDriver": { "Options": { "max-size": "1m" } } })),
+        container(json!({ "Labels": { "shoal.run": "true" } })),
     ];
     for spec in specs {
         assert_eq!(missing(spec.clone(), &[]), [""; 0], "{spec}");
     }
+}
+
+#[test]
+fn a_private_port_needs_only_the_allowance_of_its_number() {
+    let spec = container(json!({ "Labels": { "shoal.publish": "127.0.0.1:5432:5432" } }));
+    assert_eq!(missing(spec, &["ports=5432"]), [""; 0]);
 }
 
 #[test]

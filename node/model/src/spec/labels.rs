@@ -10,7 +10,8 @@ use super::pool::POOL_LABEL;
 use super::volumes::COPIES;
 use super::{
     PARTITION_LABEL, SpecError, SubmittedSpec, backup, deployment, endpoints, invalid, lifecycle,
-    private_ports, proxy_protocol, rebalance, scale, schedule, sharing, start_order, volume_policy,
+    one_off, private_ports, proxy_protocol, rebalance, scale, schedule, sharing, start_order,
+    volume_policy,
 };
 
 const PREFIX: &str = "shoal.";
@@ -51,12 +52,18 @@ fn known() -> impl Iterator<Item = (&'static str, Owner)> {
         sharing::PRIORITY_LABEL,
         rebalance::LABEL,
     ]);
-    let service = service.chain(backup::LABELS);
+    let service = service.chain(backup::LABELS).chain([one_off::ORIGIN_LABEL, one_off::NODE_LABEL]);
     let service =
         service.chain(deployment::LABELS).chain(scale::LABELS).map(|name| (name, Owner::Service));
-    let container = ["shoal.privileged", "shoal.devices", KEEP_LABEL, private_ports::LABEL]
-        .into_iter()
-        .chain(lifecycle::LABELS);
+    let container = [
+        "shoal.privileged",
+        "shoal.devices",
+        KEEP_LABEL,
+        private_ports::LABEL,
+        one_off::CONTAINER_LABEL,
+    ]
+    .into_iter()
+    .chain(lifecycle::LABELS);
     let container = container.map(|name| (name, Owner::Container));
     let volume = [COPIES, "shoal.shared"].into_iter().chain(volume_policy::LABELS);
     service.chain(container).chain(volume.map(|name| (name, Owner::Volume)))

@@ -24,6 +24,7 @@ pub mod logs;
 pub mod network_policy;
 pub mod networks;
 pub mod objects;
+pub mod one_off;
 mod partition;
 pub mod pod;
 pub mod pool;

@@ -14,6 +14,7 @@ use bollard::models::{
 };
 use shoal_model::io::runtime::StartTask;
 use shoal_model::slot::PortStatus;
+use shoal_model::spec::one_off;
 use shoal_model::spec::schema::{HealthCheck, Mount, ResourceRequirements, StringMap};
 
 use super::{engine_local, network_spec};
@@ -47,6 +48,7 @@ pub(super) fn request(
         user: if_set(container.user),
         tty: Some(container.tty),
         open_stdin: Some(container.open_stdin),
+        stdin_once: container.labels.contains_key(one_off::CONTAINER_LABEL).then_some(true),
         env: if_set(container.env),
         cmd: if_set(container.args),
         // Without a command, the arguments go to the image's entrypoint.

@@ -51,6 +51,7 @@ mod logs;
 mod network_spec;
 mod networks;
 mod observe;
+mod one_off;
 mod pod;
 mod priority;
 mod probes;

@@ -25,7 +25,8 @@ use super::networks::{self, EngineNetworkError};
 use super::started::CreateParams;
 use super::subpaths::Staged;
 use super::{
-    RuntimeState, create, engine_local, launch, observe, pod, resolver, secret_driver, stop,
+    RuntimeState, create, engine_local, launch, observe, one_off, pod, resolver, secret_driver,
+    stop,
 };
 use crate::{FilesError, ownership};
 
@@ -226,7 +227,7 @@ async fn run(
         }
         created => created,
     };
-    let (container, _permit) = match created {
+    let (container, mut permit) = match created {
         Ok(container) => (container, permit),
         Err(error) if error.is_name_taken() => match inspect_earlier_attempt(shared, task).await? {
             EarlierAttempt::Created(container) => (container, permit),
@@ -243,6 +244,12 @@ async fn run(
         }
         Err(error) => return Err(not_created(error)),
     };
+    if one_off::needs_client(&body) {
+        drop(permit.take());
+        if let Err(error) = Box::pin(one_off::wait_for_client(shared, &container)).await {
+            return Err(discard(shared, task, &container, error).await);
+        }
+    }
     let group = lifecycle.as_ref().and_then(|lifecycle| lifecycle.group);
     if let Err(error) = Box::pin(launch::launch(shared, task, &container, &body, group)).await {
         return Err(discard(shared, task, &container, error).await);

@@ -128,7 +128,7 @@ fn identify(
         return Some(Arc::clone(identity));
     }
     let Some(service) = view.services().get(slot_id.service) else { return last.cloned() };
-    let origin = service.origin.and_then(|(id, _)| view.services().get(id)).unwrap_or(service);
+    let origin = origin_of(view, service).unwrap_or(service);
     let version = template.map_or(service, |template| service.version_of(template));
     let is_outdated = template.is_some() && template != version.active().map(|spec| spec.template);
     let pod = match last {
@@ -141,6 +141,16 @@ fn identify(
         shared.insert((slot_id.service, template), Arc::clone(&identity));
     }
     Some(identity)
+}
+
+/// The service whose connections a derived service or a one-off container may make and receive.
+fn origin_of<'v>(view: &'v View, service: &Service) -> Option<&'v Service> {
+    if let Some((id, _)) = service.origin {
+        return view.services().get(id);
+    }
+    // Any deployer can write the label.
+    let origin = view.services().named(service.submitted.one_off_origin()?)?;
+    (origin.namespace == service.namespace).then_some(origin)
 }
 
 /// Reads the service labels that the translation of a Kubernetes workload has written.

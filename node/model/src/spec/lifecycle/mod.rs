@@ -28,6 +28,7 @@ const POST_START: &str = "shoal.hook.started";
 const PRE_STOP: &str = "shoal.hook.stop";
 const GROUP: &str = "shoal.group";
 const ENV_FROM: &str = "shoal.env-from";
+pub(super) const ENV_PREFIX: &str = "shoal.env.";
 const INIT: &str = "shoal.init.";
 const SIDECAR: &str = "shoal.sidecar.";
 /// The first component of each family of labels, after `shoal.`.

@@ -126,7 +126,7 @@ impl Variable {
                 source: source.map_err(|reason| label_error(label, &reason))?,
             })
         };
-        labels.take_prefixed("shoal.env.").into_iter().map(parse).collect()
+        labels.take_prefixed(super::ENV_PREFIX).into_iter().map(parse).collect()
     }
 }
 
