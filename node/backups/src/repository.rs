@@ -16,7 +16,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::manifest::{DATA, MANIFESTS, MARKER, ObjectSizes, hash_series, series_prefix};
 use crate::storage::Storage;
-use crate::{BackupId, Error, Listing, Manifest, Target, Upload, cipher, pruning};
+use crate::{BackupId, Error, Listing, Manifest, Relay, Target, Upload, cipher, pruning};
 
 /// The number of parts that are transferred at once. It bounds the memory of a backup or restore.
 pub(crate) const CONCURRENT_PARTS: usize = 2;
@@ -91,13 +91,23 @@ impl Repository {
     /// # Errors
     /// The target is unusable, holds no repository, or has another key.
     pub fn open(target: &Target) -> BoxFuture<'_, Result<Self, Error>> {
-        Box::pin(async move {
-            let repository = Self::new(target)?;
-            if !repository.exists().await? {
-                return Err(Error::NoRepository(repository.storage.location.clone()));
-            }
-            Ok(repository)
-        })
+        Box::pin(async move { Self::new(target)?.require_existing().await })
+    }
+
+    /// Like [`Self::open`], for reading only.
+    pub fn open_through(
+        target: &Target,
+        relay: Box<dyn Relay>,
+    ) -> BoxFuture<'_, Result<Self, Error>> {
+        let storage = Arc::new(Storage::relayed(&target.location, relay));
+        Box::pin(Self { storage, key: target.key.clone() }.require_existing())
+    }
+
+    async fn require_existing(self) -> Result<Self, Error> {
+        if !self.exists().await? {
+            return Err(Error::NoRepository(self.storage.location.clone()));
+        }
+        Ok(self)
     }
 
     /// Backups stay readable if the marker is lost, for example to a bucket's expiry rule.

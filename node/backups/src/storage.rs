@@ -8,11 +8,13 @@ use shoal_system::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::manifest::ObjectSizes;
+use crate::relay::{Read, ReadRequest, Relay};
 use crate::s3::Bucket;
 use crate::{Error, Location, directory};
 
 /// A call to an unreachable network share may never return.
 const FILE_TIMEOUT: Duration = Duration::from_secs(300);
+const READ_ONLY: &str = "a relay only reads";
 
 #[derive(Debug)]
 pub(crate) struct Storage {
@@ -24,6 +26,7 @@ pub(crate) struct Storage {
 enum Backend {
     Directory(PathBuf),
     S3(Box<Bucket>),
+    Relayed(Box<dyn Relay>, Location),
 }
 
 async fn run_blocking<T: Send + 'static>(
@@ -50,6 +53,10 @@ impl Storage {
         Ok(Self { location: location.to_string(), backend })
     }
 
+    pub(crate) fn relayed(location: &Location, relay: Box<dyn Relay>) -> Self {
+        Self { location: location.to_string(), backend: Backend::Relayed(relay, location.clone()) }
+    }
+
     fn error(&self, action: &'static str, name: &str, reason: String) -> Error {
         Error::Storage { action, path: format!("{}/{name}", self.location), reason }
     }
@@ -61,6 +68,7 @@ impl Storage {
                     .await
             }
             Backend::S3(bucket) => bucket.put(name, object.into()).await,
+            Backend::Relayed(..) => Err(READ_ONLY.to_owned()),
         };
         result.map_err(|reason| self.error("write", name, reason))
     }
@@ -71,6 +79,10 @@ impl Storage {
                 run_blocking(root, name, |root, name| directory::get(&root.join(name))).await
             }
             Backend::S3(bucket) => bucket.get(name).await,
+            Backend::Relayed(relay, location) => {
+                let operation = Read::Get(name.to_owned());
+                relay.send(ReadRequest { location: location.clone(), operation }).await
+            }
         };
         result.map_err(|reason| self.error("read", name, reason))
     }
@@ -82,6 +94,7 @@ impl Storage {
                 run_blocking(root, name, |root, name| directory::delete(&root.join(name))).await
             }
             Backend::S3(bucket) => bucket.delete(name).await,
+            Backend::Relayed(..) => Err(READ_ONLY.to_owned()),
         };
         result.map_err(|reason| self.error("delete", name, reason))
     }
@@ -102,6 +115,14 @@ impl Storage {
         let result = match &self.backend {
             Backend::Directory(root) => run_blocking(root, prefix, directory::list).await,
             Backend::S3(bucket) => bucket.list(prefix).await,
+            Backend::Relayed(relay, location) => {
+                let operation = Read::List(prefix.to_owned());
+                let json = relay.send(ReadRequest { location: location.clone(), operation }).await;
+                json.and_then(|json| {
+                    serde_json::from_slice(&json.unwrap_or_default())
+                        .map_err(|error| error.to_string())
+                })
+            }
         };
         result.map_err(|reason| self.error("list", prefix, reason))
     }
