@@ -6,6 +6,7 @@ use membership::id::{AssetId, NetworkId};
 use serde_json::Value;
 use shoal_core::query::deploy::ServiceDraft;
 use shoal_model::spec::endpoints;
+use shoal_model::spec::network_policy::allow_from;
 use shoal_model::spec::private_ports;
 use shoal_model::spec::schema::SubmittedSpec;
 
@@ -62,6 +63,13 @@ pub(crate) fn prepare(
     if let Ok(mut ports) = private_ports::read(&SubmittedSpec::of(&spec)) {
         ports.retain(|port| !released_ports.contains(&port.published.into()));
         private_ports::write(&mut admissible, ports);
+    }
+    let networks = |spec: &Value| SubmittedSpec::of(spec).all_networks().count();
+    // The label needs an overlay network. It is checked again when the new ones exist.
+    if networks(&admissible) < networks(&spec)
+        && let Some(Value::Object(labels)) = admissible.pointer_mut("/Labels")
+    {
+        labels.shift_remove(allow_from::LABEL);
     }
     if !placeholders.is_empty() {
         // These labels refer to the service's secrets, configs and networks.
