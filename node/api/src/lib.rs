@@ -31,6 +31,7 @@ mod kubernetes;
 pub mod locked;
 mod node_view;
 pub mod notifier;
+mod one_off_leases;
 pub mod problem_events;
 pub mod prometheus;
 mod recent_lists;

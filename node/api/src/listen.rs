@@ -228,6 +228,7 @@ impl Listeners {
             recent_gets: Default::default(),
             recent_writes: Default::default(),
             feeds: Default::default(),
+            one_offs: Default::default(),
             policy: Default::default(),
         });
         let (state, tasks) = (&*dispatcher.state, TaskTracker::new());
@@ -236,6 +237,7 @@ impl Listeners {
                 () = state.events.listen(&state.node) => {}
                 () = record_incidents(backend.handles()) => {}
                 () = record_joins(&state.node) => {}
+                () = state.one_offs.remove_abandoned(&state.node) => {}
             }
         };
         let read_only = self

@@ -22,7 +22,8 @@ use crate::docker_api::{
 use crate::error::ApiError;
 use crate::extensions;
 use crate::extensions::{
-    audit, backup, backup_targets, cluster_backup, dashboard, namespaces, users, what_if,
+    audit, backup, backup_targets, cluster_backup, dashboard, leftovers, namespaces, one_offs,
+    users, what_if,
 };
 use crate::guard::{Need, Rule, guard};
 use crate::request_log::Audit;
@@ -209,6 +210,11 @@ fn own_routes() -> Vec<Route> {
         get(extensions::timeline::LOCAL_PATH, CLUSTER_VIEWER, extensions::timeline::of_this_node).for_peers(),
         get("/shoal/v1/page/{file}", VIEWER, dashboard::files::serve),
         get("/shoal/v1/containers/{name}", DEPLOYER, crate::docker_api::containers::resolve),
+        post("/shoal/v1/containers/{name}/connect", DEPLOYER, extensions::port_forward::connect).named("port-forward"),
+        post("/shoal/v1/services/{id}/run", DEPLOYER, one_offs::create).named("service run"),
+        post("/shoal/v1/one-offs/{name}/hold", DEPLOYER, one_offs::hold).audit(Audit::Never, "").streaming(),
+        post("/shoal/v1/one-offs/{name}/attach", DEPLOYER, one_offs::attach).audit(Audit::Never, ""),
+        post("/shoal/v1/one-offs/{name}/resize", DEPLOYER, one_offs::resize).audit(Audit::Never, ""),
         get("/shoal/v1/token", ADMIN, extensions::token).audit(Audit::Read, "token read").on_members(),
         post("/shoal/v1/token/rotate", ADMIN, extensions::rotate_token).change("token rotate").on_members(),
         post("/shoal/v1/token/single-use", ADMIN, extensions::single_use_token).change("token create").on_members(),
@@ -243,6 +249,10 @@ fn own_routes() -> Vec<Route> {
         get(extensions::releases::LOCAL_PATH, ADMIN, extensions::releases::of_this_node).for_peers(),
         get("/shoal/v1/volume-usage", DEPLOYER, extensions::volume_usage::of_cluster),
         get(extensions::volume_usage::LOCAL_PATH, ADMIN, extensions::volume_usage::of_this_node).for_peers(),
+        get("/shoal/v1/leftovers", DEPLOYER, leftovers::of_cluster),
+        get(leftovers::LOCAL_PATH, ADMIN, leftovers::of_this_node).for_peers(),
+        delete(leftovers::LOCAL_PATH, ADMIN, leftovers::remove_from_this_node).change("volume remove").for_peers(),
+        delete("/shoal/v1/members/{id}/volumes/{name}", DEPLOYER, leftovers::remove_volume).named("volume remove"),
         get("/shoal/v1/explain/{what}", VIEWER, what_if::explain),
         get("/shoal/v1/queue", VIEWER, what_if::queue),
         get("/shoal/v1/members", DISCOVERY, extensions::members),
@@ -286,6 +296,7 @@ fn security_routes() -> Vec<Route> {
         post("/shoal/v1/backup", ADMIN, cluster_backup::create).change("backup").on_members(),
         post("/shoal/v1/restore", ADMIN, cluster_backup::restore).change("restore").streaming(),
         post("/shoal/v1/backup-credentials", ADMIN, backup_targets::credentials).change("backup credentials").on_members(),
+        post("/shoal/v1/backup-objects", ADMIN, backup_targets::read_objects).audit(Audit::Never, "").on_members(),
         get("/shoal/v1/backup-series", VIEWER, backup_targets::series).on_members(),
         get("/shoal/v1/backup-targets", ADMIN, backup_targets::list).on_members(),
         post("/shoal/v1/backup-targets", ADMIN, backup_targets::add).change("backup target add").on_members(),

@@ -29,6 +29,7 @@ use crate::error::ApiError;
 use crate::event_history::EventHistory;
 use crate::failed_lookups::FailedLookups;
 use crate::node_view::NodeView;
+use crate::one_off_leases::OneOffLeases;
 use crate::recent_lists::RecentLists;
 use crate::request_log::RequestLog;
 use crate::requests::lookup;
@@ -61,6 +62,7 @@ pub(crate) struct ApiState {
     pub(crate) recent_gets: RecentLists,
     pub(crate) recent_writes: RecentLists,
     pub(crate) feeds: Feeds,
+    pub(crate) one_offs: OneOffLeases,
     pub(crate) policy: Mutex<CachedPolicy>,
 }
 

@@ -77,7 +77,7 @@ async fn check(api: &Api, labels: &Labels, written: &[&str]) -> Result<(), ApiEr
     }
     match written_mounts(spec).find(|mount| written.contains(&mount.source.as_str())) {
         Some(mount) => Err(ApiError::conflict(format!(
-            "{} of project {} already runs as service {name}, and a second container would corrupt {}. Use `shoal exec {name} COMMAND` for a one-off command, and `shoal deploy` instead of `docker compose up`",
+            "{} of project {} already runs as service {name}, and a second container would corrupt {}. Use `shoal run {name} COMMAND` for a one-off command, and `shoal deploy` instead of `docker compose up`",
             compose.key, compose.project, mount.source
         ))),
         None => Ok(()),

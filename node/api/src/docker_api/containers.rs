@@ -251,19 +251,24 @@ pub(crate) async fn resolve(
     api: Api,
     Path(reference): Path<String>,
 ) -> Result<Json<Value>, ApiError> {
+    let task = find_running(&api, &reference).await?;
+    Ok(Json(container(&task, &api.backend.members().await)))
+}
+
+pub(crate) async fn find_running(api: &Api, reference: &str) -> Result<TaskInfo, ApiError> {
     let (tasks, members) = tokio::join!(api.backend.tasks(TaskQuery::All), api.backend.members());
-    let task = task_names::by_service(&tasks, &reference)
-        .or_else(|| task_names::by_slot(&tasks, &members, &reference))
-        .or_else(|| task_names::by_container(&tasks, &reference));
+    let task = task_names::by_service(&tasks, reference)
+        .or_else(|| task_names::by_slot(&tasks, &members, reference))
+        .or_else(|| task_names::by_container(&tasks, reference));
     let Some(task) = task.filter(|task| task_names::is_running(task)) else {
         let service = api.service(reference.split('.').next().unwrap_or_default()).await?;
         let message = format!(
-            "{reference} has no running task; `shoal service ps {}` lists the service's tasks",
+            "{reference} has no running task; `shoal service ps {}` lists the service's tasks, and `shoal run` starts a separate container",
             service.name
         );
         return Err(ApiError::new(StatusCode::NOT_FOUND, message));
     };
-    Ok(Json(container(task, &members)))
+    Ok(task.clone())
 }
 
 fn container(task: &TaskInfo, members: &[MemberInfo]) -> Value {

@@ -7,10 +7,12 @@ use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use futures_util::TryFutureExt;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use shoal_system::task::spawn_task;
+use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::engine::EngineError;
 use crate::error::ApiError;
@@ -42,14 +44,33 @@ pub(crate) fn rebuild(
     head.uri = parse(path)?;
     head.extensions.insert(OriginalRequestUri(parse(&format!("{prefix}{path}"))?));
     head.extensions.insert(Rebuilt);
-    let upgrades = head.headers.contains_key(header::UPGRADE) && path.ends_with("/start");
+    let upgrades = head.headers.contains_key(header::UPGRADE)
+        && (path.ends_with("/start") || path.contains("/attach?"));
     head.headers.clear();
     head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     if upgrades {
-        head.headers.insert(header::CONNECTION, HeaderValue::from_static("Upgrade"));
-        head.headers.insert(header::UPGRADE, HeaderValue::from_static("tcp"));
+        head.headers.extend(upgrade_headers());
     }
     Ok(Request::from_parts(head, body.map_or_else(Body::empty, |json| json.to_string().into())))
+}
+
+pub(crate) fn upgrade_headers() -> [(header::HeaderName, HeaderValue); 2] {
+    [
+        (header::CONNECTION, HeaderValue::from_static("Upgrade")),
+        (header::UPGRADE, HeaderValue::from_static("tcp")),
+    ]
+}
+
+/// Accepts a client's upgrade, and joins its connection with `stream`.
+pub(crate) fn upgrade_to(
+    mut request: Request,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> Response {
+    let permit = request.extensions_mut().remove::<ConnectionPermit>();
+    let ConnectionClosed(closed) = request.extensions_mut().remove().unwrap_or_default();
+    let joined = tunnel(hyper::upgrade::on(request), async { Ok(stream) }, permit);
+    spawn_task(closed.run_until_cancelled_owned(joined));
+    (StatusCode::SWITCHING_PROTOCOLS, upgrade_headers()).into_response()
 }
 
 /// Sends a request to the local engine.
@@ -97,7 +118,7 @@ pub(crate) async fn relay<E, F: Future<Output = Result<hyper::Response<Incoming>
     let client = request.extensions_mut().remove().filter(|_| wants_upgrade);
     let mut response = send(request).await?;
     if let Some(client) = client.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS) {
-        let engine = hyper::upgrade::on(&mut response);
+        let engine = hyper::upgrade::on(&mut response).map_ok(TokioIo::new);
         // After a client's half-close, an idle tunnel no longer polls the client's stream and would miss its closing.
         spawn_task(closed.run_until_cancelled_owned(tunnel(client, engine, permit)));
     }
@@ -114,17 +135,17 @@ fn origin_form(uri: &Uri) -> Uri {
 /// Copies bytes in both directions until both are closed.
 async fn tunnel(
     client: hyper::upgrade::OnUpgrade,
-    engine: hyper::upgrade::OnUpgrade,
+    engine: impl Future<Output = hyper::Result<impl AsyncRead + AsyncWrite + Unpin>>,
     permit: Option<ConnectionPermit>,
 ) {
-    let (client, engine) = match tokio::try_join!(client, engine) {
+    let (client, mut engine) = match tokio::try_join!(client, engine) {
         Ok(both) => both,
         Err(error) => {
             tracing::debug!(%error, "connection upgrade failed");
             return;
         }
     };
-    let (mut client, mut engine) = (TokioIo::new(client), TokioIo::new(engine));
+    let mut client = TokioIo::new(client);
     if let Err(error) = tokio::io::copy_bidirectional(&mut client, &mut engine).await {
         tracing::debug!(%error, "upgraded connection failed");
     }

@@ -75,6 +75,15 @@ pub(crate) async fn credentials(api: Api) -> Result<Json<BTreeMap<String, Target
     Ok(Json(read_repositories(&api).await?))
 }
 
+/// Reads a target for a client over ssh, which has neither this host's directories nor its network.
+pub(crate) async fn read_objects(body: Bytes) -> Result<(StatusCode, Vec<u8>), ApiError> {
+    match read_typed::<shoal_backups::ReadRequest>(&body)?.execute().await {
+        Ok(Some(object)) => Ok((StatusCode::OK, object)),
+        Ok(None) => Ok((StatusCode::NO_CONTENT, Vec::new())),
+        Err(error) => Err(ApiError::new(StatusCode::BAD_GATEWAY, error.to_string())),
+    }
+}
+
 async fn read_repositories(api: &Api) -> Result<BTreeMap<String, Target>, ApiError> {
     let mut repositories = BTreeMap::new();
     for target in api.backend.backup_targets().await {

@@ -105,7 +105,7 @@ fn find_version(
         return found.map(existing).ok_or_else(|| {
             let kind = request.kind.name();
             ApiError::bad_request(format!(
-                "the external {kind} {name} does not exist: create it with `docker {kind} create`"
+                "the external {kind} {name} does not exist: create it with `shoal {kind} create {name}`"
             ))
         });
     };

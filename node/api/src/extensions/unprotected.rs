@@ -61,7 +61,7 @@ pub(super) fn reason(
         });
     }
     if copies.is_empty() {
-        reasons.push("no other host is eligible to keep one. Add a host with `shoal host add`, or check the service's constraints and `shoal node ls`".to_owned());
+        reasons.push("no other host is eligible to keep one. Add a host with `shoal node add`, or check the service's constraints and `shoal node ls`".to_owned());
     }
     Some(reasons.join("; "))
 }

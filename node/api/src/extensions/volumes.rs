@@ -180,7 +180,8 @@ fn lost_writer(volume: &ReplicatedVolume, writer: &VolumeHost, catalog: &VolumeC
         text += ". A conflict copy may be newer than the backup: see `shoal volume ls --conflicts`";
     }
     if is_abandoned {
-        text += &format!(". If you do not need it, `docker volume rm {name}` ends this warning");
+        text +=
+            &format!(". If you do not need it, `shoal volume rm --data {name}` ends this warning");
     }
     text
 }

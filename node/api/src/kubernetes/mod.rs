@@ -12,7 +12,7 @@ mod delete;
 mod exec;
 mod health;
 mod logs;
-mod pod_host;
+pub(crate) mod pod_host;
 mod port_forward;
 mod read;
 mod reviews;

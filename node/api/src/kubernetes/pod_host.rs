@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
 use hyper_util::rt::TokioIo;
 use membership::id::NodeId;
@@ -21,6 +21,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
 use super::{Call, store};
+use crate::docker_api::passthrough::upgrade_headers;
 use crate::docker_api::{containers, exec, passthrough};
 use crate::error::ApiError;
 use crate::state::{Api, read_body, read_json, read_typed};
@@ -29,7 +30,7 @@ const RESTART_PATH: &str = "/kubernetes/restart";
 const CONNECT_PATH: &str = "/kubernetes/connect";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
@@ -106,13 +107,6 @@ pub(super) async fn send(
     ))
 }
 
-fn upgrade_headers() -> [(header::HeaderName, HeaderValue); 2] {
-    [
-        (header::CONNECTION, HeaderValue::from_static("Upgrade")),
-        (header::UPGRADE, HeaderValue::from_static("tcp")),
-    ]
-}
-
 pub(super) async fn read(response: Response) -> Result<Value, Failure> {
     Ok(read_json(&read_body(response.into_body()).await?)?)
 }
@@ -150,19 +144,17 @@ async fn restart_here(api: &Api, slot: SlotId) -> Result<bool, ApiError> {
 }
 
 /// Connects to a port on the loopback address of a container.
-pub(super) async fn connect(
+pub(crate) async fn connect(
     api: &Api,
-    container: &Container,
+    node: NodeId,
+    container: &str,
     port: u16,
 ) -> Result<Box<dyn Duplex>, Failure> {
-    if is_local(api, container.node).await {
-        return Ok(Box::new(connect_here(api, &container.name, port).await?));
+    if is_local(api, node).await {
+        return Ok(Box::new(connect_here(api, container, port).await?));
     }
-    upgraded(
-        send(api, container.node, Method::POST, CONNECT_PATH, Some(json!([container.name, port])))
-            .await?,
-    )
-    .await
+    upgraded(send(api, node, Method::POST, CONNECT_PATH, Some(json!([container, port]))).await?)
+        .await
 }
 
 async fn connect_here(api: &Api, container: &str, port: u16) -> Result<TcpStream, ApiError> {
@@ -179,7 +171,7 @@ async fn connect_here(api: &Api, container: &str, port: u16) -> Result<TcpStream
     let stream =
         result.await.unwrap_or_else(|_| Err(io::Error::other("no thread could be started")));
     stream.and_then(TcpStream::from_std).map_err(|error| {
-        ApiError::unavailable(format!("cannot connect to port {port} of the pod: {error}"))
+        ApiError::unavailable(format!("cannot connect to port {port} of the container: {error}"))
     })
 }
 

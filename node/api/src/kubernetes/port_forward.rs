@@ -209,8 +209,9 @@ impl Tunnel {
         mut input: mpsc::Receiver<Bytes>,
         frame: impl Fn(&[u8]) -> Vec<u8>,
     ) -> Result<(), Failure> {
-        let (mut from_pod, mut to_pod) =
-            tokio::io::split(pod_host::connect(&self.api, &self.container, port).await?);
+        let (mut from_pod, mut to_pod) = tokio::io::split(
+            pod_host::connect(&self.api, self.container.node, &self.container.name, port).await?,
+        );
         let writing = async move {
             while let Some(bytes) = input.recv().await
                 && to_pod.write_all(&bytes).await.is_ok()

@@ -172,6 +172,10 @@ impl NodeView {
         self.scope.restrict_service(self.read(move |node| node.find_service(&reference)).await?)
     }
 
+    pub(crate) async fn one_offs(&self) -> Vec<ServiceInfo> {
+        self.read_as_admin(Node::one_offs).await
+    }
+
     /// A preview has the complete specs, so it needs the role deployer.
     pub(crate) async fn preview(
         &self,

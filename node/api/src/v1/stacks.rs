@@ -89,3 +89,26 @@ responses! {
         pub new: Option<String>,
     }
 }
+
+responses! {
+    /// What one host has of a stack.
+    pub struct Leftovers {
+        pub volumes: std::collections::BTreeSet<String>,
+        /// The stack that has created each of the volumes, if its label says so.
+        pub creators: std::collections::BTreeMap<String, String>,
+        /// The number of running containers.
+        pub containers: usize,
+    }
+
+    pub struct HostLeftovers {
+        pub id: String,
+        pub host: String,
+        /// `None` if the host does not respond, or runs an older version.
+        pub found: Option<Leftovers>,
+    }
+
+    pub struct StartedOneOff {
+        /// The name of its job.
+        pub name: String,
+    }
+}

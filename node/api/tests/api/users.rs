@@ -135,11 +135,13 @@ async fn every_change_that_is_declared_for_deployers_reaches_the_core() {
     let volume = json!({"Name": "shop_a", "Labels": {"shoal.shared": "true"}, "Driver": "nfs"});
     server.cluster().execute(ALPHA, Command::CreateVolume { spec: volume }).unwrap();
     let mut routes = declared_routes();
-    // An exec goes to the engine, and planning changes nothing.
+    // Sessions and the removal of a host's own volume go to an engine, and planning changes nothing.
     routes.retain(|(method, path, need)| {
         *need == Need::Role(Role::Deployer)
             && !method.is_safe()
-            && !path.contains("/exec")
+            && !["/exec", "/one-offs/", "/connect", "/members/"]
+                .iter()
+                .any(|part| path.contains(part))
             && !path.ends_with("/plan")
             && !path.ends_with("/image-volumes")
     });
@@ -147,6 +149,7 @@ async fn every_change_that_is_declared_for_deployers_reaches_the_core() {
     for (method, pattern, _) in routes {
         let kind = pattern.trim_start_matches("/shoal/v1").split('/').nth(1).unwrap();
         let body = match kind {
+            _ if pattern.ends_with("/run") => json!({"command": ["true"]}),
             "services" => service_spec("shop_a", "shop/a:1", 0),
             "networks" => json!({"Name": "shop_a", "Driver": "overlay"}),
             _ if pattern.ends_with("/releases") => json!({"after": 0, "origin": "here"}),

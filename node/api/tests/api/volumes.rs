@@ -105,7 +105,7 @@ async fn compose_cannot_start_a_second_copy_of_a_service_on_its_data() {
     {
         let response = create("db", config).await;
         assert_eq!(response.status, 409);
-        assert!(response.message().contains("shoal exec shop_db"), "{}", response.message());
+        assert!(response.message().contains("shoal run shop_db"), "{}", response.message());
     }
     // The fake engine responds with 418.
     assert_eq!(
@@ -232,7 +232,7 @@ async fn the_advice_for_a_lost_writer_changes_when_it_is_removed() {
     server.delete("/services/db-user").await.expect(200);
     let status = status_text(&server).await;
     assert!(status.contains("No service mounts it. If you need its data"), "{status}");
-    assert!(status.contains("`docker volume rm db` ends this warning\""), "{status}");
+    assert!(status.contains("`shoal volume rm --data db` ends this warning\""), "{status}");
 }
 
 #[tokio::test]
@@ -257,7 +257,7 @@ async fn the_last_host_is_told_what_to_remove_and_then_lists_no_standby() {
     server.delete("/nodes/gamma").await.expect(200);
     assert_eq!(listed(&server, "db").await["copies"], json!([]));
     let status = status_text(&server).await;
-    assert!(status.contains("`shoal host add`") && !status.contains("node rm"), "{status}");
+    assert!(status.contains("`shoal node add`") && !status.contains("node rm"), "{status}");
 }
 
 async fn removal_losses(server: &Server, nodes: &[&str]) -> Value {
