@@ -17,6 +17,7 @@ mod mounts;
 mod networks;
 mod order;
 mod ports;
+mod selection;
 mod service;
 mod storage;
 #[cfg(test)]
