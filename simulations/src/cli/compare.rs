@@ -11,7 +11,7 @@ use crate::workloads::scenario::amount;
 
 #[derive(Args, Clone, Debug)]
 pub struct CompareFlags {
-    /// Metrics of the earlier run, written with --save or --json.
+    /// Metrics of the earlier run, written with --save or --format json.
     baseline: PathBuf,
     /// Metrics of the later run.
     later: PathBuf,

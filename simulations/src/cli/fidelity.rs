@@ -13,8 +13,10 @@ pub struct FidelityFlags {
     /// Random seed.
     #[arg(long, default_value_t = 1)]
     pub(super) seed: u64,
-    /// Print the comparison as JSON.
-    #[arg(long)]
+    /// Output format.
+    #[arg(id = "format", long = "format", value_name = "FORMAT", value_parser = ["table", "json"])]
+    _format: Option<String>,
+    #[arg(long, hide = true, default_value_if("format", "json", "true"))]
     json: bool,
 }
 

@@ -12,8 +12,10 @@ use crate::workloads::scenario::amount;
 
 #[derive(Args, Clone, Debug, Default)]
 pub(super) struct OutputFlags {
-    /// Print the metrics as JSON.
-    #[arg(long)]
+    /// Output format.
+    #[arg(id = "format", long = "format", value_name = "FORMAT", value_parser = ["table", "json"])]
+    _format: Option<String>,
+    #[arg(long, hide = true, default_value_if("format", "json", "true"))]
     pub(super) json: bool,
     /// Write a self-contained HTML report to this file.
     #[arg(long, value_name = "FILE")]

@@ -12,6 +12,7 @@ fn eight_nodes_detect_a_crash_without_false_verdicts() {
         minutes: 1,
         updates: 2,
         crashes: 1,
+        format: None,
         json: false,
     };
     for report in run(&args).unwrap() {

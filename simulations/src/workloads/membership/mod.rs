@@ -55,8 +55,10 @@ pub struct Args {
     /// Number of nodes to crash permanently, one after another.
     #[arg(long, default_value_t = 5)]
     pub crashes: usize,
-    /// Print the results as JSON.
-    #[arg(long)]
+    /// Output format.
+    #[arg(long, value_parser = ["table", "json"])]
+    pub format: Option<String>,
+    #[arg(long, hide = true, default_value_if("format", "json", "true"))]
     pub json: bool,
 }
 
