@@ -24,8 +24,10 @@ pub(crate) enum AddressCommand {
     /// Add a floating address, or replace its method and constraints
     Add(AddFlags),
     /// List floating addresses and their holders
+    #[command(alias = "list")]
     Ls(FormatFlag),
     /// Remove a floating address
+    #[command(alias = "remove")]
     Rm {
         /// The IP address or DNS name
         address: String,

@@ -12,7 +12,7 @@ use crate::service::{FormatFlag, try_each};
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum ConflictsCommand {
     /// List conflicts
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls(FormatFlag),
     /// Show a conflict as JSON, including the overwritten spec
     Show {

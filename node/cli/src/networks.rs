@@ -17,7 +17,7 @@ pub(crate) enum NetworkCommand {
     )]
     Create(CreateFlags),
     /// List overlay networks and their transports
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls(FormatFlag),
     /// Show networks in detail, as JSON
     Inspect {
@@ -26,7 +26,7 @@ pub(crate) enum NetworkCommand {
         networks: Vec<String>,
     },
     /// Remove networks that no service uses
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Names, ids or id prefixes
         #[arg(required = true, value_name = "NETWORK")]

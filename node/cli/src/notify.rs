@@ -24,10 +24,12 @@ pub(crate) enum NotifyCommand {
     /// Send outages and recoveries to a webhook, Slack, Discord or ntfy, or a heartbeat to a monitor
     Add(AddFlags),
     /// List targets and silences
+    #[command(alias = "list")]
     Ls(FormatFlag),
     /// Send a test message or a heartbeat from this node
     Test(TargetName),
     /// Remove a target
+    #[command(alias = "remove")]
     Rm(TargetName),
     /// Stop sending to a target
     Pause(TargetName),
@@ -56,7 +58,7 @@ pub(crate) struct AddFlags {
     #[arg(long, value_name = "FILE")]
     url_file: PathBuf,
     /// The kind of receiver: slack, discord, ntfy or json
-    #[arg(long, value_parser = parse_format, required_unless_present = "heartbeat")]
+    #[arg(long = "type", alias = "format", value_name = "TYPE", value_parser = parse_format, required_unless_present = "heartbeat")]
     format: Option<MessageFormat>,
     /// Report only the services and volumes of this namespace
     #[arg(long)]

@@ -26,7 +26,7 @@ Without --user, the configuration has the key of the context that `shoal login` 
 
 Example:
   shoal user add alice --grant admin --no-invite
-  shoal kubeconfig --user alice --out alice.kubeconfig
+  shoal kubeconfig --user alice --output alice.kubeconfig
   kubectl --kubeconfig alice.kubeconfig get nodes")]
 pub(crate) struct KubeconfigFlags {
     /// Issue a new key for this user; needs the role admin
@@ -39,7 +39,7 @@ pub(crate) struct KubeconfigFlags {
     #[arg(long, value_name = "HOST[:PORT]")]
     address: Option<String>,
     /// Write a new file that only you can read, instead of printing
-    #[arg(long, short, value_name = "FILE")]
+    #[arg(long = "output", alias = "out", short, value_name = "FILE")]
     out: Option<PathBuf>,
 }
 
@@ -115,7 +115,7 @@ pub(super) fn refresh(old: &Context, new: &Context) {
     };
     note(match rewrite() {
         Some(path) => format!("Updated {} for kubectl and helm.", path.display()),
-        None => "If you use kubectl or helm, write their configuration again with `shoal kubeconfig --out FILE`.".to_owned(),
+        None => "If you use kubectl or helm, write their configuration again with `shoal kubeconfig --output FILE`.".to_owned(),
     });
 }
 

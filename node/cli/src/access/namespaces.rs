@@ -32,10 +32,12 @@ pub(crate) enum NamespaceCommand {
         deny: Vec<String>,
     },
     /// List namespaces with their allowances
+    #[command(alias = "list")]
     Ls(FormatFlag),
     /// Set a namespace's weight, quota and priority limit, or list those with the reservations
     Share(ShareFlags),
     /// Remove a namespace. Its objects remain, and belong to admins
+    #[command(alias = "remove")]
     Rm {
         /// The namespace's name
         name: String,

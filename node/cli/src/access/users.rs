@@ -37,8 +37,10 @@ pub(crate) enum UserCommand {
         no_invite: bool,
     },
     /// List users with their grants and credentials
+    #[command(alias = "list")]
     Ls(FormatFlag),
     /// Remove a user, and close its connections
+    #[command(alias = "remove")]
     Rm {
         /// The user's name
         name: String,
@@ -68,7 +70,7 @@ pub(crate) enum UserCommand {
         #[command(flatten)]
         issue: IssueFlags,
         /// The archive to create
-        #[arg(long, short, value_name = "FILE")]
+        #[arg(long = "output", alias = "out", short, value_name = "FILE")]
         out: PathBuf,
         /// The address in the context [default: a member that serves the TLS API]
         #[arg(long, value_name = "HOST[:PORT]")]

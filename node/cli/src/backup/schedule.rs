@@ -35,10 +35,12 @@ pub(crate) enum TargetCommand {
     /// Change a target's credentials or settings. Whatever you do not name stays as it is
     Update(Box<UpdateFlags>),
     /// List targets
+    #[command(alias = "list")]
     Ls(FormatFlag),
     /// Print the key of a target's backups
     Key(TargetName),
     /// Remove a target. Its backups remain, and need its key. On a terminal, it asks first
+    #[command(alias = "remove")]
     Rm(TargetName),
     /// Stop taking and deleting backups on a target
     Pause(TargetName),
@@ -68,7 +70,7 @@ pub(crate) struct AddFlags {
     #[arg(long, value_name = "CRON", default_value = "@daily")]
     schedule: String,
     /// The time zone of the schedule
-    #[arg(long, default_value = "UTC")]
+    #[arg(long = "time-zone", alias = "zone", default_value = "UTC")]
     zone: String,
     /// How many scheduled backups to keep of each volume, each dump and the cluster state
     #[arg(long, value_name = "N", default_value_t = 7)]
@@ -94,7 +96,7 @@ pub(crate) struct UpdateFlags {
     #[arg(long, value_name = "CRON")]
     schedule: Option<String>,
     /// The time zone of the schedule
-    #[arg(long)]
+    #[arg(long = "time-zone", alias = "zone")]
     zone: Option<String>,
     /// How many scheduled backups to keep. The earlier number also applies until `shoal backup prune`
     #[arg(long, value_name = "N")]
