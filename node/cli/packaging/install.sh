@@ -145,7 +145,7 @@ check_host() {
     [ "$(id -u)" = 0 ] || fail "run this as root, or install only the binary with --client DIRECTORY"
     [ -d /run/systemd/system ] || fail "this host has no systemd: use --client /usr/local/bin, and start 'shoal up' yourself"
     if [ -e /usr/bin/shoal ] || systemctl is-active --quiet shoal.service; then
-        fail "shoal is already installed: upgrade it with 'shoal host upgrade'"
+        fail "shoal is already installed: upgrade it with 'shoal node upgrade'"
     fi
     [ -z "$config" ] || [ -f "$config" ] || fail "$config is not a file"
     [ ! -S /var/run/docker.sock ] || return 0
@@ -165,7 +165,7 @@ start_node() {
     systemctl enable --quiet --now shoal.service
     for _ in $(seq 60); do
         if /usr/local/bin/shoal --host unix:///run/shoal/docker.sock status >/dev/null 2>&1; then
-            echo "shoal is running. Check this host with 'shoal doctor', and add others with 'shoal host add root@HOST'."
+            echo "shoal is running. Check this host with 'shoal doctor', and add others with 'shoal node add root@HOST'."
             return
         fi
         systemctl is-active --quiet shoal.service || break
@@ -207,7 +207,7 @@ main() {
     unpack
     if [ -z "$client" ] && [ -e /var/lib/shoal/store.redb ] && [ -e /usr/local/bin/shoal ]; then
         cmp -s "$work/shoal" /usr/local/bin/shoal ||
-            fail "this host has a node of another version: run 'systemctl start shoal', then 'shoal host upgrade'"
+            fail "this host has a node of another version: run 'systemctl start shoal', then 'shoal node upgrade'"
     fi
     install_binary "${client:-/usr/local/bin}/shoal"
     install_simulator "${client:-/usr/local/bin}/shoal-simulate"

@@ -8,6 +8,7 @@ mod history;
 mod inspect;
 mod location;
 mod prune;
+mod relay;
 mod restore_cluster;
 pub(crate) mod restore_volume;
 mod schedule;
@@ -54,7 +55,7 @@ enum BackupCommand {
     /// Delete the backups that a changed schedule or retention no longer keeps, after asking
     Prune(prune::PruneFlags),
     /// List the backups on a target
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         #[command(flatten)]
         source: SourceFlags,
@@ -79,7 +80,7 @@ pub(crate) struct RestoreFlags {
     #[arg(long, value_name = "FILE", default_value = "-")]
     key_file: PathBuf,
     /// Only check that the key opens FILE; this needs no node
-    #[arg(long, conflicts_with = "from")]
+    #[arg(long = "dry-run", alias = "check", conflicts_with = "from")]
     check: bool,
     /// Start no service until `shoal service resume`, for example in a drill
     #[arg(long)]

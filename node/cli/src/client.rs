@@ -62,6 +62,11 @@ impl ClientError {
         matches!(self, Self::Refused { status, .. } if *status == StatusCode::NOT_FOUND)
     }
 
+    /// Whether the node has refused the request itself, and has not failed.
+    pub(crate) fn is_client_error(&self) -> bool {
+        matches!(self, Self::Refused { status, .. } if status.is_client_error())
+    }
+
     /// Whether the update was rejected because the object was modified concurrently.
     pub(crate) fn is_out_of_sequence(&self) -> bool {
         matches!(self, Self::Refused { message, .. } if message.ends_with("update out of sequence"))
@@ -175,6 +180,20 @@ impl Client {
         let body = with_timeout(read(response.into_body())).await?;
         serde_json::from_slice(if body.is_empty() { b"null" } else { &body[..] })
             .map_err(|error| ClientError::Interrupted(format!("the body is not JSON ({error})")))
+    }
+
+    /// Posts JSON, and returns the bytes of the response unless its status is 204.
+    pub(crate) async fn download(
+        &self,
+        path: &str,
+        body: &Value,
+    ) -> Result<Option<Bytes>, ClientError> {
+        let response = self.send_bytes(Method::POST, path, body.to_string().into()).await?;
+        let response = check(response, StatusCode::is_success).await?;
+        if response.status() == StatusCode::NO_CONTENT {
+            return Ok(None);
+        }
+        read(response.into_body()).await.map(Some)
     }
 
     /// Proxies a request to the node and returns the response as a stream.

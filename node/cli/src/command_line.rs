@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use clap::{CommandFactory, Parser, Subcommand};
 use membership::wire::PROTOCOL_VERSION;
 use shoal_daemon::SHOAL_VERSION;
+use shoal_model::spec::files::AssetKind;
 
 use crate::access::{audit, kubeconfig, lock, login, namespaces, users};
 use crate::exit::{Failure, Outcome};
@@ -13,9 +14,9 @@ use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
 use crate::stacks::{self, StackCommand};
 use crate::{
-    backup, configs, conflicts, dashboard, demo, deploy, doctor, exec, explain, host, hosts,
-    import, join, leave, networks, nodes, plan, sharing, simulate, status, token, top, trust, up,
-    volumes,
+    assets, backup, conflicts, dashboard, demo, deploy, doctor, exec, explain, host, import, join,
+    leave, networks, nodes, one_off, plan, port_forward, sharing, simulate, status, token, top,
+    trust, up, volumes,
 };
 
 /// `host add` and the packaging scripts read the version number as the second word of `shoal --version`.
@@ -58,7 +59,7 @@ enum Command {
     Demo(demo::DemoFlags),
     /// Move this node's replicas to other nodes and leave the cluster
     Leave(leave::LeaveFlags),
-    /// Show this node, the members, and the outages and warnings of the whole cluster
+    /// Show the hosts, and the outages and warnings of the cluster
     Status(status::StatusFlags),
     /// Check this host's kernel, engine, firewall, disks, clock, DNS and overlay networks; also works without a node
     Doctor(doctor::DoctorFlags),
@@ -93,7 +94,7 @@ enum Command {
     Lock(lock::LockFlags),
     /// Unlock a node after a reboot
     Unlock(lock::UnlockFlags),
-    /// Schedule, list and verify encrypted backups of volumes and the cluster state, or write the cluster state to a file
+    /// Schedule, take, list and verify encrypted backups
     Backup(Box<backup::BackupFlags>),
     /// Restore a cluster from a backup target or a file on this node; it must be an empty single-node cluster
     Restore(Box<backup::RestoreFlags>),
@@ -105,32 +106,45 @@ enum Command {
     Address(crate::addresses::AddressCommand),
     /// Join this node to another cluster; it must be an empty single-node cluster
     Join(join::JoinFlags),
-    /// Add and upgrade hosts, and list provisioned hosts
-    #[command(subcommand)]
-    Host(hosts::HostCommand),
-    /// List, inspect and update nodes
+    /// Another name for `shoal node`
+    #[command(subcommand, hide = true)]
+    Host(nodes::HostCommand),
+    /// Add, list, drain, upgrade and remove hosts
     #[command(subcommand)]
     Node(nodes::NodeCommand),
-    /// Build a Compose project, show the changes to its stack, and roll them out
+    /// Build a Compose project, show the changes, and roll them out
     #[command(after_help = DEPLOY_HELP)]
     Deploy(Box<deploy::DeployFlags>),
-    /// Show what a deploy would change and which tasks it would restart; exits with 3 if there is a difference
+    /// Show what a deploy would change and restart; exits with 3 if anything
     #[command(after_help = DEPLOY_HELP)]
     Diff(Box<deploy::DiffFlags>),
     /// List the releases of a stack, and show which one is serving
     Releases(deploy::history::ReleasesFlags),
-    /// Return a stack to its last good release, or to a chosen one, without running its migrations
+    /// Return a stack to an earlier release, without its migrations
     Rollback(deploy::rollback::RollbackFlags),
     /// Create, list, update and remove services
     #[command(subcommand)]
     Service(ServiceCommand),
-    /// List stacks; `shoal deploy` deploys them, and `docker stack rm` removes them
+    /// List stacks
     #[command(subcommand)]
     Stack(StackCommand),
-    /// Show the logs of a service's replicas from all hosts
-    Logs(service::logs::LogFlags),
-    /// Run a command in a replica on any host
+    /// List the tasks of a stack, with their hosts and errors
+    Ps(stacks::PsFlags),
+    /// Show the logs of a stack or of services, from all hosts
+    Logs(stacks::StackLogFlags),
+    /// Run a command in a running replica
     Exec(exec::ExecFlags),
+    /// Run a command in a new container of a service
+    Run(one_off::RunFlags),
+    /// Replace the tasks of a stack or of services
+    Restart(deploy::restart::RestartFlags),
+    /// Reach a service's port from this machine, without publishing it
+    PortForward(port_forward::PortForwardFlags),
+    /// Remove a stack; its volumes are kept unless you add --volumes
+    Down(deploy::down::DownFlags),
+    /// Create, list and remove secrets
+    #[command(subcommand)]
+    Secret(assets::AssetCommand),
     /// Create, list and remove overlay networks
     #[command(subcommand)]
     Network(networks::NetworkCommand),
@@ -143,9 +157,9 @@ enum Command {
     Explain(explain::ExplainFlags),
     /// List the jobs and services that wait for a host, in the order in which they get one
     Queue(service::FormatFlag),
-    /// Replace the content of configs in place
+    /// Create, list, update and remove configs
     #[command(subcommand)]
-    Config(configs::ConfigCommand),
+    Config(assets::ConfigCommand),
     /// Import services from another orchestrator
     #[command(subcommand)]
     Import(import::ImportCommand),
@@ -200,22 +214,28 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Address(command) => Box::pin(crate::addresses::run(&client()?, command)).await,
         Command::Notify(command) => Box::pin(crate::notify::run(&client()?, command)).await,
         Command::Join(flags) => join::run(&client()?, &flags).await,
-        Command::Host(command) => hosts::run(selection, command).await,
-        Command::Node(command) => nodes::run(&client()?, command).await,
+        Command::Host(command) => nodes::run(selection, command.into()).await,
+        Command::Node(command) => nodes::run(selection, command).await,
         Command::Deploy(flags) => Box::pin(deploy::deploy(&target()?, &flags)).await,
         Command::Releases(flags) => Box::pin(deploy::history::list(&target()?, &flags)).await,
         Command::Rollback(flags) => Box::pin(deploy::rollback::run(&target()?, &flags)).await,
         Command::Diff(flags) => Box::pin(deploy::diff(&target()?, &flags)).await,
         Command::Service(command) => service::run(&client()?, command).await,
-        Command::Stack(command) => stacks::run(&client()?, command).await,
-        Command::Logs(flags) => service::run(&client()?, ServiceCommand::Logs(flags)).await,
-        Command::Exec(flags) => exec::run(&client()?, &flags).await,
+        Command::Stack(command) => Box::pin(stacks::run(&target()?, command)).await,
+        Command::Ps(flags) => stacks::list_tasks(&target()?, &flags).await,
+        Command::Logs(flags) => stacks::show_logs(&target()?, &flags).await,
+        Command::Exec(flags) => exec::run(&target()?, &flags).await,
+        Command::Run(flags) => Box::pin(one_off::run(&target()?, &flags)).await,
+        Command::Restart(flags) => Box::pin(deploy::restart::run(&target()?, &flags)).await,
+        Command::PortForward(flags) => port_forward::run(&target()?, &flags).await,
+        Command::Down(flags) => Box::pin(deploy::down::run(&target()?, &flags)).await,
+        Command::Secret(command) => assets::run(&client()?, AssetKind::Secret, command).await,
         Command::Network(command) => networks::run(&client()?, command).await,
         Command::Volume(command) => volumes::run(&client()?, command).await,
         Command::Plan(flags) => plan::run(&client()?, &flags).await,
         Command::Explain(flags) => explain::run(&client()?, &flags).await,
         Command::Queue(flags) => sharing::queue(&client()?, flags).await,
-        Command::Config(command) => configs::run(&client()?, command).await,
+        Command::Config(command) => assets::run_for_configs(&client()?, command).await,
         Command::Import(command) => import::run(&client()?, command).await,
         Command::Conflicts(command) => conflicts::run(&client()?, command).await,
         Command::Simulate(flags) => simulate::run(selection, flags).await,
@@ -290,6 +310,20 @@ mod tests {
             "shoal up --hosts-scale-down-delay 5m",
             "shoal up --hosts-calm 5m",
             "shoal host ls",
+            "shoal host rm a",
+            "shoal node add root@a",
+            "shoal volume rm -f a",
+            "shoal volume prune --force",
+            "shoal volume export --from h0 db",
+            "shoal join --wait 1m a",
+            "shoal kubeconfig --out a",
+            "shoal restore --check a",
+            "shoal backup target update --zone UTC a",
+            "shoal notify add a --url-file - --format slack",
+            "shoal run --rm -e A=1 web rails console -e test",
+            "shoal deploy --no-deps web",
+            "shoal down -v --remove-orphans -p shop",
+            "shoal stack rm shop",
             "shoal import swarm --from unix:///x --stopped --secrets . --dry-run --format json web db",
             "shoal service create --secret key --config source=site,target=/etc/site busybox",
             "shoal service update --secret-rm old --secret-add source=new,target=old web",
@@ -328,6 +362,9 @@ mod tests {
             "shoal import",
             "shoal service create --secret target=x busybox",
             "shoal nonsense",
+            "shoal down web",
+            "shoal down -f other.yml",
+            "shoal deploy --prune web",
         ] {
             assert!(!accepts(line), "{line}");
         }

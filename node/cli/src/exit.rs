@@ -21,7 +21,7 @@ pub(crate) enum Code {
     Usage,
     NotConverged,
     Unreachable,
-    /// The exit code of the command that `shoal exec` ran. No message is printed.
+    /// The exit code of the command that `shoal exec` or `shoal run` ran. No message is printed.
     Command(u8),
 }
 

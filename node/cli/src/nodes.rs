@@ -15,10 +15,11 @@ use shoal_model::units::format_size;
 
 use crate::client::{Client, ClientError, filters, url_encode};
 use crate::exit::{Failure, Outcome};
+use crate::host::Selection;
 use crate::json::{items, text};
 use crate::output::{self, Colour, Palette, cores, print_line, short_id};
 use crate::service::{FormatFlag, label, print_tasks, timeout, try_each, value_name};
-use crate::{age, escape, maintenance, prompt, trust};
+use crate::{age, escape, hosts, maintenance, prompt, trust};
 
 /// Maximum attempts of an update that conflicts with concurrent updates.
 const MAX_ATTEMPTS: usize = 5;
@@ -26,14 +27,50 @@ const MAX_ATTEMPTS: usize = 5;
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum NodeCommand {
     /// List nodes with their state and its reason
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         #[command(flatten)]
         format: FormatFlag,
         /// Show how this node reaches each of the others, and the round-trip times
         #[arg(long)]
         paths: bool,
+        /// List the automatically provisioned hosts, and the reason for each
+        #[arg(long, conflicts_with = "paths")]
+        provisioned: bool,
     },
+    #[command(flatten)]
+    Other(NodeAction),
+}
+
+/// `shoal host` is another name for `shoal node`, except that its `ls` lists only provisioned hosts.
+#[derive(Subcommand, Clone, Debug)]
+pub(crate) enum HostCommand {
+    /// The same as `shoal node ls --provisioned`
+    #[command(alias = "list")]
+    Ls(FormatFlag),
+    #[command(flatten)]
+    Other(NodeAction),
+}
+
+impl From<HostCommand> for NodeCommand {
+    fn from(command: HostCommand) -> Self {
+        match command {
+            HostCommand::Ls(format) => Self::Ls { format, paths: false, provisioned: true },
+            HostCommand::Other(action) => Self::Other(action),
+        }
+    }
+}
+
+#[derive(Subcommand, Clone, Debug)]
+pub(crate) enum NodeAction {
+    #[command(flatten)]
+    Setup(hosts::SetupCommand),
+    #[command(flatten)]
+    Member(MemberCommand),
+}
+
+#[derive(Subcommand, Clone, Debug)]
+pub(crate) enum MemberCommand {
     /// Show nodes in detail, as JSON
     Inspect {
         /// Names, ids, id prefixes or `self`
@@ -51,7 +88,7 @@ pub(crate) enum NodeCommand {
         timeout: Duration,
     },
     /// Remove nodes that are down or have left; their keys are rejected from then on
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm(RemoveFlags),
     /// Admit pending hosts, which joined with a token that had already been replaced
     Approve {
@@ -150,21 +187,34 @@ enum Role {
     Worker,
 }
 
-pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
+pub(crate) async fn run(selection: &Selection, command: NodeCommand) -> Outcome {
     match command {
-        NodeCommand::Ls { format, paths: true } => {
-            output::show(format.format, client.get("/shoal/v1/paths").await?, path_table)
+        NodeCommand::Ls { format, provisioned: true, .. } => {
+            hosts::list_provisioned(&selection.connect()?, format).await
         }
-        NodeCommand::Ls { format, paths: false } => {
-            let members = client.get("/shoal/v1/members").await?;
+        NodeCommand::Ls { format, paths: true, .. } => {
+            let paths = selection.connect()?.get("/shoal/v1/paths").await?;
+            output::show(format.format, paths, path_table)
+        }
+        NodeCommand::Ls { format, .. } => {
+            let members = selection.connect()?.get("/shoal/v1/members").await?;
             output::show(format.format, members, |members: Vec<_>| table(&members, &[]))
         }
-        NodeCommand::Inspect { nodes } => inspect(client, &nodes).await,
-        NodeCommand::Update(flags) => update(client, &flags).await,
-        NodeCommand::Drain(flags) => drain(client, &flags).await,
-        NodeCommand::Handover { timeout } => maintenance::prepare_shutdown(client, timeout).await,
-        NodeCommand::Rm(flags) => remove(client, &flags).await,
-        NodeCommand::Approve { nodes } => {
+        NodeCommand::Other(NodeAction::Setup(command)) => hosts::run(selection, command).await,
+        NodeCommand::Other(NodeAction::Member(command)) => {
+            run_for_members(&selection.connect()?, command).await
+        }
+    }
+}
+
+async fn run_for_members(client: &Client, command: MemberCommand) -> Outcome {
+    match command {
+        MemberCommand::Inspect { nodes } => inspect(client, &nodes).await,
+        MemberCommand::Update(flags) => update(client, &flags).await,
+        MemberCommand::Drain(flags) => drain(client, &flags).await,
+        MemberCommand::Handover { timeout } => maintenance::prepare_shutdown(client, timeout).await,
+        MemberCommand::Rm(flags) => remove(client, &flags).await,
+        MemberCommand::Approve { nodes } => {
             try_each(&nodes, async |node: &String| {
                 let path = format!("/shoal/v1/members/{}/approve", url_encode(node));
                 client.post(&path, &json!({})).await?;
@@ -172,7 +222,7 @@ pub(crate) async fn run(client: &Client, command: NodeCommand) -> Outcome {
             })
             .await
         }
-        NodeCommand::Ps(flags) => {
+        MemberCommand::Ps(flags) => {
             let filter = json!({ "node": flags.nodes });
             let tasks = client.get(&format!("/tasks?{}", filters(&filter))).await?;
             print_tasks(client, tasks, flags.format.format, flags.no_trunc, false).await

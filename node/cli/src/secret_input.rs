@@ -8,6 +8,7 @@ use zeroize::Zeroizing;
 
 use crate::exit::Failure;
 use crate::output::note;
+use crate::session::RawMode;
 
 /// Read limit, far larger than a token with any surrounding whitespace.
 const MAX_BYTES: u64 = 64 * 1024;
@@ -28,6 +29,32 @@ pub(crate) fn read(file: &Path, noun: &str) -> Result<Zeroizing<String>, Failure
     text.map(Zeroizing::new).map_err(|error| {
         Failure::usage(format!("cannot read the {noun} from {}: {error}", file.display()))
     })
+}
+
+/// Reads one line from the terminal without showing it. The line break is not part of the value.
+pub(crate) fn ask_hidden(name: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
+    note(format!("Type the value of {name}, which is not shown, and press Enter:"));
+    // In raw mode Ctrl-C is read as input, so it cannot leave the terminal without its echo.
+    let _raw_mode = RawMode::enter();
+    let (mut value, mut chunk) = (Zeroizing::new(String::new()), Zeroizing::new([0; 4_096]));
+    let failed = |reason: &str| Failure::failed(format!("{reason}; nothing was changed"));
+    loop {
+        let length = std::io::stdin().read(&mut *chunk).unwrap_or(0);
+        let text = std::str::from_utf8(&chunk[..length]).ok().filter(|text| !text.is_empty());
+        let mut keys = text.ok_or_else(|| failed("cannot read the terminal"))?.chars();
+        while let Some(key) = keys.next() {
+            match key {
+                '\r' | '\n' if keys.as_str().trim().is_empty() => {
+                    return Ok(Zeroizing::new(value.as_bytes().to_vec()));
+                }
+                '\r' | '\n' => return Err(failed("a value with several lines needs a file")),
+                '\u{7f}' | '\u{8}' => _ = value.pop(),
+                '\u{15}' => value.clear(),
+                _ if key.is_control() && key != '\t' => return Err(failed("cancelled")),
+                _ => value.push(key),
+            }
+        }
+    }
 }
 
 #[cfg(test)]

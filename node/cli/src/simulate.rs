@@ -22,7 +22,7 @@ pub(crate) const SIMULATOR: &str = "shoal-simulate";
 const SUBCOMMANDS: &str = "run random scenario scenarios compare soak replay fidelity probe-soak fleet scaling membership";
 const NOT_INSTALLED: &str = "\
 the simulator is a separate program, shoal-simulate, which is neither beside shoal nor on the PATH. Install it in one of these ways:
-  on the hosts of a cluster:  shoal host upgrade --from RELEASE
+  on the hosts of a cluster:  shoal node upgrade --from RELEASE
   on another machine:         sh RELEASE/install.sh --client DIRECTORY RELEASE
   from a source checkout:     cargo install --locked --path simulations";
 

@@ -1,25 +1,79 @@
-//! `shoal stack`: lists stacks. `shoal deploy` and the docker CLI have the other commands.
+//! `shoal stack`, and the commands that show all services of a stack: `shoal ps` and `shoal logs`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
+use futures_util::future::try_join_all;
 use serde::Serialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use shoal_model::spec::schema::STACK_LABEL;
 
-use crate::client::Client;
-use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_spec};
+use crate::client::{Client, filters, url_encode};
+use crate::deploy::down::{self, RemovalFlags};
+use crate::deploy::{StackFlag, Target};
+use crate::exit::{Code, Failure, Outcome};
+use crate::json::{items, service_name, service_spec, text};
 use crate::output::{self, Format};
-use crate::service::FormatFlag;
+use crate::service::logs::{self, LogFlags};
+use crate::service::{FormatFlag, print_tasks, try_each};
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum StackCommand {
     /// List stacks with their numbers of services and replicas
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls(FormatFlag),
-    #[command(external_subcommand)]
-    Other(Vec<String>),
+    /// The same as `shoal ps -p STACK`
+    #[command(hide = true)]
+    Ps {
+        stack: String,
+        #[command(flatten)]
+        list: TaskListFlags,
+    },
+    /// The same as `shoal down -p STACK`
+    #[command(hide = true, aliases = ["remove", "down"])]
+    Rm {
+        #[arg(required = true, value_name = "STACK")]
+        stacks: Vec<String>,
+        #[command(flatten)]
+        removal: RemovalFlags,
+    },
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct PsFlags {
+    #[command(flatten)]
+    stack: StackFlag,
+    #[command(flatten)]
+    list: TaskListFlags,
+    /// [default: all of the stack, or of the cluster outside a project's directory]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct TaskListFlags {
+    /// Also list the tasks that have been replaced
+    #[arg(long, short = 'a')]
+    all: bool,
+    /// Do not truncate ids and errors
+    #[arg(long)]
+    no_trunc: bool,
+    /// Print task ids only
+    #[arg(long, short = 'q')]
+    quiet: bool,
+    #[command(flatten)]
+    format: FormatFlag,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct StackLogFlags {
+    #[command(flatten)]
+    stack: StackFlag,
+    #[command(flatten)]
+    log: LogFlags,
+    /// Names or ids of services or tasks [default: all services of the stack]
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
 }
 
 #[derive(Default, Serialize)]
@@ -31,20 +85,117 @@ struct Stack {
     desired: u64,
 }
 
-pub(crate) async fn run(client: &Client, command: StackCommand) -> Outcome {
+pub(crate) async fn run(target: &Target, command: StackCommand) -> Outcome {
+    let client = &target.client;
     match command {
         StackCommand::Ls(flags) => list(client, flags.format).await,
-        StackCommand::Other(words) => {
-            let target = match client {
-                Client::Remote(_) => "--context NAME".to_owned(),
-                _ => format!("-H {}", client.address()),
-            };
-            Err(Failure::usage(format!(
-                "there is no `shoal stack {}`, only `shoal stack ls`. `shoal deploy` deploys a Compose project, and the docker CLI has the other commands: `docker {target} stack --help`",
-                words.first().map_or("", String::as_str)
-            )))
+        StackCommand::Ps { stack, list } => {
+            let stack = StackFlag { project_name: Some(stack) };
+            list_tasks(target, &PsFlags { stack, list, services: Vec::new() }).await
+        }
+        StackCommand::Rm { stacks, removal } => {
+            try_each(&stacks, async |stack| Box::pin(down::remove(client, stack, &removal)).await)
+                .await
         }
     }
+}
+
+/// Returns the services of a stack with their one-off containers, and the other services.
+pub(crate) fn split_off(services: &Value, stack: &str) -> (Vec<Value>, Vec<Value>) {
+    let own = items(services).filter(|service| service_spec(service).stack() == Some(stack));
+    let names = BTreeSet::from_iter(own.map(service_name));
+    items(services).cloned().partition(|service| {
+        let spec = service_spec(service);
+        names.contains(spec.one_off_origin().unwrap_or(&spec.name))
+    })
+}
+
+/// Returns the named services, or else all of the stack.
+pub(crate) async fn select(
+    target: &Target,
+    stack: &StackFlag,
+    names: &[String],
+) -> Result<Vec<Value>, Failure> {
+    let (client, mut services) = (&target.client, Vec::new());
+    for name in names {
+        let name = stack.find_service(target, name).await?;
+        services.push(client.get(&format!("/services/{}", url_encode(&name))).await?);
+    }
+    if names.is_empty() {
+        let stack = stack.resolve(target).await?;
+        services = split_off(&client.get("/services?status=true").await?, &stack).0;
+        if services.is_empty() {
+            return Err(Failure::failed(format!(
+                "stack {stack} has no services at {}: see `shoal stack ls`",
+                client.address()
+            )));
+        }
+    }
+    Ok(services)
+}
+
+pub(crate) async fn list_tasks(target: &Target, flags: &PsFlags) -> Outcome {
+    let (client, list) = (&target.client, &flags.list);
+    let mut stack = flags.stack.clone();
+    if flags.services.is_empty() {
+        stack.project_name = stack.find(target)?;
+    }
+    let mut filter = json!({});
+    if stack.project_name.is_some() || !flags.services.is_empty() {
+        let services = select(target, &stack, &flags.services).await?;
+        filter["service"] = services.iter().map(|service| service["ID"].clone()).collect();
+    }
+    let tasks = client.get(&format!("/tasks?{}", filters(&filter))).await?;
+    let tasks = if list.all { tasks } else { current_tasks(&tasks).collect() };
+    print_tasks(client, tasks, list.format.format, list.no_trunc, list.quiet).await
+}
+
+/// The tasks that should run. A slot without a running task also has its last one that has ended, which says why.
+fn current_tasks(tasks: &Value) -> impl Iterator<Item = Value> {
+    let mut slots = BTreeMap::<_, Vec<&Value>>::new();
+    for task in items(tasks) {
+        let slot = task["Slot"].as_u64().ok_or(text(&task["NodeID"]));
+        slots.entry((text(&task["ServiceID"]), slot)).or_default().push(task);
+    }
+    slots.into_values().flat_map(|tasks| {
+        let (mut current, ended): (Vec<_>, Vec<_>) = tasks
+            .into_iter()
+            .partition(|task| !matches!(text(&task["DesiredState"]), "shutdown" | "remove"));
+        let latest = ended.into_iter().max_by_key(|task| text(&task["CreatedAt"]));
+        let is_running = current.iter().any(|task| task["Status"]["State"] == "running");
+        current.extend(latest.filter(|task| {
+            !is_running && (!current.is_empty() || task["Status"]["State"] != "shutdown")
+        }));
+        current.into_iter().cloned()
+    })
+}
+
+pub(crate) async fn show_logs(target: &Target, flags: &StackLogFlags) -> Outcome {
+    let mut names = Vec::new();
+    for name in &flags.services {
+        names.push(flags.stack.find_service(target, name).await?);
+    }
+    if names.is_empty() {
+        let mut services = select(target, &flags.stack, &[]).await?;
+        services.retain(|service| service_spec(service).one_off_origin().is_none());
+        names.extend(services.iter().map(|service| service_name(service).to_owned()));
+    }
+    let show = async |name: &String| logs::run(&target.client, &flags.log.of(name)).await;
+    if !flags.log.follow || names.len() == 1 {
+        return try_each(&names, show).await;
+    }
+    // The other streams go on, so an error must not wait for their end.
+    let follow = async |name| match show(name).await {
+        Err(failure) if failure.code != Code::BrokenPipe => {
+            output::note(format!("warning: {name}: {failure}"));
+            Ok(false)
+        }
+        outcome => outcome.map(|()| true),
+    };
+    if try_join_all(names.iter().map(follow)).await?.contains(&false) {
+        return Err(Failure::failed("some logs could not be followed"));
+    }
+    Ok(())
 }
 
 async fn list(client: &Client, format: Format) -> Outcome {
@@ -67,4 +218,27 @@ async fn list(client: &Client, format: Format) -> Outcome {
         vec![name, services.to_string(), format!("{running}/{desired}")]
     };
     output::table(&["NAME", "SERVICES", "REPLICAS"], &Vec::from_iter(stacks.into_values().map(row)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slot_that_does_not_run_shows_its_last_failure() {
+        let task = |id: &str, slot: u32, desired: &str, state: &str| json!({"CreatedAt": id, "Slot": slot, "DesiredState": desired, "Status": {"State": state}});
+        let tasks = json!([
+            task("a", 1, "shutdown", "failed"),
+            task("b", 1, "running", "running"),
+            task("c", 2, "shutdown", "failed"),
+            task("d", 2, "shutdown", "failed"),
+            task("e", 2, "ready", "ready"),
+            task("f", 3, "shutdown", "shutdown"),
+            task("g", 4, "shutdown", "complete"),
+        ]);
+        let shown = String::from_iter(
+            current_tasks(&tasks).map(|task| text(&task["CreatedAt"]).to_owned()),
+        );
+        assert_eq!(shown, "bedg");
+    }
 }

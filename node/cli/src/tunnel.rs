@@ -2,9 +2,11 @@
 //!
 //! A command opens one ssh connection, and each of its requests is a channel in it.
 
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use tempfile::TempDir;
 
@@ -14,6 +16,7 @@ const MARKER: &str = "shoal-socket:";
 /// Ctrl-C reaches ssh too, but an interrupted command still needs the node to clean up. ssh keeps an ignored signal ignored.
 /// It cannot have its own process group, because it may ask for a passphrase.
 const IGNORE_INTERRUPT: &str = r#"trap '' INT; exec "$@""#;
+const PING_TIMEOUT: Duration = Duration::from_secs(60);
 const OPTIONS: [&str; 5] = [
     "-T",
     "-oRemoteCommand=none",
@@ -55,7 +58,7 @@ impl Tunnel {
         let mut tunnel =
             Self { address: address.to_owned(), socket, ssh: child, _directory: directory };
         match tunnel.read_state().as_deref() {
-            Some("ready") if tunnel.socket.exists() => Ok(tunnel),
+            Some("ready") if tunnel.socket.exists() => tunnel.check_forwarding().map(|()| tunnel),
             Some("ready") => Err(
                 "ssh has not forwarded the socket: check that your ssh configuration does not set ClearAllForwardings"
                     .to_owned(),
@@ -76,6 +79,19 @@ impl Tunnel {
     /// The local end.
     pub(crate) fn socket(&self) -> &Path {
         &self.socket
+    }
+
+    /// ssh accepts a connection before it asks the server, and closes it after a refusal.
+    fn check_forwarding(&self) -> Result<(), String> {
+        let pinged = UnixStream::connect(&self.socket).and_then(|mut stream| {
+            stream.set_read_timeout(Some(PING_TIMEOUT))?;
+            stream.write_all(b"HEAD /_ping HTTP/1.0\r\n\r\n")?;
+            stream.read_exact(&mut [0])
+        });
+        pinged.map_err(|error| match error.kind() {
+            ErrorKind::WouldBlock => "the node does not respond; name another member with --host".to_owned(),
+            _ => "the node has stopped, or the ssh server does not forward Unix sockets. That needs AllowTcpForwarding and AllowStreamLocalForwarding in OpenSSH, or Dropbear 2024.84 or later".to_owned(),
+        })
     }
 
     fn read_state(&mut self) -> Option<String> {
@@ -107,7 +123,7 @@ mod tests {
     /// Stands in for ssh: it creates the local end of `-L`, and runs the last argument after a banner.
     const FAKE_SSH: &str = r#"
         while [ "$1" != -L ]; do shift; done
-        touch "${2%%:*}"
+        ln -s "${2#*:}" "${2%%:*}"
         printf 'Welcome \377\nno newline'
         exec sh -c "$5""#;
 
@@ -115,15 +131,28 @@ mod tests {
         Tunnel::open(&["sh", "-c", ssh, "ssh"].map(String::from), address)
     }
 
+    /// Returns the address of a node that responds to one connection.
+    fn serve_once() -> (TempDir, String) {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("node.sock");
+        let listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        std::thread::spawn(move || {
+            let (mut stream, _) = listener.accept().unwrap();
+            drop(listener);
+            stream.write_all(b"HTTP").and_then(|()| stream.read_to_end(&mut Vec::new()))
+        });
+        (directory, format!("root@host:22{}", socket.display()))
+    }
+
     #[test]
     fn each_failure_names_its_cause() {
-        let node = tempfile::NamedTempFile::new().unwrap();
-        let address = format!("root@host:22{}", node.path().display());
+        let (_directory, address) = serve_once();
         assert!(open(FAKE_SSH, &address).unwrap().socket().exists());
         for (ssh, address, cause) in [
             (FAKE_SSH, "host/no/such/socket", "no node runs there"),
             (FAKE_SSH, "host/a'b", "use the form"),
             (FAKE_SSH, "", "use the form"),
+            (FAKE_SSH, &address, "does not forward Unix sockets"),
             ("exit 255", &address, "ssh has failed"),
             ("echo shoal-socket:denied", &address, "usermod"),
             ("echo shoal-socket:ready", &address, "ClearAllForwardings"),
@@ -135,8 +164,7 @@ mod tests {
 
     #[test]
     fn ssh_survives_an_interrupt() {
-        let node = tempfile::NamedTempFile::new().unwrap();
-        let address = format!("host{}", node.path().display());
+        let (_directory, address) = serve_once();
         open(&format!("kill -INT $$; {FAKE_SSH}"), &address).unwrap();
     }
 }

@@ -3,6 +3,7 @@
 pub(crate) mod archive;
 mod conflict_copies;
 pub(crate) mod progress;
+pub(crate) mod removal;
 
 use std::path::PathBuf;
 
@@ -24,7 +25,7 @@ use crate::service::FormatFlag;
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum VolumeCommand {
     /// List replicated volumes with their size, services, writer and standby copies
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls {
         /// List conflict copies instead
         #[arg(long)]
@@ -44,8 +45,8 @@ pub(crate) enum VolumeCommand {
         #[arg(short, long, value_name = "FILE")]
         output: Option<PathBuf>,
         /// Read this host's data, for example a standby copy, instead of the writer's
-        #[arg(long, value_name = "HOST")]
-        from: Option<String>,
+        #[arg(long, value_name = "HOST", alias = "from")]
+        node: Option<String>,
         /// Suppress progress output
         #[arg(short, long)]
         quiet: bool,
@@ -89,18 +90,20 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "HOST")]
         node: Option<String>,
     },
-    /// Delete conflict copies, on whichever host they are
+    /// Delete conflict copies or, with --data, volumes, on whichever hosts they are
     ///
-    /// On a terminal, it asks first. A host that is down deletes its copies when it returns. Volumes themselves are removed
-    /// with `docker volume rm`.
-    #[command(visible_alias = "remove")]
+    /// On a terminal, it asks first. A host that is down deletes its copies when it returns.
+    #[command(alias = "remove")]
     Rm {
         /// Names or ids, as in `shoal volume ls --conflicts`
-        #[arg(required = true)]
-        conflict_copies: Vec<String>,
+        #[arg(required = true, value_name = "NAME")]
+        names: Vec<String>,
+        /// Delete the volumes of these names, which no service may use, with their standby copies
+        #[arg(long)]
+        data: bool,
         /// Do not ask, even if a copy may be all that is left of its volume
-        #[arg(short, long)]
-        force: bool,
+        #[arg(short, long, alias = "force", short_alias = 'f')]
+        yes: bool,
     },
     /// Delete all conflict copies, optionally filtered by volume or age
     ///
@@ -112,8 +115,8 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "AGE", value_parser = parse_duration)]
         older_than: Option<Millis>,
         /// Do not ask for confirmation
-        #[arg(short, long)]
-        force: bool,
+        #[arg(short, long, alias = "force", short_alias = 'f')]
+        yes: bool,
     },
 }
 
@@ -123,8 +126,8 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
             output::show(format.format, client.get("/shoal/v1/volumes").await?, table)
         }
         VolumeCommand::Ls { format, .. } => conflict_copies::list(client, format.format).await,
-        VolumeCommand::Export { volume, output, from, quiet } => {
-            archive::export(client, &volume, output.as_deref(), from.as_deref(), quiet).await
+        VolumeCommand::Export { volume, output, node, quiet } => {
+            archive::export(client, &volume, output.as_deref(), node.as_deref(), quiet).await
         }
         VolumeCommand::Import { volume, file, node, quiet } => {
             archive::import(client, &volume, file.as_deref(), node.as_deref(), quiet).await
@@ -139,11 +142,10 @@ pub(crate) async fn run(client: &Client, command: VolumeCommand) -> Outcome {
             let host = node.as_deref().unwrap_or("this node");
             print_line(format!("{volume}: its service continues with the data on {host}"))
         }
-        VolumeCommand::Rm { conflict_copies, force } => {
-            conflict_copies::remove(client, &conflict_copies, force).await
-        }
-        VolumeCommand::Prune { volumes, older_than, force } => {
-            conflict_copies::prune(client, &volumes, older_than, force).await
+        VolumeCommand::Rm { names, data: true, yes } => removal::remove(client, &names, yes).await,
+        VolumeCommand::Rm { names, yes, .. } => conflict_copies::remove(client, &names, yes).await,
+        VolumeCommand::Prune { volumes, older_than, yes } => {
+            conflict_copies::prune(client, &volumes, older_than, yes).await
         }
     }
 }

@@ -199,8 +199,8 @@ fn an_adoption_on_two_hosts_keeps_the_projects_data_and_its_only_writer() -> Res
     expect(live, "docker inspect shop-web-1", 1, "")?;
     bed.wait_copied("shop_data", 1, secs(60))?;
 
-    expect(live, "compose run --rm -T web true", 1, "shoal exec shop_db")?;
-    expect(live, "docker start shop-db-1", 1, "shoal exec shop_db")?;
+    expect(live, "compose run --rm -T web true", 1, "shoal run shop_db")?;
+    expect(live, "docker start shop-db-1", 1, "shoal run shop_db")?;
     expect(live, "docker run --rm -v shop_data:/d shoal/busybox:1 cat /d/rows", 0, "production")?;
     live.docker(["start", "shop-db-1"])?;
     let report = "on h1: container shop-db-1 writes volume shop_data";

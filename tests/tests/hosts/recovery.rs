@@ -1,7 +1,7 @@
 //! Follows docs/guides/database.md, and then takes its database through each scenario of docs/operations/recovery.md.
 //!
 //! The commands come from the pages' `console` blocks. A command without documented output must succeed at once. One
-//! with output is repeated until it prints that. `shoal host add` needs systemd and is covered by `added`, so the test
+//! with output is repeated until it prints that. `shoal node add` needs systemd and is covered by `added`, so the test
 //! erases and joins a host in its place.
 
 use std::collections::BTreeSet;
@@ -241,7 +241,7 @@ impl Site {
                 // A reader answers its question.
                 command += " --yes";
             }
-            if let Some(added) = command.strip_prefix("shoal host add ") {
+            if let Some(added) = command.strip_prefix("shoal node add ") {
                 for _ in added.split(' ') {
                     self.install(Some(host))?;
                 }

@@ -28,7 +28,7 @@ const MAX_AGE_DAYS: u64 = 8;
 
 pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -> Outcome {
     let target = Target { location: flags.s3.location(location)?, key: read_key(&flags.key_file)? };
-    let repository = Repository::open(&target).await?;
+    let repository = super::relay::open_named(client, &target).await?;
     // This fails on an older node, which would ignore the holds.
     source::fetch_targets(client).await?;
     let current = file::fetch_state(client).await?;

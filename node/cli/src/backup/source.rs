@@ -15,6 +15,7 @@ use shoal_system::clock::wall_now;
 
 use super::history::History;
 use super::location::{S3Flags, read_key};
+use super::relay;
 use super::schedule::TARGETS;
 use crate::client::{Client, decode};
 use crate::exit::Failure;
@@ -74,14 +75,14 @@ pub(super) async fn fetch_targets(client: &Client) -> Result<BTreeMap<String, Ta
 
 impl SourceFlags {
     pub(super) async fn open(&self, client: &Client) -> Result<Repository, Failure> {
-        let target = match &self.from {
-            Some(location) if location.contains('/') => Target {
-                location: self.s3.location(location)?,
-                key: read_key(self.key_file.as_deref().unwrap_or("-".as_ref()))?,
-            },
-            _ => self.find_target(client).await?,
-        };
-        Ok(Repository::open(&target).await?)
+        match &self.from {
+            Some(location) if location.contains('/') => {
+                let location = self.s3.location(location)?;
+                let key = read_key(self.key_file.as_deref().unwrap_or("-".as_ref()))?;
+                relay::open_named(client, &Target { location, key }).await
+            }
+            _ => relay::open(client, &self.find_target(client).await?).await,
+        }
     }
 
     pub(super) async fn history(

@@ -12,7 +12,7 @@ use crate::client::{Client, filters};
 use crate::exit::{Failure, Outcome};
 use crate::json::{items, text};
 
-const LABEL: &str = "shoal.last-attempt";
+pub(super) const LABEL: &str = "shoal.last-attempt";
 
 pub(super) struct LastAttempt {
     name: String,

@@ -254,6 +254,16 @@ fn resolve(path: &Path) -> Result<PathBuf, Failure> {
         .map_err(|error| Failure::failed(format!("cannot open {}: {error}", path.display())))
 }
 
+/// Whether Compose would find a file without a flag.
+pub(super) fn is_in_project() -> bool {
+    let has_file =
+        |directory: &Path| DEFAULT_FILES.iter().any(|name| directory.join(name).exists());
+    let names_file = |text: String| text.contains("COMPOSE_FILE");
+    std::env::var_os("COMPOSE_FILE").is_some()
+        || std::fs::read_to_string(".env").is_ok_and(names_file)
+        || std::env::current_dir().is_ok_and(|start| start.ancestors().any(has_file))
+}
+
 fn find_project_directory(start: &Path, flags: &ProjectFlags) -> Result<PathBuf, Failure> {
     let is_pipe = |file: &PathBuf| {
         file == Path::new("-") || file.metadata().is_ok_and(|found| found.file_type().is_fifo())

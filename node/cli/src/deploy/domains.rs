@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::exit::Outcome;
 use crate::output::note;
 
-const REMEDY: &str = "Run `shoal host add --letsencrypt EMAIL HOST...` with all hosts, or add http, https and acme to their settings";
+const REMEDY: &str = "Run `shoal node add --letsencrypt EMAIL HOST...` with all hosts, or add http, https and acme to their settings";
 
 /// Refuses new domains if no host accepts HTTPS, and warns if no host can order their certificates.
 pub(super) async fn check(client: &Client, plan: &Plan) -> Outcome {

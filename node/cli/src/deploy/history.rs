@@ -6,23 +6,15 @@ use clap::Args;
 use hyper::StatusCode;
 use shoal_api::v1::{Release, ReleaseHistory, ServingService};
 
-use super::compose::Compose;
 use super::release::stack_path;
 use super::report::shorten_digest;
-use super::{ProjectFlags, Target};
+use super::{StackFlag, Target};
 use crate::age;
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, print_line};
 
 const MAX_LISTED_SERVICES: usize = 8;
-
-#[derive(Args, Clone, Debug)]
-pub(super) struct StackFlag {
-    /// Name of the stack [default: that of the Compose project in this directory]
-    #[arg(long, short = 'p', value_name = "NAME")]
-    project_name: Option<String>,
-}
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct ReleasesFlags {
@@ -33,27 +25,10 @@ pub(crate) struct ReleasesFlags {
     format: Format,
 }
 
-impl StackFlag {
-    /// The stack is never guessed from the cluster, because `--yes` would then roll back whichever one exists.
-    pub(super) async fn resolve(&self, target: &Target) -> Result<String, Failure> {
-        if let Some(name) = &self.project_name {
-            return Ok(name.clone());
-        }
-        let flags = ProjectFlags::default();
-        match Compose::find(target, &flags, None).and_then(|compose| compose.read_name()) {
-            Ok(name) => Ok(name),
-            Err(failure) => {
-                let stacks: Vec<String> = get(&target.client, "/shoal/v1/released-stacks").await?;
-                let stacks = if stacks.is_empty() { "none".to_owned() } else { stacks.join(", ") };
-                Err(Failure::usage(format!(
-                    "name the stack with -p. Stacks with releases: {stacks}\nThis directory does not name one: {failure}"
-                )))
-            }
-        }
-    }
-}
-
-async fn get<T: serde::de::DeserializeOwned>(client: &Client, path: &str) -> Result<T, Failure> {
+pub(super) async fn get<T: serde::de::DeserializeOwned>(
+    client: &Client,
+    path: &str,
+) -> Result<T, Failure> {
     client.get_as(path).await.map_err(|error| match &error {
         // A node takes an unknown path for one of its engine, which only an admin may use.
         ClientError::Refused { status, message }

@@ -10,6 +10,7 @@ mod attempts;
 mod builds;
 mod compose;
 mod domains;
+pub(crate) mod down;
 mod driver;
 mod environment;
 mod git;
@@ -25,8 +26,10 @@ pub(crate) mod pull;
 mod registry;
 mod release;
 mod report;
+pub(crate) mod restart;
 pub(crate) mod rollback;
 mod routes;
+mod stack_flag;
 mod target;
 mod volumes;
 
@@ -48,6 +51,7 @@ use self::old_project::OldProject;
 use self::origin::Origins;
 use self::plan::{Cluster, Fencing, Plan, Purpose};
 use self::release::Release;
+pub(crate) use self::stack_flag::StackFlag;
 pub(crate) use self::target::Target;
 use self::volumes::Survey;
 use crate::client::Client;
@@ -92,6 +96,12 @@ struct ProjectFlags {
     /// Remove the stack's services that are no longer in the file; volumes are kept
     #[arg(long, alias = "remove-orphans")]
     prune: bool,
+    /// Leave out the dependencies of the named services
+    #[arg(long, requires = "services")]
+    no_deps: bool,
+    /// Only these services and their dependencies [default: all]
+    #[arg(value_name = "SERVICE", conflicts_with = "prune")]
+    services: Vec<String>,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -111,13 +121,13 @@ pub(crate) struct DeployFlags {
     #[arg(long, short = 'y')]
     yes: bool,
     /// Take over the project that `docker compose` runs on the node's host, with its volumes
-    #[arg(long, conflicts_with_all = ["detach", "git", "prune"])]
+    #[arg(long, conflicts_with_all = ["detach", "git", "prune", "services"])]
     adopt: bool,
     /// Proceed although a service would lose access to a volume or directory; only anonymous volumes are deleted
     #[arg(long)]
     leave_data: bool,
     /// Deploy each commit only once, and afterwards only report differences; for scheduled jobs
-    #[arg(long, requires = "git", conflicts_with = "detach")]
+    #[arg(long, requires = "git", conflicts_with_all = ["detach", "services"])]
     if_new: bool,
     /// Store all changes at once, without waiting for any service
     #[arg(long, short = 'd')]
@@ -167,6 +177,9 @@ impl<'a> Project<'a> {
         for service in &mut stack.services {
             let image = images::familiar_image(&service.fields().container().image);
             shoal_compose::set_image(&mut service.spec, &image, &Value::Null);
+        }
+        if !flags.services.is_empty() {
+            stack.select(&flags.services, !flags.no_deps).map_err(Failure::usage)?;
         }
         let cluster = Cluster::read(&target.client, &stack, &compose).await?;
         for service in &stack.services {

@@ -6,7 +6,8 @@ use std::fs;
 use std::path::Path;
 
 use super::attempts::LastAttempt;
-use super::{Project, git};
+use super::compose::Compose;
+use super::{Project, ProjectFlags, Target, git};
 use crate::client::Client;
 use crate::escape;
 use crate::exit::{Failure, Outcome};
@@ -25,24 +26,11 @@ pub(super) struct Origins {
 impl Origins {
     pub(super) async fn read(client: &Client, project: &Project<'_>) -> Result<Self, Failure> {
         let name = &project.stack.name;
-        let record = LastAttempt::read(client, name, "deployed-from", Some(name)).await?;
-        let mut known = Vec::new();
-        if !project.cluster.services.is_empty() {
-            known.extend(
-                record
-                    .value()
-                    .and_then(|value| serde_json::from_str::<Vec<String>>(&value).ok())
-                    .unwrap_or_default(),
-            );
+        let (record, mut known) = read_record(client, name).await?;
+        if project.cluster.services.is_empty() {
+            known.clear();
         }
-        let (machine, directory) = (&machine_name(), &project.compose.directory);
-        let remote = git::find_remote(directory).await;
-        let mut own =
-            Vec::from_iter(remote.map(|(url, prefix)| name_repository(&url, &prefix, machine)));
-        if project.checkout.is_none() {
-            own.push(format!("{machine}:{}", directory.display()));
-        }
-        Ok(Self { record, known, own })
+        Ok(Self { record, known, own: name_project(&project.compose).await })
     }
 
     pub(super) fn check(&self, project: &Project<'_>) -> Outcome {
@@ -83,6 +71,42 @@ impl Origins {
         {
             note(format!("warning: cannot record where the stack was deployed from: {error}"));
         }
+    }
+}
+
+async fn read_record(client: &Client, stack: &str) -> Result<(LastAttempt, Vec<String>), Failure> {
+    let record = LastAttempt::read(client, stack, "deployed-from", Some(stack)).await?;
+    let known = record.value().and_then(|value| serde_json::from_str(&value).ok());
+    Ok((record, known.unwrap_or_default()))
+}
+
+async fn name_project(compose: &Compose<'_>) -> Vec<String> {
+    let (machine, directory) = (&machine_name(), &compose.directory);
+    let remote = git::find_remote(directory).await;
+    let mut names =
+        Vec::from_iter(remote.map(|(url, prefix)| name_repository(&url, &prefix, machine)));
+    if compose.checkout_root().is_none() {
+        names.push(format!("{machine}:{}", directory.display()));
+    }
+    names
+}
+
+/// Refuses to take a stack for this directory's if it was deployed from elsewhere, and only the directories' names are equal.
+pub(super) async fn check_directory(target: &Target, stack: &str) -> Outcome {
+    let flags = ProjectFlags::default();
+    let compose = Compose::find(target, &flags, None)?;
+    let ((_, known), own) =
+        (read_record(&target.client, stack).await?, name_project(&compose).await);
+    match known.first() {
+        Some(first)
+            if !own.iter().any(|own| known.contains(own)) && compose.has_default_name(stack) =>
+        {
+            Err(Failure::failed(format!(
+                "stack {stack} was deployed from {}, and this project has that name only because of its directory. If it is the same, confirm that with `-p {stack}`. Nothing was changed",
+                escape::line(first)
+            )))
+        }
+        _ => Ok(()),
     }
 }
 

@@ -11,11 +11,11 @@ use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::start_order;
 
-use super::history::{self, StackFlag};
+use super::history;
 use super::plan::{Cluster, Fencing, Plan, Purpose};
 use super::release::{self, Release, stack_path};
 use super::volumes::Survey;
-use super::{Target, apply, check_losses, origin, refuse_all, report, routes};
+use super::{StackFlag, Target, apply, check_losses, origin, refuse_all, report, routes};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::note;

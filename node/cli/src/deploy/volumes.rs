@@ -233,7 +233,7 @@ impl Survey {
                     .any(|(holder, volume)| holder == host && !volume.is_marked) =>
             {
                 Some(format!(
-                    "{name} is a replicated volume whose data is no longer that on {host}: save a standby copy with `shoal volume export {name} --from HOST -o FILE`, and then run `docker volume rm {name}` through the node on another host"
+                    "{name} is a replicated volume whose data is no longer that on {host}: save a standby copy with `shoal volume export {name} --node HOST -o FILE`, and then run `docker volume rm {name}` through the node on another host"
                 ))
             }
             None if is_replicated => {

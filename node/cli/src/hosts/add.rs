@@ -1,4 +1,4 @@
-//! `shoal host add`: installs hosts over ssh, and joins them to a cluster, which the [first one](super::first_host) may start.
+//! `shoal node add`: installs hosts over ssh, and joins them to a cluster, which the [first one](super::first_host) may start.
 //!
 //! Each host is [probed](super::probe) first and only the missing steps run, so the command is idempotent and resumes after a
 //! partial failure. All logins start from this machine, so the hosts need no ssh access to each other.

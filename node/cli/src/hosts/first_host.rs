@@ -1,4 +1,4 @@
-//! Chooses the host through which `shoal host add` builds a cluster, if this machine knows of none. This module does no IO.
+//! Chooses the host through which `shoal node add` builds a cluster, if this machine knows of none. This module does no IO.
 //!
 //! A host that is down looks like one that has no cluster. A new cluster is therefore started only if every sign of an existing one
 //! is absent: here, and on each of the listed hosts.

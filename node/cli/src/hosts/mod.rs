@@ -1,4 +1,4 @@
-//! `shoal host`: [adds](add) and [upgrades](upgrade) hosts over ssh, and lists provisioned hosts.
+//! [Adds](add) and [upgrades](upgrade) hosts over ssh, and lists provisioned hosts.
 
 mod add;
 mod first_host;
@@ -16,6 +16,7 @@ use clap::Subcommand;
 use shoal_api::v1::{ProvisionedHost, Provisioning};
 
 use crate::age;
+use crate::client::Client;
 use crate::exit::Outcome;
 use crate::host::Selection;
 use crate::output::{self, note};
@@ -26,24 +27,22 @@ const PROBE_SCRIPT: &str = include_str!("probe.sh");
 const OWN_BINARY: &str = "/proc/self/exe";
 
 #[derive(Subcommand, Clone, Debug)]
-pub(crate) enum HostCommand {
+pub(crate) enum SetupCommand {
     /// Install and start shoal on hosts over ssh, and join them to the cluster; without a cluster, the first host starts one
     Add(add::AddFlags),
     /// Upgrade shoal over ssh, one host at a time, and stop at the first failure; containers keep running
     Upgrade(upgrade::UpgradeFlags),
-    /// List automatically provisioned hosts and the reason for each
-    #[command(visible_alias = "list")]
-    Ls(FormatFlag),
 }
 
-pub(crate) async fn run(selection: &Selection, command: HostCommand) -> Outcome {
+pub(crate) async fn run(selection: &Selection, command: SetupCommand) -> Outcome {
     match command {
-        HostCommand::Add(flags) => Box::pin(add::run(selection, &flags)).await,
-        HostCommand::Upgrade(flags) => Box::pin(upgrade::run(selection, &flags)).await,
-        HostCommand::Ls(flags) => {
-            output::show(flags.format, selection.connect()?.get("/shoal/v1/hosts").await?, table)
-        }
+        SetupCommand::Add(flags) => Box::pin(add::run(selection, &flags)).await,
+        SetupCommand::Upgrade(flags) => Box::pin(upgrade::run(selection, &flags)).await,
     }
+}
+
+pub(crate) async fn list_provisioned(client: &Client, flags: FormatFlag) -> Outcome {
+    output::show(flags.format, client.get("/shoal/v1/hosts").await?, table)
 }
 
 fn table(Provisioning { provisioner, range, error, hosts }: Provisioning) -> Outcome {
@@ -56,7 +55,8 @@ fn table(Provisioning { provisioner, range, error, hosts }: Provisioning) -> Out
     }
     note(match provisioner {
         Some(name) => format!("{name} provisions hosts: {} members", range.unwrap_or_default()),
-        None => "no member has a provisioning hook (--hosts-hook)".to_owned(),
+        None => "no member has a provisioning hook (--hosts-hook); `shoal node ls` lists all hosts"
+            .to_owned(),
     });
     Ok(())
 }

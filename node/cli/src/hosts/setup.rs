@@ -1,4 +1,4 @@
-//! Runs the setup steps of `shoal host add` on one host.
+//! Runs the setup steps of `shoal node add` on one host.
 //!
 //! A new node starts as a single-node cluster and then runs `shoal join`. The token is passed on standard input, so it appears in
 //! no file and no process list.

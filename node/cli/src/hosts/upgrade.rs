@@ -1,4 +1,4 @@
-//! `shoal host upgrade`: a rolling upgrade that the client drives over ssh.
+//! `shoal node upgrade`: a rolling upgrade that the client drives over ssh.
 //!
 //! The new binary is first staged and tried on every host. The hosts then restart one by one, and the cluster must
 //! [recover](super::health) in between. A host that already runs the same bytes is skipped, so the command resumes after a failure.

@@ -1,4 +1,4 @@
-# The part of `shoal host upgrade` that runs on a host, as root. BINARY is the path of the running node's binary.
+# The part of `shoal node upgrade` that runs on a host, as root. BINARY is the path of the running node's binary.
 #
 #   stage BINARY KIND [SHA256]   Unpacks standard input beside BINARY. Prints staged=VERSION, unless the node already runs it.
 #   stage-simulator BINARY       Stages standard input as shoal-simulate. An archive or package brings its own, or has none.

@@ -278,7 +278,7 @@ fn secret(secret: &Value, existing: &ExistingObjects, options: &ImportOptions) -
         )
     } else {
         ImportAction::Skip(format!(
-            "Swarm does not expose secret values. Create it with `docker secret create {name} FILE` and import again, or put its value in a file of this name in the --secrets directory"
+            "Swarm does not expose secret values. Create it with `shoal secret create {name} FILE` and import again, or put its value in a file of this name in the --secrets directory"
         ))
     };
     ImportItem { kind: ObjectKind::Secret, name, action, notes: Vec::new() }

@@ -23,7 +23,7 @@ const COLOURS: [Colour; 5] =
 pub(crate) struct LogFlags {
     /// Follow the log output
     #[arg(long, short = 'f')]
-    follow: bool,
+    pub(crate) follow: bool,
     /// Number of lines to show from the end of each replica's log
     #[arg(long, short = 'n', value_name = "LINES")]
     tail: Option<u64>,
@@ -45,12 +45,16 @@ pub(crate) struct LogFlags {
     /// Like --ended, but only for the task with this id or id prefix
     #[arg(long, value_name = "ID", conflicts_with = "follow")]
     task: Option<String>,
-    /// Name, id or id prefix of a service or task
-    #[arg(value_name = "SERVICE")]
+    #[arg(skip)]
     service: String,
 }
 
 impl LogFlags {
+    /// The same options for a service or task.
+    pub(crate) fn of(&self, service: &str) -> Self {
+        Self { service: service.to_owned(), ..self.clone() }
+    }
+
     pub(crate) fn tail_of(task: &str, lines: u64) -> Self {
         Self { service: task.to_owned(), tail: Some(lines), raw: true, ..Self::default() }
     }

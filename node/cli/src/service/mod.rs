@@ -34,7 +34,7 @@ pub(crate) enum ServiceCommand {
     #[command(after_help = "Example:\n  shoal service create --name web --replicas 3 nginx")]
     Create(Box<flags::CreateFlags>),
     /// List services
-    #[command(visible_alias = "list")]
+    #[command(alias = "list")]
     Ls(ls::LsFlags),
     /// List the tasks of services, with the reason for any that are not running
     Ps(ps::PsFlags),
@@ -60,9 +60,15 @@ pub(crate) enum ServiceCommand {
         services: Vec<String>,
     },
     /// Show the logs of a service's replicas from all hosts
-    Logs(logs::LogFlags),
+    Logs {
+        #[command(flatten)]
+        flags: logs::LogFlags,
+        /// Name, id or id prefix of a service or task
+        #[arg(value_name = "SERVICE")]
+        service: String,
+    },
     /// Remove services and stop their replicas
-    #[command(visible_alias = "remove")]
+    #[command(alias = "remove")]
     Rm {
         /// Names, ids or id prefixes
         #[arg(required = true, value_name = "SERVICE")]
@@ -82,7 +88,7 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> Outcome {
         ServiceCommand::Rollback(flags) => change::rollback(client, &flags).await,
         ServiceCommand::Promote(flags) => change::promote(client, &flags).await,
         ServiceCommand::Resume { services } => resume(client, &services).await,
-        ServiceCommand::Logs(flags) => logs::run(client, &flags).await,
+        ServiceCommand::Logs { flags, service } => logs::run(client, &flags.of(&service)).await,
         ServiceCommand::Rm { services } => remove(client, &services).await,
     }
 }

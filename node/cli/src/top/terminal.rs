@@ -12,8 +12,8 @@ use super::render::{self, Line, Style};
 use super::state::{Action, LogLine, State};
 use super::usage::Sort;
 use crate::client::Client;
-use crate::exec::{RawMode, terminated};
 use crate::exit::{Failure, Outcome};
+use crate::session::{RawMode, terminated};
 
 /// Switches to the alternate screen, hides the cursor, and turns off wrapping, which wide characters would trigger.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";

@@ -57,7 +57,7 @@ fn find<'a>(copies: &'a [ConflictCopy], name_or_id: &str) -> Result<&'a Conflict
     match found[..] {
         [copy] => Ok(copy),
         [] => Err(Failure::failed(format!(
-            "{name_or_id:?} is not a conflict copy: `shoal volume ls --conflicts` lists them. Nothing was changed"
+            "{name_or_id:?} is not a conflict copy: `shoal volume ls --conflicts` lists them. To delete a volume itself, use `shoal volume rm --data`. Nothing was changed"
         ))),
         _ => {
             let choices: Vec<_> = found
@@ -174,7 +174,7 @@ fn confirm(chosen: &[&ConflictCopy]) -> Outcome {
     let bytes = chosen.iter().filter_map(|copy| copy.bytes).fold(0, u64::saturating_add);
     let bound = if chosen.iter().all(|copy| copy.bytes.is_some()) { "" } else { "at least " };
     let question = format!("No other host has this data. Delete {bound}{}?", format_size(bytes));
-    prompt::confirm(&question, "nothing was deleted", "--force")
+    prompt::confirm(&question, "nothing was deleted", "--yes")
 }
 
 /// Records the removals, and waits until the reachable hosts have deleted the data.

@@ -1,0 +1,342 @@
+//! `shoal down`: removes a stack, and its volumes only on request.
+//!
+//! Only the services' specs say which volumes a stack owns. That is therefore stored in a config before they are removed, so
+//! that a later or repeated `down --volumes` deletes the same volumes. The stack's secrets and configs stay for as long as
+//! volumes do, because one may be their key.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use shoal_api::v1::NewRelease;
+use shoal_model::spec::json::name_of;
+use shoal_model::spec::objects::AssetSpec;
+use shoal_model::spec::schema::STACK_LABEL;
+use shoal_model::spec::volumes::VolumeReplication;
+use shoal_secrets::credentials;
+
+use super::attempts::{self, LastAttempt};
+use super::plan::stack_filter;
+use super::release::{self, Release};
+use super::{StackFlag, Target, apply, history, origin};
+use crate::client::Client;
+use crate::exit::{Failure, Outcome};
+use crate::json::{items, service_name, service_spec, text};
+use crate::output::{note, print_line};
+use crate::volumes::removal::{self, FoundVolumes};
+use crate::{prompt, stacks};
+
+/// The suffix of the config with a stack's [`Ownership`].
+const RECORD: &str = "kept-volumes";
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct DownFlags {
+    #[command(flatten)]
+    stack: StackFlag,
+    #[command(flatten)]
+    removal: RemovalFlags,
+}
+
+#[derive(Args, Clone, Debug)]
+pub(crate) struct RemovalFlags {
+    /// Also delete the stack's volumes on all hosts, except external ones and those of other stacks and services
+    #[arg(long, short = 'v')]
+    volumes: bool,
+    /// Do not ask
+    #[arg(long, short = 'y')]
+    yes: bool,
+    /// How long to wait for a release in progress, and for the containers to stop
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::service::timeout)]
+    timeout: Duration,
+    /// The default; accepted for the habit of `docker compose down --remove-orphans`
+    #[arg(long = "remove-orphans", hide = true)]
+    _remove_orphans: bool,
+}
+
+/// The volumes that a stack's services have mounted.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Ownership {
+    own: BTreeSet<String>,
+    /// These are never deleted, even if the stack has once created them.
+    external: BTreeSet<String>,
+}
+
+impl Ownership {
+    fn add(&mut self, stack: &str, services: &[Value]) {
+        let (mut own, mut external) = (BTreeSet::new(), BTreeSet::new());
+        for service in services {
+            let spec = service_spec(service);
+            let names = VolumeReplication::new(&spec, Vec::new(), 0);
+            let replicas = service["ServiceStatus"]["DesiredTasks"].as_u64().unwrap_or(0);
+            for mount in spec
+                .container()
+                .mounts
+                .iter()
+                .filter(|mount| mount.kind == "volume" && !mount.source.is_empty())
+            {
+                let is_own =
+                    mount.volume_options.labels.get(STACK_LABEL).is_some_and(|its| its == stack);
+                let slots = 1..=u32::try_from(replicas).unwrap_or(0).max(1);
+                let expanded = slots.filter_map(|slot| names.expand(&mount.source, slot).ok());
+                if is_own { own.extend(expanded) } else { external.extend(expanded) }
+            }
+        }
+        self.external.retain(|name| !own.contains(name));
+        self.external.extend(external);
+        self.own.extend(own);
+        self.own.retain(|name| !self.external.contains(name));
+    }
+}
+
+/// What exists of a stack.
+struct Inventory {
+    /// Includes the one-off containers.
+    services: Vec<Value>,
+    networks: Vec<Value>,
+    /// The secrets and configs, each with the path of its collection.
+    assets: Vec<(&'static str, Value)>,
+    volumes: FoundVolumes,
+    ownership: Ownership,
+}
+
+async fn read_record(client: &Client, stack: &str) -> Result<LastAttempt, Failure> {
+    // A long name is cut off, and those of previews may differ only at their ends.
+    let owner = match stack.len() {
+        ..50 => stack.to_owned(),
+        _ => format!("{stack:.41}-{:.8}", credentials::hash(stack.as_bytes()).0),
+    };
+    LastAttempt::read(client, &owner, RECORD, Some(stack)).await
+}
+
+/// The records of the other stacks that were removed without their volumes.
+async fn read_other_records(
+    client: &Client,
+    stack: &str,
+) -> Result<Vec<(String, Ownership)>, Failure> {
+    let read = |config: &Value| {
+        let labels = AssetSpec::from(&config["Spec"]).labels;
+        let other = labels.get(STACK_LABEL).filter(|other| *other != stack)?;
+        Some((other.clone(), serde_json::from_str(labels.get(attempts::LABEL)?).ok()?))
+    };
+    let configs = client.get("/configs").await?;
+    let is_record =
+        |config: &&Value| name_of(&config["Spec"]).is_some_and(|name| name.ends_with(RECORD));
+    Ok(items(&configs).filter(is_record).filter_map(read).collect())
+}
+
+async fn list_assets(client: &Client, stack: &str) -> Result<Vec<(&'static str, Value)>, Failure> {
+    let mut assets = Vec::new();
+    for kind in ["secrets", "configs"] {
+        let listed = client.get(&format!("/{kind}?{}", stack_filter(stack))).await?;
+        assets.extend(items(&listed).map(|asset| (kind, asset.clone())));
+    }
+    Ok(assets)
+}
+
+impl Inventory {
+    async fn read(client: &Client, stack: &str) -> Result<Self, Failure> {
+        let all = client.get("/services?status=true").await?;
+        let (services, others) = stacks::split_off(&all, stack);
+        let stored = read_record(client, stack).await?.value();
+        let mut ownership: Ownership =
+            stored.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
+        ownership.add(stack, &services);
+        let mut volumes = FoundVolumes::read(client, stack, &ownership.own).await?;
+        volumes.list.retain(|volume| !ownership.external.contains(&volume.name));
+        volumes.mark_users(&others);
+        for (other, kept) in read_other_records(client, stack).await? {
+            volumes.mark_kept(&other, &(&kept.own | &kept.external));
+        }
+        ownership.own.extend(volumes.list.iter().map(|volume| volume.name.clone()));
+        let networks = client.get(&format!("/networks?{}", stack_filter(stack))).await?;
+        let networks =
+            items(&networks).filter(|network| network["Scope"] == "swarm").cloned().collect();
+        Ok(Self {
+            services,
+            networks,
+            assets: list_assets(client, stack).await?,
+            volumes,
+            ownership,
+        })
+    }
+
+    /// Whether the command would change nothing.
+    fn is_done(&self, with_volumes: bool) -> bool {
+        let has_rest = !self.assets.is_empty() || !self.volumes.is_empty();
+        self.services.is_empty()
+            && self.networks.is_empty()
+            && !(has_rest && (with_volumes || self.volumes.is_empty()))
+    }
+
+    fn print(&self, with_volumes: bool) -> Outcome {
+        for service in &self.services {
+            print_line(format!("remove service {}", service_name(service)))?;
+        }
+        for network in &self.networks {
+            print_line(format!("remove network {}", text(&network["Name"])))?;
+        }
+        let verb = if with_volumes || self.volumes.is_empty() { "remove" } else { "keep" };
+        for (_, secret) in self.assets.iter().filter(|(kind, _)| *kind == "secrets") {
+            print_line(format!("{verb} secret {}", name_of(&secret["Spec"]).unwrap_or_default()))?;
+        }
+        self.volumes.print(with_volumes)
+    }
+}
+
+pub(crate) async fn run(target: &Target, flags: &DownFlags) -> Outcome {
+    let stack = flags.stack.resolve(target).await?;
+    if flags.stack.project_name.is_none() {
+        origin::check_directory(target, &stack).await?;
+    }
+    remove(&target.client, &stack, &flags.removal).await
+}
+
+pub(crate) async fn remove(client: &Client, stack: &str, flags: &RemovalFlags) -> Outcome {
+    if stack.is_empty() {
+        return Err(Failure::usage("the name of the stack is empty"));
+    }
+    release::wait_until_free(client, stack, Instant::now() + flags.timeout).await?;
+    let after = history::latest_number(&history::read(client, stack).await?);
+    let found = Inventory::read(client, stack).await?;
+    if found.is_done(flags.volumes) {
+        note(format!("stack {stack} has no services at {}", client.address()));
+        report_kept(stack, &found.volumes, flags.volumes);
+        return Ok(());
+    }
+    found.print(flags.volumes)?;
+    if !flags.yes {
+        let data =
+            if flags.volumes && !found.volumes.is_empty() { " and delete its data" } else { "" };
+        let question = format!("\nRemove stack {stack} from {}{data}?", client.address());
+        prompt::confirm(&question, "nothing was changed", "--yes")?;
+    }
+    let deadline = Instant::now() + flags.timeout;
+    remove_services(client, stack, &found, after).await?;
+    // The release has taken over Ctrl-C.
+    tokio::select! {
+        outcome = remove_rest(client, stack, &found, flags.volumes, deadline) => outcome,
+        _ = tokio::signal::ctrl_c() => {
+            Err(Failure::not_converged("interrupted: run the command again to remove the rest"))
+        }
+    }
+}
+
+/// Holds the stack's lock, and fails if there has been a release since number `after`.
+async fn remove_services(client: &Client, stack: &str, found: &Inventory, after: u64) -> Outcome {
+    let request = NewRelease { after, origin: origin::describe_user(), returns_to: None };
+    let release = Release::begin(client, stack, &request).await?;
+    let release =
+        release.map_err(|reason| Failure::failed(format!("{reason}. Nothing was changed")))?;
+    let removed = async {
+        if found.ownership != Ownership::default() {
+            let record = read_record(client, stack).await?;
+            record.replace(client, &json!(found.ownership).to_string()).await?;
+        }
+        for service in &found.services {
+            match apply::remove(client, service).await {
+                Err(error) if !error.is_not_found() => return Err(error.into()),
+                _ => {}
+            }
+        }
+        Ok(())
+    };
+    release.end_with(removed.await).await
+}
+
+async fn remove_rest(
+    client: &Client,
+    stack: &str,
+    found: &Inventory,
+    with_volumes: bool,
+    deadline: Instant,
+) -> Outcome {
+    wait_until_stopped(client, stack, deadline).await?;
+    for network in &found.networks {
+        remove_unless_used(client, "networks", text(&network["Id"]), text(&network["Name"]))
+            .await?;
+    }
+    if with_volumes {
+        found.volumes.delete(client).await?;
+    }
+    if found.volumes.is_empty() || with_volumes {
+        for (kind, asset) in list_assets(client, stack).await? {
+            let name = name_of(&asset["Spec"]).unwrap_or_default();
+            remove_unless_used(client, kind, text(&asset["ID"]), name).await?;
+        }
+    }
+    note(format!("removed stack {stack}"));
+    report_kept(stack, &found.volumes, with_volumes);
+    Ok(())
+}
+
+fn report_kept(stack: &str, volumes: &FoundVolumes, with_volumes: bool) {
+    if !with_volumes && !volumes.is_empty() {
+        note(format!(
+            "Its volumes are kept for the next deploy. `shoal down -p {stack} --volumes` deletes them."
+        ));
+    }
+}
+
+async fn wait_until_stopped(client: &Client, stack: &str, deadline: Instant) -> Outcome {
+    loop {
+        let hosts = removal::ask_hosts(client, stack, &BTreeSet::new()).await?;
+        let busy = hosts
+            .iter()
+            .filter(|host| host.found.as_ref().is_some_and(|found| found.containers > 0));
+        let busy = Vec::from_iter(busy.map(|host| host.host.as_str())).join(", ");
+        if busy.is_empty() {
+            for silent in hosts.iter().filter(|host| host.found.is_none()) {
+                note(format!(
+                    "warning: {} does not respond, and may still run containers of the stack",
+                    silent.host
+                ));
+            }
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(Failure::not_converged(format!(
+                "the services are removed, but containers are still stopping on {busy}: run the command again to remove the rest"
+            )));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Another stack may use the object as an external one.
+async fn remove_unless_used(client: &Client, kind: &str, id: &str, name: &str) -> Outcome {
+    match client.delete(&format!("/{kind}/{id}")).await {
+        Err(error) if error.is_not_found() => {}
+        Err(error) if error.is_client_error() => note(format!("warning: {name} was kept: {error}")),
+        response => drop(response?),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_volume_that_has_become_external_is_no_longer_owned() {
+        let service = |mounts: &[(&str, bool)]| {
+            let mount = |(source, is_own): &(&str, bool)| {
+                let labels = if *is_own { json!({STACK_LABEL: "shop"}) } else { json!({}) };
+                json!({"Type": "volume", "Source": source, "VolumeOptions": {"Labels": labels}})
+            };
+            let mounts = Value::from_iter(mounts.iter().map(mount));
+            json!({"Spec": {"TaskTemplate": {"ContainerSpec": {"Mounts": mounts}}}, "ServiceStatus": {"DesiredTasks": 2}})
+        };
+        let mut ownership = Ownership::default();
+        ownership.add(
+            "shop",
+            &[service(&[("a", true), ("b", false), ("c{{.Task.Slot}}", true), ("", true)])],
+        );
+        assert_eq!(json!(ownership), json!({"own": ["a", "c1", "c2"], "external": ["b"]}));
+        ownership.add("shop", &[service(&[("a", false), ("b", true)])]);
+        ownership.add("shop", &[]);
+        assert_eq!(json!(ownership), json!({"own": ["b", "c1", "c2"], "external": ["a"]}));
+    }
+}
