@@ -51,7 +51,7 @@ END
     done
 )
 
-# Unpacks ufw, buildx, and the newest of Debian's engines that runs with this machine's libraries. See tests/src/platform.rs.
+# Unpacks ufw, sshd, buildx, and the newest of Debian's engines that runs with this machine's libraries. See tests/src/platform.rs.
 unpack_host_software() (
     mkdir -p "$cache"
     exec 9>"$cache/unpack.lock"
@@ -70,6 +70,11 @@ unpack_host_software() (
         unpack "$work/ufw" "$(debian_codename)" ufw
         [ ! -d "$work/ufw/root/lib" ] || cp -a "$work/ufw/root/lib" "$work/ufw/root/usr"
         mv "$work/ufw/root" "$cache/ufw"
+    fi
+    # Installing the package would start a server on this machine. Debian 12's Dropbear forwards no Unix sockets.
+    if [ ! -d "$cache/sshd" ]; then
+        unpack "$work/sshd" "$(debian_codename)" openssh-server libwrap0 libnsl2
+        mv "$work/sshd/root" "$cache/sshd"
     fi
     # Compose refuses the buildx of Debian 13 as too old, and that of conda-forge because it has no version.
     if [ ! -d "$cache/buildx" ]; then
@@ -204,6 +209,7 @@ find_compose() {
     else
         lacks "Docker Compose" builds::
         lacks "Docker Compose" deploy::
+        lacks "Docker Compose" laptop::
         lacks "Docker Compose" releases::
         lacks "Docker Compose" same_as_compose::
         lacks "Docker Compose" tutorial::

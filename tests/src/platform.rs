@@ -1,12 +1,13 @@
-//! Gives a host software that the machine does not run: cgroup v2, a current engine, buildx and ufw.
+//! Gives a host software that the machine does not run: cgroup v2, a current engine, buildx, sshd and ufw.
 //!
 //! tests/run unpacks the packages into its cache, and only the host's own processes see them.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, ensure};
 
 use crate::host::Host;
+use crate::run;
 use crate::wait::secs;
 
 /// Hides cgroup v1 in a host's mount namespace. An existing mount is preferred, because a new one would reset the
@@ -28,6 +29,16 @@ const UFW: &str = r#"
     mount -t overlay -o lowerdir=/etc,upperdir=/run/ufw-etc,workdir=/run/ufw-work overlay /etc
     exec /usr/sbin/ufw "$@""#;
 
+/// Installs the files in `$0`, authorises the key in `$1`, and returns when the server listens.
+const SSHD: &str = r#"
+    cp -an "$0"/. /usr || true
+    mkdir -p /run/sshd /etc/ssh /root/.ssh
+    install -m 600 "$1" /root/.ssh/authorized_keys
+    sed -i 's/^root:x:/root:*:/; /^sshd:/d' /etc/passwd
+    echo sshd:*:22:22::/run/sshd:/bin/false >>/etc/passwd
+    ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/key
+    systemd-run --quiet --unit sshd --service-type notify /usr/sbin/sshd -D -f /dev/null -h /etc/ssh/key"#;
+
 fn unpacked(name: &str) -> Result<String> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache =
@@ -48,6 +59,14 @@ pub fn buildx_directory() -> Result<String> {
 }
 
 impl Host {
+    /// Starts OpenSSH's server on a host with systemd, and lets root log in with this public key. The key is in the testbed's directory.
+    pub fn serve_openssh(&self, public_key: &Path) -> Result<()> {
+        let package = self.directory().join("sshd");
+        run::tool(["cp", "-a", &format!("{}/usr", unpacked("sshd")?), &package.to_string_lossy()])?;
+        self.tool(&["sh", "-ec", SSHD, &package.to_string_lossy(), &public_key.to_string_lossy()])
+            .map(drop)
+    }
+
     /// Runs ufw on this host, with arguments that are separated by spaces. It must succeed.
     pub fn ufw(&self, arguments: &str) -> Result<()> {
         let package = unpacked("ufw")?;

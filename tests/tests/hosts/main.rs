@@ -35,6 +35,7 @@ mod isolation;
 mod jobs;
 mod join;
 mod kubernetes;
+mod laptop;
 mod large_volumes;
 mod lifecycle;
 mod migrate;

@@ -148,6 +148,9 @@ fn tasks_are_usable_and_separate(bed: &Testbed) -> Result<()> {
                 prints(bed, user, &script, &format!("{team}-secret"))
             })?;
             prints(bed, user, &format!("echo input | {exec} sh -c 'cat; echo end'"), "input\nend")?;
+            let run = format!("echo input | shoal run {team}_web.{slot} cat - /run/secrets/team");
+            prints(bed, user, &run, &format!("input\n{team}-secret"))?;
+            prints(bed, user, &format!("! shoal run {other}_web.{slot} true"), "not found")?;
             // The default capabilities without NET_RAW.
             prints(bed, user, &format!("{exec} grep CapBnd /proc/1/status"), "a80405fb")?;
         }
