@@ -72,6 +72,11 @@ pub trait Backend: Send + Sync + 'static {
 
     fn process_status(&self) -> ProcessStatus;
 
+    /// What another machine's address is to this host, such as "a gateway". `None` if the host does not depend on it.
+    fn describe_reserved(&self, _ip: std::net::Ipv4Addr) -> Option<&'static str> {
+        None
+    }
+
     /// Moves this node, which must be alone and empty, to another cluster. After replying, the node restarts as a
     /// member of that cluster.
     ///

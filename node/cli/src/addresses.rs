@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, Colour, print_line};
+use crate::output::{self, Colour, note, print_line};
 use crate::service::FormatFlag;
 
 const ROOT: &str = "/shoal/v1/addresses";
@@ -18,6 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long `add` waits at least. A second holder at another site appears a moment after the first.
 const SETTLE_TIME: Duration = Duration::from_secs(4);
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Leaves time for a second candidate after a hook that hangs.
+const HOOK_TIMEOUT: Duration = Duration::from_secs(75);
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum AddressCommand {
@@ -61,31 +63,57 @@ pub(crate) async fn run(client: &Client, command: AddressCommand) -> Outcome {
 }
 
 async fn add(client: &Client, flags: AddFlags) -> Outcome {
-    let address =
-        Address::parse(&flags.method, &flags.address).map_err(Failure::usage)?.to_string();
+    let parsed = Address::parse(&flags.method, &flags.address).map_err(Failure::usage)?;
+    let (address, path) = (parsed.to_string(), format!("{ROOT}/{parsed}"));
+    let is_new = find(client, &address).await?.is_none();
     let settings = AddressSettings { method: flags.method, constraints: flags.constraint };
-    client.post(&format!("{ROOT}/{address}"), &json!(settings)).await?;
+    client.post(&path, &json!(settings)).await?;
     if flags.detach {
         return print_line(address);
     }
-    let deadline = Instant::now() + HOLDER_TIMEOUT;
+    let stays = format!("{address} stays until `shoal address rm {address}`");
+    let with_state = |failure: Failure| Failure::new(failure.code, format!("{failure}\n{stays}"));
+    let Some(info) = wait_for_holder(client, &parsed).await.map_err(with_state)? else {
+        return Err(Failure::failed(format!("{address} has been removed meanwhile")));
+    };
+    let problems = info.problems.join("\n  ");
+    match info.holders.as_slice() {
+        [holder] if is_served(&info) => {
+            info.problems.iter().for_each(|problem| note(format!("warning: {problem}")));
+            print_line(format!("{address} is held by {holder}"))?;
+            describe_records(&info).map_or(Ok(()), print_line)
+        }
+        holders if is_new && holders.len() != 1 => {
+            client.delete(&path).await.map_err(|error| with_state(error.into()))?;
+            Err(Failure::failed(format!("{address} was removed again, because:\n  {problems}")))
+        }
+        _ => Err(Failure::not_converged(format!("{stays}, but:\n  {problems}"))),
+    }
+}
+
+async fn find(client: &Client, address: &str) -> Result<Option<AddressInfo>, Failure> {
+    let all: Vec<AddressInfo> = client.get_as(ROOT).await?;
+    Ok(all.into_iter().find(|info| info.address == address))
+}
+
+/// An older node reports only the problems.
+fn is_served(info: &AddressInfo) -> bool {
+    info.is_served || info.holders.len() == 1 && info.problems.is_empty()
+}
+
+/// Returns the address's last state, or `None` if it is gone.
+async fn wait_for_holder(
+    client: &Client,
+    address: &Address,
+) -> Result<Option<AddressInfo>, Failure> {
+    let started = Instant::now();
     sleep(SETTLE_TIME).await;
     loop {
-        let all: Vec<AddressInfo> = client.get_as(ROOT).await?;
-        let Some(info) = all.into_iter().find(|info| info.address == address) else {
-            return Err(Failure::failed(format!("{address} has been removed meanwhile")));
-        };
-        if let [holder] = info.holders.as_slice()
-            && info.problems.is_empty()
-        {
-            print_line(format!("{address} is held by {holder}"))?;
-            return describe_records(&info).map_or(Ok(()), print_line);
-        }
-        if Instant::now() >= deadline {
-            return Err(Failure::not_converged(format!(
-                "{address} was added, and stays until `shoal address rm {address}`, but:\n  {}",
-                info.problems.join("\n  ")
-            )));
+        let Some(info) = find(client, &address.to_string()).await? else { return Ok(None) };
+        let awaits_hook = !matches!(address, Address::Arp(_)) && !info.standbys.is_empty();
+        let timeout = if awaits_hook { HOOK_TIMEOUT } else { HOLDER_TIMEOUT };
+        if is_served(&info) || info.is_paused || started.elapsed() >= timeout {
+            return Ok(Some(info));
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -398,7 +398,7 @@ impl Node {
         self.drain_reporter.advance(&mut self.env, self.networking.config(), now.at);
         self.issuing.advance(&mut self.env, &self.peers, &mut self.store, now);
         self.backups.advance(&mut self.env, &self.peers, &mut self.store, now);
-        self.floating.advance(&mut self.env, &mut self.peers, now);
+        self.floating.advance(&mut self.env, &mut self.peers, &mut self.store, now);
         self.volume_reconciler().advance_leases(now);
         self.volumes.set_clone(self.peers.is_clone(&self.env, now.at));
         self.volumes.advance(&mut self.env, &self.tasks, &self.store);

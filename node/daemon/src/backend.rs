@@ -160,6 +160,10 @@ impl Backend for LocalNode {
         self.gossip.advertised()
     }
 
+    fn describe_reserved(&self, ip: std::net::Ipv4Addr) -> Option<&'static str> {
+        shoal_network::floating::describe_reserved(ip)
+    }
+
     fn process_status(&self) -> ProcessStatus {
         let status = locked(&self.local_status);
         ProcessStatus {

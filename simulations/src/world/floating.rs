@@ -104,7 +104,7 @@ impl World {
     fn announce_address(&mut self, host: HostIx, address: &Address) {
         for other in (0..self.hosts.len() as u32).map(HostIx) {
             if let Some(delay) = self.send_arp(host, other) {
-                self.report_address(other, address, delay, AddressEvent::Seen(mac_of(host)));
+                self.report_address(other, address, delay, AddressEvent::Announced(mac_of(host)));
             }
         }
     }

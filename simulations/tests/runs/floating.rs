@@ -111,16 +111,38 @@ fn the_majority_side_keeps_the_address_after_a_partition() {
 }
 
 #[test]
-fn the_address_of_a_foreign_machine_is_not_taken() {
+fn the_address_of_a_foreign_machine_is_paused_until_it_is_added_again() {
     let mut run = formed_cluster(5, 2, real());
     run.world.floating.foreign = Some(Mac([0xaa; 6]));
     run.add_addresses();
     let is_taken = |run: &Run| !run.world.address_holders(&LAN_ADDRESS).is_empty();
-    assert_eq!(run.run_until(Span::secs(10), is_taken), None);
-    assert_warning(&run, "aa:aa:aa:aa:aa:aa");
+    assert_eq!(run.run_until(Span::secs(15), is_taken), None);
+    assert_warning(&run, "paused, because the machine with the MAC address aa:aa:aa:aa:aa:aa");
     run.world.floating.foreign = None;
+    run.crash(HostIx(0));
+    run.crash(HostIx(1));
+    run.heal();
+    assert_eq!(run.run_until(Span::secs(120), is_taken), None);
+    run.add_addresses();
     run.pass(Span::secs(5));
     assert!(is_taken(&run) && run.core(HostIx(0)).node().address_warnings().is_empty());
+}
+
+#[test]
+fn adding_an_address_again_clears_the_failure_of_a_repaired_hook() {
+    let mut run = cluster_with_addresses(9, 2);
+    let first = holder(&run, &CLOUD_ADDRESS);
+    let id = run.world.hosts[first.i()].id;
+    run.world.floating.failing_hooks.insert(HostIx(1 - first.0));
+    for availability in ["drain", "active"] {
+        run.operators.availability(&mut run.world, first, id, availability).unwrap();
+        run.pass(Span::secs(20));
+    }
+    assert_warning(&run, "refuses the token");
+    run.world.floating.failing_hooks.clear();
+    run.add_addresses();
+    run.pass(Span::secs(5));
+    assert_eq!(run.core(first).node().address_warnings(), [""; 0]);
 }
 
 #[test]

@@ -23,6 +23,15 @@ pub(crate) async fn put(
 ) -> Result<StatusCode, ApiError> {
     let v1::AddressSettings { method, constraints } = read_typed(&body)?;
     let address = Address::parse(&method, &name).map_err(ApiError::bad_request)?;
+    // The hosts may use a name server that the cluster itself runs at an existing floating address.
+    if let Some(ip) = address.ip()
+        && let Some(role) = api.backend.as_admin()?.describe_reserved(ip)
+        && api.backend.floating_addresses().await.iter().all(|info| info.address != name)
+    {
+        return Err(ApiError::bad_request(format!(
+            "{ip} is {role} of this host: choose an address that no machine uses"
+        )));
+    }
     api.command(Command::Address(AddressChange::Put { address, constraints })).await?;
     Ok(StatusCode::NO_CONTENT)
 }

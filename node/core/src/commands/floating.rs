@@ -7,7 +7,7 @@ use membership::time::Now;
 use placement::Constraint;
 use shoal_model::io::command::{CommandError, Outcome, conflict, done, invalid, not_found};
 use shoal_model::io::floating::AddressChange;
-use shoal_model::spec::floating::AddressSpec;
+use shoal_model::spec::floating::{Address, AddressSpec};
 
 use crate::commands::drafter::Drafter;
 use crate::records::json_body;
@@ -22,7 +22,14 @@ impl Drafter<'_> {
         let view = &self.env.view;
         let (key, body) = match change {
             AddressChange::Put { address, constraints } => {
-                let spec = AddressSpec { v: 1, address, constraints, is_paused: false };
+                let spec = AddressSpec {
+                    v: 1,
+                    retries: count_retries(view, &address),
+                    address,
+                    constraints,
+                    is_paused: false,
+                    used_by: None,
+                };
                 check_spec(view, &spec)?;
                 (spec.address.key(), json_body(&spec)?)
             }
@@ -39,6 +46,15 @@ impl Drafter<'_> {
         };
         Ok((Vec::from_iter(self.draft(key.kind, key.id, body, now)?), done()))
     }
+}
+
+/// Adding an address again is a retry if a candidate has a problem. Otherwise it must change nothing.
+fn count_retries(view: &View, address: &Address) -> u32 {
+    let stored = view.access().addresses.iter().find(|spec| spec.address == *address);
+    let mut candidates = view.live_candidacies(address).map(|(_, host)| host);
+    let has_problem =
+        candidates.any(|host| host.is_failing || host.is_eligible() && host.problem.is_some());
+    stored.map_or(0, |spec| spec.retries.wrapping_add(u32::from(has_problem)))
 }
 
 fn check_spec(view: &View, spec: &AddressSpec) -> Result<(), CommandError> {
@@ -83,7 +99,7 @@ fn check_unused(view: &View, ip: Ipv4Addr) -> Result<(), CommandError> {
 pub(super) fn pause_addresses(records: &mut [Record]) -> Result<(), CommandError> {
     for record in records {
         if let Some(spec) = AddressSpec::decode(record) {
-            record.body = json_body(&AddressSpec { is_paused: true, ..spec })?;
+            record.body = json_body(&AddressSpec { is_paused: true, used_by: None, ..spec })?;
         }
     }
     Ok(())

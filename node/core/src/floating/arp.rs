@@ -10,6 +10,7 @@ use membership::time::{Instant, Millis};
 use shoal_model::io::floating::{AddressAction, Candidacy, LIFETIME, Mac, Role};
 
 use crate::floating::election::{Election, RENEW_INTERVAL};
+use crate::floating::foreign::{CONFIRMATION_TIME, ForeignMachine};
 
 /// How long the first standby waits for an announcement.
 const SILENCE: Millis = Millis(1_500);
@@ -21,8 +22,6 @@ const PROBE_TIMEOUT: Millis = Millis(2_000);
 const CONFLICT_INTERVAL: Millis = Millis(200);
 /// How long a node still counts as coming from the minority side of a partition.
 const MINORITY_MEMORY: Millis = Millis(3_000);
-/// How long a foreign machine is reported after its last packet.
-const FOREIGN_MEMORY: Millis = Millis(60_000);
 
 #[derive(Debug, Default)]
 pub(super) struct ArpState {
@@ -35,16 +34,34 @@ pub(super) struct ArpState {
     renewed_at: Instant,
     conflict_since: Option<Instant>,
     minority_until: Instant,
-    /// A machine outside the cluster that uses the address, and when it last did.
-    foreign: Option<(Mac, Instant)>,
+    foreign: Option<ForeignMachine>,
+    /// When another member was last known to hold the address, or when this node last asked to pause it.
+    held_at: Instant,
 }
 
 impl ArpState {
     pub(super) fn problem(&self) -> Option<String> {
-        let (mac, _) = self.foreign?;
+        let mac = self.foreign?.mac;
         Some(format!(
             "the machine with the MAC address {mac} uses it. Give that machine another address, or choose one outside the DHCP range"
         ))
+    }
+
+    /// Returns the foreign machine for which the address should be paused. A holder at another site prevents that.
+    pub(super) fn take_pause_request(&mut self, election: &Election<'_>) -> Option<Mac> {
+        if election.others().any(|(_, other)| other.role == Role::Holder) {
+            self.held_at = election.at;
+        }
+        let foreign = self.foreign?;
+        if !foreign.is_confirmed() || election.at < self.held_at + CONFIRMATION_TIME {
+            return None;
+        }
+        self.held_at = election.at;
+        Some(foreign.mac)
+    }
+
+    pub(super) fn forget_failures(&mut self) {
+        self.foreign = None;
     }
 
     pub(super) fn advance(&mut self, election: &mut Election<'_>) {
@@ -52,8 +69,8 @@ impl ArpState {
         if !election.env.view.members().has_majority() {
             self.minority_until = at + MINORITY_MEMORY;
         }
-        self.foreign.take_if(|(mac, seen)| {
-            at >= *seen + FOREIGN_MEMORY || member_with(election, *mac).is_some()
+        self.foreign.take_if(|foreign| {
+            foreign.has_expired(at) || member_with(election, foreign.mac).is_some()
         });
         if at >= self.silent_since + SILENCE {
             (self.conflict_since, self.last_sender) = (None, None);
@@ -106,19 +123,28 @@ impl ArpState {
     }
 
     pub(super) fn on_probe_ended(&mut self, election: &mut Election<'_>) {
-        if self.probing_since.take().is_some_and(|since| election.at < since + PROBE_TIMEOUT) {
+        if self.probing_since.take().is_none_or(|since| election.at >= since + PROBE_TIMEOUT) {
+            return;
+        }
+        if self.foreign.is_some_and(ForeignMachine::is_confirmed) {
+            // Its owner may only be switched off.
+            self.silent_since = election.at;
+        } else {
             self.take(election);
         }
     }
 
-    pub(super) fn on_seen(&mut self, election: &mut Election<'_>, mac: Mac) {
+    pub(super) fn on_seen(&mut self, election: &mut Election<'_>, mac: Mac, is_announcement: bool) {
         let at = election.at;
         (self.silent_since, self.last_sender, self.probing_since) = (at, Some(mac), None);
         let Some((rival, candidacy)) = member_with(election, mac) else {
             // A holder does not give way, or one misconfigured laptop would take the cluster offline.
-            if self.foreign.is_none_or(|(known, _)| known == mac) {
-                self.foreign = Some((mac, at));
-            }
+            let is_evidence = !is_announcement && election.own.role != Role::Holder;
+            self.foreign.get_or_insert(ForeignMachine::new(mac, at)).on_packet(
+                mac,
+                at,
+                is_evidence,
+            );
             return;
         };
         if election.own.role != Role::Holder {

@@ -54,6 +54,10 @@ impl HookState {
         self.error.clone()
     }
 
+    pub(super) fn forget_failures(&mut self) {
+        (self.failures, self.error, self.last_call) = (0, None, None);
+    }
+
     pub(super) fn advance(&mut self, election: &mut Election<'_>) {
         let at = election.at;
         if self.running_since.is_some_and(|since| at >= since + HOOK_TIMEOUT * 2) {

@@ -6,6 +6,7 @@
 
 mod arp;
 mod election;
+mod foreign;
 mod hook;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use shoal_model::spec::floating::{Address, AddressSpec};
 
 use crate::env::Env;
 use crate::peers::state::Peers;
+use crate::records::Records;
 use arp::ArpState;
 use election::Election;
 use hook::HookState;
@@ -58,6 +60,8 @@ pub(crate) struct FloatingAddresses {
 #[derive(Debug)]
 struct AddressState {
     seed: ServiceId,
+    /// The value of [`AddressSpec::retries`] that this node has acted on.
+    retries: u32,
     own: Candidacy,
     local: LocalState,
 }
@@ -106,7 +110,13 @@ impl FloatingAddresses {
             .collect()
     }
 
-    pub(crate) fn advance(&mut self, env: &mut Env, peers: &mut Peers, now: Now) {
+    pub(crate) fn advance(
+        &mut self,
+        env: &mut Env,
+        peers: &mut Peers,
+        store: &mut Records,
+        now: Now,
+    ) {
         let at = now.at;
         let events = std::mem::take(&mut self.events);
         self.wake = None;
@@ -120,7 +130,10 @@ impl FloatingAddresses {
         let mut removed = std::mem::take(&mut self.addresses);
         for spec in specs {
             let address = &spec.address;
-            let mut state = removed.remove(address).unwrap_or_else(|| AddressState::new(address));
+            let mut state = removed.remove(address).unwrap_or_else(|| AddressState::new(spec));
+            if std::mem::replace(&mut state.retries, spec.retries) != spec.retries {
+                state.local.forget_failures();
+            }
             let was_holder = state.own.role == Role::Holder;
             let mut election = Election {
                 env: &mut *env,
@@ -135,6 +148,14 @@ impl FloatingAddresses {
                 state.local.on_event(&mut election, event.clone());
             }
             state.local.advance(&mut election, spec, self.stopping_since.is_some());
+            if let MethodState::Arp(arp) = &mut state.local.method
+                && let Some(mac) = arp.take_pause_request(&election)
+            {
+                let paused =
+                    AddressSpec { is_paused: true, used_by: Some(mac.to_string()), ..spec.clone() };
+                let key = address.key();
+                store.write_own(env, peers, key.kind, key.id, &paused, now);
+            }
             if was_holder != (state.own.role == Role::Holder) {
                 record_role_change(env, address, &state.own, now.wall);
             }
@@ -167,7 +188,8 @@ impl FloatingAddresses {
 }
 
 impl AddressState {
-    fn new(address: &Address) -> Self {
+    fn new(spec: &AddressSpec) -> Self {
+        let address = &spec.address;
         let local = LocalState {
             inspect_at: Instant::default(),
             inspection: Err("it has not inspected its interfaces yet".to_owned()),
@@ -177,16 +199,32 @@ impl AddressState {
                 Address::Provider(_) | Address::Dns(_) => MethodState::Hook(HookState::default()),
             },
         };
-        Self { seed: election_seed(address), own: Candidacy::default(), local }
+        Self {
+            seed: election_seed(address),
+            retries: spec.retries,
+            own: Candidacy::default(),
+            local,
+        }
     }
 }
 
 impl LocalState {
+    fn forget_failures(&mut self) {
+        self.failure = None;
+        match &mut self.method {
+            MethodState::Arp(arp) => arp.forget_failures(),
+            MethodState::Hook(hook) => hook.forget_failures(),
+        }
+    }
+
     fn on_event(&mut self, election: &mut Election<'_>, event: AddressEvent) {
         match (event, &mut self.method) {
             (AddressEvent::Inspected(result), _) => self.inspection = result,
             (AddressEvent::Failed(error), _) => self.failure = Some((error, election.at)),
-            (AddressEvent::Seen(mac), MethodState::Arp(arp)) => arp.on_seen(election, mac),
+            (AddressEvent::Seen(mac), MethodState::Arp(arp)) => arp.on_seen(election, mac, false),
+            (AddressEvent::Announced(mac), MethodState::Arp(arp)) => {
+                arp.on_seen(election, mac, true)
+            }
             (AddressEvent::ProbeEnded, MethodState::Arp(arp)) => arp.on_probe_ended(election),
             (AddressEvent::HookEnded(result), MethodState::Hook(hook)) => {
                 hook.on_hook_ended(election, result)

@@ -31,6 +31,7 @@ fn describe(view: &View, spec: &AddressSpec) -> AddressInfo {
         method: address.method().to_owned(),
         constraints: spec.constraints.clone(),
         records: Vec::from_iter(dns_records(view.live_candidacies(address).map(|(_, host)| host))),
+        is_paused: spec.is_paused,
         ..AddressInfo::default()
     };
     for name in view.members().lacking(Feature::FloatingAddresses) {
@@ -59,6 +60,8 @@ fn describe(view: &View, spec: &AddressSpec) -> AddressInfo {
     }
     info.holders.sort_indirect();
     info.standbys.sort_indirect();
+    info.is_served =
+        !spec.is_paused && matches!(&info.holders[..], [holder] if !problems.contains_key(holder));
     let problems = holder_problem(spec, &info).into_iter().chain(group_by_text(&problems));
     info.problems = problems.map(|text| format!("floating address {address} {text}")).collect();
     info

@@ -60,7 +60,9 @@ pub enum AddressAction {
 pub enum AddressEvent {
     /// The error is the reason why this host cannot hold the address.
     Inspected(Result<Inspection, String>),
-    /// Another machine has sent an ARP packet with the address as its source.
+    /// Another machine has sent an ARP announcement of the address, as a holder does every second.
+    Announced(Mac),
+    /// Another machine has sent any other ARP packet with the address as its source.
     Seen(Mac),
     ProbeEnded,
     HookEnded(Result<(), String>),
@@ -147,4 +149,7 @@ pub struct AddressInfo {
     /// With DNS: the addresses that the hook is asked to publish.
     pub records: Vec<Ipv4Addr>,
     pub problems: Vec<String>,
+    pub is_paused: bool,
+    /// Whether it has one holder, and none of the problems concerns that host.
+    pub is_served: bool,
 }

@@ -105,21 +105,32 @@ pub struct AddressSpec {
     pub address: Address,
     /// Placement constraints, all of which a candidate must satisfy.
     pub constraints: Vec<String>,
-    /// Set by a restore. No host holds a paused address.
+    /// Set by a restore, or on finding the address in foreign use. No host holds a paused address.
     pub is_paused: bool,
+    /// The MAC address of the machine whose use of the address has paused it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub used_by: Option<String>,
+    /// Counts the operator's requests to try again. A change makes the members forget their failures.
+    #[serde(default)]
+    pub retries: u32,
 }
 
 impl AddressSpec {
-    /// The predicate of a sentence about a restored address, with the command that resumes it.
+    /// The predicate of a sentence about a paused address, with the command that resumes it.
     pub fn describe_pause(&self) -> String {
         let constraints = String::from_iter(
             self.constraints.iter().map(|text| format!(" --constraint '{text}'")),
         );
-        format!(
-            "is paused after a restore. When the original cluster is gone, run `shoal address add {} --method {}{constraints}`",
-            self.address,
-            self.address.method(),
-        )
+        let (address, method) = (&self.address, self.address.method());
+        let resume = format!("run `shoal address add {address} --method {method}{constraints}`");
+        match &self.used_by {
+            Some(mac) => format!(
+                "is paused, because the machine with the MAC address {mac} uses it. Once that machine has another address, {resume}"
+            ),
+            None => {
+                format!("is paused after a restore. When the original cluster is gone, {resume}")
+            }
+        }
     }
 
     /// Returns `None` for any other record.

@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 
 use nix::libc::ETH_P_ARP;
 use nix::sys::socket::{LinkAddr, bind};
-use shoal_model::io::floating::Mac;
+use shoal_model::io::floating::{AddressEvent, Mac};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -59,34 +59,48 @@ impl ArpSocket {
     }
 
     /// Waits for a packet from another machine that uses the address.
-    pub(super) async fn receive(&self) -> io::Result<Mac> {
+    pub(super) async fn receive(&self) -> io::Result<AddressEvent> {
         loop {
             match self.socket.async_io(Interest::READABLE, |_| self.try_receive()).await? {
-                Some(mac) => return Ok(mac),
+                Some(event) => return Ok(event),
                 None => tokio::task::yield_now().await,
             }
         }
     }
 
     /// Reads queued packets up to the first from such a machine. Fails with `WouldBlock` if the queue has none.
-    pub(super) fn try_receive(&self) -> io::Result<Option<Mac>> {
+    pub(super) fn try_receive(&self) -> io::Result<Option<AddressEvent>> {
         let mut socket = self.socket.get_ref();
         for _ in 0..MAX_BATCH {
             let mut frame = [0; FRAME_BYTES];
             let length = socket.read(&mut frame)?;
-            if let Some((mac, ip)) = parse_sender(&frame[..length])
-                && ip == self.ip
-                && mac != self.mac
+            if let Some(packet) = Packet::parse(&frame[..length])
+                && packet.source == self.ip
+                && packet.sender != self.mac
             {
-                return Ok(Some(mac));
+                return Ok(Some(if packet.target == self.ip {
+                    AddressEvent::Announced(packet.sender)
+                } else {
+                    AddressEvent::Seen(packet.sender)
+                }));
             }
         }
         Ok(None)
     }
 }
 
-fn parse_sender(frame: &[u8]) -> Option<(Mac, Ipv4Addr)> {
-    let packet = frame.get(12..)?.strip_prefix(&HEADER)?;
-    let (mac, rest) = packet.get(REQUEST.len()..)?.split_first_chunk::<6>()?;
-    Some((Mac(*mac), Ipv4Addr::from(*rest.first_chunk::<4>()?)))
+struct Packet {
+    sender: Mac,
+    source: Ipv4Addr,
+    target: Ipv4Addr,
+}
+
+impl Packet {
+    fn parse(frame: &[u8]) -> Option<Self> {
+        let packet = frame.get(12..)?.strip_prefix(&HEADER)?;
+        let (sender, rest) = packet.get(REQUEST.len()..)?.split_first_chunk::<6>()?;
+        let (source, rest) = rest.split_first_chunk::<4>()?;
+        let target = rest.get(6..)?.first_chunk::<4>()?;
+        Some(Self { sender: Mac(*sender), source: (*source).into(), target: (*target).into() })
+    }
 }

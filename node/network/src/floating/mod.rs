@@ -2,6 +2,7 @@
 
 mod arp;
 mod interface;
+mod reserved;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -17,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
 use crate::DriverStatus;
+pub use reserved::describe_reserved;
 use worker::{Context, Worker};
 
 /// Capacity of the queues of actions and events.

@@ -8,7 +8,7 @@ use std::time::Duration;
 use nix::unistd::{AccessFlags, access};
 use shoal_model::io::Input;
 use shoal_model::io::floating::{
-    AddressAction, AddressEvent, HOOK_TIMEOUT, Inspection, Mac, PROBE_REQUESTS, PROBE_WAIT,
+    AddressAction, AddressEvent, HOOK_TIMEOUT, Inspection, PROBE_REQUESTS, PROBE_WAIT,
 };
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::spec::floating::Address;
@@ -67,9 +67,9 @@ impl Worker {
                     None => return,
                 },
                 received = receive(self.socket.as_ref()) => match received {
-                    Ok(mac) if Instant::now() >= report_at => {
+                    Ok(event) if Instant::now() >= report_at => {
                         report_at = Instant::now() + MIN_REPORT_INTERVAL;
-                        Some(AddressEvent::Seen(mac))
+                        Some(event)
                     }
                     // The socket fails once when its interface goes down, which the next inspection reports.
                     _ => None,
@@ -177,8 +177,8 @@ impl Worker {
             socket.probe()?;
             // The socket is read after the wait, so that a stall of this process cannot hide a reply.
             sleep(Duration::from_millis(PROBE_WAIT.0)).await;
-            if let Ok(Some(mac)) = socket.try_receive() {
-                return Ok(Some(AddressEvent::Seen(mac)));
+            if let Ok(Some(event)) = socket.try_receive() {
+                return Ok(Some(event));
             }
         }
         Ok(Some(AddressEvent::ProbeEnded))
@@ -217,7 +217,7 @@ impl Worker {
     }
 }
 
-async fn receive(socket: Option<&ArpSocket>) -> io::Result<Mac> {
+async fn receive(socket: Option<&ArpSocket>) -> io::Result<AddressEvent> {
     match socket {
         Some(socket) => socket.receive().await,
         None => std::future::pending().await,

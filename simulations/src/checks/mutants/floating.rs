@@ -7,7 +7,7 @@ use super::Mutation;
 
 pub(super) fn mutate_event(mutation: Mutation, input: &mut Input) {
     if let (Mutation::IgnoresArp, Input::Address { event, .. }) = (mutation, input)
-        && matches!(event, AddressEvent::Seen(_))
+        && matches!(event, AddressEvent::Seen(_) | AddressEvent::Announced(_))
     {
         *event = AddressEvent::ProbeEnded;
     }
