@@ -4,14 +4,18 @@ use shoal_core::Node;
 use shoal_handle::CoreHandle;
 use shoal_network::paths::{Depth, PathChecker, Round};
 use shoal_system::problems::Problems;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 /// Requests beyond this number wait to be queued.
 const REQUEST_QUEUE: usize = 4;
 
 /// A handle to the worker.
 #[derive(Clone, Debug)]
-pub(super) struct PathChecks(mpsc::Sender<oneshot::Sender<Round>>);
+pub(super) struct PathChecks {
+    requests: mpsc::Sender<oneshot::Sender<Round>>,
+    /// [`Round::is_isolated`] of the latest round.
+    pub(super) is_isolated: watch::Receiver<bool>,
+}
 
 impl PathChecks {
     /// Returns the handle and the worker, which ends when the core does.
@@ -21,6 +25,7 @@ impl PathChecks {
         problems: Problems,
     ) -> (Self, impl Future<Output = ()>) {
         let (sender, mut requests) = mpsc::channel::<oneshot::Sender<Round>>(REQUEST_QUEUE);
+        let (isolation, is_isolated) = watch::channel(false);
         let worker = async move {
             loop {
                 let (depth, reply) = tokio::select! {
@@ -30,19 +35,20 @@ impl PathChecks {
                 let Some(peers) = core.read(Node::healthy_hosts).await else { return };
                 let round = checker.check(&peers, depth).await;
                 problems.set("data path", checker.warnings());
+                isolation.send_replace(round.is_isolated);
                 if let Some(reply) = reply {
                     // Fails only if the client is gone.
                     let _ = reply.send(round);
                 }
             }
         };
-        (Self(sender), worker)
+        (Self { requests: sender, is_isolated }, worker)
     }
 
     /// Runs a thorough round. Returns `None` if the node is stopping.
     pub(super) async fn run_now(&self) -> Option<Round> {
         let (reply, round) = oneshot::channel();
-        self.0.send(reply).await.ok()?;
+        self.requests.send(reply).await.ok()?;
         round.await.ok()
     }
 }

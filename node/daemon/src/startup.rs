@@ -219,6 +219,7 @@ impl RunningNode {
                 settings.address_hook.clone(),
                 desired.network.subscribe(),
                 local.networks.clone(),
+                local.path_checks.as_ref().map(|checks| checks.is_isolated.clone()),
             ),
             desired,
             volume_status: local.volume_status.clone(),

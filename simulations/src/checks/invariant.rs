@@ -129,6 +129,7 @@ invariants! {
     AddressHolders: "holders", floor(1_000, 70), "each connected part of a LAN has one holder of a floating address";
     FloatingAddresses: "addresses", floor(15, 100),
         "after healing the provider and DNS point at ready hosts, and a returning host moves no address";
+    ServingHolders: "serving", floor(3, 30), "a floating address moves to a host that can serve, if there is one";
     Announcements: "announced", floor(10, 70), "no outage of two minutes goes unannounced";
     FalseAlarms: "false alarms", floor(5, 50), "healthy hosts and a rolling update cause no notification";
     SingleMessage: "one message", floor(10, 100),

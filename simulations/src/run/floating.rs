@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use membership::member::MemberState;
 use shoal_model::collections::IndirectSort;
 use shoal_model::io::command::Command;
-use shoal_model::io::floating::{AddressChange, AddressInfo};
+use shoal_model::io::floating::{AddressChange, AddressInfo, TLS_API_LABEL};
 use shoal_model::spec::floating::Address;
 
 use super::Run;
@@ -101,6 +101,7 @@ impl Run {
             self.require_no_move_on_return(holder);
             self.require_addresses_to_settle();
         }
+        self.require_serving_holders();
         for address in all_addresses() {
             let Some(host) = self.first_active_host() else { break };
             let change = AddressChange::Remove { address: address.to_string() };
@@ -115,6 +116,60 @@ impl Run {
         self.verify(Invariant::FloatingAddresses, self.check_addresses());
     }
 
+    /// Breaks the data path of one address's holder, and possibly the hook of any host.
+    fn require_serving_holders(&mut self) {
+        let hosts = self.ready_hosts();
+        if hosts.is_empty() {
+            return;
+        }
+        let rng = &mut self.world.floating.rng;
+        let address = if rng.per_mille(500) { LAN_ADDRESS } else { CLOUD_ADDRESS };
+        let failing = hosts.get(rng.index(hosts.len() * 2)).copied();
+        self.world.floating.failing_hooks.extend(failing);
+        self.world.floating.isolated = self.world.address_holders(&address).into_iter().collect();
+        let serving = Vec::from_iter(
+            hosts.into_iter().filter(|host| !self.world.floating.isolated.contains(host)),
+        );
+        let has_successor =
+            serving.iter().any(|host| address == LAN_ADDRESS || Some(*host) != failing);
+        if has_successor {
+            self.run_until(SETTLE_TIMEOUT, |run| run.check_served(&address, &serving).is_ok());
+            self.verify(Invariant::ServingHolders, self.check_served(&address, &serving));
+        } else {
+            self.checks.findings.applies(Invariant::ServingHolders, false);
+        }
+        self.world.floating.isolated.clear();
+        self.world.floating.failing_hooks.clear();
+    }
+
+    fn check_served(&self, address: &Address, serving: &[HostIx]) -> Result<(), String> {
+        let routed = self.world.floating.provider.get(address).and_then(|(_, call)| call.get(2));
+        let is_routed =
+            |host: HostIx| routed.is_none_or(|name| *name == self.world.hosts[host.i()].spec.name);
+        match self.world.address_holders(address)[..] {
+            [holder] if serving.contains(&holder) && is_routed(holder) => Ok(()),
+            ref holders => {
+                Err(format!("{address} is at {holders:?}, but only {serving:?} can serve"))
+            }
+        }
+    }
+
+    /// The active hosts that are not drained and have every listener, or else the best that remain.
+    fn ready_hosts(&self) -> Vec<HostIx> {
+        let mut ready = Vec::from_iter(
+            self.active_hosts().filter(|host| self.version_if_ready(*host).is_some()),
+        );
+        let has_api =
+            |host: &HostIx| self.world.hosts[host.i()].spec.labels.contains_key(TLS_API_LABEL);
+        if ready.iter().any(has_api) {
+            ready.retain(has_api);
+        }
+        if ready.is_empty() {
+            ready.extend(self.active_hosts());
+        }
+        ready
+    }
+
     fn require_no_move_on_return(&mut self, holder: HostIx) {
         self.crash(holder);
         self.pass(Span::secs(u64::from(MAX_WRONG_SECS) + 1));
@@ -122,7 +177,8 @@ impl Run {
         let version = |run: &Self| run.version_if_ready(*successor.first()?);
         let before = version(self);
         self.heal();
-        if before.is_some() && before == version(self) {
+        let can_serve = successor.iter().all(|host| self.ready_hosts().contains(host));
+        if before.is_some() && before == version(self) && can_serve {
             let now = self.world.address_holders(&LAN_ADDRESS);
             let moved =
                 format!("the return of {holder} moves {LAN_ADDRESS} from {successor:?} to {now:?}");
@@ -143,12 +199,7 @@ impl Run {
 
     /// Checks that each address has one holder, which the provider knows, and that DNS lists exactly the ready hosts.
     pub fn check_addresses(&self) -> Result<(), String> {
-        let mut ready = Vec::from_iter(
-            self.active_hosts().filter(|host| self.version_if_ready(*host).is_some()),
-        );
-        if ready.is_empty() {
-            ready.extend(self.active_hosts());
-        }
+        let ready = self.ready_hosts();
         let holder_of = |address: &Address| match self.world.address_holders(address)[..] {
             [holder] if ready.contains(&holder) => Ok(&self.world.hosts[holder.i()].spec.name),
             ref holders => {

@@ -23,11 +23,15 @@ pub struct Floating {
     /// The hosts on a second LAN with the same subnet.
     pub second_site: BTreeSet<HostIx>,
     pub failing_hooks: BTreeSet<HostIx>,
+    /// The hosts whose overlay networks reach no other host.
+    pub isolated: BTreeSet<HostIx>,
+    /// Whether ARP packets pass a partition, as when a firewall causes it.
+    pub arp_passes_partitions: bool,
     /// The arguments of the successful call that ends last, and when it does.
     pub provider: BTreeMap<Address, (At, Vec<String>)>,
     /// When each kernel removes each address.
     expiries: BTreeMap<(Address, HostIx), At>,
-    rng: SimRng,
+    pub(crate) rng: SimRng,
 }
 
 impl Floating {
@@ -36,6 +40,8 @@ impl Floating {
             foreign: None,
             second_site: BTreeSet::new(),
             failing_hooks: BTreeSet::new(),
+            isolated: BTreeSet::new(),
+            arp_passes_partitions: false,
             provider: BTreeMap::new(),
             expiries: BTreeMap::new(),
             rng,
@@ -65,7 +71,11 @@ impl World {
     ) {
         match action {
             AddressAction::Inspect => {
-                let inspection = Inspection { mac: Some(mac_of(host)), has_rules: true };
+                let inspection = Inspection {
+                    mac: Some(mac_of(host)),
+                    has_rules: true,
+                    is_isolated: self.floating.isolated.contains(&host),
+                };
                 self.report_address(
                     host,
                     address,
@@ -127,6 +137,9 @@ impl World {
         let site = |host: HostIx| self.floating.second_site.contains(&host);
         if from == to || site(from) != site(to) {
             return None;
+        }
+        if self.floating.arp_passes_partitions {
+            return Some(DRIVER_DELAY);
         }
         match self.links.datagram(from, to, &mut self.floating.rng) {
             Delivery::Arrives { after, .. } => Some(after),

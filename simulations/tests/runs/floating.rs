@@ -5,11 +5,12 @@ use shoal_core::what_if::PlanChange;
 use shoal_model::io::command::Command;
 use shoal_model::io::floating::{AddressChange, Mac};
 use shoal_model::spec::floating::Address;
+use shoal_model::spec::routes::PORTS_LABEL;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
-use simulations::run::Run;
 use simulations::run::floating::{CLOUD_ADDRESS, LAN_ADDRESS};
+use simulations::run::{Run, RunSpec};
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 
 use crate::harness::{assert_mutants_detected, formed_cluster, real};
@@ -155,7 +156,7 @@ fn two_sites_with_one_subnet_are_reported_until_a_constraint_selects_one() {
     let constraints = vec![format!("node.hostname!={}", run.world.hosts[2].spec.name)];
     let change = AddressChange::Put { address: LAN_ADDRESS, constraints };
     run.operators.command(&mut run.world, HostIx(0), Command::Address(change));
-    run.pass(Span::secs(2));
+    run.pass(Span::secs(7));
     assert_ne!(holder(&run, &LAN_ADDRESS), HostIx(2));
 }
 
@@ -174,6 +175,89 @@ fn a_failing_hook_moves_the_address_only_to_a_host_whose_hook_works() {
 }
 
 #[test]
+fn an_isolated_holder_loses_the_address_unless_the_trouble_is_brief_or_it_is_the_last() {
+    let mut run = cluster_with_addresses(10, 2);
+    let first = holder(&run, &LAN_ADDRESS);
+    let second = HostIx(1 - first.0);
+    let mut holder_after = |isolated: &[HostIx], seconds| {
+        run.world.floating.isolated = isolated.iter().copied().collect();
+        run.pass(Span::secs(seconds));
+        holder(&run, &LAN_ADDRESS)
+    };
+    for _ in 0..3 {
+        assert_eq!([holder_after(&[first], 7), holder_after(&[], 4)], [first; 2]);
+    }
+    assert_eq!(holder_after(&[first], 15), second);
+    assert_eq!(holder_after(&[second], 30), second, "the other host has only just recovered");
+    assert_eq!(holder_after(&[first, second], 90), second);
+    run.crash(second);
+    run.pass(Span::secs(3));
+    assert_eq!(holder(&run, &LAN_ADDRESS), first);
+}
+
+#[test]
+fn a_holder_behind_a_firewall_loses_the_address_to_the_majority() {
+    let mut run = cluster_with_addresses(11, 3);
+    let first = holder(&run, &LAN_ADDRESS);
+    run.world.floating.arp_passes_partitions = true;
+    let partition = run.isolate(&[first]);
+    run.pass(Span::secs(8));
+    assert_eq!(holder(&run, &LAN_ADDRESS), first);
+    run.pass(Span::secs(30));
+    let second = holder(&run, &LAN_ADDRESS);
+    assert_ne!(second, first);
+    let has_moved = |run: &Run| run.world.address_holders(&LAN_ADDRESS) != [second];
+    assert_eq!(run.run_until(Span::secs(60), has_moved), None);
+    run.heal_partition(partition);
+    assert_eq!(run.run_until(Span::secs(60), has_moved), None);
+}
+
+#[test]
+fn a_host_without_the_http_listener_is_the_last_resort() {
+    let mut spec = RunSpec::plain(12, 3);
+    for host in &mut spec.hosts[1..] {
+        host.labels.insert(PORTS_LABEL.to_owned(), "80".to_owned());
+    }
+    let mut run = Run::new(&spec, real());
+    run.pass(Span::secs(10));
+    run.add_addresses();
+    run.pass(Span::secs(15));
+    assert_warning(&run, "lacks the HTTP listener on port 80");
+    for _ in 0..2 {
+        assert_ne!(holder(&run, &CLOUD_ADDRESS), HostIx(0));
+        let lost = holder(&run, &LAN_ADDRESS);
+        assert_ne!(lost, HostIx(0));
+        run.crash(lost);
+        run.pass(Span::secs(30));
+    }
+    assert_eq!(run.check_addresses(), Ok(()));
+}
+
+#[test]
+fn a_new_constraint_moves_an_address_without_a_gap() {
+    for address in [LAN_ADDRESS, CLOUD_ADDRESS] {
+        let mut run = cluster_with_addresses(13, 3);
+        run.pass(Span::secs(3));
+        let first = holder(&run, &address);
+        run.world.floating.failing_hooks.extend((0..3).map(HostIx));
+        let constraints = vec![format!("node.hostname!={}", run.world.hosts[first.i()].spec.name)];
+        let change = AddressChange::Put { address: address.clone(), constraints };
+        run.operators.command(&mut run.world, first, Command::Address(change));
+        for _ in 0..3_000 {
+            run.pass(Span::ms(10));
+            let holders = run.world.address_holders(&address);
+            assert!(holders.contains(&first) || address == LAN_ADDRESS && !holders.is_empty());
+        }
+        if address == CLOUD_ADDRESS {
+            assert_warning(&run, "does not satisfy");
+        }
+        run.world.floating.failing_hooks.clear();
+        run.pass(Span::secs(80));
+        assert_ne!(holder(&run, &address), first);
+    }
+}
+
+#[test]
 fn private_addresses_do_not_replace_a_lost_public_one_in_dns() {
     let mut run = cluster_with_addresses(8, 3);
     let (public, labels) = (HostIx(2), json!({ "Labels": { "shoal.public-ip": "203.0.113.8" } }));
@@ -189,10 +273,11 @@ fn private_addresses_do_not_replace_a_lost_public_one_in_dns() {
 
 #[test]
 fn the_checks_of_addresses_detect_their_mutants() {
-    let schedule = Schedule::generate(1, &Profile::only(Workload::Addresses, 2, 20));
+    let schedule = Schedule::generate(1, &Profile::only(Workload::Addresses, 3, 20));
     let mutants = [
         (Mutation::IgnoresArp, "both hold"),
         (Mutation::NeverProbesAddresses, "reaches no holder"),
+        (Mutation::IgnoresIsolation, "can serve"),
         (Mutation::PublishesOneHost, "the provider points"),
     ];
     assert_mutants_detected(&schedule, &mutants);

@@ -4,11 +4,9 @@ use std::collections::BTreeSet;
 
 use shoal_model::access::role::Grant;
 use shoal_model::access::users::CredentialKind;
+pub use shoal_model::io::floating::TLS_API_LABEL;
 
 use crate::audit::AuditEntry;
-
-/// The label by which a member advertises the address of its TLS API.
-pub const TLS_API_LABEL: &str = "shoal.api-tls";
 
 /// The path below which every listener serves the Kubernetes API.
 pub const KUBERNETES_PATH: &str = "/kubernetes";

@@ -2,10 +2,12 @@
 //!
 //! The LAN itself shows whether there is a holder, as in VRRP: the holder sends an ARP announcement every second. When
 //! these stop, the standbys probe the address in the order of their rank (RFC 5227), and take it if nobody replies. The
-//! failure detector would be a worse guide. It is slower in a cluster of two, and it cannot know that a host whose gossip is
-//! cut off still serves clients. The reply comes from the kernel, so an overloaded holder keeps the address.
+//! failure detector would be a worse guide. It is slower in a cluster of two. The reply comes from the kernel, so an
+//! overloaded holder keeps the address. A holder that the majority has declared down loses it even while it announces, because
+//! the replicas have moved out of its reach.
 
 use membership::id::NodeId;
+use membership::member::MemberState;
 use membership::time::{Instant, Millis};
 use shoal_model::io::floating::{AddressAction, Candidacy, LIFETIME, Mac, Role};
 
@@ -22,6 +24,8 @@ const PROBE_TIMEOUT: Millis = Millis(2_000);
 const CONFLICT_INTERVAL: Millis = Millis(200);
 /// How long a node still counts as coming from the minority side of a partition.
 const MINORITY_MEMORY: Millis = Millis(3_000);
+/// How long a holder may go on announcing after the majority has declared it down.
+const CUT_OFF_DELAY: Millis = Millis(10_000);
 
 #[derive(Debug, Default)]
 pub(super) struct ArpState {
@@ -31,6 +35,8 @@ pub(super) struct ArpState {
     probing_since: Option<Instant>,
     /// Since when the holder has had a lower priority than this node.
     handover_since: Option<Instant>,
+    /// A member that uses the address although it is down, and since when.
+    cut_off: Option<(NodeId, Instant)>,
     renewed_at: Instant,
     conflict_since: Option<Instant>,
     minority_until: Instant,
@@ -40,7 +46,13 @@ pub(super) struct ArpState {
 }
 
 impl ArpState {
-    pub(super) fn problem(&self) -> Option<String> {
+    pub(super) fn problem(&self, election: &Election<'_>) -> Option<String> {
+        if let Some((holder, _)) = self.cut_off {
+            let name = election.env.view.node_name(holder);
+            return Some(format!(
+                "{name} announces it, but cannot be reached. A firewall probably blocks the traffic between the members"
+            ));
+        }
         let mac = self.foreign?.mac;
         Some(format!(
             "the machine with the MAC address {mac} uses it. Give that machine another address, or choose one outside the DHCP range"
@@ -64,7 +76,8 @@ impl ArpState {
         self.foreign = None;
     }
 
-    pub(super) fn advance(&mut self, election: &mut Election<'_>) {
+    /// With `is_handing_over`, a holder keeps the address although it is ineligible.
+    pub(super) fn advance(&mut self, election: &mut Election<'_>, is_handing_over: bool) {
         let at = election.at;
         if !election.env.view.members().has_majority() {
             self.minority_until = at + MINORITY_MEMORY;
@@ -78,7 +91,7 @@ impl ArpState {
         let is_holder = election.own.role == Role::Holder;
         // After a long stall, the kernel has removed the address and another host may have it.
         let has_expired = is_holder && at >= self.renewed_at + LIFETIME;
-        if has_expired || !election.own.is_eligible() {
+        if has_expired || !(election.own.is_eligible() || is_handing_over) {
             self.stand_by(election);
         } else if is_holder {
             let interval =
@@ -94,7 +107,8 @@ impl ArpState {
 
     fn watch_holder(&mut self, election: &mut Election<'_>) {
         let delay = RANK_DELAY * election.rank();
-        if self.outranks_holder(election) {
+        let replaces_holder = self.track_cut_off_holder(election);
+        if replaces_holder || self.outranks_holder(election) {
             // Make before break: the holder releases the address when it sees this node's announcement.
             if election.is_due(*self.handover_since.get_or_insert(election.at) + delay) {
                 self.take(election);
@@ -110,6 +124,20 @@ impl ArpState {
             self.probing_since = Some(election.at);
             election.act(AddressAction::Probe);
         }
+    }
+
+    /// Returns whether this node should take the address from a holder that has lost the majority.
+    fn track_cut_off_holder(&mut self, election: &Election<'_>) -> bool {
+        let sender = self.last_sender.and_then(|mac| member_with(election, mac));
+        let Some((holder, _)) = sender.filter(|(id, _)| is_cut_off(election, *id)) else {
+            self.cut_off = None;
+            return false;
+        };
+        self.cut_off.take_if(|(known, _)| *known != holder);
+        let (_, since) = *self.cut_off.get_or_insert((holder, election.at));
+        election.at >= since + CUT_OFF_DELAY
+            && !election.own.is_failing
+            && reaches_majority(election)
     }
 
     fn outranks_holder(&self, election: &Election<'_>) -> bool {
@@ -152,7 +180,8 @@ impl ArpState {
             return;
         }
         let lasted = at.since(*self.conflict_since.get_or_insert(at));
-        if candidacy.priority() > election.own.priority()
+        let is_outdated = is_cut_off(election, rival) && reaches_majority(election);
+        if !is_outdated && candidacy.priority() > election.own.priority()
             || self.conflict_timeout(election, rival).is_some_and(|timeout| lasted >= timeout)
         {
             self.stand_by(election);
@@ -162,7 +191,7 @@ impl ArpState {
     /// How long this node keeps the address while `rival` also has it. The two may not be connected yet, so each decides
     /// alone, and their timeouts always differ. The majority side wins, because it probably has most of the clients.
     fn conflict_timeout(&self, election: &Election<'_>, rival: NodeId) -> Option<Millis> {
-        let was_in_minority = election.at < self.minority_until;
+        let was_in_minority = election.at < self.minority_until || !reaches_majority(election);
         match (was_in_minority, election.loses_tie_to(rival)) {
             (true, true) => Some(Millis(150)),
             (true, false) => Some(Millis(750)),
@@ -174,6 +203,7 @@ impl ArpState {
     fn take(&mut self, election: &mut Election<'_>) {
         election.own.role = Role::Holder;
         (self.probing_since, self.handover_since, self.foreign) = (None, None, None);
+        self.cut_off = None;
         self.renew(election);
         election.wake_at(election.at + RENEW_INTERVAL);
     }
@@ -193,6 +223,18 @@ impl ArpState {
             ..Self::default()
         };
     }
+}
+
+fn is_cut_off(election: &Election<'_>, member: NodeId) -> bool {
+    election.env.view.members().state(member) == Some(MemberState::Down)
+        && election.peers.responsive().all(|peer| peer != member)
+}
+
+/// The member states alone do not show this: a host that can only receive learns from the others that they are alive.
+fn reaches_majority(election: &Election<'_>) -> bool {
+    let members = election.env.view.members();
+    members.has_majority()
+        && members.is_majority(election.peers.responsive().chain([election.env.me]))
 }
 
 /// A reinstalled host has the MAC address of its former member, so live members come first.

@@ -58,13 +58,14 @@ impl HookState {
         (self.failures, self.error, self.last_call) = (0, None, None);
     }
 
-    pub(super) fn advance(&mut self, election: &mut Election<'_>) {
+    /// With `is_handing_over`, a holder keeps the address although it is ineligible.
+    pub(super) fn advance(&mut self, election: &mut Election<'_>, is_handing_over: bool) {
         let at = election.at;
         if self.running_since.is_some_and(|since| at >= since + HOOK_TIMEOUT * 2) {
             self.on_hook_ended(election, Err("the hook's result was lost".to_owned()));
         }
         // A claim lasts as long as its call, so that the winner calls again afterwards.
-        if self.running_since.is_none() && must_yield(election) {
+        if self.running_since.is_none() && must_yield(election, is_handing_over) {
             // The address is left to expire, because the provider may take a moment to reroute it.
             election.own.role = Role::Standby;
         }
@@ -89,7 +90,7 @@ impl HookState {
         // After a stall, this node may not know yet that it has been replaced.
         let is_current =
             !election.peers.in_initial_sync() && better_claims(election).next().is_none();
-        if self.running_since.is_none() && is_current {
+        if self.running_since.is_none() && is_current && !is_handing_over {
             self.call_if_due(election);
         }
     }
@@ -99,7 +100,11 @@ impl HookState {
         let has_waited =
             election.is_due(*self.started_at.get_or_insert(at) + delay * STARTUP_DELAYS);
         let is_claimed = election.others().any(|(_, other)| {
-            other.role != Role::Standby && other.priority() >= election.own.priority()
+            // An impaired host has no higher priority than one whose hook fails, but is better than no holder.
+            let is_stuck = other.role == Role::Acquiring && other.is_failing;
+            let gives_way = is_stuck && election.own.is_failing && !self.is_failing();
+            other.role != Role::Standby
+                && (other.priority(), !gives_way) > (election.own.priority(), false)
         });
         if !has_waited || is_claimed || !election.own.is_eligible() || may_miss_claims(election) {
             self.vacant_since = None;
@@ -146,12 +151,13 @@ impl HookState {
         election: &mut Election<'_>,
         result: Result<(), String>,
     ) {
-        if self.running_since.take().is_none() {
-            return;
-        }
+        let Some(started) = self.running_since.take() else { return };
         (self.ended_at, self.error) = (election.at, result.err());
         if self.error.is_some() {
-            self.failures = self.failures.saturating_add(1);
+            // Clients may be waiting, so a successor whose hook hangs gives way at once.
+            let has_hung =
+                election.own.role == Role::Acquiring && election.at >= started + HOOK_TIMEOUT;
+            self.failures = self.failures.saturating_add(if has_hung { MAX_FAILURES } else { 1 });
         } else {
             (self.failures, election.own.role) = (0, Role::Holder);
         }
@@ -175,8 +181,8 @@ fn better_claims<'a>(election: &'a Election<'_>) -> impl Iterator<Item = &'a Can
 }
 
 /// A holder serves clients until its successor's hook has succeeded.
-fn must_yield(election: &Election<'_>) -> bool {
-    !election.own.is_eligible()
+fn must_yield(election: &Election<'_>, is_handing_over: bool) -> bool {
+    !(election.own.is_eligible() || is_handing_over)
         || better_claims(election).any(|other| other.role >= election.own.role)
 }
 

@@ -8,6 +8,7 @@ mod arp;
 mod election;
 mod foreign;
 mod hook;
+mod impairment;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
@@ -35,6 +36,7 @@ use crate::records::Records;
 use arp::ArpState;
 use election::Election;
 use hook::HookState;
+use impairment::Impairment;
 
 /// The node label with the address that DNS should list for a host, if that is not its advertised one.
 const PUBLIC_IP_LABEL: &str = "shoal.public-ip";
@@ -43,6 +45,8 @@ const INSPECT_INTERVAL: Millis = Millis(2_000);
 const FAILURE_BACKOFF: Millis = Millis(10_000);
 /// How long a stopping node waits for another to take its addresses.
 const HANDOVER_TIMEOUT: Millis = Millis(10_000);
+/// How long a holder that the constraints exclude waits for a successor to come forward.
+const EXCLUSION_GRACE: Millis = Millis(5_000);
 /// A node that is still running this long after it was told to stop is an ordinary candidate again.
 const STOP_TIMEOUT: Millis = Millis(330_000);
 
@@ -72,6 +76,9 @@ struct LocalState {
     inspect_at: Instant,
     inspection: Result<Inspection, String>,
     failure: Option<(String, Instant)>,
+    impairment: Impairment,
+    /// Since when the constraints have excluded this host.
+    excluded_since: Option<Instant>,
     method: MethodState,
 }
 
@@ -194,6 +201,8 @@ impl AddressState {
             inspect_at: Instant::default(),
             inspection: Err("it has not inspected its interfaces yet".to_owned()),
             failure: None,
+            impairment: Impairment::default(),
+            excluded_since: None,
             method: match address {
                 Address::Arp(_) => MethodState::Arp(ArpState::default()),
                 Address::Provider(_) | Address::Dns(_) => MethodState::Hook(HookState::default()),
@@ -210,7 +219,7 @@ impl AddressState {
 
 impl LocalState {
     fn forget_failures(&mut self) {
-        self.failure = None;
+        (self.failure, self.impairment) = (None, Impairment::default());
         match &mut self.method {
             MethodState::Arp(arp) => arp.forget_failures(),
             MethodState::Hook(hook) => hook.forget_failures(),
@@ -241,23 +250,42 @@ impl LocalState {
         }
         self.failure.take_if(|(_, since)| election.at >= *since + FAILURE_BACKOFF);
         election.own.is_failing = self.failure.is_some();
-        let readiness = self.assess(election, spec, is_stopping);
+        let mut readiness = self.assess(election, spec, is_stopping);
+        let mut is_handing_over = false;
+        if let Some(reason) = find_exclusion(election.env, spec) {
+            let since = *self.excluded_since.get_or_insert(election.at);
+            is_handing_over = readiness.is_ok() && awaits_successor(election, since);
+            election.own.is_failing = self.failure.is_some();
+            readiness = Err(reason);
+        } else {
+            self.excluded_since = None;
+        }
+        let mut impairment = None;
+        if let (Ok(readiness), Ok(inspection)) = (&mut readiness, &self.inspection) {
+            impairment = self.impairment.update(election, inspection.is_isolated);
+            election.own.is_failing |= impairment.is_some() || is_stopping;
+            // A host whose hook fails stays in DNS, and only the readiness tells the two apart.
+            if impairment.is_some() && matches!(spec.address, Address::Dns(_)) {
+                *readiness = Readiness::LastResort;
+            }
+        }
         election.own.readiness = *readiness.as_ref().unwrap_or(&Readiness::Ineligible);
         let problem = match &mut self.method {
             MethodState::Arp(arp) => {
-                arp.advance(election);
-                arp.problem()
+                arp.advance(election, is_handing_over);
+                arp.problem(election)
             }
             MethodState::Hook(hook) => {
                 election.own.is_failing |= readiness.is_ok() && hook.is_failing();
-                hook.advance(election);
+                hook.advance(election, is_handing_over);
                 hook.problem()
             }
         };
-        election.own.problem = readiness.err().or(problem).map(|text| short_text(&text));
+        election.own.problem =
+            readiness.err().or(problem).or(impairment).map(|text| short_text(&text));
     }
 
-    /// Updates this host's addresses in its candidacy. The error is the reason why it is ineligible.
+    /// Updates this host's addresses in its candidacy. The error is the reason why it is ineligible, whatever the constraints.
     fn assess(
         &self,
         election: &mut Election<'_>,
@@ -267,11 +295,6 @@ impl LocalState {
         election.own.mac = self.inspection.as_ref().ok().and_then(|inspection| inspection.mac);
         let env = &*election.env;
         let host = env.view.cluster().host(env.me).ok_or("it is starting")?;
-        for text in &spec.constraints {
-            if !Constraint::parse(text).is_ok_and(|constraint| constraint.holds(host)) {
-                return Err(format!("it does not satisfy {text}"));
-            }
-        }
         if let Some((error, _)) = &self.failure {
             return Err(error.clone());
         }
@@ -293,6 +316,28 @@ impl LocalState {
             Readiness::Ready
         })
     }
+}
+
+/// Returns the reason why the constraints exclude this host.
+fn find_exclusion(env: &Env, spec: &AddressSpec) -> Option<String> {
+    let host = env.view.cluster().host(env.me)?;
+    let holds = |text: &&String| Constraint::parse(text).is_ok_and(|parsed| parsed.holds(host));
+    let broken = spec.constraints.iter().find(|text| !holds(text))?;
+    Some(format!("it does not satisfy {broken}"))
+}
+
+/// Whether an excluded holder keeps the address for now. On a LAN the wait is short, because the successor may be at
+/// another site. A provider sends all clients here until another host's hook has succeeded.
+fn awaits_successor(election: &Election<'_>, excluded_since: Instant) -> bool {
+    let is_recent = election.at < excluded_since + EXCLUSION_GRACE;
+    election.own.role == Role::Holder
+        && match election.address {
+            Address::Arp(_) => is_recent,
+            Address::Provider(_) => {
+                is_recent || election.others().any(|(_, other)| other.is_eligible())
+            }
+            Address::Dns(_) => false,
+        }
 }
 
 pub(crate) fn election_seed(address: &Address) -> ServiceId {

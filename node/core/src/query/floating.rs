@@ -46,7 +46,7 @@ fn describe(view: &View, spec: &AddressSpec) -> AddressInfo {
     for (id, candidacy) in view.live_candidacies(address) {
         let name = view.node_name(id);
         if let Some(problem) = &candidacy.problem
-            && (candidacy.is_eligible() || candidacy.is_failing)
+            && (candidacy.is_eligible() || candidacy.is_failing || candidacy.role == Role::Holder)
         {
             problems.insert(name.clone(), problem.clone());
         }

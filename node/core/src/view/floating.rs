@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use membership::detector::Verdict;
 use membership::id::NodeId;
 use membership::wire::{self, WireError};
-use shoal_model::io::floating::Candidacy;
+use shoal_model::io::floating::{Candidacy, Readiness};
 use shoal_model::io::network::encryption::is_private;
 use shoal_model::spec::floating::Address;
 
@@ -54,7 +54,9 @@ pub(crate) fn dns_records<'a>(hosts: impl Iterator<Item = &'a Candidacy>) -> BTr
     let mut ranked = Vec::new();
     for host in hosts.filter(|host| host.is_eligible()) {
         // The clients of a public address could not reach a private one.
-        ranked.extend(host.ip.map(|ip| ((!is_private(ip.into()), host.readiness), ip)));
+        let is_public = host.ip.is_some_and(|ip| !is_private(ip.into()));
+        let can_serve = host.readiness == Readiness::Ready || !host.is_failing;
+        ranked.extend(host.ip.map(|ip| ((is_public, host.readiness, can_serve), ip)));
     }
     let best = ranked.iter().map(|(rank, _)| *rank).max();
     ranked.into_iter().filter(|(rank, _)| Some(*rank) == best).map(|(_, ip)| ip).collect()

@@ -17,6 +17,8 @@ pub const LIFETIME: Millis = Millis(5_000);
 pub const PROBE_REQUESTS: u64 = 3;
 pub const PROBE_WAIT: Millis = Millis(100);
 pub const HOOK_TIMEOUT: Millis = Millis(30_000);
+/// The label by which a member advertises the address of its TLS API.
+pub const TLS_API_LABEL: &str = "shoal.api-tls";
 
 /// An Ethernet address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +78,8 @@ pub struct Inspection {
     pub mac: Option<Mac>,
     /// Whether the packet rules for published ports are loaded.
     pub has_rules: bool,
+    /// Whether the checks of the overlay keep failing to every host that they probe.
+    pub is_isolated: bool,
 }
 
 /// How well a host can serve an address, from worst to best.
@@ -107,7 +111,7 @@ pub struct Candidacy {
     pub mac: Option<Mac>,
     /// With DNS: the address that clients should use for this host.
     pub ip: Option<Ipv4Addr>,
-    /// The hook has failed repeatedly, or the kernel has refused an action.
+    /// The hook has failed repeatedly, the kernel has refused an action, or the host is stopping or could not serve clients.
     pub is_failing: bool,
     /// The latest failure or conflict, or the reason why the member is ineligible.
     pub problem: Option<String>,

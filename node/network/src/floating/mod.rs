@@ -39,9 +39,10 @@ impl AddressDriver {
         hook: Option<PathBuf>,
         configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
         status: watch::Receiver<DriverStatus>,
+        is_isolated: Option<watch::Receiver<bool>>,
     ) -> Self {
         let (to_core, events) = mpsc::channel(QUEUE);
-        let context = Context { hook, configs, status, to_core };
+        let context = Context { hook, configs, status, is_isolated, to_core };
         Self { context, runtime: Handle::current(), workers: BTreeMap::new(), events }
     }
 

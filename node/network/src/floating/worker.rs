@@ -30,6 +30,8 @@ pub(super) struct Context {
     pub hook: Option<PathBuf>,
     pub configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     pub status: watch::Receiver<DriverStatus>,
+    /// The verdict of the data path checks. `None` on a host without overlay networks.
+    pub is_isolated: Option<watch::Receiver<bool>>,
     pub to_core: mpsc::Sender<Input>,
 }
 
@@ -158,8 +160,11 @@ impl Worker {
             self.socket = Some(socket);
         }
         self.check_rules();
-        let inspection =
-            Inspection { mac: self.socket.as_ref().map(ArpSocket::mac), has_rules: self.has_rules };
+        let inspection = Inspection {
+            mac: self.socket.as_ref().map(ArpSocket::mac),
+            has_rules: self.has_rules,
+            is_isolated: self.context.is_isolated.as_ref().is_some_and(|verdict| *verdict.borrow()),
+        };
         Ok(Some(AddressEvent::Inspected(found.and(Ok(inspection)))))
     }
 

@@ -1,7 +1,7 @@
 //! Checks the paths that containers depend on: to this host's DNS server, and through the overlay to other hosts.
 //!
 //! Membership traffic uses another port and smaller packets, so a cluster can look healthy while its containers cannot
-//! talk to each other. The results are only reported, and never influence placement or failover.
+//! talk to each other. The results are reported and can move a floating address, but never influence placement.
 
 mod dns;
 mod overlay;
@@ -50,6 +50,8 @@ pub struct Round {
     pub probed: Vec<(Target, Outcome)>,
     /// The number of paths that were left to later rounds.
     pub remaining: usize,
+    /// Whether the overlay keeps failing to every host that was probed.
+    pub is_isolated: bool,
 }
 
 impl PathChecker {
@@ -89,7 +91,7 @@ impl PathChecker {
             for (target, outcome) in &probed {
                 self.schedule.record(target, outcome, Instant::now());
             }
-            Round { probed, remaining }
+            Round { is_isolated: self.schedule.is_isolated(&probed), probed, remaining }
         })
     }
 

@@ -104,6 +104,19 @@ impl Schedule {
         }
     }
 
+    /// Whether all overlay paths of one kind in a round have failed, and those that are remembered keep failing.
+    pub(super) fn is_isolated(&self, probed: &[(Target, Outcome)]) -> bool {
+        [PathKind::Plain, PathKind::Encrypted].into_iter().any(|kind| {
+            let mut outcomes = probed.iter().filter(|(target, _)| target.kind() == kind).peekable();
+            let mut failures = self.failing.iter().filter(|(id, _)| id.0 == kind);
+            outcomes.peek().is_some()
+                && outcomes.all(|(_, outcome)| {
+                    matches!(outcome, Outcome::Lost | Outcome::LargePacketsLost)
+                })
+                && failures.all(|(_, failure)| failure.warning.is_some())
+        })
+    }
+
     pub(super) fn has_failures(&self) -> bool {
         !self.failing.is_empty()
     }
@@ -148,6 +161,26 @@ mod tests {
             }
             assert_eq!(seen.len(), 100);
         }
+    }
+
+    #[test]
+    fn a_host_is_isolated_once_the_failures_of_all_its_overlay_paths_are_confirmed() {
+        let is_isolated = |outcomes: [Outcome; 2], seconds: &[u64]| {
+            let paths = targets(2).into_values();
+            let plain = paths.map(|target| Target { id: (PathKind::Plain, target.id.1), ..target });
+            let probed = Vec::from_iter(plain.zip(outcomes));
+            let (mut schedule, start) = (Schedule::new(NodeId(0)), Instant::now());
+            for second in seconds {
+                for (target, outcome) in &probed {
+                    schedule.record(target, outcome, start + Duration::from_secs(*second));
+                }
+            }
+            schedule.is_isolated(&probed)
+        };
+        assert!(is_isolated([Outcome::Lost, Outcome::Lost], &[0, 8, 16]));
+        assert!(!is_isolated([Outcome::Lost, Outcome::Lost], &[0, 8]));
+        assert!(!is_isolated([Outcome::Lost, Outcome::Answered], &[0, 8, 16]));
+        assert!(!Schedule::new(NodeId(0)).is_isolated(&[]));
     }
 
     #[test]

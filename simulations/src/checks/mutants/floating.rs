@@ -6,10 +6,15 @@ use shoal_model::io::floating::{AddressAction, AddressEvent};
 use super::Mutation;
 
 pub(super) fn mutate_event(mutation: Mutation, input: &mut Input) {
-    if let (Mutation::IgnoresArp, Input::Address { event, .. }) = (mutation, input)
-        && matches!(event, AddressEvent::Seen(_) | AddressEvent::Announced(_))
-    {
-        *event = AddressEvent::ProbeEnded;
+    let Input::Address { event, .. } = input else { return };
+    match (mutation, &mut *event) {
+        (Mutation::IgnoresArp, AddressEvent::Seen(_) | AddressEvent::Announced(_)) => {
+            *event = AddressEvent::ProbeEnded;
+        }
+        (Mutation::IgnoresIsolation, AddressEvent::Inspected(Ok(inspection))) => {
+            inspection.is_isolated = false;
+        }
+        _ => {}
     }
 }
 

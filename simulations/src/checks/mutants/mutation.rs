@@ -107,6 +107,8 @@ pub enum Mutation {
     IgnoresArp,
     /// Never finds out that a floating address is free.
     NeverProbesAddresses,
+    /// Keeps a floating address although its overlay networks reach no other host.
+    IgnoresIsolation,
     /// Lists only one of the live hosts in DNS.
     PublishesOneHost,
     /// Raises no alert for a service that is down.

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use shoal_model::collections::IndirectSort;
+use shoal_model::io::floating::TLS_API_LABEL;
 use shoal_model::spec::routes::PORTS_LABEL;
 
 pub use file::FileError;
@@ -265,6 +266,14 @@ impl Schedule {
             host.labels.insert("disk".to_owned(), disk.to_owned());
             if self.deployments {
                 host.labels.insert(PORTS_LABEL.to_owned(), "80".to_owned());
+            }
+        }
+        let mut rng = SimRng::substream(self.seed, Stream::Workload, Workload::Addresses as u32);
+        if self.addresses && rng.per_mille(400) {
+            // All hosts but one have a listener.
+            let lacking = rng.index(self.hosts as usize);
+            for (_, host) in spec.hosts.iter_mut().enumerate().filter(|(n, _)| *n != lacking) {
+                host.labels.insert(TLS_API_LABEL.to_owned(), ":2376".to_owned());
             }
         }
         spec.engine.events_lost = self.events_lost;
