@@ -14,6 +14,7 @@
 //! | [`what_if`] | what-if plans |
 //! | `commands` | validation and execution of operator commands |
 //! | [`hosts`] | host provisioning and deprovisioning |
+//! | `subsystem` | what each subsystem still needs from a host |
 //! | `slots` | claiming, replacing and releasing slots |
 //! | `volumes` | volume writers, standby copies and leases |
 //! | [`backups`] | which host takes which backup when |
@@ -47,6 +48,7 @@ pub mod query;
 pub(crate) mod records;
 pub mod scale;
 pub(crate) mod slots;
+mod subsystem;
 pub(crate) mod tasks;
 pub mod traffic;
 pub mod view;

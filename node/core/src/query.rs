@@ -1,6 +1,7 @@
 //! Read-only queries: copies of the node's state in Docker's terms, made on demand.
 
 mod alerts;
+mod all_clear;
 mod backups;
 mod components;
 pub mod coverage;

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use shoal_core::what_if::PlanChange;
-use shoal_model::io::command::Command;
+use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::io::floating::{AddressChange, Mac};
 use shoal_model::spec::floating::Address;
 use shoal_model::spec::routes::PORTS_LABEL;
@@ -255,6 +255,27 @@ fn a_new_constraint_moves_an_address_without_a_gap() {
         run.pass(Span::secs(80));
         assert_ne!(holder(&run, &address), first);
     }
+}
+
+#[test]
+fn a_host_is_not_safe_to_reboot_while_the_provider_or_dns_lead_to_it() {
+    let mut run = cluster_with_addresses(14, 3);
+    run.pass(Span::secs(3));
+    let first = holder(&run, &CLOUD_ADDRESS);
+    let id = run.world.hosts[first.i()].id;
+    run.world.floating.failing_hooks.extend((0..3).map(HostIx));
+    run.operators.availability(&mut run.world, first, id, "drain").unwrap();
+    run.pass(Span::secs(30));
+    let pending = |run: &Run| run.core(HostIx(0)).pending(Maintenance::Drain(id));
+    let reasons = pending(&run);
+    assert_eq!(reasons.len(), 2, "{reasons:?}");
+    assert!(reasons.iter().all(|reason| reason.contains("refuses the token")), "{reasons:?}");
+    run.world.floating.failing_hooks.clear();
+    assert!(run.run_until(Span::secs(150), |run| pending(run).is_empty()).is_some());
+    assert_ne!(
+        run.world.floating.provider[&CLOUD_ADDRESS].1[2],
+        run.world.hosts[first.i()].spec.name
+    );
 }
 
 #[test]

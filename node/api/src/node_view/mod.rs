@@ -407,14 +407,7 @@ impl NodeView {
         if self.pool().is_some() && profile.labels.contains_key(TLS_API_LABEL) {
             warnings.push(NO_TLS_ON_RESTRICTED_HOST.to_owned());
         }
-        warnings.extend(self.read(move |node| node.operation_warnings(wall)).await);
-        warnings.extend(self.read(move |node| node.release_warnings(wall)).await);
-        warnings.extend(self.read(Node::closed_routes).await);
-        warnings.extend(self.read(Node::network_remarks).await);
-        warnings.extend(self.read(Node::active_warnings).await);
-        warnings.extend(self.read(Node::notification_warnings).await);
-        warnings.extend(self.read(Node::address_warnings).await);
-        warnings.extend(self.read(move |node| node.spec_warnings(wall)).await);
+        warnings.extend(self.read(move |node| node.warnings(wall)).await);
         warnings.retain(|text| self.scope.shows_warning(text));
         let mut certificates = Vec::new();
         if self.scope.allows(|permissions, role| permissions.has_everywhere(role)) {

@@ -2,14 +2,33 @@
 
 use std::collections::BTreeMap;
 
-use shoal_api::v1::{Member, StandbyCopy, Status, Volume};
+use shoal_api::v1::{AddressInfo, Member, StandbyCopy, Status, Volume};
 
 /// Identifies a problem while its description changes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
-    Member { id: String },
-    Volume { name: String },
-    Workload { name: String, kind: String },
+    Member {
+        id: String,
+    },
+    Volume {
+        name: String,
+    },
+    Workload {
+        name: String,
+        kind: String,
+    },
+    /// With a host, that host is no candidate. Without, the address lacks a single holder.
+    Address {
+        address: String,
+        host: Option<String>,
+    },
+}
+
+impl Subject {
+    /// A host that cannot hold an address is a problem only if it could before the upgrade.
+    pub(super) fn is_excluded_host(&self) -> bool {
+        matches!(self, Self::Address { host: Some(_), .. })
+    }
 }
 
 pub(super) type Problems = BTreeMap<Subject, String>;
@@ -66,6 +85,25 @@ pub(super) fn problems(status: &Status, volumes: &[Volume]) -> Problems {
     problems
 }
 
+/// A restarted node must be a candidate again before the next one gives up its addresses.
+pub(super) fn address_problems(status: &Status, addresses: &[AddressInfo]) -> Problems {
+    let mut problems = Problems::new();
+    for AddressInfo { address, holders, standbys, .. } in addresses {
+        let subject = |host| Subject::Address { address: address.clone(), host };
+        if holders.len() != 1 {
+            let text = format!("floating address {address} has {} holders", holders.len());
+            problems.insert(subject(None), text);
+        }
+        for Member { name, .. } in status.members.iter().filter(|member| is_up(member)) {
+            if !holders.contains(name) && !standbys.contains(name) {
+                let text = format!("{name} cannot hold floating address {address}");
+                problems.insert(subject(Some(name.clone())), text);
+            }
+        }
+    }
+    problems
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::{from_value, json};
@@ -78,6 +116,21 @@ mod tests {
             .map(|kind| Subject::Workload { name: "web".into(), kind: kind.into() });
         assert!(is_known(&degraded, &[(down.clone(), String::new())].into()));
         assert!(!is_known(&down, &[(degraded, String::new())].into()));
+    }
+
+    #[test]
+    fn an_address_needs_its_holder_and_its_candidates() {
+        let members = ["h0", "h1"].map(|name| json!({ "name": name, "state": "alive" }));
+        let status = from_value(json!({ "members": members })).unwrap();
+        let addresses = json!([
+            { "address": "a", "holders": ["h0"], "standbys": ["h1"] },
+            { "address": "b", "standbys": ["h1"] },
+        ]);
+        let addresses: Vec<AddressInfo> = from_value(addresses).unwrap();
+        assert_eq!(
+            Vec::from_iter(address_problems(&status, &addresses).into_values()),
+            ["floating address b has 0 holders", "h0 cannot hold floating address b"]
+        );
     }
 
     #[test]

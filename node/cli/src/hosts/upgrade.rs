@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use shoal_api::v1::{Member, Status, Volume};
+use shoal_api::v1::{AddressInfo, Member, Status, Volume};
 use shoal_model::collections::IndirectSort;
 use tokio::time::{Instant, sleep};
 
@@ -195,8 +195,10 @@ pub(super) async fn run(selection: &Selection, flags: &UpgradeFlags) -> Outcome 
 
 /// Refuses an unhealthy cluster. Returns its status, and the problems that the upgrade tolerates.
 async fn check_start(client: &Client, flags: &UpgradeFlags) -> Result<(Status, Problems), Failure> {
-    // A service that is already failing must not prevent an upgrade, which may be its fix.
-    let blocks = |subject: &Subject| !flags.force && !matches!(subject, Subject::Workload { .. });
+    // A service or an address that is already failing must not prevent an upgrade, which may be its fix.
+    let blocks = |subject: &Subject| {
+        !flags.force && !matches!(subject, Subject::Workload { .. } | Subject::Address { .. })
+    };
     // Without a node, fail at once.
     client.get("/shoal/v1/status").await?;
     let waited = wait_until_healthy(client, START_GRACE.min(flags.timeout), blocks, |_| None).await;
@@ -262,13 +264,14 @@ async fn upgrade_all(
         }
     }
     if !outdated.is_empty() && !current.is_empty() && !flags.force {
-        let waited = wait_until_healthy(client, START_GRACE.min(flags.timeout), |_| true, |_| None);
+        let counts = |subject: &Subject| !subject.is_excluded_host();
+        let waited = wait_until_healthy(client, START_GRACE.min(flags.timeout), counts, |_| None);
         waited.await.map_err(|problems| {
             Failure::failed(format!(
                 "some hosts already run the new version, which may have caused these problems:{problems}\nNo host was changed. Correct that first, or pass --force"
             ))
         })?;
-        known.clear();
+        known.retain(|subject, _| subject.is_excluded_host());
     }
     for host in current {
         host.install_simulator().await?;
@@ -276,7 +279,7 @@ async fn upgrade_all(
     if outdated.is_empty() {
         return Ok(());
     }
-    for text in known.values() {
+    for (_, text) in known.iter().filter(|(subject, _)| !subject.is_excluded_host()) {
         note(escape::line(&format!("ignoring an existing problem: {text}")));
     }
     for (done, (host, version)) in outdated.iter().enumerate() {
@@ -295,7 +298,13 @@ async fn upgrade_all(
 async fn observe(client: &Client) -> Result<(Status, Problems), ClientError> {
     let status: Status = client.get_as("/shoal/v1/status").await?;
     let volumes: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
-    let problems = health::problems(&status, &volumes);
+    let addresses: Vec<AddressInfo> = match client.get_as("/shoal/v1/addresses").await {
+        // An older node has none.
+        Err(error) if error.is_not_found() => Vec::new(),
+        response => response?,
+    };
+    let mut problems = health::problems(&status, &volumes);
+    problems.extend(health::address_problems(&status, &addresses));
     Ok((status, problems))
 }
 

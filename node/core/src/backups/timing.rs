@@ -37,7 +37,7 @@ impl Series<'_> {
     }
 
     /// The attempt that other hosts wait for.
-    pub(super) fn running(&self, view: &View, wall: Wall) -> Option<Attempt> {
+    pub(crate) fn running(&self, view: &View, wall: Wall) -> Option<Attempt> {
         self.progress.running.filter(|attempt| {
             view.members().holds_claims(attempt.host)
                 && wall.0.abs_diff(attempt.started.0) < MAX_DURATION.0

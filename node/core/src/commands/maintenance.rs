@@ -3,6 +3,7 @@
 
 use membership::id::NodeId;
 use membership::member::MemberState;
+use membership::time::Wall;
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::Maintenance;
 use shoal_model::slot::{Phase, Slot, SlotId};
@@ -12,6 +13,7 @@ use crate::commands::CommandState;
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::peers::state::Peers;
+use crate::subsystem::duties_of;
 use crate::tasks::Tasks;
 use crate::tasks::own_slot::AWAITS_IMAGE;
 use crate::view::View;
@@ -31,7 +33,7 @@ impl CommandState {
         maintenance: Maintenance,
     ) -> Vec<String> {
         match maintenance {
-            Maintenance::Drain(host) => pending_for_drain(&env.view, peers, host),
+            Maintenance::Drain(host) => pending_for_drain(env, peers, host),
             Maintenance::Shutdown => self.pending_for_shutdown(env, tasks, volumes),
             Maintenance::Restart => volumes.pending_for_restart(env),
         }
@@ -53,7 +55,8 @@ pub(super) fn volumes_at(view: &View, slot_id: SlotId) -> Vec<String> {
     service.map(|service| service.volumes_of(slot_id.slot)).unwrap_or_default()
 }
 
-fn pending_for_drain(view: &View, peers: &Peers, host: NodeId) -> Vec<String> {
+fn pending_for_drain(env: &Env, peers: &Peers, host: NodeId) -> Vec<String> {
+    let view = &env.view;
     let name = view.node_name(host);
     let Some(known) = view.members().get(host) else { return Vec::new() };
     if known.settings.availability != Availability::Drain {
@@ -88,6 +91,8 @@ fn pending_for_drain(view: &View, peers: &Peers, host: NodeId) -> Vec<String> {
             }
         }
     }
+    let wall = Wall(env.started.wall.0 + env.handled.since(env.started.at).0);
+    pending.extend(duties_of(view, host, wall));
     pending
 }
 

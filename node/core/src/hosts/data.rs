@@ -4,13 +4,15 @@ use std::collections::BTreeSet;
 
 use membership::id::NodeId;
 use membership::member::MemberState;
-use membership::time::Millis;
+use membership::time::{Millis, Wall};
 use shoal_model::collections::IndirectSort;
+use shoal_model::slot::Phase;
 use shoal_model::spec::volumes::is_writable;
 
 use crate::desired::conflict_copies::ConflictCopyRecord;
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
+use crate::subsystem::duties_of;
 use crate::view::View;
 use crate::volumes::idle::last_copies_on;
 
@@ -23,6 +25,17 @@ pub(super) fn has_only_copy(view: &View, host: NodeId) -> bool {
             .services()
             .volume_users()
             .any(|service| !local_volumes(view, service, host).is_empty())
+}
+
+/// Whether the host has no tasks other than completed ones, is not the last to have a replicated volume, and has no other duty.
+pub(super) fn is_drained(view: &View, host: NodeId, wall: Wall) -> bool {
+    let has_task = view.claims().slots_of(host).any(|slot_id| {
+        let mut holders = view.claims().on(slot_id).iter();
+        holders.any(|(node, claim)| *node == host && claim.phase != Phase::Complete)
+    });
+    !has_task
+        && last_copies_on(view, host).next().is_none()
+        && duties_of(view, host, wall).is_empty()
 }
 
 /// Like [`has_only_copy`], for a host that is down. A volume whose writer it still is has not failed over.

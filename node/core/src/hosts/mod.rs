@@ -30,7 +30,6 @@ use shoal_model::io::hosts::{
 };
 use shoal_model::io::{Effect, HostChange, MeasureRequest, Measured, Notice};
 use shoal_model::settings::HostPool;
-use shoal_model::slot::Phase;
 
 use crate::desired::edits;
 use crate::env::Env;
@@ -39,7 +38,6 @@ use crate::records::Records;
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::view::members::{Admission, MemberEntry};
-use crate::volumes::idle::last_copies_on;
 use policy::{PoolStatus, ProvisionDecision, ProvisionPolicy};
 use stored::{HostStage, HostsRecord, KEY};
 
@@ -244,7 +242,9 @@ impl ProvisionerState {
                     );
                     continue;
                 }
-                (HostStage::Leaving, Some((id, ..))) if is_host_drained(&env.view, id) => {
+                (HostStage::Leaving, Some((id, ..)))
+                    if data::is_drained(&env.view, id, now.wall) =>
+                {
                     if data::has_only_copy(&env.view, id) {
                         records.extend(set_availability(env, peers, store, id, "active", now));
                         let reason = "it has data that no other host has";
@@ -493,16 +493,6 @@ fn hosts_record(
 fn member_named<'a>(view: &'a View, name: &str) -> Option<(NodeId, &'a MemberEntry)> {
     let named = view.members().iter().filter(|(_, known)| known.name() == name);
     named.max_by_key(|(id, known)| (known.is_member(), known.state == MemberState::Alive, *id))
-}
-
-/// Whether the host has no tasks other than completed ones, and is not the last to have a replicated volume.
-fn is_host_drained(view: &View, id: NodeId) -> bool {
-    let mut slot_ids = view.claims().slots_of(id);
-    last_copies_on(view, id).next().is_none()
-        && !slot_ids.any(|slot_id| {
-            let mut holders = view.claims().on(slot_id).iter();
-            holders.any(|(node, claim)| *node == id && claim.phase != Phase::Complete)
-        })
 }
 
 /// Drafts the equivalent of `docker node update --availability`.

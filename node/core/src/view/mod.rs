@@ -33,6 +33,7 @@ mod pools;
 pub mod preemption;
 pub mod quorum;
 pub mod ranks;
+pub(crate) mod relays;
 pub(crate) mod removals;
 pub(crate) mod removed;
 mod returns;

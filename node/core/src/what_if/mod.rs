@@ -20,6 +20,7 @@ mod sharing;
 #[cfg(test)]
 mod tests;
 
+pub use crate::view::relays::RelayMap;
 pub use addresses::Candidates;
 pub use capacity::ScaleOutEstimate;
 pub use changes::{ChangeError, NewHost, PlanChange};
@@ -29,7 +30,6 @@ pub use forecast::{
 };
 pub use groups::{GroupRole, VolumeRoles};
 pub use jobs::JobSnapshot;
-pub use relays::RelayMap;
 pub use sharing::QueueEntry;
 
 use std::cmp::Reverse;

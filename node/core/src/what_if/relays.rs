@@ -5,65 +5,11 @@ use std::collections::BTreeSet;
 
 use membership::id::NodeId;
 use shoal_model::collections::IndirectSort;
-use shoal_model::io::paths::Obstacle;
 
-use crate::view::View;
 use crate::what_if::{PlanChange, Snapshot};
 
 /// The number of pairs that get a note each.
 const MAX_PAIR_NOTES: usize = 10;
-
-/// The exceptions from a full mesh of direct connections.
-#[derive(Clone, Debug, Default)]
-pub struct RelayMap {
-    /// The pairs without a direct connection, with the lower id first.
-    indirect: BTreeSet<(NodeId, NodeId)>,
-    not_relaying: BTreeSet<NodeId>,
-}
-
-impl RelayMap {
-    pub(super) fn of(view: &View) -> Self {
-        let mut map = Self::default();
-        for (id, report) in view.path_reports() {
-            let indirect =
-                report.obstacles.iter().filter(|(_, obstacle)| **obstacle != Obstacle::Translated);
-            map.indirect.extend(indirect.map(|(peer, _)| (*id.min(peer), *id.max(peer))));
-            if report.refuses_relaying {
-                map.not_relaying.insert(*id);
-            }
-        }
-        map.not_relaying
-            .extend(view.members().iter().map(|(id, _)| id).filter(|id| view.lacks_relays(*id)));
-        map
-    }
-
-    fn is_direct(&self, one: NodeId, other: NodeId) -> bool {
-        !self.indirect.contains(&(one.min(other), one.max(other)))
-    }
-
-    fn can_relay(&self, relay: NodeId, one: NodeId, other: NodeId) -> bool {
-        !self.not_relaying.contains(&relay)
-            && self.is_direct(relay, one)
-            && self.is_direct(relay, other)
-    }
-
-    /// Splits members into the connected components of their direct connections.
-    fn components(&self, mut members: BTreeSet<NodeId>) -> Vec<Vec<NodeId>> {
-        let mut components = Vec::new();
-        while let Some(first) = members.pop_first() {
-            let (mut component, mut pending) = (Vec::new(), vec![first]);
-            while let Some(member) = pending.pop() {
-                let (near, far): (BTreeSet<_>, _) =
-                    members.into_iter().partition(|other| self.is_direct(member, *other));
-                members = far;
-                pending.extend(near);
-                component.push(member);
-            }
-            components.push(component);
-        }
-        components
-    }
-}
 
 impl Snapshot {
     /// Splits the live, unrestricted members into those that the changes kill and the survivors.

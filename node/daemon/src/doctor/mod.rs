@@ -12,6 +12,7 @@ use shoal_api::v1::Check;
 use shoal_core::Node;
 use shoal_network::paths::{Outcome, PathKind, Round};
 use shoal_settings::Settings;
+use shoal_system::clock::wall_now;
 
 use crate::LocalNode;
 
@@ -58,6 +59,7 @@ pub(super) async fn check_node(node: &LocalNode) -> Vec<Check> {
         );
         checks.push(Check::warning("members", text));
     }
+    checks.extend(node.core.read(check_cluster).await);
     match round {
         Some(round) => checks.extend(describe_paths(&round)),
         None => checks.push(Check::failed(
@@ -66,6 +68,19 @@ pub(super) async fn check_node(node: &LocalNode) -> Vec<Check> {
         )),
     }
     checks
+}
+
+/// Counts the problems that the core reports to `shoal status`, so that a healthy host does not pass for a healthy cluster.
+fn check_cluster(node: &Node) -> Check {
+    let wall = wall_now();
+    let failing = node.certificates(wall).into_iter().filter(|info| info.error.is_some());
+    match (node.outages(wall).len(), node.warnings(wall).len() + failing.count()) {
+        (0, 0) => Check::ok("cluster", "its records and members show no outage and no warning"),
+        (outages, warnings) => Check::warning(
+            "cluster",
+            format!("outages: {outages}, warnings: {warnings}. See `shoal status`"),
+        ),
+    }
 }
 
 fn absent_members(node: &Node) -> Vec<String> {

@@ -1,0 +1,35 @@
+//! The warnings of all subsystems.
+
+use membership::time::Wall;
+
+use crate::node::Node;
+use crate::subsystem::Subsystem;
+
+impl Node {
+    /// The warnings that last for as long as their cause does, apart from those about certificates.
+    pub fn warnings(&self, wall: Wall) -> Vec<String> {
+        Subsystem::ALL.iter().flat_map(|subsystem| subsystem.warnings(self, wall)).collect()
+    }
+}
+
+impl Subsystem {
+    #[allow(clippy::match_same_arms, reason = "the arms have different reasons")]
+    fn warnings(self, node: &Node, wall: Wall) -> Vec<String> {
+        match self {
+            Self::Operations => node.operation_warnings(wall),
+            Self::Releases => node.release_warnings(wall),
+            Self::Routes => node.closed_routes(),
+            Self::Networks => node.network_remarks(),
+            Self::Volumes => node.active_warnings(),
+            Self::Notifications => node.notification_warnings(),
+            Self::Addresses => node.address_warnings(),
+            Self::Services => node.spec_warnings(wall),
+            // They are among the active warnings.
+            Self::Relays => Vec::new(),
+            // See `Node::outages`.
+            Self::Backups => Vec::new(),
+            // See `Node::certificates`, which not every caller may read.
+            Self::Certificates => Vec::new(),
+        }
+    }
+}

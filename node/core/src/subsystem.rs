@@ -1,0 +1,139 @@
+//! The subsystems that have a say in every all-clear.
+//!
+//! Each answers two questions in an exhaustive `match`, so that a new one cannot skip either. [`Subsystem::duties`] decides
+//! whether a drained host is safe to reboot, and whether an idle one may be deleted. `Subsystem::warnings`, which needs the
+//! whole node and is therefore in `query`, feeds `shoal status` and `shoal doctor`.
+
+use std::collections::BTreeSet;
+
+use membership::id::NodeId;
+use membership::time::Wall;
+use shoal_model::io::floating::{Candidacy, Role};
+use shoal_model::spec::Partition;
+use shoal_model::spec::floating::Address;
+
+use crate::backups::BackupTarget;
+use crate::backups::series::Series;
+use crate::view::View;
+use crate::view::floating::dns_records;
+use crate::view::relays::RelayMap;
+
+macro_rules! subsystems {
+    ($($name:ident),*) => {
+        #[derive(Clone, Copy, Debug)]
+        pub(crate) enum Subsystem { $($name),* }
+
+        impl Subsystem {
+            /// In the order of their warnings.
+            pub(crate) const ALL: &[Self] = &[$(Self::$name),*];
+        }
+    };
+}
+
+subsystems!(
+    Operations,
+    Releases,
+    Routes,
+    Networks,
+    Volumes,
+    Relays,
+    Notifications,
+    Addresses,
+    Services,
+    Backups,
+    Certificates
+);
+
+/// Describes what would be interrupted if the host went away now, apart from its tasks and volumes.
+pub(crate) fn duties_of(view: &View, host: NodeId, wall: Wall) -> Vec<String> {
+    Subsystem::ALL.iter().flat_map(|subsystem| subsystem.duties(view, host, wall)).collect()
+}
+
+impl Subsystem {
+    #[allow(clippy::match_same_arms, reason = "the arms have different reasons")]
+    fn duties(self, view: &View, host: NodeId, wall: Wall) -> Vec<String> {
+        match self {
+            Self::Addresses => {
+                let specs = view.access().addresses.iter();
+                specs.filter_map(|spec| describe_address(view, host, &spec.address)).collect()
+            }
+            Self::Backups => describe_backups(view, host, wall),
+            Self::Relays => Vec::from_iter(describe_relaying(view, host)),
+            // The callers wait for these themselves, because a deletion needs more than a reboot. A task stays until its
+            // successor's host has the image.
+            Self::Services | Self::Volumes => Vec::new(),
+            // Every host has these.
+            Self::Routes | Self::Networks => Vec::new(),
+            // Their progress is in the records, from which another member or the client continues.
+            Self::Operations | Self::Releases | Self::Notifications | Self::Certificates => {
+                Vec::new()
+            }
+        }
+    }
+}
+
+fn describe_address(view: &View, host: NodeId, address: &Address) -> Option<String> {
+    let (_, own) = view.live_candidacies(address).find(|(id, _)| *id == host)?;
+    let others = Vec::from_iter(view.live_candidacies(address).filter(|(id, _)| *id != host));
+    let is_needed = own.role == Role::Holder
+        || matches!(address, Address::Dns(_)) && may_be_listed(own, &others);
+    if !is_needed {
+        return None;
+    }
+    let mut text = format!("floating address {address} still leads to {}", view.node_name(host));
+    if others.iter().all(|(_, other)| !other.is_eligible()) {
+        text += ": no other host can take it";
+    }
+    for (id, other) in others.iter().filter(|(_, other)| other.is_eligible() || other.is_failing) {
+        let name = view.node_name(*id);
+        text.extend(other.problem.iter().map(|problem| format!("; on {name}: {problem}")));
+    }
+    Some(text)
+}
+
+/// Whether DNS should list the host, or no other host has been able to remove it.
+fn may_be_listed(own: &Candidacy, others: &[(NodeId, &Candidacy)]) -> bool {
+    let others = || others.iter().map(|(_, other)| *other);
+    let is_published = others().any(|other| other.role == Role::Holder && other.problem.is_none());
+    own.is_eligible()
+        && (!is_published || dns_records(others().chain([own])) != dns_records(others()))
+}
+
+fn describe_backups(view: &View, host: NodeId, wall: Wall) -> Vec<String> {
+    let mut duties = Vec::new();
+    for target in BackupTarget::all(view.registers()) {
+        for series in Series::all(view, &target, wall) {
+            if series.running(view, wall).is_some_and(|attempt| attempt.host == host) {
+                let (name, target) = (view.node_name(host), &target.settings.name);
+                duties.push(format!("{name} is taking the backup of {} to {target}", series.name));
+            }
+        }
+    }
+    duties
+}
+
+/// Only fenced services stop in the network partition that the loss of the last relay causes.
+fn describe_relaying(view: &View, host: NodeId) -> Option<String> {
+    let relays = RelayMap::of(view);
+    if relays.indirect.is_empty() {
+        return None;
+    }
+    let fenced = view.services().iter().find(|service| {
+        service
+            .active()
+            .is_some_and(|spec| spec.partition == Partition::Fenced && spec.replicas > 0)
+    })?;
+    let live = view.members().iter().filter(|(id, member)| {
+        member.is_member() && member.state.holds_claims() && view.pool_of(*id).is_none()
+    });
+    let mut members = BTreeSet::from_iter(live.map(|(id, _)| id));
+    let before = relays.components(members.clone()).len();
+    members.remove(&host);
+    (relays.components(members).len() > before).then(|| {
+        format!(
+            "{} is the only relay between other members, and {} is fenced and may stop without it",
+            view.node_name(host),
+            fenced.name()
+        )
+    })
+}

@@ -1,0 +1,60 @@
+//! Which members reach each other only through a relay.
+
+use std::collections::BTreeSet;
+
+use membership::id::NodeId;
+use shoal_model::io::paths::Obstacle;
+
+use crate::view::View;
+
+/// The exceptions from a full mesh of direct connections.
+#[derive(Clone, Debug, Default)]
+pub struct RelayMap {
+    /// The pairs without a direct connection, with the lower id first.
+    pub(crate) indirect: BTreeSet<(NodeId, NodeId)>,
+    not_relaying: BTreeSet<NodeId>,
+}
+
+impl RelayMap {
+    pub(crate) fn of(view: &View) -> Self {
+        let mut map = Self::default();
+        for (id, report) in view.path_reports() {
+            let indirect =
+                report.obstacles.iter().filter(|(_, obstacle)| **obstacle != Obstacle::Translated);
+            map.indirect.extend(indirect.map(|(peer, _)| (*id.min(peer), *id.max(peer))));
+            if report.refuses_relaying {
+                map.not_relaying.insert(*id);
+            }
+        }
+        map.not_relaying
+            .extend(view.members().iter().map(|(id, _)| id).filter(|id| view.lacks_relays(*id)));
+        map
+    }
+
+    fn is_direct(&self, one: NodeId, other: NodeId) -> bool {
+        !self.indirect.contains(&(one.min(other), one.max(other)))
+    }
+
+    pub(crate) fn can_relay(&self, relay: NodeId, one: NodeId, other: NodeId) -> bool {
+        !self.not_relaying.contains(&relay)
+            && self.is_direct(relay, one)
+            && self.is_direct(relay, other)
+    }
+
+    /// Splits members into the connected components of their direct connections.
+    pub(crate) fn components(&self, mut members: BTreeSet<NodeId>) -> Vec<Vec<NodeId>> {
+        let mut components = Vec::new();
+        while let Some(first) = members.pop_first() {
+            let (mut component, mut pending) = (Vec::new(), vec![first]);
+            while let Some(member) = pending.pop() {
+                let (near, far): (BTreeSet<_>, _) =
+                    members.into_iter().partition(|other| self.is_direct(member, *other));
+                members = far;
+                pending.extend(near);
+                component.push(member);
+            }
+            components.push(component);
+        }
+        components
+    }
+}
