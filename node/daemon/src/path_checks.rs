@@ -35,6 +35,7 @@ impl PathChecks {
                 let Some(peers) = core.read(Node::healthy_hosts).await else { return };
                 let round = checker.check(&peers, depth).await;
                 problems.set("data path", checker.warnings());
+                problems.set("outbound traffic", round.outbound_problem.clone());
                 isolation.send_replace(round.is_isolated);
                 if let Some(reply) = reply {
                     // Fails only if the client is gone.

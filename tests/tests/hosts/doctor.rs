@@ -51,6 +51,11 @@ fn networks_work_behind_ufw_and_broken_paths_are_reported() -> Result<()> {
     drop_input(here, &["iifname eth0 udp dport 4790"])?;
     wait_doctor(here, true, &["unencrypted networks carry no packets", HEALTHY[0], HEALTHY[2]])?;
 
+    there.tool(&["nft", "flush", "ruleset"])?;
+    let missing = "the engine's NAT rules are missing";
+    wait_for_text(missing, TIMEOUT, || Ok(there.shoal_try(&["doctor"], TIMEOUT)?.stdout))?;
+    wait_for_text(&format!("on h1: {missing}"), TIMEOUT, || here.shoal(["status"]))?;
+
     // The path to a lost host is not a problem of its own.
     bed.crash(1)?;
     wait_doctor(bed.host(0), false, &["not healthy: h1"])?;

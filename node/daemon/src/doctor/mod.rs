@@ -103,7 +103,8 @@ fn check_port(address: SocketAddr) -> Check {
 }
 
 fn describe_paths(round: &Round) -> Vec<Check> {
-    let mut checks = Vec::new();
+    let outbound = round.outbound_problem.clone().map(|text| Check::failed("firewall", text));
+    let mut checks = Vec::from_iter(outbound);
     for (kind, subject, success) in [
         (PathKind::Dns, "dns", "containers get responses on"),
         (PathKind::Plain, "overlay", "full-size packets of unencrypted networks reach"),

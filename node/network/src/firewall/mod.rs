@@ -7,6 +7,7 @@
 
 mod chains;
 mod firewalld;
+mod masquerade;
 mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +27,7 @@ use tracing::{debug, info, warn};
 use super::NetworkError;
 use super::tool::run;
 use chains::Chain;
+pub(crate) use masquerade::MasqueradeCheck;
 pub use survey::{FirewallKind, HostFirewall};
 
 /// Interval between checks after a failure, and with legacy iptables, whose changes the kernel does not announce.

@@ -1,4 +1,4 @@
-//! Checks the paths that containers depend on: to this host's DNS server, and through the overlay to other hosts.
+//! Checks the paths that containers depend on: to this host's DNS server, through the overlay, and to the outside.
 //!
 //! Membership traffic uses another port and smaller packets, so a cluster can look healthy while its containers cannot
 //! talk to each other. The results are reported and can move a floating address, but never influence placement.
@@ -22,6 +22,7 @@ use shoal_model::io::network::config::DesiredNetworkConfig;
 use tokio::sync::watch;
 
 use crate::DriverStatus;
+use crate::firewall::MasqueradeCheck;
 pub use schedule::Depth;
 use schedule::Schedule;
 use target::Endpoints;
@@ -42,6 +43,7 @@ pub struct PathChecker {
     configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     driver: watch::Receiver<DriverStatus>,
     schedule: Schedule,
+    masquerade: MasqueradeCheck,
 }
 
 /// The result of one round.
@@ -52,6 +54,8 @@ pub struct Round {
     pub remaining: usize,
     /// Whether the overlay keeps failing to every host that was probed.
     pub is_isolated: bool,
+    /// Why this host's tasks cannot reach anything outside the cluster.
+    pub outbound_problem: Option<String>,
 }
 
 impl PathChecker {
@@ -63,7 +67,15 @@ impl PathChecker {
         configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
         driver: watch::Receiver<DriverStatus>,
     ) -> Self {
-        Self { me, address, engine, configs, driver, schedule: Schedule::new(me) }
+        Self {
+            me,
+            address,
+            engine,
+            configs,
+            driver,
+            schedule: Schedule::new(me),
+            masquerade: MasqueradeCheck::default(),
+        }
     }
 
     /// Runs a round. `peers` has the names of the healthy hosts. Nothing is probed unless this host is among them.
@@ -91,7 +103,15 @@ impl PathChecker {
             for (target, outcome) in &probed {
                 self.schedule.record(target, outcome, Instant::now());
             }
-            Round { is_isolated: self.schedule.is_isolated(&probed), probed, remaining }
+            // An engine that is restarting may not have created its rules yet.
+            let is_due = peers.contains_key(&self.me) && !mtus.is_empty();
+            let outbound_problem = if is_due { self.masquerade.run().await } else { None };
+            Round {
+                outbound_problem,
+                is_isolated: self.schedule.is_isolated(&probed),
+                probed,
+                remaining,
+            }
         })
     }
 
