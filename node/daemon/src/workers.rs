@@ -119,7 +119,16 @@ pub(super) fn spawn(
     }
     if let Some(acme) = settings.acme.clone() {
         let vault = Arc::clone(&local.vault);
-        tasks.spawn("ACME", acme::run(acme, desired.certificates.subscribe(), vault, core.clone()));
+        tasks.spawn(
+            "ACME",
+            acme::run(
+                acme,
+                settings.http.plain.is_some(),
+                desired.certificates.subscribe(),
+                vault,
+                core.clone(),
+            ),
+        );
     }
     if let Some(provisioning) = &settings.hosts {
         let (hook, api) = (provisioning.hook.clone(), settings.api.clone());

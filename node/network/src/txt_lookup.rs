@@ -71,6 +71,28 @@ impl TxtLookup {
         })
     }
 
+    /// Whether a name has an address only through a wildcard record. Any record below the name ends that (RFC 4592, section
+    /// 2.2.2), and the wildcard also answers for the names below it only while there is none.
+    pub fn is_served_by_wildcard<'a>(
+        &'a self,
+        host: &'a str,
+    ) -> BoxFuture<'a, Result<bool, String>> {
+        Box::pin(async move {
+            let Some((_, parent)) = host.split_once('.') else { return Ok(false) };
+            Ok(self.has_wildcard_below(host).await? && self.has_wildcard_below(parent).await?)
+        })
+    }
+
+    async fn has_wildcard_below(&self, domain: &str) -> Result<bool, String> {
+        let unused = parse_name(&format!("_shoal-unused.{domain}."))?;
+        for kind in [RecordType::A, RecordType::AAAA] {
+            if answers(&self.resolve(&unused, kind).await?, &unused).next().is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Succeeds if every authoritative server that responds has the record. If none is found or responds, the
     /// resolvers decide.
     pub fn check<'a>(&'a self, record: &'a TxtRecord) -> BoxFuture<'a, Result<(), String>> {

@@ -1,6 +1,6 @@
 //! Runs the ACME actions that the core requests (`shoal_core::certificates`), one at a time.
 //!
-//! This module makes no decisions: the core chooses each action and its timing, and receives the result as a command.
+//! The core chooses each action and its timing, and receives the result as a command.
 //! The result is therefore on two disks and visible to every node before the next step. The protocol client is in
 //! `authority.rs`.
 
@@ -36,6 +36,7 @@ const RENEWAL_POLL_INTERVAL: Millis = Millis(86_400_000);
 /// Runs ACME actions until the core stops.
 pub(crate) async fn run(
     settings: AcmeSettings,
+    has_http: bool,
     mut desired: watch::Receiver<Arc<Certificates>>,
     vault: Arc<Vault>,
     core: CoreHandle,
@@ -60,7 +61,7 @@ pub(crate) async fn run(
         debug!(?action, "running ACME action");
         let report = match timeout(
             DEADLINE,
-            Box::pin(run_action(&settings, &vault, &action, &latest)),
+            Box::pin(run_action(&settings, has_http, &vault, &action, &latest)),
         )
         .await
         {
@@ -112,6 +113,7 @@ fn failure_report(directory: &str, action: &AcmeAction, error: AcmeError) -> Acm
 
 async fn run_action(
     settings: &AcmeSettings,
+    has_http: bool,
     vault: &Vault,
     action: &AcmeAction,
     latest: &Certificates,
@@ -131,11 +133,15 @@ async fn run_action(
             let result = dns::run_step(settings, *step, record).await.map_err(AcmeError::new)?;
             Ok(AcmeEvent::Dns { name: name.clone(), record: record.clone(), result })
         }
-        AcmeAction::Open { directory, account, name, challenge, .. } => {
+        AcmeAction::Open { directory, account, name, challenge, tries, .. } => {
             let txt_name = match challenge {
                 Challenge::Http => None,
                 Challenge::Dns => {
-                    Some(dns::challenge_name(settings, name).await.map_err(AcmeError::new)?)
+                    // Port 80 may be closed to the CA, and an expired certificate is the worse outage.
+                    let allows_http = has_http && *tries == 0;
+                    dns::challenge_name(settings, name, allows_http)
+                        .await
+                        .map_err(AcmeError::new)?
                 }
             };
             let account = vault.decrypt(&account_name(directory), account)?;

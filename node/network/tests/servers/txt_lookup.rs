@@ -34,8 +34,19 @@ async fn serve(host: u8, port: u16, lines: &[&str]) -> SocketAddr {
             let (length, client) = socket.recv_from(&mut buffer).await.unwrap();
             let mut message = Message::from_vec(&buffer[..length]).unwrap().into_response();
             let query = message.queries[0].clone();
+            let mut encloser = query.name.clone();
+            while !encloser.is_root()
+                && !records.iter().any(|record| encloser.zone_of(&record.name))
+            {
+                encloser = encloser.base_name();
+            }
+            let source = if encloser == query.name {
+                encloser
+            } else {
+                encloser.prepend_label("*").unwrap()
+            };
             for record in records.iter().filter(|record| record.record_type() == query.query_type) {
-                if record.name == query.name || record.name == query.name.clone().into_wildcard() {
+                if record.name == source {
                     message.add_answer(Record::from_rdata(
                         query.name.clone(),
                         60,
@@ -65,6 +76,20 @@ async fn delegations_are_followed_but_wildcard_cnames_are_not() {
     assert_eq!(lookup.challenge_name("*.home.test").await.unwrap(), "_acme-challenge.home.test.");
     assert!(lookup.challenge_name("loop.test").await.unwrap_err().contains("more than 8 CNAME"));
     assert!(lookup.challenge_name("odd.test").await.unwrap_err().contains("not a host name"));
+}
+
+#[tokio::test]
+async fn a_host_depends_on_a_wildcard_only_without_a_record_of_its_own() {
+    let zone = ["*.shop.test. A 192.0.2.1", "own.shop.test. A 192.0.2.1", "shop.test. A 192.0.2.1"];
+    let lookup = TxtLookup::new(&[serve(8, 0, &zone).await]).unwrap();
+    for (host, expected) in [
+        ("www.shop.test", true),
+        ("a.b.shop.test", true),
+        ("own.shop.test", false),
+        ("shop.test", false),
+    ] {
+        assert_eq!(lookup.is_served_by_wildcard(host).await, Ok(expected), "{host}");
+    }
 }
 
 #[tokio::test]
