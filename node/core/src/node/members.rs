@@ -109,7 +109,14 @@ impl Node {
     /// and start all their replicas.
     pub(super) fn on_removed(&mut self, by: NodeId, now: Now) {
         self.peers.set_connected(by, false);
-        if self.env.view.pool_of(by).is_some() {
+        // A member that has left has no say. Its host may run a restored copy of the cluster, which knows no other member.
+        let has_left = self
+            .env
+            .view
+            .members()
+            .get(by)
+            .is_some_and(|member| member.state == MemberState::Left && !member.is_removed());
+        if has_left || self.env.view.pool_of(by).is_some() {
             return;
         }
         let members = self.env.view.members();
@@ -120,7 +127,7 @@ impl Node {
                 || members.is_majority(self.refused_by.iter().copied());
         if !is_credible {
             let text = format!(
-                "{} refuses this node as removed from the cluster. If an operator removed it, stop shoal and its containers here, or they duplicate the cluster's replicas",
+                "{} refuses this node as removed from the cluster. If an operator removed it, stop shoal and its containers here, or they duplicate the cluster's replicas. If that host runs a restored copy of the cluster, ignore this",
                 self.env.view.node_name(by)
             );
             if is_first {

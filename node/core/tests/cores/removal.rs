@@ -109,6 +109,15 @@ fn a_member_that_is_not_alive_cannot_declare_this_node_removed() {
 }
 
 #[test]
+fn the_refusal_of_a_member_that_has_left_is_ignored() {
+    let mut host = first_member(0);
+    receive(&mut host, REMOVED, admission(Admission::Left, id(REMOVED), 1_000));
+    host.advance(10_000);
+    host.feed(Input::Removed { by: id(REMOVED) });
+    assert!(!host.warnings.iter().any(|text| text.contains("as removed")), "{:?}", host.warnings);
+}
+
+#[test]
 fn a_node_that_missed_its_removal_stops_its_tasks_once_a_majority_refuses_it() {
     let mut host = first_member(3);
     host.advance(60_000);
