@@ -218,6 +218,11 @@ fn copy_identity(auth: &ForwardAuth, response: &HeaderMap, request: &mut HeaderM
     }
 }
 
+/// Whether a host is the name of a service, which no browser can resolve.
+fn is_internal(host: &str) -> bool {
+    !host.contains('.') || host.split('.').nth(2) == Some("svc")
+}
+
 /// Turns the authentication service's response into the one for the client.
 fn reject(
     auth: &ForwardAuth,
@@ -231,6 +236,7 @@ fn reject(
             if let Some(path) =
                 location.filter(|path| path.starts_with('/') && !path.starts_with("//"))
                 && !preserves_location
+                && !is_internal(&auth.address.host)
             {
                 let scheme = if auth.address.scheme == Scheme::Https { "https" } else { "http" };
                 let url = format!("{scheme}://{}{path}", auth.address.authority);

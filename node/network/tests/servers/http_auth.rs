@@ -90,7 +90,7 @@ async fn only_approved_requests_pass_and_clients_cannot_choose_their_identity() 
     let headers = "Verdict: 302\r\nX-Forwarded-Uri: /forged\r\nX-Original-Url: /forged";
     let relayed = [
         "302 Found",
-        "location: http://authelia:9091/login",
+        "location: /login",
         "session=new",
         "judged GET /check?v=1",
         r#""x-forwarded-method": "POST""#,
