@@ -14,6 +14,7 @@ mod duplicates;
 mod durable;
 mod entries;
 mod expelled;
+mod fenced_moves;
 mod files;
 mod health;
 mod history;
@@ -156,6 +157,7 @@ impl Default for Checks {
                 Box::new(adopted::Adopted::default()),
                 Box::new(limits::Limits),
                 Box::new(provisional::Provisional),
+                Box::new(fenced_moves::FencedMoves),
                 Box::new(moves::Moves::default()),
                 Box::new(conflicts::Conflicts::default()),
                 Box::new(expelled::Expelled::default()),

@@ -63,7 +63,7 @@ impl Run {
             && spec.spread.is_empty()
             && spec.max_per_node == 0
             && spec.replication.is_none()
-            && !spec.is_stateful_set()
+            && !spec.has_unique_replicas()
             && requested == membership::member::Resources::default();
         EligibleHosts {
             nodes: eligible.iter().map(|host| host.id).collect(),

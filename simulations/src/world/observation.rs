@@ -176,6 +176,8 @@ pub struct OwnView {
     pub forbidden: Option<String>,
     /// The members that the constraints exclude, according to the labels that this node knows.
     pub barred: BTreeSet<NodeId>,
+    /// The members that this node knows, without those that were removed.
+    pub members: BTreeSet<NodeId>,
     /// Maximum number of replicas per node; 0 for no limit.
     pub per_node: u64,
     /// The template of an up-to-date task.

@@ -374,8 +374,11 @@ impl World {
                     global: spec.mode.is_global(),
                     partition: spec.partition,
                     stop_first: !spec.update.start_first || !spec.host_ports.is_empty(),
-                    // Two tasks would write the same volume.
-                    once: spec.runs_once() || spec.replication.is_some(),
+                    // Two tasks would write the same volume, or break the promise of the partition policy.
+                    once: spec.runs_once()
+                        || spec.replication.is_some()
+                        || spec.partition == shoal_model::spec::Partition::Fenced
+                            && !spec.mode.is_global(),
                     reservation: spec.reservation,
                     forbidden: own.and_then(broken).map(|constraint| format!("{constraint:?}")),
                     barred: hosts
@@ -383,6 +386,7 @@ impl World {
                         .filter(|host| broken(host).is_some())
                         .map(|host| host.id)
                         .collect(),
+                    members: members.iter().map(|member| member.id).collect(),
                     per_node: spec.max_per_node,
                     template: spec.template,
                 };

@@ -3,6 +3,7 @@
 use serde_json::json;
 use shoal_core::Settings;
 use shoal_model::slot::TaskState;
+use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
@@ -14,7 +15,7 @@ use simulations::workloads::script::h;
 use simulations::world::host::Host;
 use simulations::world::volumes::{CgroupFault, VolumeBug};
 
-use crate::harness::{NONE, formed_cluster, heal_and_check, hosts_of, real};
+use crate::harness::{NONE, formed_cluster, heal_and_check, hosts_of, mutated, real};
 
 fn create_database(run: &mut Run) {
     run.pass(Span::secs(10));
@@ -112,6 +113,33 @@ fn await_failover(run: &mut Run, owner: HostIx) -> Span {
 fn wan_after_restart() -> CoreFactory {
     let (lan, wan) = (real(), node_factory::real(Settings::wan()));
     Box::new(move |args| if args.records.is_empty() { lan(args) } else { wan(args) })
+}
+
+#[test]
+fn a_drain_stops_a_fenced_replica_first() {
+    let drain = |factory| {
+        let (mut run, [owner, ..]) = fenced_worker(factory);
+        let id = run.world.hosts[owner.i()].id;
+        run.operators.availability(&mut run.world, owner, id, "drain").unwrap();
+        (run, owner)
+    };
+    let (mut run, owner) = drain(real());
+    await_failover(&mut run, owner);
+    assert_eq!(heal_and_check(run), NONE);
+    let (mut run, _) = drain(mutated(Mutation::IgnoresPartitionPolicy));
+    run.pass(Span::secs(30));
+    assert!(heal_and_check(run).contains(&"fenced moves"));
+}
+
+#[test]
+fn a_fenced_replica_stays_on_a_drained_host_without_a_successor() {
+    let (mut run, [owner, second, third]) = fenced_worker(real());
+    for host in [second, third, owner] {
+        let id = run.world.hosts[host.i()].id;
+        run.operators.availability(&mut run.world, owner, id, "drain").unwrap();
+        run.pass(Span::secs(20));
+    }
+    assert_eq!(hosts_of(&run, "worker"), [owner]);
 }
 
 #[test]

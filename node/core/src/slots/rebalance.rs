@@ -15,6 +15,7 @@ use membership::member::MemberState;
 use membership::time::{Instant, Millis, Now};
 use placement::{Holder, next_pull, plan};
 use shoal_model::slot::{REBALANCED, Slot, SlotId};
+use shoal_model::spec::ServiceSpec;
 
 use crate::slots::companions::has_companions_here;
 use crate::slots::context::Condition::{InMinority, StopUndecided};
@@ -202,10 +203,10 @@ impl Reconciler<'_> {
             let Some(occupancy) = self.env.view.occupancy(id) else { continue };
             let desired = &occupancy.desired;
             let Some(service) = self.env.view.services().get(id) else { continue };
-            let is_member = service.groups.is_empty()
-                && service.active().is_some_and(|spec| spec.is_stateful_set());
+            let is_unique = service.groups.is_empty()
+                && service.active().is_some_and(ServiceSpec::has_unique_replicas);
             // Companions have no volume of their own to place: they move with their owner.
-            if desired.request.volume.is_none() && !is_member || !desired.movable || desired.rolling
+            if desired.request.volume.is_none() && !is_unique || !desired.movable || desired.rolling
             {
                 continue;
             }

@@ -3,7 +3,7 @@
 
 use membership::member::Resources;
 use membership::time::Millis;
-use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::{Partition, ServiceSpec};
 
 use crate::network::addresses::AddressConflict;
 use crate::slots::context::Condition::{
@@ -85,15 +85,16 @@ pub(crate) fn can_overlap(spec: &ServiceSpec) -> bool {
 }
 
 /// Replaces a task whose address another node also uses. The replacement is start-first if the engine's network stays,
-/// no host port conflicts, and the two tasks write no common files or the service updates start-first anyway.
+/// no host port conflicts, and the two tasks are not fenced and write no common files, or the service updates start-first anyway.
 fn readdress(
     cx: &SlotContext,
     own: &OwnSlot,
     run: &TaskRun,
     conflict: AddressConflict,
 ) -> Vec<Step> {
-    let may_overlap = can_overlap(cx.spec)
-        && (cx.spec.update.start_first || !cx.spec.submitted.task_template.has_writable_mounts());
+    let is_exclusive = cx.spec.partition == Partition::Fenced
+        || cx.spec.submitted.task_template.has_writable_mounts();
+    let may_overlap = can_overlap(cx.spec) && (cx.spec.update.start_first || !is_exclusive);
     if cx.at < own.not_before {
         Vec::new()
     } else if conflict == AddressConflict::BlockLost
@@ -129,9 +130,10 @@ fn check_capacity(cx: &SlotContext, own: &OwnSlot, run: &TaskRun) -> Option<Vec<
         ]);
     }
     let reason = "has insufficient capacity for the updated reservations";
-    let mut steps = match cx.spec.replication {
-        Some(_) => stop_then_release(own, reason),
-        None => vec![Step::Release(format!("this node {reason}"))],
+    let mut steps = if cx.spec.replication.is_some() || cx.spec.partition == Partition::Fenced {
+        stop_then_release(own, reason)
+    } else {
+        vec![Step::Release(format!("this node {reason}"))]
     };
     steps.push(Step::Requeue);
     Some(steps)

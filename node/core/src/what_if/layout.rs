@@ -58,7 +58,7 @@ impl DesiredService {
     /// Whether a task that must leave its host for this reason is stopped even if no other host can take it.
     pub(super) fn stops_anyway(&self, refusal: &Refusal) -> bool {
         let waits_for_copy = !self.replicated_volumes.is_empty() && self.job.is_none();
-        self.stop_first && !waits_for_copy && !self.is_stateful_set
+        self.stop_first && !waits_for_copy && !self.has_unique_replicas
             || !matches!(refusal, Refusal::Closed(_))
     }
 

@@ -139,7 +139,7 @@ pub struct DesiredService {
     pub rebalancing: Rebalancing,
     /// Whether a slot never runs twice at once: a task that must leave its host stops before its replacement starts.
     pub stop_first: bool,
-    pub is_stateful_set: bool,
+    pub has_unique_replicas: bool,
     /// Named host-local volumes. A service is not rebalanced if any of them is unreplicated.
     pub local_volumes: Vec<String>,
     /// The replicated subset of `local_volumes`.
@@ -260,7 +260,7 @@ fn snapshot_service(
         rolling: service.rollout.as_ref().is_some_and(Rollout::is_running),
         rebalancing: spec.rebalancing(),
         stop_first: spec.moves_stop_first(),
-        is_stateful_set: spec.is_stateful_set(),
+        has_unique_replicas: spec.has_unique_replicas(),
         local_volumes: spec.local_volumes.clone(),
         replicated_volumes: spec
             .replication

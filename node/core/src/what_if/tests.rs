@@ -87,7 +87,7 @@ pub(super) fn wants(id: u128, replicas: u32) -> DesiredService {
         rolling: false,
         rebalancing: Rebalancing::UnlessOnlyReplica,
         stop_first: false,
-        is_stateful_set: false,
+        has_unique_replicas: false,
         local_volumes: Vec::new(),
         replicated_volumes: Vec::new(),
         volume_roles: VolumeRoles::default(),

@@ -9,7 +9,7 @@ use membership::time::{Millis, Wall};
 use serde::{Deserialize, Serialize};
 
 use super::schema::SubmittedSpec;
-use super::{Mode, ServiceSpec, SpecError, invalid};
+use super::{Mode, Partition, ServiceSpec, SpecError, invalid};
 
 pub const LABEL: &str = "shoal.controller";
 /// The longest delay between two attempts of a Job.
@@ -126,7 +126,13 @@ impl ServiceSpec {
 
     /// Whether a task that has to move must stop before its replacement starts.
     pub fn moves_stop_first(&self) -> bool {
-        self.runs_once() || self.replication.is_some() || self.is_stateful_set()
+        self.runs_once() || self.replication.is_some() || self.has_unique_replicas()
+    }
+
+    /// Whether two tasks of one slot must not overlap, even if they share no volume.
+    pub fn has_unique_replicas(&self) -> bool {
+        let is_fenced = self.partition == Partition::Fenced && self.mode == Mode::Replicated;
+        self.is_stateful_set() || is_fenced && !self.runs_once()
     }
 
     pub fn job_rules(&self) -> Option<JobRules> {
