@@ -8,6 +8,7 @@ use serde_json::Value;
 use shoal_api::v1::{self, NewRelease, ReleaseHistory, ReleaseSpecs};
 use shoal_compose::{Service, Stack};
 use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::routes::protection;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::start_order;
 
@@ -174,6 +175,7 @@ fn describe_risks(now: &SubmittedSpec, older: &SubmittedSpec, starts_tasks: bool
     let mut risks = Vec::from_iter(secrets.map(|secret| {
         format!("the secret {} comes back, which a later release has replaced", secret.name)
     }));
+    risks.extend(protection::describe_lost(now, older));
     if starts_tasks
         && older.task_template.has_writable_mounts()
         && !now.name.is_empty()

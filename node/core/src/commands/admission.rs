@@ -9,6 +9,7 @@ use membership::time::Wall;
 use serde_json::Value;
 use shoal_model::io::command::{CommandError, CommandErrorKind, conflict, invalid, refused};
 use shoal_model::spec::networks::{EndpointAllocation, Locality, PREFER_LABEL};
+use shoal_model::spec::routes::protection;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{Partition, ServiceSpec, labels, private_ports, rebalance, scale};
 
@@ -105,6 +106,7 @@ pub(crate) fn check(
     if let Operation::Rollback { service, is_abandoned } = operation {
         check_deployment(view, None, &parsed)?;
         keep_count(&mut parsed, service, is_abandoned);
+        warnings.extend(protection::describe_lost(&service.submitted, &parsed.submitted));
     } else {
         warnings.extend(check_deployment(view, old, &parsed)?);
         warnings.extend(accept_count(view, &mut parsed, old)?);

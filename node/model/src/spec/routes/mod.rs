@@ -31,6 +31,7 @@ pub mod middleware;
 pub mod password_file;
 pub mod path;
 pub mod pattern;
+pub mod protection;
 pub mod range;
 pub mod rewrite;
 pub mod rule;
