@@ -16,6 +16,27 @@ pub(crate) fn lines(text: &str) -> String {
     text.split('\n').map(line).collect::<Vec<_>>().join("\n")
 }
 
+/// As [`lines`], but keeps colours, which end with the text, and accepts CRLF as a line break.
+pub(crate) fn task_output(bytes: &[u8]) -> String {
+    let text = String::from_utf8_lossy(bytes).replace("\r\n", "\n");
+    let mut parts = text.split("\x1b[");
+    let mut escaped = lines(parts.next().unwrap_or_default());
+    let mut has_colour = false;
+    for part in parts {
+        // A Select Graphic Rendition sequence (ECMA-48) has only numbers before its final `m`.
+        let is_colour = part
+            .trim_start_matches(|c: char| c.is_ascii_digit() || c == ';' || c == ':')
+            .starts_with('m');
+        has_colour |= is_colour;
+        escaped += if is_colour { "\x1b[" } else { "\\u001b[" };
+        escaped += &lines(part);
+    }
+    if has_colour {
+        escaped += "\x1b[0m";
+    }
+    escaped
+}
+
 /// Formats the message and fields of a log event as usual, on one line.
 pub(crate) struct LogFields;
 
@@ -41,6 +62,16 @@ mod tests {
     fn control_characters_become_visible() {
         assert_eq!(line(HOSTILE), "a\\u001b[7m\\u009b2J\\u0007\\u007f\\r\\nb\tü");
         assert_eq!(lines("a\x08\nb\n"), "a\\u0008\nb\n");
+    }
+
+    #[test]
+    fn a_task_may_only_colour_its_own_output() {
+        assert_eq!(task_output(b"\x1b[1;31mred\r\n"), "\x1b[1;31mred\n\x1b[0m");
+        assert_eq!(
+            task_output("a\r\x1b[2K\x1b]0;title\x07\u{9b}A\x1b[>4;2m\x1b[".as_bytes()),
+            "a\\r\\u001b[2K\\u001b]0;title\\u0007\\u009bA\\u001b[>4;2m\\u001b["
+        );
+        assert_eq!(task_output(b"\x9b"), "\u{fffd}");
     }
 
     #[test]

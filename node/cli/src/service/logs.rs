@@ -1,7 +1,7 @@
 //! `shoal service logs`: the replicas' output from all hosts, prefixed as `web.3@host | line`.
 
 use std::collections::BTreeMap;
-use std::io::Write;
+use std::io::{IsTerminal, Write};
 
 use bytes::{Buf, BytesMut};
 use clap::Args;
@@ -9,6 +9,7 @@ use http_body_util::BodyExt;
 
 use super::values;
 use crate::client::{Client, url_encode};
+use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::json::{service_name, service_spec, task_template, text};
 use crate::output::{Colour, Palette, short_id};
@@ -181,12 +182,20 @@ pub(crate) fn next_frame(buffer: &mut BytesMut) -> Result<Option<(u8, BytesMut)>
     Ok(Some((stream, buffer.split_to(length))))
 }
 
+/// A terminal gets no control sequences except colours. A pipe or a file gets the bytes unchanged.
 fn write(stream: u8, bytes: &[u8]) -> Outcome {
+    fn write_to(mut out: impl Write + IsTerminal, bytes: &[u8]) -> std::io::Result<()> {
+        if out.is_terminal() {
+            out.write_all(escape::task_output(bytes).as_bytes())?;
+        } else {
+            out.write_all(bytes)?;
+        }
+        out.flush()
+    }
     let result = if stream == 2 {
-        std::io::stderr().write_all(bytes)
+        write_to(std::io::stderr().lock(), bytes)
     } else {
-        let mut out = std::io::stdout().lock();
-        out.write_all(bytes).and_then(|()| out.flush())
+        write_to(std::io::stdout().lock(), bytes)
     };
     result.map_err(|error| Failure::from_output_error(&error))
 }
