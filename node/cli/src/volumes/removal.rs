@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
 use serde_json::Value;
-use shoal_api::v1::{HostLeftovers, Volume};
+use shoal_api::v1::{ConflictCopy, HostLeftovers, Volume};
 use shoal_model::units::format_size;
 
 use crate::client::{Client, ClientError, url_encode};
@@ -33,6 +33,8 @@ pub(crate) struct FoundVolumes {
     pub(crate) list: Vec<FoundVolume>,
     /// The hosts that did not respond, if they may have a volume that is not replicated.
     silent: Vec<String>,
+    /// They outlast their volumes.
+    conflict_copies: Vec<ConflictCopy>,
 }
 
 pub(crate) async fn ask_hosts(
@@ -73,6 +75,9 @@ impl FoundVolumes {
             }
         };
         let mut list = Vec::from_iter(all.into_iter().map(describe));
+        let mut conflict_copies: Vec<ConflictCopy> =
+            client.get_as("/shoal/v1/conflict-copies").await?;
+        conflict_copies.retain(|copy| list.iter().any(|volume| volume.name == copy.volume));
         let mut silent = Vec::new();
         if list.iter().any(|volume| volume.replicated.is_none()) {
             silent.extend(
@@ -80,7 +85,7 @@ impl FoundVolumes {
             );
         }
         list.retain(|volume| volume.replicated.is_some() || !volume.hosts.is_empty());
-        Ok(Self { list, silent })
+        Ok(Self { list, silent, conflict_copies })
     }
 
     /// Protects the volumes that these services mount.
@@ -115,6 +120,11 @@ impl FoundVolumes {
             let verb = if are_deleted && volume.claims.is_empty() { "DELETE" } else { "keep" };
             print_line(format!("{verb} volume {}", volume.describe()))?;
         }
+        for ConflictCopy { name, host, .. } in &self.conflict_copies {
+            print_line(format!(
+                "keep conflict copy {name} (on {host}), which `shoal volume rm` deletes"
+            ))?;
+        }
         if !self.silent.is_empty() {
             note(format!("warning: cannot look for volumes on {}", self.silent.join(", ")));
         }
@@ -130,7 +140,7 @@ impl FoundVolumes {
             return Ok(());
         }
         Err(Failure::not_converged(format!(
-            "volumes may be left on {}: run the command again when each of these hosts is up and upgraded",
+            "volumes may be left on {}: run the command again when these hosts are up, and upgrade any that runs an older shoal",
             self.silent.join(", ")
         )))
     }
