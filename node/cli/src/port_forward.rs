@@ -7,7 +7,6 @@ use clap::Args;
 use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::mpsc;
 
 use crate::client::{Client, ClientError, url_encode};
 use crate::deploy::{StackFlag, Target};
@@ -17,10 +16,11 @@ use crate::output::{note, print_line};
 
 /// The pause after a failed `accept`, as when file descriptors have run out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
-Each connection goes to a replica that is running at that time, so the forward outlasts a deploy and a failover.
+Each connection goes to a replica that is running at that time, so the forward outlasts a deploy and a failover. It ends with its ssh connection.
 
 Examples:
   shoal port-forward db 5432
@@ -62,34 +62,35 @@ pub(crate) async fn run(target: &Target, flags: &PortForwardFlags) -> Outcome {
     }
     lines.iter().try_for_each(print_line)?;
     note(format!("The replica runs on {}. Press Ctrl-C to stop.", text(&container["host"])));
-    let (sender, mut errors) = mpsc::channel(1);
-    let accepting =
-        listeners.iter().map(|(listener, path)| accept(client, listener, path, &sender));
+    let accepting = listeners.iter().map(|(listener, path)| accept(client, listener, path));
     tokio::select! {
         _ = join_all(accepting) => Ok(()),
         _ = tokio::signal::ctrl_c() => Ok(()),
-        Some(error) = errors.recv() => Err(error.into()),
+        error = wait_for_disconnect(client, &path) => Err(error.into()),
     }
 }
 
-/// Never returns. `fatal` receives the errors that no later connection would escape.
-async fn accept(
-    client: &Client,
-    listener: &TcpListener,
-    path: &str,
-    fatal: &mpsc::Sender<ClientError>,
-) {
+/// No later connection would work without ssh, whereas a replica or a node may come back.
+async fn wait_for_disconnect(client: &Client, path: &str) -> ClientError {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        if let Err(error @ ClientError::UnreachableSsh { .. }) = client.get(path).await {
+            return error;
+        }
+    }
+}
+
+/// Never returns.
+async fn accept(client: &Client, listener: &TcpListener, path: &str) {
     loop {
         let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let (client, path, fatal) = (client.clone(), path.to_owned(), fatal.clone());
+        let (client, path) = (client.clone(), path.to_owned());
         tokio::spawn(async move {
-            match forward(&client, &path, stream).await {
-                Err(error @ ClientError::UnreachableSsh { .. }) => _ = fatal.try_send(error),
-                Err(error) => note(format!("warning: a connection has failed: {error}")),
-                Ok(()) => {}
+            if let Err(error) = forward(&client, &path, stream).await {
+                note(format!("warning: a connection has failed: {error}"));
             }
         });
     }

@@ -94,7 +94,7 @@ pub(crate) async fn run(target: &Target, command: StackCommand) -> Outcome {
             list_tasks(target, &PsFlags { stack, list, services: Vec::new() }).await
         }
         StackCommand::Rm { stacks, removal } => {
-            try_each(&stacks, async |stack| Box::pin(down::remove(client, stack, &removal)).await)
+            try_each(&stacks, async |stack| Box::pin(down::remove(target, stack, &removal)).await)
                 .await
         }
     }

@@ -272,7 +272,16 @@ fn remove_the_stack(laptop: &Laptop) -> Result<()> {
     laptop.wait_for(&query("table orders"), "42")?;
     laptop.expect("shoal volume rm -y shop_cache", 1, "is not a conflict copy")?;
     laptop.expect("shoal volume rm -y --data shop_data", 1, "service shop_db uses it")?;
-    laptop.expect("shoal down -y --volumes", 0, "DELETE volume shop_cache (on h2)")?;
+    let protect =
+        "sed -i.bak 's/^  data:$/  data: {external: true, name: shop_data}/' compose.yaml";
+    laptop.expect(
+        &format!("{protect}; shoal down -y --volumes"),
+        0,
+        "DELETE volume shop_cache (on h2)",
+    )?;
+    laptop.expect("mv compose.yaml.bak compose.yaml; shoal deploy -y db", 0, "")?;
+    laptop.wait_for(&query("table orders"), "42")?;
+    laptop.expect("shoal down -y --volumes", 0, "deleted volume shop_data")?;
     laptop.wait_until_gone("shop_")?;
     laptop.expect(
         "(shoal service ls; shoal volume ls; shoal config ls; shoal network ls) | grep shop",

@@ -128,6 +128,15 @@ impl<'a> Compose<'a> {
         Ok(crate::json::text(&parse(&output)?["name"]).to_owned())
     }
 
+    /// The names of the volumes that the project declares as external, in any profile.
+    pub(super) fn list_external_volumes(&self) -> Result<BTreeSet<String>, Failure> {
+        let (output, _) = run(self.command().args(["--profile=*", "config", "--format", "json"]))?;
+        let model = parse(&output)?;
+        let volumes = model["volumes"].as_object().into_iter().flat_map(serde_json::Map::values);
+        let external = volumes.filter(|volume| volume["external"] == true);
+        Ok(external.map(|volume| crate::json::text(&volume["name"]).to_owned()).collect())
+    }
+
     /// Whether the project has this name only because its directory has. Compose's output does not tell.
     pub(super) fn has_default_name(&self, name: &str) -> bool {
         let directory =

@@ -18,9 +18,10 @@ use shoal_model::spec::volumes::VolumeReplication;
 use shoal_secrets::credentials;
 
 use super::attempts::{self, LastAttempt};
+use super::compose::{self, Compose};
 use super::plan::stack_filter;
 use super::release::{self, Release};
-use super::{StackFlag, Target, apply, history, origin};
+use super::{ProjectFlags, StackFlag, Target, apply, history, origin};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::json::{items, service_name, service_spec, text};
@@ -137,13 +138,18 @@ async fn list_assets(client: &Client, stack: &str) -> Result<Vec<(&'static str, 
 }
 
 impl Inventory {
-    async fn read(client: &Client, stack: &str) -> Result<Self, Failure> {
+    async fn read(
+        client: &Client,
+        stack: &str,
+        external: BTreeSet<String>,
+    ) -> Result<Self, Failure> {
         let all = client.get("/services?status=true").await?;
         let (services, others) = stacks::split_off(&all, stack);
         let stored = read_record(client, stack).await?.value();
         let mut ownership: Ownership =
             stored.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
         ownership.add(stack, &services);
+        ownership.external.extend(external);
         let mut volumes = FoundVolumes::read(client, stack, &ownership.own).await?;
         volumes.list.retain(|volume| !ownership.external.contains(&volume.name));
         volumes.mark_users(&others);
@@ -191,16 +197,33 @@ pub(crate) async fn run(target: &Target, flags: &DownFlags) -> Outcome {
     if flags.stack.project_name.is_none() {
         origin::check_directory(target, &stack).await?;
     }
-    remove(&target.client, &stack, &flags.removal).await
+    remove(target, &stack, &flags.removal).await
 }
 
-pub(crate) async fn remove(client: &Client, stack: &str, flags: &RemovalFlags) -> Outcome {
+/// As in Compose, declaring a volume as external protects it even before the file is deployed.
+fn read_external_volumes(target: &Target, stack: &str) -> Result<BTreeSet<String>, Failure> {
+    if !compose::is_in_project() {
+        return Ok(BTreeSet::new());
+    }
+    let flags = ProjectFlags { project_name: Some(stack.to_owned()), ..ProjectFlags::default() };
+    let names = Compose::find(target, &flags, None).and_then(|file| file.list_external_volumes());
+    names.map_err(|failure| {
+        Failure::failed(format!(
+            "{failure}\nCannot tell which volumes this directory's file declares as external. To ignore the file, run the command in another directory with `-p {stack}`. Nothing was changed"
+        ))
+    })
+}
+
+pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -> Outcome {
+    let client = &target.client;
     if stack.is_empty() {
         return Err(Failure::usage("the name of the stack is empty"));
     }
     release::wait_until_free(client, stack, Instant::now() + flags.timeout).await?;
     let after = history::latest_number(&history::read(client, stack).await?);
-    let found = Inventory::read(client, stack).await?;
+    let external =
+        if flags.volumes { read_external_volumes(target, stack)? } else { BTreeSet::new() };
+    let found = Inventory::read(client, stack, external).await?;
     if found.is_done(flags.volumes) {
         note(format!("stack {stack} has no services at {}", client.address()));
         report_kept(stack, &found.volumes, flags.volumes);
