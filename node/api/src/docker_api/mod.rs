@@ -14,6 +14,7 @@ pub(super) mod logs;
 pub(super) mod network_ids;
 pub(super) mod networks;
 pub(super) mod nodes;
+pub(crate) mod one_off_guard;
 pub(super) mod passthrough;
 pub(super) mod ports;
 pub(super) mod prune;

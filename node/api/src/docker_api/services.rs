@@ -14,7 +14,9 @@ use shoal_model::spec::registry_auth::AuthChange;
 use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::docker_api::passthrough::OriginalRequestUri;
-use crate::docker_api::{auxiliary_images, distribution, networks, stale_images, user_images};
+use crate::docker_api::{
+    auxiliary_images, distribution, networks, one_off_guard, stale_images, user_images,
+};
 use crate::error::ApiError;
 use crate::json_stream;
 use crate::requests::filters::Params;
@@ -167,6 +169,9 @@ pub(crate) async fn update(
     let version = params.version("service")?;
     let view = api.service(&reference).await?;
     api.claim(&view.name)?;
+    if view.running == 0 {
+        one_off_guard::check_free(&api, &view.name).await?;
+    }
     let mut notes = Vec::new();
     // Set only if the update changes the image or is forced.
     let mut image = String::new();

@@ -19,7 +19,7 @@ use shoal_model::spec::schema::{Mount, SubmittedSpec};
 use tokio::time::timeout;
 
 use crate::backend::TaskQuery;
-use crate::docker_api::{containers, passthrough};
+use crate::docker_api::{containers, one_off_guard, passthrough};
 use crate::error::ApiError;
 use crate::one_off_leases::LEASE;
 use crate::requests::filters::Params;
@@ -56,8 +56,11 @@ pub(crate) async fn create(
     let build = |setting| request.spec(&origin.spec, setting).map_err(CommandError::from);
     let draft = SubmittedSpec::of(&build(setting)?);
     setting.host = choose_host(&api, &draft, task, !replica.is_empty()).await?;
-    check_command(&api, &origin, &request, task).await?;
+    let is_exclusive = check_command(&api, &origin, &request, task).await?;
     let mut spec = build(setting)?;
+    if is_exclusive {
+        one_off_guard::mark_exclusive(&mut spec);
+    }
     normalise(&mut spec);
     validate(&spec)?;
     api.one_offs.renew(&draft.name);
@@ -148,24 +151,26 @@ async fn choose_host(
     }
 }
 
-/// Refuses a second instance of the service's own program on data that a task is writing, or may write at any moment.
+/// Refuses a second instance of the service's own program on data that a task is writing, or may write at any moment. Returns
+/// whether the command is that program, and must therefore remain its only instance.
 async fn check_command(
     api: &Api,
     origin: &ServiceInfo,
     request: &OneOff,
     task: Option<&TaskInfo>,
-) -> Result<(), ApiError> {
+) -> Result<bool, ApiError> {
     let spec = origin.spec.fields();
     let may_start = origin.desired > origin.completed || spec.label(SCALE_LABEL).is_some();
     let may_write = origin.running > 0 || may_start && !spec.mode.kind().is_job();
-    let Some(mount) = written_mounts(spec).next() else { return Ok(()) };
-    if !may_write {
-        return Ok(());
-    }
+    let Some(mount) = written_mounts(spec).next() else { return Ok(false) };
     let mut programs = vec![(spec.container().command.clone(), spec.container().args.clone())];
     programs.extend(read_program(api, task).await);
     if !programs.iter().any(|(entrypoint, command)| request.repeats(entrypoint, command)) {
-        return Ok(());
+        return Ok(false);
+    }
+    if !may_write {
+        one_off_guard::check_free(api, &origin.name).await?;
+        return Ok(true);
     }
     Err(ApiError::conflict(format!(
         "{name} writes {}, which a second instance of its own command could corrupt. Give another command, or first run `shoal service scale {name}=0`",

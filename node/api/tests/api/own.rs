@@ -23,7 +23,7 @@ async fn status_shows_this_node_its_view_and_the_totals() {
 async fn the_token_comes_with_the_address_to_join() {
     let server = Server::start().await;
     let token = server.get("/shoal/v1/token").await.json();
-    assert_eq!(token, json!({"token": "SHOAL-1-secret", "join": "10.0.0.1:7946"}));
+    assert_eq!(token, json!({"token": "SHOAL-1-secret", "join": "10.0.0.1:7946", "settings": {}}));
 }
 
 #[tokio::test]

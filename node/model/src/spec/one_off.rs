@@ -202,6 +202,7 @@ mod tests {
     use super::*;
     use crate::spec::ServiceSpec;
 
+    const BACK: &str = "0000000000000000000000001";
     const SETTING: Setting =
         Setting { random: 0xabcd_ef00, node: NodeId(7), slot: 2, host: None, has_quota: false };
 
@@ -215,7 +216,7 @@ mod tests {
             "Labels": {"traefik.http.routers.a.rule": "Host(`a`)", "shoal.partition": "fenced", "com.docker.stack.namespace": "shop"},
             "EndpointSpec": {"Ports": [{"TargetPort": 80, "PublishedPort": 80}]},
             "TaskTemplate": {
-                "Networks": [{"Target": "back", "Aliases": ["db"]}],
+                "Networks": [{"Target": BACK, "Aliases": ["db"]}],
                 "Resources": {"Limits": {"MemoryBytes": 1 << 30}, "Reservations": {"MemoryBytes": 1 << 29}},
                 "Placement": {"MaxReplicas": 1, "Constraints": ["node.labels.disk==ssd"]},
                 "ContainerSpec": {
@@ -240,7 +241,7 @@ mod tests {
         assert_eq!(job.container().env, ["B=2", r#"A={{"{{"}}x}}"#, "C=3"]);
         assert_eq!(Vec::from_iter(job.container().labels.keys()), [CONTAINER_LABEL, "team"]);
         assert_eq!(job.task_template.placement.constraints[1], format!("node.id=={}", NodeId(9)));
-        assert_eq!(json["TaskTemplate"]["Networks"], json!([{"Target": "back"}]));
+        assert_eq!(json["TaskTemplate"]["Networks"], json!([{"Target": BACK}]));
         assert!(job.endpoint_spec.ports.is_empty() && job.stack().is_none());
         assert!(!json["Labels"].to_string().contains("traefik"));
         assert_eq!(crate::spec::labels::warnings(&job), Vec::<String>::new());
