@@ -1,5 +1,6 @@
 //! `shoal leave`: hands this node's replicas over and leaves the cluster.
 
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
@@ -26,6 +27,11 @@ pub(crate) struct LeaveFlags {
 }
 
 pub(crate) async fn run(client: &Client, flags: &LeaveFlags) -> Outcome {
+    // On a laptop, the command can be mistaken for the opposite of `shoal login`.
+    if matches!(client, Client::Ssh(_)) && std::io::stdin().is_terminal() {
+        let question = format!("Take the host {} out of its cluster?", client.address());
+        crate::prompt::ask(&question, "nothing was changed")?;
+    }
     let limit = Duration::from_nanos(u64::try_from(flags.timeout).unwrap_or(0));
     if flags.detach {
         // The node continues to leave when the request is dropped.

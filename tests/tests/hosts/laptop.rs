@@ -209,6 +209,11 @@ fn run_consoles(laptop: &Laptop) -> Result<()> {
     laptop.expect("shoal restart -d cache", 0, "")?;
     laptop.wait_for("shoal ps cache", "non-zero exit")?;
     laptop.expect("shoal run cache rm /cache/broken", 0, "")?;
+    let own = "shoal service scale -d shop_cache=0; until shoal run cache </dev/null >/tmp/own; do sleep 0.5; done &
+        until grep -q 'cache is up' /tmp/own; do sleep 0.1; done
+        ! shoal run cache && ! shoal service scale shop_cache=1 && kill $! && pkill -f '^shoal run'";
+    laptop.expect(&format!("touch /tmp/own; {own}"), 0, "runs its command on its data")?;
+    laptop.wait_for("shoal service scale -d shop_cache=1", "")?;
     laptop.expect("shoal audit", 0, "service run")?;
     let killed = "shoal run web sh -c 'echo started; sleep 1000' >/tmp/out & until grep started /tmp/out; do sleep 0.1; done; kill -9 $!";
     laptop.expect(killed, 0, "started")?;
@@ -279,6 +284,7 @@ fn remove_the_stack(laptop: &Laptop) -> Result<()> {
         0,
         "DELETE volume shop_cache (on h2)",
     )?;
+    laptop.expect("cd /; shoal down -y --volumes -p shop", 0, "it is external")?;
     laptop.expect("mv compose.yaml.bak compose.yaml; shoal deploy -y db", 0, "")?;
     laptop.wait_for(&query("table orders"), "42")?;
     laptop.expect("shoal down -y --volumes", 0, "deleted volume shop_data")?;

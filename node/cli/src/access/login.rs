@@ -6,6 +6,7 @@ use clap::Args;
 use serde_json::json;
 use shoal_api::v1::WhoAmI;
 use shoal_secrets::credentials::{Invitation, KeyWithCertificate, to_pem};
+use shoal_settings::DEFAULT_DATA_DIR;
 
 use super::kubeconfig::{self, Destination};
 use crate::client::{Client, decode};
@@ -83,9 +84,9 @@ pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
 
 async fn choose_default(address: &str) -> Outcome {
     if host::has_local_node() {
-        return Err(Failure::usage(
-            "this machine has its own node, which stays the default: use --host or SHOAL_HOST",
-        ));
+        return Err(Failure::usage(format!(
+            "this machine has its own node, which stays the default: use --host or SHOAL_HOST. If you started that node by mistake, stop it and remove {DEFAULT_DATA_DIR}"
+        )));
     }
     let client = Client::over_ssh(&["ssh".to_owned()], address)?;
     client.get(WHOAMI).await?;

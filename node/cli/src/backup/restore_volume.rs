@@ -18,6 +18,7 @@ use super::source::{self, AtFlag, SourceFlags, describe_backup};
 use super::{file, inspect};
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
+use crate::json::{items, service_spec};
 use crate::operation::{Operation, Tracker};
 use crate::output::note;
 use crate::service::downtime::{OperationError, count_replicas, run_while_stopped};
@@ -89,6 +90,7 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
     }
     let mut operation = describe_operation(flags, backup, group.first().unwrap_or(volume));
     if flags.stop {
+        check_no_one_offs(client, &services).await?;
         operation.stopped = count_replicas(client, &services).await?;
     }
     let tracker = Tracker::begin(client, operation).await?;
@@ -99,6 +101,19 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
     }
     let imports = import_all(client, &repository, backup, &streams, flags.node.as_deref());
     Box::pin(run_while_stopped(client, tracker, imports)).await
+}
+
+/// It would keep the volume in use after the services have been stopped.
+async fn check_no_one_offs(client: &Client, users: &BTreeSet<String>) -> Outcome {
+    let services = client.get("/services").await?;
+    let mut specs = items(&services).map(service_spec);
+    match specs.find(|spec| spec.one_off_origin().is_some() && users.contains(&spec.name)) {
+        Some(job) => Err(Failure::failed(format!(
+            "a one-off container uses the volume: wait for it, or end it with `shoal service rm {}`. Nothing was changed",
+            job.name
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// After a volume was wiped, its latest backup is of the wiped volume.

@@ -224,7 +224,8 @@ fn resolve_model(command: impl Fn() -> Command) -> Result<(Value, Vec<String>), 
             let (yaml, _) = run(command.arg("config")).ok()?;
             Some(Vec::from_iter(find_nested_settings(&yaml).into_iter().map(|(.., value)| value)))
         };
-        !(has_no_effect && nested(&mut command()) == nested(command().env(name, "1")))
+        let is_unused = has_no_effect && nested(&mut command()) == nested(command().env(name, "1"));
+        !is_unused
             && !run(command().args(["config", "--no-interpolate"]))
                 .is_ok_and(|(text, _)| is_only_used_if_set(&text, name))
     });

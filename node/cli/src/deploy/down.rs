@@ -151,10 +151,10 @@ impl Inventory {
         ownership.add(stack, &services);
         ownership.external.extend(external);
         let mut volumes = FoundVolumes::read(client, stack, &ownership.own).await?;
-        volumes.list.retain(|volume| !ownership.external.contains(&volume.name));
+        volumes.protect(&ownership.external, "it is external");
         volumes.mark_users(&others);
         for (other, kept) in read_other_records(client, stack).await? {
-            volumes.mark_kept(&other, &(&kept.own | &kept.external));
+            volumes.protect(&(&kept.own | &kept.external), &format!("stack {other} keeps it"));
         }
         ownership.own.extend(volumes.list.iter().map(|volume| volume.name.clone()));
         let networks = client.get(&format!("/networks?{}", stack_filter(stack))).await?;
@@ -285,9 +285,14 @@ async fn remove_rest(
         found.volumes.delete(client).await?;
     }
     if found.volumes.is_empty() || with_volumes {
+        // An external volume may still have the stack's label, and only the record protects it from a repeated command.
+        let mut volumes = found.volumes.list.iter();
+        let needs_record = volumes.any(|volume| found.ownership.external.contains(&volume.name));
         for (kind, asset) in list_assets(client, stack).await? {
             let name = name_of(&asset["Spec"]).unwrap_or_default();
-            remove_unless_used(client, kind, text(&asset["ID"]), name).await?;
+            if !(needs_record && name.ends_with(RECORD)) {
+                remove_unless_used(client, kind, text(&asset["ID"]), name).await?;
+            }
         }
     }
     note(format!("removed stack {stack}"));

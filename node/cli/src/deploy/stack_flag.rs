@@ -22,8 +22,7 @@ impl StackFlag {
         if self.project_name.is_some() || !compose::is_in_project() {
             return Ok(self.project_name.clone());
         }
-        let name = Compose::find(target, &ProjectFlags::default(), None)
-            .and_then(|compose| compose.read_name());
+        let name = read_project_name(target);
         name.map(Some).map_err(|failure| {
             Failure::usage(format!(
                 "{failure}\nTo proceed without the file, name the stack with -p"
@@ -33,13 +32,17 @@ impl StackFlag {
 
     /// The stack is never guessed from the cluster, because `--yes` would then change whichever one exists.
     pub(crate) async fn resolve(&self, target: &Target) -> Result<String, Failure> {
-        if let Some(name) = self.find(target)? {
-            return Ok(name);
+        if let Some(name) = &self.project_name {
+            return Ok(name.clone());
         }
+        let failure = match read_project_name(target) {
+            Ok(name) => return Ok(name),
+            Err(failure) => failure,
+        };
         let stacks: Vec<String> = history::get(&target.client, "/shoal/v1/released-stacks").await?;
         let stacks = if stacks.is_empty() { "none".to_owned() } else { stacks.join(", ") };
         Err(Failure::usage(format!(
-            "this directory has no Compose file, so name the stack with -p. Stacks with releases: {stacks}"
+            "name the stack with -p. Stacks with releases: {stacks}\nThis directory does not name one: {failure}"
         )))
     }
 
@@ -76,6 +79,10 @@ impl StackFlag {
         };
         Err(Failure::failed(format!("service {key} not found{scope}{hint}")))
     }
+}
+
+fn read_project_name(target: &Target) -> Result<String, Failure> {
+    Compose::find(target, &ProjectFlags::default(), None)?.read_name()
 }
 
 fn split_suffix(name: &str) -> (&str, &str) {

@@ -112,7 +112,15 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
     } else {
         selection.connect_with(&split_command(&flags.ssh))?
     };
-    installer.cluster = Some(Cluster::read(&client, flags).await?);
+    let cluster = Cluster::read(&client, flags).await?;
+    if let (Some(_), Some(ca)) = (&flags.letsencrypt, cluster.settings.get("acme"))
+        && ca != "letsencrypt"
+    {
+        return Err(Failure::failed(format!(
+            "the cluster uses the CA {ca}, which --letsencrypt does not replace: leave the option out, or change `acme` in {DEFAULT_CONFIG} on each host"
+        )));
+    }
+    installer.cluster = Some(cluster);
     let mut failed = 0;
     for host in hosts {
         let login = SshTarget::new(&flags.ssh, host);

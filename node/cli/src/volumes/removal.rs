@@ -108,10 +108,10 @@ impl FoundVolumes {
         self.list.is_empty() && self.silent.is_empty()
     }
 
-    /// Protects the volumes that another stack has kept for its next deploy.
-    pub(crate) fn mark_kept(&mut self, stack: &str, names: &BTreeSet<String>) {
+    /// Keeps these volumes from being deleted.
+    pub(crate) fn protect(&mut self, names: &BTreeSet<String>, reason: &str) {
         for volume in self.list.iter_mut().filter(|volume| names.contains(&volume.name)) {
-            volume.claims.push(format!("stack {stack} keeps it"));
+            volume.claims.push(reason.to_owned());
         }
     }
 
@@ -169,7 +169,8 @@ impl FoundVolume {
     fn describe(&self) -> String {
         let place = match &self.replicated {
             Some(volume) => {
-                let size = volume.bytes.map(|bytes| format!("{} ", format_size(bytes)));
+                let size =
+                    volume.bytes.map(|bytes| format!("{} at the last round, ", format_size(bytes)));
                 let copies = volume.copies.iter().map(|copy| format!(", copy on {}", copy.host));
                 format!(
                     "{}on {}{}",
