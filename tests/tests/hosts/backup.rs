@@ -209,7 +209,7 @@ fn returning_host_deletes_pruned_copies(bed: &mut Testbed) -> Result<()> {
     bed.crash(host)?;
     bed.wait_state(other, host, "down", TIMEOUT)?;
     let refused = bed.host(other).shoal_refuses(["volume", "prune"])?;
-    ensure!(refused.contains("--force"), "{refused}");
+    ensure!(refused.contains("--yes"), "{refused}");
     let kept = bed.host(other).shoal(["volume", "prune", "--force", "--older-than", "1d"])?;
     ensure!(kept.contains("no conflict copies match"), "{kept}");
     let pruned = bed.host(other).shoal(["volume", "prune", "--force", "db"])?;

@@ -209,7 +209,7 @@ fn run_consoles(laptop: &Laptop) -> Result<()> {
     laptop.expect("shoal restart -d cache", 0, "")?;
     laptop.wait_for("shoal ps cache", "non-zero exit")?;
     laptop.expect("shoal run cache rm /cache/broken", 0, "")?;
-    let own = "shoal service scale -d shop_cache=0; until shoal run cache </dev/null >/tmp/own; do sleep 0.5; done &
+    let own = "shoal service scale -d shop_cache=0; until shoal run cache </dev/null >/tmp/own; do sleep 0.5; done 2>/dev/null &
         until grep -q 'cache is up' /tmp/own; do sleep 0.1; done
         ! shoal run cache && ! shoal service scale shop_cache=1 && kill $! && pkill -f '^shoal run'";
     laptop.expect(&format!("touch /tmp/own; {own}"), 0, "runs its command on its data")?;
