@@ -266,7 +266,7 @@ fn remove_the_stack(laptop: &Laptop) -> Result<()> {
         ["shop_cache", "shop_data"].iter().all(|name| kept.iter().any(|found| found == name)),
         "{kept:?}"
     );
-    let borrower = "services: {a: {image: 'shoal/busybox:1', command: sleep 1000, stop_signal: SIGKILL, volumes: ['a:/a']}}\nvolumes: {a: {name: shop_data}}";
+    let borrower = "services: {a: {image: 'shoal/busybox:1', command: sleep 1000, stop_signal: SIGKILL, volumes: ['old:/a']}}\nvolumes: {old: {name: shop_data}}";
     laptop.expect(
         &format!("echo \"{borrower}\" >/tmp/a.yaml; shoal deploy -yd -f /tmp/a.yaml -p other"),
         0,
