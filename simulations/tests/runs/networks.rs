@@ -421,20 +421,22 @@ fn checker_detects_network_mutants() {
 
 #[test]
 fn random_run_detects_network_mutants() {
-    let run = |mutation: Option<Mutation>| {
+    let run = |seed, mutation: Option<Mutation>| {
         let mut profile = Profile::only(Workload::Networks, 3, 60);
         profile.workloads.insert(Workload::Services);
-        let schedule = Schedule::generate(5, &profile);
+        let schedule = Schedule::generate(seed, &profile);
         let maker = mutation.map_or_else(real, mutated);
         check_names(&schedule.run(false, maker).violations)
     };
-    assert_eq!(run(None), NONE);
-    for mutation in
-        [Mutation::OmitsAddresses, Mutation::KeepsStaleNetworkConfig, Mutation::ExposesPrivatePorts]
-    {
-        let checks = run(Some(mutation));
+    assert_eq!(run(5, None), NONE);
+    for mutation in [Mutation::OmitsAddresses, Mutation::KeepsStaleNetworkConfig] {
+        let checks = run(5, Some(mutation));
         assert!(checks.contains(&"networks"), "{mutation:?}: {checks:?}");
     }
+    // Not every seed ends with a private port.
+    assert!(
+        (6..16).any(|seed| run(seed, Some(Mutation::ExposesPrivatePorts)).contains(&"networks"))
+    );
 }
 
 fn subnet_of(script: &Script, name: &str) -> String {
