@@ -3,7 +3,7 @@
 //! Files are never copied, because they hold keys and credentials. A setting that cannot work on the host is left out with those
 //! that depend on it, so that the result is always a configuration with which the node starts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -99,14 +99,14 @@ pub(crate) fn describe_differences(members: &[Member]) -> Vec<String> {
     ];
     let mut lines = Vec::new();
     for (setting, label) in compared {
-        let mut hosts = BTreeMap::<&str, Vec<&str>>::new();
+        let mut hosts = BTreeMap::<&str, BTreeSet<&str>>::new();
         for member in members.iter().filter(|one| health::is_current(one) && one.pool.is_none()) {
             let Some(labels) = &member.host_labels else { continue };
             let mut value = labels.get(label).map_or("none", String::as_str);
             if label == TLS_API_LABEL {
                 value = value.rsplit(':').next().unwrap_or(value);
             }
-            hosts.entry(value).or_default().push(&member.name);
+            hosts.entry(value).or_default().insert(&member.name);
         }
         if hosts.len() > 1 {
             let groups = hosts.iter().map(|(value, names)| format!("{value} on {}", list(names)));
@@ -116,8 +116,9 @@ pub(crate) fn describe_differences(members: &[Member]) -> Vec<String> {
     lines
 }
 
-fn list(names: &[&str]) -> String {
-    match names {
+fn list(names: &BTreeSet<&str>) -> String {
+    let names = Vec::from_iter(names.iter().copied());
+    match names.as_slice() {
         [first, second, third, _, _, ..] => {
             format!("{first}, {second}, {third} and {} more", names.len() - 3)
         }
