@@ -287,7 +287,9 @@ fn remove_the_stack(laptop: &Laptop) -> Result<()> {
     laptop.expect("cd /; shoal down -y --volumes -p shop", 0, "it is external")?;
     laptop.expect("mv compose.yaml.bak compose.yaml; shoal deploy -y db", 0, "")?;
     laptop.wait_for(&query("table orders"), "42")?;
-    laptop.expect("shoal down -y --volumes", 0, "deleted volume shop_data")?;
+    // The restore has set the earlier data aside.
+    laptop.expect("shoal down -y --volumes >/tmp/plan", 0, "deleted volume shop_data")?;
+    laptop.expect("shoal volume rm -y $(grep -o 'shop_data.kept-[^ ]*' /tmp/plan)", 0, "")?;
     laptop.wait_until_gone("shop_")?;
     laptop.expect(
         "(shoal service ls; shoal volume ls; shoal config ls; shoal network ls) | grep shop",
