@@ -133,7 +133,7 @@ pub(crate) fn stop(id: i32) {
     nix::sys::signal::kill(Pid::from_raw(id), Signal::SIGSTOP).unwrap();
 }
 
-pub(crate) fn wait_for(description: &str, condition: impl Fn() -> bool) {
+pub(crate) fn wait_for(description: &str, mut condition: impl FnMut() -> bool) {
     let started = Instant::now();
     while !condition() {
         assert!(

@@ -217,8 +217,9 @@ fn writer_is_frozen_without_a_keeper_and_a_hung_keeper_is_replaced() {
         let valid = leases(&[&one], Some(since_boot() + LONG), false);
         let mut client = keeper(&dir);
         client.set_leases(&valid).unwrap_err();
-        client.freeze_all(&valid);
-        wait_for("it is frozen", || one.is_frozen());
+        // With cgroup v1, one request can miss a process that is forking. The node repeats it too.
+        wait_for("it is frozen", || client.freeze_all(&valid).contains(&one.container()));
+        assert!(one.is_frozen());
         fs::create_dir(&dir).unwrap();
         client.set_leases(&valid).unwrap();
         wait_for("it is thawed", || !one.is_frozen());
