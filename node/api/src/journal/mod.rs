@@ -183,7 +183,11 @@ impl Journal {
                 "{uncopied} lines of this host's {name} could not be copied to another member"
             ));
         }
-        (!warnings.is_empty()).then(|| warnings.join("; "))
+        let remedy = match self.policy.gap_line {
+            Some(_) => "",
+            None => ". Once you have noted this, restart shoal on that host to end the warning",
+        };
+        (!warnings.is_empty()).then(|| warnings.join("; ") + remedy)
     }
 }
 
