@@ -21,6 +21,7 @@ use shoal_model::io::Notice;
 use shoal_model::io::answers::{Availability, WriterTermInfo};
 use shoal_model::io::command::CommandError;
 use shoal_model::io::network::encryption::OverlayTransport;
+use shoal_model::spec::floating::Address;
 use shoal_secrets::vault::Vault;
 use shoal_store::backup::ClusterState;
 use shoal_volumes::admin::VolumeAdmin;
@@ -72,8 +73,8 @@ pub trait Backend: Send + Sync + 'static {
 
     fn process_status(&self) -> ProcessStatus;
 
-    /// What another machine's address is to this host, such as "a gateway". `None` if the host does not depend on it.
-    fn describe_reserved(&self, _ip: std::net::Ipv4Addr) -> Option<&'static str> {
+    /// Describes the machine that the address belongs to, such as "a gateway". `None` if this host knows of none.
+    async fn describe_owner(&self, _address: &Address) -> Option<String> {
         None
     }
 

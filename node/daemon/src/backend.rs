@@ -27,6 +27,7 @@ use shoal_model::io::Notice;
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{Command, CommandError, CommandErrorKind};
 use shoal_model::io::network::encryption::OverlayTransport;
+use shoal_model::spec::floating::Address;
 use shoal_network::DriverStatus;
 use shoal_runtime::Runtime;
 use shoal_runtime::archive::{EndedTask, SavedLog};
@@ -160,8 +161,8 @@ impl Backend for LocalNode {
         self.gossip.advertised()
     }
 
-    fn describe_reserved(&self, ip: std::net::Ipv4Addr) -> Option<&'static str> {
-        shoal_network::floating::describe_reserved(ip)
+    async fn describe_owner(&self, address: &Address) -> Option<String> {
+        shoal_network::floating::describe_owner(address).await
     }
 
     fn process_status(&self) -> ProcessStatus {

@@ -26,14 +26,14 @@ fn ports_routes_and_the_api_follow_a_floating_address() -> Result<()> {
 
     let foreign = format!("{address}/32");
     client.tool(&["ip", "address", "add", &foreign, "dev", "eth0"])?;
-    let refusal = member.shoal_refuses(["address", "add", &address])?;
+    let refusal = member.shoal_refuses(["address", "add", "--detach", &address])?;
     ensure!(refusal.contains("the machine with the MAC address"), "{refusal}");
     ensure!(!member.shoal(["address", "ls"])?.contains(&address), "the address has stayed");
     client.tool(&["ip", "address", "del", &foreign, "dev", "eth0"])?;
-    member.tool(&["ip", "route", "add", "198.51.100.0/24", "via", &address])?;
+    bed.host(1).tool(&["ip", "route", "add", "198.51.100.0/24", "via", &address])?;
     let refusal = member.shoal_refuses(["address", "add", "--detach", &address])?;
-    ensure!(refusal.contains("is a gateway"), "{refusal}");
-    member.tool(&["ip", "route", "del", "198.51.100.0/24"])?;
+    ensure!(refusal.contains("is a gateway of h1"), "{refusal}");
+    bed.host(1).tool(&["ip", "route", "del", "198.51.100.0/24"])?;
     member.shoal(["address", "add", "--detach", &address])?;
     let first = wait_served(&bed, &address, &ca, &[0, 1])?;
 

@@ -3,13 +3,15 @@
 use std::io::{self, Read};
 use std::net::Ipv4Addr;
 use std::os::fd::AsRawFd;
+use std::time::Duration;
 
 use nix::libc::ETH_P_ARP;
 use nix::sys::socket::{LinkAddr, bind};
-use shoal_model::io::floating::{AddressEvent, Mac};
+use shoal_model::io::floating::{AddressEvent, Mac, PROBE_REQUESTS, PROBE_WAIT};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::time::sleep;
 
 /// The EtherType of ARP, and the start of a packet for IPv4 over Ethernet.
 const HEADER: [u8; 8] = [0x08, 0x06, 0, 1, 0x08, 0, 6, 4];
@@ -41,8 +43,16 @@ impl ArpSocket {
     }
 
     /// A probe has no source address, so it changes no ARP cache.
-    pub(super) fn probe(&self) -> io::Result<()> {
-        self.send_request(Ipv4Addr::UNSPECIFIED)
+    pub(super) async fn probe(&self) -> io::Result<AddressEvent> {
+        for _ in 0..PROBE_REQUESTS {
+            self.send_request(Ipv4Addr::UNSPECIFIED)?;
+            // The socket is read after the wait, so that a stall of this process cannot hide a reply.
+            sleep(Duration::from_millis(PROBE_WAIT.0)).await;
+            if let Ok(Some(event)) = self.try_receive() {
+                return Ok(event);
+            }
+        }
+        Ok(AddressEvent::ProbeEnded)
     }
 
     pub(super) fn announce(&self) -> io::Result<()> {
@@ -69,7 +79,7 @@ impl ArpSocket {
     }
 
     /// Reads queued packets up to the first from such a machine. Fails with `WouldBlock` if the queue has none.
-    pub(super) fn try_receive(&self) -> io::Result<Option<AddressEvent>> {
+    fn try_receive(&self) -> io::Result<Option<AddressEvent>> {
         let mut socket = self.socket.get_ref();
         for _ in 0..MAX_BATCH {
             let mut frame = [0; FRAME_BYTES];

@@ -2,7 +2,7 @@
 
 mod arp;
 mod interface;
-mod reserved;
+mod owner;
 mod worker;
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
 use crate::DriverStatus;
-pub use reserved::describe_reserved;
+pub use owner::describe_owner;
 use worker::{Context, Worker};
 
 /// Capacity of the queues of actions and events.

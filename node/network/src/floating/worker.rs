@@ -7,15 +7,13 @@ use std::time::Duration;
 
 use nix::unistd::{AccessFlags, access};
 use shoal_model::io::Input;
-use shoal_model::io::floating::{
-    AddressAction, AddressEvent, HOOK_TIMEOUT, Inspection, PROBE_REQUESTS, PROBE_WAIT,
-};
+use shoal_model::io::floating::{AddressAction, AddressEvent, HOOK_TIMEOUT, Inspection};
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::spec::floating::Address;
 use shoal_system::hook;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
 use super::arp::ArpSocket;
@@ -99,9 +97,11 @@ impl Worker {
         match action {
             AddressAction::Inspect => return self.inspect().await,
             AddressAction::Probe => {
-                return self
+                let Some(socket) = &self.socket else { return Ok(None) };
+                return socket
                     .probe()
                     .await
+                    .map(Some)
                     .map_err(|error| format!("cannot send an ARP probe: {error}"));
             }
             AddressAction::Renew => {
@@ -174,19 +174,6 @@ impl Worker {
         let needs_none = config.is_synced && !config.needs_rules();
         self.has_rules =
             self.context.status.borrow().has_rules.unwrap_or(self.has_rules || needs_none);
-    }
-
-    async fn probe(&self) -> io::Result<Option<AddressEvent>> {
-        let Some(socket) = &self.socket else { return Ok(None) };
-        for _ in 0..PROBE_REQUESTS {
-            socket.probe()?;
-            // The socket is read after the wait, so that a stall of this process cannot hide a reply.
-            sleep(Duration::from_millis(PROBE_WAIT.0)).await;
-            if let Ok(Some(event)) = socket.try_receive() {
-                return Ok(Some(event));
-            }
-        }
-        Ok(Some(AddressEvent::ProbeEnded))
     }
 
     async fn renew(&mut self) -> io::Result<()> {
