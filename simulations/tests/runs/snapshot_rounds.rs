@@ -128,6 +128,10 @@ fn a_damaged_copy_takes_over_only_by_force() {
     assert_eq!(script.ready(id), 0);
     force_promote(&mut script, standbys(writer)[0]);
     assert_eq!(script.ready(id), 1);
+    // The task's start has begun another term, after that of the promotion.
+    let node = script.run.core(standbys(writer)[1]).node();
+    let lost = node.lost_writes(node.replicated_volumes()[0].since);
+    assert!(matches!(&lost[..], [lost] if lost.summary.contains("failed over")), "{lost:?}");
 
     let (script, ..) = crash_with_damage(&[0, 1], Some(VolumeBug::ForgetsDamage));
     assert!(violations(script).contains(&"scrubbed copies"));

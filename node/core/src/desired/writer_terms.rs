@@ -52,6 +52,27 @@ pub struct WriterTerm {
     /// Set if the term began with a failover. Members before protocol 18 set it only while there is a notification target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<FailoverLoss>,
+    /// A recent failover with which an earlier term began. Every start of a task begins a term, and must not hide that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_failover: Option<Failover>,
+}
+
+/// How long lost writes are shown, so that an operator who was asleep still sees them.
+const LOST_WRITES_WINDOW: Millis = Millis::from_secs(86_400);
+
+/// A failover that may have lost writes, with the term that it began.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failover {
+    pub loss: FailoverLoss,
+    pub successor: NodeId,
+    pub epoch: u64,
+    pub since_ms: u64,
+}
+
+impl Failover {
+    pub(crate) fn is_recent(&self, now: Wall) -> bool {
+        now.since(Wall(self.since_ms)) <= LOST_WRITES_WINDOW
+    }
 }
 
 /// The writes that a failover has left on the previous writer.
@@ -101,11 +122,20 @@ impl WriterTerm {
             missing: false,
             removed: false,
             loss: None,
+            earlier_failover: before
+                .and_then(Self::last_failover)
+                .filter(|last| last.is_recent(wall)),
         };
         term.gaps.remove(&epoch);
         term.copies.remove(&writer);
         term.in_sync.remove(&writer);
         term
+    }
+
+    pub(crate) fn last_failover(&self) -> Option<Failover> {
+        let Self { writer: successor, epoch, since_ms, .. } = *self;
+        let loss = self.loss.filter(|loss| loss.at_most != Some(Millis::ZERO));
+        loss.map(|loss| Failover { loss, successor, epoch, since_ms }).or(self.earlier_failover)
     }
 
     /// Records which earlier data this term starts from. A host that has more keeps it as a conflict copy.
@@ -353,6 +383,7 @@ mod tests {
             joined: [("logs".to_owned(), 7)].into(),
             missing: false,
             removed: false,
+            earlier_failover: None,
             loss: None,
         };
         let stored = term.stored();

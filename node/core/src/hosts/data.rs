@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use membership::id::NodeId;
 use membership::member::MemberState;
-use membership::time::{Millis, Wall};
+use membership::time::Wall;
 use shoal_model::collections::IndirectSort;
 use shoal_model::slot::Phase;
 use shoal_model::spec::volumes::is_writable;
@@ -100,7 +100,7 @@ fn describe_left_behind(
     term: &WriterTerm,
     hosts: &BTreeSet<NodeId>,
 ) -> Option<String> {
-    let loss = term.loss.filter(|loss| loss.at_most != Some(Millis::ZERO))?;
+    let loss = term.last_failover()?.loss;
     if !hosts.contains(&loss.writer) || view.members().state(loss.writer) != Some(MemberState::Down)
     {
         return None;

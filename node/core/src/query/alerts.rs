@@ -281,12 +281,13 @@ impl Node {
     }
 
     fn data_loss_alert(&self, term: &WriterTerm, now: Wall) -> Option<Alert> {
-        if now.since(Wall(term.since_ms)) > DATA_LOSS_WINDOW {
+        let failover = term.last_failover()?;
+        if now.since(Wall(failover.since_ms)) > DATA_LOSS_WINDOW {
             return None;
         }
         let lost = LostWrites::of(&self.env.view, term)?;
-        let key =
-            AlertKey::new(AlertKind::DataLoss, &term.volume).with_instance(&term.epoch.to_string());
+        let key = AlertKey::new(AlertKind::DataLoss, &term.volume)
+            .with_instance(&failover.epoch.to_string());
         Some(Alert::new(key, Urgency::Failure, &lost.to_string()))
     }
 }

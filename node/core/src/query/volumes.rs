@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::record::Record;
-use membership::time::{Millis, Wall};
+use membership::time::Wall;
 use serde_json::{Value, json};
 use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::VolumeInfo;
@@ -16,9 +16,6 @@ use crate::desired::volumes;
 use crate::hosts::data::describe_losses;
 use crate::node::Node;
 pub use crate::volumes::lost_writes::LostWrites;
-
-/// How long lost writes are shown, so that an operator who was asleep still sees them.
-const LOST_WRITES_WINDOW: Millis = Millis::from_secs(86_400);
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct VolumeCatalog {
@@ -125,11 +122,12 @@ impl Node {
         users.find_map(|service| service.groups.get(volume)?.sizes.get(volume).copied())
     }
 
-    /// The losses of the failovers with which the current writers began, within the last day.
+    /// The loss of each volume's latest failover within the last day.
     pub fn lost_writes(&self, now: Wall) -> Vec<LostWrites> {
         let view = &self.env.view;
         let terms = view.writer_terms().iter();
-        let recent = terms.filter(|term| now.since(Wall(term.since_ms)) <= LOST_WRITES_WINDOW);
+        let recent =
+            terms.filter(|term| term.last_failover().is_some_and(|last| last.is_recent(now)));
         recent.filter_map(|term| LostWrites::of(view, term)).collect()
     }
 

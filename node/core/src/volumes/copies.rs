@@ -257,6 +257,7 @@ mod tests {
             missing: false,
             removed: false,
             loss: None,
+            earlier_failover: None,
         }
     }
 

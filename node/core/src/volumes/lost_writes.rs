@@ -3,11 +3,11 @@
 use std::fmt;
 
 use membership::member::MemberState;
-use membership::time::{Millis, Wall};
+use membership::time::Wall;
 use shoal_model::rfc3339::with_seconds;
 
 use crate::desired::conflict_copies::ConflictCopyRecord;
-use crate::desired::writer_terms::{FailoverLoss, WriterTerm};
+use crate::desired::writer_terms::{Failover, WriterTerm};
 use crate::view::View;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,29 +20,30 @@ pub struct LostWrites {
 }
 
 impl LostWrites {
-    /// Returns `None` unless the term began with a failover that may have lost something.
+    /// Returns `None` unless a failover may have lost something.
     pub(crate) fn of(view: &View, term: &WriterTerm) -> Option<Self> {
-        let loss = term.loss.filter(|loss| loss.at_most != Some(Millis::ZERO))?;
-        let [from, to] = [loss.writer, term.writer].map(|host| view.node_name(host));
-        let cause = if loss.writer == term.writer {
+        let failover = term.last_failover()?;
+        let Failover { loss, successor, since_ms, .. } = failover;
+        let [from, to] = [loss.writer, successor].map(|host| view.node_name(host));
+        let cause = if loss.writer == successor {
             format!("was missing or outdated on {from}")
         } else {
             format!("failed over from {from} to {to}")
         };
         let amount = match loss.at_most {
             Some(span) => {
-                let copied = with_seconds(Wall(term.since_ms.saturating_sub(span.0)));
+                let copied = with_seconds(Wall(since_ms.saturating_sub(span.0)));
                 format!("up to {span} of writes. Writes after {copied} may be missing")
             }
             None => {
-                let failed_over = with_seconds(Wall(term.since_ms));
+                let failed_over = with_seconds(Wall(since_ms));
                 format!("an unknown span of writes before {failed_over}")
             }
         };
         Some(Self {
             volume: term.volume.clone(),
             summary: format!("volume {}: {cause}, and lost {amount}", term.volume),
-            whereabouts: locate(view, term, loss),
+            whereabouts: locate(view, term, failover),
         })
     }
 }
@@ -53,10 +54,11 @@ impl fmt::Display for LostWrites {
     }
 }
 
-fn locate(view: &View, term: &WriterTerm, loss: FailoverLoss) -> String {
+fn locate(view: &View, term: &WriterTerm, failover: Failover) -> String {
+    let Failover { loss, since_ms, .. } = failover;
     let host = view.node_name(loss.writer);
     let copies = ConflictCopyRecord::all(view.registers()).map(|(_, copy)| copy);
-    let earliest = term.since_ms.saturating_sub(loss.at_most.unwrap_or_default().0);
+    let earliest = since_ms.saturating_sub(loss.at_most.unwrap_or_default().0);
     let candidates = copies.filter(|copy| {
         copy.volume == term.volume && copy.host == loss.writer && copy.since_ms >= earliest
     });

@@ -213,6 +213,9 @@ impl VolumeReconciler<'_> {
             let mut term = WriterTerm::begin(before, volume, self.env.me, epoch, now.wall);
             term.continue_from(before, origin);
             term.loss = failover_loss(before, origin).or(term.loss);
+            if origin.replaced {
+                term.earlier_failover = None;
+            }
             term.set_group(if used.contains(volume) { &used } else { &unused });
             // The record of a volume that was left behind still lists its former group.
             let separate = term.group.iter().filter(|volume| !volumes.contains(volume));
