@@ -115,6 +115,8 @@ invariants! {
     LinearHistory: "history", floor(10_000, 100), "a volume holds the writes of successive replicas, never a mixture";
     FencedData: "fenced data", floor(5_000, 90), "fenced data is not written in two network partitions";
     FencedMoves: "fenced moves", floor(10, 5), "a fenced replica stops before it starts on another healthy host";
+    FencedTakeovers: "fenced takeovers", floor(10, 30),
+        "a fenced replica has stopped before the other side of a partition starts it";
     KeptData: "kept data", floor(100, 100), "superseded writes are kept as a conflict copy and listed";
     VerifiedData: "verified data", floor(30, 70),
         "a planned move starts from content that was verified against the source";

@@ -15,6 +15,7 @@ mod durable;
 mod entries;
 mod expelled;
 mod fenced_moves;
+mod fenced_takeovers;
 mod files;
 mod health;
 mod history;
@@ -158,6 +159,7 @@ impl Default for Checks {
                 Box::new(limits::Limits),
                 Box::new(provisional::Provisional),
                 Box::new(fenced_moves::FencedMoves),
+                Box::new(fenced_takeovers::FencedTakeovers::default()),
                 Box::new(moves::Moves::default()),
                 Box::new(conflicts::Conflicts::default()),
                 Box::new(expelled::Expelled::default()),

@@ -171,6 +171,7 @@ pub struct OwnView {
     pub stop_first: bool,
     /// A running slot must not be started a second time.
     pub once: bool,
+    pub has_replicated_volume: bool,
     pub reservation: Resources,
     /// The constraint that excludes this node, if any.
     pub forbidden: Option<String>,

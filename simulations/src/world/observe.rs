@@ -379,6 +379,7 @@ impl World {
                         || spec.replication.is_some()
                         || spec.partition == shoal_model::spec::Partition::Fenced
                             && !spec.mode.is_global(),
+                    has_replicated_volume: spec.replication.is_some(),
                     reservation: spec.reservation,
                     forbidden: own.and_then(broken).map(|constraint| format!("{constraint:?}")),
                     barred: hosts

@@ -1,13 +1,14 @@
 //! The operations that random runs include catch their mutants: forced removal, joins during a partition, autoscaling,
 //! image backups and deploys.
 
+use simulations::checks::Invariant;
 use simulations::checks::mutants::Mutation;
-use simulations::run::StepAction;
 use simulations::run::faults::Kind;
 use simulations::run::operators::OperatorAction;
+use simulations::run::{Step, StepAction};
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 
-use crate::harness::assert_mutants_detected;
+use crate::harness::{assert_mutants_detected, real};
 
 /// A run of three hosts in which the services of this workload are created, but not changed.
 fn operation(workload: Workload) -> Schedule {
@@ -57,4 +58,23 @@ fn checker_detects_tasks_on_a_removed_host() {
         &operation(Workload::ForcedRemoval),
         &[(Mutation::IgnoresOwnRemoval, "after its removal")],
     );
+}
+
+#[test]
+fn checker_detects_a_restarted_majority_that_takes_fenced_replicas_at_once() {
+    let schedule =
+        |seed| Schedule::generate(seed, &Profile::only(Workload::ShiftingMajority, 3, 20));
+    let restarts = |schedule: &Schedule| {
+        let is_kill = |step: &&Step| matches!(&step.action, StepAction::Fault(fault) if fault.kind == Kind::KillShoal);
+        schedule.steps.iter().filter(is_kill).count()
+    };
+    // The majority changes sides, does so while its witness restarts, or restarts as a whole.
+    let [changes, forgets, restarted] =
+        [0, 1, 2].map(|count| (1..100).map(schedule).find(|one| restarts(one) == count).unwrap());
+    let outcome = changes.run(false, real());
+    assert_eq!(outcome.violations, []);
+    assert!(outcome.coverage.of(Invariant::FencedTakeovers).judged > 1);
+    for schedule in [forgets, restarted] {
+        assert_mutants_detected(&schedule, &[(Mutation::ForgetsFencing, "across a partition")]);
+    }
 }

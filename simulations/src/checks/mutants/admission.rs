@@ -40,3 +40,10 @@ pub(super) fn drop_holds(records: &mut [Record]) {
         }
     }
 }
+
+pub(super) fn drop_fencing(records: &mut [Record]) {
+    let services = records.iter_mut().filter(|record| record.key.kind == Kind::Service);
+    for body in services.filter_map(|record| record.body.as_mut()) {
+        *body = String::from_utf8_lossy(body).replace("fenced", "majority").into_bytes();
+    }
+}

@@ -92,6 +92,7 @@ pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
                 }
             }
             Mutation::IgnoresHolds => admission::drop_holds(&mut args.records),
+            Mutation::ForgetsFencing => admission::drop_fencing(&mut args.records),
             Mutation::OverstatesCapacity => args.profile.capacity.cpu_milli *= 2,
             _ => {}
         }
@@ -315,6 +316,7 @@ impl Mutant {
                 let is_labelled = |mount: &Value| !mount["VolumeOptions"]["Labels"].is_null();
                 return mounts.into_iter().for_each(|mounts| mounts.retain(is_labelled));
             }
+            Mutation::ForgetsFencing => spec["Labels"].clone(),
             Mutation::IgnoresDeployLabels => spec["Labels"].take(),
             Mutation::RebalancesEverything => {
                 std::mem::replace(&mut spec["Labels"], json!({ "shoal.rebalance": "true" }))

@@ -35,6 +35,8 @@ pub enum Mutation {
     IgnoresPlacement,
     /// Ignores that a service must not run twice.
     IgnoresPartitionPolicy,
+    /// After a restart, does not wait for the other side of a partition to stop a fenced replica.
+    ForgetsFencing,
     /// Ignores that a service mounts another service's replicated volume.
     IgnoresSharedVolumes,
     /// Discards losing edits.

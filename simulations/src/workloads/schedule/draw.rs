@@ -333,10 +333,7 @@ impl Schedule {
 
     /// The spare hosts join the smaller side of a partition and outnumber the other, while a fenced service runs.
     pub(super) fn draw_join_in_partition(&mut self, rng: &mut SimRng) {
-        let partition = Some("fenced".to_owned());
-        let draft = ServiceParams { partition, ..ServiceParams::web(u64::from(self.hosts)) };
-        let act = OperatorAction::Create { service: FENCED, draft };
-        self.steps.push(Step { at_ms: UP_MS + 1_000, action: StepAction::Operator { on: 0, act } });
+        self.add_fenced_service(FENCED);
         // The first host is a seed, and stays on the side of the spares.
         let larger_side = ((self.hosts - 1) / 2..self.hosts).collect();
         let (at_ms, lasts_ms) = (UP_MS + FAULT_FREE_MS, rng.between(100_000, 140_000));
@@ -350,6 +347,41 @@ impl Schedule {
         self.steps
             .extend(faults.map(|(at_ms, fault)| Step { at_ms, action: StepAction::Fault(fault) }));
         self.heal_ms = self.heal_ms.max(at_ms + lasts_ms);
+    }
+
+    /// The first and the last hosts are each a minority, and each make a majority with the hosts in the middle.
+    pub(super) fn draw_shifting_majority(&mut self, rng: &mut SimRng) {
+        self.add_fenced_service(FENCED + 1);
+        let (all, size) = (self.hosts, (self.hosts - 1) / 2);
+        let (first, middle, last) = (0..size, size..all - size, all - size..all);
+        let fault = |kind, hosts, lasts_ms| Fault { kind, hosts, lasts_ms, amount: 0 };
+        let (mut at_ms, mut faults) = (UP_MS + FAULT_FREE_MS, Vec::new());
+        let (restarted, downtime_ms) = if rng.per_mille(300) {
+            (size..all, 1_000)
+        } else {
+            // The first hosts take over from the last, and then lose the middle ones to them.
+            let lasts_ms = rng.between(52_000, 60_000);
+            faults.push((at_ms, fault(Kind::Minority, last.collect(), lasts_ms)));
+            at_ms += lasts_ms - 5_000;
+            // In a restart, the only witnesses forget the new claims.
+            (if rng.per_mille(500) { middle } else { 0..0 }, 6_000)
+        };
+        faults.push((at_ms, fault(Kind::Minority, first.collect(), 55_000)));
+        faults
+            .extend(restarted.map(|host| (at_ms, fault(Kind::KillShoal, vec![host], downtime_ms))));
+        self.steps.extend(
+            faults
+                .into_iter()
+                .map(|(at_ms, fault)| Step { at_ms, action: StepAction::Fault(fault) }),
+        );
+        self.heal_ms = self.heal_ms.max(at_ms + 55_000);
+    }
+
+    fn add_fenced_service(&mut self, service: u32) {
+        let partition = Some("fenced".to_owned());
+        let draft = ServiceParams { partition, ..ServiceParams::web(u64::from(self.hosts)) };
+        let act = OperatorAction::Create { service, draft };
+        self.steps.push(Step { at_ms: UP_MS + 1_000, action: StepAction::Operator { on: 0, act } });
     }
 
     /// Returns the prefix length of the smallest subnet with enough blocks for all hosts, however often each was

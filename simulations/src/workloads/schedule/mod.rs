@@ -217,9 +217,13 @@ impl Schedule {
             Workload::Pools => self.pools = true,
             Workload::Policies => self.policies = true,
             Workload::TokenRevocation => self.misses_revocation = host,
-            Workload::JoinInPartition | Workload::HostRevocation | Workload::ForcedRemoval
+            Workload::JoinInPartition
+            | Workload::ShiftingMajority
+            | Workload::HostRevocation
+            | Workload::ForcedRemoval
                 if self.hosts < 3 => {}
             Workload::JoinInPartition => self.draw_join_in_partition(rng),
+            Workload::ShiftingMajority => self.draw_shifting_majority(rng),
             Workload::HostRevocation => self.revoked = host,
             Workload::ForcedRemoval => self.expelled = host,
             Workload::Maintenance => {

@@ -75,6 +75,8 @@ pub enum Workload {
     Observers,
     /// After healing, a graceful reboot of a volume's writer, if there is one.
     WriterReboot,
+    /// The majority changes sides or restarts during a partition, while a fenced service runs.
+    ShiftingMajority,
 }
 
 /// The number of runs in a thousand that have each workload.
@@ -116,6 +118,7 @@ const SHARES: &[(Workload, u32)] = &[
     (Workload::Nat, 150),
     (Workload::Observers, 50),
     (Workload::WriterReboot, 350),
+    (Workload::ShiftingMajority, 50),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,0 +1,89 @@
+//! A fenced replica has stopped before the other side of a network partition starts it, also if the majority has changed sides
+//! or has restarted. The exemptions are the limits that the manual states.
+
+use std::collections::BTreeMap;
+
+use membership::id::TaskId;
+use shoal_model::slot::SlotId;
+use shoal_model::spec::Partition;
+
+use super::{Check, Findings, GroundTruth, Invariant};
+use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
+use crate::world::format::ShortSlot;
+use crate::world::impairments::Component;
+use crate::world::observation::Observation;
+
+/// The time in which a claim reaches the hosts that have a healthy link.
+const PROPAGATION: Span = Span::secs(2);
+/// Covers the detection of a partition and the fencing timeout. Only a working node and engine stop a replica in that time.
+const FENCING: Span = Span::secs(60);
+
+#[derive(Debug, Default)]
+pub(super) struct FencedTakeovers {
+    /// The recent fenced tasks whose claims have reached a majority.
+    announced: BTreeMap<TaskId, Owner>,
+}
+
+#[derive(Debug)]
+struct Owner {
+    host: HostIx,
+    slot_id: SlotId,
+    last_running: At,
+}
+
+fn reaches_majority(at: At, truth: &GroundTruth, host: HostIx) -> bool {
+    let is_reached = |other: &&HostIx| {
+        truth.health.is_pair_calm((host, **other), &[Component::Process], at - PROPAGATION..)
+    };
+    truth.processes.keys().filter(is_reached).count() * 2 > truth.capacity.len()
+}
+
+impl Check for FencedTakeovers {
+    fn tick(&mut self, at: At, truth: &GroundTruth, _: &mut Findings) {
+        self.announced.retain(|_, owner| at.since(owner.last_running) <= FENCING);
+        for (id, task) in truth.tasks.iter().filter(|(_, task)| task.fenced && task.running) {
+            if self.announced.contains_key(id)
+                || at.since(task.since) > PROPAGATION && reaches_majority(at, truth, task.host)
+            {
+                let owner = Owner { host: task.host, slot_id: task.slot_id, last_running: at };
+                self.announced.insert(*id, owner);
+            }
+        }
+    }
+
+    fn observe(
+        &mut self,
+        at: At,
+        observation: &Observation,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        let Observation::Start { host, slot_id, view: Some(view), .. } = observation else {
+            return;
+        };
+        // A replica with a lease is frozen instead of stopped, which the check of the volumes judges.
+        if view.partition != Partition::Fenced || view.global || view.has_replicated_volume {
+            return;
+        }
+        for (id, owner) in self.announced.iter().filter(|(_, owner)| owner.slot_id == *slot_id) {
+            let Some(side) = truth.partition_of.get(&owner.host) else { continue };
+            if truth.partition_of.get(host) == Some(side) {
+                continue;
+            }
+            let needed = [Component::Process, Component::Engine];
+            let is_judged = truth.health.is_calm(owner.host, &needed, at - FENCING..)
+                && truth.processes.get(&owner.host).is_some_and(|id| view.members.contains(id))
+                && !truth.processes.keys().any(|any| truth.has_clone(at, *any));
+            if findings.applies(Invariant::FencedTakeovers, is_judged)
+                && truth.tasks.get(id).is_some_and(|task| task.running)
+            {
+                let (slot, rival) = (ShortSlot(*slot_id), owner.host);
+                let text = format!(
+                    "{host} starts {slot} (fenced) while {rival} runs it across a partition"
+                );
+                findings.push(at, Invariant::FencedTakeovers, text);
+            }
+        }
+    }
+}
