@@ -94,6 +94,19 @@ fn a_stalled_holder_keeps_the_address_until_it_expires() {
     }
 }
 
+/// Each node has 1% of a core.
+#[test]
+fn an_hour_of_overload_moves_no_address() {
+    let mut run = cluster_with_addresses(15, 3);
+    let holders = |run: &Run| [LAN_ADDRESS, CLOUD_ADDRESS].map(|address| holder(run, &address));
+    let before = holders(&run);
+    (0..3).for_each(|host| run.world.limit_cpu(HostIx(host), Some(10)));
+    for second in 0..3_600 {
+        run.pass(Span::secs(1));
+        assert_eq!(holders(&run), before, "after {second} s");
+    }
+}
+
 #[test]
 fn the_majority_side_keeps_the_address_after_a_partition() {
     for isolated in (0..3).map(HostIx) {
