@@ -227,6 +227,7 @@ fn own_routes() -> Vec<Route> {
         post("/shoal/v1/restart", ADMIN, extensions::maintenance::restart).audit(Audit::Polled, "node restart"),
         get("/shoal/v1/removal-losses", ADMIN, extensions::volumes::removal_losses),
         get("/shoal/v1/members/{id}/drain", ADMIN, extensions::maintenance::drain),
+        get("/shoal/v1/members/{id}/work", ADMIN, extensions::maintenance::work_in_progress),
         get("/shoal/v1/doctor", ADMIN, extensions::doctor),
         get("/shoal/v1/hosts", ADMIN, extensions::hosts),
         get("/shoal/v1/volumes", VIEWER, extensions::volumes::list),

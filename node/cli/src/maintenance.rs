@@ -101,7 +101,44 @@ pub(crate) async fn wait_for_drain(
             &pending,
         ));
     }
-    print_line(format!("{name} is safe to reboot"))
+    print_line(format!("{name} is safe to reboot"))?;
+    let status: Status = client.get_as("/shoal/v1/status").await?;
+    describe_shared_majority(&status.members, id).into_iter().for_each(note);
+    Ok(())
+}
+
+/// Warns if other drained hosts, which may be about to reboot too, are needed for the majority. That cannot block the
+/// command, because a host may be drained for good.
+fn describe_shared_majority(members: &[Member], id: &str) -> Option<String> {
+    let voters = members.iter().filter(|member| is_current(member) && member.pool.is_none());
+    let others = voters.clone().filter(|member| member.id != id && is_up(member));
+    let (drained, staying): (Vec<_>, Vec<_>) =
+        others.partition(|member| member.state == "draining");
+    if drained.is_empty() || staying.len() * 2 > voters.count() {
+        return None;
+    }
+    let names = Vec::from_iter(drained.iter().map(|member| member.name.as_str())).join(", ");
+    Some(format!(
+        "warning: do not reboot it together with {names}, also drained: the others are no majority, so fenced services would stop. With --in-turn, hosts take turns"
+    ))
+}
+
+/// Waits for the work that a restart of the member's node would interrupt, and returns what remains after `limit`.
+pub(crate) async fn wait_for_work(
+    client: &Client,
+    id: &str,
+    limit: Duration,
+) -> Result<Vec<String>, ClientError> {
+    let path = format!("/shoal/v1/members/{id}/work");
+    match wait(limit, async || client.get(&path).await, print_pending).await {
+        Err(error) if error.is_not_found() => {
+            note(
+                "warning: the node is too old to report backups, restores and deploys in progress",
+            );
+            Ok(Vec::new())
+        }
+        remaining => remaining,
+    }
 }
 
 async fn hand_over(

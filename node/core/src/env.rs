@@ -5,7 +5,7 @@
 
 use membership::id::{CellId, ClusterId, NodeId};
 use membership::message::Message;
-use membership::time::{Instant, Now};
+use membership::time::{Instant, Now, Wall};
 use rand_chacha::ChaCha8Rng;
 use shoal_model::io::event::Event;
 use shoal_model::io::{CommandId, Effect, Notice};
@@ -23,6 +23,8 @@ pub(crate) struct Env {
     pub started: Now,
     /// When the latest input was handled.
     pub handled: Instant,
+    /// This host's clock at that time.
+    pub handled_wall: Wall,
     /// Unique to each process, unlike the node id, which a cloned host shares.
     pub run_id: u64,
     pub rng: ChaCha8Rng,

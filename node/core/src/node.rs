@@ -148,6 +148,7 @@ impl Node {
             settings: start.settings,
             started: now,
             handled: now.at,
+            handled_wall: now.wall,
             run_id: start.seed,
             rng: ChaCha8Rng::seed_from_u64(start.seed),
             view,

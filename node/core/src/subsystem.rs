@@ -1,8 +1,11 @@
 //! The subsystems that have a say in every all-clear.
 //!
-//! Each answers two questions in an exhaustive `match`, so that a new one cannot skip either. [`Subsystem::duties`] decides
-//! whether a drained host is safe to reboot, and whether an idle one may be deleted. `Subsystem::warnings`, which needs the
-//! whole node and is therefore in `query`, feeds `shoal status` and `shoal doctor`.
+//! Each answers four questions in an exhaustive `match`, so that a new one cannot skip any:
+//!
+//! - [`Subsystem::duties`] decides whether a drained host is safe to reboot, and whether an idle one may be deleted.
+//! - [`Subsystem::work_in_progress`] decides whether an upgrade may restart a host's node.
+//! - `Subsystem::plan_notes`, in `what_if`, feeds `shoal plan`.
+//! - `Subsystem::warnings`, in `query`, feeds `shoal status` and `shoal doctor`.
 
 use std::collections::BTreeSet;
 
@@ -14,6 +17,8 @@ use shoal_model::spec::floating::Address;
 
 use crate::backups::BackupTarget;
 use crate::backups::series::Series;
+use crate::desired::operations::read_operations;
+use crate::desired::releases::read_all_releases;
 use crate::view::View;
 use crate::view::floating::dns_records;
 use crate::view::relays::RelayMap;
@@ -49,7 +54,42 @@ pub(crate) fn duties_of(view: &View, host: NodeId, wall: Wall) -> Vec<String> {
     Subsystem::ALL.iter().flat_map(|subsystem| subsystem.duties(view, host, wall)).collect()
 }
 
+/// Describes the work that a restart of the host's node would interrupt, and that ends by itself.
+pub(crate) fn work_in_progress_on(view: &View, host: NodeId, wall: Wall) -> Vec<String> {
+    Subsystem::ALL
+        .iter()
+        .flat_map(|subsystem| subsystem.work_in_progress(view, host, wall))
+        .collect()
+}
+
 impl Subsystem {
+    #[allow(clippy::match_same_arms, reason = "the arms have different reasons")]
+    fn work_in_progress(self, view: &View, host: NodeId, wall: Wall) -> Vec<String> {
+        let in_progress = |work: String| format!("{work} is in progress");
+        match self {
+            Self::Backups => describe_backups(view, host, wall),
+            // Their clients may be connected to any node.
+            Self::Releases => {
+                let all = read_all_releases(view.registers()).into_iter();
+                all.filter(|release| release.is_running(wall))
+                    .map(|release| in_progress(release.describe()))
+                    .collect()
+            }
+            Self::Operations => {
+                let all = read_operations(view.registers()).into_iter();
+                all.filter(|record| record.is_running(wall))
+                    .map(|record| in_progress(record.operation.description))
+                    .collect()
+            }
+            // A stopping node hands its addresses over and extends its leases. Tasks, including jobs, keep running.
+            Self::Addresses | Self::Volumes | Self::Services => Vec::new(),
+            // Their traffic never ends, so waiting would not help.
+            Self::Relays | Self::Routes | Self::Networks => Vec::new(),
+            // They are retried.
+            Self::Notifications | Self::Certificates => Vec::new(),
+        }
+    }
+
     #[allow(clippy::match_same_arms, reason = "the arms have different reasons")]
     fn duties(self, view: &View, host: NodeId, wall: Wall) -> Vec<String> {
         match self {
@@ -100,16 +140,23 @@ fn may_be_listed(own: &Candidacy, others: &[(NodeId, &Candidacy)]) -> bool {
 }
 
 fn describe_backups(view: &View, host: NodeId, wall: Wall) -> Vec<String> {
-    let mut duties = Vec::new();
+    let running = running_backups(view, wall).into_iter();
+    running.filter(|(taker, _)| *taker == host).map(|(_, text)| text).collect()
+}
+
+/// Describes each backup in progress, with the host that takes it.
+pub(crate) fn running_backups(view: &View, wall: Wall) -> Vec<(NodeId, String)> {
+    let mut running = Vec::new();
     for target in BackupTarget::all(view.registers()) {
         for series in Series::all(view, &target, wall) {
-            if series.running(view, wall).is_some_and(|attempt| attempt.host == host) {
-                let (name, target) = (view.node_name(host), &target.settings.name);
-                duties.push(format!("{name} is taking the backup of {} to {target}", series.name));
+            if let Some(attempt) = series.running(view, wall) {
+                let (name, target) = (view.node_name(attempt.host), &target.settings.name);
+                let text = format!("{name} is taking the backup of {} to {target}", series.name);
+                running.push((attempt.host, text));
             }
         }
     }
-    duties
+    running
 }
 
 /// Only fenced services stop in the network partition that the loss of the last relay causes.

@@ -17,6 +17,12 @@ pub(crate) async fn drain(api: Api, Path(reference): Path<String>) -> Response {
     pending(&api, Maintenance::Drain(member.id)).await
 }
 
+/// Lists the work that a restart of a member's node would interrupt.
+pub(crate) async fn work_in_progress(api: Api, Path(reference): Path<String>) -> Response {
+    let member = api.member(&reference).await?;
+    respond(api.backend.work_in_progress(member.id).await)
+}
+
 /// Prepares for a shutdown of this host.
 pub(crate) async fn shutdown(api: Api) -> Response {
     api.command(Command::PrepareShutdown).await?;
@@ -30,7 +36,10 @@ pub(crate) async fn restart(api: Api) -> Response {
 }
 
 async fn pending(api: &Api, maintenance: Maintenance) -> Response {
-    let pending = api.backend.pending(maintenance).await;
+    respond(api.backend.pending(maintenance).await)
+}
+
+fn respond(pending: Option<Vec<String>>) -> Response {
     let pending = pending.ok_or_else(|| ApiError::unavailable("this node is stopping"))?;
     Ok(Json(PendingSteps { pending }))
 }

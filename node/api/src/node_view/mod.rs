@@ -147,6 +147,11 @@ impl NodeView {
         self.read_as_admin(move |node| Some(node.pending(maintenance))).await
     }
 
+    pub(crate) async fn work_in_progress(&self, host: NodeId) -> Option<Vec<String>> {
+        let wall = wall_now();
+        self.read_as_admin(move |node| Some(node.work_in_progress(host, wall))).await
+    }
+
     pub(crate) async fn services(&self) -> Vec<ServiceInfo> {
         self.services_with_prefixes(Vec::new(), Vec::new()).await
     }

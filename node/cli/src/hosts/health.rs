@@ -17,6 +17,11 @@ pub(super) enum Subject {
         name: String,
         kind: String,
     },
+    /// Any other outage that `shoal status` lists, so that a new kind needs no change here.
+    Outage {
+        name: String,
+        kind: String,
+    },
     /// With a host, that host is no candidate. Without, the address lacks a single holder.
     Address {
         address: String,
@@ -25,9 +30,9 @@ pub(super) enum Subject {
 }
 
 impl Subject {
-    /// A host that cannot hold an address is a problem only if it could before the upgrade.
-    pub(super) fn is_excluded_host(&self) -> bool {
-        matches!(self, Self::Address { host: Some(_), .. })
+    /// Such a problem can be intended or long-lived, like a host that cannot hold an address, or a paused backup target.
+    pub(super) fn counts_only_if_new(&self) -> bool {
+        matches!(self, Self::Address { host: Some(_), .. } | Self::Outage { .. })
     }
 }
 
@@ -43,11 +48,11 @@ pub(super) fn is_known(subject: &Subject, known: &Problems) -> bool {
 }
 
 /// Whether the entry is a member now, and not one that has left or awaits approval.
-pub(super) fn is_current(member: &Member) -> bool {
+pub(crate) fn is_current(member: &Member) -> bool {
     !matches!(member.state.as_str(), "left" | "pending")
 }
 
-pub(super) fn is_up(member: &Member) -> bool {
+pub(crate) fn is_up(member: &Member) -> bool {
     matches!(member.state.as_str(), "alive" | "draining")
 }
 
@@ -75,12 +80,14 @@ pub(super) fn problems(status: &Status, volumes: &[Volume]) -> Problems {
         }
     }
     for outage in status.outages.iter().flatten() {
-        if matches!(outage.kind.as_str(), "service-down" | "service-degraded" | "frozen") {
-            problems.insert(
-                Subject::Workload { name: outage.subject.clone(), kind: outage.kind.clone() },
-                outage.text.clone(),
-            );
-        }
+        let (name, kind) = (outage.subject.clone(), outage.kind.clone());
+        let subject = match kind.as_str() {
+            "service-down" | "service-degraded" | "frozen" => Subject::Workload { name, kind },
+            // See the members above.
+            "host" => continue,
+            _ => Subject::Outage { name, kind },
+        };
+        problems.insert(subject, outage.text.clone());
     }
     problems
 }
@@ -134,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn members_copies_and_services_can_hold_an_upgrade_back() {
+    fn members_copies_and_outages_can_hold_an_upgrade_back() {
         let status = json!({
             "members": [
                 { "id": "0", "name": "h0", "state": "draining", "engine": {} },
@@ -145,7 +152,8 @@ mod tests {
             ],
             "outages": [
                 { "kind": "service-degraded", "subject": "web", "text": "service web: 1 of 2" },
-                { "kind": "backup", "subject": "target s3", "text": "failed" },
+                { "kind": "backup", "subject": "target s3", "text": "the backup has failed" },
+                { "kind": "host", "subject": "h1", "text": "host h1: down" },
             ],
         });
         let volumes = json!([
@@ -159,6 +167,7 @@ mod tests {
             "h3 has not reported a working engine",
             "the copy of volume new on h0 is not in sync",
             "service web: 1 of 2",
+            "the backup has failed",
         ];
         let found = problems(&from_value(status).unwrap(), &volumes);
         assert_eq!(Vec::from_iter(found.into_values()), expected);

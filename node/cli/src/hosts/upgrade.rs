@@ -22,6 +22,7 @@ use crate::client::{Client, ClientError};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::host::Selection;
+use crate::maintenance;
 use crate::nodes::list_behind_nat;
 use crate::output::{note, print_line};
 use crate::service::timeout;
@@ -49,7 +50,7 @@ pub(crate) struct UpgradeFlags {
     /// How long the cluster may take to recover after each host
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = timeout)]
     timeout: Duration,
-    /// Start although members are down, copies are not in sync or services are failing; new problems still stop the upgrade
+    /// Start although members are down, copies are not in sync or services are failing, and do not wait for backups, restores and deploys; new problems still stop the upgrade
     #[arg(long)]
     force: bool,
     /// Accept a version that is older than the running one
@@ -121,9 +122,18 @@ impl Host {
         &self,
         client: &Client,
         known: &Problems,
-        limit: Duration,
+        flags: &UpgradeFlags,
     ) -> Result<(), String> {
         let Member { id, name, started, .. } = &self.member;
+        let limit = flags.timeout;
+        if !flags.force {
+            let work = maintenance::wait_for_work(client, id, limit).await;
+            let work = work.unwrap_or_else(|error| vec![error.to_string()]);
+            if !work.is_empty() {
+                let work = escape::line(&work.join(", and "));
+                return Err(format!("it was not restarted, because {work}. Wait, or pass --force"));
+            }
+        }
         let is_new = |subject: &Subject| !health::is_known(subject, known);
         wait_until_healthy(client, limit, is_new, |_| None)
             .await
@@ -197,7 +207,7 @@ pub(super) async fn run(selection: &Selection, flags: &UpgradeFlags) -> Outcome 
 async fn check_start(client: &Client, flags: &UpgradeFlags) -> Result<(Status, Problems), Failure> {
     // A service or an address that is already failing must not prevent an upgrade, which may be its fix.
     let blocks = |subject: &Subject| {
-        !flags.force && !matches!(subject, Subject::Workload { .. } | Subject::Address { .. })
+        !flags.force && matches!(subject, Subject::Member { .. } | Subject::Volume { .. })
     };
     // Without a node, fail at once.
     client.get("/shoal/v1/status").await?;
@@ -264,14 +274,14 @@ async fn upgrade_all(
         }
     }
     if !outdated.is_empty() && !current.is_empty() && !flags.force {
-        let counts = |subject: &Subject| !subject.is_excluded_host();
+        let counts = |subject: &Subject| !subject.counts_only_if_new();
         let waited = wait_until_healthy(client, START_GRACE.min(flags.timeout), counts, |_| None);
         waited.await.map_err(|problems| {
             Failure::failed(format!(
                 "some hosts already run the new version, which may have caused these problems:{problems}\nNo host was changed. Correct that first, or pass --force"
             ))
         })?;
-        known.retain(|subject, _| subject.is_excluded_host());
+        known.retain(|subject, _| subject.counts_only_if_new());
     }
     for host in current {
         host.install_simulator().await?;
@@ -279,12 +289,12 @@ async fn upgrade_all(
     if outdated.is_empty() {
         return Ok(());
     }
-    for (_, text) in known.iter().filter(|(subject, _)| !subject.is_excluded_host()) {
+    for (_, text) in known.iter().filter(|(subject, _)| !subject.counts_only_if_new()) {
         note(escape::line(&format!("ignoring an existing problem: {text}")));
     }
     for (done, (host, version)) in outdated.iter().enumerate() {
         let name = &host.member.name;
-        host.activate(client, &known, flags.timeout).await.map_err(|reason| {
+        host.activate(client, &known, flags).await.map_err(|reason| {
             Failure::failed(format!(
                 "the upgrade stopped at {name}: {reason}\n{done} of {} hosts were upgraded before it. Correct the cause, then run the command again to resume",
                 outdated.len()

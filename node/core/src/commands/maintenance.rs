@@ -1,12 +1,13 @@
 //! Describes the steps still pending before a host can be rebooted or its daemon restarted. Callers poll until the list
 //! is empty.
 
+use std::collections::BTreeSet;
+
 use membership::id::NodeId;
 use membership::member::MemberState;
-use membership::time::Wall;
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::Maintenance;
-use shoal_model::slot::{Phase, Slot, SlotId};
+use shoal_model::slot::{Phase, Slot, SlotId, TaskState};
 use shoal_model::spec::{Partition, ServiceSpec};
 
 use crate::commands::CommandState;
@@ -91,8 +92,7 @@ fn pending_for_drain(env: &Env, peers: &Peers, host: NodeId) -> Vec<String> {
             }
         }
     }
-    let wall = Wall(env.started.wall.0 + env.handled.since(env.started.at).0);
-    pending.extend(duties_of(view, host, wall));
+    pending.extend(duties_of(view, host, env.handled_wall));
     pending
 }
 

@@ -19,6 +19,7 @@ impl Node {
         let gap = now.at.since(self.env.handled);
         let late = now.at.since(self.timers.next_tick.max(self.env.handled));
         self.env.handled = now.at;
+        self.env.handled_wall = now.wall;
         if late < self.env.settings.timing.loop_late {
             return;
         }

@@ -1,14 +1,20 @@
-//! The warnings of all subsystems.
+//! The warnings of all subsystems, and their work in progress.
 
+use membership::id::NodeId;
 use membership::time::Wall;
 
 use crate::node::Node;
-use crate::subsystem::Subsystem;
+use crate::subsystem::{Subsystem, work_in_progress_on};
 
 impl Node {
     /// The warnings that last for as long as their cause does, apart from those about certificates.
     pub fn warnings(&self, wall: Wall) -> Vec<String> {
         Subsystem::ALL.iter().flat_map(|subsystem| subsystem.warnings(self, wall)).collect()
+    }
+
+    /// Describes the work that a restart of the host's node would interrupt.
+    pub fn work_in_progress(&self, host: NodeId, wall: Wall) -> Vec<String> {
+        work_in_progress_on(&self.env.view, host, wall)
     }
 }
 

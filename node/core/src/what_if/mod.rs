@@ -16,6 +16,7 @@ mod layout;
 mod relays;
 mod report;
 mod sharing;
+mod subsystems;
 
 #[cfg(test)]
 mod tests;
@@ -54,6 +55,7 @@ use crate::records::Records;
 use crate::scale::explain_replica_count;
 pub use crate::slots::pending::PendingReasons;
 use crate::slots::pending::pending_reasons;
+use crate::subsystem::running_backups;
 use crate::view::View;
 use crate::view::claims::strength;
 use crate::view::quorum::{Quorum, Suffrage};
@@ -74,6 +76,8 @@ pub struct Snapshot {
     pub timeouts: PlanTimeouts,
     pub relays: RelayMap,
     pub addresses: BTreeMap<Address, Candidates>,
+    /// The description of each backup in progress, with its host.
+    pub running_backups: Vec<(NodeId, String)>,
     /// Reasons why this view may be incomplete, as messages for the operator.
     pub caveats: Vec<String>,
 }
@@ -214,6 +218,7 @@ pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
         caveats: caveats(env, peers),
         relays: RelayMap::of(&env.view),
         addresses: addresses::snapshot_addresses(&env.view),
+        running_backups: running_backups(&env.view, env.handled_wall),
     };
     let cluster = snapshot.empty_cluster();
     snapshot.services = env

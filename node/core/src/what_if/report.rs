@@ -469,8 +469,7 @@ impl Comparison<'_> {
                 notes.push(format!("{} is already down", self.after.name(*node)));
             }
         }
-        notes.extend(self.before.relay_notes(changes));
-        notes.extend(self.before.address_notes(changes));
+        notes.extend(self.before.subsystem_notes(changes));
         let (alive, all) = self.after.quorum();
         if !self.majority {
             notes.push(format!(

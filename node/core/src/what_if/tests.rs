@@ -48,6 +48,7 @@ pub(super) fn hosts(count: u32) -> Snapshot {
     Snapshot {
         relays: RelayMap::default(),
         addresses: BTreeMap::new(),
+        running_backups: Vec::new(),
         me: node(0),
         members: members.collect(),
         services: BTreeMap::new(),

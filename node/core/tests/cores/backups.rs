@@ -9,11 +9,12 @@ use membership::message::Message;
 use membership::record::{Digest, Kind};
 use serde_json::{Value, json};
 use shoal_core::Input;
+use shoal_core::what_if::PlanChange;
 use shoal_model::access::AccessChange;
 use shoal_model::io::backups::{
     BackupJob, SeriesState, SettingsUpdate, StoredBackup, TargetChange, TargetSettings,
 };
-use shoal_model::io::command::Command;
+use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::spec::files::RedactedBytes;
 
 use crate::harness::{addr, fact, id, now, profile, record, records};
@@ -284,4 +285,20 @@ fn a_lower_retention_waits_for_the_last_upgrade() {
     let refusals = host.replies.iter().filter(|reply| reply.contains("upgrade host-1"));
     assert_eq!(refusals.count(), 2, "{:?}", host.replies);
     assert_eq!(host.view().spec["Labels"]["shoal.backup.keep"], "9");
+}
+
+#[test]
+fn a_backup_in_progress_shows_in_a_drain_an_upgrade_and_a_plan() {
+    let mut host = host_with_target(&json!({}));
+    let me = host.node.snapshot().me;
+    let answers = |host: &Host| {
+        let plan = host.node.snapshot().what_if(&[PlanChange::Kill(me)]).unwrap();
+        let work = host.node.work_in_progress(me, now(host.at).wall);
+        [plan.notes, work, host.node.pending(Maintenance::Drain(me))]
+            .map(|lines| lines.concat().contains("is taking the backup of"))
+    };
+    host.drain();
+    assert_eq!(answers(&host), [true; 3]);
+    complete_all(&mut host);
+    assert_eq!(answers(&host), [false; 3]);
 }

@@ -101,6 +101,13 @@ impl Host {
         host
     }
 
+    pub(crate) fn drain(&mut self) {
+        let me =
+            self.node.members().into_iter().find(|member| member.is_me).expect("it is a member");
+        let spec = serde_json::json!({ "Role": "manager", "Availability": "drain" });
+        self.command(Command::UpdateNode { id: me.id, version: me.version, spec });
+    }
+
     /// Restarts the daemon, keeping the disk and the containers.
     pub(crate) fn restart(self) -> Self {
         Self::boot(0, self.disk, self.engine, self.at + 1_000, self.incarnation + 1)

@@ -13,6 +13,7 @@ use membership::wire::{self, Versioned};
 use serde_json::{Value, json};
 use shoal_core::what_if::PlanChange;
 use shoal_core::{Effect, Input};
+use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::io::paths::{LocalPaths, MAX_OBSTACLES, Obstacle, PathReport, RoundTrip};
 
 use crate::harness::{addr, fact, health, id, now, profile, record, records};
@@ -223,6 +224,25 @@ fn plan_knows_the_only_relay() {
         alive == 3 && notes.contains("host-0 is the only relay between host-1 and host-2"),
         "{alive}: {notes}"
     );
+}
+
+#[test]
+fn the_only_relay_of_a_fenced_service_is_not_safe_to_reboot() {
+    let mut host = boot(records(3, 0));
+    connect(&mut host, &[1, 2]);
+    let relayed =
+        PathReport { obstacles: [(id(2), Obstacle::Relayed)].into(), ..PathReport::default() };
+    publish(&mut host, 1, FactKey::Paths, &relayed);
+    let labels = json!({ "shoal.partition": "fenced" });
+    let spec = json!({ "Name": "db", "Labels": labels, "TaskTemplate": { "ContainerSpec": { "Image": "x" } } });
+    let blocks_reboot = |host: &Host| {
+        host.node.pending(Maintenance::Drain(id(0))).concat().contains("the only relay")
+    };
+    host.drain();
+    run(&mut host, &[1, 2], 5_000);
+    assert!(!blocks_reboot(&host));
+    host.command(Command::CreateService { spec, auth: None });
+    assert!(blocks_reboot(&host), "{:?}", host.node.pending(Maintenance::Drain(id(0))));
 }
 
 #[test]

@@ -157,3 +157,11 @@ fn a_first_run_that_changed_nothing_leaves_no_record() {
     assert!(end(&mut host, "first", Ending::Unchanged));
     assert_eq!(host.node.operation(NAME), None);
 }
+
+#[test]
+fn an_upgrade_waits_for_an_operation_only_while_its_command_runs() {
+    let host = host_during_restore();
+    let work = |at| host.node.work_in_progress(host.node.snapshot().me, now(at).wall);
+    assert_eq!(work(host.at), ["the restore is in progress"]);
+    assert!(work(host.at + LEASE.0).is_empty());
+}

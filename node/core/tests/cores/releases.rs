@@ -244,3 +244,13 @@ fn only_a_service_that_is_rolled_back_starts_after_a_failed_job() {
     revert_to(&mut host, "older");
     assert!(starts_current_spec(&mut host));
 }
+
+#[test]
+fn an_upgrade_waits_for_a_release_until_it_ends() {
+    let mut host = shop();
+    let work = |host: &Host| host.node.work_in_progress(host.node.snapshot().me, now(host.at).wall);
+    assert!(begin(&mut host, 1));
+    assert_eq!(work(&host), ["release 2 of stack shop from /shop is in progress"]);
+    assert!(succeed(&mut host, 1));
+    assert!(work(&host).is_empty());
+}

@@ -1,0 +1,42 @@
+//! The notes that each subsystem adds to a plan.
+
+use crate::subsystem::Subsystem;
+use crate::what_if::{PlanChange, Snapshot};
+
+impl Snapshot {
+    pub(super) fn subsystem_notes(&self, changes: &[PlanChange]) -> Vec<String> {
+        Subsystem::ALL.iter().flat_map(|subsystem| subsystem.plan_notes(self, changes)).collect()
+    }
+
+    fn backup_notes(&self, changes: &[PlanChange]) -> Vec<String> {
+        let mut notes = Vec::new();
+        for (host, backup) in &self.running_backups {
+            if changes.contains(&PlanChange::Kill(*host)) {
+                notes.push(format!("{backup}, which would be interrupted"));
+            } else if changes.contains(&PlanChange::Drain(*host)) {
+                notes.push(format!("{backup}, and would not be safe to reboot until that ends"));
+            }
+        }
+        notes
+    }
+}
+
+impl Subsystem {
+    #[allow(clippy::match_same_arms, reason = "the arms have different reasons")]
+    fn plan_notes(self, snapshot: &Snapshot, changes: &[PlanChange]) -> Vec<String> {
+        match self {
+            Self::Relays => snapshot.relay_notes(changes),
+            Self::Addresses => snapshot.address_notes(changes),
+            Self::Backups => snapshot.backup_notes(changes),
+            // They are the body of the plan, including jobs. The API adds lost volumes and images, for which it asks the hosts.
+            Self::Services | Self::Volumes => Vec::new(),
+            // They depend on no particular host.
+            Self::Routes
+            | Self::Networks
+            | Self::Operations
+            | Self::Releases
+            | Self::Notifications
+            | Self::Certificates => Vec::new(),
+        }
+    }
+}
