@@ -2,6 +2,7 @@
 
 use serde_json::json;
 use shoal_core::Settings;
+use shoal_model::io::command::Maintenance;
 use shoal_model::slot::TaskState;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
@@ -129,6 +130,32 @@ fn a_drain_stops_a_fenced_replica_first() {
     let (mut run, _) = drain(mutated(Mutation::IgnoresPartitionPolicy));
     run.pass(Span::secs(30));
     assert!(heal_and_check(run).contains(&"fenced moves"));
+}
+
+#[test]
+fn a_drain_moves_fenced_replicas_one_by_one_and_waits_for_each_successor() {
+    let mut run = formed_cluster(1, 3, real());
+    let set_availability = |run: &mut Run, host: HostIx, availability| {
+        let id = run.world.hosts[host.i()].id;
+        run.operators.availability(&mut run.world, h(0), id, availability).unwrap();
+        run.pass(Span::secs(2));
+    };
+    [h(1), h(2)].into_iter().for_each(|host| set_availability(&mut run, host, "pause"));
+    let mut spec = service("worker", "sim/slow", 3);
+    spec["Labels"] = json!({ "shoal.partition": "fenced" });
+    run.operators.create(&mut run.world, h(0), spec);
+    let running = |run: &Run| run.core(h(0)).services()[0].running;
+    run.pass(Span::secs(5));
+    assert!(run.run_until(Span::secs(120), |run| running(run) == 3).is_some());
+    [h(1), h(2)].into_iter().for_each(|host| set_availability(&mut run, host, "active"));
+    set_availability(&mut run, h(0), "drain");
+    let drain = Maintenance::Drain(run.world.hosts[0].id);
+    let is_safe = |run: &Run| {
+        assert!(running(run) >= 2, "{} replicas run", running(run));
+        run.core(h(0)).pending(drain).is_empty()
+    };
+    assert!(run.run_until(Span::secs(400), is_safe).is_some());
+    assert_eq!(running(&run), 3);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use shoal_model::slot::{Phase, Slot, SlotId, TaskState};
 use shoal_model::spec::{Partition, ServiceSpec};
 
 use crate::commands::CommandState;
+use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
 use crate::peers::state::Peers;
@@ -34,7 +35,7 @@ impl CommandState {
         maintenance: Maintenance,
     ) -> Vec<String> {
         match maintenance {
-            Maintenance::Drain(host) => pending_for_drain(env, peers, host),
+            Maintenance::Drain(host) => pending_for_drain(env, tasks, peers, host),
             Maintenance::Shutdown => self.pending_for_shutdown(env, tasks, volumes),
             Maintenance::Restart => volumes.pending_for_restart(env),
         }
@@ -56,7 +57,7 @@ pub(super) fn volumes_at(view: &View, slot_id: SlotId) -> Vec<String> {
     service.map(|service| service.volumes_of(slot_id.slot)).unwrap_or_default()
 }
 
-fn pending_for_drain(env: &Env, peers: &Peers, host: NodeId) -> Vec<String> {
+fn pending_for_drain(env: &Env, tasks: &Tasks, peers: &Peers, host: NodeId) -> Vec<String> {
     let view = &env.view;
     let name = view.node_name(host);
     let Some(known) = view.members().get(host) else { return Vec::new() };
@@ -68,7 +69,7 @@ fn pending_for_drain(env: &Env, peers: &Peers, host: NodeId) -> Vec<String> {
     }
     let slot_ids = view.claims().slots_of(host);
     let mut pending: Vec<String> =
-        slot_ids.filter_map(|slot_id| describe_pending_task(view, slot_id, host)).collect();
+        slot_ids.filter_map(|slot_id| describe_pending_task(view, tasks, slot_id, host)).collect();
     for term in last_copies_on(view, host) {
         if is_idle(view, &term.volume) && !eligible_standbys(view, &term).is_empty() {
             pending.push(format!("no active host has a copy of volume {} yet", term.volume));
@@ -85,6 +86,9 @@ fn pending_for_drain(env: &Env, peers: &Peers, host: NodeId) -> Vec<String> {
                 service.name()
             ));
         }
+        if spec.has_unique_replicas() && spec.replication.is_none() {
+            pending.extend(describe_missing_successors(env, tasks, service, spec, host));
+        }
         for index in service.writer_terms.keys() {
             let slot_id = SlotId { service: service.id, slot: Slot::Index(*index) };
             if is_desired(spec, slot_id.slot) && !service.finished.contains(slot_id.slot) {
@@ -96,8 +100,49 @@ fn pending_for_drain(env: &Env, peers: &Peers, host: NodeId) -> Vec<String> {
     pending
 }
 
+/// Describes the replicas that the host has stopped before their move, until they are ready elsewhere.
+fn describe_missing_successors(
+    env: &Env,
+    tasks: &Tasks,
+    service: &Service,
+    spec: &ServiceSpec,
+    host: NodeId,
+) -> Vec<String> {
+    let view = &env.view;
+    let mut slots = BTreeSet::new();
+    for (node, task) in tasks.ended(view, service.id) {
+        if node.unwrap_or(env.me) == host && task.state == TaskState::Shutdown {
+            slots.insert(task.slot);
+        }
+    }
+    slots.retain(|slot| is_desired(spec, *slot) && !service.finished.contains(*slot));
+    let is_missing = |slot_id: &SlotId| {
+        view.claims().on(*slot_id).iter().all(|(id, claim)| {
+            *id != host && (claim.phase == Phase::Starting || !view.members().holds_claims(*id))
+        })
+    };
+    let describe = |slot_id| {
+        let cause = describe_last_failure(view, tasks, slot_id).unwrap_or_default();
+        format!("{} is not running on another host yet{cause}", task_name(view, slot_id))
+    };
+    let slot_ids = slots.into_iter().map(|slot| SlotId { service: service.id, slot });
+    slot_ids.filter(is_missing).map(describe).collect()
+}
+
+/// A clause with the error of the slot's latest ended task, if it has one.
+fn describe_last_failure(view: &View, tasks: &Tasks, slot_id: SlotId) -> Option<String> {
+    let ended = tasks.ended(view, slot_id.service).filter(|(_, task)| task.slot == slot_id.slot);
+    let (_, task) = ended.max_by_key(|(_, task)| task.since)?;
+    Some(format!("; its last attempt failed: {}", task.error.as_ref()?))
+}
+
 /// Describes a task that the host still has, with the reason if it cannot move.
-fn describe_pending_task(view: &View, slot_id: SlotId, host: NodeId) -> Option<String> {
+fn describe_pending_task(
+    view: &View,
+    tasks: &Tasks,
+    slot_id: SlotId,
+    host: NodeId,
+) -> Option<String> {
     let claims = view.claims().on(slot_id);
     let (_, own) =
         claims.iter().find(|(id, claim)| *id == host && claim.phase != Phase::Complete)?;
@@ -117,7 +162,10 @@ fn describe_pending_task(view: &View, slot_id: SlotId, host: NodeId) -> Option<S
     let spec = view.services().active_spec(slot_id.service);
     Some(match spec.and_then(|spec| why_unmovable(view, slot_id, spec)) {
         Some(reason) => format!("{task} cannot move: {reason}"),
-        None => format!("{task} is still on {}", view.node_name(host)),
+        None => {
+            let cause = describe_last_failure(view, tasks, slot_id).unwrap_or_default();
+            format!("{task} is still on {}{cause}", view.node_name(host))
+        }
     })
 }
 

@@ -1,5 +1,5 @@
 //! Paces the moves that stop a ready replica before it starts elsewhere: within the disruption budgets, and one member of a
-//! StatefulSet at a time.
+//! StatefulSet or of a fenced service without a volume at a time.
 //!
 //! There is no lock. Every host sorts the replicas that are waiting to move, and stops its own when those ahead of it leave
 //! room. A replica that is not ready never waits, because its move takes nothing away.
@@ -36,7 +36,7 @@ pub(super) struct MoveWait {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Position {
     Behind,
-    /// It is next in its StatefulSet, of which this many members are not ready.
+    /// It is next in its service, of which this many members are not ready.
     Next {
         unready: usize,
     },
@@ -80,7 +80,9 @@ fn find_position(env: &Env, pass: ServicePass, slot_id: SlotId) -> Option<Positi
     if budgets.iter().any(|(status, ready)| count_ahead(env, ready, slot_id) >= status.allowed()) {
         return Some(Position::Behind);
     }
-    if !spec.is_stateful_set() || spec.replicas < 2 {
+    let is_paced =
+        spec.is_stateful_set() || spec.has_unique_replicas() && spec.replication.is_none();
+    if !is_paced || spec.replicas < 2 {
         return (!budgets.is_empty()).then_some(Position::Next { unready: 0 });
     }
     let ready = env.view.ready_slots(service);
