@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use shoal_api::v1::{PendingSteps, Status};
+use shoal_api::v1::{Member, PendingSteps, Status};
 use shoal_model::spec::objects::NodeSpec;
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
@@ -13,6 +13,7 @@ use tracing::{info, warn};
 
 use crate::client::{Client, ClientError, decode};
 use crate::exit::{Failure, Outcome};
+use crate::hosts::{is_current, is_up};
 use crate::json::{items, text};
 use crate::output::{note, print_line};
 
@@ -210,6 +211,18 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
+
+    #[test]
+    fn a_second_drained_host_is_named_if_the_majority_needs_it() {
+        let warning = |states: &[&str]| {
+            let member = |(id, state)| json!({ "id": format!("{id}"), "name": format!("h{id}"), "state": state });
+            let members = Value::from_iter(states.iter().enumerate().map(member));
+            describe_shared_majority(&serde_json::from_value::<Vec<Member>>(members).unwrap(), "0")
+        };
+        assert!(warning(&["draining", "draining", "alive"]).unwrap().contains("with h1,"));
+        assert_eq!(warning(&["draining", "alive", "alive"]), None);
+        assert_eq!(warning(&["draining", "draining", "alive", "alive", "alive"]), None);
+    }
 
     #[tokio::test]
     async fn a_poll_that_times_out_is_repeated() {

@@ -21,6 +21,7 @@ use crate::exit::Outcome;
 use crate::host::Selection;
 use crate::output::{self, note};
 use crate::service::FormatFlag;
+pub(crate) use health::{is_current, is_up};
 pub(crate) use settings::describe_differences;
 
 const PROBE_SCRIPT: &str = include_str!("probe.sh");
