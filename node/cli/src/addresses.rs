@@ -72,7 +72,7 @@ async fn add(client: &Client, flags: AddFlags) -> Outcome {
         return print_line(address);
     }
     let stays = format!("{address} stays until `shoal address rm {address}`");
-    let with_state = |failure: Failure| Failure::new(failure.code, format!("{failure}\n{stays}"));
+    let with_state = |failure: Failure| failure.with_state(&stays);
     let Some(info) = wait_for_holder(client, &parsed).await.map_err(with_state)? else {
         return Err(Failure::failed(format!("{address} has been removed meanwhile")));
     };

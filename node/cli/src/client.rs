@@ -48,10 +48,10 @@ pub(crate) enum ClientError {
     #[error("{message}")]
     Refused { status: StatusCode, message: String },
     #[error(
-        "the node's response was interrupted: {0}. The request may or may not have been applied; check with `shoal service ls`"
+        "the node's response was interrupted: {0}. A change that it was asked for may or may not have been made; check before you retry"
     )]
     Interrupted(String),
-    #[error("the node did not respond within {} s. The request may or may not have been applied; check with `shoal status`", .0.as_secs())]
+    #[error("the node did not respond within {} s. A change that it was asked for may or may not have been made; check before you retry", .0.as_secs())]
     Timeout(Duration),
     #[error("cannot read the node's response: {0}. Check that this is the socket of a shoal node")]
     Malformed(String),

@@ -21,7 +21,7 @@ use tokio::net::TcpListener;
 
 use crate::client::{Client, decode, filters};
 use crate::exit::{Failure, Outcome};
-use crate::output::{note, print_line, print_wrapped};
+use crate::output::{note, print_wrapped, stream_line};
 
 const KEY_HEADER: &str = "x-shoal-key";
 const MAX_REQUEST_BYTES: usize = 64 * 1024;
@@ -59,7 +59,7 @@ pub(crate) async fn run(client: &Client, flags: &DashboardFlags) -> Outcome {
     } else {
         ("", "has read-only access to the cluster")
     };
-    print_line(format!("http://127.0.0.1:{port}/#key={key}{mode}"))?;
+    stream_line(format!("http://127.0.0.1:{port}/#key={key}{mode}"))?;
     print_wrapped(
         "",
         &format!(
@@ -67,7 +67,7 @@ pub(crate) async fn run(client: &Client, flags: &DashboardFlags) -> Outcome {
         ),
     )?;
     if client.is_local() {
-        print_line("On another machine, run `shoal -H ssh://THIS-HOST dashboard`.")?;
+        stream_line("On another machine, run `shoal -H ssh://THIS-HOST dashboard`.")?;
     }
     loop {
         let Ok((stream, _)) = listener.accept().await else { continue };
@@ -98,7 +98,7 @@ async fn print_login_link(client: &Client) -> Outcome {
     };
     let link: SessionToken =
         decode(client.post("/shoal/v1/session/link", &serde_json::Value::Null).await?)?;
-    print_line(format!("https://{}{DASHBOARD_PATH}#login={}", remote.address, link.token))?;
+    stream_line(format!("https://{}{DASHBOARD_PATH}#login={}", remote.address, link.token))?;
     note("Open this link within 5 minutes. It works once.");
     Ok(())
 }

@@ -13,7 +13,7 @@ use shoal_model::units::parse_duration;
 
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::output::{Colour, Format, Palette, note, print_line, print_wrapped};
+use crate::output::{Colour, Format, Palette, note, print_wrapped, stream_line};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How far `--follow` looks back, for members with a slow disk or a slow clock.
@@ -152,7 +152,7 @@ async fn fetch(
 
 fn print(event: &Event, format: Format) -> Outcome {
     if format == Format::Json {
-        return print_line(json!(event).to_string());
+        return stream_line(json!(event).to_string());
     }
     let palette = Palette::stdout();
     let level = match event.level {

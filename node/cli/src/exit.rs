@@ -14,7 +14,7 @@ use crate::client::ClientError;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Code {
-    /// Standard output was closed (`| head`). The command exits successfully and silently. This propagates like a
+    /// The reader of a stream has gone (`| head`). The command exits successfully and silently. This propagates like a
     /// failure so that cleanup still runs.
     BrokenPipe,
     Failed,
@@ -71,6 +71,11 @@ impl Failure {
 
     pub(crate) fn usage(message: impl Into<String>) -> Self {
         Self::new(Code::Usage, message)
+    }
+
+    /// Adds a line that says which of the command's changes stay, and how to finish or undo them.
+    pub(crate) fn with_state(self, state: impl AsRef<str>) -> Self {
+        Self::new(self.code, format!("{self}\n{}", state.as_ref()))
     }
 }
 

@@ -20,10 +20,30 @@ pub(crate) enum Format {
     Json,
 }
 
-/// Prints a line, with control characters escaped.
+/// Prints a line, with control characters escaped. A closed pipe (`| head`) is ignored, because it would otherwise end
+/// a command between two changes, with exit code 0.
 pub(crate) fn print_line(line: impl AsRef<str>) -> Outcome {
-    let line = Palette::stdout().escape(line.as_ref());
-    writeln!(io::stdout().lock(), "{line}").map_err(|e| Failure::from_output_error(&e))
+    match write_line(line.as_ref()) {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(Failure::from_output_error(&error)
+                .with_state("Any change that the command has made stays"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Like [`print_line`], for a command that runs only as long as somebody reads its output.
+pub(crate) fn stream_line(line: impl AsRef<str>) -> Outcome {
+    write_line(line.as_ref()).map_err(|error| Failure::from_output_error(&error))
+}
+
+/// Prints a key or a token that is shown only once. Any error is a failure, because the secret is then lost.
+pub(crate) fn print_secret(secret: impl AsRef<str>) -> Outcome {
+    stream_line(secret).map_err(|failure| Failure::failed(failure.message))
+}
+
+fn write_line(line: &str) -> io::Result<()> {
+    writeln!(io::stdout().lock(), "{}", Palette::stdout().escape(line))
 }
 
 /// The width of a terminal. Lines to a pipe or a file are never broken.

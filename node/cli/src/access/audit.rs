@@ -13,7 +13,7 @@ use shoal_model::units::parse_duration;
 
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
-use crate::output::{self, Format, note, print_line};
+use crate::output::{self, Format, note, stream_line};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How far `--follow` looks back, for slow requests and members with a slow clock.
@@ -101,13 +101,13 @@ async fn fetch(
 
 fn print(entries: &[AuditEntry], format: Format, with_header: bool) -> Outcome {
     if format == Format::Json {
-        return entries.iter().try_for_each(|entry| print_line(json!(entry).to_string()));
+        return entries.iter().try_for_each(|entry| stream_line(json!(entry).to_string()));
     }
     let rows: Vec<Vec<String>> = entries.iter().map(row).collect();
     output::lines(&HEADERS, &rows)
         .into_iter()
         .skip(usize::from(!with_header))
-        .try_for_each(print_line)
+        .try_for_each(stream_line)
 }
 
 fn row(entry: &AuditEntry) -> Vec<String> {

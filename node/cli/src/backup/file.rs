@@ -22,7 +22,7 @@ use super::RestoreFlags;
 use super::location::read_key;
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
-use crate::output::{note, print_line, short_id};
+use crate::output::{note, print_line, print_secret, short_id};
 
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(600);
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
@@ -159,7 +159,7 @@ pub(super) async fn create(
     file.file().write_all(&encrypted).map_err(|error| failed(&error))?;
     // The key goes first: a backup whose key was not printed must not replace an earlier one.
     if key_file.is_none() {
-        print_line(key.reveal()).map_err(|error| failed(&error))?;
+        print_secret(key.reveal()).map_err(|error| failed(&error))?;
         note(
             "\nKeep this key apart from the backup. It is shown only once, and nothing else opens the backup.",
         );

@@ -14,7 +14,7 @@ use super::runtime::DemoRuntime;
 use super::{Member, SERVICE};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::output::print_line;
+use crate::output::stream_line;
 
 /// Timeout for the nodes to discover each other.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -75,7 +75,11 @@ impl DemoCluster {
             self.nodes.push(DemoNode::spawn(self.dir.path(), name, join, &flags)?);
             if let Some(node) = self.nodes.last_mut() {
                 node.wait_until_ready().await?;
-                print_line(format!("  {name:<8} {}  unix://{}", node.addr, node.socket.display()))?;
+                stream_line(format!(
+                    "  {name:<8} {}  unix://{}",
+                    node.addr,
+                    node.socket.display()
+                ))?;
             }
             if self.nodes.len() == 1 {
                 self.save_id_and_token(&token_file).await?;
@@ -160,7 +164,7 @@ impl DemoCluster {
             DemoRuntime::Docker { .. } => format!("{containers} containers removed"),
             DemoRuntime::Process { .. } => format!("{processes} processes killed"),
         };
-        print_line(format!("\nCleaned up: {} nodes stopped, {summary}.", self.nodes.len()))
+        stream_line(format!("\nCleaned up: {} nodes stopped, {summary}.", self.nodes.len()))
     }
 
     /// Leaves the cluster running, and prints how to use it and how to remove it.
@@ -174,28 +178,28 @@ impl DemoCluster {
             return Err(Failure::failed("no demo node is running"));
         };
         let socket = first.socket.display();
-        print_line("\nThe cluster is still running. Try:")?;
-        print_line(format!("  export SHOAL_HOST=unix://{socket}"))?;
-        print_line("  shoal status")?;
-        print_line(format!("  shoal service ps {SERVICE}"))?;
-        print_line(format!("  shoal service scale {SERVICE}=30"))?;
-        print_line(format!("  shoal service logs -f {SERVICE}"))?;
-        print_line(format!("  docker -H unix://{socket} service ls"))?;
+        stream_line("\nThe cluster is still running. Try:")?;
+        stream_line(format!("  export SHOAL_HOST=unix://{socket}"))?;
+        stream_line("  shoal status")?;
+        stream_line(format!("  shoal service ps {SERVICE}"))?;
+        stream_line(format!("  shoal service scale {SERVICE}=30"))?;
+        stream_line(format!("  shoal service logs -f {SERVICE}"))?;
+        stream_line(format!("  docker -H unix://{socket} service ls"))?;
         let pids: Vec<String> =
             living.iter().filter_map(|node| node.pid()).map(|pid| pid.to_string()).collect();
         let dir = self.dir.keep();
-        print_line("\nTo remove it:")?;
+        stream_line("\nTo remove it:")?;
         if matches!(self.runtime, DemoRuntime::Process { .. }) {
             // By design, replicas keep running when their node exits.
-            print_line(format!("  shoal service scale {SERVICE}=0"))?;
+            stream_line(format!("  shoal service scale {SERVICE}=0"))?;
         }
         // Exiting nodes delete their own files, which would race with `rm`.
-        print_line(format!("  kill {} && sleep 3 && rm -r {}", pids.join(" "), dir.display()))?;
+        stream_line(format!("  kill {} && sleep 3 && rm -r {}", pids.join(" "), dir.display()))?;
         if let (DemoRuntime::Docker { image, imported, .. }, Some(id)) = (&self.runtime, &self.id) {
             let label = shoal_model::io::runtime::label::CLUSTER;
-            print_line(format!("  docker rm -f $(docker ps -aq --filter label={label}={id})"))?;
+            stream_line(format!("  docker rm -f $(docker ps -aq --filter label={label}={id})"))?;
             if *imported {
-                print_line(format!("  docker rmi {image}"))?;
+                stream_line(format!("  docker rmi {image}"))?;
             }
         }
         // Dropping a node would kill it.

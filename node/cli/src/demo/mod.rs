@@ -16,7 +16,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use self::cluster::DemoCluster;
 use self::runtime::DemoRuntime;
 use crate::exit::{Failure, Outcome};
-use crate::output::{note, print_line};
+use crate::output::{note, stream_line};
 
 mod cluster;
 mod crash;
@@ -113,27 +113,27 @@ impl Signals {
 }
 
 async fn run_scenario(flags: &DemoFlags, cluster: &mut DemoCluster) -> Outcome {
-    print_line(cluster.runtime().introduction(flags.nodes))?;
+    stream_line(cluster.runtime().introduction(flags.nodes))?;
     let started = Instant::now();
     cluster.start(flags.nodes).await?;
-    print_line(format!(
+    stream_line(format!(
         "  {} nodes formed a cluster after {}\n",
         flags.nodes,
         seconds(started.elapsed())
     ))?;
 
     let replicas = flags.replicas;
-    print_line(format!("Creating a service of {replicas} replicas:"))?;
+    stream_line(format!("Creating a service of {replicas} replicas:"))?;
     let started = Instant::now();
     let spec = cluster.runtime().spec(SERVICE, replicas);
     cluster.client()?.post("/services/create", &spec).await?;
     let before = watch::wait_until_running(cluster, usize::from(replicas), START_TIMEOUT).await?;
-    print_line(format!("  all {replicas} running after {}\n", seconds(started.elapsed())))?;
+    stream_line(format!("  all {replicas} running after {}\n", seconds(started.elapsed())))?;
     show::print_placement(&cluster.members(), &before)?;
 
     let victim = cluster.victim();
     let lost = before.iter().filter(|replica| replica.node == victim.id).count();
-    print_line(format!(
+    stream_line(format!(
         "\nKilling host {}: its shoal process and {lost} replicas die without notifying the other nodes.",
         victim.name
     ))?;
@@ -141,7 +141,7 @@ async fn run_scenario(flags: &DemoFlags, cluster: &mut DemoCluster) -> Outcome {
     let recovery =
         watch::measure_recovery(cluster, &victim, &before, died, RECOVERY_TIMEOUT).await?;
     show::print_recovery(&recovery, &victim.name, usize::from(replicas), lost)?;
-    print_line("")?;
+    stream_line("")?;
     show::print_placement(&cluster.members(), &recovery.after)?;
     print_next_steps(flags.keep)
 }
@@ -150,11 +150,11 @@ fn print_next_steps(keep: bool) -> Outcome {
     if keep {
         return Ok(());
     }
-    print_line("\nKeep the cluster running:  shoal demo --keep")?;
-    print_line("Start your own first node: shoal up")?;
-    print_line("Print its join token:      shoal token")?;
-    print_line("Then, on any node:         shoal service create --name web --replicas 3 IMAGE")?;
-    print_line("Or use the docker CLI:     docker -H unix:///run/shoal/docker.sock service ls")
+    stream_line("\nKeep the cluster running:  shoal demo --keep")?;
+    stream_line("Start your own first node: shoal up")?;
+    stream_line("Print its join token:      shoal token")?;
+    stream_line("Then, on any node:         shoal service create --name web --replicas 3 IMAGE")?;
+    stream_line("Or use the docker CLI:     docker -H unix:///run/shoal/docker.sock service ls")
 }
 
 fn seconds(time: Duration) -> String {

@@ -3,14 +3,14 @@
 use super::watch::Recovery;
 use super::{Member, Replica, SERVICE, seconds};
 use crate::exit::Outcome;
-use crate::output::{Colour, Palette, print_line};
+use crate::output::{Colour, Palette, stream_line};
 
 /// Prints one line per node with its replicas.
 pub(super) fn print_placement(members: &[Member], replicas: &[Replica]) -> Outcome {
     let palette = Palette::stdout();
     for member in members {
         if !member.alive {
-            print_line(palette.paint(Colour::Red, &format!("  {:<8} dead", member.name)))?;
+            stream_line(palette.paint(Colour::Red, &format!("  {:<8} dead", member.name)))?;
             continue;
         }
         let slots: Vec<String> = replicas
@@ -19,7 +19,7 @@ pub(super) fn print_placement(members: &[Member], replicas: &[Replica]) -> Outco
             .map(|replica| format!("{SERVICE}.{}", replica.slot))
             .collect();
         let bar = palette.paint(Colour::Green, &"█".repeat(slots.len()));
-        print_line(format!("  {:<8} {:>3} {bar} {}", member.name, slots.len(), slots.join(" ")))?;
+        stream_line(format!("  {:<8} {:>3} {bar} {}", member.name, slots.len(), slots.join(" ")))?;
     }
     Ok(())
 }
@@ -35,7 +35,7 @@ pub(super) fn print_recovery(
     let line = |event: String, after: Option<std::time::Duration>| {
         let after =
             after.map_or("not observed".to_owned(), |time| format!("after {}", seconds(time)));
-        print_line(format!("  {event:<42} {}", palette.paint(Colour::Bold, &after)))
+        stream_line(format!("  {event:<42} {}", palette.paint(Colour::Bold, &after)))
     };
     line(format!("{victim} is declared down"), recovery.down)?;
     if lost > 0 {
@@ -44,9 +44,9 @@ pub(super) fn print_recovery(
     line(format!("all {replicas} replicas run again"), Some(recovery.all_running))?;
     let kept = replicas.saturating_sub(lost);
     if recovery.moved == 0 {
-        print_line(format!("  the other {kept} replicas were unaffected"))
+        stream_line(format!("  the other {kept} replicas were unaffected"))
     } else {
-        print_line(format!(
+        stream_line(format!(
             "  {} of the other {kept} replicas were restarted or moved",
             recovery.moved
         ))
