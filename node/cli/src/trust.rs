@@ -29,9 +29,16 @@ pub(crate) async fn run(client: &Client, command: TrustCommand) -> Outcome {
     if let TrustCommand::Status(flags) = command {
         return status(client, flags).await;
     }
-    if matches!(command, TrustCommand::RotateCa) {
-        client.post("/shoal/v1/ca/rotate", &serde_json::json!({})).await?;
+    if matches!(command, TrustCommand::Ca) {
+        return print_ca(client).await;
     }
+    client.post("/shoal/v1/ca/rotate", &serde_json::json!({})).await?;
+    print_ca(client).await.map_err(|failure| {
+        failure.with_state("The CA was replaced. `shoal trust ca` prints the new one")
+    })
+}
+
+async fn print_ca(client: &Client) -> Outcome {
     let ca = client.get_as::<WhoAmI>("/shoal/v1/whoami").await?.ca;
     let missing = || {
         Failure::failed(
@@ -62,7 +69,12 @@ pub(crate) async fn confirm_revocation(client: &Client) -> Outcome {
         if query > 0 {
             tokio::time::sleep(QUERY_INTERVAL).await;
         }
-        unconfirmed = client.get_as::<Trust>(PATH).await?.unconfirmed;
+        let trust: Trust = client.get_as(PATH).await.map_err(|error| {
+            Failure::from(error).with_state(
+                "The revocation is stored. `shoal trust status` shows whether all members have it",
+            )
+        })?;
+        unconfirmed = trust.unconfirmed;
         if unconfirmed.is_empty() {
             return Ok(());
         }

@@ -17,7 +17,7 @@ use super::login::{DEFAULT_CONTEXT, WHOAMI};
 use super::users;
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::output::{note, print_line};
+use crate::output::{note, print_secret};
 use crate::remote::{Context, Remote, create_parent, parse_address};
 
 #[derive(Args, Clone, Debug)]
@@ -127,17 +127,21 @@ pub(crate) async fn run(
     let destination = flags.out.as_deref().map(Destination::open).transpose()?;
     let address =
         flags.address.as_deref().map(parse_address).transpose()?.map(|(address, _)| address);
-    let text = if let Some(name) = &flags.user {
+    let deliver = |destination: Option<Destination>, text: &str| {
+        destination.map_or_else(|| print_secret(text), |file| file.write(text))
+    };
+    if let Some(name) = &flags.user {
         let client = client()?;
-        let (context, _) = users::issue_key(&client, name, flags.ttl, address).await?;
         let users: Vec<User> = client.get_as(users::PATH).await?;
-        render(
+        let (context, id) = users::issue_key(&client, name, flags.ttl, address).await?;
+        let text = render(
             &context,
             name,
             &Vec::from_iter(
                 users.into_iter().filter(|user| user.name == *name).flat_map(|user| user.grants),
             ),
-        )
+        );
+        users::revoke_unless_delivered(&client, name, &id, deliver(destination, &text)).await
     } else {
         let name = context.filter(|name| !name.is_empty()).unwrap_or(DEFAULT_CONTEXT);
         if !Context::paths(name)?.0.exists() {
@@ -151,9 +155,8 @@ pub(crate) async fn run(
             .get_as(WHOAMI)
             .await?;
         destination.iter().try_for_each(|file| file.link_to(&context))?;
-        render(&context, &user.user, &user.grants)
-    };
-    destination.map_or_else(|| print_line(&*text), |file| file.write(&text))
+        deliver(destination, &render(&context, &user.user, &user.grants))
+    }
 }
 
 /// JSON, which every client reads as YAML. The namespace is that of the first grant with one.

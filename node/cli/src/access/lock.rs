@@ -11,7 +11,7 @@ use shoal_secrets::secret_key::{SecretKey, UNLOCK_PREFIX};
 
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::output::{note, print_line};
+use crate::output::{note, print_line, print_secret};
 use crate::remote::create_parent;
 use crate::secret_input;
 
@@ -74,7 +74,7 @@ pub(crate) fn with_systemd(_: &LockFlags) -> Outcome {
         SecretKey::generate(UNLOCK_PREFIX).map_err(|error| Failure::failed(error.to_string()))?;
     install(&key)
         .map_err(|reason| Failure::failed(format!("this host was not locked: {reason}")))?;
-    print_line(key.reveal())?;
+
     note(
         "\nKeep this recovery key on another machine. It unlocks this host if systemd can no longer decrypt the credential.",
     );
@@ -95,6 +95,8 @@ fn install(key: &SecretKey) -> Result<(), String> {
     {
         return Err("systemd-creds cannot decrypt what it has encrypted".to_owned());
     }
+    // The key goes first, because the host must not be locked unless somebody has it.
+    print_secret(key.reveal()).map_err(|failure| failure.message)?;
     let unit = format!(
         "[Service]\nLoadCredentialEncrypted={CREDENTIAL}:{CREDENTIAL_FILE}\nEnvironment=SHOAL_UNLOCK_KEY_FILE=%d/{CREDENTIAL}\n"
     );
@@ -105,8 +107,13 @@ fn install(key: &SecretKey) -> Result<(), String> {
         shoal_files::write_atomic(DROP_IN.as_ref(), unit.as_bytes())?;
         std::fs::set_permissions(DROP_IN, std::fs::Permissions::from_mode(0o644))
     };
-    write().map_err(|error| format!("cannot write {CREDENTIAL_FILE} and {DROP_IN}: {error}"))?;
-    run("systemctl", &["daemon-reload"], b"")
-        .map(drop)
-        .inspect_err(|_| drop(std::fs::remove_file(DROP_IN)))
+    write()
+        .map_err(|error| format!("cannot write {CREDENTIAL_FILE} and {DROP_IN}: {error}"))
+        .and_then(|()| run("systemctl", &["daemon-reload"], b"").map(drop))
+        .map_err(|reason| match std::fs::remove_file(DROP_IN) {
+            Err(error) if Path::new(DROP_IN).exists() => format!(
+                "{reason}\nDelete {DROP_IN}, or the next start locks it with the key above: {error}"
+            ),
+            _ => reason,
+        })
 }

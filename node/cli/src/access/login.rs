@@ -9,7 +9,7 @@ use shoal_secrets::credentials::{Invitation, KeyWithCertificate, to_pem};
 use shoal_settings::DEFAULT_DATA_DIR;
 
 use super::kubeconfig::{self, Destination};
-use crate::client::{Client, decode};
+use crate::client::{Client, ClientError, decode};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, note, print_line};
 use crate::remote::{Context, Remote, TlsFiles, create_parent, parse_address};
@@ -17,6 +17,8 @@ use crate::{host, secret_input};
 
 pub(super) const DEFAULT_CONTEXT: &str = "shoal";
 pub(super) const WHOAMI: &str = "/shoal/v1/whoami";
+const NEW_INVITATION: &str =
+    "Ask an admin for `shoal user invite`, and to revoke the lost key, which `shoal user ls` lists";
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
@@ -71,7 +73,13 @@ pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
         }
     };
     context.files.ca = user.ca.clone().unwrap_or(context.files.ca);
-    context.save()?;
+    context.save().map_err(|failure| {
+        if flags.refresh {
+            failure
+        } else {
+            failure.with_state(format!("The invitation is used. {NEW_INVITATION}"))
+        }
+    })?;
     print_line(format!("logged in as {}", describe(&user)))?;
     note(format!("\nUse `docker --context {name}` and `shoal --context {name}`."));
     if let Some(previous) = previous {
@@ -119,7 +127,14 @@ async fn redeem(
     let anchor = to_pem("CERTIFICATE", &invitation.trust_anchor().map_err(failed)?);
     let files = TlsFiles::new(anchor, &KeyWithCertificate::for_client().map_err(failed)?);
     let client = Client::Remote(Remote::new(&address, &files, Some(invitation.reveal()))?);
-    let user = decode(client.post("/shoal/v1/login", &json!({})).await?)?;
+    let user = match client.post("/shoal/v1/login", &json!({})).await {
+        Err(error @ (ClientError::Interrupted(_) | ClientError::Timeout(_))) => {
+            return Err(Failure::from(error).with_state(format!(
+                "If the invitation is refused now, it has been used. {NEW_INVITATION}"
+            )));
+        }
+        response => decode(response?)?,
+    };
     Ok((Context { name: name.to_owned(), address, files }, user))
 }
 

@@ -15,7 +15,7 @@ use shoal_secrets::credentials::{self, KeyWithCertificate};
 
 use crate::client::{Client, decode, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, note, print_line, short_id};
+use crate::output::{self, note, print_line, print_secret, short_id};
 use crate::remote::{Context, TlsFiles, parse_address};
 use crate::service::FormatFlag;
 use crate::trust::confirm_revocation;
@@ -100,10 +100,14 @@ pub(crate) async fn run(client: &Client, command: UserCommand) -> Outcome {
                 note(format!("{name} has no role yet: add one with `shoal user grant`"));
             }
             if no_invite {
-                print_line(name)
-            } else {
-                invite(client, &IssueFlags { name, ttl: None }).await
+                return print_line(name);
             }
+            let stays = format!(
+                "User {name} was added, and cannot log in yet. Run `shoal user invite {name}`, or undo it with `shoal user rm {name}`"
+            );
+            invite(client, &IssueFlags { name, ttl: None })
+                .await
+                .map_err(|failure| failure.with_state(stays))
         }
         UserCommand::Ls(flags) => output::show(flags.format, client.get(PATH).await?, list),
         UserCommand::Rm { name } => {
@@ -123,7 +127,8 @@ pub(crate) async fn run(client: &Client, command: UserCommand) -> Outcome {
         UserCommand::Invite(flags) => invite(client, &flags).await,
         UserCommand::Token(flags) => {
             let issued = issue(client, &flags, CredentialKind::Token, None).await?;
-            print_line(issued.secret.unwrap_or_default())?;
+            let printed = print_secret(issued.secret.unwrap_or_default());
+            revoke_unless_delivered(client, &flags.name, &issued.id, printed).await?;
             note(format!(
                 "\nThis token (id {}) is shown only once. Send it as `Authorization: Bearer TOKEN`; `shoal trust ca` prints the CA.",
                 short_id(&issued.id)
@@ -145,10 +150,26 @@ async fn issue(
     Ok(decode(client.post(&path(&flags.name, "/credentials"), &json!(request)).await?)?)
 }
 
+/// A new credential that has not reached its destination must not stay valid: a part of the output may be left somewhere.
+pub(super) async fn revoke_unless_delivered<T>(
+    client: &Client,
+    user: &str,
+    id: &str,
+    delivery: Result<T, Failure>,
+) -> Result<T, Failure> {
+    let Err(failure) = delivery else { return delivery };
+    let revocation = json!(Revocation { target: id.to_owned() });
+    Err(failure.with_state(match client.post(&path(user, "/revoke"), &revocation).await {
+        Ok(_) => "The new credential was revoked".to_owned(),
+        Err(error) => format!("The new credential could not be revoked: {error}\nIt stays valid until `shoal user revoke {user} {}`", short_id(id)),
+    }))
+}
+
 async fn invite(client: &Client, flags: &IssueFlags) -> Outcome {
     let issued = issue(client, flags, CredentialKind::Invitation, None).await?;
     // Only the invitation goes to standard output.
-    print_line(issued.secret.unwrap_or_default())?;
+    let printed = print_secret(issued.secret.unwrap_or_default());
+    revoke_unless_delivered(client, &flags.name, &issued.id, printed).await?;
     let until = issued.expires.as_deref().map(date).unwrap_or_default();
     note(format!("\nThis invitation is valid for one login, until {until}."));
     note(match issued.endpoints.first() {
@@ -173,14 +194,10 @@ pub(super) async fn issue_key(
     let issued =
         issue(client, flags, CredentialKind::Key, Some(credentials::hash(&key.certificate).0))
             .await?;
-    let Some(address) = address.or(issued.endpoints.into_iter().next()) else {
-        client
-            .post(&path(&flags.name, "/revoke"), &json!(Revocation { target: issued.id }))
-            .await?;
-        return Err(Failure::failed(format!(
-            "no key was issued. {NO_ENDPOINT}, or pass --address"
-        )));
-    };
+    let address = address.or(issued.endpoints.into_iter().next());
+    let address =
+        address.ok_or_else(|| Failure::failed(format!("{NO_ENDPOINT}, or pass --address")));
+    let address = revoke_unless_delivered(client, user, &issued.id, address).await?;
     let context =
         Context { name: "shoal".to_owned(), address, files: TlsFiles::new(issued.ca, &key) };
     Ok((context, issued.id))
@@ -197,8 +214,9 @@ async fn write_key(
     let address = address.as_deref().map(parse_address).transpose()?.map(|(address, _)| address);
     let mut file = AtomicFile::among_user_files(out).map_err(failed)?;
     let (context, id) = issue_key(client, &flags.name, flags.ttl, address).await?;
-    context.archive().and_then(|archive| file.file().write_all(&archive)).map_err(failed)?;
-    file.commit().map_err(failed)?;
+    let written = context.archive().and_then(|archive| file.file().write_all(&archive));
+    let written = written.and_then(|()| file.commit()).map_err(failed);
+    revoke_unless_delivered(client, &flags.name, &id, written).await?;
     print_line(short_id(&id))?;
     note(format!("\nOn the client, run:\n  docker context import shoal {}", out.display()));
     Ok(())

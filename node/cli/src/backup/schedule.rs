@@ -18,7 +18,7 @@ use super::source::fetch_targets;
 use crate::age::ago;
 use crate::client::{Client, ClientError, decode, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::output::{self, Colour, note, print_line};
+use crate::output::{self, Colour, note, print_line, print_secret};
 use crate::prompt;
 use crate::service::FormatFlag;
 
@@ -156,10 +156,19 @@ async fn add(client: &Client, flags: AddFlags) -> Outcome {
     // After any other error the target may exist nevertheless, so its key must not be lost.
     let is_refused =
         matches!(&response, Err(ClientError::Refused { status, .. }) if status.is_client_error());
+    let name = &request.settings.name;
+    let with_state = |failure: Failure| {
+        if is_refused {
+            failure
+        } else {
+            failure.with_state(format!("If `shoal backup target ls` lists {name}, it takes backups until `shoal backup target rm {name}`, and `shoal backup target key {name}` prints its key"))
+        }
+    };
     if key_file.is_none() && !is_refused {
-        print_line(request.repository.key.reveal())?;
+        print_secret(request.repository.key.reveal()).map_err(with_state)?;
     }
-    for warning in decode::<Warnings>(response?)?.warnings {
+    for warning in decode::<Warnings>(response.map_err(|error| with_state(error.into()))?)?.warnings
+    {
         note(format!("warning: {warning}"));
     }
     note(
@@ -273,7 +282,9 @@ pub(super) async fn run_now(client: &Client, target: Option<String>) -> Outcome 
     for name in &names {
         post_action(client, name, "run").await?;
     }
-    let results = wait_for_results(client, &names).await?;
+    let results = wait_for_results(client, &names).await.map_err(|failure| {
+        failure.with_state("The backups stay requested: see `shoal backup status`")
+    })?;
     print_series(&results)?;
     let is_stopped = |series: &BackupSeries| series.state == SeriesState::Stopped.name();
     for series in results.iter().filter(|series| is_stopped(series)) {
