@@ -77,6 +77,11 @@ impl Failure {
     pub(crate) fn with_state(self, state: impl AsRef<str>) -> Self {
         Self::new(self.code, format!("{self}\n{}", state.as_ref()))
     }
+
+    /// Like [`Self::with_state`], for a step whose own claim that nothing was changed is not true of the whole command.
+    pub(crate) fn after_change(self, state: impl AsRef<str>) -> Self {
+        Self::new(self.code, self.message.replace(". Nothing was changed", "")).with_state(state)
+    }
 }
 
 impl From<ClientError> for Failure {

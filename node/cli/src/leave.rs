@@ -39,7 +39,7 @@ pub(crate) async fn run(client: &Client, flags: &LeaveFlags) -> Outcome {
             biased;
             left = request_leave(client) => left?,
             () = wait_until_leaving(client) => {}
-            () = tokio::time::sleep(limit) => return Err(Failure::not_converged("timed out before this node began to leave; see `shoal status`",
+            () = tokio::time::sleep(limit) => return Err(Failure::not_converged("timed out before this node began to leave, which it may still do; see `shoal status`",
             )),
         }
         return print_line("leaving");
@@ -86,8 +86,8 @@ async fn report_progress(client: &Client) -> Outcome {
     loop {
         let remaining = match client.get("/shoal/v1/status").await {
             Ok(status) => local_replicas(&status),
-            Err(ClientError::Unreachable { .. } | ClientError::Interrupted(_)) => return Ok(()),
-            Err(error) => return Err(error.into()),
+            // The node continues to leave after any error, and only its response to that request tells the outcome.
+            Err(_) => return Ok(()),
         };
         if remaining != last_reported {
             if let Some(count) = remaining {

@@ -159,10 +159,15 @@ async fn hand_over(
 
 /// `shoal node handover`.
 pub(crate) async fn prepare_shutdown(client: &Client, limit: Duration) -> Outcome {
+    // Printed first, because Ctrl-C ends the process without a message.
+    note(
+        "Once the handover has begun, this host accepts no tasks until shoal is restarted, even if the command fails.",
+    );
     let pending = hand_over(client, limit, print_pending).await?;
     if !pending.is_empty() {
         let text = format!("the handover is incomplete:\n  {}", pending.join("\n  "));
-        return Err(Failure::not_converged(text));
+        return Err(Failure::not_converged(text)
+            .with_state("It continues. To call it off, run `systemctl restart shoal`"));
     }
     print_line("this host is ready to shut down; it accepts tasks again when shoal is next started")
 }

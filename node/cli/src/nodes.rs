@@ -264,8 +264,8 @@ async fn remove(client: &Client, flags: &RemoveFlags) -> Outcome {
         // An older node would ignore the parameter, and leave the token valid.
         client.get("/shoal/v1/trust/local").await?;
     }
-    let rotated = Cell::new(false);
-    try_each(nodes, async |node: &String| {
+    let (has_removed, rotated) = (Cell::new(false), Cell::new(false));
+    let outcome = try_each(nodes, async |node: &String| {
         let path = format!(
             "/nodes/{}?force={force}&revoke={revoke}&allow_partition={allow_partition}",
             url_encode(node)
@@ -274,21 +274,30 @@ async fn remove(client: &Client, flags: &RemoveFlags) -> Outcome {
         for warning in items(&response["Warnings"]).map(text) {
             output::note(format!("warning: {warning}"));
         }
+        has_removed.set(true);
         rotated.set(response["Revoked"] == true || rotated.get());
         print_line(node)
     })
-    .await?;
+    .await;
+    // The advice also holds if only some of the nodes were removed.
+    if !has_removed.get() {
+        return outcome;
+    }
     if !rotated.get() {
         output::note(
             "The join token on the removed host's disk is still valid. `shoal token rotate` replaces it.",
         );
-        return Ok(());
+        return outcome;
     }
     output::note(
         "The join token was rotated. The removed host could read every secret: replace them if you do not trust its disk.",
     );
     // Scripts that only pass --force expect exit code 0 while other members are down.
-    if revoke { trust::confirm_revocation(client).await } else { Ok(()) }
+    let confirmed = if revoke { trust::confirm_revocation(client).await } else { Ok(()) };
+    match (outcome, confirmed) {
+        (Err(failure), Err(unconfirmed)) => Err(failure.with_state(unconfirmed.message)),
+        (outcome, confirmed) => outcome.and(confirmed),
+    }
 }
 
 /// Prints the members as a table, without the `hidden` columns. `*` marks the responding node.
@@ -455,13 +464,27 @@ async fn drain(client: &Client, flags: &DrainFlags) -> Outcome {
         if !flags.wait {
             return print_line(node);
         }
-        let name = if node == "self" { "this host" } else { node };
-        if flags.in_turn {
-            maintenance::wait_for_turn(client, &id, name, flags.timeout).await?;
-        }
-        maintenance::wait_for_drain(client, &id, name, flags.timeout).await
+        wait_until_drained(client, node, &id, flags).await
     })
     .await
+}
+
+/// The way back is also printed before each wait, because Ctrl-C ends the process without a message.
+async fn wait_until_drained(client: &Client, node: &str, id: &str, flags: &DrainFlags) -> Outcome {
+    let name = if node == "self" { "this host" } else { node };
+    if flags.in_turn {
+        let queued = format!(
+            "Even without this command, {name} drains itself in its turn, and then holds up the queue until it is made active. To leave the queue, run `shoal node update --label-rm {DRAIN_LABEL} --availability active {node}`"
+        );
+        output::note(&queued);
+        let turn = maintenance::wait_for_turn(client, id, name, flags.timeout).await;
+        turn.map_err(|failure| failure.with_state(queued))?;
+    }
+    let drained =
+        format!("The drain of {name} lasts until `shoal node update --availability active {node}`");
+    output::note(&drained);
+    let safe = maintenance::wait_for_drain(client, id, name, flags.timeout).await;
+    safe.map_err(|failure| failure.with_state(drained))
 }
 
 /// Changes a node's spec, and returns its id.

@@ -129,8 +129,13 @@ async fn add(client: &Client, flags: AddFlags) -> Outcome {
 async fn silence(client: &Client, subject: &str, duration: Millis) -> Outcome {
     let request = NewSilence { seconds: duration.0 / 1_000 };
     client.post(&silence_path(subject), &json!(request)).await?;
-    let stored: Notifications = client.get_as(ROOT).await?;
-    match stored.silences.iter().find(|silence| silence.subject == subject) {
+    // The silence is in force even if its end cannot be read, so the command must not fail.
+    let stored = client.get_as::<Notifications>(ROOT).await;
+    match stored
+        .iter()
+        .flat_map(|stored| &stored.silences)
+        .find(|silence| silence.subject == subject)
+    {
         Some(silence) => print_line(format!("{subject} is silenced until {}", silence.until)),
         None => print_line(subject),
     }

@@ -63,7 +63,8 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
         note("the cluster state has already been restored: continuing with the volumes");
     }
     // The restore of the state replaces all records, so this one comes after it. The holds cover the moment in between.
-    let tracker = Tracker::begin(client, describe_operation(backup, until, flags)).await?;
+    let tracker = Tracker::begin(client, describe_operation(backup, until, flags)).await;
+    let tracker = tracker.map_err(|failure| failure.after_change("The cluster state is restored, and its services are held. Run the command again to continue"))?;
     let outcome = Box::pin(restore_volumes_and_resume(client, &repository, &listing, until)).await;
     tracker.end(if outcome.is_ok() { Ending::Finished } else { Ending::Unfinished }).await;
     outcome?;

@@ -42,8 +42,19 @@ pub(super) async fn prepare(client: &Client, mut plan: Plan) -> Result<Plan, Fai
     if plan.is_empty() {
         return Ok(plan);
     }
+    let mut added = Vec::new();
+    match create_and_check(client, &mut plan, &mut added).await {
+Ok(()) => Ok(plan),
+Err(failure) if added.is_empty() => Err(failure),
+Err(failure) => Err(failure.after_change(format!("These stay unused until the next deploy, unless you remove them with `shoal network rm`, `secret rm` or `config rm`: {}", added.join(", ")))),
+}
+}
+
+/// Describes each object that it creates in `added`.
+async fn create_and_check(client: &Client, plan: &mut Plan, added: &mut Vec<String>) -> Outcome {
     for (name, network) in std::mem::take(&mut plan.new_networks) {
         let created = client.post("/networks/create", &network).await?;
+        added.push(format!("network {name}"));
         if !text(&created["Warning"]).is_empty() {
             note(format!("warning: network {name}: {}", text(&created["Warning"])));
         }
@@ -62,6 +73,7 @@ pub(super) async fn prepare(client: &Client, mut plan: Plan) -> Result<Plan, Fai
                 version.name
             ))
         })?;
+        added.push(format!("{} {}", asset.kind.name(), version.name));
         for service in &mut plan.stack.services {
             service.bind_asset(asset.kind, &version.name, &version.name, created["ID"].as_str());
         }
@@ -72,7 +84,7 @@ pub(super) async fn prepare(client: &Client, mut plan: Plan) -> Result<Plan, Fai
             read_unchanged(client, &service.name, plan.cluster.service(&service.name)).await?;
         }
     }
-    Ok(plan)
+    Ok(())
 }
 
 /// Rolls the plan out. One without a release must be empty.

@@ -23,7 +23,7 @@ use super::plan::stack_filter;
 use super::release::{self, Release};
 use super::{ProjectFlags, StackFlag, Target, apply, history, origin};
 use crate::client::Client;
-use crate::exit::{Failure, Outcome};
+use crate::exit::{Code, Failure, Outcome};
 use crate::json::{items, service_name, service_spec, text};
 use crate::output::{note, print_line};
 use crate::volumes::removal::{self, FoundVolumes};
@@ -240,7 +240,10 @@ pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -
     remove_services(client, stack, &found, after).await?;
     // The release has taken over Ctrl-C.
     tokio::select! {
-        outcome = remove_rest(client, stack, &found, flags.volumes, deadline) => outcome,
+        outcome = remove_rest(client, stack, &found, flags.volumes, deadline) => outcome.map_err(|failure| match failure.code {
+            Code::NotConverged => failure,
+            _ => failure.after_change(format!("The services of stack {stack} are removed. Run the command again to remove the rest")),
+        }),
         _ = tokio::signal::ctrl_c() => {
             Err(Failure::not_converged("interrupted: run the command again to remove the rest"))
         }
@@ -258,9 +261,13 @@ async fn remove_services(client: &Client, stack: &str, found: &Inventory, after:
             let record = read_record(client, stack).await?;
             record.replace(client, &json!(found.ownership).to_string()).await?;
         }
-        for service in &found.services {
+        for (index, service) in found.services.iter().enumerate() {
             match apply::remove(client, service).await {
-                Err(error) if !error.is_not_found() => return Err(error.into()),
+                Err(error) if !error.is_not_found() => {
+                    let left =
+                        Vec::from_iter(found.services[index..].iter().map(service_name)).join(", ");
+                    return Err(Failure::from(error).after_change(format!("Services that are left: {left}. Run the command again to remove them, or `shoal deploy` to restore any others")));
+                }
                 _ => {}
             }
         }

@@ -58,7 +58,10 @@ pub(super) fn options_of(wait: &WaitFlags) -> Options {
 }
 
 /// Ctrl-C, and the signal with which a CI job is cancelled.
-pub(super) struct Interrupts([Signal; 2]);
+pub(super) struct Interrupts {
+    signals: [Signal; 2],
+    pub(super) has_received: bool,
+}
 
 impl Interrupts {
     /// From this call on, they no longer end the process.
@@ -66,15 +69,17 @@ impl Interrupts {
         let catch = |kind| {
             signal(kind).map_err(|error| Failure::failed(format!("cannot handle signals: {error}")))
         };
-        Ok(Self([catch(SignalKind::interrupt())?, catch(SignalKind::terminate())?]))
+        let signals = [catch(SignalKind::interrupt())?, catch(SignalKind::terminate())?];
+        Ok(Self { signals, has_received: false })
     }
 
     async fn next(&mut self) {
-        let [interrupt, terminate] = &mut self.0;
+        let [interrupt, terminate] = &mut self.signals;
         tokio::select! {
             _ = interrupt.recv() => {}
             _ = terminate.recv() => {}
         }
+        self.has_received = true;
     }
 }
 

@@ -303,8 +303,14 @@ async fn deploy_if_new(
     if !last.is(&commit) {
         let outcome = build_and_apply(client, project, flags).await;
         // Any other failure may be temporary, so the next run tries again.
-        if matches!(outcome, Ok(Attempt::Done) | Err(Failure { code: Code::NotConverged, .. })) {
-            last.replace(client, &commit).await?;
+        if matches!(outcome, Ok(Attempt::Done) | Err(Failure { code: Code::NotConverged, .. }))
+            && let Err(failure) = last.replace(client, &commit).await
+        {
+            let result = outcome
+                .map_or_else(|failure| failure.message, |_| "The deploy has succeeded".to_owned());
+            return Err(failure.after_change(format!(
+                "{result}\nCommit {commit:.12} was not recorded, so the next run deploys it again"
+            )));
         }
         return outcome;
     }

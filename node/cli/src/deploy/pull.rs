@@ -1,5 +1,7 @@
 //! `shoal service pull`: updates services whose image tag has moved. A scheduled job can run it to follow a tag.
 
+use std::cell::Cell;
+
 use clap::Args;
 use futures_util::FutureExt;
 use shoal_model::spec::schema::SubmittedSpec;
@@ -29,10 +31,24 @@ pub(crate) struct PullFlags {
 }
 
 pub(crate) async fn run(client: &Client, flags: &PullFlags) -> Outcome {
-    try_each(&flags.services, async |service: &String| pull(client, service, flags).await).await
+    let is_interrupted = Cell::new(false);
+    try_each(&flags.services, async |service: &String| {
+        if is_interrupted.get() {
+            return Err(Failure::not_converged(format!(
+                "{service} was not changed, because the command was interrupted"
+            )));
+        }
+        pull(client, service, flags, &is_interrupted).await
+    })
+    .await
 }
 
-async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
+async fn pull(
+    client: &Client,
+    reference: &str,
+    flags: &PullFlags,
+    is_interrupted: &Cell<bool>,
+) -> Outcome {
     let service = client.get(&format!("/services/{}", url_encode(reference))).await?;
     let fields = service_spec(&service);
     let (name, running) = (&fields.name, &fields.container().image);
@@ -73,7 +89,14 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
     let driver = Driver { client, path, is_quiet: flags.wait.quiet, write: &write };
     let step = Step::new(&SubmittedSpec::of(spec), Change::Update, true, false);
     let options = driver::options_of(&flags.wait);
-    match driver.run(vec![step], options, &mut Interrupts::catch()?).await? {
+    let mut interrupts = Interrupts::catch()?;
+    let finished = driver.run(vec![step], options, &mut interrupts).await;
+    is_interrupted.set(interrupts.has_received);
+    match finished.map_err(|failure| {
+        failure.with_state(format!(
+            "If the update of {name} was stored, it continues. See `shoal service ps {name}`"
+        ))
+    })? {
         Finished { verdict: Verdict::Failed(failure), code } => {
             Err(Failure::new(code, release::describe_failure(&failure)))
         }

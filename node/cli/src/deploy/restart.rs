@@ -4,6 +4,7 @@ use clap::Args;
 use serde_json::Value;
 
 use super::{StackFlag, Target, anonymous, origin};
+use crate::client::Client;
 use crate::exit::Outcome;
 use crate::json::{items, service_name, service_spec, text};
 use crate::output::{note, print_line};
@@ -57,16 +58,22 @@ pub(crate) async fn run(target: &Target, flags: &RestartFlags) -> Outcome {
     if loses_data && !flags.yes {
         prompt::confirm("Restart?", "nothing was changed", "--yes")?;
     }
-    for service in &services {
-        let (id, name) = (text(&service["ID"]), service_name(service));
-        let before = client.get(&format!("/services/{id}")).await?;
-        let path =
-            format!("/shoal/v1/services/{id}/restart?version={}", before["Version"]["Index"]);
-        let response = client.post(&path, &Value::Null).await?;
-        items(&response["warnings"])
-            .for_each(|warning| note(format!("warning: {}", text(warning))));
-        print_line(name)?;
-        converge::wait(client, id, name, &before, &flags.wait).await?;
+    for (index, service) in services.iter().enumerate() {
+        let rest = Vec::from_iter(services[index + 1..].iter().map(service_name)).join(", ");
+        restart(client, service, &flags.wait).await.map_err(|failure| match rest.as_str() {
+            "" => failure,
+            rest => failure.with_state(format!("Not restarted: {rest}")),
+        })?;
     }
     Ok(())
+}
+
+async fn restart(client: &Client, service: &Value, wait: &WaitFlags) -> Outcome {
+    let (id, name) = (text(&service["ID"]), service_name(service));
+    let before = client.get(&format!("/services/{id}")).await?;
+    let path = format!("/shoal/v1/services/{id}/restart?version={}", before["Version"]["Index"]);
+    let response = client.post(&path, &Value::Null).await?;
+    items(&response["warnings"]).for_each(|warning| note(format!("warning: {}", text(warning))));
+    print_line(name)?;
+    converge::wait(client, id, name, &before, wait).await
 }

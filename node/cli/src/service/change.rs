@@ -34,9 +34,14 @@ pub(super) async fn create(client: &Client, flags: &CreateFlags) -> Outcome {
     print_line(&id)?;
     let name = match &flags.name {
         Some(name) => name.clone(),
-        None => service_name(&find(client, &id).await?).to_owned(),
+        None => find(client, &id)
+            .await
+            .map_or_else(|_| id.clone(), |service| service_name(&service).to_owned()),
     };
-    converge::wait(client, &id, &name, &Value::Null, &flags.shared.wait).await
+    let converged = converge::wait(client, &id, &name, &Value::Null, &flags.shared.wait).await;
+    converged.map_err(|failure| {
+        failure.with_state(format!("The service stays until `shoal service rm {name}`"))
+    })
 }
 
 fn print_warnings(response: &Value) {
@@ -187,20 +192,47 @@ pub(crate) fn parse_scale(text: &str) -> Result<(String, u64), String> {
         .ok_or_else(|| format!("'{text}' is not SERVICE=REPLICAS, such as web=5"))
 }
 
+/// Returns the keys of a spec's mode and of its count.
+fn count_keys(service: &str, spec: &Value) -> Result<(&'static str, &'static str), Failure> {
+    match spec::mode_key(spec) {
+        "Replicated" => Ok(("Replicated", "Replicas")),
+        "ReplicatedJob" => Ok(("ReplicatedJob", "TotalCompletions")),
+        _ => Err(Failure::failed(format!(
+            "{service} is a global service: it runs once on every node and cannot be scaled"
+        ))),
+    }
+}
+
+/// Adds the services that a failed `scale` has changed, which are given as they were before, and those that it has not tried.
+fn describe_partial_scale(mut failure: Failure, changed: &[Value], flags: &ScaleFlags) -> Failure {
+    let describe = |before: &Value| {
+        let (name, spec) = (service_name(before), &before["Spec"]);
+        let count =
+            count_keys(name, spec).map(|(mode, count)| spec["Mode"][mode][count].to_string());
+        let range = SubmittedSpec::of(spec).labels.remove(SCALE_LABEL);
+        format!("{name} (from {})", range.or(count.ok()).unwrap_or_default())
+    };
+    if !changed.is_empty() {
+        let scaled = Vec::from_iter(changed.iter().map(describe)).join(", ");
+        failure = failure.after_change(format!("Already scaled: {scaled}"));
+    }
+    let rest = flags.services.iter().skip(changed.len() + 1).map(|(name, _)| name.as_str());
+    match Vec::from_iter(rest).join(", ").as_str() {
+        "" => failure,
+        rest => failure.with_state(format!("Not scaled: {rest}")),
+    }
+}
+
 pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
+    // A mistake in a later name must not leave the earlier services scaled.
+    for (service, _) in flags.services.iter().skip(1) {
+        count_keys(service, &find(client, service).await?["Spec"])?;
+    }
     let mut changed = Vec::new();
     // Store all changes before waiting, so that the services scale concurrently.
     for (service, replicas) in &flags.services {
         let before = edit(client, service, |spec| {
-            let (mode, count) = match spec::mode_key(spec) {
-                mode @ "Replicated" => (mode, "Replicas"),
-                mode @ "ReplicatedJob" => (mode, "TotalCompletions"),
-                _ => {
-                    return Err(Failure::failed(format!(
-                        "{service} is a global service: it runs once on every node and cannot be scaled"
-                    )));
-                }
-            };
+            let (mode, count) = count_keys(service, spec)?;
             match replicas {
                 ReplicaCount::Fixed(replicas) => spec["Mode"][mode][count] = json!(replicas),
                 ReplicaCount::Range(range) => {
@@ -209,7 +241,7 @@ pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
                     }
                     // A range that is in the stack file stays under the file's control.
                     let labels = SubmittedSpec::of(spec).labels;
-if is_from_stack(&labels) && !labels.contains_key(SCALE_LABEL) {
+                    if is_from_stack(&labels) && !labels.contains_key(SCALE_LABEL) {
                         spec["Labels"][KEEP_LABEL] = json!("true");
                     }
                     spec["Labels"][SCALE_LABEL] = json!(range);
@@ -221,7 +253,8 @@ if is_from_stack(&labels) && !labels.contains_key(SCALE_LABEL) {
             }
             Ok(())
         })
-        .await?;
+        .await
+        .map_err(|failure| describe_partial_scale(failure, &changed, flags))?;
         match replicas {
             ReplicaCount::Fixed(replicas) => print_line(format!("{service} scaled to {replicas}"))?,
             ReplicaCount::Range(range) => {

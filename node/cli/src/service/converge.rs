@@ -13,8 +13,8 @@ use shoal_release::CRASH_LOOP_LIMIT;
 use super::display::ProgressDisplay;
 use super::flags::WaitFlags;
 use crate::client::{Client, filters};
-use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_spec, text};
+use crate::exit::{Code, Failure, Outcome};
+use crate::json::{items, service_name, service_spec, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DEFAULT_STABLE_TIME: Duration = Duration::from_secs(1);
@@ -115,7 +115,10 @@ async fn wait_for(
     };
     let display = ProgressDisplay::new(name, flags.quiet);
     let result = tokio::select! {
-        done = watch(client, id, &display, operation) => done,
+        done = watch(client, id, &display, operation) => done.map_err(|failure| match failure.code {
+            Code::NotConverged => failure,
+            _ => failure.with_state(format!("The change to {name} is stored, and continues if the service still exists. See `shoal service ps {name}`")),
+        }),
         () = limit => Err(Failure::not_converged(format!("timed out waiting for {name} to converge; the change is stored and continues in the background. See `shoal service ps {name}`"),
         )),
         _ = tokio::signal::ctrl_c() => Err(Failure::not_converged(format!("stopped waiting; the change to {name} is stored and continues in the background. See `shoal service ps {name}`"),
@@ -170,7 +173,11 @@ async fn watch(
         let converged = progress.has_converged(global) && !is_waking;
         let message = text(&service["UpdateStatus"]["Message"]);
         match update {
-            "paused" | "rollback_paused" => {
+            "paused" => {
+                let name = service_name(&service);
+                return Err(Failure::not_converged(format!("service update paused: {message}")).with_state(format!("The new spec stays. Correct it with another update, or undo it with `shoal service rollback {name}`")));
+            }
+            "rollback_paused" => {
                 return Err(Failure::not_converged(format!("service update paused: {message}")));
             }
             _ if failed.is_none() && operation.failed(&service["UpdateStatus"]) => {

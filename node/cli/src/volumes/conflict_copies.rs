@@ -188,7 +188,11 @@ async fn delete(client: &Client, chosen: Vec<&ConflictCopy>) -> Outcome {
     }
     let mut deadline = Instant::now() + DELETE_TIMEOUT;
     while !pending.is_empty() && Instant::now() < deadline {
-        let listed: Vec<ConflictCopy> = client.get_as(PATH).await?;
+        let listed: Vec<ConflictCopy> = client.get_as(PATH).await.map_err(|error| {
+let names = Vec::from_iter(pending.iter().map(|copy| copy.name.as_str())).join(", ");
+let recorded = format!("The removal of {names} is recorded, and cannot be undone. See `shoal volume ls --conflicts`");
+failures.iter().chain([&recorded]).fold(Failure::from(error), Failure::with_state)
+})?;
         for copy in std::mem::take(&mut pending) {
             let (name, host) = (&copy.name, &copy.host);
             match listed.iter().find(|other| other.id == copy.id) {
