@@ -14,6 +14,7 @@ use crate::exit::{Failure, Outcome};
 use crate::output::{print_line, short_id};
 use crate::secret_input;
 use crate::service::timeout;
+use crate::status::find_removal;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -50,6 +51,9 @@ pub(crate) async fn run(client: &Client, flags: &JoinFlags) -> Outcome {
     };
     let target = cluster_of(text.trim())?;
     let status = wait_for_status(client, flags.wait).await?;
+    if let Some(removal) = find_removal(&status.warnings) {
+        return Err(Failure::failed(removal));
+    }
     if target == Some(status.cluster.id) {
         return print_line("this node is already a member");
     }

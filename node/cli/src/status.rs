@@ -120,6 +120,11 @@ fn summary(status: &Status) -> [(&'static str, String); 5] {
     ]
 }
 
+/// Returns the node's warning that it was removed from its cluster, with the remedy. Such a node keeps the cluster's id.
+pub(crate) fn find_removal(warnings: &[String]) -> Option<&String> {
+    warnings.iter().find(|text| text.starts_with("this node was removed from the cluster"))
+}
+
 /// Returns the warnings for the operator, most urgent first.
 fn warnings(status: &Status) -> Vec<String> {
     let mut lines = Vec::new();

@@ -4,22 +4,30 @@
 //! partial failure. All logins start from this machine, so the hosts need no ssh access to each other.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::Args;
-use shoal_api::v1::{JoinToken, Status};
-use shoal_settings::{DEFAULT_CONFIG, SettingsFile, SharedSettings};
+use shoal_api::v1::{JoinToken, Member, Status};
+use shoal_settings::{DEFAULT_CONFIG, DEFAULT_DATA_DIR, SettingsFile, SharedSettings};
+use tokio::time::{Instant, sleep};
 
 use super::probe::{HostProbe, LocalInfo, SetupStep};
 use super::settings::{self, Merge};
-use super::setup::{HostSetup, INSTALL_PATH};
+use super::setup::{HostSetup, INSTALL_PATH, STARTED};
 use super::ssh::{SshTarget, split_command};
 use super::{PROBE_SCRIPT, first_host, shell_quote};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::host::{self, Selection};
 use crate::output::{note, print_line};
+use crate::status::find_removal;
 
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
+/// How long a host may take to appear among the cluster's members.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
+/// Each poll is a login, and some firewalls limit their rate.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const ALREADY_MEMBER: &str = "is already a member";
 /// Prints those of its further arguments that exist, a marker, and then the file `$1`.
 const READ_CONFIG: &str = r#"config="$1"; shift
 for path; do if [ -e "$path" ]; then printf '%s\n' "$path"; fi; done
@@ -83,6 +91,12 @@ struct Cluster {
 impl Cluster {
     async fn read(client: &Client, flags: &AddFlags) -> Result<Self, Failure> {
         let status: Status = client.get_as("/shoal/v1/status").await?;
+        if let Some(removal) = find_removal(&status.warnings) {
+            return Err(Failure::failed(format!(
+                "{}: {removal}. To add hosts, name a member with --host",
+                status.node.name
+            )));
+        }
         let JoinToken { token, join, settings, .. } = client.get_as("/shoal/v1/token").await?;
         if settings.is_none() && flags.config.is_none() {
             note(format!(
@@ -124,7 +138,13 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
     let mut failed = 0;
     for host in hosts {
         let login = SshTarget::new(&flags.ssh, host);
-        let added = async { installer.set_up(&login, &probe(&login).await?).await };
+        let added = async {
+            let before = probe(&login).await?;
+            let done = installer.set_up(&login, &before).await?;
+            let admitted = wait_for_admission(&client, &login, before).await;
+            admitted.map_err(|reason| with_steps(reason, &done))?;
+            Ok::<_, String>(done)
+        };
         match added.await {
             Ok(done) => print_line(format!("{host}: {}", done.join(", ")))?,
             Err(reason) => {
@@ -144,6 +164,57 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
 
 async fn probe(login: &SshTarget) -> Result<HostProbe, String> {
     Ok(HostProbe::parse(&login.run("sh -s", PROBE_SCRIPT.as_bytes()).await?))
+}
+
+/// The host's own word is not enough: one that was removed while it was cut off still takes itself for a member.
+async fn wait_for_admission(
+    client: &Client,
+    login: &SshTarget,
+    mut host: HostProbe,
+) -> Result<(), String> {
+    let (deadline, mut pause) = (Instant::now() + ADMISSION_TIMEOUT, Duration::ZERO);
+    loop {
+        host.check_not_removed()?;
+        let members: Vec<Member> = client
+            .get_as("/shoal/v1/members")
+            .await
+            .map_err(|error| format!("cannot check that it has joined: {error}"))?;
+        let checked = check_admission(&members, host.node_id());
+        if checked.is_ok() || Instant::now() >= deadline {
+            return checked;
+        }
+        sleep(std::mem::replace(&mut pause, POLL_INTERVAL)).await;
+        // The node may have started, or got another id, since the last probe.
+        host = probe(login).await?;
+    }
+}
+
+fn check_admission(members: &[Member], id: &str) -> Result<(), String> {
+    match members.iter().find(|member| member.id == id) {
+        Some(member) if member.state == "pending" => {
+            Err(format!("it waits for `shoal node approve {}`", member.name))
+        }
+        Some(member) if member.state != "left" => Ok(()),
+        _ => Err(format!(
+            "the cluster does not list its node as a member: see `shoal status` there. If the host was removed, stop shoal there, move {DEFAULT_DATA_DIR} aside, and add it again"
+        )),
+    }
+}
+
+/// Adds the steps that a failure leaves in place.
+fn with_steps(reason: String, done: &[String]) -> String {
+    let steps = Vec::from_iter(
+        done.iter().map(String::as_str).filter(|step| !step.starts_with(ALREADY_MEMBER)),
+    );
+    if steps.is_empty() {
+        return reason;
+    }
+    let undo = if steps.contains(&STARTED) {
+        ". Its node also starts at boot, until `systemctl disable --now shoal` there"
+    } else {
+        ""
+    };
+    format!("{reason}\nThese steps were done, and stay: {}{undo}", steps.join(", "))
 }
 
 impl Installer<'_> {
@@ -199,7 +270,7 @@ impl Installer<'_> {
         let mut done = Vec::new();
         if is_member {
             let remark = if self.config.is_some() { "; its settings were not changed" } else { "" };
-            done.push(format!("is already a member{remark}"));
+            done.push(format!("{ALREADY_MEMBER}{remark}"));
         } else if let Some(version) = probe.installed_version()
             && version != local.version
         {
@@ -218,11 +289,16 @@ impl Installer<'_> {
         };
         let steps = probe.steps(&local)?;
         for step in &steps {
-            done.push(setup.run_step(*step).await?);
+            let finished =
+                setup.run_step(*step).await.map_err(|reason| with_steps(reason, &done))?;
+            done.push(finished);
         }
         // A join waits by itself. Members must restart one at a time.
         if matches!(steps.last(), Some(SetupStep::Config | SetupStep::Start)) {
-            setup.wait_for_node().await?;
+            setup.wait_for_node().await.map_err(|reason| {
+                let backup = format!(". Any previous settings are in {DEFAULT_CONFIG}~");
+                with_steps(reason, &done) + if local.configures { &backup } else { "" }
+            })?;
         }
         Ok(done)
     }
@@ -282,5 +358,27 @@ mod tests {
             std::fs::write(file.path(), text).unwrap();
             assert!(read_config(file.path()).unwrap_err().contains(cause), "{text}");
         }
+    }
+
+    #[test]
+    fn a_host_is_added_only_once_the_cluster_lists_it_as_a_member() {
+        let check = |id: &str, state: &str| {
+            check_admission(
+                &[Member { id: id.into(), state: state.into(), ..Member::default() }],
+                "n1",
+            )
+        };
+        assert_eq!(check("n1", "alive"), Ok(()));
+        assert!(check("n2", "alive").unwrap_err().contains("If the host was removed"));
+        assert!(check("n1", "left").is_err());
+        assert!(check("n1", "pending").unwrap_err().contains("shoal node approve"));
+    }
+
+    #[test]
+    fn a_failure_lists_the_steps_that_stay() {
+        let describe = |step: &str| with_steps("refused".to_owned(), &[step.to_owned()]);
+        assert_eq!(describe(ALREADY_MEMBER), "refused");
+        assert!(describe("Docker installed").ends_with("stay: Docker installed"));
+        assert!(describe(STARTED).contains("systemctl disable --now shoal"));
     }
 }

@@ -13,7 +13,8 @@ pub(super) fn choose<'a>(
     probes: &'a [(&'a str, Result<HostProbe, String>)],
 ) -> Result<(&'a str, &'a HostProbe), String> {
     let reached = probes.iter().filter_map(|(host, probe)| Some((*host, probe.as_ref().ok()?)));
-    if let Some(member) = reached.clone().find(|(_, probe)| probe.is_in_use()) {
+    let is_member = |probe: &HostProbe| probe.is_in_use() && probe.check_not_removed().is_ok();
+    if let Some(member) = reached.clone().find(|(_, probe)| is_member(probe)) {
         return Ok(member);
     }
     for (host, probe) in probes {
@@ -24,7 +25,7 @@ pub(super) fn choose<'a>(
                     "{host}: its node is not running, and may belong to a cluster. Run `systemctl start shoal` there"
                 ));
             }
-            Ok(_) => {}
+            Ok(probe) => probe.check_not_removed().map_err(|reason| format!("{host}: {reason}"))?,
         }
     }
     reached.into_iter().next().ok_or_else(|| "no host was given".to_owned())

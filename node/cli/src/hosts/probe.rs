@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::json::{items, text};
+use crate::status::find_removal;
 use serde_json::Value;
 use shoal_model::collections::CollectMap;
 
@@ -95,7 +96,7 @@ impl HostProbe {
             );
         }
         Ok(Installation {
-            node: text(&self.node["node"]["id"]).to_owned(),
+            node: self.node_id().to_owned(),
             machine: self.fact("machine").to_owned(),
             path: self.fact("running_at").to_owned(),
             version: self.fact("running").to_owned(),
@@ -117,6 +118,17 @@ impl HostProbe {
 
     pub(crate) fn is_member_of(&self, cluster: &str) -> bool {
         self.node["cluster"]["id"] == cluster
+    }
+
+    pub(crate) fn node_id(&self) -> &str {
+        text(&self.node["node"]["id"])
+    }
+
+    /// Fails if its node knows that it was removed from its cluster.
+    pub(crate) fn check_not_removed(&self) -> Result<(), String> {
+        let warnings =
+            Vec::from_iter(items(&self.node["warnings"]).map(|one| text(one).to_owned()));
+        find_removal(&warnings).cloned().map_or(Ok(()), Err)
     }
 
     /// Whether its node has peers or services, and so cannot join another cluster.
@@ -146,6 +158,7 @@ impl HostProbe {
         if self.fact("system") != "Linux" {
             return Err(format!("it runs {}; shoal needs Linux", self.fact("system")));
         }
+        self.check_not_removed()?;
         if local.cluster.as_deref().is_some_and(|cluster| self.is_member_of(cluster)) {
             return Ok(Vec::from_iter(local.configures.then_some(SetupStep::Config)));
         }

@@ -25,6 +25,7 @@ const INSTALL_SCRIPT: &str = include_str!("../../packaging/install.sh");
 /// Keeps an existing file as `shoal.toml~`.
 const INSTALL_CONFIG: &str = r#"if cmp -s "$1.new" "$1"; then rm "$1.new"; else mv -b "$1.new" "$1"; fi
 if systemctl is-active --quiet shoal.service; then systemctl restart shoal.service; fi"#;
+pub(super) const STARTED: &str = "started";
 const PACKAGED_PATH: &str = "/usr/bin/shoal";
 pub(super) const INSTALL_PATH: &str = "/usr/local/bin/shoal";
 const INSTALL_FILE: &str = r#"chmod 644 "$1.new"; mv "$1.new" "$1""#;
@@ -83,7 +84,7 @@ impl HostSetup<'_> {
                 let reload = format!("{sudo}systemctl daemon-reload");
                 let line = format!("{reload} && {sudo}systemctl enable --now shoal.service");
                 self.login.run(&line, b"").await?;
-                Ok("started".to_owned())
+                Ok(STARTED.to_owned())
             }
             SetupStep::Join => {
                 let line = format!(
