@@ -6,6 +6,7 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use nix::unistd::{User, geteuid};
 use shoal_settings::DEFAULT_DATA_DIR;
 
 use crate::client::Client;
@@ -72,7 +73,11 @@ impl Selection {
             let context = Context::load(name)?;
             return remote(self.host().unwrap_or(&context.address), context.files);
         }
-        let address = self.address()?.unwrap_or_default();
+        let address = self.address()?;
+        if address.is_none() && io::stderr().is_terminal() {
+            warn_of_hidden_cluster();
+        }
+        let address = address.unwrap_or_default();
         match (address.split_once("://"), variable("DOCKER_CERT_PATH")) {
             (Some(("ssh", destination)), _) => {
                 let client = Client::over_ssh(ssh, destination)?;
@@ -97,9 +102,39 @@ fn remembered_path() -> Option<PathBuf> {
     Some(variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home)?.join("shoal/host"))
 }
 
+/// Whether a node with these paths takes the place of the remembered cluster. Only root can create them.
+pub(crate) fn hides_remembered(data_dir: &Path, socket: &Path) -> bool {
+    geteuid().is_root()
+        && (data_dir == Path::new(DEFAULT_DATA_DIR) || socket == Path::new(DEFAULT_SOCKET))
+}
+
+/// Says that this machine's node is used instead of the remembered cluster, if there is one.
+pub(crate) fn warn_of_hidden_cluster() {
+    // Under sudo, HOME is root's.
+    let invoker = variable("SUDO_USER").and_then(|name| User::from_name(&name).ok()?);
+    let paths = remembered_path()
+        .into_iter()
+        .chain(invoker.map(|user| user.dir.join(".config/shoal/host")));
+    paths.filter_map(|path| describe_hidden_cluster(&path)).take(1).for_each(note);
+}
+
+fn describe_hidden_cluster(path: &Path) -> Option<String> {
+    let address = read_address(path).ok()??;
+    Some(format!(
+        "warning: commands without --host use this machine's node, not the remembered cluster {address}. To return to that, stop the node and move {DEFAULT_DATA_DIR} aside. To forget it, delete {}",
+        path.display()
+    ))
+}
+
 fn read_remembered() -> Result<Option<String>, Failure> {
-    let Some(path) = remembered_path().filter(|path| path.exists()) else { return Ok(None) };
-    let reason = match shoal_files::read_text(&path, MAX_ADDRESS_BYTES) {
+    remembered_path().map_or(Ok(None), |path| read_address(&path))
+}
+
+fn read_address(path: &Path) -> Result<Option<String>, Failure> {
+    if !path.exists() {
+        return Ok(None);
+    }
+    let reason = match shoal_files::read_text(path, MAX_ADDRESS_BYTES) {
         Ok(text) if text.trim().starts_with("ssh://") => return Ok(Some(text.trim().to_owned())),
         Ok(_) => "it has no ssh:// address".to_owned(),
         Err(error) => error.to_string(),
@@ -169,6 +204,19 @@ pub(crate) fn socket(flag: Option<&str>, docker_host: Option<&str>) -> Result<Pa
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_hidden_cluster_is_named_with_the_way_back() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("host");
+        assert_eq!(describe_hidden_cluster(&path), None);
+        std::fs::write(&path, "ssh://root@host-a\n").unwrap();
+        let warning = describe_hidden_cluster(&path).unwrap();
+        assert!(
+            warning.contains("ssh://root@host-a. To return") && warning.contains(DEFAULT_DATA_DIR)
+        );
+        assert!(!hides_remembered(dir.path(), &dir.path().join("api.sock")));
+    }
 
     #[test]
     fn flag_takes_precedence_over_environment() {

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::client::Client;
 use crate::exit::{Code, Failure, Outcome};
 use crate::logging::log_to_stderr;
-use crate::maintenance;
+use crate::{host, maintenance};
 
 /// Settings not given as flags come from SHOAL_* variables, then the settings file, then the defaults.
 #[derive(Args, Clone, Debug)]
@@ -51,6 +51,9 @@ fn exit_code(errors: &[SettingsError]) -> Code {
 pub(crate) async fn run(flags: UpFlags) -> Outcome {
     let settings = load_settings(flags.flags, flags.config.as_deref())?;
     log_to_stderr(&settings.log)?;
+    if host::hides_remembered(&settings.data_dir, &settings.api) {
+        host::warn_of_hidden_cluster();
+    }
     let stop = CancellationToken::new();
     let client = Client::new(settings.api.clone());
     let (ready, mut is_ready) = oneshot::channel();
