@@ -9,6 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixListener;
 use tokio::process::Command;
 
+use crate::failures::{losing, lossy_socket};
 use crate::harness::ALPHA;
 use crate::run::{Output, Server, output_of, words};
 
@@ -386,6 +387,20 @@ async fn a_concurrent_change_stops_a_deploy_and_the_next_one_completes_the_stack
     assert!(output.code == 1 && output.err.contains("has changed since the plan"), "{output:?}");
     expect(&server, "deploy -yd", &new, 0, "web:1 -> web:2").await;
     expect(&server, "diff", &new, 0, "up to date").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deploy_or_down_that_fails_halfway_names_what_stays() {
+    let mut server = Server::start().await;
+    let socket = server.socket.clone();
+    let project = json!({"name": "shop", "secrets": {"a": {"content": "1"}, "b": {"content": "2"}}, "services": {
+        "db": {"image": "db", "secrets": [{"source": "a"}, {"source": "b"}]}, "web": {"image": "web"},
+    }});
+    server.socket = lossy_socket(&socket, losing("/secrets/create", 1));
+    expect(&server, "deploy -yd", &project, 1, "`config rm`: secret shop_a").await;
+    server.socket = lossy_socket(&socket, losing("DELETE /services", 1));
+    expect(&server, "deploy -yd", &project, 0, "2 to create").await;
+    expect(&server, "down -y -p shop", &project, 1, "Services that are left: shop_").await;
 }
 
 #[tokio::test]

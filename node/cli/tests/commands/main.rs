@@ -12,6 +12,7 @@ mod cluster;
 mod demo;
 mod deploy;
 mod events;
+mod failures;
 mod import;
 mod inputs;
 mod joining;
