@@ -2,6 +2,9 @@
 //!
 //! Nothing here depends on a node's own probes, so nodes that have received the same reports can share one aggregator.
 //! A node's own probes, edges and self-suspicion are in [`super::Detector`].
+//!
+//! A new or restarted observer has not probed yet, so for a few seconds its empty report is no evidence that a member
+//! has recovered.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -4,6 +4,20 @@
 //! The score rises when the node's loop is late, when it has to refute a verdict, and when many members respond late. It
 //! falls while none of this happens. A node with a high score probes less and waits longer, so that a shortage of CPU
 //! does not create more work. The score is bounded, so the last survivor still makes progress.
+//!
+//! The score ranges from 0 to 8. It is one of several measures that make the recovery from a stall cost less CPU time
+//! than an overloaded cluster has to spare, because the recovery would otherwise cause the next stall:
+//!
+//! - A helper that has relayed an indirect probe is asked again. One host can then bridge a partial partition.
+//! - A late ack clears an edge's failures, so a slow member gets no indirect probes and no extra ones.
+//! - A stall is reported only after 8 s, because each of the ten reports is a broadcast.
+//! - Late responses on a new edge do not alert the other observers, and in a larger cluster a helper does not dial for
+//!   an indirect probe. One slow member therefore does not busy the others.
+//! - An overloaded node that accuses more than ten members reports at most once per probe timeout.
+//! - After a stall, a node asks three peers for the facts that it lacks, by a checksum per member. A node that is often
+//!   late does this only after longer stalls.
+//! - Facts are forwarded per batch of inputs, so a node that falls behind sends fewer messages.
+//! - A token bucket limits takeovers that are in doubt, which bounds the damage of false verdicts.
 
 use crate::time::{Instant, Millis};
 

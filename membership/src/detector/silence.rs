@@ -7,6 +7,8 @@
 //! A suspicion can be wrong: no detector can tell a crash from a pause of the whole host. It therefore has no effect on
 //! verdicts, and only justifies work that can be undone. Reports are plain messages and expire, so a lost one costs
 //! only time.
+//!
+//! The watch begins when a probe is 100 ms late, pings every 50 ms, and reports after 300 ms without a response.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,7 @@
 //! The middleware around every route: checks the caller's role, reads the body, and writes the audit entry.
+//!
+//! A handler gets a filtered view of the node, and rebuilds any request that it passes to the engine for a caller who
+//! is not an admin. The core checks a namespace's policy when it executes a command, with an allowlist of fields.
 
 use std::sync::Arc;
 

@@ -4,6 +4,9 @@
 //! those steps wake another thread, which costs an idle node half of its CPU time. On a single thread they are
 //! iterations of one loop. Slow API or engine work (a large response, a flood of logs) runs on the caller's runtime, so
 //! it cannot delay a probe.
+//!
+//! The device of the QUIC tunnel is served here too, in bounded batches. Probes have their own queue, which the loop
+//! reads before timers and before other messages from peers.
 
 use std::io;
 use std::thread::JoinHandle;

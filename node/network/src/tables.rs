@@ -2,6 +2,10 @@
 //!
 //! External changes are detected from the kernel's notifications, because `nft` needs seconds to list the rules of
 //! thousands of services.
+//!
+//! The notifications are read before each reload and every 5 s. The tables are replaced if another program has changed
+//! them or notifications were lost. If that happens during three loads in a row, the rules do not count as enforced,
+//! and `shoal status` says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 

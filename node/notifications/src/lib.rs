@@ -3,6 +3,10 @@
 //! Alerts are states, so there is no queue to lose: every member compares the alerts in its own view with each target's
 //! replicated log. As in Prometheus Alertmanager, members wait in turn, and send only if the log still differs. Delivery is at
 //! least once: a sender can fail before it has written the log, and both sides of a partition report.
+//!
+//! The member at position *n* sends if a difference has lasted 15 × *n* seconds beyond its delay. Members merge logs
+//! entry by entry and write back what the record lacks, so the alerts of both sides of a partition get their recovery.
+//! The first three members also poll the reports of all hosts. Without a target, nothing is polled or sent.
 
 mod channel;
 mod format;

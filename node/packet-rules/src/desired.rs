@@ -3,6 +3,9 @@
 //! Each network gets a tunnel attached to the engine's bridge, flood entries for all other hosts, a local route for its
 //! virtual addresses, and some sysctls. Shared by all networks are the packet [`rules`](crate::rules)
 //! and the list of bridges for which the engine's firewall must allow published ports.
+//!
+//! If either host of a pair reaches the other across NAT or through a relay, both use the QUIC tunnel. An unencrypted
+//! network then has two VXLAN devices, which are isolated bridge ports so that no frame loops between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

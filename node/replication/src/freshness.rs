@@ -2,6 +2,9 @@
 //!
 //! Silence says nothing about when the writes ended: the writer's containers may outlive its replication. The only true
 //! bound on what a failover loses is therefore the age of the copy.
+//!
+//! A standby sends a reading of its monotonic clock with each confirmation, and the writer dates rounds on that clock.
+//! Any delay then makes a copy look older than it is, never newer, and no clocks need to agree.
 
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};

@@ -5,6 +5,10 @@
 //! SIGTERM it thaws all of them first.
 //!
 //! It finds a container's cgroup by the container's id, so it never depends on the engine. [`shoal_replication::fencing`] decides.
+//!
+//! The runtime gives the keeper that id before the container starts. The keeper and a replication round each lock a
+//! file of the cgroup, and neither thaws it while the other holds its lock. The node reports a task as frozen only when
+//! the keeper has read that state from the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, BufReader, Write};

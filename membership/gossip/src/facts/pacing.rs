@@ -7,6 +7,10 @@
 //! and deltas. A node has one such exchange in flight, so a backlog is compressed and sent once, not by every peer at
 //! the same time. Deltas are charged to a budget, and gossip pauses while it is overdrawn. Updates are pushed as well,
 //! so a pause only delays repairs.
+//!
+//! On the `lan` profile, the budget for sent and received deltas is 1 KiB/s per member and at least 32 KiB/s, with a
+//! burst of 8 s. Queued exchanges are skipped once the summaries match. New connections cause at most three summaries
+//! per 0.5 s, and beyond 32 members that interval grows with the cluster.
 
 use std::collections::VecDeque;
 use std::time::Duration;

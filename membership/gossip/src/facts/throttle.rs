@@ -10,6 +10,9 @@
 //! understand summaries. It then advances their heartbeats itself in each round. Otherwise it asks for an exchange in
 //! each round, so that chitchat can expire departed nodes and older peers get the heartbeats that they need. A node's
 //! own heartbeat must keep up with its peers' copies, so it advances by one per base interval.
+//!
+//! A group stays unsettled for about five minutes after a failure or a restart. In a settled group, an idle node asks
+//! for one exchange every ten minutes.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};

@@ -1,4 +1,9 @@
 //! Dialling of known members and seeds, with retries and error reporting.
+//!
+//! A new member dials the others, starting with those that it probes. A node with more than 16 connections dials a new
+//! member only to send it something, or after a delay: 0.1 to 0.2 s per connection if it has just joined itself, rising
+//! with its uptime to ten times that. The 30 s after which it reports a missing path start at the end of the longest
+//! such delay.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -8,6 +8,10 @@
 //!
 //! Tunnels, sessions and older members rely on QUIC keep-alives from the accepting side, which must choose its settings
 //! before it learns the protocol. A dialler that sweeps its connections says so with [`MARKER`].
+//!
+//! The timeout is the failure detector's grace period (20 s on `lan`), so a shorter stall causes no handshakes.
+//! Keep-alives are 4 s apart, or further if a node would otherwise send more than 16 a second. Connections to members
+//! older than protocol 16 have a fixed interval of 4 s and a timeout of 10 s.
 
 use std::any::Any;
 use std::sync::Arc;

@@ -2,6 +2,10 @@
 //! module does the IO.
 //!
 //! A request is authorised once, for its namespace, and then uses the node without restrictions.
+//!
+//! The node that takes a write translates the object once, so an upgrade of shoal restarts nothing. A list builds one
+//! object at a time while it is sent, and a node without clients does no work. Each write of a workload completes the
+//! deletions of claims in its namespace, so a node that fails during a deletion leaves a claim that is `Terminating`.
 
 mod access;
 mod accounts;

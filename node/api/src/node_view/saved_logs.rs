@@ -1,4 +1,6 @@
 //! Finds the saved logs of ended tasks on the members, as far as the caller may read them.
+//!
+//! There is no index: a reader asks the task's host, and then all members.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,10 @@
 //!
 //! Compose loads the project, `shoal_compose` translates it, and a node plans the change. After the confirmation a release locks
 //! the stack, and `shoal_release` decides which change is sent when.
+//!
+//! The rollout runs in the client and sends ordinary requests. Each write therefore has the user's permissions, and a
+//! repository's content reaches the daemon only as specs. No label marks a deploy, because a changed label would rerun
+//! every job. The node finds a secret's version by its content, so that no hash of a secret is stored.
 
 mod adopt;
 mod anonymous;

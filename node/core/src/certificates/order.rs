@@ -2,6 +2,9 @@
 //!
 //! If the node fails, the next one by hash resumes the order from the records. No action starts while membership is
 //! changing, because two nodes could order the same certificate.
+//!
+//! The CA is asked to validate only when every live member has the challenge response, because it may contact any of
+//! them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -2,6 +2,8 @@
 //!
 //! A hold never stops a task. It is part of the service's record, so an update that is concurrent with the resume can bring
 //! it back.
+//!
+//! It blocks new claims and the ticks of a schedule.
 
 use std::collections::BTreeSet;
 

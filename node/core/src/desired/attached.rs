@@ -4,6 +4,9 @@
 //! A virtual IP is chosen when a service is created and stored with it, so it is unaffected by other services. If two
 //! services chose the same address on different sides of a partition, the older one keeps it and the other gets the
 //! next free address, probing from a hash of its id. If two services publish the same port, the older one gets it.
+//!
+//! A change updates only the entries of its own service. The attachments are recomputed in full only while two services
+//! compete for a port or an address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

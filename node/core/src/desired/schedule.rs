@@ -2,6 +2,9 @@
 //!
 //! Ticks are recorded apart from the spec, so that they never conflict with a deploy. Two coordinators that handle the
 //! same tick from the same state write the same record, and the job's completions then make it one execution.
+//!
+//! The coordinator records a tick only once it has caught up with its peers. The template id of an execution is derived
+//! from the tick and the iteration alone.
 
 use std::sync::Arc;
 

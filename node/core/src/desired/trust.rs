@@ -12,6 +12,9 @@
 //!
 //! Concurrent rotations leave several heads, each of which a revoked host may have received. The join token is then
 //! derived from all of them.
+//!
+//! A rotation's key is the hash of its body, and it has no timestamp. The records have a kind that members since
+//! protocol 8 store and forward.
 
 use std::collections::{BTreeMap, BTreeSet};
 

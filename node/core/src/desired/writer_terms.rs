@@ -3,6 +3,13 @@
 //! A term is one node's period as the writer. Its record is on two disks before a task writes to the volume. Every node
 //! therefore knows where the newest data is, even after a cluster-wide power loss, and no slot is claimed by a host
 //! whose data is missing or stale.
+//!
+//! A member does not confirm a record that has lost against another writer's. After a membership change, a node that
+//! has no record for an existing service first syncs its records with its peers, for up to 15 s, before it treats the
+//! volume as new.
+//!
+//! A copy is identified by the term's epoch and a round number. Each process adds its own 16-bit pseudorandom offset to
+//! a new epoch, so that two writers in a network partition are unlikely to choose the same one.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -5,6 +5,8 @@
 //! failure detector would be a worse guide. It is slower in a cluster of two. The reply comes from the kernel, so an
 //! overloaded holder keeps the address. A holder that the majority has declared down loses it even while it announces, because
 //! the replicas have moved out of its reach.
+//!
+//! Two holders that see each other's announcements give up after different timeouts, so they need no connection.
 
 use membership::id::NodeId;
 use membership::member::MemberState;

@@ -3,6 +3,9 @@
 //! A sync takes time linear in the number of members, so one on each new connection would make a join quadratic. Only a
 //! node's first connections start one. A new member also misses pushes until the others are connected to it, above all
 //! those of nodes that join at the same time. It therefore repeats its sync a few times, at doubling intervals.
+//!
+//! A node that has synced and has more than 16 connections starts no sync with a peer that it meets for the first time,
+//! unless that peer was down or is restricted. The new member syncs six times in its first 16 s.
 
 use membership::fact::FactKey;
 use membership::feature::Feature;

@@ -3,6 +3,9 @@
 //! Updates are pushed immediately. In a small cluster they go to every member. In a larger one they go to a few
 //! members, which forward only updates that are new to them (an epidemic broadcast that stops on the second receipt).
 //! Anti-entropy repairs missed pushes later: chitchat for facts, and a comparison of root digests for records.
+//!
+//! Up to 17 nodes count as a small cluster. Beyond that, an update goes to four peers, and an edge report to eight. One
+//! of them is the sender's successor by node id, so a push without losses reaches every member.
 
 mod clocks;
 mod endpoints;

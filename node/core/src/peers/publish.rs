@@ -1,4 +1,8 @@
 //! Publishes this node's profile, health, edges, claims and task history as signed facts.
+//!
+//! The health fact contains the root digest of the records. If every node published each new root, one record would
+//! cost 4N² messages. In clusters of more than five, a new root is therefore published only while others need it: to
+//! catch up on a job's completions after a membership change, and every 30 s while there is garbage to collect.
 
 use std::collections::{BTreeMap, BTreeSet};
 

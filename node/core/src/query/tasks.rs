@@ -2,6 +2,9 @@
 //!
 //! A slot that is pending, or whose last status is no longer recorded, is shown as a placeholder task. One small spec can
 //! have a million of those, so they are run-length encoded, and the caller expands them outside the core's thread.
+//!
+//! The reason why slots are pending comes from a plan of the first 256. The API reads the tasks of many services in
+//! batches, between which the loop handles other inputs.
 
 use std::cell::LazyCell;
 use std::cmp::Reverse;

@@ -8,6 +8,9 @@
 //!
 //! Only the coordinator knows which replicas are busy. It passes their activity on to the node that rebalancing would
 //! give a replica next, and no node takes one over without that information.
+//!
+//! Of two automatic counts, the later wins without a conflict. The record also lists the slot numbers to skip, so that
+//! a scale-down can remove any idle replica.
 
 mod busy;
 mod policy;

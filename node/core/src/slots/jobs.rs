@@ -9,6 +9,8 @@
 //! has spread ([`COMPLETED_CLAIM_TTL`]), a completed claim counts even if its node has died, and after a membership
 //! change or partition no job slot is taken over until records were requested from the peers. Two nodes must not start
 //! a slot at the same time either, so a claim is published shortly before its task starts.
+//!
+//! That lead is half a takeover delay, or longer on an overloaded node.
 
 use std::collections::BTreeSet;
 

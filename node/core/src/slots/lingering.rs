@@ -3,6 +3,8 @@
 //! A released claim is a fact and spreads immediately, while the record that caused it must reach a disk first. A node
 //! that received the fact before the record would see a desired slot without an owner, and start it. The releasing node
 //! therefore keeps claiming the slot, marked as being removed, until the other nodes have the record.
+//!
+//! For the same reason, a node that releases a slot to another pushes that node's claim along with the release.
 
 use membership::id::ServiceId;
 use membership::time::{Millis, Now};

@@ -7,6 +7,8 @@
 //! A replica with a replicated volume must stop before it starts elsewhere. The target therefore does not take it; its
 //! current host hands it over to a host that has the data. All nodes compute the same next move and make the moves one
 //! at a time.
+//!
+//! A node takes over two replicas at a time.
 
 use std::collections::BTreeMap;
 

@@ -3,6 +3,8 @@
 //!
 //! The slot is claimed as usual. Until some task of the template has started, the wait has no limit. Later the start order is
 //! limited, so that a broken dependency cannot block restarts and failover. Running tasks are never stopped.
+//!
+//! A task that has waited repeats the promotion of its volume.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,8 @@
 //!
 //! Every node computes its own share of the plan from its view. The first candidate of a slot claims it immediately.
 //! Each further candidate waits one more takeover delay for a better claim.
+//!
+//! A released reservation wakes the pending slots, whose takeover delays count from then.
 
 use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;

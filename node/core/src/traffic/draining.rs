@@ -1,6 +1,11 @@
 //! Tells the owners of draining tasks that this node still sends traffic to them, which
 //! [postpones their stop](crate::tasks::open_requests). Either its ingress has open requests, or its packet rules are late.
 //! Other nodes send nothing.
+//!
+//! A node reports every 300 ms. A report postpones the stop by 5 s, up to the stop grace period, and the node withdraws
+//! it after its last request. The first report has to arrive within the drain period (1.5 s on `lan`), so an idle or
+//! failed node delays nothing. The packet rules are late if they still name the task 300 ms after the drain began. The
+//! reports then continue until a second after the rules have changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -2,6 +2,8 @@
 //!
 //! A service refers only to services in its own namespace and pool, because anti-affinity is symmetric and could otherwise
 //! displace another team.
+//!
+//! Anti-affinity is checked like a host port, so the host has the last word. Affinity is checked like a constraint.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,6 +4,10 @@
 //! can change at any time or be shared by many sites. A host is then identified by its advertised address together with
 //! its [`Fingerprint`]. Fingerprints are always recorded, but compared only in a cluster with NAT, so that elsewhere a
 //! new network card or router has no effect.
+//!
+//! The fingerprint is part of every grant of a lease, and changes under the same rule as the address. Public addresses
+//! take no part, because they also differ by observer. A record notes that the cluster has NAT, so that a site that
+//! restarts during a partition still compares fingerprints.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

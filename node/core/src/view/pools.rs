@@ -3,6 +3,10 @@
 //! A restricted host runs the tasks of its pool. It sends no records, has no vote and observes no member. Its facts count
 //! only if they come from itself and concern its pool. It receives the records that its pool's services need, the facts of
 //! its pool, and the members' profiles, health and probe reports.
+//!
+//! The handshake ties the kind of certificate to the host's admission record, and allows a restricted host no calls,
+//! sessions, images or gossip. Records are accepted only from members, so they need no signatures. A service's
+//! coordinator records its completions from the claims of restricted hosts.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,10 @@
 //! Chooses the hosts on which pending slots can run by stopping replicas of a lower rank, and those replicas.
 //!
 //! Every node makes the same plan from the same view. Only the host that claims the slot acts, and it stops only its own tasks.
+//!
+//! Services are planned in the order of their ranks. For the slots that stay pending, the plan is repeated without the
+//! replicas of a lower rank. Candidates are ordered by their highest victim, and then by the number of victims. A stale
+//! view can waste a preemption.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -7,6 +7,16 @@
 //! failure detection, and clocks only have to run at about the same rate.
 //!
 //! Containers keep writing through an orderly restart of shoal, because their leases are [extended](extension) first.
+//!
+//! A member that has granted a lease refuses older claims for a minute after it expires, because the holder may have
+//! begun a term that has not reached the member. The time is limited because that holder may be lost, which leaves a
+//! gap in fencing. A new voter only renews leases during its first lease term, in which earlier leases expire and the
+//! writer records reach it.
+//!
+//! A clone shares a member's key but not its address. A grant therefore counts only if it comes from the address in the
+//! member's admission record, and a node records a new address only while it is connected to a majority that has not
+//! moved. A process at another address that has seen a second process with its key does not hand the member's volumes
+//! over, because its data dates from the cloning.
 
 mod extension;
 

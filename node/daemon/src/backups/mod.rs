@@ -1,4 +1,8 @@
 //! Takes the backups that the core assigns to this host, and reports their results.
+//!
+//! A standby's record allows minutes of lag, so a backup from a standby waits until the copy is younger than the job.
+//! Rounds are paused while the snapshot's last changes are read. A failover ends that pause, so only the copy's seal
+//! decides whether the snapshot is valid.
 
 mod dump;
 mod sender;

@@ -3,6 +3,9 @@
 //! A series remembers the [`Rule`]s that it has had, and keeps what any of them keeps. A change of the policy therefore
 //! shortens no history until an operator confirms it. Independently of that, a new backup deletes at most one earlier
 //! scheduled time, and never a backup of another cluster or the last one before a sharp drop in size.
+//!
+//! Each cluster stores the earlier rules on the target, so they protect the history even if the cluster forgets the
+//! target.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -2,6 +2,8 @@
 //!
 //! The Kubernetes API stores them as JSON in one service label, so a change replaces no task. A service without the label
 //! follows Swarm's rules alone.
+//!
+//! A pod's uid comes from the low half of its task's id, which a retry inherits.
 
 use membership::id::TaskId;
 use membership::record::Digest;

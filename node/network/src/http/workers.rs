@@ -2,6 +2,8 @@
 //!
 //! Each has a single-threaded runtime and its own connections to replicas, so a request never wakes another thread. On
 //! a work-stealing runtime those wakeups add a tenth or more to the cost of a request.
+//!
+//! There is one thread per core, up to four.
 
 use std::io;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! The runtime's part in the [confinement](shoal_model::io::network::confinement) of namespaces, and in network policies.
+//!
+//! The network driver reports which addresses its loaded rules cover, and a container starts only after that, because
+//! the rules see only the first packet of a connection.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -10,6 +10,10 @@
 //!
 //! Every container has the labels of the task, so any of them identifies the pod. The supervisor and the create requests are
 //! among the task's memory files, which outlast a restart of shoal and a prune. A reboot ends the pod.
+//!
+//! Those files also hold the progress of the probes, and whether the pod needs a lease, because a new process finds its
+//! containers before the core has any leases. The sandbox mounts all volumes, so replication sees a writer during a
+//! backoff too. The core learns that a pod has ended only when all its containers and its sandbox have stopped.
 
 mod create;
 mod report;
