@@ -6,6 +6,24 @@
 //! answering. While all members are connected at their advertised addresses, there are no signals and no timer.
 //!
 //! The driver reports connections and traffic to a [`Router`], and executes its [`Action`]s.
+//!
+//! | address | meaning |
+//! | --- | --- |
+//! | advertised | The address that a member publishes. Behind NAT it is private, and two members may have the same one. |
+//! | observed | The source address of a member's packets, as a peer or a relay sees it. |
+//! | alias | A socket address made from the member's id. QUIC uses it for relayed peers, and chitchat for all peers. |
+//!
+//! A node tells a peer its observed address if that is not the advertised one. The peer is behind NAT unless the
+//! address belongs to its own host. A node that has dialled some other address, such as a load balancer's, moves to the
+//! advertised one if it can reach it.
+//!
+//! Each pair has one *control connection*, for probes and cluster state. Tunnels, transfers and sessions have their own
+//! connections, which use the same socket and go to the same address. A NAT or a stateful firewall therefore passes
+//! them, whichever side opens them.
+//!
+//! Connections across NAT or a relay get a keep-alive after at most 15 s of quiet, or after 0.5 s while the pair
+//! exchanges container packets. When a path answers again or gets another relay, its tunnel may exceed the congestion
+//! window once, instead of waiting for QUIC's next probe.
 
 mod peer;
 pub mod redial;

@@ -1,4 +1,31 @@
 //! The search for a relay, and the attempts at a direct path that follow it.
+//!
+//! ```text
+//! A ── Probe ───► up to 8 members ───► B
+//! A ◄─ Reply ──── those that reach B ◄ B
+//! A ── Select ──► the first of them ─► B
+//! ```
+//!
+//! The first reply usually comes through the nearest relay. Members with a public address outside the node's own NAT
+//! are asked first, and later rounds ask the others. Nothing is published. A search starts at these times:
+//!
+//! - A node behind NAT searches 0.1 s after it dials a member.
+//! - Any other node searches when the dial has failed (3 s on `lan`, 8 s on `wan`), which includes each redial of a
+//!   member that is down. Another direct dial gets a head start of 1 s over the relay.
+//! - A relayed connection, or one from behind NAT to a public member, has had no answer for 0.4 s (1 s on `wan`). The
+//!   node also dials the peer directly.
+//! - A direct connection to a member behind NAT has had no answer for 2 s. The node also dials the same address again.
+//! - A direct connection without NAT has timed out, which takes 20 s on `lan`.
+//! - A relayed connection tries for a direct path after 1 s, doubling up to 60 s. The first round asks only public
+//!   members, if there are any.
+//!
+//! The relay tells each end the other's advertised and observed address, and after `Select` both ends dial both. The
+//! advertised one connects hosts on one LAN. The observed one connects hosts whose routers keep one public port for all
+//! destinations, because each side's outgoing handshake opens its router for the other's. A symmetric NAT chooses a
+//! port per destination, so such a pair usually stays relayed.
+//!
+//! A direct connection replaces a relayed one once its handshake has completed, so a link that works only one way is
+//! never chosen. Container packets move at once. Transfers and sessions finish on the path where they began.
 
 use std::net::SocketAddr;
 

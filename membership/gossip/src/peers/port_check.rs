@@ -9,6 +9,10 @@
 //! To make a reset meaningful, every node also listens for TCP on its QUIC port ([`listen_tcp`]). The kernel
 //! accepts connections for a process that is stopped or starved, until the backlog is full. That takes longer than the
 //! grace period: ten observers check once a second, and the backlog holds 1,024.
+//!
+//! A member behind NAT is not checked, because the answer would come from its router, or from an unrelated host with
+//! the same private address. After an orderly stop, such a member gets the usual grace period only from the members
+//! that received its closing packet, which is not retransmitted.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -1,4 +1,7 @@
 //! The limit on the traffic that a node forwards for others: a token bucket with a reserve for small packets.
+//!
+//! The limit covers all pairs together. An eighth of it is reserved for packets of up to 400 bytes, so that a bulk
+//! transfer does not displace probes and leases.
 
 use std::time::Duration;
 

@@ -4,6 +4,9 @@
 //! sources. If a source is at its upload limit, all members are queried again after a delay, since hosts that have
 //! received the image serve it too. An unresponsive member may only be slow, so it is retried until the cluster
 //! declares it down or the retry limit is reached. The search fails once no member is left to query.
+//!
+//! Among the members of one query, those on the same LAN or with a public address are preferred, and those behind a
+//! relay come last.
 
 use std::collections::BTreeMap;
 
