@@ -3,6 +3,10 @@
 //! A failed scrub leaves the file `differs` in the metadata directory. After a failed sync, an image may accept no more
 //! writes, so that marker is outside of it, in the directory of all volumes. It is named after the image's UUID, and so does
 //! not apply to other data that takes the volume's place.
+//!
+//! A snapshot lacks the writes whose writeback has failed, so the writer syncs an image again before it sends a round.
+//! The marker of a failure is the empty file `.shoal-lost-writes-ID`. If a marker cannot be stored, shoal logs an error
+//! and remembers the damage until it restarts.
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -2,6 +2,17 @@
 //!
 //! A round may carry the digest of one slice of its snapshot. The standby hashes the same slice after applying the round. Both
 //! use ordinary reads, so the result does not depend on change tracking, and no snapshot is held for a whole pass.
+//!
+//! A slice has 32 MiB or 2,000 files. Before a planned move stops the task, a whole pass runs in slices of 512 MiB,
+//! without pauses between the rounds. Up to six more rounds follow, until one takes less than a second.
+//!
+//! Nothing is scrubbed while no task runs. If the task has been stopped for over a minute and there is no recent pass,
+//! the new writer receives the final round, and then reconnects with the hashes of all its pages before it starts the
+//! task. A pass is recent for two minutes, plus four times the age of its stream when it ended, up to 32 minutes in
+//! all. After a mismatch, the standby reconnects in the same way, so that the next round repairs it.
+//!
+//! A stream that scans has no scrub. Its standby reconnects after six hours, or after 200 times as long as its last
+//! comparison took. A file that then differs despite the same length and modification time counts as a mismatch.
 
 use std::hash::Hasher;
 use std::io;

@@ -3,6 +3,16 @@
 //! Snapshots are a cache: without them, an inspection walks the volume and a stream starts from an inventory. An index file
 //! lists them, and a lock on the directory protects it. Each reader holds a shared lock on its snapshot, which is not deleted
 //! meanwhile.
+//!
+//! The writer keeps the snapshots of the last three rounds to each standby, and a standby those of the last three that
+//! it received. They survive restarts. An outdated one holds the blocks that were overwritten or deleted since. It is
+//! deleted after 30 minutes, or after 30 s if less than a quarter of the volume is free. A stream that has held one for
+//! 30 s is ended when the volume's free space has halved and is below 10%.
+//!
+//! A new stream offers the writer's ids, and the standby names the one that its copy equals. Standbys share a round's
+//! snapshot of a single volume, so after a failover one can fetch from a newer one in the same way. Without a common
+//! snapshot, both hosts read all data. That adds to the downtime if a failover has to fetch from another standby, and
+//! the two are more than two rounds apart or the group has several volumes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
