@@ -1,4 +1,10 @@
 //! The QUIC endpoint. Server and client share one UDP socket, so each node has a single address.
+//!
+//! An idle node's CPU time is spread over about 40 wakeups per second. Background workers cause only two, so aligning
+//! their timers would gain little. Most are for probes: a node sends eight per second and answers eight, and QUIC
+//! acknowledges each answer in a separate packet after a timer. Fewer probes would delay failure detection. The next
+//! probe cannot carry the acknowledgement: quinn delays it by at most 25 ms on a LAN, and a longer delay would also
+//! postpone retransmissions. Acknowledging at once avoids the timer, but sends 30% more packets.
 
 mod coalescing;
 mod runtime;

@@ -4,6 +4,27 @@
 //! (`shoal_model::io::network::encryption`). Each packet is sent to that host over QUIC, and received packets are written to the
 //! device. A member may send only from its own address and only to this host's. Other packets are dropped, so a member
 //! can neither spoof another host nor reach anything but the networks' tunnels.
+//!
+//! # Cost
+//!
+//! If the kernel's TUN device has UDP tunnel offload, one system call reads or writes up to 64 KiB of a TCP stream, and
+//! shoal splits and merges the packets itself. Otherwise it reads one packet per call, and batches writes on Linux 6.2
+//! or later. This profile of both nodes in `bench network` is from Intel cores, an unlimited link and a build without
+//! LTO:
+//!
+//! | share of the CPU time | stream | round trips |
+//! | --- | --- | --- |
+//! | kernel: the TUN device and the path into the container | 14% | 27% |
+//! | kernel: the UDP socket and the link | 15% | 20% |
+//! | kernel: waiting, interrupts and memory | 9% | 12% |
+//! | encryption | 19% | 3% |
+//! | quinn | 15% | 11% |
+//! | copies, tokio and other libraries | 25% | 25% |
+//! | shoal's own code | 3% | 2% |
+//!
+//! A stream is limited by the work per packet: QUIC encrypts, tracks and copies each one separately. A round trip wakes
+//! a node four times, and passes each host's network stack twice as often as with VXLAN. Only a transport in the kernel
+//! avoids that.
 
 mod batch;
 mod checksum;

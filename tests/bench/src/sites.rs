@@ -2,6 +2,10 @@
 //!
 //! h0 and h1 are public. h2 and h3 share a cone NAT, h4 and h5 each have a symmetric one, and h6 has another cone NAT.
 //! h2, h4, h5 and h6 have the same private address.
+//!
+//! With `--delay 37`, a round trip takes 74 ms to a public host and 148 ms between sites. Each image has 256 KiB of its
+//! own, and a host's first one also needs a base layer of 1 MB. The routers drop unsolicited packets without keeping
+//! state for them, which is the favourable case for hole punching.
 
 use std::net::{Ipv4Addr, UdpSocket};
 use std::time::{Duration, Instant};

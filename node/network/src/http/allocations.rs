@@ -2,6 +2,20 @@
 //!
 //! The counters are thread-local, so they miss the replica and other tests. The proxy shares the test's thread only with
 //! the client, which does not allocate.
+//!
+//! Like nginx and HAProxy, shoal needs two reads and two sends for a plain request. It differs in user space: hyper
+//! turns each head into a header map, allocates new buffers for each message, and passes requests and bodies through
+//! channels. No function but `memmove` takes more than 2% there. This is a `perf` profile of plain HTTP in `bench
+//! ingress`, on Intel cores without LTO:
+//!
+//! | part | share of the CPU time |
+//! | --- | --- |
+//! | system calls | 51% |
+//! | hyper, its parser, header maps and buffers | 15% |
+//! | `malloc` and `memmove` | 11% |
+//! | tokio | 8% |
+//! | routing, retries, timeouts and metrics | 7% |
+//! | the standard library and the rest | 8% |
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;

@@ -6,6 +6,8 @@
 //! Nothing waits for a batch to fill, and large writes bypass the buffer.
 //!
 //! The buffer acts as a part of the kernel's: it drains without a flush, and a later call reports its errors.
+//!
+//! Under the load of `bench ingress`, this saves a fifth of the CPU time. Batching the reads too saves nothing.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice};

@@ -1,5 +1,8 @@
 //! The network probes: a TCP connection, an HTTP request and gRPC's health check. Each uses a new connection, so that it also
 //! tests whether the task accepts one.
+//!
+//! The kernel handles both ends of each connection within shoal's system calls, which is 71% of the node's CPU time in
+//! `bench releases probes`. Reusing connections would avoid that.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};

@@ -3,6 +3,16 @@
 //! The first and the last member are real hosts. The members in between are shoal processes with their own addresses
 //! and a [mock engine](super::mock_engine) each, which share a third host. The replica runs on the first member and is
 //! requested through the last, so the request depends on the block that is allocated after all others.
+//!
+//! A group has joined when its nodes are connected to all earlier members, report all members as ready, and have their
+//! blocks. Until then, they and the seed have CPU priority, because a real host has more than a 300th of two cores.
+//! `--equal-shares` removes the priority, which leaves a joining node about 1% of a core among 200 members. Nodes with
+//! much less may never complete their handshakes, and a healthy member is marked as unstable if three of its ten
+//! observers are stuck like that.
+//!
+//! The shared cores are the limit. 300 idle nodes take more than one of two, which is 17 of the 29 ms that the last
+//! joins cost per member. The rest is a handshake for each of 45,000 pairs, and several broadcasts per join. In a
+//! profile of 120 members, the kernel takes 26% of the CPU time, the C library 16%, quinn 12% and the core 5%.
 
 use std::collections::BTreeSet;
 use std::fs;
