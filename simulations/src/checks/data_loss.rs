@@ -3,6 +3,9 @@
 //! Every crash, freeze or network partition that hits a writer is a case, whether or not a failover follows: at that
 //! moment, its standbys must have all but the last seconds. Only an earlier fault on the writer, the standby or the link
 //! between them excuses a larger lag. The reported loss must be an upper bound whatever the faults.
+//!
+//! A case is also exempt if the volume has no standby yet, or if a new writer term or an operator's edit has followed
+//! the standby's last round.
 
 use std::collections::{BTreeMap, BTreeSet};
 

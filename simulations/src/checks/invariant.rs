@@ -1,4 +1,18 @@
 //! The list of invariants, each with its name in output and the coverage that random runs must give it.
+//!
+//! The descriptions are shown in reports, and omit these bounds and exceptions:
+//!
+//! - `durable`: one disk is enough while only one node is alive.
+//! - `make before break`: an operator, a stop-first update and fencing may stop a ready replica.
+//! - `announced`: a drained host and the first ten minutes of a new service that is starting are exempt. Each host
+//!   beyond three adds 20 s to the two minutes.
+//! - `observers`: beyond 11 members, the lost ones are down within 30 s. Members that reach only one other make none
+//!   unstable except as regular observers, and add a bounded number of probes.
+//! - `paths`, `path warnings`: a path is found within 15 s, and a warning names members that have had none for 45 s.
+//! - `rerouting`: traffic resumes within 3 s of the loss of a relay, and within 10 s of an address change.
+//! - `releases`: two releases exclude each other while their nodes can reach each other. A failed one leaves the last
+//!   good version unless it has a migration, and a rollback runs no migration.
+//! - `pods`: after healing, the model skips the rest of a backoff.
 
 use std::fmt;
 

@@ -10,6 +10,8 @@
 //! - The same applies to a node that outbid a peer whose clock runs ahead and has since released the slot: the epoch is
 //!   stored on the container and disappears with it.
 //! - An engine may execute an earlier process's request late, with the epoch of that time.
+//!
+//! That is harmless, because a node has only one claim per slot at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 

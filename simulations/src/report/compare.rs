@@ -1,6 +1,9 @@
 //! Compares two runs: which metrics improved, which regressed, and whether by more than a given margin.
 //!
 //! A baseline is a run's metrics as JSON ([`RunSummary`]), so any saved JSON output can serve as one.
+//!
+//! Small values must also differ by more than half a second or two replicas. Violations and false verdicts have no
+//! margin, and a metric that is missing from the second run counts as worse.
 
 use crate::metrics::{RunSummary, SUMMARY_VERSION};
 

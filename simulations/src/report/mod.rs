@@ -2,6 +2,9 @@
 //! replay command.
 //!
 //! The page has no scripts and loads no external resources, so it can be mailed, archived and opened years later.
+//!
+//! The time axis starts after the cluster has formed and its replicas are running. In clusters of more than sixty
+//! hosts, one row of the chart of hosts stands for several.
 
 mod baselines;
 mod checks;

@@ -2,6 +2,8 @@
 //!
 //! A trial has a cluster of its own, because an unrelated fault would excuse any loss of availability. It is judged by the
 //! containers on the engines, and all other checks run too.
+//!
+//! `CONTROLLER_RUNS=700 tests/run --sim the_trials_pass` runs only these trials.
 
 use std::collections::BTreeSet;
 

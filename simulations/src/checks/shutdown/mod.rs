@@ -5,6 +5,9 @@
 //! - The *writer* is the host whose task wrote last, until an operator takes the data from it.
 //! - The *final entry* is the writer's last one, apart from edits by other programs after the handover.
 //! - A standby is *available* if it was replicating when the shutdown began, and both hosts stayed healthy.
+//!
+//! The check also fires if an operator overwrites the standby's copy between its last inspection and the power-off,
+//! which the writer cannot know of. The data is then still on the writer's disk, and the service waits for that host.
 
 mod health;
 

@@ -5,6 +5,9 @@
 //! minutes (traffic and false verdicts); individual nodes publish updates (propagation delay); individual nodes crash
 //! (time until all agree). Each cluster is a simulated world on its own thread. Links, cores and phases use the
 //! seed, but chitchat and tokio's `select` use OS randomness, so results vary slightly between runs.
+//!
+//! Messages take 1 to 3 ms. Only the core's messages that are larger than a packet are retransmitted, and a lost
+//! handshake is retried after a timeout, which is harsher than QUIC.
 
 mod cluster;
 mod format;

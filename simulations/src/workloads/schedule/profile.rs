@@ -1,5 +1,8 @@
 //! The outline of a random run: its size, its density of faults and its workloads. Each is drawn independently of the
 //! others, so that every combination occurs.
+//!
+//! Half of the runs have one fault at a time, with pauses for recovery. The others mix two to eight kinds of fault,
+//! which overlap. To add a workload, give it a variant and a share.
 
 use std::collections::BTreeSet;
 

@@ -2,6 +2,32 @@
 //!
 //! [`dial`] opens connections, [`carry`] takes packets through routers and relays, and [`truth`] tells the checks which
 //! hosts can reach each other. A run without sites uses none of this.
+//!
+//! In a run with NAT, one or two hosts are public. The others are at sites, alone or on a shared LAN, and most sites
+//! use the same private addresses. A router is a port-restricted cone or a symmetric NAT, and drops an unused mapping
+//! after 30 s. A schedule lists its sites:
+//!
+//! ```text
+//! [[sites]]
+//! nat = "symmetric"
+//! subnet = 0  # 192.168.0.0/24
+//! hosts = [2, 3]
+//! ```
+//!
+//! Such a run has more outages of its public hosts, more clones, and three faults of its own. `address-change` gives
+//! the router of the host's site another public address, and `mapping-loss` makes it forget its mappings. With
+//! `relay-refusal` the hosts stop relaying, but keep running.
+//!
+//! For the checks, a link is cut if its hosts cannot dial each other and have neither a punched hole nor a possible
+//! relay. The loss of the only relay is therefore a partition, and the loss of one of two excuses nothing on other
+//! hosts.
+//!
+//! QUIC, with its handshakes and migration, is a model. It has these limits:
+//!
+//! - In a run without sites, a cut link is never relayed. One scripted test covers that case.
+//! - Only runs with sites use the product's redial schedule. Crossed dials need no tie-break.
+//! - Public hosts have addresses in 10.0.0.0/8, so rules for globally routable addresses do not apply to them.
+//! - Container packets, relay rate limits, and restricted or older hosts behind NAT are not simulated.
 
 mod carry;
 mod dial;
