@@ -18,8 +18,8 @@
 //! *stand-ins*: the nodes that would observe them if only unaccused members existed. A node acts as one only while
 //! enough of its regular targets fail to respond.
 //!
-//! That means a quarter of its targets, or a single one while a tenth of all hosts are silent. A stand-in that is
-//! accused itself makes no member unstable, because a host that reaches almost nobody stands in for all others.
+//! The threshold is a quarter of those targets, or a single one while a tenth of all hosts are silent. A stand-in that
+//! is accused itself makes no member unstable, because a host that reaches almost nobody stands in for all others.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -11,7 +11,7 @@
 //!   stored on the container and disappears with it.
 //! - An engine may execute an earlier process's request late, with the epoch of that time.
 //!
-//! That is harmless, because a node has only one claim per slot at a time.
+//! A lower epoch is harmless, because a node has only one claim per slot at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,7 +3,7 @@
 //! A hold never stops a task. It is part of the service's record, so an update that is concurrent with the resume can bring
 //! it back.
 //!
-//! It blocks new claims and the ticks of a schedule.
+//! A held service gets no new claims, and its schedule does not run.
 
 use std::collections::BTreeSet;
 

@@ -4,7 +4,7 @@
 //! There is no lock. Every host sorts the replicas that are waiting to move, and stops its own when those ahead of it leave
 //! room. A replica that is not ready never waits, because its move takes nothing away.
 //!
-//! They must have left room for two takeover delays.
+//! A host acts only after the room has lasted for two takeover delays.
 
 use membership::id::NodeId;
 use membership::member::MemberState;

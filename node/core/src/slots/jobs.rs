@@ -10,7 +10,7 @@
 //! change or partition no job slot is taken over until records were requested from the peers. Two nodes must not start
 //! a slot at the same time either, so a claim is published shortly before its task starts.
 //!
-//! That lead is half a takeover delay, or longer on an overloaded node.
+//! The task starts half a takeover delay after its claim, or later on an overloaded node.
 
 use std::collections::BTreeSet;
 

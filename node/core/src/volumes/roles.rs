@@ -3,7 +3,7 @@
 //! This visits every volume of the cluster. Lease renewals and most task events change none of its inputs, so those are
 //! collected in a value that can be compared with the previous one.
 //!
-//! The cost of a change is therefore linear in the number of volumes, and that of a task event or a lease renewal in
+//! The cost of a change is still linear in the number of volumes, and that of a task event or a lease renewal in
 //! the host's own volumes. `cargo bench -p simulations --bench databases` measures it.
 
 use std::collections::{BTreeMap, BTreeSet};

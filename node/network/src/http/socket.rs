@@ -7,7 +7,7 @@
 //!
 //! The buffer acts as a part of the kernel's: it drains without a flush, and a later call reports its errors.
 //!
-//! Under the load of `bench ingress`, this saves a fifth of the CPU time. Batching the reads too saves nothing.
+//! In `bench ingress`, batching the sends saves a fifth of the CPU time. Batching the reads too saves nothing.
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind, IoSlice};
