@@ -2,6 +2,9 @@
 //!
 //! The device disappears when this process exits, and the kernel removes the tunnels on top of it. While shoal is down,
 //! packets of encrypted networks are therefore dropped instead of leaving the host in plaintext.
+//!
+//! The transport is chosen for each pair of hosts, and no container restarts when it changes. After a restart behind
+//! NAT, plain VXLAN goes to a host on the same LAN only once the two have reconnected.
 
 use std::io;
 use std::sync::Arc;

@@ -2,6 +2,12 @@
 //!
 //! Nothing on the disk takes part, because a clone has the same disk. Neither does the boot id: a host that reboots must
 //! count at once, also when the majority depends on it.
+//!
+//! The fingerprint consists of hashes of the machine's UUID, the MAC address of the advertised interface and, for a
+//! private address, the MAC address of that interface's IPv4 default gateway. It applies once any member has been
+//! behind NAT. A new public address, a relay or a reboot does not change it. If the router is down when shoal starts,
+//! the host's grants count again once the router responds; after ten minutes, the host is treated like one with a new
+//! router.
 
 use std::fs::read_to_string;
 use std::net::{IpAddr, Ipv4Addr};

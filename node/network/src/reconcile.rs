@@ -1,4 +1,20 @@
 //! One reconciliation of the kernel's network state with the desired state.
+//!
+//! It manages these objects, checks them every five seconds and whenever a device changes, and logs each repair:
+//! - For each overlay network, a bridge network in the engine, named `sh` and the start of the network's id.
+//! - For the tasks of a namespace that have no other network, `shoal-namespace-NAME`, with the device `sn...`.
+//! - A VXLAN device `sv...` in each bridge. Unencrypted networks have a second one, `svn...`, for hosts across NAT.
+//! - For encrypted networks, `shoal1` (WireGuard) and `shoal0` (the QUIC tunnel). Both have the same MTU, so two hosts
+//!   can switch at any time. They use WireGuard if they have completed a handshake within the last three minutes.
+//! - The nftables tables `shoal`, for virtual IPs and published ports: see `nft list table ip shoal`. A first packet
+//!   that arrives in the microseconds of their replacement can be dropped, and TCP retransmits it after a second.
+//! - The iptables chain `SHOAL` for published ports, called at the end of `DOCKER-USER`. Hosts with a firewall also
+//!   have `SHOAL-INPUT`, called at the start of `INPUT`. Both are checked whenever the firewall changes.
+//! - The sysctls `net.ipv4.ip_forward=1` and `net.bridge.bridge-nf-call-iptables=1`, and `rp_filter` and
+//!   `route_localnet` of the bridges.
+//!
+//! `shoal leave` removes the devices, tables and chains, and the bridge networks to which no other container is
+//! attached.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -2,6 +2,9 @@
 //!
 //! Recursive resolvers are used to follow CNAMEs and to find the zone's authoritative servers. The record itself is looked
 //! up at those servers, because a resolver would cache its absence.
+//!
+//! Only the authoritative servers that this host reaches must have the record. If it reaches none, it asks its
+//! resolvers.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

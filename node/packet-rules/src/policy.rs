@@ -5,6 +5,10 @@
 //! Isolated addresses are therefore in plain sets, and any other miss drops the packet.
 //!
 //! An address stands for a task, so the bridge rules tie each address to the bridge port of its container.
+//!
+//! These address checks see every packet on the host's bridges, so a host whose networks have no selected task has
+//! none. Between a container's start and the next reload, one with `NET_RAW` can use an address that belongs to no
+//! task. ICMP errors for an allowed connection pass.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;

@@ -2,6 +2,10 @@
 //!
 //! A name is validated with DNS-01 if a member has a DNS hook for its zone, and otherwise with HTTP-01. A host name needs no
 //! certificate of its own if a wildcard covers it.
+//!
+//! A name that already has a certificate keeps it until the wildcard is issued. For a name that only a wildcard DNS
+//! record serves, a node with an HTTP listener tries HTTP-01 first: the TXT record would take the name offline, and
+//! resolvers cache that for the zone's negative TTL. If that fails, the node uses DNS-01 and logs a warning.
 
 use std::collections::{BTreeMap, BTreeSet};
 

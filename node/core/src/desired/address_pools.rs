@@ -1,5 +1,10 @@
 //! Address pools for networks that request no subnet: Swarm's `--default-addr-pool`, or by default `10.1.0.0/16` to
 //! `10.251.0.0/16`.
+//!
+//! A new range avoids the members' addresses, and the DNS servers of the host that accepts the command, as read when
+//! shoal started. The ingress network gets its range when the first port or route is published, and is listed as
+//! `10.255.0.0/16` until then. It keeps that smaller range if the cluster has pools of its own, or if the rest of the
+//! /14 contains a network, a member or a DNS server. If the range itself contains a member or a DNS server, it moves.
 
 use std::net::Ipv4Addr;
 

@@ -7,6 +7,9 @@
 //! the replicas have moved out of its reach.
 //!
 //! Two holders that see each other's announcements give up after different timeouts, so they need no connection.
+//!
+//! The first standby probes after 1.5 s without an announcement, for 0.3 s. A holder that a new constraint excludes
+//! waits for at most 5 s for a standby to take the address.
 
 use membership::id::NodeId;
 use membership::member::MemberState;

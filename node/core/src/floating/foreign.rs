@@ -2,6 +2,9 @@
 //!
 //! A member announces its address every second, and its kernel keeps the address for at most [`LIFETIME`] after the last
 //! announcement. A machine that uses the address for longer without announcing it is therefore not a member.
+//!
+//! The address is then paused, so that it is not taken when that machine is switched off. A host that already holds it
+//! keeps it. A machine that announces it every few seconds, such as another cluster's holder, does not pause it.
 
 use membership::time::{Instant, Millis};
 use shoal_model::io::floating::{LIFETIME, Mac};

@@ -3,6 +3,11 @@
 //! Claims are facts, and the failure detector decides which of them count. The provider obeys the last call, whoever made
 //! it. The holder therefore calls again whenever another member may have done so: after that member's claim has ended, and
 //! when it is lost or returns.
+//!
+//! A failed call is retried after 1 s, with a backoff of up to a minute. After three failures, or one timeout of a new
+//! holder's call, the next candidate tries. A holder that is drained or excluded keeps the address until another host's
+//! call has succeeded, and a stopping node waits up to 10 s for its successor. In a network partition, only a side with
+//! a majority repeats its call.
 
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};

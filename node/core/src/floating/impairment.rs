@@ -3,6 +3,8 @@
 //! An impaired host ranks below all others, including drained ones, but still holds the address if it is the last. To
 //! prevent flapping, a holder counts as impaired only after a delay and recovers at once, while a standby counts as impaired
 //! at once and recovers only after a hold-down time.
+//!
+//! For a missing listener or a broken overlay, the delay is 10 s and the hold-down time 60 s.
 
 use std::collections::BTreeSet;
 

@@ -3,6 +3,14 @@
 //! Each member works out how well it could serve each address, and publishes that as its candidacy. The elections in `arp`
 //! and `hook` need no majority, because two holders cost connections but no data. A holder keeps the address until it fails
 //! or a candidate with a higher priority appears, so a host that joins or returns moves nothing.
+//!
+//! Candidates rank as follows, and a DNS name lists those of the highest rank:
+//! - First, the hosts to which none of the following applies.
+//! - Second, drained hosts, and those whose packet rules are not loaded.
+//! - Third, hosts that lack a listener of another candidate, whose overlay networks reach no other host, or whose hook
+//!   fails. A failing hook alone does not remove a host from DNS. Only the TLS API of a host of the first rank counts
+//!   as a listener that others lack.
+//! - Last, hosts on which shoal is stopping, and drained hosts with a problem of the third rank.
 
 mod arp;
 mod election;

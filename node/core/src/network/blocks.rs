@@ -6,6 +6,9 @@
 //! claims it in the meantime: a node that already uses the block, or a node with a smaller id that also chose it. If
 //! two nodes still end up using the same block (during a network partition), the node that started later releases it.
 //! All nodes reach the same result.
+//!
+//! The node that releases a block replaces its tasks. A task that can write to a named volume or a bind mount stops
+//! first, unless its service updates `start-first`. The last address of a subnet is never assigned to a task.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,9 @@
 //! Builds the desired network config for this host's network driver and name server from the view.
 //!
 //! The entries of unchanged services are copied from the previous config, which is much faster than deriving them.
+//!
+//! The replicas of a host that was down get connections again once it reports that they run. If the same shoal process
+//! returns, as after a network partition, they get them within two takeover delays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -2,6 +2,10 @@
 //!
 //! Replicas in other zones stay in the network config, so that their connections continue and retries can reach them.
 //! [`eligible`](shoal_model::io::network::eligible) and the HTTP ingress choose among the replicas that are marked here.
+//!
+//! The case of a zone's name is ignored. No client prefers the replicas of a host without a zone. For connections other
+//! than HTTP requests, a canary counts as a replica of its zone, but a zone that has only canaries uses all replicas. A
+//! Kubernetes Service's `trafficDistribution` also applies to an Ingress.
 
 use shoal_model::io::network::config::Backend;
 use shoal_model::spec::ServiceSpec;

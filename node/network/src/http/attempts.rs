@@ -5,6 +5,9 @@
 //! A crashed host does not close its connections, and a timeout would also cut slow requests. An attempt therefore ends
 //! when the network config reports the loss of its replica. A mere suspicion is enough only if the request is unsent or
 //! read-only: a host that was just paused could otherwise apply a PUT after the client's next one.
+//!
+//! After an unreachable replica, those on other hosts come next. A request leaves a suspected host only if another host
+//! has a ready replica. A write that got an invalid response is not sent again.
 
 use std::future::pending;
 use std::net::{Ipv4Addr, SocketAddrV4};

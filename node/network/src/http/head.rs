@@ -2,6 +2,9 @@
 //!
 //! Hop-by-hop headers (RFC 9110, section 7.6.1) are removed. The client's address and scheme are added in the usual
 //! forwarding headers. Values that the client sent in those headers are discarded to prevent spoofing.
+//!
+//! `Upgrade: h2c` is ignored, because later requests would bypass the routes. No `Via` header is added.
+//! `Proxy-Authenticate` is not relayed, so a client must send `Proxy-Authorization` unasked.
 
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;

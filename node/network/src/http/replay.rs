@@ -2,6 +2,9 @@
 //!
 //! A body is copied while it streams to the first replica, so the request is not delayed. A retry sends the copy and then
 //! continues with the rest of the client's body.
+//!
+//! A node keeps the bodies of at most 512 requests, of up to 64 KiB each. A body is not sent again after its trailers,
+//! or if it went to an `h2c` replica.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};

@@ -4,6 +4,10 @@
 //! requests from this node. A sticky session, a canary's share and a zone preference come first, in that order. An
 //! unreachable replica is briefly avoided while there are others. That is rare, because a replica that is stopping or
 //! unhealthy is removed from the desired network config first.
+//!
+//! Rules match a path both with and without its repeated slashes. When its replica is gone during a canary release, a
+//! sticky session moves to a replica of the same version. A request leaves its zone if the replicas there do not
+//! respond.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddrV4};
 use std::sync::Arc;

@@ -1,6 +1,9 @@
 //! The requests that middlewares send to authentication services and for error pages.
 //!
 //! They use internal routes, and so are balanced, pooled and retried like the requests of clients.
+//!
+//! The client's own copies of the headers in `authResponseHeaders` are removed even if the service sets none, and also
+//! if they are spelt with `_`. If no replica serves an error page, the client gets the original response.
 #![allow(clippy::result_large_err, reason = "the error is the response that is sent to the client")]
 
 use std::sync::Arc;

@@ -4,6 +4,8 @@
 //! names (`shoal_model::io::network::names`) from the current desired network config, and responses have a TTL of zero, so they
 //! are never staler than this node's view. Other names are forwarded to the host's resolvers. A container's second name
 //! server is on another host, so names still resolve while this process is down.
+//!
+//! That server is asked only if the first does not respond or returns SERVFAIL.
 
 mod handler;
 mod upstream;

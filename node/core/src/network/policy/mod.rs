@@ -2,6 +2,17 @@
 //!
 //! Egress rules apply on the client's host, and ingress rules on the server's. `identity` describes each task as policies
 //! see it, and [`resolve`] turns selectors into addresses.
+//!
+//! The edge cases are:
+//! - A host that cannot load its rules, or lacks `br_netfilter`, does not start selected tasks; they fail after 30 s.
+//!   Its earlier rules stay, and can cut off a pod that restarts meanwhile.
+//! - A client that the host has not heard of yet is denied for that moment, and TCP retransmits.
+//! - The tasks of a member that is down no longer match as peers, but their open connections stay.
+//! - A host that is cut off keeps its last policies. Released addresses are reused last, and after 10 s at the
+//!   earliest, so that outdated rules rarely match another task.
+//! - The label `shoal.allow-from` arrives with its service, whereas a pod can reach a host before its policy.
+//! - Connections from a node's own processes to its node ports pass. So does an Ingress, because the built-in proxy is
+//!   no pod that a rule could name.
 
 pub mod identity;
 pub mod resolve;
