@@ -3,6 +3,14 @@
 //! Every node records the changes and the host failures that it sees. The events of its own tasks, addresses and deletions of backups, its host's problems
 //! and the authors of its commands are known only here, so it copies those to one other member.
 //! A query merges the files of all members.
+//!
+//! Beyond 64 KiB a day for one subject and kind, events go to the overflow. Events are in plain text, and are synced at
+//! most four times a second, so a power cut can lose the last moment. A copy that is still waiting for another member
+//! is not made after a restart. Restricted hosts neither send nor receive copies, and members show their events and
+//! saved logs only while the service exists.
+//!
+//! A deploy that changes nothing adds no event, and a one-time warning is repeated at most once a minute. A host that
+//! crashes records no release of its floating addresses.
 
 use std::collections::VecDeque;
 use std::io;

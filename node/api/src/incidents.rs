@@ -1,4 +1,9 @@
 //! Records the incidents of hosts in the event history, and builds the dashboard's short timeline.
+//!
+//! The event of a failure or a drain is extended as the replicas move, and `shoal events --follow` prints the
+//! extensions of the first minute. A recovery time counts from the detection of the failure, and compares the clocks of
+//! two hosts. If clocks differ by more than 30 s, a failure is listed more than once. A node without a majority says
+//! that it "lost contact" with a host, so both sides of a partition are shown.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,7 @@
 //! Drives the notifier: polls the core, surveys the hosts as `shoal status` does, and sends the requests.
+//!
+//! Disks, unprotected images, the warnings of hosts and a standby's lag are known only from the survey, so their alerts
+//! take up to 30 s longer. Three members survey the hosts, or ten after a failed delivery.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,6 +2,12 @@
 //!
 //! The problems are the alerts that no other event reveals. Each node checks only its own host and its own view of the records,
 //! so this causes no traffic while nothing changes, and needs no notification target.
+//!
+//! It checks every 10 s and ignores silences. A problem is recorded within 30 s, or after 10 min where its alert has
+//! that delay, and its end within 20 s. After a restart, a node records its current problems again; a problem of its
+//! own host that ended in between has no end event. A standby's lag has no event, and that of a backup omits the error
+//! message, which viewers may not read. The viewer of a namespace does not see the problems of hosts, and members do
+//! not show those of restricted hosts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,6 +3,10 @@
 //! A session stands for the credential with which it was opened. That credential is looked up on every request, so its
 //! revocation, its expiry and its user's grants apply at once. The page sends the session as a bearer token. A cookie would
 //! also go to the other ports of the host, on which users publish their services (RFC 6265, section 8.5).
+//!
+//! A user's 33rd session on a node ends the least recently used one. The node refuses an action whose `Sec-Fetch-Site`
+//! or `Origin` header shows that another origin sent it. The audit log has `(dashboard)` after the credential of a
+//! session.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

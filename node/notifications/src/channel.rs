@@ -1,4 +1,9 @@
 //! Delivery to one target: this member's turn, retries, heartbeats, and its copy of the log.
+//!
+//! Retries back off from 10 s to 5 min, and follow `Retry-After` for up to an hour. A sender forgets the missed alerts
+//! when it restarts. A repeated message has the same id if it lists the same changes. A member without a majority
+//! reports its failed requests only in its own log. No other member takes over a heartbeat from one that cannot reach
+//! the monitor.
 
 use std::collections::{BTreeMap, BTreeSet};
 

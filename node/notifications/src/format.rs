@@ -2,6 +2,8 @@
 //!
 //! Alerts quote names and the errors of users' programs. Chat services get them in a code block that the text cannot close,
 //! and with mentions disabled.
+//!
+//! For ntfy, problems have the priority `high`.
 
 use serde_json::{Value, json};
 use shoal_model::io::notifications::MessageFormat;

@@ -1,4 +1,7 @@
 //! One poll from the perspective of one target: which alerts concern it, and how long they must last.
+//!
+//! A minority waits at least 60 s, and resolves only the alerts about hosts. A host's warning waits 10 min while its
+//! disk is nearly full. The images on restricted hosts are not covered.
 
 use std::collections::BTreeSet;
 

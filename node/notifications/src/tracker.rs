@@ -1,4 +1,13 @@
 //! Debounces the alerts of one target, and finds those whose state differs from the target's log.
+//!
+//! When one alert is due, others that are at least 10 s old join its message, unless a drain or an update explains
+//! them. Lost writes come first, then causes before their consequences. At most 1,500 alerts are open per target. After
+//! a restart of all hosts, open alerts are not announced again, and the delays of new ones start again.
+//!
+//! A silence stops neither heartbeats nor the recovery of an alert that was announced. A crash loop is announced after
+//! about five crashes if they are far apart, and ends with a new spec or 10 min after the failures. A job's alert ends
+//! with a successful run. Lost writes have no recovery, but the message about the host's return names the conflict
+//! copy.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,6 @@
 //! Encryption of secrets at rest, the keys that operators handle, and the credentials of API clients.
+//!
+//! shoal clears its own buffers of secrets after use, but the HTTP library and the kernel do not.
 
 pub mod asset_keys;
 pub mod credentials;

@@ -1,4 +1,7 @@
 //! Authentication: node keys, the cluster token, tickets, and the certificates and signatures derived from them.
+//!
+//! There is no CA. A node's certificate is signed with a key derived from the token, so any member can admit a new one.
+//! A member signs the certificate of a restricted host.
 
 pub mod identity;
 pub mod pool;

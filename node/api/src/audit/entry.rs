@@ -1,4 +1,4 @@
-//! The entries of the audit log, and queries over them. docs/operations/audit.md describes the keys.
+//! The entries of the audit log, and queries over them. docs/operations/security.md describes the keys.
 
 use std::collections::BTreeMap;
 

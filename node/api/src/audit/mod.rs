@@ -2,6 +2,9 @@
 //!
 //! A line is appended to this host's files and copied to one other member, so the loss of a host erases no entry. A query
 //! merges the files of all members by the entries' ids.
+//!
+//! Results, reads and refusals are copied asynchronously, and the entries of a locked node are not copied. Days without
+//! entries do not count towards the retention, so a clock that jumps ahead does not expire the log.
 
 mod entry;
 mod limiter;

@@ -1,5 +1,8 @@
 //! The audit entries of a request. Besides its own, it gets one for each other object that it changes, and for the Secrets
 //! that a list or a watch returns.
+//!
+//! An entry names up to 16 Secrets of one namespace. A change without effect has the `fields` `(unchanged)`, and the
+//! action of a dry run ends in `(dry run)`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The entries of the event history. They are stored and served as JSON; docs/operations/events.md describes the keys.
+//! The entries of the event history. They are stored and served as JSON; docs/operations/monitoring.md lists the keys.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;

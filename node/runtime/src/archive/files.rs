@@ -2,6 +2,8 @@
 //!
 //! A file is named `TASK.GROUP`, so eviction decrypts nothing. It holds the length of the encrypted header in two bytes,
 //! that header, and the encrypted log. The task's id is authenticated with both.
+//!
+//! The service that uses the most space loses its oldest log. Its failures count apart from its other tasks.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};

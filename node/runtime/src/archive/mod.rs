@@ -2,6 +2,9 @@
 //!
 //! A log is saved when its task exits, because an engine does not sync its logs and a prune removes them. It is saved again
 //! before the container is removed. A removal waits for the engine for a limited time, but not for the write.
+//!
+//! That limit is 10 s, or 2 s if the container could not be stopped. The log then says "output is missing" with the
+//! reason. While more than eight logs are being saved, each is limited to 64 KiB.
 
 mod files;
 mod format;

@@ -1,4 +1,9 @@
 //! The web dashboard: its files, login and actions, and in this file the overview that it polls.
+//!
+//! The page loads no external resources. It follows the last 200 lines of each task's log, up to 2,000 lines in all,
+//! and its search covers the latest 1,000 stored events. Green is healthy, blue is in progress, amber needs attention,
+//! red is an outage, and grey is idle. Tab and Enter reach everything, `/` focuses the search field, and Escape closes
+//! a panel.
 
 pub(crate) mod actions;
 pub(crate) mod files;

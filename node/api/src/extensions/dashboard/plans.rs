@@ -1,4 +1,8 @@
 //! The plans that the dashboard shows before an action: the core's preview of the change, and the what-if plan of its placement.
+//!
+//! A plan is checked against the namespace's policy, limits and quota, but the pod template of a Kubernetes workload
+//! only when the action is confirmed. Other changes, such as a host's failure, can still make the placement differ from
+//! the plan.
 
 use axum::Json;
 use axum::extract::Path;
