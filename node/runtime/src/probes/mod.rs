@@ -1,4 +1,7 @@
 //! Runs the hooks and probes of a task, for both runtimes. [`shoal_model::lifecycle::probing`] decides what runs when.
+//!
+//! If one failure cannot change a task's state, a plain HTTP response is read up to 20 ms after the request, together
+//! with those of other tasks. The connection stays open until then.
 
 mod connection;
 mod redirect;

@@ -14,7 +14,8 @@
 //! ```
 //!
 //! Secrets and configs are kept in memory under the directory in the task's `SHOAL_FILES` variable, at the paths that
-//! they would have in a container: `$SHOAL_FILES/run/secrets/key`.
+//! they would have in a container: `$SHOAL_FILES/run/secrets/key`. Only shoal's user and the group of the service's
+//! user can enter that directory. Setting another owner requires shoal to run as root. There are no secret plugins.
 //!
 //! Under systemd the unit needs `KillMode=process`, or systemd kills the tasks together with shoal.
 
