@@ -9,6 +9,9 @@
 //! These address checks see every packet on the host's bridges, so a host whose networks have no selected task has
 //! none. Between a container's start and the next reload, one with `NET_RAW` can use an address that belongs to no
 //! task. ICMP errors for an allowed connection pass.
+//!
+//! With rules for 1,000 pods, one CPU-bound TCP stream between two network namespaces on a bridge lost about 8% of its
+//! throughput (the median of 20 interleaved pairs of runs, on a busy virtual machine with two cores).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
