@@ -1,4 +1,7 @@
 //! The on-disk state of a group's volumes. Runs at most one disk job on them at a time.
+//!
+//! Inspections detect outside changes from file metadata. They use at most 5% of the time, so they run less often than
+//! every five seconds on volumes with very many files.
 
 use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::{Position, VolumeMark};

@@ -6,6 +6,10 @@
 //!
 //! A tmpfs covers each mount. The engine then counts the volume as used but does not open its directory, so the anchor also
 //! starts while the image of a sized volume is not mounted, as after a reboot.
+//!
+//! The anchor has neither a network nor capabilities, and its image is `shoal-anchor:1`. The engine restarts it after a
+//! reboot, and it is replaced if it is removed. It goes away when there is nothing to protect, or the node leaves the
+//! cluster.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

@@ -1,4 +1,7 @@
 //! Disk space limits for volume copies, so that another host's data never fills this host's disk.
+//!
+//! A host that has refused a copy tries again when 10% more space is free, and otherwise at intervals that grow from a
+//! minute to an hour.
 
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};

@@ -1,5 +1,7 @@
 //! The node's single cgroup freezer, shared by replication rounds and exports. With two freezers, each could thaw
 //! containers that the other relies on being frozen.
+//!
+//! An exec through shoal's socket postpones the next freeze by up to 2 s while it starts.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

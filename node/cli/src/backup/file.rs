@@ -1,4 +1,6 @@
 //! `shoal backup FILE` and `shoal restore FILE`: the cluster state in an encrypted file.
+//!
+//! The state is that of the node that is asked, so the command warns if other members may have changes that it lacks.
 
 use std::fs::File;
 use std::io::{self, Read, Write};

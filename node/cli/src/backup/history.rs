@@ -1,4 +1,8 @@
 //! Chooses whose backups a restore uses. A cluster and those that were restored from it can all have written to a target.
+//!
+//! A restore from the cluster's own target uses its backups, and the earlier ones of the clusters that it was restored
+//! from. A restore from a location uses the latest cluster's history, and needs `--cluster` if clusters have written
+//! side by side. A copied data directory counts as the same cluster. A backup's time comes from the host that took it.
 
 use std::collections::BTreeMap;
 

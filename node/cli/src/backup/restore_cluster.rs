@@ -1,6 +1,10 @@
 //! `shoal restore --from`: restores the cluster state with all services held, imports the volumes, and ends the holds.
 //!
 //! The command keeps no state. When it is repeated, [`RestoreProgress`] tells from the node's records what is left to do.
+//!
+//! A repeated command uses the same backups and skips the finished volumes, but imports a group of several volumes
+//! again while its services are held. `--at` selects earlier backups, together with the cluster state that was saved
+//! right after them.
 
 use std::collections::BTreeSet;
 

@@ -3,6 +3,10 @@
 //! The new binary is first staged and tried on every host. The hosts then restart one by one, and the cluster must
 //! [recover](super::health) in between. A host that already runs the same bytes is skipped, so the command resumes after a failure.
 //! Nodes never replace themselves, because one bad binary could then break all hosts at once.
+//!
+//! On a member, the command needs root or passwordless `sudo` locally. Without the Debian package, the systemd unit
+//! stays as it is. `shoal-simulate` comes from the release, or from beside a single binary; if there is none, a host
+//! keeps its own. A single file is installed without a checksum.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};

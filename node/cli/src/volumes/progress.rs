@@ -1,4 +1,6 @@
 //! The progress of an export or import on standard error: one updating line on a terminal, an occasional line in a log.
+//!
+//! Without a terminal, a line is written every ten seconds.
 
 use std::io::{self, IsTerminal};
 use std::sync::atomic::{AtomicU64, Ordering};

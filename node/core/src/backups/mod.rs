@@ -3,6 +3,10 @@
 //! Every member derives the same `series` from the records, and the same order of hosts for each. The first host records
 //! that it has begun, and the others wait for as long as it is alive. After a failure it is the next host's turn. Two hosts
 //! may take the same backup while their views differ, which is harmless because each attempt writes its own objects.
+//!
+//! Each host takes one backup at a time for each target. Two targets read the same volume or dump in turn, unless the
+//! first accepts no data for 15 s. The cluster state is also backed up after the other series, so that it has the
+//! services and secrets of the newest data.
 
 mod lineage;
 pub(crate) mod series;

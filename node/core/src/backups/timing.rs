@@ -1,4 +1,13 @@
 //! When a series is due, whose turn it is, and what operators are told about it.
+//!
+//! A new service's first backup is due within five minutes, and one backup makes up for all missed times. After a
+//! failure, or if a standby does not catch up within 60 s, the next host with the data tries, with a delay that doubles
+//! from 5 s to 30 minutes. The next host also begins if the first dies, or is alive but has not begun after 15 minutes.
+//! An attempt fails after 24 hours.
+//!
+//! A series is `idle` while no backup is due, `pending` or `running` while one waits for a host or is being taken,
+//! `failed` when the hosts have tried and keep retrying, and `blocked` if no host can take it. It is `paused` with its
+//! target, and a dump is `stopped` while its service has no replicas.
 
 use membership::id::NodeId;
 use membership::time::{Millis, Wall};

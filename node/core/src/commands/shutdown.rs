@@ -7,6 +7,9 @@
 //! a new inspection of all copies.
 //!
 //! The engine stops the remaining tasks, but runs no hooks. The node therefore stops those with a stop hook itself.
+//!
+//! If the last inspection finds a copy changed or removed, the wait begins again. A change that a plain container makes
+//! after it stays on this host, and becomes a conflict copy if another host has written the volume meanwhile.
 
 use std::collections::BTreeSet;
 

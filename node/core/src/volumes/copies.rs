@@ -2,6 +2,9 @@
 //!
 //! A standby copy stays where it is, unless its host is paused, a host that suits the group's companions better is free, or
 //! rebalancing needs the copy on its target. A new copy goes to another zone first, then to the host with the fewest standby copies, then by the slot's hash.
+//!
+//! An unreachable host keeps its copy for ten minutes, unless a drain has to move a Kubernetes pod. If the copy on a
+//! drained host is damaged and no other host can take it, it is rebuilt on the drained host.
 
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};

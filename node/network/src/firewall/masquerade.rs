@@ -1,6 +1,9 @@
 //! Checks that the engine's NAT rules exist, without which tasks cannot reach anything outside the cluster.
 //!
 //! `nft flush ruleset` deletes them, and the engine creates them only when it starts.
+//!
+//! On a host with an overlay network, their loss is reported within 30 s, from the rules alone. An engine that runs
+//! with `--iptables=false` passes the check if the host has any masquerading rule.
 
 use crate::tool::run;
 

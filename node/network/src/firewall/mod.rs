@@ -4,6 +4,10 @@
 //! The engine drops external traffic to published ports. A host firewall such as ufw drops the containers' DNS queries,
 //! the pods' requests to the API, and the VXLAN packets that come out of the encrypting devices. The ports between hosts
 //! are left to the operator.
+//!
+//! With ufw and other users of iptables, the chain `SHOAL-INPUT` admits the internal traffic. The rules are restored as
+//! soon as the kernel announces a reload, or within five seconds with legacy iptables. With the engine's nftables
+//! backend, bridges have the gateway mode `nat-unprotected`, and shoal's own rules isolate them.
 
 mod chains;
 mod firewalld;

@@ -2,6 +2,11 @@
 //!
 //! A round takes the next few paths of each kind in turn, so its cost does not grow with the cluster. Every node starts
 //! after its own id, which spreads the probes evenly: a host with a broken firewall is found in the first round.
+//!
+//! Every 30 s, a round checks DNS on one network, the unencrypted overlay to two peers, and the encrypted tunnel to
+//! one. It also rechecks up to eight failing paths of each kind. A path is reported when it has failed three times in a
+//! row, over at least 15 s. `shoal doctor` checks 24 paths of each kind at once, and its next run continues with the
+//! rest.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -1,4 +1,7 @@
 //! Derives the paths to check from the network config, and explains their failures. This module performs no IO.
+//!
+//! A peer is checked while it is healthy and has a ready replica on one of this host's networks. DNS is not queried
+//! from privileged containers or those with `NET_ADMIN`, which may have their own firewall.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

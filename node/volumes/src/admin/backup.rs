@@ -1,4 +1,8 @@
 //! Reads a replication group for a scheduled backup. Unlike an export, it must have the current data.
+//!
+//! A standby first waits until its copy has all writes from before the backup began, and then copies the group to a
+//! local snapshot. Its replication pauses while the last changes are read. A failover ends the pause, and the host logs
+//! its duration.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -2,6 +2,11 @@
 //!
 //! A writer's data is never converted, because its service would be down for the whole copy. It gets its turn when the
 //! service has moved and the data has become a standby copy.
+//!
+//! A standby's image must be at least twice as large as its data. The plain copy keeps receiving rounds, and can take
+//! over at any time; after a crash, the conversion starts again from it. Rounds pause only at the end, while the files
+//! that changed in the last minute or during the previous pass are read again. If a catch-up is pending just then, the
+//! standby also reconnects, which reads all data.
 
 use std::collections::BTreeMap;
 use std::io;

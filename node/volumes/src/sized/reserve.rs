@@ -1,7 +1,7 @@
 //! Space in an image that is set aside for shoal's own files, so that a task can start in a full volume and delete data.
 //!
 //! btrfs runs out of data and metadata space separately, and frees an extent only as a whole. The reserve is therefore a set of
-//! files, each of which has one extent and large extended attributes.
+//! files, each of which has one extent and large extended attributes. Together they take 18 MiB.
 
 use std::fs::{self, File};
 use std::io;
