@@ -5,6 +5,12 @@
 //! all chosen hosts have theirs. The backup of an image that no service names expires like an unused image.
 //!
 //! A name without a digest is resolved again periodically, so that its backups follow a rebuild.
+//!
+//! The backup of such a name is of the image that has this name on a host that runs the service, or else of the latest
+//! build on any host.
+//!
+//! Backups are compressed, and include the images of init containers and sidecars. One that no service needs is kept
+//! for a day at most. The log shows `stored a backup of an image`, or the error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

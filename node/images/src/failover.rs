@@ -2,6 +2,10 @@
 //!
 //! Each host checks what its own loss would mean for the services that it runs. `shoal plan` makes the same check for
 //! any hosts. [`shoal_core::images::failover`] has the rules.
+//!
+//! A failed backup is reported within seconds, and one that is still in progress after a minute. A name without a
+//! digest is also reported if the other hosts have different images under it, and some have none. The registry is asked
+//! without credentials, and a positive response counts for six hours.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

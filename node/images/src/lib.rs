@@ -7,6 +7,9 @@
 //! The core decides which members to query and when to give up ([`shoal_core::images`]).
 //!
 //! Images fetched from members are tagged `cluster.shoal/...`, which is how they are found later.
+//!
+//! A host that lacks an image without a digest tries the registry, then the other hosts' engines, then the backups.
+//! Meanwhile its task is `Preparing`, and shows the source and the progress.
 
 mod archive;
 mod backup;

@@ -1,4 +1,7 @@
 //! Pins the images of init containers and sidecars. The docker CLI pins only the main image, because the others are in labels.
+//!
+//! Each deploy resolves their tags again, even with `--resolve-image changed`. If a lookup fails, the deploy warns and
+//! keeps the current digest.
 
 use std::time::Duration;
 

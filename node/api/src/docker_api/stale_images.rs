@@ -4,6 +4,10 @@
 //! would run whichever old image it has under that tag. If it succeeds on a host with an old build, it sends that
 //! build's digest. If the registry fails and the engine cannot tell a pulled image from a build, the lookup is
 //! *doubtful*: it returns a local image that may be an outdated copy.
+//!
+//! That happens with the containerd image store before API 1.53. If the copy was built before the running image, the
+//! service keeps its digest. If the build times are equal or unknown, the update proceeds with a warning, unless they
+//! are unknown and the name begins with a registry's host.
 
 use membership::time::Wall;
 use serde_json::Value;

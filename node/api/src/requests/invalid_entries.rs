@@ -1,6 +1,19 @@
 //! Drops invalid entries that Swarm stores in a service spec, where they have no effect or keep every task from
 //! starting. The usual cause is an empty variable in a stack file. Dropping them lets members of every version run the
 //! rest of the spec, and each one produces a warning.
+//!
+//! These are all corrections, including those made while the spec is normalised:
+//!
+//! - Omitted: a port without a target or above 65535, a DNS server that is not an address, an extra host without name
+//!   or address, an environment variable without a name, and a generic resource without a kind or below 0.
+//! - Of mounts, secrets or configs with the same target, the one that Swarm would show stays: a config before a secret,
+//!   a secret before a mount.
+//! - A network that is listed twice becomes one attachment with all aliases. `host` replaces all other networks.
+//! - A file owner given by name becomes 0, and a negative `stop_grace_period` 24 hours.
+//! - A negative rollback delay or monitor, or a failure ratio outside 0 to 1, becomes the nearest valid value.
+//! - An unknown protocol, publish mode or isolation becomes `tcp`, `ingress` or `default`.
+//! - `TCP` or `Host` in capitals, `..` in a file's target and a file mode above 07777 get Swarm's interpretation,
+//!   without a warning.
 
 use std::net::IpAddr;
 

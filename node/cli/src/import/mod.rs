@@ -1,7 +1,7 @@
 //! `shoal import swarm`: reads the objects of a Swarm from a manager and creates them in this cluster.
 //!
 //! The Swarm is only read, and existing objects are left unchanged. The command can therefore be rerun, for example
-//! after adding a secret or a flag, and creates only the missing objects. docs/guides/migrating.md describes when to
+//! after adding a secret or a flag, and creates only the missing objects. docs/guides/swarm.md describes when to
 //! run it.
 
 use std::collections::BTreeMap;

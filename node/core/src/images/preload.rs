@@ -2,6 +2,9 @@
 //!
 //! A host does so at the request of a member that plans to move a task here, and for the services of whose volumes it has a
 //! standby copy.
+//!
+//! A standby host does not if its disk is full. It notices a prune within about a minute, or ten for a name without a
+//! digest.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,6 +1,10 @@
 //! Chooses the replicas that a scale-down removes: idle ones first, and among them the highest slots. That can leave
 //! gaps in the slot numbers. Where gaps are not allowed, the count is lowered only as far as the highest busy slot.
 //! Rebalancing leaves busy replicas alone too.
+//!
+//! A replica is busy if it uses at least 5% of a core (or half of a smaller CPU limit), and more than four times as
+//! much as the idlest one. With the metric `reported`, the reported values are compared instead. With `queue`,
+//! rebalancing also leaves the replicas alone while all are working. The next scale-up fills the gaps.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,6 +3,9 @@
 //! A verdict is in doubt if the member's kernel still responds, because its containers are then probably running, or if
 //! this node is itself badly overloaded. A node takes over as many such replicas as it ran before, and then one more at
 //! each interval. A healthy node never slows down failover after a crash.
+//!
+//! A node that is short of CPU is not mistaken for a dead one: its kernel still answers, and a response counts however
+//! late it is. The node itself probes less often, waits longer for other candidates, and stops rebalancing.
 
 use membership::detector::MAX_HEALTH_SCORE;
 use membership::time::{Instant, Millis};

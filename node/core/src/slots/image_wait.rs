@@ -2,6 +2,9 @@
 //!
 //! The wait only shortens the downtime. It therefore also ends if the destination fails to get an image, stops responding, or
 //! takes too long.
+//!
+//! The limit is ten minutes, and the task's status shows the wait. A shutdown, a job, a move for lack of capacity, and
+//! a move that involves a restricted host or an older member do not wait.
 
 use std::collections::BTreeSet;
 

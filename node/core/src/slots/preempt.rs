@@ -2,6 +2,10 @@
 //!
 //! The node claims the slot at once, which holds the room. Its task waits until the victims have stopped. A victim has not
 //! failed, and its slot becomes pending like any other.
+//!
+//! Room means CPU, memory, generic resources, a host port, or the absence of a service to avoid. An owed replica that
+//! has waited for 60 s also preempts borrowing replicas of its own priority, unless its service already runs as many
+//! replicas as it is owed.
 
 use std::collections::BTreeMap;
 

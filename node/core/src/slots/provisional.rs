@@ -5,6 +5,9 @@
 //! published, so a provisional replica serves as soon as it is ready.
 //!
 //! Only stateless services that already expect several replicas at a time start early.
+//!
+//! Each host starts one replica, and then batches of two, four and eight. A connection that the suspected host has not
+//! answered yet goes to another replica when the client retransmits its SYN, after one second at the earliest.
 
 use membership::id::NodeId;
 use membership::time::{Millis, Now};

@@ -2,6 +2,9 @@
 //!
 //! An ordered StatefulSet loses its highest member first. A surplus member keeps running until no higher slot is claimed and
 //! the remaining members are available, and it keeps its own claim until its containers are gone.
+//!
+//! A member on a host that is down counts as gone after its grace period and another 30 s. A surplus member that waits
+//! for its turn does not fail over, and stops at once if its volume claim is deleted.
 
 use membership::id::NodeId;
 use membership::member::MemberState;

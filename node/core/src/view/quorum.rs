@@ -3,6 +3,10 @@
 //! Hosts that join during a network partition are unknown to the other side. If they could complete a majority, both sides
 //! would have one. So they are learners until a majority knows them, and a majority must be more than half of the voters as
 //! well as of all members.
+//!
+//! A member that a node probes counts towards that node's majority only if it has responded within the last 2.5 s (on
+//! `lan`). A node that starts or regains the majority while a member is unreachable waits the full time before it takes
+//! over `fenced` replicas, because the other side may have had the majority until then.
 
 /// How a node counts towards a majority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,6 +2,20 @@
 //!
 //! Ranks follow from the records, the capacity of the members and the replicas that cannot be preempted. They therefore do
 //! not change when a task is preempted, and since each preemption fills a slot at the cost of strictly lower ranks, it ends.
+//!
+//! Global services get a quota first. If it no longer covers all eligible hosts, they prefer those where they already
+//! run, and a global job runs on that many hosts at a time. Services of one priority then get their replicas in turn,
+//! and jobs get the rest, oldest first.
+//!
+//! Fair sharing divides the capacity of the hosts that are up, from the highest priority down, after the services
+//! outside a namespace. The next replica is owed to the namespace whose largest share of any resource is smallest for
+//! its weight (dominant resource fairness). A running replica that cannot be preempted keeps its capacity at any
+//! priority, and counts towards its namespace's share. Otherwise shares follow from the desired replicas, so they do
+//! not oscillate. They ignore constraints: a replica that no host can take is still owed its capacity.
+//!
+//! The queue is ordered by priority, then owed before borrowing, then by age. Among owed replicas, the namespace with
+//! the largest replicas goes first, because those are the hardest to fit. A job's age counts from its latest run.
+//! Services with neither `shoal.priority` nor a namespace with a share come first at priority 0, sorted by id.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

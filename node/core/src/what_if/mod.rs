@@ -4,6 +4,10 @@
 //! the core loop, and the rest is computed from the copy on any thread. Planning uses the same rules as reconciliation,
 //! so the result is what every node would plan if the change happened now. [`changes`] defines the hypothetical
 //! changes, [`forecast`] their consequences, and [`explanation`] explains the placement of a slot.
+//!
+//! Any node gives the same plan, including one that the plan assumes to be lost. In clusters of more than 100 hosts,
+//! two replicas of different services may swap hosts in the outcome. For hosts that do not exist yet, only the number
+//! of replicas is known.
 
 mod addresses;
 mod capacity;

@@ -2,6 +2,14 @@
 //!
 //! The engine takes cgroup v1's shares, whose default is 1024. On cgroup v2, whose default weight is 100, the OCI runtime
 //! converts them with one of two formulas. Neither keeps the ratio to the default, so the formula is inverted here.
+//!
+//! The weight is 11 times the default at priority 100 and a sixth at -50, on cgroup v1 and v2 alike. On v2 it is at
+//! most 100 times the default, and `CpuShares` in `docker inspect` shows the inverted value. In a Kubernetes pod, each
+//! container's weight is also multiplied by the cores that it requests, or by `100m` without a request.
+//!
+//! Unless the spec sets one, the OOM score adjustment is the negated priority, down to -499. It is not lowered on a
+//! host that lacks `CAP_SYS_RESOURCE`, nor by a node that runs in a container without it. The `process` runtime sets
+//! the same score, and the nice value with the nearest weight; it can favour a process only as root.
 
 use std::sync::LazyLock;
 

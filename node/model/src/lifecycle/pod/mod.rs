@@ -4,6 +4,24 @@
 //! The supervisor is level-triggered. It gets the state of all containers, and returns every step that is due, including those
 //! that are already in progress. It remembers each exit, so a prune of exited containers loses no result. A runtime saves it for
 //! the next shoal process; without that copy it continues from what the containers show.
+//!
+//! The order is the kubelet's:
+//!
+//! - The entries of `initContainers` start in order. An init container must succeed first. A sidecar, which has
+//!   `restartPolicy: Always`, must pass its `postStart` hook and its startup probe.
+//! - The regular containers start in order, each after the `postStart` hook of the one before.
+//! - At a stop, all `preStop` hooks begin at once. The regular containers get their stop signal after their own hook,
+//!   and the sidecars after those have exited, in reverse order. A container whose turn comes after the grace period
+//!   still gets 2 s.
+//!
+//! A container that exits, or fails its liveness probe, startup probe or `postStart` hook, is restarted as the policy
+//! says. It gets a new root file system and the current values of its variables. The first restart is immediate.
+//! Further ones wait 10 s, doubling up to 5 minutes, until the container has run for 10 minutes or shoal restarts.
+//! Until a container is first ready, it is probed more often than its period.
+//!
+//! A pod that is not restarted `Always` ends when all its regular containers have, and succeeds if all of them did. If
+//! an init container is pruned before its exit was seen, the task starts again from the first, whatever its restart
+//! policy.
 
 mod report;
 

@@ -7,6 +7,8 @@
 //!
 //! No library fits: a node expands templates in its core loop, so the work must be bounded, and secrets are bytes
 //! rather than text.
+//!
+//! Unlike in Swarm, `.Task` as a whole prints as a map.
 
 mod evaluate;
 mod functions;

@@ -2,6 +2,10 @@
 //!
 //! It runs the anchor's built-in image, so it needs no registry. It mounts every volume like the main container, so during a
 //! backoff the volumes are safe from a prune, count as being written, and lead replication and fencing to a cgroup of the pod.
+//!
+//! Its name is `TASK.sandbox`, and its image `shoal-anchor`. A pod with a single container gets its sandbox only at its
+//! first restart, unless it has an `emptyDir` in memory or `shareProcessNamespace`. Until then, a prune of its exited
+//! container replaces the pod.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::Ipv4Addr;
