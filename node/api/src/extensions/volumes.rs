@@ -164,7 +164,7 @@ fn lost_writer(volume: &ReplicatedVolume, writer: &VolumeHost, catalog: &VolumeC
         let any = holders.join(" or ");
         return text
             + &format!(
-                "Bring {any} back. If that is impossible, see \"Recovering from failures\" in the manual"
+                "Bring {any} back. If that is impossible, see \"Something is down\" in the manual"
             );
     } else {
         let (any, all) = (holders.join(" or "), holders.join(" "));

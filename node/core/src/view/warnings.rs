@@ -120,7 +120,7 @@ impl View {
             names.sort_indirect();
             format!("run `shoal node rm {}`", names.join(" "))
         } else {
-            "see \"Recovering from failures\" in the manual".to_owned()
+            "see \"Something is down\" in the manual".to_owned()
         };
         let (alive, all) = self.members().quorum();
         Some(format!(
