@@ -72,7 +72,7 @@ fn scenario_is_deterministic_and_an_unmet_expectation_is_a_violation() {
 /// The documentation covers every action, key and name that the simulator accepts.
 #[test]
 fn docs_list_every_action_key_and_name() {
-    let page = include_str!("../../../docs/reference/scenarios.md");
+    let page = include_str!("../../scenarios.md");
     let printed = simulations::workloads::scenario::library::keys();
     assert!(printed.len() < page.len(), "the heading of scenarios.md has changed");
     for word in simulations::workloads::scenario::action::ACTIONS {

@@ -1,4 +1,4 @@
-//! The raw, unvalidated form of a scenario file. docs/reference/scenarios.md describes every key. Unknown keys are
+//! The raw, unvalidated form of a scenario file. simulations/scenarios.md describes every key. Unknown keys are
 //! errors, so that a typo does not produce a scenario that tests nothing.
 
 use std::collections::BTreeMap;

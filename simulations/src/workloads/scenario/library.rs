@@ -50,10 +50,9 @@ pub const LIBRARY: [(&str, &str); 37] = named![
     "hours-of-churn",
 ];
 
-/// Returns the manual's section on the scenario file format, for users who only have the binary.
+/// Returns the description of the scenario file format, for `shoal simulate scenarios --keys`.
 pub fn keys() -> &'static str {
-    const PAGE: &str =
-        include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/scenarios.md"));
+    const PAGE: &str = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/scenarios.md"));
     PAGE.split_once("# Scenario format\n\n").map_or(PAGE, |(_, section)| section.trim_end())
 }
 

@@ -1,5 +1,5 @@
 //! Scenarios: runs defined in a file, which let users see the effect of a failure before it happens.
-//! docs/reference/scenarios.md describes the format, and [`library`] has the built-in scenarios.
+//! simulations/scenarios.md describes the format, and [`library`] has the built-in scenarios.
 //!
 //! A file is deserialized by [`file`], validated as a whole ([`Scenario::parse`]; each error names the key and the
 //! valid values), executed by [`play`] and evaluated by [`expect`]. The usual checks run as well.
