@@ -1,4 +1,4 @@
-//! Hosts behind NAT routers: docs/guides/home-and-cloud.md, hole punching, and the faults of routers and relays.
+//! Hosts behind NAT routers: docs/guides/sites.md, hole punching, and the faults of routers and relays.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use tests::{Nat, Options, Site, Testbed, load, require, secs, wait_for, wait_for
 
 use crate::tutorial::{blocks, run_console, section};
 
-const PAGE: &str = include_str!("../../../docs/guides/home-and-cloud.md");
+const PAGE: &str = include_str!("../../../docs/guides/sites.md");
 const TIMEOUT: Duration = secs(90);
 
 #[test]
@@ -43,7 +43,7 @@ fn the_guide_works_as_written() -> Result<()> {
     bed.wait_output(1, &["node", "ls", "--paths"], "via h0", TIMEOUT)?;
     run_console(&bed, 1, block("Check the paths", "console", 0)?)?;
 
-    fs::write(bed.directory().join("stack.yaml"), block("Deploy a stack", "yaml", 0)?)?;
+    fs::write(bed.directory().join("compose.yaml"), block("Deploy a stack", "yaml", 0)?)?;
     run_console(&bed, 0, block("Deploy a stack", "console", 0)?)?;
     bed.wait_running("site_web", 3, TIMEOUT)?;
     bed.wait_running("site_files", 1, TIMEOUT)?;
