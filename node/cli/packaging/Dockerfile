@@ -1,4 +1,4 @@
-# Runs shoal itself in a container. docs/guides/install.md explains how to start it.
+# Runs shoal itself in a container. README.md in this directory explains how to start it.
 FROM debian:stable-slim
 RUN apt-get update \
     && apt-get install -y --no-install-recommends ca-certificates nftables iptables \
