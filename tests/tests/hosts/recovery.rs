@@ -1,8 +1,9 @@
-//! Follows docs/guides/database.md, and then takes its database through each scenario of docs/operations/recovery.md.
+//! Follows docs/guides/database.md, and then takes its database through each scenario of docs/operations/recovery.md,
+//! and through the replacement of a host in docs/operations/hosts.md.
 //!
 //! The commands come from the pages' `console` blocks. A command without documented output must succeed at once. One
-//! with output is repeated until it prints that. `shoal node add` needs systemd and is covered by `added`, so the test
-//! erases and joins a host in its place.
+//! with output is repeated until it prints that, where `...` stands for any text. `shoal node add` needs systemd and is
+//! covered by `added`, so the test erases and joins a host in its place.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -16,6 +17,7 @@ use crate::tutorial::{blocks, section, shell_setup};
 
 const GUIDE: &str = include_str!("../../../docs/guides/database.md");
 const RECOVERY: &str = include_str!("../../../docs/operations/recovery.md");
+const HOST_GUIDE: &str = include_str!("../../../docs/operations/hosts.md");
 const TIMEOUT: Duration = secs(120);
 const HOSTS: usize = 4;
 /// The pages' backup directory, and their time shortly before the table was dropped.
@@ -34,7 +36,7 @@ fn a_database_is_recovered_from_each_loss_as_documented() -> Result<()> {
     fill_the_writers_disk(&mut site)?;
 
     let [writer, _, third] = site.add_order()?;
-    site.follow(RECOVERY, "Replacing hosts", third)?;
+    site.follow(HOST_GUIDE, "Replacing hosts", third)?;
     site.destroy(&[writer])?;
     site.wait_orders(3)?;
 
@@ -43,12 +45,13 @@ fn a_database_is_recovered_from_each_loss_as_documented() -> Result<()> {
     site.destroy(&[writer])?;
     site.follow(RECOVERY, "A host is gone for good", third)?;
     site.wait_orders(4)?;
+    promote_the_copy(&mut site)?;
 
     let [writer, standby, third] = site.add_order()?;
     wait_replicated(&site.bed)?;
     site.destroy(&[writer, third])?;
     site.follow(RECOVERY, "Most hosts are gone", standby)?;
-    site.wait_orders(5)?;
+    site.wait_orders(6)?;
 
     // The latest backup has only the first order.
     let [writer, standby, third] = site.add_order()?;
@@ -95,16 +98,27 @@ fn fill_the_writers_disk(site: &mut Site) -> Result<()> {
     site.wait_orders(2)
 }
 
+/// Loses the writer of a volume that waits for its host.
+fn promote_the_copy(site: &mut Site) -> Result<()> {
+    let [writer, _, third] = site.add_order()?;
+    site.shell(third, "shoal service update --label-add shoal.copies.failover=wait shop_db")?;
+    wait_replicated(&site.bed)?;
+    site.destroy(&[writer])?;
+    site.follow(RECOVERY, "A database is not running", third)?;
+    site.wait_orders(5)?;
+    site.follow(RECOVERY, "A host is gone for good", third)?;
+    site.shell(third, "shoal service update --label-rm shoal.copies.failover shop_db").map(drop)
+}
+
 fn rename_the_stack(site: &mut Site, host: usize) -> Result<()> {
     const HEADING: &str = "A stack was renamed";
-    site.shell(host, "docker stack rm shop && docker stack deploy -c stack.yml store")?;
+    site.shell(host, "shoal down --yes && shoal deploy -p store --yes")?;
     site.wait_query("store_db", "select to_regclass('orders') is null", "t")?;
     let volumes = blocks(section(RECOVERY, HEADING)?, "yaml").next().context("no volumes")?;
-    let volumes = format!("\n{volumes}").replace("\n   ", "\n");
-    let file = site.bed.directory().join("stack.yml");
+    let file = site.bed.directory().join("compose.yaml");
     let stack = fs::read_to_string(&file)?;
     let (services, _) = stack.split_once("\nvolumes:").context("no volumes")?;
-    fs::write(file, format!("{services}{volumes}"))?;
+    fs::write(file, format!("{services}\n{volumes}"))?;
     site.follow(RECOVERY, HEADING, host)?;
     site.wait_query("store_db", "select count(*) from orders", "1")
 }
@@ -134,9 +148,9 @@ impl Site {
         postgres::load_like_official(&bed, "postgres:18-alpine")?;
         bed.shoal_up(3)?;
         // Unlike the official image, the testbed's has its socket in /tmp and asks local clients for the password.
-        let stack = blocks(GUIDE, "yaml").next().context("no stack file")?;
+        let stack = blocks(GUIDE, "yaml").next().context("no Compose file")?;
         let client = "environment:\n      PGHOST: /tmp\n      PGPASSWORD: secret";
-        fs::write(bed.directory().join("stack.yml"), stack.replace("environment:", client))?;
+        fs::write(bed.directory().join("compose.yaml"), stack.replace("environment:", client))?;
         fs::write(bed.directory().join("db-password"), "secret")?;
         fs::create_dir(bed.directory().join("backups"))?;
         Ok(Self { bed, installed: [0, 1, 2].into(), roles: [0, 1, 2], time: TIME.to_owned() })
@@ -226,7 +240,11 @@ impl Site {
                 Some(command) => {
                     steps.push(Step { command: command.to_owned(), output: Vec::new() })
                 }
-                None => steps.last_mut().context("no command")?.output.push(without_seconds(line)),
+                None => {
+                    let excerpts = line.split("...").map(without_seconds);
+                    let step = steps.last_mut().context("no command")?;
+                    step.output.extend(excerpts.filter(|excerpt| !excerpt.is_empty()));
+                }
             }
         }
         ensure!(!steps.is_empty(), "the section '{heading}' has no commands");
@@ -239,6 +257,9 @@ impl Site {
             if let Some(names) = command.strip_prefix("shoal node rm ") {
                 self.wait_down(host, names)?;
                 // A reader answers its question.
+                command += " --yes";
+            }
+            if command.starts_with("shoal deploy") {
                 command += " --yes";
             }
             if let Some(added) = command.strip_prefix("shoal node add ") {
