@@ -150,12 +150,7 @@ mod tests {
                 delete) rm "$3" ;;
             esac"#,
         );
-        let manual = include_str!(concat!(
-            env!("CARGO_MANIFEST_DIR"),
-            "/../../docs/guides/host-provisioning.md"
-        ));
-        let (_, script) = manual.split_once("```sh\n#!/bin/sh\n").unwrap();
-        let (script, _) = script.split_once("\n```").unwrap();
+        let script = include_str!("../../../docs/hooks/hosts-cloud");
         let hook = write_script(
             dir.path(),
             &format!("PATH='{}':\"$PATH\"\n{script}", dir.path().display()),

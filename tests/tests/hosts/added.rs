@@ -248,14 +248,9 @@ fn wait_for_unit(host: &Host, property: &str, is_expected: impl Fn(&str) -> bool
     })
 }
 
-/// Runs the provisioning hook from docs/guides/host-provisioning.md on h0, with a fake cloud CLI that prints the new
-/// host's user data.
+/// Runs the manual's provisioning hook on h0, with a fake cloud CLI that prints the new host's user data.
 fn user_data(bed: &Testbed, name: &str) -> Result<String> {
-    let manual = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/host-provisioning.md");
-    let manual = fs::read_to_string(manual)?;
-    let (_, hook) =
-        manual.split_once("```sh\n#!/bin/sh\n").context("no hook script in the manual")?;
-    let (hook, _) = hook.split_once("\n```").context("unterminated code block")?;
+    let hook = include_str!("../../../docs/hooks/hosts-cloud");
     let hook = hook.replace("10.0.0.5", bed.host(0).address());
     let cloud = r#"hcloud() { if [ "$2" = create ]; then cat "${10}"; fi; }"#;
     bed.host(0).tool(&["sh", "-c", &format!("{cloud}\nHOSTS_DESIRED={name} HOSTS_GONE=\n{hook}")])
