@@ -1,4 +1,4 @@
-//! Migrates a real Swarm to shoal host by host, following docs/guides/migrating.md. No replica is down for longer than
+//! Migrates a real Swarm to shoal host by host, following docs/guides/swarm.md. No replica is down for longer than
 //! Swarm takes to drain one host.
 
 use std::fs;
