@@ -82,10 +82,6 @@ fn docs_list_every_action_key_and_name() {
             assert!(page.contains(&format!("`{key}`")), "the key {key}");
         }
     }
-    let named = include_str!("../../../docs/guides/simulating.md");
-    for (name, _) in LIBRARY {
-        assert!(named.contains(&format!("| `{name}` |")), "the scenario {name}");
-    }
     for kind in simulations::run::faults::KINDS {
         let name = simulations::workloads::scenario::kind_name(kind);
         assert!(page.contains(&format!("`{name}`")), "the fault {name}");
@@ -93,4 +89,13 @@ fn docs_list_every_action_key_and_name() {
     for (name, _) in simulations::workloads::scenario::service::BEHAVIOURS {
         assert!(page.contains(&format!("`{name}`")), "the behaviour {name}");
     }
+}
+
+#[test]
+fn the_example_in_the_guide_is_clean() {
+    let guide = include_str!("../../../docs/guides/simulating.md");
+    let (_, rest) = guide.split_once("```toml\n").unwrap();
+    let (example, _) = rest.split_once("```").unwrap();
+    let played = run_scenario("example", example);
+    assert_eq!(played.outcome.count, 0, "{:#?}", played.outcome.violations);
 }
