@@ -20,6 +20,7 @@ mod notify;
 mod pools;
 mod profiles;
 mod real_node;
+mod reference_pages;
 mod restore;
 mod roles;
 mod run;
