@@ -12,7 +12,7 @@ const PAGE: &str = include_str!("../../../docs/getting-started.md");
 /// The stack's public image. The testbed has no registry, so its own busybox stands in.
 const IMAGE: &str = "busybox:1.37";
 /// The page's name for the host that writes the volume and is powered off.
-const WRITER: &str = "h0";
+const WRITER: &str = "h2";
 const TIMEOUT: Duration = secs(60);
 
 #[test]
