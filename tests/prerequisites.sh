@@ -209,6 +209,7 @@ find_compose() {
     else
         lacks "Docker Compose" builds::
         lacks "Docker Compose" deploy::
+        lacks "Docker Compose" example::
         lacks "Docker Compose" laptop::
         lacks "Docker Compose" releases::
         lacks "Docker Compose" same_as_compose::

@@ -1,4 +1,4 @@
-//! Follows docs/guides/example.md, with a host crash at each stage.
+//! Follows docs/production.md, and releases the stack of docs/examples/shop with a host crash at each stage.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -6,17 +6,68 @@ use std::net::SocketAddr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::{Context, Result, ensure};
+use tests::acme_ca::AcmeCa;
 use tests::image::BUSYBOX;
 use tests::{Options, Testbed, load, postgres, require, secs, wait_for, worker};
 
-use crate::tutorial::blocks;
+use crate::tutorial::{blocks, run_console, section, shell_setup};
 
-const PAGE: &str = include_str!("../../../docs/guides/example.md");
+const PAGE: &str = include_str!("../../../docs/production.md");
+const STACK: &str = include_str!("../../../docs/examples/shop/compose.yaml");
+const DB_ENV: &str = include_str!("../../../docs/examples/shop/db.env");
 const TIMEOUT: Duration = secs(120);
 const SHOP: &str = "shop.example.com";
 const ADMIN: &str = "admin.example.com";
 const OLD: &str = "1|tea";
 const NEW: &str = "2|tea|3";
+
+/// The reader's application. It serves a page once it has logged in to the database.
+const DOCKERFILE: &str = r#"FROM postgres:18-alpine
+STOPSIGNAL SIGKILL
+ENTRYPOINT []
+CMD until PGPASSWORD=$(cat $PASSWORD_FILE) psql -Atc "select 'welcome'" >/tmp/index.html; do sleep 1; done; httpd -f -p 3000 -h /tmp
+"#;
+
+/// Runs the page's `console` blocks. Its `sh` blocks need outside services: `laptop` covers `shoal node add`, `backup_restore` a
+/// bucket, and `status` the delivery of an alert.
+#[test]
+fn the_way_to_production_works_as_written() -> Result<()> {
+    const SERVERS: usize = 3;
+    let mut bed = Testbed::up(SERVERS + 1)?;
+    let ca = AcmeCa::start(&bed, SERVERS)?;
+    for index in 0..SERVERS {
+        let ingress = ["--http=:80", "--https=:443", "--backup-images=false"].map(str::to_owned);
+        bed.host_mut(index).shoal_settings().flags = [&ca.flags()[..], &ingress].concat();
+    }
+    bed.shoal_up(SERVERS)?;
+    ca.set_dns(SHOP, &[0, 1, 2].map(|index| bed.host(index).address()))?;
+    postgres::load_like_official(&bed, "postgres:18-alpine")?;
+    let (project, share) = (bed.directory(), bed.directory().join("share"));
+    fs::write(project.join("compose.yaml"), blocks(PAGE, "yaml").next().context("no file")?)?;
+    fs::write(project.join("Dockerfile"), DOCKERFILE)?;
+    fs::write(project.join(".dockerignore"), "*")?;
+    let follow = |heading: &str| {
+        let console = String::from_iter(blocks(section(PAGE, heading)?, "console"));
+        ensure!(!console.is_empty(), "the section '{heading}' has no commands");
+        run_console(&bed, 0, &console)
+    };
+
+    follow("Deploy the application and its database")?;
+    wait_for("the page over HTTPS", TIMEOUT, || {
+        let response = ca.get(bed.host(1).address(), SHOP)?;
+        require(response.text.trim_end().ends_with("welcome"), response.text)
+    })?;
+
+    fs::create_dir(&share)?;
+    for index in 0..SERVERS {
+        let mount = r#"mount --bind "$0" /mnt; mount -o remount,bind,rw /mnt"#;
+        bed.host(index).tool(&["sh", "-ec", mount, &share.to_string_lossy()])?;
+    }
+    bed.host(0).shoal(["backup", "target", "add", "offsite", "/mnt"])?;
+    follow("Back up")?;
+    run_console(&bed, 0, "$ shoal backup verify | grep 'shop_data.*intact'")?;
+    bed.done()
+}
 
 #[test]
 fn the_shop_is_released_through_a_crash_at_each_stage() -> Result<()> {
@@ -28,11 +79,9 @@ fn the_shop_is_released_through_a_crash_at_each_stage() -> Result<()> {
     }
     bed.shoal_up_all()?;
     postgres::load_like_official(&bed, "postgres:18-alpine")?;
-    fs::write(bed.directory().join("db.env"), blocks(PAGE, "ini").next().context("no db.env")?)?;
+    fs::write(bed.directory().join("db.env"), DB_ENV)?;
     // The job runs every minute, and a migration waits for `release_migrations`, so that it can be interrupted.
-    let stack = blocks(PAGE, "yaml")
-        .next()
-        .context("no stack file")?
+    let stack = STACK
         .replace("0 3 * * *", "* * * * *")
         .replace("until pg_isready", "until test -e /tmp/go; do sleep 0.2; done; until pg_isready");
 
@@ -90,9 +139,10 @@ fn the_shop_is_released_through_a_crash_at_each_stage() -> Result<()> {
 }
 
 fn deploy(bed: &Testbed, stack: &str) -> Result<()> {
-    let file = bed.directory().join("stack.yml").display().to_string();
-    fs::write(&file, stack)?;
-    bed.host(0).deploy_stack(&file, "shop").map(drop)
+    fs::write(bed.directory().join("compose.yaml"), stack)?;
+    let script = format!("{}; shoal deploy --yes --detach", shell_setup(bed, bed.host(0))?);
+    let output = bed.host(0).run(&["sh", "-c", &script], TIMEOUT)?;
+    require(output.status.success(), output.stdout + &output.stderr)
 }
 
 fn crash_host_of(bed: &mut Testbed, service: &str) -> Result<usize> {
