@@ -1,4 +1,4 @@
-//! The release script and the install script, with shell scripts in place of the binaries. No host is started.
+//! The release script and the install script, with shell scripts in place of the binaries and mdbook. No host is started.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -12,6 +12,8 @@ use tests::{run, secs};
 
 const BINARY: &str = "#!/bin/sh\n[ $1 != manual ] || touch \"$2/shoal.1\"\necho shoal 9.9.9\n";
 const SIMULATOR: &str = "#!/bin/sh\necho simulator\n";
+const MDBOOK: &str =
+    "#!/bin/sh\nmkdir -p \"$2/target/book\"\necho manual >\"$2/target/book/index.html\"\n";
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
 
 #[test]
@@ -22,11 +24,16 @@ fn a_release_is_installed_from_a_server_unless_it_is_damaged() -> Result<()> {
     fs::write(&binary, BINARY)?;
     fs::write(dir.path().join("shoal-simulate"), SIMULATOR)?;
     fs::set_permissions(&binary, fs::Permissions::from_mode(0o755))?;
+    let mdbook = dir.path().join("mdbook");
+    fs::write(&mdbook, MDBOOK)?;
+    fs::set_permissions(&mdbook, fs::Permissions::from_mode(0o755))?;
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/cli/packaging/build-release");
     let target = format!("{ARCHITECTURE}={}", binary.display());
-    run::succeed(Command::new(script).arg(&release).arg(target), b"", secs(180))?;
+    let mut build = Command::new(script);
+    run::succeed(build.arg(&release).arg(target).env("MDBOOK", mdbook), b"", secs(180))?;
     let checksums = fs::read_to_string(release.join("SHA256SUMS"))?;
     ensure!(checksums.contains(&format!("_{ARCHITECTURE}.deb")), "{checksums}");
+    ensure!(checksums.contains("shoal-9.9.9-manual.tar.gz"), "{checksums}");
 
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let (url, served) = (format!("http://{}/", listener.local_addr()?), release.clone());
