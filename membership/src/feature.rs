@@ -125,6 +125,10 @@ pub enum Feature {
     ImagePreloads,
     /// Ports that are published on one address. Older members do not publish them, and start their tasks without an address for them.
     PrivatePorts,
+    /// The strategies `OnDelete` and `Recreate`. Older members replace pods without waiting.
+    UpdateStrategies,
+    /// A new name for the successor of a deleted pod. Older members would show the old one.
+    RenamedPods,
     /// The containers of `shoal run`. Older members would start one without its client, and again after a failover.
     OneOffs,
 }
@@ -188,7 +192,7 @@ impl Feature {
             | Self::VoterList => 17,
             Self::BackupRetention => 18,
             Self::ImagePreloads => 19,
-            Self::PrivatePorts | Self::OneOffs => 20,
+            Self::PrivatePorts | Self::UpdateStrategies | Self::RenamedPods | Self::OneOffs => 20,
         }
     }
 }

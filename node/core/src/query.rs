@@ -45,6 +45,7 @@ use crate::desired::job::Job;
 use crate::desired::services::{Service, without_secrets};
 use crate::node::Node;
 use crate::slots::gates::describe_gate;
+use crate::slots::strategies::AWAITS_DELETIONS;
 use crate::view::members::{MemberEntry, node_version};
 use crate::view::occupancy::is_desired;
 
@@ -136,9 +137,10 @@ impl Node {
             previous_spec: service.previous(),
             update_status: service.rollout.as_ref().filter(|_| service.origin.is_none()).map(
                 |rollout| {
-                    let gate = rollout
-                        .is_running()
-                        .then(|| describe_gate(&self.env.view, &self.traffic, service));
+                    let gate = rollout.is_running().then(|| match service.updates_on_delete() {
+                        true => Some(AWAITS_DELETIONS.to_owned()),
+                        false => describe_gate(&self.env.view, &self.traffic, service),
+                    });
                     UpdateStatus {
                         message: gate.flatten().unwrap_or_else(|| rollout.message.clone()),
                         ..rollout.status()

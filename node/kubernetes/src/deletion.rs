@@ -72,6 +72,12 @@ pub fn plan<'a>(
                 return Ok((Deletion::Nothing, names::uid(0)));
             };
             match (target.subresource == "eviction", host.availability) {
+                // A restart of the slot would stop the old pod, which may be the only one that works.
+                (false, _) | (true, Availability::Active) if location.is_replacement => {
+                    return refuse(
+                        "an update is starting this pod, and retries it by itself. Change the Deployment, or use `kubectl rollout undo`",
+                    );
+                }
                 (false, _) | (true, Availability::Active) => {
                     Deletion::Restart { node: host.id, slot: location.slot }
                 }

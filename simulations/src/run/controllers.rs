@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use shoal_kubernetes::Resource;
 use shoal_kubernetes::resources::Target;
+use shoal_model::io::command::Command;
 use shoal_model::slot::Slot;
 
 use super::operators::kubernetes::{NAME, apply};
@@ -27,6 +28,7 @@ const HOSTS: usize = 4;
 const STEP: Span = Span::ms(100);
 const TIMEOUT: Span = Span::secs(600);
 const WORKING: &str = "sim/web:1";
+const UPDATED: &str = "sim/web:2";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trial {
@@ -47,10 +49,14 @@ pub enum Trial {
     DeadEngine,
     /// An engine restarts during an update to an image that does not exist.
     MissingImage,
+    /// A host fails during an update with the strategy `Recreate`.
+    Recreate,
+    /// A host fails and an engine restarts while an update waits for the deletion of pods.
+    OnDelete,
 }
 
 impl Trial {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::Drain,
         Self::Budget,
         Self::DrainAfterLoss,
@@ -60,6 +66,8 @@ impl Trial {
         Self::OverlappingRuns,
         Self::DeadEngine,
         Self::MissingImage,
+        Self::Recreate,
+        Self::OnDelete,
     ];
 
     pub fn of_seed(seed: u64) -> Self {
@@ -84,6 +92,8 @@ impl Trial {
             Self::OverlappingRuns => trial.overlap_runs(),
             Self::DeadEngine => trial.lose_engine(),
             Self::MissingImage => trial.restart_engine_in_update(),
+            Self::Recreate => trial.recreate(),
+            Self::OnDelete => trial.update_on_delete(),
         };
         trial
             .run
@@ -285,12 +295,12 @@ impl TrialRun {
         self.run.crash(self.host_of(slot)?);
         self.wait("the working version to fail over", |run| Ok(count_ready(run, WORKING) >= kept))?;
         self.hold([30, 40], |run| require_ready(run, kept))?;
-        self.apply(kind, "a", &version("sim/web:2"))?;
+        self.apply(kind, "a", &version(UPDATED))?;
         self.wait("the fixed version", |run| {
             if count_ready(run, "sim/web") < kept {
                 return Err("the fix replaces a working pod before the broken one".to_owned());
             }
-            Ok(count_ready(run, "sim/web:2") == 3 && live(run).count() == 3)
+            Ok(count_ready(run, UPDATED) == 3 && live(run).count() == 3)
         })
     }
 
@@ -317,6 +327,63 @@ impl TrialRun {
         self.run.world.with_engine(host, |engine, rng, out| engine.recover(rng, out));
         self.wait("the old version to return", |run| Ok(count_ready(run, WORKING) == 1))?;
         self.hold([20, 30], |run| require_ready(run, 1))
+    }
+
+    fn recreate(&mut self) -> Result<(), String> {
+        // With this many, some stop seconds before others.
+        const PODS: usize = 8;
+        let version = |image: &str| {
+            let mut spec = workload(image, PODS, false);
+            spec["strategy"] = json!({ "type": "Recreate" });
+            spec
+        };
+        let check = |run: &Run| {
+            let runs = |image: &str| live(run).any(|container| container.version.contains(image));
+            match runs(WORKING) && runs(UPDATED) {
+                true => Err("an old and a new pod run at the same time".to_owned()),
+                false => Ok(()),
+            }
+        };
+        self.deploy("Deployment", "a", &version(WORKING), PODS)?;
+        self.apply("Deployment", "a", &version(UPDATED))?;
+        self.hold([0, 20], check)?;
+        let [lost, _] = self.draw_two_hosts();
+        self.run.crash(lost);
+        self.wait("the update", |run| check(run).map(|()| count_ready(run, UPDATED) == PODS))
+    }
+
+    fn update_on_delete(&mut self) -> Result<(), String> {
+        let version = |image: &str| {
+            let mut spec = workload(image, 3, false);
+            spec["updateStrategy"] = json!({ "type": "OnDelete" });
+            spec
+        };
+        self.deploy("StatefulSet", "a", &version(WORKING), 3)?;
+        self.apply("StatefulSet", "a", &version(UPDATED))?;
+        self.hold([10, 20], |run| require_ready(run, 3))?;
+        let deleted = 1 + self.rng.index(3) as u32;
+        let pod = live(&self.run).find(|container| container.slot == Slot::Index(deleted));
+        let slot = pod.ok_or("a pod is missing")?.slot_id();
+        self.run.execute(self.host_of(deleted)?, Command::RestartSlot { slot })?;
+        let is_settled = |run: &Run| {
+            let is_wrong = |container: &Container| {
+                container.slot != slot.slot && container.version.contains(UPDATED)
+            };
+            if live(run).any(is_wrong) {
+                return Err("a pod is updated without being deleted".to_owned());
+            }
+            Ok([WORKING, UPDATED].map(|image| count_ready(run, image)) == [2, 1])
+        };
+        self.wait("the deleted pod", is_settled)?;
+        self.hold([5, 10], |run| is_settled(run).map(drop))?;
+        let [lost, restarted] = self.draw_two_hosts();
+        self.stop_engine(restarted);
+        self.hold([3, 5], |_| Ok(()))?;
+        self.run.world.with_engine(restarted, |engine, rng, out| engine.recover(rng, out));
+        self.wait("the restart", is_settled)?;
+        self.hold([5, 10], |run| is_settled(run).map(drop))?;
+        self.run.crash(lost);
+        self.wait("the failover", is_settled)
     }
 
     fn overlap_runs(&mut self) -> Result<(), String> {

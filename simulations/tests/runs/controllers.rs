@@ -8,7 +8,7 @@ use crate::harness::{mutated, real};
 #[test]
 fn the_trials_pass() {
     // By default each trial runs with an odd and an even seed.
-    let runs = std::env::var("CONTROLLER_RUNS").map_or(18, |count| count.parse().unwrap());
+    let runs = std::env::var("CONTROLLER_RUNS").map_or(22, |count| count.parse().unwrap());
     let mut failures = Vec::new();
     for seed in 0..runs {
         let violations = Trial::of_seed(seed).run(seed, false, real()).violations;
@@ -34,6 +34,8 @@ fn the_trials_detect_their_mutants() {
             "working pods are ready instead of 2",
         ),
         (Trial::OverlappingRuns, Mutation::IgnoresControllers, "waiting for runs to overlap"),
+        (Trial::Recreate, Mutation::IgnoresControllers, "an old and a new pod run"),
+        (Trial::OnDelete, Mutation::IgnoresControllers, "working pods are ready instead of 3"),
     ] {
         let violations = trial.run(2, false, mutated(mutation)).violations;
         assert!(

@@ -12,48 +12,48 @@ use crate::server::{HttpResponse, Server};
 
 const JOBS: &str = "/kubernetes/apis/batch/v1/namespaces/default/jobs";
 const CRON_JOBS: &str = "/kubernetes/apis/batch/v1/namespaces/default/cronjobs";
-const SETS: &str = "/kubernetes/apis/apps/v1/namespaces/default/statefulsets";
-const DEPLOYMENTS: &str = "/kubernetes/apis/apps/v1/namespaces/default/deployments";
+pub(crate) const SETS: &str = "/kubernetes/apis/apps/v1/namespaces/default/statefulsets";
+pub(crate) const DEPLOYMENTS: &str = "/kubernetes/apis/apps/v1/namespaces/default/deployments";
 const BUDGETS: &str = "/kubernetes/apis/policy/v1/namespaces/default/poddisruptionbudgets";
-const PODS: &str = "/kubernetes/api/v1/namespaces/default/pods";
+pub(crate) const PODS: &str = "/kubernetes/api/v1/namespaces/default/pods";
 
 /// Every object is named `a`.
-async fn create(server: &Server, collection: &str, spec: Value) -> HttpResponse {
+pub(crate) async fn create(server: &Server, collection: &str, spec: Value) -> HttpResponse {
     server.post(collection, &json!({"metadata": {"name": "a"}, "spec": spec})).await
 }
 
-async fn change(server: &Server, collection: &str, spec: Value) -> HttpResponse {
+pub(crate) async fn change(server: &Server, collection: &str, spec: Value) -> HttpResponse {
     let (header, body) = ("Content-Type: application/merge-patch+json\r\n", json!({"spec": spec}));
     server.send_with_headers("PATCH", &format!("{collection}/a"), header, &body.to_string()).await
 }
 
-async fn status(server: &Server, collection: &str) -> Value {
+pub(crate) async fn status(server: &Server, collection: &str) -> Value {
     server.get(&format!("{collection}/a")).await.expect(200).json()["status"].take()
 }
 
-async fn list(server: &Server, path: &str) -> Vec<Value> {
+pub(crate) async fn list(server: &Server, path: &str) -> Vec<Value> {
     server.get(path).await.expect(200).json()["items"].as_array().unwrap().clone()
 }
 
 /// The names of the ready pods.
-async fn ready(server: &Server) -> Vec<String> {
+pub(crate) async fn ready(server: &Server) -> Vec<String> {
     let pods = list(server, PODS).await.into_iter().filter(shoal_kubernetes::deletion::is_healthy);
     pods.map(|pod| pod["metadata"]["name"].as_str().unwrap().to_owned()).collect()
 }
 
-async fn evict(server: &Server, pod: &str) -> HttpResponse {
+pub(crate) async fn evict(server: &Server, pod: &str) -> HttpResponse {
     server.post(&format!("{PODS}/{pod}/eviction"), &json!({"metadata": {"name": pod}})).await
 }
 
-fn pass(server: &Server, seconds: u64) {
+pub(crate) fn pass(server: &Server, seconds: u64) {
     server.cluster().advance(Millis::from_secs(seconds));
 }
 
-fn template(image: &str) -> Value {
+pub(crate) fn template(image: &str) -> Value {
     json!({"metadata": {"labels": {"app": "a"}}, "spec": {"containers": [{"name": "app", "image": image}]}})
 }
 
-fn replicas(count: u64) -> Value {
+pub(crate) fn replicas(count: u64) -> Value {
     json!({"replicas": count, "selector": {"matchLabels": {"app": "a"}}, "template": template("app:1")})
 }
 
@@ -64,7 +64,7 @@ fn job(mut spec: Value) -> Value {
 }
 
 /// One node, on which a job runs until the test ends its container.
-async fn with_object(collection: &str, spec: Value) -> Server {
+pub(crate) async fn with_object(collection: &str, spec: Value) -> Server {
     let server = Server::alone().await;
     server.cluster().runtime.completes_jobs = false;
     create(&server, collection, spec).await.expect(201);

@@ -367,7 +367,11 @@ async fn a_watch_deletes_a_replaced_pod_before_it_adds_the_successor() {
 
 #[tokio::test]
 async fn a_client_sees_the_deletion_of_a_pod_that_is_replaced_between_its_get_and_its_list() {
-    let server = with_pending_web(1).await;
+    // The successor of a Deployment's pod would have another name.
+    let server = with_shop(Server::alone().await).await;
+    let mut set = deployment(1);
+    set["kind"] = "StatefulSet".into();
+    server.post(&DEPLOYMENTS.replace("deployments", "statefulsets"), &set).await.expect(201);
     let old = items(&server, PODS).await[0]["metadata"].clone();
     let name = old["name"].as_str().unwrap();
     server.get(&format!("{PODS}/{name}")).await.expect(200);

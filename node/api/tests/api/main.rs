@@ -24,6 +24,7 @@ mod network_policies;
 mod networks;
 mod nodes;
 mod own;
+mod pod_replacement;
 mod quotas;
 mod releases;
 mod services;

@@ -3,7 +3,7 @@
 use membership::feature::Feature;
 use membership::time::{Millis, Now, Wall};
 use shoal_model::io::command::{CommandError, invalid};
-use shoal_model::spec::controller::Controller;
+use shoal_model::spec::controller::{Controller, Strategy};
 use shoal_model::spec::{ServiceSpec, schedule};
 
 use crate::commands::drafter::Drafter;
@@ -47,14 +47,41 @@ pub(super) fn check_controller(
             "the template of a Job cannot change once a pod has finished: create another Job",
         ));
     }
+    let strategy_warning = check_strategy(view, old, spec)?;
     let older = view.members().lacking(Feature::Controllers);
     if older.is_empty() || rules == Controller::default() {
-        return Ok(None);
+        return Ok(strategy_warning);
     }
     Ok(Some(format!(
         "members that run an older shoal ignore minReadySeconds, deadlines, concurrencyPolicy and the order in which pods stop: upgrade {}",
         older.join(", ")
     )))
+}
+
+/// Refuses an update that an older member would roll out against its strategy, or warns if that puts no data at risk.
+fn check_strategy(
+    view: &View,
+    old: Option<&Service>,
+    spec: &ServiceSpec,
+) -> Result<Option<String>, CommandError> {
+    let Some(old) = old.and_then(Service::active) else { return Ok(None) };
+    let counts = [old, spec].map(|spec| if spec.mode.is_global() { 1 } else { spec.replicas });
+    let older = view.members().lacking(Feature::UpdateStrategies).join(", ");
+    if older.is_empty() || old.template == spec.template || counts.contains(&0) {
+        return Ok(None);
+    }
+    let change = match spec.strategy() {
+        Strategy::RollingUpdate => return Ok(None),
+        Strategy::Recreate if counts == [1, 1] => return Ok(None),
+        Strategy::Recreate if spec.persistent_volumes().next().is_none() => {
+            return Ok(Some(format!(
+                "members that run an older shoal may start a new pod while an old one stops: upgrade {older}"
+            )));
+        }
+        Strategy::Recreate => "an update with Recreate, a claim and several replicas",
+        Strategy::OnDelete => "an update with OnDelete",
+    };
+    require_feature(view, Feature::UpdateStrategies, change).map(|()| None)
 }
 
 fn is_expired(service: &Service, now: Wall) -> bool {

@@ -74,6 +74,7 @@ use crate::records::pools::require_member;
 use crate::records::queue::{Batch, Origin};
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
+use crate::tasks::own_slot::PodDeletion;
 use crate::view::View;
 use crate::volumes::{VolumeReconciler, Volumes};
 
@@ -188,6 +189,8 @@ impl Executor<'_> {
         };
         self.tasks.stop(slot, now, "restarted by an operator", spec.stop_grace);
         self.tasks.edit(slot, SlotEdit::ForgetFailures(now.at));
+        let renames = self.env.view.members().lacking(Feature::RenamedPods).is_empty();
+        self.tasks.edit(slot, SlotEdit::Deleted(PodDeletion { renames }));
         self.env.agenda.mark_dirty([slot.service]);
         Ok((Vec::new(), done()))
     }

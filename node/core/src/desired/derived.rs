@@ -6,10 +6,11 @@
 //! placement, failover, capacity and logs treat them like any other service.
 
 use membership::clock::Stamp;
-use membership::id::ServiceId;
+use membership::id::{ServiceId, TaskId};
 use membership::record::{Digest, Key, Kind, Record};
 use membership::registers::Registers;
-use shoal_model::slot::TemplateId;
+use shoal_model::slot::{Slot, TemplateId};
+use shoal_model::spec::controller::Strategy;
 use shoal_model::spec::{RestartCondition, ServiceSpec, template_id};
 
 use crate::desired::edits::{canary_spec, renamed};
@@ -101,6 +102,28 @@ impl Service {
         let has_template =
             |version: &&Self| version.active().is_some_and(|spec| spec.template == template);
         self.fallback.as_deref().filter(has_template).unwrap_or(self)
+    }
+
+    /// See [`ServiceSpec::slot_text`].
+    pub(crate) fn slot_text(&self, slot: Slot, task: TaskId) -> String {
+        self.active().map_or_else(|| slot.to_string(), |spec| spec.slot_text(slot, task))
+    }
+
+    /// Whether an update is replacing tasks. One with `OnDelete` is not, and can be pending for months.
+    pub(crate) fn is_rolling_out(&self) -> bool {
+        self.rollout.as_ref().is_some_and(Rollout::is_running) && !self.updates_on_delete()
+    }
+
+    pub(crate) fn updates_on_delete(&self) -> bool {
+        self.active().is_some_and(|spec| spec.strategy() == Strategy::OnDelete)
+    }
+
+    /// Whether the rollout lets the owner of a slot replace its outdated task.
+    pub(crate) fn permits_update(&self, slot: Slot) -> bool {
+        let Some((spec, rollout)) = self.active().zip(self.rollout.as_ref()) else { return false };
+        // A host may return with an old pod after the rollout has completed without it.
+        rollout.permits(spec.template, slot)
+            && (!self.updates_on_delete() || rollout.permitted.contains(&slot))
     }
 
     /// Whether the service's current template has a canary that was not promoted yet.

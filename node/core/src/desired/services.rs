@@ -14,6 +14,7 @@ use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::Wall;
 use shoal_model::access::namespace::{Namespace, Namespaces};
+use shoal_model::spec::controller::Strategy;
 use shoal_model::spec::document::Autoscaler;
 use shoal_model::spec::json::{JsonText, LazySpec};
 use shoal_model::spec::schema::{SubmittedSpec, TaskTemplate};
@@ -186,7 +187,9 @@ impl Service {
     /// Whether a new task may have to wait for other tasks.
     pub(crate) fn has_start_conditions(&self) -> bool {
         self.predeploy.is_some()
-            || self.active().is_some_and(|spec| !spec.after.is_empty() || spec.is_ordered())
+            || self.active().is_some_and(|spec| {
+                !spec.after.is_empty() || spec.is_ordered() || spec.strategy() == Strategy::Recreate
+            })
     }
 
     /// Whether tasks of the current version, or of the one that is being replaced, have a pre-stop hook.

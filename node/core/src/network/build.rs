@@ -347,7 +347,7 @@ fn hostname_of(env: &Env, service: &Service, endpoint: &Endpoint, node: NodeId) 
         return (!text.is_empty()).then(|| text.to_owned());
     }
     // This runs for every task at every change, and most hostnames need no template engine.
-    let simple = text.replace("{{.Task.Slot}}", &endpoint.slot.to_string());
+    let simple = text.replace("{{.Task.Slot}}", &service.slot_text(endpoint.slot, endpoint.task));
     let simple = simple.replace("{{.Task.Index}}", &endpoint.slot.index().to_string());
     if !simple.contains("{{") {
         return Some(simple);
@@ -363,8 +363,7 @@ fn hostname_of(env: &Env, service: &Service, endpoint: &Endpoint, node: NodeId) 
     };
     let slot_id = SlotId { service: service.id, slot: endpoint.slot };
     let name = format!("{}.{}.{}", service.name(), endpoint.slot, endpoint.task);
-    let context =
-        template_context(&node_context, service, slot_id, &endpoint.task.to_string(), &name);
+    let context = template_context(&node_context, service, slot_id, endpoint.task, &name);
     expand(text, &context).ok()
 }
 

@@ -47,7 +47,7 @@ impl Node {
                     self.classify_outage(service, spec, moving, now.wall)
                 }
                 (OutageKind::Held, _) => Some((AlertKind::Held, Urgency::Failure)),
-                (OutageKind::UpdatePaused, Some((service, _))) if is_updating(service) => {
+                (OutageKind::UpdatePaused, Some((service, _))) if service.is_rolling_out() => {
                     Some((AlertKind::UpdatePaused, Urgency::Planned))
                 }
                 (OutageKind::UpdatePaused, _) => Some((AlertKind::UpdatePaused, Urgency::Failure)),
@@ -214,11 +214,11 @@ impl Node {
             Urgency::Planned
         } else if has_given_up || !is_placed {
             Urgency::Failure
-        } else if running == 0 && (moving == Urgency::Planned || is_updating(service)) {
+        } else if running == 0 && (moving == Urgency::Planned || service.is_rolling_out()) {
             Urgency::Interruption
         } else if running == 0 {
             Urgency::Transient
-        } else if is_updating(service) {
+        } else if service.is_rolling_out() {
             Urgency::Planned
         } else {
             moving
@@ -290,8 +290,4 @@ impl Node {
             .with_instance(&failover.epoch.to_string());
         Some(Alert::new(key, Urgency::Failure, &lost.to_string()))
     }
-}
-
-fn is_updating(service: &Service) -> bool {
-    service.rollout.as_ref().is_some_and(|rollout| rollout.is_running())
 }

@@ -28,7 +28,6 @@ use shoal_model::slot::{Phase, Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::scale::{AutoscaleSpec, Metric};
 
-use crate::desired::rollout::Rollout;
 use crate::desired::services::{ScaleBody, Service};
 use crate::env::Env;
 use crate::peers::state::Peers;
@@ -389,7 +388,7 @@ fn scale_down_obstacle(
     scale: &AutoscaleSpec,
     at: Instant,
 ) -> Option<&'static str> {
-    let is_updating = service.rollout.as_ref().is_some_and(Rollout::is_running);
+    let is_updating = service.is_rolling_out();
     if is_updating && service.awaits_promotion() {
         Some("until its canary is promoted or rolled back")
     } else if is_updating {

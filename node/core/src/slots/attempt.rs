@@ -7,6 +7,7 @@ use crate::slots::context::Condition::{
 };
 use crate::slots::context::{RECHECK_DELAY, SlotContext};
 use crate::slots::step::Step;
+use crate::slots::strategies::prepare_to_recreate;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::OwnSlot;
 
@@ -27,6 +28,9 @@ pub(super) fn attempt(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
     if own.handing_over {
         // An owner keeps its claim until its companions have stopped.
         return vec![Step::Edit(SlotEdit::WaitUntil(cx.at + RECHECK_DELAY))];
+    }
+    if let Some(steps) = prepare_to_recreate(cx, own) {
+        return steps;
     }
     if cx.is(ExceedsQuota) {
         return Vec::new();

@@ -20,6 +20,7 @@ use crate::slots::misplaced::is_forbidden;
 use crate::slots::reconcile::{may_run_elsewhere, others_could_run};
 use crate::slots::start_order::unmet_dependency;
 use crate::slots::step::Step;
+use crate::slots::strategies::has_new_task;
 use crate::slots::takeover::{has_dependencies, must_release, replacements_in_progress};
 use crate::tasks::own_slot::OwnSlot;
 
@@ -73,6 +74,8 @@ pub(super) enum Condition {
     /// The service's rollout permits replacing this slot.
     Permitted,
     RollingBack,
+    /// Some slot of the service has a task of the current template.
+    HasNewTask,
     /// An update has not reached this slot, so a new task does not get the current template.
     Held,
     /// The slot has completed with the version that held slots restart with.
@@ -201,7 +204,8 @@ impl Reconciler<'_> {
             Condition::RejectedCompletion => {
                 self.store.has_rejected_completion(slot_id, spec.template, now.at)
             }
-            Condition::Permitted => rollout.is_some_and(|r| r.permits(spec.template, slot_id.slot)),
+            Condition::Permitted => service.permits_update(slot_id.slot),
+            Condition::HasNewTask => has_new_task(&self.env.view, pass),
             Condition::Held => self.is_held(pass, slot_id),
             Condition::FallbackFinished => has_finished_fallback(pass.service, slot_id),
             Condition::IsFallback(template) => service

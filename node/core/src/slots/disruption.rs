@@ -64,7 +64,7 @@ fn awaits_update(
     ServicePass { service, spec, .. }: ServicePass,
     slot_id: SlotId,
 ) -> bool {
-    service.rollout.as_ref().is_some_and(|rollout| rollout.permits(spec.template, slot_id.slot))
+    service.permits_update(slot_id.slot)
         && env
             .view
             .claims()

@@ -4,6 +4,7 @@
 //! that was fully rolled out. Only a gate holds it unconditionally: otherwise the update may be the fix for the crashes.
 
 use shoal_model::slot::{SlotId, TaskState, TaskStatus};
+use shoal_model::spec::controller::Strategy;
 
 use crate::desired::services::Service;
 use crate::slots::Reconciler;
@@ -24,8 +25,13 @@ impl Reconciler<'_> {
     pub(super) fn is_held(&self, pass: ServicePass, slot_id: SlotId) -> bool {
         let ServicePass { service, spec, .. } = pass;
         let rollout = service.rollout.as_ref();
-        let is_permitted =
-            rollout.is_some_and(|rollout| rollout.permits(spec.template, slot_id.slot));
+        let is_permitted = service.permits_update(slot_id.slot);
+        match spec.strategy() {
+            // An old pod must not start beside new ones.
+            Strategy::Recreate => return false,
+            Strategy::OnDelete if !is_permitted => return self.awaits_deletion(pass, slot_id),
+            _ => {}
+        }
         if is_permitted && !self.is_unproven_surge(pass) {
             return false;
         }

@@ -32,6 +32,7 @@ mod schedules;
 pub(crate) mod start_order;
 mod start_reason;
 mod step;
+pub(crate) mod strategies;
 pub(crate) mod takeover;
 #[cfg(test)]
 mod tests;

@@ -13,6 +13,7 @@ use crate::slots::context::Condition::{
 use crate::slots::context::SlotContext;
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::step::Step;
+use crate::slots::strategies::must_stop_for_recreate;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::{NO_CAPACITY, NO_DEPENDENCY, OwnSlot, Stage, TaskRun};
 
@@ -51,6 +52,11 @@ pub(super) fn replace(
         steps.push(Step::Edit(SlotEdit::ForgetFailures(cx.at)));
     }
     let next = own.next.as_ref().filter(|next| !outdated(next));
+    if outdated(run) && must_stop_for_recreate(cx, next) {
+        let reason = "replaced by a newer task";
+        steps.extend([Step::StopNext(reason.into()), Step::Stop(reason.into()), Step::Requeue]);
+        return steps;
+    }
     // A queued task may wait forever for something that only its old template needs, such as a removed network. It
     // serves no traffic, so a paused rollout gains nothing by keeping it.
     let is_waiting =

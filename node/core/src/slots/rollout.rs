@@ -16,6 +16,7 @@ use membership::record::Kind;
 use membership::time::{Instant, Millis, Now};
 use shoal_model::lifecycle::SIDECAR_CRASH_LOOP;
 use shoal_model::slot::{Claim, Slot, SlotId, TaskState, TaskStatus};
+use shoal_model::spec::controller::Strategy;
 use shoal_model::spec::{FailureAction, RestartCondition, ServiceSpec, UpdateConfig};
 
 use crate::desired::rollout::{Rollout, RolloutState, UPDATING};
@@ -77,7 +78,9 @@ pub(crate) fn next_action(
             ..Rollout::begin(spec.template, false, UPDATING, now.wall)
         });
     };
-    if !rollout.state.is_running() {
+    let awaits_deletions =
+        spec.strategy() == Strategy::OnDelete && !(outdated.is_empty() && vacant.is_empty());
+    if !rollout.state.is_running() || awaits_deletions {
         return RolloutAction::Wait(None);
     }
     let config = if rollout.state.is_rollback() { spec.rollback } else { spec.update };
@@ -354,9 +357,12 @@ impl Reconciler<'_> {
         }
         let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
         let lost = claims.filter(|(node, claim)| {
-            view.members().state(*node) == Some(MemberState::Down)
-                && claim.task.template == spec.template
-                && !is_available(claim, spec, now.wall)
+            let is_unfinished = match claim.task.template == spec.template {
+                true => !is_available(claim, spec, now.wall),
+                // It returns with its old template, which a completed rollout would drop.
+                false => spec.strategy() == Strategy::OnDelete,
+            };
+            view.members().state(*node) == Some(MemberState::Down) && is_unfinished
         });
         lost.map(|(_, claim)| claim.slot).collect()
     }

@@ -120,7 +120,7 @@ fn unmet_predeploy(view: &View, pass: ServicePass, template: TemplateId) -> Opti
 
 impl Reconciler<'_> {
     /// Whether any node is known to have started a task of this template.
-    fn has_started(&self, id: ServiceId, template: TemplateId) -> bool {
+    pub(super) fn has_started(&self, id: ServiceId, template: TemplateId) -> bool {
         let view = &self.env.view;
         let claimed = view.claims().slots(id).flat_map(|(_, holders)| holders);
         let histories = view.histories_of(id);
@@ -140,6 +140,7 @@ impl Reconciler<'_> {
         }
         let dependency = unmet_dependency(&self.env.view, pass.service);
         let unready = first_unready_slot(&self.env.view, pass);
+        let old_pod = self.remaining_old_pod(pass);
         let mut has_started = BTreeMap::new();
         for slot_id in waiting {
             let Some(own) = self.tasks.slots().get(&slot_id) else { continue };
@@ -172,8 +173,10 @@ impl Reconciler<'_> {
                         pass.spec.reservation,
                     )
             };
-            let reason =
-                unmet_predeploy(&self.env.view, pass, template).or(dependency).or(predecessor);
+            let reason = unmet_predeploy(&self.env.view, pass, template)
+                .or(dependency)
+                .or(predecessor)
+                .or_else(|| old_pod.clone());
             let lacks_room = reason.is_none() && lacks_room();
             if lacks_room && !is_making_room(self.tasks) {
                 // The victims survived an outage of the engine, and were adopted again.

@@ -8,7 +8,7 @@ use membership::time::Now;
 use rand::{Rng, RngExt};
 use shoal_model::io::runtime::RuntimeAction;
 use shoal_model::slot::{SlotId, TaskState};
-use shoal_model::spec::controller::retry_id;
+use shoal_model::spec::controller::{renamed_id, retry_id};
 
 use crate::desired::assets::Assets;
 use crate::desired::services::Service;
@@ -34,9 +34,18 @@ impl Tasks {
         self.names.insert(service.id, service.name().to_owned());
         let Some(own) = self.slots.get_mut(&slot_id) else { return };
         let mut id = TaskId(rng.random());
+        let spec = service.active();
+        if own.deletion.take().is_some_and(|deletion| deletion.renames)
+            && spec.is_some_and(|spec| spec.is_deployment())
+        {
+            id = renamed_id(id);
+        }
+        // The version that a slot falls back to has no document.
+        let has_pods =
+            service.body.document.is_some() || spec.is_some_and(|spec| spec.controller.is_some());
         // An attempt after a failure belongs to the same pod. Deleting the pod clears the failures.
         if let Some(last) = &own.last
-            && service.body.document.is_some()
+            && has_pods
             && last.template == task_spec.template
             && matches!(last.state, TaskState::Complete | TaskState::Failed | TaskState::Rejected)
             && !own.failed_at.is_empty()

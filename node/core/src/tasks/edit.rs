@@ -6,7 +6,7 @@ use membership::time::{Instant, Millis, Now};
 use shoal_model::slot::{SlotId, TaskState, TaskStatus, short_text};
 
 use crate::tasks::Tasks;
-use crate::tasks::own_slot::{LingeringClaim, Stage, StoppingTask, TaskRun};
+use crate::tasks::own_slot::{LingeringClaim, PodDeletion, Stage, StoppingTask, TaskRun};
 
 /// A change to an owned slot that does not itself start or stop anything.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +20,9 @@ pub(crate) enum SlotEdit {
     /// Clears the failures of an earlier template. The next attempt may start at this time.
     ForgetFailures(Instant),
     Failures(u32),
+    Deleted(PodDeletion),
+    /// Shows in the claim that the last attempt, which was stopped, is gone.
+    ConfirmStop,
     WaitUntil(Instant),
     AwaitClaimsUntil(Instant),
     /// Lets the current attempt start as far as the start order is concerned.
@@ -52,7 +55,7 @@ impl Tasks {
         match edit {
             SlotEdit::Reopen => (own.outcome, own.failures) = (None, 0),
             SlotEdit::PromoteNext => {
-                own.run = own.next.take().map(queued);
+                (own.run, own.deletion) = (own.next.take().map(queued), None);
                 self.changed.insert(slot_id.service);
             }
             SlotEdit::QueueNext => own.next = own.next.take().map(queued),
@@ -62,6 +65,11 @@ impl Tasks {
                 own.not_before = at;
             }
             SlotEdit::Failures(failures) => own.failures = failures,
+            SlotEdit::Deleted(deletion) => own.deletion = Some(deletion),
+            SlotEdit::ConfirmStop => {
+                own.last.iter_mut().for_each(|last| last.state = TaskState::Shutdown);
+                self.changed.insert(slot_id.service);
+            }
             SlotEdit::WaitUntil(at) => own.not_before = at,
             SlotEdit::AwaitClaimsUntil(at) => own.await_claims_until = Some(at),
             SlotEdit::EndDependencyWait => {

@@ -4,6 +4,7 @@
 //! options. They are validated with dummy ids when a service is created or updated, and expanded on the node that
 //! starts the task. If expansion fails there, the task is rejected with the reason.
 
+use membership::id::TaskId;
 use serde_json::{Value, json};
 use shoal_model::slot::SlotId;
 use shoal_model::spec::schema::{ContainerSpec, Mount, SubmittedSpec};
@@ -17,7 +18,7 @@ pub(crate) fn template_context(
     local_node: &NodeContext,
     service: &Service,
     slot_id: SlotId,
-    task: &str,
+    task: TaskId,
     name: &str,
 ) -> Value {
     json!({
@@ -32,8 +33,8 @@ pub(crate) fn template_context(
             "Platform": { "OS": local_node.os, "Architecture": local_node.arch },
         },
         "Task": {
-            "ID": task, "Name": name,
-            "Slot": slot_id.slot.to_string(), "Index": slot_id.slot.index().to_string(),
+            "ID": task.to_string(), "Name": name,
+            "Slot": service.slot_text(slot_id.slot, task), "Index": slot_id.slot.index().to_string(),
         },
     })
 }

@@ -89,8 +89,7 @@ pub(crate) fn expanded_template(
     files: TaskFiles,
 ) -> Result<ExpandedTemplate, TemplateError> {
     let name = format!("{}.{}.{task}", service.name(), slot_id.slot);
-    let words =
-        placeholders::template_context(local_node, service, slot_id, &task.to_string(), &name);
+    let words = placeholders::template_context(local_node, service, slot_id, task, &name);
     let composition = stored.composition().unwrap_or_default();
     let mut template = stored.clone();
     if let Some(container) = &mut template.container_spec {
@@ -103,7 +102,7 @@ pub(crate) fn expanded_template(
         TaskField::Hostname => template.container().hostname.clone(),
         TaskField::Address => address.map_or(local_node.address, IpAddr::V4).to_string(),
         TaskField::Index => slot_id.slot.index().to_string(),
-        TaskField::Slot => slot_id.slot.to_string(),
+        TaskField::Slot => service.slot_text(slot_id.slot, task),
         TaskField::Node => local_node.hostname.clone(),
         TaskField::NodeAddress => local_node.address.to_string(),
         TaskField::Uid => pod_uid(task),

@@ -7,11 +7,11 @@ use serde_json::Value;
 use shoal_model::spec::networks::PREFER_LABEL;
 
 use crate::failure::Findings;
-use crate::json::{Json, hash};
+use crate::json::Json;
 use crate::manifest::{Manifest, PodSpec};
 use crate::names::{HASH_LABELS, POD_INDEX};
 use crate::stored::template_of;
-use crate::translate::{check_ingress_annotations, claims_in_use, each, template_field};
+use crate::translate::{check_ingress_annotations, each, template_field};
 
 pub(super) fn check(object: &Value, findings: &mut Findings) {
     check_ingress_annotations(object, findings);
@@ -56,24 +56,15 @@ pub(super) fn check(object: &Value, findings: &mut Findings) {
     }
 }
 
-/// Checks the strategies that are harmless until the pod template changes.
+/// Warns of the changes that replace the pods of a StatefulSet although its strategy is `OnDelete`.
 pub(super) fn check_rollout(object: &Value, before: &Value, findings: &mut Findings) {
-    let Some(workload) = Manifest::parse(object, template_of(object)) else { return };
-    if hash(template_of(object)) == hash(template_of(before)) {
-        return;
-    }
-    let counts = [before, object].map(|version| version["spec"]["replicas"].as_u64().unwrap_or(1));
-    if workload.spec.update_strategy.r#type == "OnDelete" && !counts.contains(&0) {
-        let reason = "with this change of the template, shoal would replace the pods without waiting for their deletion. Set RollingUpdate to accept that";
-        findings.refuse("spec.updateStrategy.type", reason);
-    }
-    let may_overlap = !counts.contains(&0) && counts != [1, 1];
-    if workload.spec.strategy.r#type == "Recreate"
-        && may_overlap
-        && !claims_in_use(&workload, 1).is_empty()
-    {
-        let reason = "old and new pods could write to their claim at the same time. Scale to 0 before you change the template";
-        findings.refuse("spec.strategy.type", reason);
+    let is_changed =
+        |field: &&str| template_of(object)["spec"][field] != template_of(before)["spec"][field];
+    if object["kind"] == "StatefulSet" && object["spec"]["updateStrategy"]["type"] == "OnDelete" {
+        for field in ["nodeName", "nodeSelector", "affinity"].into_iter().filter(is_changed) {
+            let text = "a pod whose node no longer matches moves without waiting for its deletion";
+            findings.note(&format!("spec.template.spec.{field}"), text);
+        }
     }
 }
 

@@ -176,20 +176,14 @@ fn harmless_differences_are_only_warnings() {
 }
 
 #[test]
-fn a_strategy_that_shoal_lacks_blocks_only_changes_of_the_template() {
-    let pod =
-        json!({ "volumes": [{ "name": "v", "persistentVolumeClaim": { "claimName": "c" } }] });
-    for strategy in [
-        json!({ "kind": "StatefulSet", "spec": { "updateStrategy": { "type": "OnDelete" } } }),
-        json!({ "spec": { "strategy": { "type": "Recreate" } } }),
-    ] {
-        let (created, _) = create(with(deployment(&pod), &strategy)).unwrap();
-        for (replicas, is_accepted) in [(2, false), (0, true)] {
-            let scaled = edit(&created, json!({ "spec": { "replicas": replicas } })).unwrap();
-            let update = edit(&scaled, containers(&json!([{ "name": "a", "image": "a:2" }])));
-            assert_eq!(update.is_ok(), is_accepted, "{strategy}");
-        }
-    }
+fn on_delete_warns_only_of_a_change_that_moves_pods() {
+    let set =
+        json!({ "kind": "StatefulSet", "spec": { "updateStrategy": { "type": "OnDelete" } } });
+    let (created, _) = create(with(deployment(&json!({})), &set)).unwrap();
+    let image = containers(&json!([{ "name": "a", "image": "a:2" }]));
+    assert_eq!(edit(&created, image).unwrap().warnings, [""; 0]);
+    let node = json!({ "spec": { "template": { "spec": { "nodeName": "h1" } } } });
+    assert!(edit(&created, node).unwrap().warnings[0].contains("moves without waiting"));
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! The fields of a workload that its controller would act on, as rules for the core.
 
-use shoal_model::spec::controller::{Concurrency, Controller, CronRules, JobRules};
+use shoal_model::spec::controller::{Concurrency, Controller, CronRules, JobRules, Strategy};
 use shoal_model::spec::schedule::Schedule;
 
 use super::pod::Pod;
@@ -18,6 +18,11 @@ pub(super) fn rules(pod: &Pod, findings: &mut Findings) -> Controller {
         is_stateful_set: *kind == Kind::StatefulSet,
         job: kind.is_job().then(|| job_rules(pod.workload, findings)),
         cron: (*kind == Kind::CronJob).then(|| cron_rules(pod, findings)),
+        strategy: match (spec.strategy.r#type.as_str(), spec.update_strategy.r#type.as_str()) {
+            ("Recreate", _) => Strategy::Recreate,
+            (_, "OnDelete") => Strategy::OnDelete,
+            _ => Strategy::RollingUpdate,
+        },
     }
 }
 

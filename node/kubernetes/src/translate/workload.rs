@@ -192,12 +192,6 @@ fn update_config(workload: &Manifest, replicas: u64, findings: &mut Findings) ->
         _ if surge > 0 && !has_claims => (surge, "start-first"),
         _ => (unavailable.max(1), "stop-first"),
     };
-    if parallelism == 0 && replicas > 1 {
-        findings.note(
-            "spec.strategy.type",
-            "all pods are replaced at once, but a new one may start while another old one stops",
-        );
-    }
     json!({ "Parallelism": parallelism, "Order": order, "Delay": 0, "FailureAction": "wait" })
 }
 

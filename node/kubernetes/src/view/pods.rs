@@ -287,15 +287,17 @@ pub struct Location {
     pub previous: Option<(NodeId, String)>,
     /// `None` unless it has a task that has not ended for good.
     pub node: Option<NodeId>,
+    /// An update is starting it beside the old pod, which still has the slot.
+    pub is_replacement: bool,
     reported: Option<PodStatus>,
 }
 
 pub fn locate(state: &State, name: &str) -> Option<Location> {
     state.runs().find_map(|workload| {
-        let replica = workload
-            .pods()
-            .iter()
-            .find_map(|first| Some(workload.repeat(first, first.offset_of(name)?)))?;
+        let pods = workload.pods();
+        let replica =
+            pods.iter().find_map(|first| Some(workload.repeat(first, first.offset_of(name)?)))?;
+        let is_predecessor = |other: &Replica| other.slot == replica.slot && other.name != name;
         let service = &workload.service.info;
         let container = |slot: Slot, task| format!("{}.{slot}.{task}", service.name);
         let previous =
@@ -309,6 +311,8 @@ pub fn locate(state: &State, name: &str) -> Option<Location> {
             current: own.or(previous.clone()),
             previous,
             node: if replica.has_ended() { None } else { replica.node },
+            is_replacement: replica.revision.id == workload.service.template.0
+                && pods.iter().any(is_predecessor),
         })
     })
 }

@@ -1,7 +1,8 @@
 //! Finds the pods of a workload among the tasks of its service.
 //!
 //! A pod is named after its slot, and its uid comes from the id of its task. An attempt after a failure on the same node keeps that
-//! uid. A task that was stopped on purpose, or lost with its node, ends the pod, and the next one has the same name and another uid.
+//! uid. A task that was stopped on purpose, or lost with its node, ends the pod, and the next one has another uid. The successor of a
+//! Deployment's deleted pod also takes its name from the id.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -13,7 +14,7 @@ use shoal_core::view::networks::EndpointPhase;
 use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::{DesiredState, TaskInfo};
 use shoal_model::slot::{Slot, TaskState, TaskStatus};
-use shoal_model::spec::controller::{UNREADY_PREDECESSOR, is_same_pod, pod_uid};
+use shoal_model::spec::controller::{UNREADY_PREDECESSOR, is_same_pod, name_suffix, pod_uid};
 
 use super::Workload;
 use crate::manifest::Kind;
@@ -128,10 +129,11 @@ impl Workload {
     /// The name of a task's pod. The earlier runs of a CronJob have none.
     pub fn pod_of(&self, task: &TaskInfo) -> Option<String> {
         let revision = self.revision_of(task, self.stored.revisions.last()?);
-        (!self.is_job() || task.up_to_date).then(|| self.pod_name(revision, task.slot()))
+        (!self.is_job() || task.up_to_date)
+            .then(|| self.pod_name(revision, task.slot(), Some(task.id())))
     }
 
-    fn pod_name(&self, revision: &Revision, slot: Slot) -> String {
+    fn pod_name(&self, revision: &Revision, slot: Slot, task: Option<TaskId>) -> String {
         let kind = self.manifest.kind;
         let slot_text = slot.to_string();
         let stem =
@@ -140,6 +142,9 @@ impl Workload {
             Kind::Pod => self.name().to_owned(),
             Kind::StatefulSet => format!("{stem}-{}", slot.index()),
             Kind::DaemonSet => format!("{stem}-{slot_text:.8}"),
+            Kind::Deployment => {
+                format!("{stem}-{}", task.and_then(name_suffix).unwrap_or(slot_text))
+            }
             _ => format!("{stem}-{slot_text}"),
         }
     }
@@ -279,7 +284,7 @@ impl Workload {
             |task: &&TaskInfo| task.desired > DesiredState::Complete && !has_ended(task);
         let first = own.iter().rposition(was_stopped).map_or(0, |at| at + 1);
         let predecessor = first.checked_sub(1).map(|at| own[at].id());
-        let name = self.pod_name(revision, slot);
+        let name = self.pod_name(revision, slot, None);
         let uid = match self.manifest.kind {
             Kind::Pod => self.uid(),
             _ => names::derived_uid(&format!(
@@ -331,6 +336,7 @@ impl Workload {
         }
         let own = || tasks.iter().filter(|task| is_same_pod(task.id(), id));
         Replica {
+            name: self.pod_name(revision, slot, Some(id)),
             uid: pod_uid(id),
             created: own().next().map_or(base.created, |task| task.status.created),
             restarts: own().filter(|task| has_ended(task) && task.status.has_started()).count()

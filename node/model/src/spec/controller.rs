@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::schema::SubmittedSpec;
 use super::{Mode, Partition, ServiceSpec, SpecError, invalid};
+use crate::slot::Slot;
 
 pub const LABEL: &str = "shoal.controller";
 /// The longest delay between two attempts of a Job.
@@ -24,6 +25,9 @@ pub const UNREADY_PREDECESSOR: &str = "which is not ready";
 const MAX_CLOCK_SKEW: Millis = Millis::from_secs(60);
 /// The bits of a task id that identify its pod.
 const POD_BITS: u128 = u64::MAX as u128;
+/// The bits of a task id that equal [`RENAMED`] if its pod replaces a deleted one. Containers keep their ids, so neither may change.
+const NAME_BITS: u128 = (u32::MAX as u128) << 64;
+const RENAMED: u128 = 0x6e61_6d65 << 64;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -38,6 +42,20 @@ pub struct Controller {
     pub job: Option<JobRules>,
     #[serde(skip_serializing_if = "is_default")]
     pub cron: Option<CronRules>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub strategy: Strategy,
+}
+
+/// When the pods of an earlier template are replaced.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Strategy {
+    /// As the service's update settings say.
+    #[default]
+    RollingUpdate,
+    /// All stop before the first new one starts.
+    Recreate,
+    /// Each keeps its template until it is deleted.
+    OnDelete,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,6 +144,20 @@ impl ServiceSpec {
         self.controller.as_ref().is_some_and(|rules| rules.is_stateful_set)
     }
 
+    pub fn is_deployment(&self) -> bool {
+        self.controller.is_some() && self.mode == Mode::Replicated && !self.is_stateful_set()
+    }
+
+    pub fn strategy(&self) -> Strategy {
+        self.controller.as_ref().map(|rules| rules.strategy).unwrap_or_default()
+    }
+
+    /// The value of `.Task.Slot`. The template of a Deployment uses it only to end the name of a pod.
+    pub fn slot_text(&self, slot: Slot, task: TaskId) -> String {
+        let suffix = if self.is_deployment() { name_suffix(task) } else { None };
+        suffix.unwrap_or_else(|| slot.to_string())
+    }
+
     /// Whether a task that has to move must stop before its replacement starts.
     pub fn moves_stop_first(&self) -> bool {
         self.runs_once() || self.replication.is_some() || self.has_unique_replicas()
@@ -149,7 +181,22 @@ impl ServiceSpec {
 /// Returns the id for a further attempt of the pod that `previous` belongs to. The identity of a pod is thus on its containers,
 /// and depends on no task history.
 pub fn retry_id(previous: TaskId, random: TaskId) -> TaskId {
-    TaskId((random.0 & !POD_BITS) | (previous.0 & POD_BITS))
+    let kept = if name_suffix(previous).is_some() { POD_BITS | NAME_BITS } else { POD_BITS };
+    TaskId((random.0 & !kept) | (previous.0 & kept))
+}
+
+/// Returns the id for the successor of a deleted pod. Every node derives the pod's name from it.
+pub fn renamed_id(random: TaskId) -> TaskId {
+    TaskId((random.0 & !NAME_BITS) | RENAMED)
+}
+
+/// The letters that take the place of the slot number in the name of a task's pod, if it has a [`renamed_id`].
+pub fn name_suffix(task: TaskId) -> Option<String> {
+    // Consonants form no words, and seven fit into the hostname.
+    const LETTERS: &[u8; 20] = b"bcdfghjklmnpqrstvwxz";
+    let letter =
+        |place| char::from(LETTERS[((task.0 & POD_BITS) / 20_u128.pow(place) % 20) as usize]);
+    (task.0 & NAME_BITS == RENAMED).then(|| (0..7).map(letter).collect())
 }
 
 pub fn is_same_pod(one: TaskId, other: TaskId) -> bool {
@@ -174,9 +221,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_name_of_a_renamed_pod_is_fixed_and_outlasts_a_retry() {
+        let renamed = renamed_id(TaskId(41));
+        assert_eq!(renamed, TaskId(0x6e61_6d65_0000_0000_0000_0029));
+        let retry = retry_id(renamed, TaskId(u128::MAX));
+        assert_eq!([renamed, retry].map(|id| name_suffix(id).unwrap()), ["cdbbbbb"; 2]);
+        assert_eq!(name_suffix(retry_id(TaskId(41), TaskId(u128::MAX))), None);
+    }
+
+    #[test]
     fn the_stored_form_is_fixed_and_must_suit_the_mode() {
         let job = r#"{"job":{"backoff_limit":6,"is_limit_per_slot":true,"deadline_seconds":1,"ttl_seconds":0,"is_suspended":true},"cron":{"schedule":"@daily","concurrency":"Allow","starting_deadline_seconds":2,"is_suspended":true}}"#;
-        let set = r#"{"min_ready_seconds":3,"is_stateful_set":true}"#;
+        let set = r#"{"min_ready_seconds":3,"is_stateful_set":true,"strategy":"OnDelete"}"#;
         for (text, mode) in [(job, "ReplicatedJob"), (set, "Replicated")] {
             let parse = |mode: &str| {
                 let spec = json!({ "Labels": { LABEL: text }, "Mode": { mode: {} } });
