@@ -4,7 +4,8 @@ use membership::id::NodeId;
 use serde_json::{Value, json};
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::Command;
-use shoal_model::slot::SlotId;
+use shoal_model::slot::{Slot, SlotId};
+use shoal_model::spec::controller::KEEPS_DAEMON_SETS;
 use shoal_model::spec::disruption::BudgetStatus;
 
 use crate::json::Json;
@@ -24,7 +25,7 @@ pub enum Deletion<'a> {
         node: NodeId,
         slot: SlotId,
     },
-    /// Drains a cordoned node, because a pod that restarts would stay there.
+    /// Drains a cordoned node, because a pod that restarts would stay there. The pods of DaemonSets keep running.
     Drain(Command),
     Nothing,
 }
@@ -71,7 +72,10 @@ pub fn plan<'a>(
                 // A pod without a container stays.
                 return Ok((Deletion::Nothing, names::uid(0)));
             };
-            match (target.subresource == "eviction", host.availability) {
+            // The pod of a DaemonSet cannot move.
+            let moves =
+                target.subresource == "eviction" && matches!(location.slot.slot, Slot::Index(_));
+            match (moves, host.availability) {
                 // A restart of the slot would stop the old pod, which may be the only one that works.
                 (false, _) | (true, Availability::Active) if location.is_replacement => {
                     return refuse(
@@ -82,7 +86,7 @@ pub fn plan<'a>(
                     Deletion::Restart { node: host.id, slot: location.slot }
                 }
                 (true, Availability::Pause) => {
-                    let spec = json!({ "Name": host.given_name, "Role": host.role, "Labels": host.labels, "Availability": Availability::Drain });
+                    let spec = json!({ "Name": host.given_name, "Role": host.role, "Labels": host.labels, "Availability": Availability::Drain, KEEPS_DAEMON_SETS: true });
                     Deletion::Drain(Command::UpdateNode {
                         id: host.id,
                         version: host.version,
@@ -122,7 +126,7 @@ pub fn check_budgets(state: &State, pod: &Value, budgets: &[BudgetStatus]) -> Re
     }
     let refuses = |budget: &&BudgetStatus| match (is_healthy(pod), host.availability) {
         // The drain moves the pod when the budget allows. A refused client would retry, and evict the successor of the same name.
-        (true, Availability::Drain) if workload.stored.kind() != "Pod" => {
+        (true, Availability::Drain) if !matches!(workload.stored.kind(), "Pod" | "DaemonSet") => {
             budget.required >= budget.expected
         }
         (true, _) => budget.allowed() == 0,

@@ -6,7 +6,7 @@ use shoal_model::io::command::Command;
 use shoal_model::io::runtime::ContainerHealth;
 
 use crate::controllers::{
-    DEPLOYMENTS, PODS, SETS, change, create, list, pass, ready, replicas, status, template,
+    DEPLOYMENTS, PODS, SETS, change, create, evict, list, pass, ready, replicas, status, template,
     with_object,
 };
 use crate::harness::{ALPHA, BETA, Cluster};
@@ -194,4 +194,36 @@ async fn deleting_the_new_pod_of_a_stuck_update_does_not_stop_the_old_one() {
     let new = pods_on(&server, "alpha").await.into_iter().find(|name| *name != old[0]).unwrap();
     server.delete(&format!("{PODS}/{new}")).await.expect_error(422, "rollout undo");
     assert_eq!(ready(&server).await, old);
+}
+
+#[tokio::test]
+async fn an_eviction_spares_daemon_sets_until_the_node_is_drained_again() {
+    let server = Server::start().await;
+    create(&server, DAEMON_SETS, daemon_set()).await.expect(201);
+    let daemon = pods_on(&server, "beta").await;
+    let uids = of_pods(&server, "/metadata/uid").await;
+    create(&server, DEPLOYMENTS, replicas(3)).await.expect(201);
+    server.set_availability("beta", "pause").await;
+    let other = pods_on(&server, "beta").await.into_iter().find(|name| *name != daemon[0]).unwrap();
+    evict(&server, &other).await.expect(201);
+    server.update("/nodes/beta", |spec| spec["Labels"] = json!({"a": "b"})).await.expect(200);
+    pass(&server, 20);
+    assert_eq!(pods_on(&server, "beta").await, daemon);
+    let remaining = of_pods(&server, "/metadata/uid").await;
+    assert!(remaining.len() == 6 && uids.iter().all(|uid| remaining.contains(uid)));
+
+    set_image(&server, DAEMON_SETS, "app:2").await;
+    assert_eq!(server.running_images("default_a_daemonset").await, ["app:2"; 3]);
+    server.set_availability("beta", "drain").await;
+    assert_eq!(pods_on(&server, "beta").await, [""; 0]);
+}
+
+#[tokio::test]
+async fn the_eviction_of_a_daemon_sets_pod_drains_no_node() {
+    let server = with_object(DAEMON_SETS, daemon_set()).await;
+    let before = of_pods(&server, "/metadata/uid").await;
+    server.set_availability("alpha", "pause").await;
+    evict(&server, &ready(&server).await[0]).await.expect(201);
+    assert_ne!(of_pods(&server, "/metadata/uid").await[0], before[0]);
+    assert_eq!(server.get("/nodes/alpha").await.json()["Spec"]["Availability"], "pause");
 }

@@ -7,6 +7,7 @@ use membership::member::MemberState;
 use membership::record::Kind;
 use membership::time::{Instant, Now};
 use serde_json::Value;
+use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{
     CommandError, Outcome, Reply, conflict, done, invalid, not_found, require_version,
 };
@@ -16,6 +17,7 @@ use shoal_model::spec::objects::NodeSpec;
 use crate::commands::drafter::Drafter;
 use crate::commands::sharing::check_node_labels;
 use crate::desired::conflict_copies::ConflictCopyRecord;
+use crate::desired::edits;
 use crate::hosts::data::describe_losses;
 use crate::records::json_body;
 use crate::view::View;
@@ -63,7 +65,15 @@ impl Drafter<'_> {
             );
             return Err(invalid(text));
         }
-        let body = json_body(spec)?;
+        // Clients cannot see the field, so they omit it. An edit of the labels keeps it, and a repeated drain ends it.
+        let mut spec = spec.clone();
+        if known.settings.keeps_daemon_sets
+            && settings.availability == Availability::Drain
+            && settings.labels != known.settings.labels
+        {
+            edits::keep_daemon_sets(&mut spec);
+        }
+        let body = json_body(&spec)?;
         let record = self.draft(Kind::NodeSettings, id.0, body, now)?;
         Ok((record.into_iter().collect(), done()))
     }

@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use membership::registers::Registers;
 use serde_json::{Map, Value, json};
+use shoal_model::spec::controller::KEEPS_DAEMON_SETS;
 use shoal_model::spec::{PARTITION_LABEL, ServiceSpec};
 
 use crate::desired::derived::Derived;
@@ -18,6 +19,10 @@ pub(crate) fn labels_mut(spec: &mut Value) -> Option<&mut Map<String, Value>> {
 
 pub(crate) fn set_availability(node: &mut Value, availability: impl serde::Serialize) {
     node["Availability"] = json!(availability);
+}
+
+pub(crate) fn keep_daemon_sets(node: &mut Value) {
+    node[KEEPS_DAEMON_SETS] = json!(true);
 }
 
 /// The edit of `docker service update --force`. `current` is the spec's own counter.

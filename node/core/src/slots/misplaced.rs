@@ -107,6 +107,15 @@ impl Slots {
 }
 
 impl Reconciler<'_> {
+    /// Whether this is the pod of a DaemonSet, and the only reason to stop it is a drain that exempts those.
+    pub(super) fn outlasts_drain(&self, pass: ServicePass, refusal: Option<&Refusal>) -> bool {
+        let me = self.env.view.members().get(self.env.me);
+        pass.spec.is_daemon_set()
+            && matches!(refusal, Some(Refusal::Closed(_)))
+            && me.is_some_and(|member| member.settings.keeps_daemon_sets)
+            && !self.peers.is_leaving()
+    }
+
     pub(super) fn release_misplaced(&mut self, pass: ServicePass) {
         let ServicePass { service, spec, now } = pass;
         let Some(occupancy) = self.env.view.occupancy(service.id) else { return };

@@ -114,7 +114,9 @@ impl Reconciler<'_> {
                 &self.env.view.request(id, pass.spec),
                 self.env.me,
             );
-            self.decide_own(pass, own_id, |cx, own| release_misplaced_global(cx, own, refusal));
+            if !self.outlasts_drain(pass, refusal.as_ref()) {
+                self.decide_own(pass, own_id, |cx, own| release_misplaced_global(cx, own, refusal));
+            }
         } else if !pass.service.finished.contains(own_id.slot) && pass.service.body.hold.is_none() {
             self.decide(pass, own_id, |_, cx| take_global(cx));
         }

@@ -19,6 +19,7 @@ use membership::time::{Instant, Millis, Now, Wall};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shoal_model::io::answers::Availability;
+use shoal_model::spec::controller::KEEPS_DAEMON_SETS;
 use shoal_model::spec::objects::NodeSpec;
 use shoal_model::timing::TimingProfile;
 
@@ -73,6 +74,8 @@ pub(crate) struct NodeSettings {
     pub name: Option<String>,
     pub role: String,
     pub availability: Availability,
+    /// It was drained by an eviction, which leaves the pods of DaemonSets running.
+    pub keeps_daemon_sets: bool,
     pub labels: BTreeMap<String, String>,
     pub stamp: Stamp,
 }
@@ -83,6 +86,7 @@ impl NodeSettings {
     /// # Errors
     /// Returns Docker's error message for an invalid field.
     pub(crate) fn parse(spec: &Value, stamp: Stamp) -> Result<Self, String> {
+        let keeps_daemon_sets = spec.get(KEEPS_DAEMON_SETS) == Some(&Value::Bool(true));
         let spec = NodeSpec::from(spec);
         let availability = match spec.availability.as_str() {
             "" | "active" => Availability::Active,
@@ -99,6 +103,7 @@ impl NodeSettings {
             name: Some(spec.name).filter(|name| !name.is_empty()),
             role: role.to_owned(),
             availability,
+            keeps_daemon_sets: keeps_daemon_sets && availability == Availability::Drain,
             labels: spec.labels,
             stamp,
         })

@@ -28,6 +28,8 @@ const POD_BITS: u128 = u64::MAX as u128;
 /// The bits of a task id that equal [`RENAMED`] if its pod replaces a deleted one. Containers keep their ids, so neither may change.
 const NAME_BITS: u128 = (u32::MAX as u128) << 64;
 const RENAMED: u128 = 0x6e61_6d65 << 64;
+/// The field of a stored node spec that exempts the pods of DaemonSets from the node's drain. Docker's API does not show it.
+pub const KEEPS_DAEMON_SETS: &str = "KeepsDaemonSets";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -146,6 +148,10 @@ impl ServiceSpec {
 
     pub fn is_deployment(&self) -> bool {
         self.controller.is_some() && self.mode == Mode::Replicated && !self.is_stateful_set()
+    }
+
+    pub fn is_daemon_set(&self) -> bool {
+        self.controller.is_some() && self.mode == Mode::Global
     }
 
     pub fn strategy(&self) -> Strategy {
