@@ -129,6 +129,8 @@ pub enum Feature {
     UpdateStrategies,
     /// A new name for the successor of a deleted pod. Older members would show the old one.
     RenamedPods,
+    /// Pods in the process namespace of their host. Older members cannot read their spec.
+    HostProcesses,
     /// The containers of `shoal run`. Older members would start one without its client, and again after a failover.
     OneOffs,
 }
@@ -192,7 +194,11 @@ impl Feature {
             | Self::VoterList => 17,
             Self::BackupRetention => 18,
             Self::ImagePreloads => 19,
-            Self::PrivatePorts | Self::UpdateStrategies | Self::RenamedPods | Self::OneOffs => 20,
+            Self::PrivatePorts
+            | Self::UpdateStrategies
+            | Self::RenamedPods
+            | Self::HostProcesses
+            | Self::OneOffs => 20,
         }
     }
 }

@@ -35,6 +35,7 @@ spec:
   template:
     metadata: { labels: { app: agent } }
     spec:
+      hostPID: true
       terminationGracePeriodSeconds: 1
       containers: [{ name: agent, image: "shoal/busybox:1", command: [sleep, 1d] }]
 ---

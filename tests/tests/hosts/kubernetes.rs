@@ -13,7 +13,7 @@ const TIMEOUT: Duration = secs(120);
 #[test]
 fn kubectl_runs_every_kind_through_any_node() -> Result<()> {
     // Rebalancing would replace a pod between two commands that name it.
-    let flags = vec!["--rebalance=false".into()];
+    let flags = vec!["--rebalance=false".into(), "--allow-privileged=true".into()];
     let mut bed = Testbed::with(Options { flags, ..Options::hosts(2) })?;
     let workstation = Workstation::set_up(&mut bed)?;
     workstation.play(&bed, include_str!("../../kubernetes/workloads.txt"))?;

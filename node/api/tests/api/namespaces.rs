@@ -143,6 +143,14 @@ async fn a_pod_may_use_the_host_network_if_that_is_allowed() {
 }
 
 #[tokio::test]
+async fn a_pod_may_see_the_hosts_processes_only_if_it_may_be_privileged() {
+    let pod = json!({"hostPID": true, "containers": [{"name": "app", "image": "shop/app:1"}]});
+    let server = with_shop("network=host").await;
+    create(&server, "v1", "Pod", pod.clone()).await.expect_error(403, "hostPID");
+    create(&with_shop("privileged").await, "v1", "Pod", pod).await.expect(201);
+}
+
+#[tokio::test]
 async fn the_domains_and_ports_of_another_namespace_cause_a_warning() {
     let server = Server::alone().await;
     let blog = json!({"name": "blog", "allow": ["domain=*.blog.example", "ports=9000-9099"]});

@@ -24,6 +24,9 @@ pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), Com
         if let Some(part) = layout.as_ref().and_then(PodLayout::essential_part) {
             require_feature(view, Feature::Pods, part)?;
         }
+        if composition.joins_host_processes {
+            require_feature(view, Feature::HostProcesses, "hostPID")?;
+        }
         if composition.has_joined_source() {
             require_feature(
                 view,

@@ -22,6 +22,8 @@ objects! {
         pub automount_service_account_token: Option<bool>,
         pub priority_class_name: Option<String>,
         pub host_network: bool,
+        #[serde(rename = "hostPID")]
+        pub host_pid: bool,
         pub hostname: Option<String>,
         pub subdomain: Option<String>,
         pub host_aliases: Vec<HostAlias>,

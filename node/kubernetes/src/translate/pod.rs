@@ -53,6 +53,7 @@ impl Pod<'_> {
         let mut composition = Composition {
             domain: self.domain(),
             shares_processes: self.spec.share_process_namespace,
+            joins_host_processes: self.joins_host_processes(findings),
             ..Composition::default()
         };
         let mut lifecycle = Lifecycle::default();
@@ -106,6 +107,20 @@ impl Pod<'_> {
             composition::FIELD: composition,
         });
         (task, self.host_ports(&containers, findings))
+    }
+
+    fn joins_host_processes(&self, findings: &mut Findings) -> bool {
+        let path = format!("{}.hostPID", self.path);
+        match (self.spec.host_pid, self.spec.share_process_namespace) {
+            (true, true) => {
+                findings.invalid(&path, true, "cannot be combined with shareProcessNamespace")
+            }
+            (true, false) => {
+                findings.note(&path, "the pod starts only on nodes with --allow-privileged")
+            }
+            (false, _) => {}
+        }
+        self.spec.host_pid
     }
 
     /// The group that owns the volumes. The core refuses one that is too large.

@@ -185,6 +185,9 @@ impl<'a> Checker<'a> {
 
     fn composition(&mut self, composition: &Composition) {
         composition.documents().for_each(|(name, _)| self.document(name));
+        if composition.joins_host_processes {
+            self.need("hostPID", AllowanceKind::Privileged, "");
+        }
         for other in composition.others.values() {
             self.fields(fields::TASK_TEMPLATE, &other.template);
             let template = TaskTemplate::of(&other.template);

@@ -171,6 +171,22 @@ pub(super) fn check_hardware(body: &ContainerCreateBody, allowed: bool) -> Resul
     ))
 }
 
+/// Puts a container into the host's process namespace.
+///
+/// # Errors
+/// The node does not allow privileged services. Such a container can read and signal the processes of all others.
+pub(super) fn join_host_processes(
+    body: &mut ContainerCreateBody,
+    allowed: bool,
+) -> Result<(), BadSpec> {
+    if !allowed {
+        let reason = "this node does not allow it: start shoal on it with --allow-privileged true, or constrain the pod to nodes that do";
+        return Err(BadSpec::new("hostPID", reason));
+    }
+    body.host_config.get_or_insert_default().pid_mode = Some("host".to_owned());
+    Ok(())
+}
+
 /// The engine's default socket path, under both names of its directory.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 

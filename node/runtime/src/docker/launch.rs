@@ -28,6 +28,9 @@ pub(super) fn adapt_to_host(
     body: &mut ContainerCreateBody,
 ) -> Result<(), StartError> {
     create::check_hardware(body, shared.allow_privileged).map_err(bad_spec)?;
+    if task.files.composition.as_ref().is_some_and(|composition| composition.joins_host_processes) {
+        create::join_host_processes(body, shared.allow_privileged).map_err(bad_spec)?;
+    }
     let features = shared.engine.features();
     if let Some(reason) = features.refusal {
         return Err(StartError::new(StartFailure::DidNotStart, reason.to_owned()));

@@ -45,6 +45,15 @@ fn body(template: Value, ports: Vec<PortStatus>) -> Value {
 }
 
 #[test]
+fn the_hosts_processes_require_the_nodes_permission() {
+    let mut body = ContainerCreateBody::default();
+    let refused = join_host_processes(&mut body, false).unwrap_err();
+    assert!(refused.to_string().contains("--allow-privileged"), "{refused}");
+    join_host_processes(&mut body, true).unwrap();
+    assert_eq!(body.host_config.unwrap().pid_mode.as_deref(), Some("host"));
+}
+
+#[test]
 fn hardware_requires_the_nodes_permission() {
     let build = |labels: Value| {
         let template = json!({"ContainerSpec": {"Image": "app:1", "Labels": labels}});

@@ -121,7 +121,9 @@ pub(super) fn pin_mac_address(main: &mut ContainerCreateBody, address: Ipv4Addr)
 pub(super) fn join(body: &mut ContainerCreateBody, sandbox: &str, shares_processes: bool) {
     let mode = Some(format!("container:{sandbox}"));
     let host = body.host_config.get_or_insert_default();
-    host.pid_mode = if shares_processes { mode.clone() } else { None };
+    if shares_processes {
+        host.pid_mode.clone_from(&mode);
+    }
     (host.network_mode, host.ipc_mode) = (mode.clone(), mode);
     // The engine refuses these settings for a container that joins another's network.
     (host.dns, host.dns_search, host.dns_options, host.extra_hosts) = Default::default();
