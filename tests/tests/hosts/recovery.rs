@@ -106,9 +106,7 @@ fn promote_the_copy(site: &mut Site) -> Result<()> {
     site.destroy(&[writer])?;
     site.follow(RECOVERY, "A database is not running", third)?;
     site.wait_orders(5)?;
-    // The first step reads the lost writes, which the status lists only after an automatic failover.
-    let replacement = site.steps(RECOVERY, "A host is gone for good")?.into_iter().skip(1);
-    site.run(replacement, third)?;
+    site.follow(RECOVERY, "A host is gone for good", third)?;
     site.shell(third, "shoal service update --label-rm shoal.copies.failover shop_db").map(drop)
 }
 
