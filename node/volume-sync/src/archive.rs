@@ -8,11 +8,13 @@ mod acl;
 mod export;
 mod header;
 mod import;
+mod outline;
 mod reader;
 mod sparse;
 
-pub use export::export;
+pub use export::{export, outline};
 pub use import::import;
+pub use outline::{Outline, fill_outline, find_in_outline};
 
 use crate::Error;
 

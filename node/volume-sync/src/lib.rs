@@ -90,7 +90,7 @@ mod tree;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use archive::{export, import};
+pub use archive::{Outline, export, fill_outline, find_in_outline, import, outline};
 pub use cgroups::{can_freeze, cgroup_of, container_group, has_freezer, is_frozen};
 pub use confined::ends_with_container;
 pub use conflict_copy::ConflictCopyDir;

@@ -10,6 +10,7 @@ use std::path::Path;
 use rustix::fs::{OFlags, readlinkat};
 
 use super::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, NAME, SIZE, UID, XATTR};
+use super::outline::{MAGIC, Outline, Record};
 use super::sparse::SparseMap;
 use super::{ALLOCATED, CHUNK, acl};
 use crate::Error;
@@ -30,13 +31,39 @@ pub fn export(
     out: &mut dyn Write,
     progress: &mut dyn FnMut(u64),
 ) -> Result<u64, Error> {
+    write_archive(data, out, progress, false).map(|(bytes, _)| bytes)
+}
+
+/// Describes the archive that [`export`] would write, without reading the contents of any file.
+///
+/// # Errors
+/// When the directory cannot be read, or has something that restic can store but cannot dump.
+pub fn outline(data: &Path) -> Result<Outline, Error> {
+    let mut encoder = zstd::Encoder::new(MAGIC.to_vec(), 1).map_err(Error::Stream)?;
+    let (archive_bytes, files) = write_archive(data, &mut encoder, &mut |_| {}, true)?;
+    Ok(Outline { encoded: encoder.finish().map_err(Error::Stream)?, archive_bytes, files })
+}
+
+/// Returns the length of the archive, and the number of regular files.
+fn write_archive(
+    data: &Path,
+    out: &mut dyn Write,
+    progress: &mut dyn FnMut(u64),
+    is_outline: bool,
+) -> Result<(u64, u64), Error> {
     let tree = Tree::open(data)?;
-    let mut writer = Writer { out: BufWriter::with_capacity(CHUNK, out), written: 0, progress };
+    let out = BufWriter::with_capacity(CHUNK, out as &mut dyn Write);
+    let (mut writer, mut files) = (Writer { out, written: 0, progress, is_outline }, 0);
     let mut entries = tree.walk(None)?;
     // tar sets a directory's time when it leaves it, so its contents must not be interrupted by a name like `dir-2`.
     entries.sort_by(|one, other| one.name.path().cmp(other.name.path()));
     let mut first_names = HashMap::new();
     for found in entries.iter().filter(|found| found.kind != FileKind::Other) {
+        if found.kind == FileKind::File {
+            files += 1;
+            let (name, len) = (&found.name.0, found.stamp.len);
+            writer.record(&Record::File { name_bytes: name.len() as u64, len }, name)?;
+        }
         if found.kind != FileKind::Directory && found.stamp.links > 1 {
             let first: &TreeEntry = first_names.entry(found.stamp.inode).or_insert(found);
             if first.name != found.name {
@@ -54,7 +81,7 @@ pub fn export(
     writer.write(&[0; 2 * BLOCK])?;
     writer.out.flush().map_err(Error::Stream)?;
     (writer.progress)(writer.written);
-    Ok(writer.written)
+    Ok((writer.written, files))
 }
 
 fn archive_name(found: &TreeEntry) -> Vec<u8> {
@@ -73,10 +100,23 @@ struct Writer<'a> {
     out: BufWriter<&'a mut dyn Write>,
     written: u64,
     progress: &'a mut dyn FnMut(u64),
+    is_outline: bool,
 }
 
 impl Writer<'_> {
+    /// Does nothing unless an outline is being written.
+    fn record(&mut self, record: &Record, payload: &[u8]) -> Result<(), Error> {
+        if !self.is_outline {
+            return Ok(());
+        }
+        record
+            .write(&mut self.out)
+            .and_then(|()| self.out.write_all(payload))
+            .map_err(Error::Stream)
+    }
+
     fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.record(&Record::Literal(bytes.len() as u64), b"")?;
         self.written += bytes.len() as u64;
         self.out.write_all(bytes).map_err(Error::Stream)
     }
@@ -143,6 +183,10 @@ impl Writer<'_> {
         Range { start, end }: Range<u64>,
         failed: &dyn Fn(io::Error) -> Error,
     ) -> Result<(), Error> {
+        if self.is_outline {
+            self.written += end - start;
+            return self.record(&Record::Extent(start..end), b"");
+        }
         let mut buffer = vec![0; (end - start).min(CHUNK as u64) as usize];
         for at in (start..end).step_by(CHUNK) {
             let chunk = &mut buffer[..(end - at).min(CHUNK as u64) as usize];
@@ -194,6 +238,11 @@ impl Writer<'_> {
         }
         if size > 0 && found.is_fully_allocated() {
             header::push_record(&mut records, b"comment", ALLOCATED);
+        }
+        if self.is_outline && meta.attributes.iter().any(|(name, _)| name.contains(&b'=')) {
+            let cause =
+                io::Error::other("restic cannot dump an extended attribute with = in its name");
+            return Err(Error::file("back up", found.name.path())(cause));
         }
         push_attributes(&mut records, meta);
         if records.len() > BUSYBOX_RECORDS {

@@ -91,11 +91,17 @@ pub(super) struct Reader<'a> {
     from: Box<dyn Read + 'a>,
     /// Bytes read so far.
     pub(super) offset: u64,
+    reads_attributes: bool,
 }
 
 impl<'a> Reader<'a> {
     pub(super) fn new(from: Box<dyn Read + 'a>) -> Self {
-        Self { from, offset: 0 }
+        Self { from, offset: 0, reads_attributes: true }
+    }
+
+    /// Ignores extended attributes and ACLs, including malformed ones.
+    pub(super) fn without_attributes(self) -> Self {
+        Self { reads_attributes: false, ..self }
     }
 
     pub(super) fn read(&mut self, into: &mut [u8]) -> Result<(), Error> {
@@ -186,7 +192,9 @@ impl<'a> Reader<'a> {
         let link = records.get("linkpath").unwrap_or(header::until_nul(&header.0[LINK])).to_vec();
         let numbers = records.meta(header).zip(records.number("size", header, SIZE));
         let (mut meta, size) = numbers.ok_or_else(|| self.damaged("an invalid number"))?;
-        meta.attributes = records.attributes().ok_or_else(|| {
+        let attributes =
+            if self.reads_attributes { records.attributes() } else { Some(Vec::new()) };
+        meta.attributes = attributes.ok_or_else(|| {
             let name = quoted(&name);
             invalid(format!("the ACL of {name} is malformed, or names an unknown user or group"))
         })?;

@@ -1,0 +1,236 @@
+//! An outline is a tar archive without the contents of its files, for backups that store those contents elsewhere.
+//!
+//! `restic dump` writes an archive too, but it loses hard links, pipes and the root's owner. If a directory cannot be loaded,
+//! it also ends early and reports success. Filling an outline gives exactly the archive of [`crate::export`], or an error.
+//!
+//! The format is [`MAGIC`], followed by a zstd frame of records. Each has a kind and two big-endian numbers of 64 bits.
+
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::ops::Range;
+
+use super::reader::{Body, Reader};
+use super::{CHUNK, quoted};
+use crate::Error;
+
+pub(super) const MAGIC: &[u8; 16] = b"shoal outline 1\n";
+/// Limits the memory for a name.
+const MAX_NAME_BYTES: u64 = 1 << 20;
+
+#[derive(Clone, Debug, Default)]
+pub struct Outline {
+    pub encoded: Vec<u8>,
+    /// The length of the complete archive.
+    pub archive_bytes: u64,
+    /// The number of regular files. Each hard link counts.
+    pub files: u64,
+}
+
+pub(super) enum Record {
+    /// This many bytes follow, and belong to the archive.
+    Literal(u64),
+    /// Selects a regular file. Its name follows.
+    File { name_bytes: u64, len: u64 },
+    /// This range of the selected file belongs to the archive. Ranges ascend.
+    Extent(Range<u64>),
+}
+
+impl Record {
+    pub(super) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
+        let (kind, first, second) = match self {
+            Self::Literal(len) => (b'L', *len, 0),
+            Self::File { name_bytes, len } => (b'F', *name_bytes, *len),
+            Self::Extent(range) => (b'E', range.start, range.end),
+        };
+        out.write_all(&[&[kind][..], &first.to_be_bytes(), &second.to_be_bytes()].concat())
+    }
+}
+
+fn malformed() -> Error {
+    Error::Damaged("the outline of the archive is malformed".to_owned())
+}
+
+struct Records<'a>(BufReader<zstd::Decoder<'static, &'a [u8]>>);
+
+impl<'a> Records<'a> {
+    fn new(encoded: &'a [u8]) -> Result<Self, Error> {
+        let frame = encoded.strip_prefix(MAGIC).ok_or_else(malformed)?;
+        Ok(Self(BufReader::new(zstd::Decoder::with_buffer(frame).map_err(Error::Stream)?)))
+    }
+
+    fn next(&mut self) -> Result<Option<Record>, Error> {
+        if self.0.fill_buf().map_err(|_| malformed())?.is_empty() {
+            return Ok(None);
+        }
+        let (mut kind, mut first, mut second) = ([0], [0; 8], [0; 8]);
+        for field in [&mut kind[..], &mut first, &mut second] {
+            self.0.read_exact(field).map_err(|_| malformed())?;
+        }
+        let (first, second) = (u64::from_be_bytes(first), u64::from_be_bytes(second));
+        match kind {
+            [b'L'] => Ok(Some(Record::Literal(first))),
+            [b'F'] if first <= MAX_NAME_BYTES => {
+                Ok(Some(Record::File { name_bytes: first, len: second }))
+            }
+            [b'E'] if first <= second => Ok(Some(Record::Extent(first..second))),
+            _ => Err(malformed()),
+        }
+    }
+
+    fn copy(&mut self, len: u64, out: &mut dyn Write) -> Result<(), Error> {
+        let copied = io::copy(&mut (&mut self.0).take(len), out).map_err(Error::Stream)?;
+        if copied == len { Ok(()) } else { Err(malformed()) }
+    }
+
+    fn name(&mut self, len: u64) -> Result<Vec<u8>, Error> {
+        let mut name = Vec::new();
+        self.copy(len, &mut name)?;
+        Ok(name)
+    }
+}
+
+/// Reads the regular files of a tar archive, in order.
+struct Contents<'a> {
+    reader: Reader<'a>,
+    /// The part of the current file that has not been read.
+    unread: Range<u64>,
+    buffer: Vec<u8>,
+}
+
+impl Contents<'_> {
+    fn advance(&mut self, to: u64, out: &mut dyn Write) -> Result<(), Error> {
+        if to < self.unread.start || to > self.unread.end {
+            return Err(malformed());
+        }
+        while self.unread.start < to {
+            let chunk = &mut self.buffer[..(to - self.unread.start).min(CHUNK as u64) as usize];
+            self.reader.read(chunk)?;
+            out.write_all(chunk).map_err(Error::Stream)?;
+            self.unread.start += chunk.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Returns the name of the next regular file.
+    fn next_file(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        self.advance(self.unread.end, &mut io::sink())?;
+        while let Some(entry) = self.reader.next()? {
+            if let Body::File { len, extents } = entry.body {
+                if extents != [(0, len)] {
+                    return Err(Error::Damaged("a file is stored with holes".to_owned()));
+                }
+                self.unread = 0..len;
+                return Ok(Some(entry.name));
+            }
+        }
+        Ok(None)
+    }
+
+    fn select(&mut self, name: &[u8], len: u64) -> Result<(), Error> {
+        while let Some(found) = self.next_file()? {
+            if found == name && self.unread.end == len {
+                return Ok(());
+            }
+        }
+        Err(Error::Damaged(format!("file {} is missing or has the wrong size", quoted(name))))
+    }
+}
+
+/// Writes the archive that an outline describes. `contents` is a tar archive that has the files below the directory `root`,
+/// sorted by name within each directory.
+///
+/// # Errors
+/// `contents` lacks a file or cannot be read, or `out` fails. The output then lacks its end marker.
+pub fn fill_outline(
+    encoded: &[u8],
+    root: &str,
+    contents: &mut dyn Read,
+    out: &mut dyn Write,
+) -> Result<(), Error> {
+    let mut records = Records::new(encoded)?;
+    let reader = Reader::new(Box::new(BufReader::new(contents))).without_attributes();
+    let mut contents = Contents { reader, unread: 0..0, buffer: vec![0; CHUNK] };
+    while let Some(record) = records.next()? {
+        match record {
+            Record::Literal(len) => records.copy(len, out)?,
+            Record::File { name_bytes, len } => {
+                let name = [root.as_bytes(), b"/", &records.name(name_bytes)?].concat();
+                contents.select(&name, len)?;
+            }
+            Record::Extent(Range { start, end }) => {
+                contents.advance(start, &mut io::sink())?;
+                contents.advance(end, out)?;
+            }
+        }
+    }
+    out.flush().map_err(Error::Stream)
+}
+
+/// Returns the length of the regular file with this relative path, if the outline has one.
+///
+/// # Errors
+/// The outline is malformed.
+pub fn find_in_outline(encoded: &[u8], path: &[u8]) -> Result<Option<u64>, Error> {
+    let mut records = Records::new(encoded)?;
+    while let Some(record) = records.next()? {
+        match record {
+            Record::Literal(len) => records.copy(len, &mut io::sink())?,
+            Record::File { name_bytes, len } => {
+                if records.name(name_bytes)? == path {
+                    return Ok(Some(len));
+                }
+            }
+            Record::Extent(_) => {}
+        }
+    }
+    Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::header::{BLOCK, Header, padding};
+    use super::*;
+
+    fn tar(files: &[(&str, &str)]) -> Vec<u8> {
+        let mut archive = Vec::new();
+        for (name, text) in files {
+            archive.extend(Header::new(b'0', name.as_bytes(), text.len() as u64).finish());
+            archive.extend(text.as_bytes());
+            archive.resize(archive.len() + padding(text.len() as u64), 0);
+        }
+        [archive, vec![0; 2 * BLOCK]].concat()
+    }
+
+    fn fill(encoded: &[u8], files: &[(&str, &str)]) -> Result<Vec<u8>, Error> {
+        let mut out = Vec::new();
+        fill_outline(encoded, "root", &mut tar(files).as_slice(), &mut out).map(|()| out)
+    }
+
+    #[test]
+    fn the_stored_format_stays_readable() {
+        let records = b"F\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x04a\
+            L\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0<>\
+            E\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x03";
+        let frame = zstd::encode_all(&records[..], 1).unwrap();
+        let encoded = [&b"shoal outline 1\n"[..], &frame].concat();
+        assert_eq!(fill(&encoded, &[("root/a", "0123")]).unwrap(), b"<>12");
+        assert!(fill(&encoded[..encoded.len() - 1], &[("root/a", "0123")]).is_err());
+    }
+
+    #[test]
+    fn a_filled_outline_is_the_exported_archive_or_an_error() {
+        let root = tempfile::tempdir().unwrap();
+        let (one, two) = (("root/a", "one"), ("root/b", "two"));
+        std::fs::write(root.path().join("a"), one.1).unwrap();
+        std::fs::write(root.path().join("b"), two.1).unwrap();
+        let mut exported = Vec::new();
+        crate::export(root.path(), &mut exported, &mut |_| {}).unwrap();
+        let Outline { encoded, archive_bytes, files } = crate::outline(root.path()).unwrap();
+        assert_eq!((archive_bytes, files), (exported.len() as u64, 2));
+        assert_eq!(fill(&encoded, &[one, ("root/a-device", "x"), two]).unwrap(), exported);
+        for files in [&[one][..], &[two], &[one, ("root/b", "tw")], &[two, one]] {
+            assert!(fill(&encoded, files).is_err(), "{files:?}");
+        }
+        assert_eq!(find_in_outline(&encoded, b"b").unwrap(), Some(3));
+        assert_eq!(find_in_outline(&encoded, b"").unwrap(), None);
+    }
+}
