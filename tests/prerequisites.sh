@@ -131,6 +131,7 @@ install_missing() {
     # Test hosts boot with it, in namespaces of their own. This package does not change the machine's init.
     [ -x /lib/systemd/systemd ] || packages="$packages systemd"
     need mkfs.btrfs btrfs-progs
+    need restic restic
     need cpio cpio
     need strip binutils
     need dpkg-shlibdeps dpkg-dev
@@ -191,12 +192,13 @@ find_kubernetes() {
         lacks "kube-apiserver or etcd" kubernetes::responses_
 }
 
-# Finds an rclone that has an S3 server (1.65 or later), or installs one. Otherwise adds its test to `left_out`.
+# Finds an rclone that has an S3 server (1.65 or later), or installs one. Otherwise adds its tests to `left_out`.
 find_rclone() {
     [[ "$(rclone serve s3 --help 2>/dev/null)" != *--auth-key* ]] || return 0
     if found="$(provide rclone rclone 'rclone>=1.65')"; then
         PATH="${found%/*}:$PATH"
     else
+        lacks rclone backup_restic::
         lacks rclone backup_restore::
     fi
 }

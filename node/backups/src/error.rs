@@ -5,7 +5,7 @@ pub enum Error {
     #[error("invalid backup target: {0}")]
     InvalidTarget(String),
     #[error(
-        "{0} holds no backup repository: check the location, and that a directory is mounted on this host"
+        "{0} holds no backup repository: check the location, and that a directory is mounted on this host. The location of a restic repository begins with restic:"
     )]
     NoRepository(String),
     #[error(
@@ -28,6 +28,18 @@ pub enum Error {
     Missing(String),
     #[error("cannot {action} {path}: {reason}")]
     Storage { action: &'static str, path: String, reason: String },
+    #[error(
+        "{0} on this machine: install restic 0.14 or later, for example with `apt install restic`"
+    )]
+    NoRestic(String),
+    #[error(
+        "{location} is locked by {holder}. shoal removes the lock of a dead host after 30 minutes. If no restic is running on any host, `restic unlock --remove-all` removes it at once"
+    )]
+    Locked { location: String, holder: String },
+    #[error(
+        "{0}. A restic repository was created with this key, so give it with --key-file when you try again"
+    )]
+    AfterCreation(Box<Error>),
     #[error("cannot process the backup: {0}")]
     Internal(String),
 }

@@ -1,4 +1,4 @@
-//! A repository of compressed and encrypted backups, in S3-compatible storage or a directory.
+//! A repository of compressed and encrypted backups, in S3-compatible storage, a directory or a restic repository.
 //!
 //! ```text
 //! shoal-repository          the marker, which names the cluster that may write here
@@ -18,6 +18,7 @@ mod manifest;
 mod pruning;
 mod relay;
 mod repository;
+mod restic;
 mod s3;
 mod storage;
 mod target;
@@ -31,5 +32,6 @@ pub use manifest::{BackupId, CLUSTER_SERIES, Manifest, Stream, StreamKind};
 pub use pruning::Pruning;
 pub use relay::{ReadRequest, Relay};
 pub use repository::{Identity, Repository};
+pub use restic::{RestLocation, ResticBackend, ResticLocation, restic_version};
 pub use target::{Location, S3Location, S3Update, Target};
 pub use upload::Upload;

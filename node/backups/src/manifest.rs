@@ -94,8 +94,11 @@ pub struct Stream {
     pub name: String,
     /// The size before compression.
     pub bytes: u64,
-    /// The stored size of each part.
+    /// The stored size of each part. It is 0 for a restic snapshot.
     pub(crate) parts: Vec<u64>,
+    /// The bytes that the stream has added to a restic repository.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) added: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -130,7 +133,7 @@ impl Manifest {
     }
 
     pub fn stored_bytes(&self) -> u64 {
-        self.streams.iter().flat_map(|stream| &stream.parts).sum()
+        self.streams.iter().flat_map(|stream| stream.parts.iter().chain(&stream.added)).sum()
     }
 
     /// Returns the index of a stream.

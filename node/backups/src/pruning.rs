@@ -24,6 +24,9 @@ impl Pruning {
         identity: &Identity,
         series: u64,
     ) -> Result<Self, Error> {
+        if let Some(restic) = repository.storage.restic() {
+            Box::pin(restic.require_complete_listing()).await?;
+        }
         let manifests = repository.read_manifests(&series_prefix(MANIFESTS, series)).await?.backups;
         let parts = repository.storage.list(&series_prefix(DATA, series)).await?;
         let describe = |manifest: &Manifest| Backup {
@@ -96,8 +99,12 @@ impl Repository {
             Err(error) => return (None, Err(error)),
         };
         pruning.backups.retain(|backup| backup.position <= completed.id.position());
-        let (released, findings) = pruning.state.advance(&pruning.backups, rules);
-        pruning.released = released;
+        let (released, mut findings) = pruning.state.advance(&pruning.backups, rules);
+        if self.is_append_only() {
+            findings.surplus = 0;
+        } else {
+            pruning.released = released;
+        }
         let deleting = async {
             pruning.execute(on_delete).await?;
             let (attempts, complete) = self.list_attempts(series).await?;
@@ -121,7 +128,14 @@ impl Repository {
         self.check_owner(identity).await?;
         let mut pruning = Pruning::read(self, identity, hash_series(series)).await?;
         pruning.released = pruning.state.confirm(&pruning.backups, rules, accepts_size);
+        if self.is_append_only() {
+            pruning.released.clear();
+        }
         Ok(pruning)
+    }
+
+    fn is_append_only(&self) -> bool {
+        self.storage.restic().is_some_and(|restic| restic.is_append_only)
     }
 }
 

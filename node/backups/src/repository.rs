@@ -1,12 +1,13 @@
 //! Opens a repository, and lists, reads and begins its backups.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{FutureExt, StreamExt, TryStreamExt};
 use membership::time::Wall;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -15,8 +16,9 @@ use shoal_system::task::{spawn_blocking, spawn_task};
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::manifest::{DATA, MANIFESTS, MARKER, ObjectSizes, hash_series, series_prefix};
+use crate::restic::StreamRef;
 use crate::storage::Storage;
-use crate::{BackupId, Error, Listing, Manifest, Relay, Target, Upload, cipher, pruning};
+use crate::{BackupId, Error, Listing, Location, Manifest, Relay, Target, Upload, cipher, pruning};
 
 /// The number of parts that are transferred at once. It bounds the memory of a backup or restore.
 pub(crate) const CONCURRENT_PARTS: usize = 2;
@@ -62,7 +64,7 @@ fn random_attempt() -> Result<u64, Error> {
 
 impl Repository {
     fn new(target: &Target) -> Result<Self, Error> {
-        Ok(Self { storage: Arc::new(Storage::new(&target.location)?), key: target.key.clone() })
+        Ok(Self { storage: Arc::new(Storage::of_target(target, None)?), key: target.key.clone() })
     }
 
     /// Creates a repository or continues this cluster's, and tests that objects can be written, listed and deleted.
@@ -74,24 +76,68 @@ impl Repository {
         if identity.members.is_empty() {
             return Err(Error::internal("this node is still starting: try again"));
         }
-        let is_new = !repository.exists().await?;
+        let is_initialised = match repository.storage.restic() {
+            Some(restic) => restic.initialise().boxed().await?,
+            None => false,
+        };
+        match repository.claim(identity).await {
+            Ok(()) => Ok(repository),
+            Err(error) if is_initialised => Err(Error::AfterCreation(error.into())),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn claim(&self, identity: &Identity) -> Result<(), Error> {
+        let is_new = !self.exists().await?;
         if is_new {
-            repository.put_json(MARKER, identity).await?;
+            self.put_json(MARKER, identity).await?;
         }
-        if let Err(error) = repository.probe(identity).await {
-            if is_new {
-                // A marker would refuse the next attempt if that has a new key. The first error is the one to report.
-                let _ = repository.storage.delete(MARKER).await;
-            }
-            return Err(error);
+        let probed = self.probe(identity).await;
+        // A restic repository keeps its key regardless, and the name of a deleted object cannot be used again.
+        if probed.is_err() && is_new && !self.is_restic() {
+            // A marker would refuse the next attempt if that has a new key. The first error is the one to report.
+            let _ = self.storage.delete(MARKER).await;
         }
-        Ok(repository)
+        probed
+    }
+
+    /// Whether volumes are stored as files, and uploaded with [`Upload::write_volume`].
+    pub fn is_restic(&self) -> bool {
+        self.storage.restic().is_some()
     }
 
     /// # Errors
     /// The target is unusable, holds no repository, or has another key.
     pub fn open(target: &Target) -> BoxFuture<'_, Result<Self, Error>> {
         Box::pin(async move { Self::new(target)?.require_existing().await })
+    }
+
+    /// Like [`Self::open`], with a directory in which restic caches indexes and directories. A verification must not use it.
+    pub fn open_cached<'a>(
+        target: &'a Target,
+        cache: &'a Path,
+    ) -> BoxFuture<'a, Result<Self, Error>> {
+        Box::pin(async move {
+            let storage = Arc::new(Storage::of_target(target, Some(cache))?);
+            Self { storage, key: target.key.clone() }.require_existing().await
+        })
+    }
+
+    /// Whether this host finds the repository of a directory target. It does not run restic.
+    pub async fn is_mounted(target: &Target) -> bool {
+        match (target.location.directory(), target.location.is_restic()) {
+            (None, _) => true,
+            (Some(path), true) => {
+                let Ok(storage) = Storage::new(&Location::Directory(path.to_owned())) else {
+                    return false;
+                };
+                matches!(storage.get("config").await, Ok(Some(_)))
+            }
+            (Some(_), false) => !matches!(
+                Self::open(target).await,
+                Err(Error::NoRepository(_) | Error::Storage { .. })
+            ),
+        }
     }
 
     /// Like [`Self::open`], for reading only.
@@ -120,6 +166,9 @@ impl Repository {
         self.check_owner(identity).await?;
         let name = format!("{DATA}probe-{:012x}", random_attempt()?);
         self.put(name.clone(), Vec::new()).await?;
+        if let Some(restic) = self.storage.restic() {
+            return restic.probe_deletion(&name).boxed().await;
+        }
         let listed = self.storage.list(&format!("{DATA}probe-")).await;
         self.storage.delete(&name).await?;
         if !listed?.contains_key(&name) {
@@ -227,6 +276,9 @@ impl Repository {
 
     pub(crate) async fn delete_parts(&self, id: BackupId) -> Result<(), Error> {
         let names = self.storage.list(&id.name_in(DATA)).await?.into_keys();
+        if let Some(restic) = self.storage.restic() {
+            return restic.delete(&Vec::from_iter(names)).boxed().await;
+        }
         let deletions =
             stream::iter(names).map(|name| async move { self.storage.delete(&name).await });
         deletions.buffer_unordered(CONCURRENT_REQUESTS).boxed().try_collect().await
@@ -235,7 +287,21 @@ impl Repository {
     /// # Errors
     /// The target fails.
     pub fn list(&self) -> BoxFuture<'_, Result<Listing, Error>> {
-        Box::pin(async move { self.read_manifests(MANIFESTS).await })
+        Box::pin(async move {
+            let snapshots = match self.storage.restic() {
+                Some(restic) => restic.find_unreadable().await?,
+                None => BTreeSet::new(),
+            };
+            let mut listing = self.read_manifests(MANIFESTS).await?;
+            // Such a snapshot may be the latest manifest of any series.
+            listing.unreadable.extend(snapshots.into_iter().map(|id| {
+                let attempt = id.get(..12).and_then(|start| u64::from_str_radix(start, 16).ok());
+                let backup =
+                    BackupId { series: 0, sequence: 0, attempt: attempt.unwrap_or_default() };
+                (backup, Error::Damaged(format!("snapshots/{id}")))
+            }));
+            Ok(listing)
+        })
     }
 
     pub(crate) async fn read_manifests(&self, prefix: &str) -> Result<Listing, Error> {
@@ -277,6 +343,14 @@ impl Repository {
         index: usize,
     ) -> BoxStream<'static, Result<Bytes, Error>> {
         let (repository, id) = (self.clone(), backup.id);
+        if self.is_restic() {
+            let stream = backup.streams[index].clone();
+            let opening = async move {
+                let restic = repository.storage.restic().expect("it is a restic repository");
+                restic.read(StreamRef { backup: id, index, stream: &stream }).await
+            };
+            return stream::once(opening).try_flatten().boxed();
+        }
         let download = move |part| {
             let (repository, name) = (repository.clone(), id.part_name(index, part));
             // A task of its own does not time out while a slow reader is not polling.
@@ -290,6 +364,25 @@ impl Repository {
             .map(download)
             .buffered(CONCURRENT_PARTS)
             .boxed()
+    }
+
+    /// Returns the length and the content of a regular file in one of a backup's volumes, if it has one with this path.
+    ///
+    /// # Errors
+    /// The target fails, or is not a restic repository.
+    ///
+    /// # Panics
+    /// If the backup has no stream with this index.
+    pub async fn read_file(
+        &self,
+        backup: &Manifest,
+        index: usize,
+        path: &Path,
+    ) -> Result<Option<(u64, BoxStream<'static, Result<Bytes, Error>>)>, Error> {
+        let restic =
+            self.storage.restic().ok_or_else(|| Error::internal("it has only archives"))?;
+        let at = StreamRef { backup: backup.id, index, stream: &backup.streams[index] };
+        restic.read_file(at, path).boxed().await
     }
 
     /// Returns the stored size.

@@ -23,7 +23,9 @@ use shoal_system::error_chain::root_cause;
 use shoal_system::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use self::signature::{CanonicalRequest, percent_encode};
+pub(crate) use self::endpoint::validate;
+use self::signature::CanonicalRequest;
+pub(crate) use self::signature::percent_encode;
 use crate::S3Location;
 use crate::cipher::{MAX_OBJECT_BYTES, random_bytes};
 use crate::manifest::{MARKER, ObjectSizes};
@@ -62,7 +64,7 @@ pub(crate) struct Bucket {
 impl Bucket {
     pub(crate) fn new(location: &S3Location) -> Result<Self, String> {
         Ok(Self {
-            host: endpoint::validate(location)?,
+            host: validate(location)?,
             prefix: format!("{}/", location.prefix).trim_start_matches('/').to_owned(),
             client: endpoint::create_client(location)?,
             location: location.clone(),

@@ -1,16 +1,18 @@
-//! The four operations on objects that both kinds of target offer. Names are relative to the repository.
+//! The four operations on objects that all kinds of target offer. Names are relative to the repository.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use shoal_system::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::manifest::ObjectSizes;
 use crate::relay::{Read, ReadRequest, Relay};
+use crate::restic::Restic;
 use crate::s3::Bucket;
-use crate::{Error, Location, directory};
+use crate::{Error, Location, Target, directory};
 
 /// A call to an unreachable network share may never return.
 const FILE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -27,6 +29,7 @@ enum Backend {
     Directory(PathBuf),
     S3(Box<Bucket>),
     Relayed(Box<dyn Relay>, Location),
+    Restic(Box<Restic>),
 }
 
 async fn run_blocking<T: Send + 'static>(
@@ -42,6 +45,13 @@ async fn run_blocking<T: Send + 'static>(
 }
 
 impl Storage {
+    /// `cache` is for restic.
+    pub(crate) fn of_target(target: &Target, cache: Option<&Path>) -> Result<Self, Error> {
+        let Location::Restic(restic) = &target.location else { return Self::new(&target.location) };
+        let backend = Backend::Restic(Restic::new(restic, &target.key, cache)?.into());
+        Ok(Self { location: target.location.to_string(), backend })
+    }
+
     pub(crate) fn new(location: &Location) -> Result<Self, Error> {
         let backend = match location {
             Location::Directory(path) if path.is_absolute() => Backend::Directory(path.clone()),
@@ -49,12 +59,24 @@ impl Storage {
                 return Err(Error::InvalidTarget(format!("{location} is not an absolute path")));
             }
             Location::S3(s3) => Backend::S3(Bucket::new(s3).map_err(Error::InvalidTarget)?.into()),
+            Location::Restic(_) => {
+                return Err(Error::InvalidTarget(format!("{location} needs its key")));
+            }
         };
         Ok(Self { location: location.to_string(), backend })
     }
 
     pub(crate) fn relayed(location: &Location, relay: Box<dyn Relay>) -> Self {
         Self { location: location.to_string(), backend: Backend::Relayed(relay, location.clone()) }
+    }
+
+    pub(crate) fn restic(&self) -> Option<&Restic> {
+        if let Backend::Restic(restic) = &self.backend { Some(restic) } else { None }
+    }
+
+    #[cfg(all(test, feature = "restic-tests"))]
+    pub(crate) fn restic_mut(&mut self) -> Option<&mut Restic> {
+        if let Backend::Restic(restic) = &mut self.backend { Some(restic) } else { None }
     }
 
     fn error(&self, action: &'static str, name: &str, reason: String) -> Error {
@@ -68,6 +90,7 @@ impl Storage {
                     .await
             }
             Backend::S3(bucket) => bucket.put(name, object.into()).await,
+            Backend::Restic(restic) => return restic.put(name, &object).boxed().await,
             Backend::Relayed(..) => Err(READ_ONLY.to_owned()),
         };
         result.map_err(|reason| self.error("write", name, reason))
@@ -79,6 +102,7 @@ impl Storage {
                 run_blocking(root, name, |root, name| directory::get(&root.join(name))).await
             }
             Backend::S3(bucket) => bucket.get(name).await,
+            Backend::Restic(restic) => return restic.get(name).boxed().await,
             Backend::Relayed(relay, location) => {
                 let operation = Read::Get(name.to_owned());
                 relay.send(ReadRequest { location: location.clone(), operation }).await
@@ -94,6 +118,7 @@ impl Storage {
                 run_blocking(root, name, |root, name| directory::delete(&root.join(name))).await
             }
             Backend::S3(bucket) => bucket.delete(name).await,
+            Backend::Restic(restic) => return restic.delete(&[name.to_owned()]).boxed().await,
             Backend::Relayed(..) => Err(READ_ONLY.to_owned()),
         };
         result.map_err(|reason| self.error("delete", name, reason))
@@ -115,6 +140,7 @@ impl Storage {
         let result = match &self.backend {
             Backend::Directory(root) => run_blocking(root, prefix, directory::list).await,
             Backend::S3(bucket) => bucket.list(prefix).await,
+            Backend::Restic(restic) => return restic.list(prefix).boxed().await,
             Backend::Relayed(relay, location) => {
                 let operation = Read::List(prefix.to_owned());
                 let json = relay.send(ReadRequest { location: location.clone(), operation }).await;

@@ -1,6 +1,8 @@
 mod format;
 mod pruning;
 mod s3_faults;
+#[cfg(feature = "restic-tests")]
+mod with_restic;
 
 use std::path::PathBuf;
 

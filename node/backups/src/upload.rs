@@ -1,7 +1,9 @@
 //! Writes one backup: the parts of its streams, and then its manifest.
 
 use std::collections::VecDeque;
+use std::path::Path;
 
+use futures_util::FutureExt;
 use shoal_system::clock::wall_now;
 use shoal_system::task::spawn_task;
 use tokio_util::task::AbortOnDropHandle;
@@ -9,6 +11,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::cipher::MAX_CONTENT_BYTES;
 use crate::manifest::MANIFESTS;
 use crate::repository::CONCURRENT_PARTS;
+use crate::restic::{Process, StreamRef};
 use crate::{Error, Manifest, Repository, Stream, StreamKind};
 
 /// A backup in progress. If it is dropped, a later backup of its series deletes its parts.
@@ -19,6 +22,8 @@ pub struct Upload {
     buffer: Vec<u8>,
     /// The current stream's parts that are being sent, in order. Each returns its stored size.
     pending: VecDeque<AbortOnDropHandle<Result<u64, Error>>>,
+    /// The restic that receives the current stream, once that has exceeded the buffer.
+    process: Option<Process>,
     /// Keeps a backup from being completed after one of its parts was lost.
     failure: Option<Error>,
 }
@@ -31,7 +36,14 @@ impl std::fmt::Debug for Upload {
 
 impl Upload {
     pub(crate) fn new(repository: Repository, manifest: Manifest) -> Self {
-        Self { repository, manifest, buffer: Vec::new(), pending: VecDeque::new(), failure: None }
+        Self {
+            repository,
+            manifest,
+            buffer: Vec::new(),
+            pending: VecDeque::new(),
+            process: None,
+            failure: None,
+        }
     }
 
     /// Ends the current stream, and starts another.
@@ -45,6 +57,7 @@ impl Upload {
             name: name.to_owned(),
             bytes: 0,
             parts: Vec::new(),
+            added: None,
         });
         Ok(())
     }
@@ -54,9 +67,7 @@ impl Upload {
     /// # Errors
     /// The target fails.
     pub async fn write(&mut self, mut data: &[u8]) -> Result<(), Error> {
-        if self.manifest.bytes() == 0 {
-            self.manifest.taken = wall_now().max(self.manifest.tick);
-        }
+        self.note_time();
         self.current_stream()?.bytes += data.len() as u64;
         while !data.is_empty() {
             let space = MAX_CONTENT_BYTES - self.buffer.len();
@@ -69,6 +80,29 @@ impl Upload {
             }
         }
         Ok(())
+    }
+
+    /// Ends the current stream, and stores the files of a volume in a restic repository. They must not change meanwhile.
+    ///
+    /// # Errors
+    /// The target fails, or a file cannot be read.
+    pub async fn write_volume(&mut self, name: &str, data: &Path) -> Result<(), Error> {
+        self.start_stream(StreamKind::Volume, name).await?;
+        self.note_time();
+        let stored = match self.repository.storage.restic() {
+            Some(restic) => restic.put_volume(self.stream_ref()?, data).boxed().await,
+            None => Err(Error::internal("the target stores only archives")),
+        };
+        let (bytes, added) = stored.inspect_err(|error| self.failure = Some(error.clone()))?;
+        let stream = self.current_stream()?;
+        (stream.bytes, stream.parts, stream.added) = (bytes, vec![0; 2], Some(added));
+        Ok(())
+    }
+
+    fn note_time(&mut self) {
+        if self.manifest.bytes() == 0 {
+            self.manifest.taken = wall_now().max(self.manifest.tick);
+        }
     }
 
     /// Records that the source had no data, so that this backup displaces none that has.
@@ -93,6 +127,7 @@ impl Upload {
     /// Deletes the parts that were sent.
     pub async fn abort(mut self) {
         self.pending.clear();
+        self.process = None;
         if let Err(error) = self.repository.delete_parts(self.manifest.id).await {
             tracing::warn!(%error, "cannot delete a failed backup; a later backup will delete it");
         }
@@ -111,7 +146,51 @@ impl Upload {
         self.manifest.streams.last_mut().ok_or_else(|| Error::internal("it has no stream"))
     }
 
+    fn stream_ref(&self) -> Result<StreamRef<'_>, Error> {
+        if let Some(failure) = &self.failure {
+            return Err(failure.clone());
+        }
+        let last = self.manifest.streams.iter().enumerate().next_back();
+        let (index, stream) = last.ok_or_else(|| Error::internal("it has no stream"))?;
+        Ok(StreamRef { backup: self.manifest.id, index, stream })
+    }
+
+    /// Passes the buffer to restic, which stores a whole stream as one part.
+    async fn send_to_restic(&mut self, is_last: bool) -> Result<(), Error> {
+        let (process, data) = (self.process.take(), std::mem::take(&mut self.buffer));
+        let Some(restic) = self.repository.storage.restic() else { return Ok(()) };
+        if process.is_none() && data.is_empty() {
+            return Ok(());
+        }
+        let at = self.stream_ref()?;
+        let sending = async {
+            match process {
+                _ if at.stream.kind == StreamKind::Volume => {
+                    Err(Error::internal("restic needs a volume's files"))
+                }
+                None if is_last => Ok((None, Some(restic.put_stream(at, &data).await?))),
+                None => Ok((Some(restic.begin_stream(at, &data).await?), None)),
+                Some(mut process) => {
+                    process.write(&data).await?;
+                    if is_last {
+                        return Ok((None, Some(restic.end_stream(process).await?)));
+                    }
+                    Ok((Some(process), None))
+                }
+            }
+        };
+        let sent = sending.boxed().await;
+        let (process, added) = sent.inspect_err(|error| self.failure = Some(error.clone()))?;
+        self.process = process;
+        let stream = self.current_stream()?;
+        (stream.parts, stream.added) = (vec![0], added);
+        Ok(())
+    }
+
     async fn flush(&mut self) -> Result<(), Error> {
+        if self.repository.is_restic() {
+            return self.send_to_restic(true).await;
+        }
         if !self.buffer.is_empty() {
             self.send_part().await?;
         }
@@ -119,6 +198,9 @@ impl Upload {
     }
 
     async fn send_part(&mut self) -> Result<(), Error> {
+        if self.repository.is_restic() {
+            return self.send_to_restic(false).await;
+        }
         self.limit_pending(CONCURRENT_PARTS - 1).await?;
         let part = self.current_stream()?.parts.len() + self.pending.len();
         let name = self.manifest.id.part_name(self.manifest.streams.len() - 1, part);

@@ -64,7 +64,7 @@ enum BackupCommand {
     },
     /// Download backups, and check that every byte can be decrypted and decompressed
     Verify(inspect::VerifyFlags),
-    /// Download a volume's tar archive or a service's dump
+    /// Download a volume's tar archive, one of its files, or a service's dump
     Fetch(inspect::FetchFlags),
 }
 
@@ -73,7 +73,7 @@ pub(crate) struct RestoreFlags {
     /// A file written by `shoal backup FILE`
     #[arg(required_unless_present = "from", conflicts_with_all = ["from", "at", "cluster", "hold", "S3Flags"])]
     file: Option<PathBuf>,
-    /// Restore the cluster state and the volumes from s3://BUCKET/PREFIX or a directory. Repeat it after an interruption
+    /// Restore the cluster state and the volumes from s3://BUCKET/PREFIX, a directory or restic:LOCATION. Repeat it after an interruption
     #[arg(long, value_name = "LOCATION")]
     from: Option<String>,
     /// Read the backup's key from a file; `-` is standard input

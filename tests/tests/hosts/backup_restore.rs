@@ -9,7 +9,7 @@ use tests::{Host, Testbed, prerequisites, require, secs, wait_for};
 
 const TIMEOUT: Duration = secs(120);
 /// The host that runs the S3 server, and later the restored cluster.
-const SPARE: usize = 2;
+pub(crate) const SPARE: usize = 2;
 
 /// Appends each number to the volume `db` and then to `wal`. Each start records the secret and the last number of both.
 const WRITER: &str = "touch /db/n /wal/n; [ -f /wal/bulk ] || head -c 9000000 /dev/urandom >/wal/bulk; n=$(tail -n 1 /wal/n); \
@@ -21,7 +21,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 /// Runs a shoal command that must exit with `code`, and returns all its output.
-fn shoal(host: &Host, line: &str, code: i32) -> Result<String> {
+pub(crate) fn shoal(host: &Host, line: &str, code: i32) -> Result<String> {
     // The CLI contacts the S3 server itself, so it must run inside the testbed's network.
     let binary = tests::shoal::find_binary().context("no shoal binary")?;
     let (binary, api) = (binary.to_string_lossy(), host.shoal_api().url());
@@ -32,7 +32,7 @@ fn shoal(host: &Host, line: &str, code: i32) -> Result<String> {
 }
 
 /// Starts rclone's S3 server, which checks signatures. Returns the arguments that name a repository on it.
-fn start_s3(bed: &Testbed) -> Result<String> {
+pub(crate) fn start_s3(bed: &Testbed) -> Result<String> {
     let (host, dir) = (bed.host(SPARE), bed.directory().display());
     let rclone = prerequisites::find("rclone").context("rclone is not installed")?;
     fs::create_dir_all(format!("{dir}/s3/bucket"))?;
@@ -59,7 +59,7 @@ fn start_s3(bed: &Testbed) -> Result<String> {
     Ok(format!("{location}/right"))
 }
 
-fn create_services(bed: &Testbed) -> Result<()> {
+pub(crate) fn create_services(bed: &Testbed) -> Result<()> {
     let (host, password) = (bed.host(0), bed.directory().join("password"));
     fs::write(&password, "hunter2")?;
     host.docker_by_shoal(["secret", "create", "password", &password.to_string_lossy()])?;
@@ -90,7 +90,7 @@ fn toggle_damage(bed: &Testbed) -> Result<()> {
 }
 
 /// Waits for the database's second start, checks that it found its secret and both volumes at one moment, and returns that.
-fn wait_restored(bed: &Testbed) -> Result<u64> {
+pub(crate) fn wait_restored(bed: &Testbed) -> Result<u64> {
     bed.wait_running("db", 1, TIMEOUT)?;
     wait_for("the database to start from the backup", TIMEOUT, || {
         let starts = bed.host(SPARE).read_volume_file("db", "starts")?;

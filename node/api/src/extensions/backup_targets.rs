@@ -9,7 +9,7 @@ use axum::http::StatusCode;
 use membership::feature::Feature;
 use membership::member::MemberState;
 use serde::Deserialize;
-use shoal_backups::{Identity, Listing, Location, Repository, S3Update, Target};
+use shoal_backups::{Error, Identity, Listing, Location, Repository, S3Update, Target};
 use shoal_core::backups::BackupTarget;
 use shoal_core::query::coverage::UncoveredVolume;
 use shoal_model::io::backups::{SeriesInfo, SeriesState, TargetChange};
@@ -23,6 +23,9 @@ use crate::backup_repository::{
 use crate::error::ApiError;
 use crate::state::{Api, read_typed};
 use crate::v1;
+
+/// The first protocol version with restic targets.
+const RESTIC_PROTOCOL: u16 = 20;
 
 type ChangeResult = Result<Json<v1::Warnings>, ApiError>;
 
@@ -154,18 +157,34 @@ async fn check_restore_finished(api: &Api) -> Result<(), ApiError> {
     )))
 }
 
-/// An older member applies the settings of a new target at once, and deletes the existing backups beyond them.
-async fn check_history_is_kept(api: &Api) -> Result<(), ApiError> {
+async fn older_members(api: &Api, protocol: u16) -> Vec<String> {
     let mut older = api.backend.members().await;
     older.retain(|member| {
         let profile = member.profile.as_ref();
         !matches!(member.state, MemberState::Left)
-            && profile.is_some_and(|profile| !profile.supports(Feature::BackupRetention))
+            && profile.is_some_and(|profile| profile.protocol_version < protocol)
     });
-    if older.is_empty() {
+    older.into_iter().map(|member| member.name).collect()
+}
+
+/// An older member would fail each backup that is its turn, and could list the credentials of no target.
+async fn check_restic_is_known(api: &Api) -> Result<(), ApiError> {
+    let names = older_members(api, RESTIC_PROTOCOL).await;
+    if names.is_empty() {
         return Ok(());
     }
-    let names = Vec::from_iter(older.into_iter().map(|member| member.name));
+    Err(ApiError::conflict(format!(
+        "a restic target needs protocol {RESTIC_PROTOCOL} on all members: upgrade {}. Nothing was changed",
+        names.join(", ")
+    )))
+}
+
+/// An older member applies the settings of a new target at once, and deletes the existing backups beyond them.
+async fn check_history_is_kept(api: &Api) -> Result<(), ApiError> {
+    let names = older_members(api, Feature::BackupRetention.since()).await;
+    if names.is_empty() {
+        return Ok(());
+    }
     Err(ApiError::conflict(format!(
         "the target already has backups, and members that run an older shoal would delete those beyond the new settings: upgrade {}. Nothing was changed",
         names.join(", ")
@@ -181,17 +200,24 @@ pub(crate) async fn add(
     settings.check().map_err(ApiError::bad_request)?;
     api.log.iter().for_each(|log| log.set_subject(&settings.name));
     // A refused target must not leave a repository behind.
+    if repository.location.is_restic() {
+        check_restic_is_known(&api).await?;
+    }
     api.command(Command::BackupTarget(TargetChange::Validate(settings.clone()))).await?;
-    let location = repository.location.to_string();
+    let mode = if repository.location.is_append_only() { " (append-only)" } else { "" };
+    let location = format!("{}{mode}", repository.location);
     check_unused(&api, &settings.name, &repository).await?;
     let identity = read_identity(&api).await?;
     let opening = async {
         let created = Repository::create(&repository, &identity).await?;
         created.list().await.map(|listing| (listing, created.versioning_warning()))
     };
-    let (listing, versioning) = Box::pin(opening)
-        .await
-        .map_err(|error| ApiError::bad_request(format!("the target was not added: {error}")))?;
+    let (listing, versioning) = Box::pin(opening).await.map_err(|error| {
+        // The client prints a new key unless the request is refused.
+        let keeps_key = matches!(error, Error::AfterCreation(_));
+        let status = if keeps_key { StatusCode::BAD_GATEWAY } else { StatusCode::BAD_REQUEST };
+        ApiError::new(status, format!("the target was not added: {error}"))
+    })?;
     if !listing.backups.is_empty() {
         check_restore_finished(&api).await?;
         check_history_is_kept(&api).await?;
@@ -214,9 +240,7 @@ pub(crate) async fn add(
     let mut response = change(&api, TargetChange::Add { settings, location, credentials }).await?;
     response.warnings.extend(continuation);
     response.warnings.extend(versioning);
-    if matches!(repository.location, Location::Directory(_))
-        && api.backend.members().await.len() > 1
-    {
+    if repository.location.directory().is_some() && api.backend.members().await.len() > 1 {
         response.warnings.push(format!(
             "only this host was tested: every host needs the same share at {}",
             repository.location
@@ -236,11 +260,12 @@ pub(crate) async fn update(api: Api, Path(name): Path<String>, body: Bytes) -> C
 
 /// Returns the new credentials, once they have been shown to reach the target's existing repository.
 async fn test_access(api: &Api, name: &str, update: S3Update) -> Result<RedactedBytes, ApiError> {
-    let Target { location: Location::S3(old), key } = find_repository(api, name).await? else {
-        let text = format!("backup target {name} is a directory, so it takes no S3 options");
+    let Target { location, key } = find_repository(api, name).await?;
+    let Some(location) = update.apply_to(location) else {
+        let text = format!("backup target {name} is not a bucket, so it takes no S3 options");
         return Err(ApiError::bad_request(text));
     };
-    let target = Target { location: Location::S3(update.apply_to(old)), key };
+    let target = Target { location, key };
     check_unused(api, name, &target).await?;
     let refuse = |error| ApiError::bad_request(format!("the target was not changed: {error}"));
     // `create` alone would start a new history on a wrong server.
@@ -257,6 +282,11 @@ pub(crate) async fn prune(
 ) -> Result<Json<Vec<v1::PrunedBackup>>, ApiError> {
     let request: v1::BackupPruning = read_typed(&body)?;
     let (target, identity) = (find_repository(&api, &name).await?, read_identity(&api).await?);
+    if target.location.is_append_only() && !request.accept_size {
+        return Err(ApiError::conflict(format!(
+            "backup target {name} is append-only: delete its backups with `restic forget`"
+        )));
+    }
     let selected = select_series(&api, &name, &request).await?;
     let failed = |error| ApiError::unavailable(format!("cannot prune {name}: {error}"));
     let repository = Repository::open(&target).await.map_err(failed)?;
@@ -320,11 +350,11 @@ async fn select_series(
 }
 
 fn is_same(one: &Location, other: &Location) -> bool {
-    match (one, other) {
-        (Location::S3(a), Location::S3(b)) => {
+    match (one.bucket(), other.bucket()) {
+        (Some(a), Some(b)) => {
             (&a.endpoint, &a.bucket, &a.prefix) == (&b.endpoint, &b.bucket, &b.prefix)
         }
-        _ => one == other,
+        _ => one.to_string() == other.to_string(),
     }
 }
 

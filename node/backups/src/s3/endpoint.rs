@@ -23,7 +23,7 @@ const MAX_PREFIX_BYTES: usize = 900;
 pub(super) type HttpClient = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
 
 /// Returns the value of the `Host` header.
-pub(super) fn validate(location: &S3Location) -> Result<String, String> {
+pub(crate) fn validate(location: &S3Location) -> Result<String, String> {
     let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.bytes().all(is_unreserved);
     let S3Location { endpoint, region, bucket, prefix, access_key, secret_key, ca } = location;
     if !is_name(bucket) || !is_name(region) {

@@ -21,7 +21,7 @@ pub(super) fn is_unreserved(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"-._~".contains(&byte)
 }
 
-pub(super) fn percent_encode(text: &str) -> String {
+pub(crate) fn percent_encode(text: &str) -> String {
     let encode = |byte| {
         if is_unreserved(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }
     };

@@ -38,7 +38,10 @@ pub(super) struct FetchFlags {
     /// Download a dump instead of a volume
     #[arg(long)]
     dump: bool,
-    /// Write to this file, which is replaced only by a complete download [default: standard output]
+    /// Download only this file, given by its path in the volume. It needs a restic target
+    #[arg(long, value_name = "PATH", conflicts_with = "dump")]
+    file: Option<PathBuf>,
+    /// Write to this file, which is replaced only by a complete download. With --file, it can be a directory [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
@@ -115,12 +118,17 @@ pub(super) async fn verify(client: &Client, flags: &VerifyFlags) -> Outcome {
         ))
         .map_err(|failure| Failure::failed(failure.message))?;
     }
+    let remedy = if repository.is_restic() {
+        "new backups would share the damaged data, so run `restic check --read-data` and follow its advice"
+    } else {
+        "check the target, and take new ones with `shoal backup run`"
+    };
     match (total, failures) {
         (0, _) => Err(Failure::failed("the target has no backups")),
         (_, 0) => Ok(()),
-        _ => Err(Failure::failed(format!(
-            "{failures} of {total} backups cannot be read: check the target, and take new ones with `shoal backup run`"
-        ))),
+        _ => {
+            Err(Failure::failed(format!("{failures} of {total} backups cannot be read: {remedy}")))
+        }
     }
 }
 
@@ -142,6 +150,11 @@ pub(super) async fn read_back(repository: &Repository, backup: &Manifest) -> Out
 
 pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
     let path = flags.output.as_deref().filter(|path| *path != Path::new("-"));
+    let path = path.map(|path| match flags.file.as_deref().and_then(Path::file_name) {
+        Some(name) if path.is_dir() => path.join(name),
+        _ => path.to_owned(),
+    });
+    let path = path.as_deref();
     if path.is_none() && io::stdout().is_terminal() {
         return Err(Failure::usage(
             "refusing to write a backup to a terminal: redirect the output, or use -o FILE",
@@ -152,15 +165,32 @@ pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
     let listing = source::list_for_restore(&repository, flags.time.at, &history).await?;
     let kind = if flags.dump { StreamKind::Dump } else { StreamKind::Volume };
     let (backup, index) = source::select(&listing, kind, &flags.name, flags.time.at)?;
-    let subject = describe_stream(kind, &flags.name);
+    let mut subject = describe_stream(kind, &flags.name);
+    let (bytes, mut chunks) = match &flags.file {
+        None => (backup.streams[index].bytes, repository.read(backup, index)),
+        Some(_) if !repository.is_restic() => {
+            return Err(Failure::usage(
+                "--file needs a restic target. On this one, pipe the whole archive into `tar -x ./PATH`",
+            ));
+        }
+        Some(file) => {
+            let found = repository.read_file(backup, index, file).await?;
+            let missing = format!(
+                "{subject} has no regular file {} in {}",
+                file.display(),
+                describe_backup(backup)
+            );
+            subject = format!("{} of {subject}", file.display());
+            found.ok_or_else(|| Failure::failed(missing))?
+        }
+    };
     let name = path.map_or("the output".into(), Path::to_string_lossy);
     let unwritable = |error: io::Error| Failure::failed(format!("cannot write {name}: {error}"));
     let mut output = Output::open(path).map_err(unwritable)?;
     let has_temporary = output.has_temporary();
     let progress = Progress::default();
-    progress.phase(format!("fetching {subject}"), Some(backup.streams[index].bytes));
+    progress.phase(format!("fetching {subject}"), Some(bytes));
     let work = Box::pin(async {
-        let mut chunks = repository.read(backup, index);
         while let Some(chunk) = chunks.try_next().await? {
             output.file.write_all(&chunk).await.map_err(unwritable)?;
             progress.add(chunk.len());

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use shoal_backups::{Location, S3Location, S3Update};
+use shoal_backups::{Location, RestLocation, ResticBackend, ResticLocation, S3Location, S3Update};
 use shoal_secrets::secret_key::SecretKey;
 
 use crate::exit::Failure;
@@ -17,20 +17,44 @@ pub(crate) struct S3Flags {
     /// Region of the bucket; without one, requests name us-east-1
     #[arg(long)]
     region: Option<String>,
-    /// File with the lines AWS_ACCESS_KEY_ID=... and AWS_SECRET_ACCESS_KEY=...; `-` is standard input
+    /// File with the lines AWS_ACCESS_KEY_ID=... and AWS_SECRET_ACCESS_KEY=..., or for restic's REST server RESTIC_REST_USERNAME=... and RESTIC_REST_PASSWORD=...; `-` is standard input
     #[arg(long, value_name = "FILE")]
     credentials_file: Option<PathBuf>,
-    /// Trust the certificates in this PEM file for the S3 server, instead of the host's
+    /// Trust the certificates in this PEM file for the server, instead of the host's
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
 }
 
 impl S3Flags {
     pub(crate) fn location(&self, text: &str) -> Result<Location, Failure> {
+        let Some(text) = text.strip_prefix("restic:") else { return self.plain_location(text) };
+        let backend = if let Some(url) = text.strip_prefix("rest:") {
+            let update = self.to_update()?.unwrap_or_default();
+            if update.endpoint.is_some() || update.region.is_some() {
+                return Err(Failure::usage("a REST server takes neither --endpoint nor --region"));
+            }
+            let login = update.access_key.zip(update.secret_key);
+            ResticBackend::Rest(RestLocation { url: url.to_owned(), login, ca: update.ca })
+        } else if let Some(address) = text.strip_prefix("sftp:") {
+            if *self != Self::default() {
+                return Err(Failure::usage("SFTP takes no S3 options: it uses the keys of ssh"));
+            }
+            ResticBackend::Sftp(address.to_owned())
+        } else {
+            match self.plain_location(text)? {
+                Location::Directory(path) => ResticBackend::Directory(path),
+                Location::S3(s3) => ResticBackend::S3(s3),
+                Location::Restic(restic) => restic.backend,
+            }
+        };
+        Ok(Location::Restic(ResticLocation { backend, append_only: false }))
+    }
+
+    fn plain_location(&self, text: &str) -> Result<Location, Failure> {
         let Some(path) = text.strip_prefix("s3://") else {
             if !text.starts_with('/') {
                 return Err(Failure::usage(
-                    "a location is s3://BUCKET/PREFIX, or the absolute path of a directory",
+                    "a location is s3://BUCKET/PREFIX, or the absolute path of a directory. For a restic repository, put restic: before one of these, rest:URL or sftp:USER@HOST:/PATH",
                 ));
             }
             if *self != Self::default() {
@@ -95,5 +119,8 @@ fn parse_credentials(text: &str) -> Result<(String, String), String> {
         [value] => Ok(value.clone()),
         _ => Err(format!("it must have exactly one line {name}=...")),
     };
+    if !values("RESTIC_REST_USERNAME").is_empty() && values("AWS_ACCESS_KEY_ID").is_empty() {
+        return Ok((single("RESTIC_REST_USERNAME")?, single("RESTIC_REST_PASSWORD")?));
+    }
     Ok((single("AWS_ACCESS_KEY_ID")?, single("AWS_SECRET_ACCESS_KEY")?))
 }

@@ -1,5 +1,5 @@
 //! Opens a repository from where the command runs. Over ssh the node reads it, because its directory or its server may be
-//! reachable only from the hosts.
+//! reachable only from the hosts. restic always runs where the command does.
 
 use std::time::Duration;
 
@@ -28,7 +28,9 @@ impl Relay for Client {
 /// Opens one of the cluster's targets.
 pub(super) async fn open(client: &Client, target: &Target) -> Result<Repository, Failure> {
     Ok(match client {
-        Client::Ssh(_) => Repository::open_through(target, Box::new(client.clone())).await?,
+        Client::Ssh(_) if !target.location.is_restic() => {
+            Repository::open_through(target, Box::new(client.clone())).await?
+        }
         _ => Repository::open(target).await?,
     })
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use shoal_api::v1::{BackupSeries, BackupTarget, BackupTargetUpdate, NewBackupTarget, Warnings};
-use shoal_backups::Target;
+use shoal_backups::{Location, Target};
 use shoal_model::io::backups::{SeriesState, SettingsUpdate, TargetSettings};
 use shoal_model::units::format_size;
 use shoal_secrets::secret_key::{BACKUP_PREFIX, SecretKey};
@@ -64,7 +64,7 @@ pub(crate) struct TargetName {
 pub(crate) struct AddFlags {
     /// The target's name
     name: String,
-    /// s3://BUCKET/PREFIX, or a directory that all hosts share
+    /// s3://BUCKET/PREFIX, or a directory that all hosts share. For a restic repository, put restic: before one of these, rest:URL or sftp:USER@HOST:/PATH
     location: String,
     /// When to back up, as a cron expression
     #[arg(long, value_name = "CRON", default_value = "@daily")]
@@ -81,6 +81,9 @@ pub(crate) struct AddFlags {
     /// Use this key instead of a new one, for example to continue with existing backups
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
+    /// Delete nothing from a restic repository, because its server forbids that
+    #[arg(long, conflicts_with = "keep")]
+    append_only: bool,
     /// Add the target although the latest of its backups is from another cluster
     #[arg(long)]
     force: bool,
@@ -142,7 +145,8 @@ pub(super) async fn manage_targets(client: &Client, command: TargetCommand) -> O
 }
 
 async fn add(client: &Client, flags: AddFlags) -> Outcome {
-    let AddFlags { name, location, schedule, zone, keep, opt_in, key_file, force, s3 } = flags;
+    let AddFlags { name, location, schedule, zone, keep, opt_in, key_file, append_only, force, s3 } =
+        flags;
     let settings = TargetSettings { name, schedule, zone, keep, opt_in };
     settings.check().map_err(Failure::usage)?;
     let key = match &key_file {
@@ -150,7 +154,13 @@ async fn add(client: &Client, flags: AddFlags) -> Outcome {
         None => SecretKey::generate(BACKUP_PREFIX)
             .map_err(|error| Failure::failed(error.to_string()))?,
     };
-    let repository = Target { location: s3.location(&location)?, key };
+    let mut location = s3.location(&location)?;
+    match &mut location {
+        Location::Restic(restic) => restic.append_only = append_only,
+        _ if append_only => return Err(Failure::usage("--append-only needs a restic repository")),
+        _ => {}
+    }
+    let repository = Target { location, key };
     let request = NewBackupTarget { settings, repository };
     let response = client.post_and_wait(&format!("{TARGETS}?force={force}"), &json!(request)).await;
     // After any other error the target may exist nevertheless, so its key must not be lost.

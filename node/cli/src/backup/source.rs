@@ -23,7 +23,7 @@ use crate::output::note;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct SourceFlags {
-    /// A target's name, or s3://BUCKET/PREFIX, or a directory's absolute path [default: the cluster's only target]
+    /// A target's name, or s3://BUCKET/PREFIX, a directory's absolute path or restic:LOCATION [default: the cluster's only target]
     #[arg(long, value_name = "TARGET")]
     from: Option<String>,
     /// Read the key of a bucket or directory from this file [default: standard input]
@@ -73,10 +73,15 @@ pub(super) async fn fetch_targets(client: &Client) -> Result<BTreeMap<String, Ta
     }
 }
 
+/// The name of a target has neither of these characters.
+fn is_location(from: &str) -> bool {
+    from.contains(['/', ':'])
+}
+
 impl SourceFlags {
     pub(super) async fn open(&self, client: &Client) -> Result<Repository, Failure> {
         match &self.from {
-            Some(location) if location.contains('/') => {
+            Some(location) if is_location(location) => {
                 let location = self.s3.location(location)?;
                 let key = read_key(self.key_file.as_deref().unwrap_or("-".as_ref()))?;
                 relay::open_named(client, &Target { location, key }).await
@@ -90,7 +95,7 @@ impl SourceFlags {
         client: &Client,
         choice: &AtFlag,
     ) -> Result<History, Failure> {
-        if choice.cluster.is_some() || self.from.as_ref().is_some_and(|from| from.contains('/')) {
+        if choice.cluster.is_some() || self.from.as_ref().is_some_and(|from| is_location(from)) {
             return Ok(choice.history());
         }
         let mut targets: Vec<BackupTarget> = client.get_as(TARGETS).await?;

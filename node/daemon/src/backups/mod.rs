@@ -19,11 +19,12 @@ use shoal_api::backend::Backend;
 use shoal_api::backup_repository::{
     decrypt_target, deletion_recorder, identity_of, stored_series_name,
 };
-use shoal_backups::{Repository, StreamKind};
+use shoal_backups::{Repository, StreamKind, restic_version};
 use shoal_model::io::backups::{BackupJob, BackupSource, MAX_DURATION, StoredBackup};
 use shoal_model::io::command::Command;
 use shoal_store::backup::ClusterState;
-use shoal_volumes::admin::ArchivePart;
+use shoal_system::clock::wall_now;
+use shoal_volumes::admin::{ArchivePart, GroupArchives, VolumeForm};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -33,10 +34,17 @@ use self::sender::Sender;
 use crate::LocalNode;
 
 const REPORT_RETRY: Duration = Duration::from_secs(5);
+/// In the data directory.
+const RESTIC_CACHE: &str = "restic-cache";
 const NO_ENGINE: &str = "volumes and dumps need the docker runtime";
 
 /// Only its message is used.
 type BackupError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A volume that was read in place has changed.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct VolumeChanged(BackupError);
 
 struct RunningJob {
     series: String,
@@ -101,20 +109,38 @@ async fn take(
     source_lock: &Mutex<()>,
 ) -> Result<StoredBackup, BackupError> {
     let target = decrypt_target(&node.vault, &job.target, &job.credentials)?;
-    let repository = Repository::open(&target).await?;
-    let identity = identity_of(&read_state(node).await?);
-    let mut upload = repository.begin(&identity, stored_series_name(&job.series), job.tick).await?;
-    let sender = Sender::acquire(&mut upload, source_lock).await;
-    if let Err(error) = Box::pin(write_source(node, &job.source, sender)).await {
-        upload.abort().await;
-        return Err(error);
+    if target.location.is_restic() {
+        restic_version().await?;
     }
-    let manifest = upload.finish().await?;
+    // restic runs in the directory of a volume.
+    let cache = std::path::absolute(node.joiner.settings.data_dir.join(RESTIC_CACHE))?;
+    let repository = Repository::open_cached(&target, &cache).await?;
+    let identity = identity_of(&read_state(node).await?);
+    let mut form =
+        if repository.is_restic() { VolumeForm::FilesInPlace } else { VolumeForm::Archive };
+    let manifest = loop {
+        let series = stored_series_name(&job.series);
+        let mut upload = repository.begin(&identity, series, job.tick).await?;
+        let sender = Sender::acquire(&mut upload, source_lock).await;
+        let Err(error) = Box::pin(write_source(node, &job.source, form, sender)).await else {
+            break upload.finish().await?;
+        };
+        upload.abort().await;
+        if form != VolumeForm::FilesInPlace || !error.is::<VolumeChanged>() {
+            return Err(error);
+        }
+        info!(series, "a volume changed during its backup; starting again from a snapshot");
+        form = VolumeForm::Files;
+    };
     let mut stored = StoredBackup { bytes: manifest.bytes(), ..StoredBackup::default() };
     if let Some(rules) = &job.rules {
         let record = deletion_recorder(node, &job.target, &job.subject, "by the retention").await;
-        let (findings, deleted) =
+        let (findings, mut deleted) =
             Box::pin(repository.apply_retention(&identity, &manifest, rules, &record)).await;
+        // One host at a time backs up the cluster state, and does so again after the other series have finished.
+        if deleted.is_ok() && job.source == BackupSource::ClusterState {
+            deleted = Box::pin(repository.free_space(wall_now())).await;
+        }
         stored.findings = findings;
         stored.retention_error = deleted.err().map(|error| error.to_string());
     }
@@ -128,6 +154,7 @@ async fn read_state(node: &LocalNode) -> Result<ClusterState, &'static str> {
 async fn write_source(
     node: &LocalNode,
     source: &BackupSource,
+    form: VolumeForm,
     mut upload: Sender<'_>,
 ) -> Result<(), BackupError> {
     match source {
@@ -138,18 +165,11 @@ async fn write_source(
         }
         BackupSource::Volumes { names, is_standby } => {
             let admin = node.volume_admin.as_ref().ok_or(NO_ENGINE)?;
-            let mut archives = admin.archive_group(names, *is_standby).await?;
-            while let Some(part) = archives.next_part().await? {
-                match part {
-                    ArchivePart::Start(name) => {
-                        upload.start_stream(StreamKind::Volume, &name).await?
-                    }
-                    ArchivePart::Data(data) => upload.write(&data).await?,
-                }
-            }
-            if archives.is_empty {
-                upload.mark_empty();
-            }
+            let mut archives = admin.archive_group(names, *is_standby, form).await?;
+            let written = write_volumes(&mut archives, &mut upload).await;
+            written.map_err(|error| {
+                if archives.has_changed { VolumeChanged(error).into() } else { error }
+            })?;
         }
         BackupSource::Dump { task, container, hook } => {
             let (engine, admin) =
@@ -157,6 +177,30 @@ async fn write_source(
             upload.start_stream(StreamKind::Dump, task).await?;
             dump::run(engine, &admin.freezer, container, hook, &mut upload).await?;
         }
+    }
+    Ok(())
+}
+
+async fn write_volumes(
+    archives: &mut GroupArchives,
+    upload: &mut Sender<'_>,
+) -> Result<(), BackupError> {
+    while let Some(part) = archives.next_part().await? {
+        match part {
+            ArchivePart::Start(name) => upload.start_stream(StreamKind::Volume, &name).await?,
+            ArchivePart::Data(data) => upload.write(&data).await?,
+            ArchivePart::Files(name, files) => {
+                if let Err(error) = upload.write_volume(&name, &files.path).await {
+                    drop(files);
+                    // The export now finds out whether a change of the files was the cause.
+                    archives.next_part().await?;
+                    return Err(error.into());
+                }
+            }
+        }
+    }
+    if archives.is_empty {
+        upload.mark_empty();
     }
     Ok(())
 }

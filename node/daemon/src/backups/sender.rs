@@ -2,6 +2,7 @@
 //!
 //! Two snapshots of a volume need twice the space, and a dump command may not expect to run twice at once.
 
+use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
@@ -29,6 +30,11 @@ impl<'a> Sender<'a> {
 
     pub(super) async fn write(&mut self, data: &[u8]) -> Result<(), Error> {
         release_on_stall(&mut self.guard, self.upload.write(data)).await
+    }
+
+    /// restic's progress is not followed, so a volume that takes long counts as stalled.
+    pub(super) async fn write_volume(&mut self, name: &str, data: &Path) -> Result<(), Error> {
+        release_on_stall(&mut self.guard, self.upload.write_volume(name, data)).await
     }
 
     pub(super) fn mark_empty(&mut self) {

@@ -15,6 +15,7 @@ use shoal_settings::Settings;
 use shoal_system::clock::wall_now;
 
 use crate::LocalNode;
+use crate::backups::shares::check_restic;
 
 /// Shorter than the client's timeout, so that the other results still reach it.
 const PATH_TIMEOUT: Duration = Duration::from_secs(40);
@@ -37,6 +38,7 @@ pub(super) async fn check_node(node: &LocalNode) -> Vec<Check> {
     let is_reachable = probed
         .any(|(target, outcome)| target.kind() != PathKind::Dns && *outcome == Outcome::Answered);
     let mut checks = host::check(&node.joiner.settings, is_reachable).await;
+    checks.extend(Box::pin(check_restic(node)).await);
     let clocks = node.joiner.clocks;
     if let Some(Some(skew)) = node.core.read(move |core| core.clock_skew(clocks.now())).await {
         checks.push(Check::failed(

@@ -4,6 +4,7 @@
 //! local snapshot. Its replication pauses while the last changes are read. A failover ends the pause, and the host logs
 //! its duration.
 
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,12 +14,12 @@ use membership::time::Millis;
 use shoal_model::io::backups::{CATCH_UP_TIMEOUT, has_caught_up};
 use shoal_model::io::volumes::VolumeRole;
 use shoal_system::task::spawn_task;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use super::VolumeAdmin;
 use super::export::Purpose;
-use super::messages::Failure;
+use super::messages::{Failure, FailureKind};
 use super::transfers::Event;
 use crate::PUBLISH_INTERVAL;
 
@@ -26,11 +27,38 @@ const QUEUED_CHUNKS: usize = 4;
 /// The published lag can be this much out of date.
 const STATUS_AGE: Duration = Duration::from_secs(2);
 
+/// How a backup reads a volume.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VolumeForm {
+    Archive,
+    Files,
+    /// Like `Files`, but a standby copy that seems quiet is not copied first. See [`GroupArchives::has_changed`].
+    FilesInPlace,
+}
+
+/// A directory with a volume's files, which exists until this is dropped. It must only be read.
+#[derive(Debug)]
+pub struct VolumeFiles {
+    pub path: PathBuf,
+    _release: oneshot::Sender<()>,
+}
+
+impl VolumeFiles {
+    /// Blocks until the reader has dropped the directory, or is gone.
+    pub(super) fn lend(path: &Path, reader: &mpsc::Sender<Self>) {
+        let (release, released) = oneshot::channel();
+        drop(reader.blocking_send(Self { path: path.to_owned(), _release: release }));
+        let _ = released.blocking_recv();
+    }
+}
+
 #[derive(Debug)]
 pub enum ArchivePart {
     /// The archive of this volume begins.
     Start(String),
     Data(Bytes),
+    /// The whole of this volume, unless the form is an archive. It must be dropped before the next part is requested.
+    Files(String, VolumeFiles),
 }
 
 /// The archives of a group's volumes, all of one moment. Dropping it cancels the export.
@@ -38,9 +66,12 @@ pub enum ArchivePart {
 pub struct GroupArchives {
     /// No volume of the group has a file.
     pub is_empty: bool,
+    /// The export has failed because data that it read in place has changed.
+    pub has_changed: bool,
     names: std::vec::IntoIter<String>,
     first: Option<Event>,
     events: mpsc::Receiver<Event>,
+    files: Option<mpsc::Receiver<VolumeFiles>>,
     export: JoinHandle<Result<u64, Failure>>,
 }
 
@@ -55,10 +86,16 @@ impl GroupArchives {
             Some(Event::Data(data)) => Ok(Some(ArchivePart::Data(data))),
             Some(Event::Status(_)) => {
                 let name = self.names.next().ok_or("the export has more archives than volumes")?;
-                Ok(Some(ArchivePart::Start(name)))
+                let Some(files) = &mut self.files else {
+                    return Ok(Some(ArchivePart::Start(name)));
+                };
+                let files = files.recv().await.ok_or("the export has ended early")?;
+                Ok(Some(ArchivePart::Files(name, files)))
             }
             None => {
                 let result = (&mut self.export).await.map_err(|error| error.to_string())?;
+                self.has_changed =
+                    result.as_ref().is_err_and(|failure| failure.kind == FailureKind::Conflict);
                 result.map(|_| None).map_err(|failure| failure.message)
             }
         }
@@ -74,14 +111,16 @@ impl VolumeAdmin {
         self: &'a Arc<Self>,
         names: &'a [String],
         is_standby: bool,
+        form: VolumeForm,
     ) -> BoxFuture<'a, Result<GroupArchives, String>> {
-        Box::pin(self.start_archive(names, is_standby))
+        Box::pin(self.start_archive(names, is_standby, form))
     }
 
     async fn start_archive(
         self: &Arc<Self>,
         names: &[String],
         is_standby: bool,
+        form: VolumeForm,
     ) -> Result<GroupArchives, String> {
         let epoch = self.epoch_in_role(names, is_standby);
         if epoch.is_none() {
@@ -92,16 +131,26 @@ impl VolumeAdmin {
         }
         let was_empty = self.are_empty(names).await?;
         let (sender, mut events) = mpsc::channel(QUEUED_CHUNKS);
+        let (lender, files) = (form != VolumeForm::Archive).then(|| mpsc::channel(1)).unzip();
         let (admin, group) = (Arc::clone(self), names.to_vec());
-        let export =
-            spawn_task(async move { admin.export(&group, Purpose::Backup, &sender).await });
+        let export = spawn_task(async move {
+            admin.export(&group, Purpose::Backup(form), &sender, lender).await
+        });
         // The first event follows the snapshot.
         let first = events.recv().await;
         if self.epoch_in_role(names, is_standby) != epoch {
             return Err("the volume was moved or replaced during the snapshot".to_owned());
         }
         let is_empty = was_empty || self.are_empty(names).await?;
-        Ok(GroupArchives { is_empty, names: Vec::from(names).into_iter(), first, events, export })
+        Ok(GroupArchives {
+            is_empty,
+            has_changed: false,
+            names: Vec::from(names).into_iter(),
+            first,
+            events,
+            files,
+            export,
+        })
     }
 
     /// The group's term, if this host has the expected role in it.

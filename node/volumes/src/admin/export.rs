@@ -21,6 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
+use super::backup::{VolumeFiles, VolumeForm};
 use super::messages::{Failure, FailureKind, Status};
 use super::transfers::{CHUNK_BYTES, Event};
 use super::{VolumeAdmin, blocking};
@@ -37,12 +38,14 @@ const SEAL_CHECKS: usize = 20;
 const SEAL_INTERVAL: Duration = Duration::from_millis(250);
 /// Replication to a standby pauses for at most this long, and for at most half of the volume's allowed lag.
 const MAX_PAUSE: Duration = Duration::from_secs(150);
+/// A standby copy that does not change for this long is worth reading in place.
+const QUIET_PERIOD: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
     Export,
-    /// Never reads a standby copy in place, because a round would invalidate the whole upload.
-    Backup,
+    /// Reads a standby copy in place only with [`VolumeForm::FilesInPlace`], because a round invalidates the whole upload.
+    Backup(VolumeForm),
 }
 
 /// One export, run on a thread that may block.
@@ -57,6 +60,8 @@ struct Export {
     standby: bool,
     purpose: Purpose,
     events: mpsc::Sender<Event>,
+    /// Receives the directory of each volume, in place of the data of its archive.
+    files: Option<mpsc::Sender<VolumeFiles>>,
     /// Why the current snapshot cannot be used.
     invalid_reason: Option<String>,
 }
@@ -68,6 +73,7 @@ impl VolumeAdmin {
         names: &[String],
         purpose: Purpose,
         events: &mpsc::Sender<Event>,
+        files: Option<mpsc::Sender<VolumeFiles>>,
     ) -> Result<u64, Failure> {
         let (writers, host) = (self.core.volume_catalog().await.writers, self.host_name().await);
         let is_writer = names.iter().find_map(|name| writers.get(name)).map(|writer| writer.is_me);
@@ -87,6 +93,7 @@ impl VolumeAdmin {
             standby: is_writer == Some(false),
             purpose,
             events: events.clone(),
+            files,
             invalid_reason: None,
         };
         // Use a plain thread, because the Tokio runtime would wait for a long snapshot before exiting.
@@ -185,16 +192,16 @@ impl Export {
     fn run(mut self, in_use: bool) -> Result<u64, Failure> {
         let before = if self.standby { self.wait_until_sealed()?.0 } else { self.inspect()? };
         // An export is allowed, because it is the way to rescue what is left.
-        if self.purpose == Purpose::Backup && before.iter().any(|found| found.is_damaged) {
+        if self.purpose != Purpose::Export && before.iter().any(|found| found.is_damaged) {
             let (name, host) = (&self.name, &self.host);
             return Err(format!("volume {name} is damaged on {host}: see `shoal status`").into());
         }
         let skipped = self.find_skipped(&before)?;
-        if let (Purpose::Backup, Some(problem)) = (self.purpose, &skipped) {
+        if let (Purpose::Backup(_), Some(problem)) = (self.purpose, &skipped) {
             return Err(problem.clone().into());
         }
-        let snapshots =
-            if in_use || self.standby { self.snapshot(&before, in_use)? } else { Vec::new() };
+        let needs_snapshot = in_use || self.standby && !self.is_worth_reading_in_place(&before);
+        let snapshots = if needs_snapshot { self.snapshot(&before, in_use)? } else { Vec::new() };
         let mut snapshots = snapshots.into_iter();
         let volumes = self.volumes.iter().zip(&before);
         let sent =
@@ -202,6 +209,21 @@ impl Export {
         let bytes = sent.sum::<Result<u64, Failure>>()?;
         // As with tar, the reader gets everything else before the error.
         skipped.map_or(Ok(bytes), |problem| Err(FailureKind::Conflict.because(problem)))
+    }
+
+    /// Replication continues during such a read, so that a failover loses no more than at any other time.
+    fn is_worth_reading_in_place(&self, before: &[Inspection]) -> bool {
+        if self.purpose != Purpose::Backup(VolumeForm::FilesInPlace) || self.are_images() {
+            return false;
+        }
+        std::thread::sleep(QUIET_PERIOD);
+        let fingerprint = |found: &Inspection| found.fingerprint;
+        self.inspect()
+            .is_ok_and(|after| after.iter().map(fingerprint).eq(before.iter().map(fingerprint)))
+    }
+
+    fn are_images(&self) -> bool {
+        self.volumes.iter().all(|volume| btrfs::is_subvolume(&volume.mountpoint))
     }
 
     fn find_skipped(&self, found: &[Inspection]) -> Result<Option<String>, Failure> {
@@ -223,7 +245,10 @@ impl Export {
         let ready = Event::Status(Status::Ready { bytes: before.bytes });
         self.events.blocking_send(ready).map_err(|_| cancelled().to_string())?;
         let mut archive = Archive { events: &self.events, pending: BytesMut::new(), sent: 0 };
-        shoal_volume_sync::export(&source.data, &mut archive, &mut |_| {})?;
+        match &self.files {
+            Some(reader) => VolumeFiles::lend(&source.data, reader),
+            None => drop(shoal_volume_sync::export(&source.data, &mut archive, &mut |_| {})?),
+        }
 
         // The engine responds only after a removal in progress has finished.
         let name = &volume.name;
@@ -246,7 +271,7 @@ impl Export {
     /// Returns no snapshots for a standby copy on a disk without enough space. That copy is read in place, which succeeds if no
     /// replication round arrives meanwhile.
     fn snapshot(&mut self, found: &[Inspection], in_use: bool) -> Result<Vec<Snapshot>, Failure> {
-        if self.volumes.iter().all(|volume| btrfs::is_subvolume(&volume.mountpoint)) {
+        if self.are_images() {
             return self.snapshot_images();
         }
         let admin = Arc::clone(&self.admin);
@@ -263,7 +288,7 @@ impl Export {
                 Purpose::Export => {
                     ", export a standby copy with --from HOST, or stop the service: an idle volume needs no snapshot"
                 }
-                Purpose::Backup => ", or back up a dump instead",
+                Purpose::Backup(_) => ", or back up a dump instead",
             };
             return Err(format!(
                 "a snapshot of volume {} needs {}, and its disk has {} to spare. Free some space{alternatives}",
@@ -454,15 +479,18 @@ impl shoal_volume_sync::Writers for Export {
 struct Snapshot(PathBuf);
 
 impl Snapshot {
+    /// The data has the same name as in a volume, so that restic stores both under one path.
     fn dirs(&self) -> Dirs {
-        Dirs { data: self.0.join("data"), meta_dir: self.0.join("metadata") }
+        Dirs { data: self.0.join("_data"), meta_dir: self.0.join("metadata") }
     }
 }
 
 impl Drop for Snapshot {
     fn drop(&mut self) {
-        // This fails for the snapshot of a plain volume.
-        let _ = btrfs::delete_subvolume(&self.dirs().data);
+        // This fails for the snapshot of a plain volume. An older shoal may have left one with the second name.
+        for data in [self.dirs().data, self.0.join("data")] {
+            let _ = btrfs::delete_subvolume(&data);
+        }
         match std::fs::remove_dir_all(&self.0) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 warn!(path = %self.0.display(), %error, "cannot remove a snapshot");

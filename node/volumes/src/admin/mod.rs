@@ -35,7 +35,7 @@ use shoal_settings::Settings;
 use shoal_system::task::spawn_blocking;
 use tokio::sync::{Notify, mpsc, watch};
 
-pub use self::backup::{ArchivePart, GroupArchives};
+pub use self::backup::{ArchivePart, GroupArchives, VolumeFiles, VolumeForm};
 pub use self::messages::{Failure, FailureKind, Operation, TAG};
 pub use self::transfers::Incoming;
 use self::transfers::Transfers;

@@ -122,7 +122,7 @@ impl VolumeAdmin {
     ) -> Result<u64, Failure> {
         match operation {
             Operation::Export { volume } => {
-                return self.export(&[volume], Purpose::Export, events).await;
+                return self.export(&[volume], Purpose::Export, events, None).await;
             }
             Operation::Import { volume, upload: id } => {
                 let archive = self.transfers.receive(caller, id, Request::Poll { id });

@@ -1,0 +1,347 @@
+//! Stores a repository's objects as the snapshots of a restic repository, by running restic 0.14 or later.
+//!
+//! A volume is one snapshot of its files, and one of its [outline](shoal_volume_sync::outline). A dump and the cluster state
+//! are snapshots of one file. As in the built-in format, only a manifest makes them a backup. restic also stores a snapshot
+//! when it could not read some files, so a snapshot alone proves nothing.
+
+mod catalog;
+mod location;
+mod maintenance;
+mod process;
+mod reading;
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use serde::Deserialize;
+use shoal_secrets::secret_key::SecretKey;
+use shoal_system::task::spawn_blocking;
+use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
+use tokio::time::timeout;
+
+use self::catalog::{Catalog, Snapshot, content_tag, object_tag, tombstone_tag};
+pub use self::location::{RestLocation, ResticBackend, ResticLocation};
+pub(crate) use self::process::Process;
+pub use self::process::restic_version;
+use self::process::{Input, Launcher};
+use crate::manifest::{DATA, MANIFESTS, MARKER, ObjectSizes, series_prefix};
+use crate::{BackupId, Error, Stream, StreamKind};
+
+/// The directory of a volume's files, on the host and in its snapshot.
+const VOLUME_ROOT: &str = "_data";
+/// The parts of a volume's stream.
+const FILES_PART: usize = 0;
+const OUTLINE_PART: usize = 1;
+const OUTLINE_FILE: &str = "outline";
+/// restic retries an unreachable server for up to 15 minutes for each request.
+const READ_TIMEOUT: Duration = Duration::from_secs(300);
+/// For a small object. restic first loads the index of the whole repository.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(1_800);
+
+#[derive(Debug)]
+pub(crate) struct Restic {
+    pub(crate) launcher: Launcher,
+    pub(crate) is_append_only: bool,
+    /// Each run of restic derives the key anew, so the listing is kept until data is uploaded.
+    catalog: Mutex<Option<Catalog>>,
+}
+
+/// The last line of `restic backup --json`.
+#[derive(Debug, Deserialize)]
+struct Summary {
+    snapshot_id: String,
+    total_files_processed: u64,
+    data_added: u64,
+    /// The size after compression, since version 0.17.
+    data_added_packed: Option<u64>,
+}
+
+impl Summary {
+    fn added_bytes(&self) -> u64 {
+        self.data_added_packed.unwrap_or(self.data_added)
+    }
+}
+
+/// Identifies the stream that is being uploaded.
+#[derive(Clone, Copy)]
+pub(crate) struct StreamRef<'a> {
+    pub(crate) backup: BackupId,
+    pub(crate) index: usize,
+    pub(crate) stream: &'a Stream,
+}
+
+impl StreamRef<'_> {
+    /// The tag by which people find the stream's snapshots.
+    fn label(&self) -> String {
+        let kind = match self.stream.kind {
+            StreamKind::Volume => "volume",
+            StreamKind::Dump => "dump",
+            StreamKind::State => "state",
+        };
+        format!("{kind}={}", self.stream.name)
+    }
+
+    fn tags(&self, part: usize, label: String) -> [String; 3] {
+        let name = self.backup.part_name(self.index, part);
+        [label, format!("backup={}", self.backup), object_tag(&name)]
+    }
+}
+
+/// `host` only groups the snapshots. Without `file`, the caller adds what to back up.
+fn backup_arguments(host: &str, tags: &[String], file: Option<&str>) -> Vec<String> {
+    let mut arguments =
+        Vec::from(["backup", "--json", "--quiet", "--host", host].map(String::from));
+    arguments.extend(tags.iter().map(|tag| format!("--tag={tag}")));
+    if let Some(file) = file {
+        arguments.extend(["--force".into(), "--stdin".into(), format!("--stdin-filename={file}")]);
+    }
+    arguments
+}
+
+impl Restic {
+    pub(crate) fn new(
+        location: &ResticLocation,
+        key: &SecretKey,
+        cache: Option<&Path>,
+    ) -> Result<Self, Error> {
+        let launcher = Launcher::new(&location.backend, key, cache)?;
+        Ok(Self { launcher, is_append_only: location.append_only, catalog: Mutex::default() })
+    }
+
+    /// Creates the restic repository unless it exists. Returns whether it did.
+    pub(crate) async fn initialise(&self) -> Result<bool, Error> {
+        restic_version().await?;
+        match self.catalog().await.map(drop) {
+            Err(Error::NoRepository(_)) => {}
+            opened => return opened.map(|()| false),
+        }
+        // restic would create the directory, for example below the mount point of a share that is not mounted.
+        if let ResticBackend::Directory(path) = &self.launcher.backend {
+            let found = self.limit(READ_TIMEOUT, async { Ok(tokio::fs::read_dir(path).await) });
+            drop(found.await?.map_err(|error| self.launcher.error("create", error))?);
+        }
+        self.limit(READ_TIMEOUT, self.run("create", &["init"])).await.map(|_| true)
+    }
+
+    async fn limit<T>(
+        &self,
+        limit: Duration,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        let late = |_| self.launcher.error("use", format!("there was no result within {limit:?}"));
+        timeout(limit, Box::pin(work)).await.map_err(late)?
+    }
+
+    async fn run(&self, action: &'static str, arguments: &[&str]) -> Result<Vec<u8>, Error> {
+        self.launcher.start(action, arguments, Input::None).await?.finish().await
+    }
+
+    /// Reads take no lock, so that the lock of a dead host cannot delay a restore. A concurrent prune can make them fail,
+    /// but cannot change what they return.
+    async fn query(&self, arguments: &[&str]) -> Result<Vec<u8>, Error> {
+        self.limit(READ_TIMEOUT, self.run("read", &[&["--no-lock"], arguments].concat())).await
+    }
+
+    /// `kind` is `snapshots` or `locks`.
+    async fn list_ids(&self, kind: &str) -> Result<BTreeSet<String>, Error> {
+        let output = self.query(&["list", kind]).await?;
+        Ok(String::from_utf8_lossy(&output).split_whitespace().map(String::from).collect())
+    }
+
+    async fn catalog(&self) -> Result<MappedMutexGuard<'_, Catalog>, Error> {
+        let mut catalog = self.catalog.lock().await;
+        if catalog.is_none() {
+            *catalog = Some(self.load_catalog().await?);
+        }
+        Ok(MutexGuard::map(catalog, Option::get_or_insert_default))
+    }
+
+    /// restic leaves out the snapshots that it cannot load, even after a transient error, and still reports success.
+    async fn load_catalog(&self) -> Result<Catalog, Error> {
+        let mut unreadable = self.list_ids("snapshots").await?;
+        let json = self.query(&["snapshots", "--json"]).await?;
+        let snapshots: Option<Vec<Snapshot>> =
+            serde_json::from_slice(&json).map_err(|error| self.launcher.error("list", error))?;
+        let snapshots = snapshots.unwrap_or_default();
+        for snapshot in &snapshots {
+            unreadable.remove(&snapshot.id);
+        }
+        if !unreadable.is_empty() {
+            // Another host may have removed them meanwhile.
+            unreadable = &unreadable & &self.list_ids("snapshots").await?;
+        }
+        Ok(Catalog { unreadable, ..Catalog::new(&snapshots) })
+    }
+
+    async fn invalidate_catalog(&self) {
+        *self.catalog.lock().await = None;
+    }
+
+    pub(crate) async fn find_unreadable(&self) -> Result<BTreeSet<String>, Error> {
+        Ok(self.catalog().await?.unreadable.clone())
+    }
+
+    /// Nothing may be deleted on the basis of an incomplete listing: without its manifest, a backup looks abandoned.
+    pub(crate) async fn require_complete_listing(&self) -> Result<(), Error> {
+        let Some(id) = self.find_unreadable().await?.pop_first() else { return Ok(()) };
+        let reason = format!("snapshot {id:.8} is unreadable: see `restic check`");
+        Err(self.launcher.error("delete from", reason))
+    }
+
+    pub(crate) async fn get(&self, name: &str) -> Result<Option<Vec<u8>>, Error> {
+        Ok(self.catalog().await?.objects.get(name).map(Snapshot::content))
+    }
+
+    /// Snapshots share their data, so all sizes are 0.
+    pub(crate) async fn list(&self, prefix: &str) -> Result<ObjectSizes, Error> {
+        let catalog = self.catalog().await?;
+        let names = catalog.objects.keys().filter(|name| name.starts_with(prefix));
+        Ok(names.map(|name| (name.clone(), 0)).collect())
+    }
+
+    /// The object is on restic's command line, so it must be small and encrypted.
+    pub(crate) async fn put(&self, name: &str, object: &[u8]) -> Result<(), Error> {
+        let version = self.catalog().await?.objects.get(name).map_or(0, Snapshot::version);
+        let mut tags = vec![object_tag(name), content_tag(version.saturating_add(1), object)];
+        if let Some(backup) = BackupId::from_object_name(name)
+            && name.starts_with(MANIFESTS)
+        {
+            tags.push(format!("complete={backup}"));
+        }
+        // In a group of its own, the marker survives any policy of `restic forget`.
+        let id =
+            self.store_tags(if name == MARKER { MARKER } else { "shoal-metadata" }, &tags).await?;
+        self.catalog()
+            .await?
+            .objects
+            .insert(name.to_owned(), Snapshot { id, tags: Some(tags), paths: None });
+        Ok(())
+    }
+
+    /// Hides objects until [`Self::prune`] removes them.
+    pub(crate) async fn delete(&self, names: &[String]) -> Result<(), Error> {
+        if !names.is_empty() {
+            self.require_complete_listing().await?;
+            let tags = Vec::from_iter(names.iter().map(|name| tombstone_tag(name)));
+            self.store_tags("shoal-metadata", &tags).await?;
+            self.catalog().await?.objects.retain(|name, _| !names.contains(name));
+        }
+        Ok(())
+    }
+
+    async fn store_tags(&self, host: &str, tags: &[String]) -> Result<String, Error> {
+        let arguments = backup_arguments(host, tags, Some("README"));
+        let input = Input::Bytes(b"The tags of this snapshot describe backups of shoal.\n");
+        Ok(self.limit(WRITE_TIMEOUT, self.back_up(&arguments, input)).await?.snapshot_id)
+    }
+
+    async fn back_up(&self, arguments: &[String], input: Input<'_>) -> Result<Summary, Error> {
+        let mut wait = self.lock_wait();
+        loop {
+            let attempt = async {
+                self.summarise(self.launcher.start("write to", arguments, input).await?).await
+            };
+            match attempt.await {
+                Err(error) => wait.pause_or_fail(error).await?,
+                summary => return summary,
+            }
+        }
+    }
+
+    async fn summarise(&self, process: Process) -> Result<Summary, Error> {
+        let output = process.finish().await?;
+        let mut lines = output.rsplit(|byte| *byte == b'\n');
+        let summary = lines.find_map(|line| serde_json::from_slice(line).ok());
+        summary.ok_or_else(|| self.launcher.error("write to", "restic reported no snapshot"))
+    }
+
+    /// Stores a stream that is all in memory. Returns the number of bytes that it has added to the repository.
+    pub(crate) async fn put_stream(&self, at: StreamRef<'_>, data: &[u8]) -> Result<u64, Error> {
+        let arguments = backup_arguments("shoal", &at.tags(0, at.label()), Some(&at.stream.name));
+        let summary = self.back_up(&arguments, Input::Bytes(data)).await?;
+        self.invalidate_catalog().await;
+        Ok(summary.added_bytes())
+    }
+
+    /// Begins a long stream. `head` must be more than a pipe holds: restic reads only once it has its lock, so a conflict
+    /// shows while the start can still be repeated.
+    pub(crate) async fn begin_stream(
+        &self,
+        at: StreamRef<'_>,
+        head: &[u8],
+    ) -> Result<Process, Error> {
+        let arguments = backup_arguments("shoal", &at.tags(0, at.label()), Some(&at.stream.name));
+        let mut wait = self.lock_wait();
+        loop {
+            match self.launcher.start("write to", &arguments, Input::Bytes(head)).await {
+                Err(error) => wait.pause_or_fail(error).await?,
+                process => return process,
+            }
+        }
+    }
+
+    /// Returns the number of bytes that the stream has added to the repository.
+    pub(crate) async fn end_stream(&self, process: Process) -> Result<u64, Error> {
+        let summary = self.summarise(process).await?;
+        self.invalidate_catalog().await;
+        Ok(summary.added_bytes())
+    }
+
+    /// Stores the files of a volume, which must not change meanwhile. Returns the length of its archive, and the number of
+    /// bytes that it has added to the repository.
+    pub(crate) async fn put_volume(
+        &self,
+        at: StreamRef<'_>,
+        data: &Path,
+    ) -> Result<(u64, u64), Error> {
+        let (Some(parent), true) = (data.parent(), data.ends_with(VOLUME_ROOT)) else {
+            return Err(Error::internal(format!("{} is not a volume's directory", data.display())));
+        };
+        let path = data.to_owned();
+        let outlining = spawn_blocking(move || shoal_volume_sync::outline(&path));
+        let outline = outlining.await.map_err(Error::internal)?.map_err(Error::internal)?;
+
+        let mut arguments = backup_arguments("shoal", &at.tags(FILES_PART, at.label()), None);
+        // restic skips a file whose size, times and inode are as in the parent. `--ignore-ctime` would extend that to
+        // copies of a volume, but would miss a change that keeps the size and the modification time.
+        arguments.push(
+            self.find_parent(at, data)
+                .await?
+                .map_or("--force".into(), |id| format!("--parent={id}")),
+        );
+        arguments.push(VOLUME_ROOT.into());
+        let files = self.back_up(&arguments, Input::Directory(parent)).await;
+        // A failure may leave a partial snapshot, which the caller deletes.
+        self.invalidate_catalog().await;
+        let files = files?;
+        if files.total_files_processed != outline.files {
+            let (stored, all) = (files.total_files_processed, outline.files);
+            return Err(self
+                .launcher
+                .error("write to", format!("restic stored {stored} of {all} files")));
+        }
+        let tags = at.tags(OUTLINE_PART, format!("outline={}", at.stream.name));
+        let arguments = backup_arguments("shoal", &tags, Some(OUTLINE_FILE));
+        let stored = self.back_up(&arguments, Input::Bytes(&outline.encoded)).await?;
+        self.invalidate_catalog().await;
+        Ok((outline.archive_bytes, files.added_bytes() + stored.added_bytes()))
+    }
+
+    /// restic's own choice needs the same path each time, which the snapshots of a volume do not have. It could also be a
+    /// failed attempt, whose files may have changed while they were read.
+    async fn find_parent(&self, at: StreamRef<'_>, data: &Path) -> Result<Option<String>, Error> {
+        let (prefix, label) = (series_prefix(DATA, at.backup.series), at.label());
+        let objects = &self.catalog().await?.objects;
+        let is_complete = |id: BackupId| objects.contains_key(&id.name_in(MANIFESTS));
+        let earlier = objects.iter().filter(|(name, snapshot)| {
+            name.starts_with(&prefix)
+                && snapshot.has_tag(&label)
+                && BackupId::from_object_name(name).is_some_and(is_complete)
+        });
+        // Of equal candidates, this returns the last.
+        let parent = earlier
+            .max_by_key(|(_, snapshot)| snapshot.paths.iter().flatten().any(|path| path == data));
+        Ok(parent.map(|(_, snapshot)| snapshot.id.clone()))
+    }
+}

@@ -1,0 +1,153 @@
+//! Waits for restic's locks, removes those of dead hosts, and frees the space of deleted backups.
+//!
+//! Backups share the repository. `forget` and `prune` need it for themselves.
+
+use std::time::Duration;
+
+use membership::time::{Millis, Wall};
+use serde::Deserialize;
+use shoal_model::rfc3339;
+use shoal_system::clock::wall_now;
+use tokio::time::{Instant, sleep};
+
+use super::{READ_TIMEOUT, Restic, WRITE_TIMEOUT};
+use crate::{Error, Repository};
+
+/// restic refreshes a lock every five minutes, and regards it as stale at this age.
+const STALE_AGE: Millis = Millis::from_secs(1_800);
+const MAX_LOCK_WAIT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 300 });
+const MAX_LOCK_PAUSE: Duration = Duration::from_secs(30);
+/// The object that holds the time of the last prune.
+const PRUNED: &str = "pruned";
+/// Less than a day, so that each daily backup prunes. A prune reads all directories of all snapshots.
+const PRUNE_INTERVAL: Millis = Millis::from_secs(20 * 3_600);
+/// Locks that have prevented pruning for this long are reported. A weekly schedule stays below it.
+const PRUNE_OVERDUE: Millis = Millis::from_secs(8 * 24 * 3_600);
+const IDS_PER_COMMAND: usize = 1_000;
+
+#[derive(Deserialize)]
+struct Lock {
+    time: String,
+}
+
+/// The retries of a command that another process has locked out.
+pub(super) struct LockWait<'a> {
+    restic: &'a Restic,
+    deadline: Option<Instant>,
+    pause: Duration,
+}
+
+impl LockWait<'_> {
+    /// Returns when the command should be repeated.
+    pub(super) async fn pause_or_fail(&mut self, error: Error) -> Result<(), Error> {
+        let is_late = self.deadline.is_some_and(|deadline| Instant::now() > deadline);
+        if is_late || !matches!(error, Error::Locked { .. }) {
+            return Err(error);
+        }
+        self.restic.remove_stale_locks().await?;
+        sleep(self.pause).await;
+        self.deadline.get_or_insert_with(|| Instant::now() + MAX_LOCK_WAIT);
+        self.pause = (self.pause * 2).min(MAX_LOCK_PAUSE);
+        Ok(())
+    }
+}
+
+impl Restic {
+    pub(super) fn lock_wait(&self) -> LockWait<'_> {
+        LockWait { restic: self, deadline: None, pause: Duration::from_secs(1) }
+    }
+
+    /// Removes the locks if all of them are old, and returns whether it did. `restic unlock` alone would also remove the
+    /// live lock of another host with the same name, and a prune could then delete what that host is uploading.
+    async fn remove_stale_locks(&self) -> Result<bool, Error> {
+        let ids = self.list_ids("locks").await?;
+        for id in &ids {
+            // A lock that has just been released or refreshed cannot be read.
+            let Ok(json) = self.query(&["cat", "lock", id]).await else { return Ok(false) };
+            let lock = serde_json::from_slice::<Lock>(&json).ok();
+            let time = lock.and_then(|lock| rfc3339::to_wall(&lock.time));
+            if time.is_none_or(|time| wall_now().since(time) <= STALE_AGE) {
+                return Ok(false);
+            }
+        }
+        if !ids.is_empty() {
+            self.limit(READ_TIMEOUT, self.run("unlock", &["unlock"])).await?;
+            tracing::warn!(repository = self.launcher.location(), "removed stale restic locks");
+        }
+        Ok(!ids.is_empty())
+    }
+
+    async fn run_exclusively(&self, arguments: &[&str]) -> Result<(), Error> {
+        match self.run("delete from", arguments).await {
+            Err(Error::Locked { .. }) if self.remove_stale_locks().await? => {
+                self.run("delete from", arguments).await.map(drop)
+            }
+            result => result.map(drop),
+        }
+    }
+
+    async fn forget(&self, ids: &[String]) -> Result<(), Error> {
+        for ids in ids.chunks(IDS_PER_COMMAND) {
+            let arguments = ["forget", "--quiet"].into_iter().chain(ids.iter().map(String::as_str));
+            self.limit(WRITE_TIMEOUT, self.run_exclusively(&Vec::from_iter(arguments))).await?;
+        }
+        // Some versions report success although the server has refused a deletion.
+        let remaining = self.list_ids("snapshots").await?;
+        if remaining.iter().any(|id| ids.iter().any(|gone| id.starts_with(gone))) {
+            return Err(self.launcher.error("delete from", "the snapshots are still there"));
+        }
+        Ok(())
+    }
+
+    /// Tests that the snapshot of an object can be removed, unless another process is using the repository.
+    pub(crate) async fn probe_deletion(&self, name: &str) -> Result<(), Error> {
+        let id = self.catalog().await?.objects.get(name).map(|snapshot| snapshot.id.clone());
+        let id = id.ok_or_else(|| Error::Missing(name.to_owned()))?;
+        let forgotten = if self.is_append_only { None } else { Some(self.forget(&[id]).await) };
+        self.invalidate_catalog().await;
+        match forgotten {
+            None | Some(Err(Error::Locked { .. })) => self.delete(&[name.to_owned()]).await,
+            Some(Err(Error::Storage { action, path, reason })) => {
+                let reason = format!("{reason}. If deletions are forbidden, add --append-only");
+                Err(Error::Storage { action, path, reason })
+            }
+            Some(result) => result,
+        }
+    }
+
+    /// Removes the snapshots of deleted objects, and then the data that no snapshot needs.
+    pub(crate) async fn prune(&self) -> Result<(), Error> {
+        self.invalidate_catalog().await;
+        self.require_complete_listing().await?;
+        let garbage = Vec::from_iter(self.catalog().await?.garbage.iter().cloned());
+        self.forget(&garbage).await?;
+        self.run_exclusively(&["prune", "--quiet", "--cleanup-cache"]).await
+    }
+}
+
+impl Repository {
+    /// Frees the space of a restic repository's deleted backups, about once a day. A running backup postpones that. The
+    /// built-in format frees space as it deletes.
+    ///
+    /// # Errors
+    /// The target fails, or has been locked at every attempt for days.
+    pub async fn free_space(&self, now: Wall) -> Result<(), Error> {
+        let Some(restic) = self.storage.restic() else { return Ok(()) };
+        let last = match self.get_json::<Wall>(PRUNED).await {
+            Err(Error::Damaged(_)) => None,
+            last => last?,
+        };
+        let age = last.map(|last| Millis(now.0.abs_diff(last.0)));
+        if restic.is_append_only || age.is_some_and(|age| age < PRUNE_INTERVAL) {
+            return Ok(());
+        }
+        match (restic.prune().await, age) {
+            (Ok(()), _) => self.put_json(PRUNED, &now).await,
+            (Err(Error::Locked { .. }), None) => {
+                self.put_json(PRUNED, &Wall(now.0.saturating_sub(PRUNE_INTERVAL.0))).await
+            }
+            (Err(Error::Locked { .. }), Some(age)) if age < PRUNE_OVERDUE => Ok(()),
+            (failed, _) => failed,
+        }
+    }
+}

@@ -1,0 +1,414 @@
+//! These tests run the first restic on the PATH.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
+use std::process::{Command, Stdio};
+use std::sync::{Arc, Mutex};
+
+use rustix::fs::{CWD, FileType, Mode, mknodat};
+
+use super::*;
+use crate::cipher::{MAX_CONTENT_BYTES, random_bytes};
+use crate::{ResticBackend, ResticLocation};
+
+const DAY: u64 = 24 * 60 * MINUTE;
+
+/// A repository, and a volume to back up.
+struct Fixture {
+    root: TempDir,
+    target: Target,
+}
+
+fn restic_target(path: PathBuf, append_only: bool) -> Target {
+    target(Location::Restic(ResticLocation {
+        backend: ResticBackend::Directory(path),
+        append_only,
+    }))
+}
+
+fn noise(blocks: usize) -> Vec<u8> {
+    (0..blocks).flat_map(|_| random_bytes::<4096>().unwrap()).collect()
+}
+
+impl Fixture {
+    async fn new(append_only: bool) -> Self {
+        let root = tempfile::tempdir().unwrap();
+        // The key of this empty repository has the lowest cost for scrypt, which saves half a second for each command.
+        let empty = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/restic-empty");
+        let fixture = Self { target: restic_target(root.path().join("repo"), append_only), root };
+        assert!(
+            Command::new("cp")
+                .args(["-r", empty])
+                .arg(fixture.path("repo"))
+                .status()
+                .unwrap()
+                .success()
+        );
+        for directory in ["repo/locks", "repo/data", "repo/index", "repo/snapshots", "db/_data"] {
+            fs::create_dir_all(fixture.path(directory)).unwrap();
+        }
+        fs::write(fixture.path("db/_data/rows"), "rows").unwrap();
+        Repository::create(&fixture.target, &owner()).await.unwrap();
+        fixture
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.root.path().join(name)
+    }
+
+    fn files(&self, directory: &str) -> Vec<PathBuf> {
+        let found = Command::new("find").arg(self.path(directory)).args(["-type", "f"]).output();
+        String::from_utf8(found.unwrap().stdout).unwrap().lines().map(PathBuf::from).collect()
+    }
+
+    async fn open(&self) -> Repository {
+        Repository::open(&self.target).await.unwrap()
+    }
+
+    /// Opens the repository with a shell script in place of restic.
+    async fn open_with(&self, script: &str) -> Repository {
+        let (path, mut repository) = (self.path("wrapper"), self.open().await);
+        // A file that this process has written could still be open in the child of another test.
+        let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0"; chmod +x "$0""#;
+        assert!(
+            Command::new("sh")
+                .args(["-c", write])
+                .arg(&path)
+                .arg(script)
+                .status()
+                .unwrap()
+                .success()
+        );
+        Arc::get_mut(&mut repository.storage).unwrap().restic_mut().unwrap().launcher.program =
+            path;
+        repository
+    }
+
+    fn restic(&self, line: &str) -> Command {
+        let mut command = Command::new("restic");
+        command
+            .args(["--no-cache", "--repo", "repo"])
+            .args(line.split(' '))
+            .current_dir(&self.root);
+        command.env("RESTIC_PASSWORD", self.target.key.reveal()).stdout(Stdio::null());
+        command
+    }
+
+    fn run(&self, line: &str) {
+        assert!(self.restic(line).status().unwrap().success(), "restic {line}");
+    }
+
+    async fn back_up_to(&self, repository: &Repository, tick: u64) -> Result<Manifest, Error> {
+        let mut upload = repository.begin(&owner(), "db", Wall(tick * MINUTE)).await?;
+        let written = upload.write_volume("db", &self.path("db/_data")).await;
+        let finished = upload.finish().await;
+        assert_eq!(written.is_ok(), finished.is_ok());
+        finished
+    }
+
+    async fn back_up(&self, tick: u64) -> Manifest {
+        self.back_up_to(&self.open().await, tick).await.unwrap()
+    }
+
+    fn export(&self) -> Vec<u8> {
+        let mut archive = Vec::new();
+        shoal_volume_sync::export(&self.path("db/_data"), &mut archive, &mut |_| {}).unwrap();
+        archive
+    }
+
+    /// Leaves the exclusive lock of a prune that was killed.
+    fn kill_a_prune(&self) {
+        let has_lock =
+            || self.files("repo/locks").iter().any(|lock| lock.file_name().unwrap().len() == 64);
+        while !has_lock() {
+            let mut prune = self.restic("prune").spawn().unwrap();
+            while !has_lock() && prune.try_wait().unwrap().is_none() {}
+            prune.kill().and_then(|()| prune.wait()).unwrap();
+        }
+    }
+}
+
+async fn store_dump(
+    repository: &Repository,
+    identity: &Identity,
+    tick: u64,
+    data: &[u8],
+) -> Manifest {
+    let mut upload = repository.begin(identity, "db", Wall(tick * MINUTE)).await.unwrap();
+    upload.start_stream(StreamKind::Dump, "db.1").await.unwrap();
+    upload.write(data).await.unwrap();
+    upload.finish().await.unwrap()
+}
+
+#[tokio::test]
+async fn a_repository_is_created_only_in_an_existing_directory_and_belongs_to_one_cluster() {
+    let root = tempfile::tempdir().unwrap();
+    let target = restic_target(root.path().join("share"), false);
+    assert!(Repository::create(&target, &owner()).await.is_err());
+    fs::create_dir(root.path().join("share")).unwrap();
+    assert!(matches!(Repository::open(&target).await, Err(Error::NoRepository(_))));
+    assert!(!Repository::is_mounted(&target).await);
+    Repository::create(&target, &owner()).await.unwrap();
+    assert!(Repository::is_mounted(&target).await);
+    let other = Repository::create(&target, &identity("two", &["b"])).await;
+    assert!(matches!(other, Err(Error::OtherCluster { .. })), "{other:?}");
+    let wrong = Target { key: SecretKey::parse(&"w".repeat(32)).unwrap(), ..target };
+    assert!(matches!(Repository::create(&wrong, &owner()).await, Err(Error::WrongKey(_))));
+}
+
+#[tokio::test]
+async fn a_volume_returns_as_its_exact_archive_and_plain_restic_restores_its_files() {
+    let fixture = Fixture::new(false).await;
+    let data = fixture.path("db/_data");
+    let long = "n".repeat(200);
+    for name in [&b"dir/a"[..], b"dir-2", b"dir.x/b", b"odd\xff\\\"\n*", b"Z", long.as_bytes()] {
+        let path = data.join(OsStr::from_bytes(name));
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, name).unwrap();
+    }
+    fs::create_dir(data.join("empty")).unwrap();
+    fs::hard_link(data.join("dir/a"), data.join("link")).unwrap();
+    symlink(OsStr::from_bytes(b"to\xfe"), data.join("symlink")).unwrap();
+    mknodat(CWD, data.join("pipe"), FileType::Fifo, Mode::RUSR, 0).unwrap();
+    drop(std::os::unix::net::UnixListener::bind(data.join("socket")).unwrap());
+    File::create(data.join("nothing")).unwrap();
+    File::create(data.join("sparse")).unwrap().write_all_at(b"end", 5 << 20).unwrap();
+    fs::set_permissions(data.join("rows"), fs::Permissions::from_mode(0o4750)).unwrap();
+    fs::set_permissions(&data, fs::Permissions::from_mode(0o700)).unwrap();
+
+    let (backup, repository) = (fixture.back_up(1).await, fixture.open().await);
+    assert!(read(&repository, &backup, 0).await.unwrap() == fixture.export());
+    let (len, file) = repository.read_file(&backup, 0, "./link".as_ref()).await.unwrap().unwrap();
+    assert_eq!((len, file.try_collect::<Vec<_>>().await.unwrap().concat()), (5, b"dir/a".into()));
+    for other in ["dir", "symlink", "../_data/rows"] {
+        assert!(repository.read_file(&backup, 0, other.as_ref()).await.unwrap().is_none());
+    }
+
+    fixture.run("restore latest --tag volume=db --target out");
+    let restored = |name: &str| fs::metadata(fixture.path("out/_data").join(name)).unwrap();
+    assert_eq!((restored("").mode(), restored("rows").mode()), (0o40700, 0o104750));
+    assert_eq!(restored("link").ino(), restored("dir/a").ino());
+    assert_eq!(fs::read(fixture.path("out/_data/dir.x/b")).unwrap(), b"dir.x/b");
+}
+
+#[tokio::test]
+async fn only_changes_are_read_and_uploaded_even_if_size_and_time_stay() {
+    let fixture = Fixture::new(false).await;
+    fs::write(fixture.path("db/_data/photo"), noise(512)).unwrap();
+    let first = fixture.back_up(1).await;
+    let rows = File::options().write(true).open(fixture.path("db/_data/rows")).unwrap();
+    let modified = rows.metadata().unwrap().modified().unwrap();
+    rows.write_all_at(b"cols", 0).and_then(|()| rows.set_modified(modified)).unwrap();
+
+    let log = fixture.path("log").display().to_string();
+    let repository =
+        fixture.open_with(&format!(r#"echo "$@" >>{log}; restic "$@" | tee -a {log}"#)).await;
+    let second = fixture.back_up_to(&repository, 2).await.unwrap();
+    assert!(second.stored_bytes() < first.stored_bytes() / 100, "{first:?} {second:?}");
+    let log = fs::read_to_string(log).unwrap();
+    assert!(log.contains(r#""files_changed":1,"files_unmodified":1"#), "{log}");
+    assert!(!log.contains(fixture.target.key.reveal()));
+    assert!(read(&fixture.open().await, &second, 0).await.unwrap() == fixture.export());
+}
+
+#[tokio::test]
+async fn a_partial_snapshot_is_no_backup() {
+    let fixture = Fixture::new(false).await;
+    // Not even root can read this file.
+    for (extra, reason) in
+        [("/proc/self/mem", "left something out"), ("--exclude=rows", "stored 0 of 1 files")]
+    {
+        let script =
+            format!(r#"case "$*" in *_data) exec restic "$@" {extra};; esac; exec restic "$@""#);
+        let error = fixture.back_up_to(&fixture.open_with(&script).await, 1).await.unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
+    }
+    let repository = fixture.open().await;
+    assert!(ticks(&repository).await.is_empty());
+    assert!(repository.storage.list("data/").await.unwrap().is_empty());
+}
+
+#[tokio::test]
+async fn a_long_dump_is_streamed_and_an_interrupted_one_leaves_no_snapshot() {
+    let fixture = Fixture::new(false).await;
+    let (repository, dump) = (fixture.open().await, noise(3).repeat(MAX_CONTENT_BYTES / 4096));
+    let backup = store_dump(&repository, &owner(), 1, &dump).await;
+    assert!(read(&repository, &backup, 0).await.unwrap() == dump);
+
+    let before = fixture.files("repo/snapshots").len();
+    let mut upload = repository.begin(&owner(), "db", Wall(MINUTE)).await.unwrap();
+    upload.start_stream(StreamKind::Dump, "db.1").await.unwrap();
+    upload.write(&dump).await.unwrap();
+    assert_eq!(fixture.files("repo/locks").len(), 1);
+    repository.free_space(Wall(DAY)).await.unwrap();
+    upload.abort().await;
+    while !fixture.files("repo/locks").is_empty() {
+        tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    }
+    // The new one records that a prune is due.
+    assert_eq!(fixture.files("repo/snapshots").len(), before + 1);
+}
+
+#[tokio::test]
+async fn damage_that_restic_passes_over_is_reported() {
+    let fixture = Fixture::new(false).await;
+    fs::create_dir(fixture.path("db/_data/z")).unwrap();
+    fs::write(fixture.path("db/_data/z/photo"), "photo").unwrap();
+    let old = fixture.files("repo/data");
+    fixture.back_up(1).await;
+    let mut packs = fixture.files("repo/data");
+    packs.retain(|pack| !old.contains(pack));
+    fs::write(fixture.path("db/_data/rows"), "more rows").unwrap();
+    let old = fixture.files("repo/snapshots");
+    let backup = fixture.back_up(2).await;
+
+    // The second backup shares two packs: that of the file's content, and that of its directory.
+    let mut failures = 0;
+    for pack in packs {
+        let len = pack.metadata().unwrap().len();
+        fs::rename(&pack, fixture.path("lost")).unwrap();
+        File::create(&pack).unwrap().set_len(len).unwrap();
+        match read(&fixture.open().await, &backup, 0).await {
+            Ok(archive) => assert!(archive == fixture.export()),
+            Err(_) => failures += 1,
+        }
+        fs::rename(fixture.path("lost"), pack).unwrap();
+    }
+    assert_eq!(failures, 2);
+
+    for snapshot in fixture.files("repo/snapshots").iter().filter(|file| !old.contains(file)) {
+        fs::remove_file(snapshot).and_then(|()| fs::write(snapshot, [0; 100])).unwrap();
+    }
+    let listing = fixture.open().await.list().await.unwrap();
+    assert!(listing.backups.len() == 1 && listing.unreadable_latest().is_some(), "{listing:?}");
+}
+
+#[tokio::test]
+async fn a_backup_whose_manifest_is_unreadable_for_a_while_is_not_deleted_as_abandoned() {
+    let fixture = Fixture::new(false).await;
+    let first = fixture.back_up(1).await;
+    let mut snapshots = fixture.files("repo/snapshots");
+    snapshots.sort_by_key(|file| file.metadata().unwrap().modified().unwrap());
+    let manifest = snapshots.pop().unwrap();
+    fixture.back_up(2).await;
+    fs::rename(&manifest, fixture.path("saved")).unwrap();
+    fs::write(&manifest, [0; 100]).unwrap();
+
+    let (last, repository) = (fixture.back_up(3).await, fixture.open().await);
+    assert_eq!(ticks(&repository).await, [2, 3]);
+    let (_, deleted) = repository.apply_retention(&owner(), &last, &rules(9), &|_| {}).await;
+    fs::rename(fixture.path("saved"), manifest).unwrap();
+    assert!(read(&fixture.open().await, &first, 0).await.unwrap() == fixture.export());
+    assert!(deleted.unwrap_err().to_string().contains("is unreadable"));
+}
+
+#[tokio::test]
+async fn the_lock_of_a_killed_prune_delays_no_restore_and_is_removed_once_it_is_old() {
+    let fixture = Fixture::new(false).await;
+    let backup = fixture.back_up(1).await;
+    fixture.kill_a_prune();
+    let repository = fixture.open().await;
+    assert_eq!(ticks(&repository).await, [1]);
+    assert!(read(&repository, &backup, 0).await.unwrap() == fixture.export());
+    let refused = fixture.back_up_to(&repository, 2).await;
+    assert!(
+        matches!(&refused, Err(Error::Locked { holder, .. }) if holder.starts_with("PID")),
+        "{refused:?}"
+    );
+
+    let age = r#"case "$*" in *"cat lock"*) restic "$@" | sed 's/"time": "..../"time": "2001/'; exit;; esac; exec restic "$@""#;
+    fixture.back_up_to(&fixture.open_with(age).await, 2).await.unwrap();
+    fixture.run("check");
+}
+
+#[tokio::test]
+async fn pruning_frees_only_the_space_of_deleted_backups() {
+    let fixture = Fixture::new(false).await;
+    fixture.run("backup --tag mine db/_data/rows");
+    let mut last = None;
+    for tick in 1..=2 {
+        fs::write(fixture.path("db/_data/photo"), noise(256)).unwrap();
+        let backup = last.insert(fixture.back_up(tick).await);
+        prune(&fixture.open().await, backup, 1).await;
+    }
+    let mebibytes = || {
+        fixture.files("repo/data").iter().map(|pack| pack.metadata().unwrap().len()).sum::<u64>()
+            >> 20
+    };
+    assert_eq!(mebibytes(), 2);
+    let refusing =
+        fixture.open_with(r#"case "$*" in *forget*) exit 0;; esac; exec restic "$@""#).await;
+    assert!(refusing.free_space(Wall(DAY)).await.unwrap_err().to_string().contains("still there"));
+    fixture.open().await.free_space(Wall(DAY)).await.unwrap();
+    assert_eq!(mebibytes(), 1);
+    assert!(read(&fixture.open().await, &last.unwrap(), 0).await.unwrap() == fixture.export());
+    fixture.run("dump latest --tag mine /db/_data/rows");
+
+    fixture.kill_a_prune();
+    let repository = fixture.open().await;
+    repository.free_space(Wall(2 * DAY)).await.unwrap();
+    assert!(matches!(repository.free_space(Wall(10 * DAY)).await, Err(Error::Locked { .. })));
+}
+
+#[tokio::test]
+async fn nothing_is_deleted_from_an_append_only_repository() {
+    let fixture = Fixture::new(true).await;
+    let script =
+        r#"case "$*" in *forget*|*prune*|*shoal-deleted*) exit 1;; esac; exec restic "$@""#;
+    let repository = fixture.open_with(script).await;
+    for tick in 1..=2 {
+        prune(&repository, &store_dump(&repository, &owner(), tick, b"rows").await, 1).await;
+    }
+    repository.free_space(Wall(DAY)).await.unwrap();
+    let plan = repository.plan_pruning(&owner(), "db", &rules(1), true).await.unwrap();
+    assert_eq!(plan.released().count(), 0);
+    assert_eq!(ticks(&fixture.open().await).await, [1, 2]);
+}
+
+/// The core's property test shows that the retention keeps its promises. This one shows that both formats follow it alike.
+#[tokio::test]
+async fn both_formats_keep_the_same_backups_through_random_changes() {
+    let (fixture, (_root, built_in)) = (Fixture::new(false).await, create_in_directory().await);
+    let mut seed: u64 = std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let mut random = |limit: u64| {
+        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        (seed >> 33) % limit
+    };
+    let (mut identity, mut tick, mut deletions) = (owner(), 1, 0);
+    for step in 0..12 {
+        tick += random(4).min(1);
+        let (rules, data) =
+            (rules(1 + random(3) as u32), vec![7; if random(5) == 0 { 9 } else { 40_000 }]);
+        let (confirms, accepts_size) = (random(4) == 0 || step == 11, random(2) == 0);
+        if step == 7 {
+            identity.restores.push("restored".into());
+        }
+        let mut outcomes = Vec::new();
+        for repository in [built_in.clone(), fixture.open().await] {
+            let deleted = Mutex::new(Vec::new());
+            let record = |backup: &Manifest| deleted.lock().unwrap().push(backup.id.sequence);
+            let backup = store_dump(&repository, &identity, tick, &data).await;
+            let (findings, result) =
+                repository.apply_retention(&identity, &backup, &rules, &record).await;
+            result.unwrap();
+            if confirms {
+                let plan = repository.plan_pruning(&identity, "db", &rules, accepts_size).await;
+                plan.unwrap().execute(&record).await.unwrap();
+            }
+            repository.free_space(Wall(step / 4 * DAY)).await.unwrap();
+            let findings = findings.unwrap();
+            let findings = (findings.surplus, findings.shrinkage.is_some(), findings.other_writer);
+            outcomes.push((ticks(&repository).await, deleted.into_inner().unwrap(), findings));
+        }
+        assert_eq!(outcomes[0], outcomes[1], "step {step}");
+        deletions += outcomes[0].1.len();
+    }
+    assert!(deletions > 0);
+    let repository = fixture.open().await;
+    repository.free_space(Wall(9 * DAY)).await.unwrap();
+    for backup in repository.list().await.unwrap().backups {
+        assert_eq!(read(&repository, &backup, 0).await.unwrap().len() as u64, backup.bytes());
+    }
+}
