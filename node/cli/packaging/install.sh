@@ -12,7 +12,7 @@ that holds SHA256SUMS and the archives.
   --config FILE         Install FILE as /etc/shoal/shoal.toml
   --no-install-docker   Install no packages, and fail if Docker is missing
   --client DIRECTORY    Only put the binaries into DIRECTORY; this needs neither root nor Docker
-  --only-packages       Only install Docker, nftables and iptables, if they are missing
+  --only-packages       Only install Docker, nftables, iptables and restic, if they are missing
 END
 }
 
@@ -80,13 +80,15 @@ install_docker() {
 }
 
 install_missing() {
-    if [ -S /var/run/docker.sock ] && has nft && has iptables; then return; fi
+    if [ -S /var/run/docker.sock ] && has nft && has iptables && has restic; then return; fi
     ! has apt-get || update_apt_lists
-    if [ -S /var/run/docker.sock ]; then
-        install_packages nftables iptables ca-certificates || fail "install nftables and iptables yourself, then try again"
-    else
+    if [ ! -S /var/run/docker.sock ]; then
         install_docker
+    elif ! has nft || ! has iptables; then
+        install_packages nftables iptables ca-certificates || fail "install nftables and iptables yourself, then try again"
     fi
+    has restic || install_packages restic ||
+        echo "install.sh: continuing without restic, which only backup targets in its format need" >&2
 }
 
 fetch() {
