@@ -159,6 +159,34 @@ fn a_drain_moves_fenced_replicas_one_by_one_and_waits_for_each_successor() {
 }
 
 #[test]
+fn scaling_down_and_up_does_not_overlap_a_fenced_replica() {
+    let mut slow_stops = RunSpec::plain(1, 3);
+    slow_stops.engine.stop = (Span::secs(8), Span::secs(8));
+    let mut run = Run::new(&slow_stops, real());
+    run.pass(Span::secs(10));
+    let mut spec = service("worker", "sim/web", 1);
+    spec["Labels"] = json!({ "shoal.partition": "fenced" });
+    run.operators.create(&mut run.world, h(0), spec);
+    run.pass(Span::secs(30));
+    let containers = |run: &Run| {
+        let all = run.world.hosts.iter().flat_map(|host| host.engine.running());
+        Vec::from_iter(all.map(|container| container.task))
+    };
+    let (old, id) = (containers(&run), run.core(h(0)).services()[0].id);
+    for replicas in [0, 1] {
+        run.operators.scale(&mut run.world, h(0), id, replicas).unwrap();
+        run.pass(Span::secs(1));
+    }
+    assert_eq!(containers(&run), old, "the old task is still stopping");
+    let is_replaced = |run: &Run| {
+        let now = containers(run);
+        assert!(now.len() < 2, "it runs twice");
+        now.len() == 1 && now != old
+    };
+    assert!(run.run_until(Span::secs(60), is_replaced).is_some());
+}
+
+#[test]
 fn a_fenced_replica_stays_on_a_drained_host_without_a_successor() {
     let (mut run, [owner, second, third]) = fenced_worker(real());
     for host in [second, third, owner] {

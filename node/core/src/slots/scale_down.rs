@@ -1,7 +1,8 @@
 //! Releases the slots that a lower replica count has removed.
 //!
 //! An ordered StatefulSet loses its highest member first. A surplus member keeps running until no higher slot is claimed and
-//! the remaining members are available, and it keeps its own claim until its containers are gone.
+//! the remaining members are available. It keeps its own claim until its containers are gone, as does a fenced replica, so that a
+//! scale-up does not start the slot a second time.
 //!
 //! A member on a host that is down counts as gone after its grace period and another 30 s. A surplus member that waits
 //! for its turn does not fail over, and stops at once if its volume claim is deleted.
@@ -31,9 +32,13 @@ impl Reconciler<'_> {
             if is_desired(spec, slot_id.slot) {
                 continue;
             }
-            if spec.is_stateful_set() && spec.is_ordered() {
+            let is_ordered = spec.is_stateful_set() && spec.is_ordered();
+            if is_ordered || spec.has_unique_replicas() && spec.replication.is_none() {
                 self.tasks.stop_next(slot_id, now, REASON, spec.stop_grace);
-                if self.is_sole_instance(pass, slot_id) && self.awaits_turn_to_stop(pass, slot_id) {
+                if is_ordered
+                    && self.is_sole_instance(pass, slot_id)
+                    && self.awaits_turn_to_stop(pass, slot_id)
+                {
                     self.env.agenda.at(service.id, now.at + RECHECK_DELAY * 5);
                     continue;
                 }
