@@ -8,7 +8,7 @@
 use crate::tool::run;
 
 const MISSING: &str = "the engine's NAT rules are missing, so the tasks on this host cannot reach anything outside the cluster, \
-    and new networks fail. A reload of nftables.service or `nft flush ruleset` deletes them: restart the engine";
+    and new networks fail. A reload of nftables.service or `nft flush ruleset` deletes them: drain this host and restart the engine";
 
 /// Remembers whether the engine has had rules. One that runs with `--iptables=false` relies on those of the operator.
 #[derive(Debug, Default)]
