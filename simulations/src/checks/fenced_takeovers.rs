@@ -7,6 +7,7 @@ use membership::id::TaskId;
 use shoal_model::slot::SlotId;
 use shoal_model::spec::Partition;
 
+use super::truth::Task;
 use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
@@ -30,6 +31,7 @@ struct Owner {
     host: HostIx,
     slot_id: SlotId,
     last_running: At,
+    last_connected: At,
 }
 
 fn reaches_majority(at: At, truth: &GroundTruth, host: HostIx) -> bool {
@@ -43,11 +45,12 @@ impl Check for FencedTakeovers {
     fn tick(&mut self, at: At, truth: &GroundTruth, _: &mut Findings) {
         self.announced.retain(|_, owner| at.since(owner.last_running) <= FENCING);
         for (id, task) in truth.tasks.iter().filter(|(_, task)| task.fenced && task.running) {
-            if self.announced.contains_key(id)
-                || at.since(task.since) > PROPAGATION && reaches_majority(at, truth, task.host)
-            {
-                let owner = Owner { host: task.host, slot_id: task.slot_id, last_running: at };
-                self.announced.insert(*id, owner);
+            let Task { host, slot_id, since, .. } = *task;
+            if at.since(since) > PROPAGATION && reaches_majority(at, truth, host) {
+                self.announced
+                    .insert(*id, Owner { host, slot_id, last_running: at, last_connected: at });
+            } else if let Some(owner) = self.announced.get_mut(id) {
+                owner.last_running = at;
             }
         }
     }
@@ -72,7 +75,8 @@ impl Check for FencedTakeovers {
                 continue;
             }
             let needed = [Component::Process, Component::Engine];
-            let is_judged = truth.health.is_calm(owner.host, &needed, at - FENCING..)
+            let since = owner.last_connected.max(at - FENCING);
+            let is_judged = truth.health.is_calm(owner.host, &needed, since..)
                 && truth.processes.get(&owner.host).is_some_and(|id| view.members.contains(id))
                 && !truth.processes.keys().any(|any| truth.has_clone(at, *any));
             if findings.applies(Invariant::FencedTakeovers, is_judged)
