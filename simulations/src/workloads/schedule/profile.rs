@@ -121,7 +121,7 @@ const SHARES: &[(Workload, u32)] = &[
     (Workload::Nat, 150),
     (Workload::Observers, 50),
     (Workload::WriterReboot, 350),
-    (Workload::ShiftingMajority, 50),
+    (Workload::ShiftingMajority, 100),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
