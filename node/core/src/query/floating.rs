@@ -8,6 +8,7 @@ use shoal_model::collections::IndirectSort;
 use shoal_model::io::floating::{AddressInfo, Role};
 use shoal_model::spec::floating::{Address, AddressSpec};
 
+use super::outages::{Outage, OutageKind};
 use crate::node::Node;
 use crate::view::View;
 use crate::view::floating::dns_records;
@@ -21,6 +22,18 @@ impl Node {
 
     pub fn address_warnings(&self) -> Vec<String> {
         self.floating_addresses().into_iter().flat_map(|info| info.problems).collect()
+    }
+
+    /// The reasons are among the warnings. A standby takes over within seconds, and a pause is deliberate.
+    pub(super) fn address_outages(&self) -> impl Iterator<Item = Outage> {
+        let is_lost = |info: &AddressInfo| {
+            !info.is_paused && info.holders.is_empty() && info.standbys.is_empty()
+        };
+        self.floating_addresses().into_iter().filter(is_lost).map(|info| Outage {
+            kind: OutageKind::Address,
+            text: format!("floating address {}: no host can hold it", info.address),
+            subject: info.address,
+        })
     }
 }
 

@@ -26,6 +26,8 @@ const CLEAN_EXIT: &str = "its program exited with code 0, and will be started ag
 pub enum OutageKind {
     /// No replica of a service runs.
     ServiceDown,
+    /// No host can hold a floating address.
+    Address,
     /// A restore holds a service back until an operator resumes it.
     Held,
     /// An interrupted restore or adoption has left services stopped.
@@ -48,6 +50,7 @@ impl OutageKind {
     pub fn name(self) -> &'static str {
         match self {
             Self::ServiceDown => "service-down",
+            Self::Address => "address",
             Self::Held => "held",
             Self::Unfinished => "unfinished",
             Self::Frozen => "frozen",
@@ -75,6 +78,7 @@ impl Node {
     pub fn outages(&self, now: Wall) -> Vec<Outage> {
         let mut outages = self.host_outages(now);
         outages.extend(self.service_outages(now));
+        outages.extend(self.address_outages());
         outages.extend(self.backup_outages(now));
         outages.extend(self.operation_outages(now));
         outages.sort_indirect();

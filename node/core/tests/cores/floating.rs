@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use membership::record::{Digest, Kind};
 use membership::wire;
 use serde_json::json;
+use shoal_core::query::outages::OutageKind;
 use shoal_model::io::floating::{Candidacies, Candidacy, Mac, Readiness, Role};
 use shoal_model::spec::files::RedactedBytes;
 use shoal_model::spec::floating::Address;
@@ -41,4 +42,18 @@ fn a_stored_address_is_paused_by_a_restore() {
     let listed = Host::boot(1, disk, BTreeMap::new(), 0, 1).node.floating_addresses();
     assert!(listed[0].problems[0].contains("192.0.2.7 is paused"), "{listed:?}");
     assert!(listed[0].ineligible.is_empty(), "the node takes part in an election");
+}
+
+#[test]
+fn an_address_that_no_host_can_hold_is_an_outage_unless_it_is_paused() {
+    for is_paused in [false, true] {
+        let body = json!({
+            "v": 1, "address": { "arp": "192.0.2.7" }, "constraints": ["node.zone==none"], "is_paused": is_paused,
+        });
+        let stored =
+            record(Kind::Cluster, Digest::of_bytes(b"floating address 192.0.2.7").0 & !1, &body);
+        let host = Host::boot(0, [(stored.key, stored)].into(), BTreeMap::new(), 0, 1);
+        let outages = host.node.outages(now(host.at).wall);
+        assert_eq!(outages.iter().any(|outage| outage.kind == OutageKind::Address), !is_paused);
+    }
 }
