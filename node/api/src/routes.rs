@@ -308,7 +308,7 @@ fn security_routes() -> Vec<Route> {
         post("/shoal/v1/backup-targets/{name}/resume", ADMIN, backup_targets::resume).change("backup target resume"),
         post("/shoal/v1/backup-targets/{name}/run", ADMIN, backup_targets::run).change("backup run"),
         get("/shoal/v1/addresses", CLUSTER_VIEWER, extensions::addresses::list).on_members(),
-        get("/shoal/v1/addresses/{name}/owner", ADMIN, extensions::addresses::owner).for_peers(),
+        get(extensions::addresses::OWNER_PATH, ADMIN, extensions::addresses::owner).for_peers(),
         post("/shoal/v1/addresses/{name}", ADMIN, extensions::addresses::put).change("address add"),
         delete("/shoal/v1/addresses/{name}", ADMIN, extensions::addresses::remove).change("address remove"),
         get("/shoal/v1/notifications", ADMIN, extensions::notifications::list).on_members(),

@@ -4,6 +4,7 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use shoal_model::io::answers::MemberInfo;
 use shoal_model::io::command::Command;
 use shoal_model::io::floating::AddressChange;
 use shoal_model::spec::floating::Address;
@@ -13,6 +14,8 @@ use crate::error::ApiError;
 use crate::requests::filters::Params;
 use crate::state::{Api, read_typed};
 use crate::v1;
+
+pub(crate) const OWNER_PATH: &str = "/shoal/v1/address-owner";
 
 pub(crate) async fn list(api: Api) -> Json<Vec<v1::AddressInfo>> {
     Json(api.backend.floating_addresses().await)
@@ -37,7 +40,14 @@ pub(crate) async fn put(
 /// member that does not respond, the elections still pause an address that they find in foreign use.
 async fn check_unowned(api: &Api, address: &Address) -> Result<(), ApiError> {
     let Some(ip) = address.ip() else { return Ok(()) };
-    let path = format!("/shoal/v1/addresses/{ip}/owner?method={}", address.method());
+    // The core refuses a member's address, and names the member.
+    let has_address = |member: &MemberInfo| {
+        member.state.holds_claims() && member.addr.starts_with(&format!("{ip}:"))
+    };
+    if api.backend.members().await.iter().any(has_address) {
+        return Ok(());
+    }
+    let path = format!("{OWNER_PATH}?address={ip}&method={}", address.method());
     let (local, remote) = tokio::join!(
         api.backend.as_admin()?.describe_owner(address),
         peers::get_from_all::<Option<String>>(api, &path)
@@ -52,14 +62,10 @@ async fn check_unowned(api: &Api, address: &Address) -> Result<(), ApiError> {
     }
 }
 
-/// `GET /shoal/v1/addresses/{name}/owner?method=METHOD`: the address's owner as this host knows it, or `null`.
-pub(crate) async fn owner(
-    api: Api,
-    Path(name): Path<String>,
-    params: Params,
-) -> Result<Json<Option<String>>, ApiError> {
-    let method = params.get("method").unwrap_or("arp");
-    let address = Address::parse(method, &name).map_err(ApiError::bad_request)?;
+/// `GET /shoal/v1/address-owner?address=IP&method=METHOD`: the address's owner as this host knows it, or `null`.
+pub(crate) async fn owner(api: Api, params: Params) -> Result<Json<Option<String>>, ApiError> {
+    let [name, method] = ["address", "method"].map(|key| params.get(key).unwrap_or_default());
+    let address = Address::parse(method, name).map_err(ApiError::bad_request)?;
     Ok(Json(api.backend.as_admin()?.describe_owner(&address).await))
 }
 
