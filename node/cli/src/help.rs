@@ -19,7 +19,7 @@ const GROUPS: [(&str, &str); 7] = [
     ("Try things out", "demo plan simulate"),
 ];
 
-/// What to use instead of the commands of Compose and `docker stack` that shoal lacks.
+/// The alternatives to the commands of Compose and `docker stack` that shoal lacks.
 const EQUIVALENTS: [(&str, &str); 15] = [
     ("up", "`shoal up` starts a node; `shoal deploy` starts a Compose project"),
     (

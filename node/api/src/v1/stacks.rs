@@ -91,7 +91,7 @@ responses! {
 }
 
 responses! {
-    /// What one host has of a stack.
+    /// A stack's volumes and containers on one host.
     pub struct Leftovers {
         pub volumes: std::collections::BTreeSet<String>,
         /// The stack that has created each of the volumes, if its label says so.

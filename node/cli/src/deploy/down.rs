@@ -92,7 +92,7 @@ impl Ownership {
     }
 }
 
-/// What exists of a stack.
+/// The existing objects of a stack.
 struct Inventory {
     /// Includes the one-off containers.
     services: Vec<Value>,

@@ -107,7 +107,7 @@ fn check_canary(
             )));
         }
     }
-    Ok(old.filter(|_| canary.watch.is_none()).map(|_| promotion_warning(&spec.name)))
+    Ok((old.is_some() && canary.watch.is_none()).then(|| promotion_warning(&spec.name)))
 }
 
 /// It does not apply to an update that returns to an earlier release.

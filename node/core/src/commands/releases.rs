@@ -280,7 +280,7 @@ pub(crate) fn contents_of(view: &View, services: &[&Service]) -> Contents {
 
 /// Whether all its tasks have the current spec and are ready. Of a job, only a failure counts.
 fn works(view: &View, service: &Service) -> bool {
-    let Some(spec) = service.active().filter(|_| service.job.is_none()) else {
+    let (Some(spec), None) = (service.active(), &service.job) else {
         return service.schedule().is_some() || service.ended().failed.is_empty();
     };
     let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);

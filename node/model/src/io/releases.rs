@@ -240,7 +240,8 @@ pub fn find_winner<'r>(own: &Release, known: &'r [Release], now: Wall) -> Option
 pub fn prune(releases: &mut Vec<Release>) -> Vec<Release> {
     let (mut kept, total) = (BTreeSet::new(), releases.len());
     for (age, release) in releases.iter_mut().rev().enumerate() {
-        let is_kept = match release.digest().filter(|_| release.is_good()) {
+        let good_digest = if release.is_good() { release.digest() } else { None };
+        let is_kept = match good_digest {
             Some(digest) if kept.contains(&digest) => age < MAX_LISTED,
             Some(digest) => kept.len() < KEPT_GOOD && kept.insert(digest),
             // The specs of a failed release describe the services that have not gone back, until a good one follows.

@@ -24,7 +24,7 @@ const MAX_STEM_BYTES: usize = 52;
 const INTERPRETERS: [&str; 11] =
     ["sh", "ash", "bash", "dash", "zsh", "java", "node", "perl", "php", "python", "ruby"];
 
-/// What a client changes in the origin's container.
+/// A client's changes to the origin's container.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct OneOff {
@@ -39,7 +39,7 @@ pub struct OneOff {
     pub tty: bool,
 }
 
-/// What the node decides about a one-off container.
+/// The settings of a one-off container that the node chooses.
 #[derive(Clone, Copy, Debug)]
 pub struct Setting {
     /// Distinguishes the one-off containers of a service.
