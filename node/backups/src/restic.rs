@@ -43,7 +43,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(1_800);
 pub(crate) struct Restic {
     pub(crate) launcher: Launcher,
     pub(crate) is_append_only: bool,
-    /// Each run of restic derives the key anew, so the listing is kept until data is uploaded.
+    /// Each run of restic repeats the slow key derivation, so the listing is kept until data is uploaded.
     catalog: Mutex<Option<Catalog>>,
 }
 
