@@ -59,7 +59,7 @@ mod tests {
             times.observe(Duration::from_millis(ms));
         }
         let mut page = Page::default();
-        render(&mut page, "took", "What it is.", std::iter::once((vec![("of", "x")], times)));
+        render(&mut page, "took{of}", "What it is.", std::iter::once((vec![("of", "x")], times)));
         let page = page.finish();
         for line in [
             "# TYPE took histogram\n",

@@ -14,16 +14,18 @@ pub(super) fn write(page: &mut Page, services: &[ServiceInfo]) {
         }
     };
     write(
-        "shoal_job_failed",
-        "Whether a job's latest run has failed or is being retried (1) or not (0).",
+        "shoal_job_failed{service}",
+        "1 if the job's latest run has failed or is being retried.",
         |job| Some(matches!(job.state, JobState::Failed | JobState::Retrying).into()),
     );
     write(
-        "shoal_job_last_success_timestamp_seconds",
-        "When a job's last successful run ended, or 0 if there is none.",
+        "shoal_job_last_success_timestamp_seconds{service}",
+        "When the job's last successful run ended, or 0.",
         |job| Some(job.last_success.map_or(0, |at| at.0 / 1_000)),
     );
-    write("shoal_job_next_run_timestamp_seconds", "When a scheduled job runs next.", |job| {
-        Some(job.next?.0 / 1_000)
-    });
+    write(
+        "shoal_job_next_run_timestamp_seconds{service}",
+        "When a scheduled job runs next.",
+        |job| Some(job.next?.0 / 1_000),
+    );
 }

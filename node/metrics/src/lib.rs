@@ -134,19 +134,15 @@ impl Scrape<'_> {
 }
 
 fn write_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInfo]) {
-    let mut family = page.family(
-        Kind::Gauge,
-        "shoal_members",
-        "Number of members by state, as seen by this node.",
-    );
+    let mut family = page.family(Kind::Gauge, "shoal_members{state}", "Members in each state.");
     for (state, name) in STATES {
         let count = members.iter().filter(|member| member.state == state).count();
         family.sample(&[("state", name)], count);
     }
     let mut family = page.family(
         Kind::Gauge,
-        "shoal_member_up",
-        "Whether this node considers the member alive (1) or not (0).",
+        "shoal_member_up{node}",
+        "1 if the member is `alive` or `draining`. Members that have left are omitted.",
     );
     for member in members.iter().filter(|member| member.state != MemberState::Left) {
         let up = matches!(member.state, MemberState::Alive | MemberState::Draining);
@@ -154,24 +150,21 @@ fn write_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInf
     }
     let mut family = page.family(
         Kind::Gauge,
-        "shoal_service_replicas_desired",
-        "Desired number of replicas of a service, excluding completed ones.",
+        "shoal_service_replicas_desired{service}",
+        "Desired replicas, excluding completed ones.",
     );
     for service in services {
         family.sample(&[("service", &service.name)], outstanding_replicas(service));
     }
-    let mut family = page.family(
-        Kind::Gauge,
-        "shoal_service_replicas_ready",
-        "Number of ready replicas of a service.",
-    );
+    let mut family =
+        page.family(Kind::Gauge, "shoal_service_replicas_ready{service}", "Ready replicas.");
     for service in services {
         family.sample(&[("service", &service.name)], service.running);
     }
     let mut family = page.family(
         Kind::Gauge,
-        "shoal_service_update",
-        "State of a service's latest rolling update, in the state label. Always 1.",
+        "shoal_service_update{service,state}",
+        "Always 1, with the state of the latest rolling update.",
     );
     for service in services {
         if let Some(update) = &service.update_status {
@@ -183,8 +176,8 @@ fn write_cluster(page: &mut Page, members: &[MemberInfo], services: &[ServiceInf
 fn write_images(page: &mut Page, unprotected: &[UnprotectedImage]) {
     let mut family = page.family(
         Kind::Gauge,
-        "shoal_service_image_unprotected",
-        "A service that could not fail over from this host for lack of an image. Always 1.",
+        "shoal_service_image_unprotected{service}",
+        "1 if the service could not fail over from this host for lack of an image, else absent.",
     );
     let services: std::collections::BTreeSet<&String> =
         unprotected.iter().map(|image| &image.service).collect();
@@ -223,8 +216,8 @@ fn write_tasks(page: &mut Page, tasks: &[TaskInfo], used: &BTreeMap<String, Usag
     }
     let mut family = page.family(
         Kind::Gauge,
-        "shoal_tasks",
-        "Number of tasks on this host, including recently finished ones.",
+        "shoal_tasks{service,state}",
+        "Tasks on this host, including recently finished ones.",
     );
     for ((service, state), count) in states {
         family.sample(&[("service", service), ("state", state)], count);
@@ -237,16 +230,16 @@ fn write_tasks(page: &mut Page, tasks: &[TaskInfo], used: &BTreeMap<String, Usag
         .collect();
     let mut family = page.family(
         Kind::Counter,
-        "shoal_task_cpu_seconds_total",
-        "Total CPU time used by a task's container, in seconds.",
+        "shoal_task_cpu_seconds_total{service,slot}",
+        "CPU time of a task's container.",
     );
     for (task, slot, usage) in &used {
         family.sample(&[("service", &task.service_name), ("slot", slot)], usage.cpu_seconds);
     }
     let mut family = page.family(
         Kind::Gauge,
-        "shoal_task_memory_bytes",
-        "Memory used by a task's container in bytes, excluding inactive page cache.",
+        "shoal_task_memory_bytes{service,slot}",
+        "Memory of a task's container, excluding inactive page cache.",
     );
     for (task, slot, usage) in &used {
         family.sample(&[("service", &task.service_name), ("slot", slot)], usage.memory_bytes);
@@ -256,8 +249,8 @@ fn write_tasks(page: &mut Page, tasks: &[TaskInfo], used: &BTreeMap<String, Usag
 fn write_requests(page: &mut Page, by_service: &BTreeMap<String, RequestStats>) {
     let mut family = page.family(
         Kind::Counter,
-        "shoal_http_requests_total",
-        "HTTP requests that this node served for a service, by status class.",
+        "shoal_http_requests_total{service,code}",
+        "HTTP requests that this node has served, by status class, such as `5xx`.",
     );
     for (service, stats) in by_service {
         for (class, count) in stats.by_class.iter().enumerate().skip(1) {
@@ -266,8 +259,8 @@ fn write_requests(page: &mut Page, by_service: &BTreeMap<String, RequestStats>) 
     }
     histogram::render(
         page,
-        "shoal_http_request_duration_seconds",
-        "Time from receiving the request headers to the start of the response, in seconds.",
+        "shoal_http_request_duration_seconds{service}",
+        "Histogram of the time from the request headers to the start of the response.",
         by_service
             .iter()
             .map(|(service, stats)| (vec![("service", service.as_str())], stats.latency)),
@@ -277,8 +270,8 @@ fn write_requests(page: &mut Page, by_service: &BTreeMap<String, RequestStats>) 
 fn write_connections(page: &mut Page, routed: &BTreeMap<String, u64>, services: &[ServiceInfo]) {
     let mut family = page.family(
         Kind::Counter,
-        "shoal_service_connections_total",
-        "Connections that this host has routed to a service's replicas, from its virtual IPs and published ports.",
+        "shoal_service_connections_total{service}",
+        "Connections that this host has routed from virtual IPs and published ports.",
     );
     for service in services {
         if let Some(count) = routed.get(&service.id.to_string()) {
@@ -288,7 +281,7 @@ fn write_connections(page: &mut Page, routed: &BTreeMap<String, u64>, services: 
 }
 
 fn write_node(page: &mut Page, status: &StatusInfo) {
-    page.family(Kind::Gauge, "shoal_node_info", "Node name, runtime and versions, as labels.")
+    page.family(Kind::Gauge, "shoal_node_info{node,version,runtime,engine_version}", "Always 1.")
         .sample(
             &[
                 ("node", &status.name),
@@ -299,7 +292,7 @@ fn write_node(page: &mut Page, status: &StatusInfo) {
             1,
         );
     let up = u8::from(status.engine == EngineState::Ok);
-    page.family(Kind::Gauge, "shoal_engine_up", "Whether the container engine responds.")
+    page.family(Kind::Gauge, "shoal_engine_up", "1 if the container engine responds.")
         .sample(&[], up);
     page.family(
         Kind::Gauge,
@@ -308,24 +301,16 @@ fn write_node(page: &mut Page, status: &StatusInfo) {
     )
     .sample(&[], u8::from(status.failover_suspension.is_some()));
     if let Some(busy) = load::busy_cpu_us() {
-        page.family(
-            Kind::Counter,
-            "shoal_host_cpu_seconds_total",
-            "Total busy CPU time of all cores of this host, in seconds.",
-        )
-        .sample(&[], busy as f64 / 1e6);
+        page.family(Kind::Counter, "shoal_host_cpu_seconds_total", "Busy CPU time of all cores.")
+            .sample(&[], busy as f64 / 1e6);
     }
     if let Some((used, total)) = load::memory() {
-        page.family(
-            Kind::Gauge,
-            "shoal_host_memory_used_bytes",
-            "Used memory of this host, in bytes.",
-        )
-        .sample(&[], used);
-        page.family(Kind::Gauge, "shoal_host_memory_bytes", "Total memory of this host, in bytes.")
+        page.family(Kind::Gauge, "shoal_host_memory_used_bytes", "The host's used memory.")
+            .sample(&[], used);
+        page.family(Kind::Gauge, "shoal_host_memory_bytes", "The host's total memory.")
             .sample(&[], total);
     }
-    page.family(Kind::Gauge, "shoal_warnings", "Number of this node's warnings in `shoal status`.")
+    page.family(Kind::Gauge, "shoal_warnings", "This node's warnings in `shoal status`.")
         .sample(&[], status.warnings.len());
 }
 
@@ -346,17 +331,19 @@ fn write_peers(page: &mut Page, stats: &Stats, members: &[MemberInfo]) {
         }
     };
     both_ways(
-        "shoal_peer_bytes_total",
+        "shoal_peer_bytes_total{class,direction}",
         "Bytes exchanged with peers, excluding QUIC overhead.",
         |traffic| [traffic.bytes_in, traffic.bytes_out],
     );
-    both_ways("shoal_peer_messages_total", "Messages exchanged with peers.", |traffic| {
-        [traffic.messages_in, traffic.messages_out]
-    });
+    both_ways(
+        "shoal_peer_messages_total{class,direction}",
+        "Messages exchanged with peers.",
+        |traffic| [traffic.messages_in, traffic.messages_out],
+    );
     let mut family = page.family(
         Kind::Gauge,
-        "shoal_peer_round_trip_seconds",
-        "Round-trip time to a member, in seconds.",
+        "shoal_peer_round_trip_seconds{node}",
+        "Round-trip time to a member.",
     );
     for connection in &stats.connections {
         let member = members.iter().find(|member| member.id == connection.peer);
@@ -380,8 +367,8 @@ fn write_peers(page: &mut Page, stats: &Stats, members: &[MemberInfo]) {
     ];
     let mut family = page.family(
         Kind::Counter,
-        "shoal_peer_dropped_total",
-        "Peer messages, packets and connections that this node dropped or rejected, by cause.",
+        "shoal_peer_dropped_total{cause}",
+        "Peer messages, packets and connections that were dropped or rejected.",
     );
     for (cause, count) in causes {
         family.sample(&[("cause", cause)], count);
@@ -391,12 +378,16 @@ fn write_peers(page: &mut Page, stats: &Stats, members: &[MemberInfo]) {
 /// The standard process metrics, under their standard names.
 fn write_process(page: &mut Page) {
     let Some(own) = usage::of_process(std::process::id()) else { return };
-    page.family(Kind::Counter, "process_cpu_seconds_total", "Total CPU time used, in seconds.")
+    page.family(Kind::Counter, "process_cpu_seconds_total", "CPU time of the shoal process.")
         .sample(&[], own.cpu_seconds);
-    page.family(Kind::Gauge, "process_resident_memory_bytes", "Resident memory size, in bytes.")
-        .sample(&[], own.memory_bytes);
+    page.family(
+        Kind::Gauge,
+        "process_resident_memory_bytes",
+        "Resident memory of the shoal process.",
+    )
+    .sample(&[], own.memory_bytes);
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-        page.family(Kind::Gauge, "process_open_fds", "Number of open file descriptors.")
+        page.family(Kind::Gauge, "process_open_fds", "Open file descriptors of the shoal process.")
             .sample(&[], open.count());
     }
 }

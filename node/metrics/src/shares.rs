@@ -22,13 +22,13 @@ pub(super) fn write(page: &mut Page, namespaces: &[NamespaceUsage]) {
         }
     };
     write(
-        "shoal_namespace_cpu_cores",
-        "CPU reservations of a namespace, and its quota.",
+        "shoal_namespace_cpu_cores{namespace,state}",
+        "The CPU reservations that are `desired`, `owed` and `running`, and the `quota`.",
         |resources| resources.cpu_milli as f64 / 1_000.0,
     );
     write(
-        "shoal_namespace_memory_bytes",
-        "Memory reservations of a namespace, and its quota.",
+        "shoal_namespace_memory_bytes{namespace,state}",
+        "The memory reservations that are `desired`, `owed` and `running`, and the `quota`.",
         |resources| resources.memory_bytes as f64,
     );
 }

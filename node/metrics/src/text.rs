@@ -16,6 +16,8 @@ pub(super) struct Page(String);
 pub(super) struct Family<'p> {
     page: &'p mut String,
     name: &'static str,
+    /// The names of the labels, separated by commas.
+    labels: &'static str,
 }
 
 /// The Prometheus metric type.
@@ -27,7 +29,10 @@ pub(super) enum Kind {
 }
 
 impl Page {
+    /// `name` ends with the labels that each sample has, as in `tasks{service,state}`. The manual's tables of metrics
+    /// are generated from these two arguments, so write both as literals.
     pub(super) fn family(&mut self, kind: Kind, name: &'static str, help: &str) -> Family<'_> {
+        let (name, labels) = name.trim_end_matches('}').split_once('{').unwrap_or((name, ""));
         let kind = match kind {
             Kind::Counter => "counter",
             Kind::Gauge => "gauge",
@@ -35,7 +40,7 @@ impl Page {
         };
         // Writing to a string cannot fail.
         let _ = write!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}\n");
-        Family { page: &mut self.0, name }
+        Family { page: &mut self.0, name, labels }
     }
 
     pub(super) fn finish(self) -> String {
@@ -64,6 +69,8 @@ impl Family<'_> {
         labels: &[(&str, &str)],
         value: impl Display,
     ) -> &mut Self {
+        let names = labels.iter().map(|(label, _)| *label).filter(|label| *label != "le");
+        debug_assert!(names.eq(self.labels.split_terminator(',')), "{}: {labels:?}", self.name);
         self.page.push_str(self.name);
         self.page.push_str(part);
         for (index, (label, text)) in labels.iter().enumerate() {
@@ -95,8 +102,9 @@ mod tests {
     fn a_renamed_metric_is_also_served_under_its_released_name() {
         let (standard, released) = ALIASES[0];
         let mut page = Page::default();
-        page.family(Kind::Gauge, standard, "Help.").sample(&[("a", standard)], 1);
-        page.family(Kind::Gauge, "other", standard).sample(&[("a", standard)], 2);
+        page.family(Kind::Gauge, "shoal_failover_suspended{a}", "Help.")
+            .sample(&[("a", standard)], 1);
+        page.family(Kind::Gauge, "other{a}", standard).sample(&[("a", standard)], 2);
         let alias = format!(
             "}} 2\n# HELP {released} Help.\n# TYPE {released} gauge\n{released}{{a=\"{standard}\"}} 1\n"
         );
@@ -104,12 +112,18 @@ mod tests {
     }
 
     #[test]
+    #[cfg(debug_assertions)]
+    #[should_panic(expected = "tasks: ")]
+    fn a_sample_must_have_the_declared_labels() {
+        Page::default().family(Kind::Gauge, "tasks{service}", "Help.").sample(&[("node", "a")], 1);
+    }
+
+    #[test]
     fn label_values_are_escaped() {
         let mut page = Page::default();
-        page.family(Kind::Gauge, "a", "Help.")
-            .sample(&[], 1)
+        page.family(Kind::Gauge, "a{name,b}", "Help.")
             .sample(&[("name", "x\"} 9\n\\"), ("b", "c")], 0.5);
-        let text = "# HELP a Help.\n# TYPE a gauge\na 1\na{name=\"x\\\"} 9\\n\\\\\",b=\"c\"} 0.5\n";
+        let text = "# HELP a Help.\n# TYPE a gauge\na{name=\"x\\\"} 9\\n\\\\\",b=\"c\"} 0.5\n";
         assert_eq!(page.finish(), text);
     }
 }

@@ -52,8 +52,8 @@ impl LoopTimings {
         let TimingData { waiting, late, writes } = *self.data();
         let mut family = page.family(
             Kind::Gauge,
-            "shoal_queue_length",
-            "Length of the core loop's input queues at the start of its latest iteration.",
+            "shoal_queue_length{queue}",
+            "Length of the core loop's input queues: `peers`, `engine`, `disk` and `api`.",
         );
         for (queue, length) in [
             ("peers", waiting.peers),
@@ -66,13 +66,13 @@ impl LoopTimings {
         histogram::render(
             page,
             "shoal_deadline_lateness_seconds",
-            "Delay between a timer's deadline and its handling by the core loop, in seconds.",
+            "Histogram of the delay between a timer's deadline and its handling.",
             std::iter::once((Vec::new(), late)),
         );
         histogram::render(
             page,
             "shoal_disk_write_seconds",
-            "Time to persist a record change to disk, in seconds.",
+            "Histogram of the time to persist a change.",
             std::iter::once((Vec::new(), writes)),
         );
     }

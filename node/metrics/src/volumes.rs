@@ -15,43 +15,45 @@ pub(super) fn write(page: &mut Page, terms: &[WriterTermInfo], local: &HostVolum
         }
     };
     write(
-        "shoal_volume_copies_desired",
-        "Number of standby copies that a volume's services ask for.",
+        "shoal_volume_copies_desired{volume}",
+        "Standby copies that the volume's services ask for; 0 if no service mounts it.",
         &|term| Some(term.desired_copies.into()),
     );
     write(
-        "shoal_volume_copies_usable",
-        "Number of standby copies that are in sync, on hosts that are up.",
+        "shoal_volume_copies_usable{volume}",
+        "Standby copies that are recorded as in sync, on hosts that are up.",
         &|term| Some(term.usable.len() as f64),
     );
     write(
-        "shoal_volume_max_lag_seconds",
+        "shoal_volume_max_lag_seconds{volume}",
         "Lag beyond which a standby copy does not take over.",
         &|term| Some(term.policy.max_lag().0 as f64 / 1_000.0),
     );
-    write("shoal_volume_lag_seconds", "Age of the standby copy on this host.", &|term| {
-        Some(local.0.get(&term.volume)?.behind_ms? as f64 / 1_000.0)
-    });
     write(
-        "shoal_volume_replication_problem",
-        "Whether this host reports a problem with the volume (1) or not (0).",
+        "shoal_volume_lag_seconds{volume}",
+        "Age of the standby copy on this host; absent if it is incomplete or its age is unknown.",
+        &|term| Some(local.0.get(&term.volume)?.behind_ms? as f64 / 1_000.0),
+    );
+    write(
+        "shoal_volume_replication_problem{volume}",
+        "1 if `shoal volume ls` shows a problem on this host.",
         &|term| Some((!local.0.get(&term.volume)?.reason.is_empty()).into()),
     );
     let latest = |term: &WriterTermInfo| local.0.get(&term.volume)?.rounds.latest;
     write(
-        "shoal_volume_uses_snapshots",
-        "Whether this host's latest round came from snapshots (1) or from a scan (0).",
+        "shoal_volume_uses_snapshots{volume}",
+        "On the writer: 1 if the latest round came from snapshots, 0 if from a scan.",
         &|term| Some((latest(term)?.0 == RoundMethod::Snapshots).into()),
     );
     write(
-        "shoal_volume_freeze_seconds",
-        "Length of the freeze for this host's latest round.",
+        "shoal_volume_freeze_seconds{volume}",
+        "On the writer: how long the latest round froze the containers.",
         &|term| Some(latest(term)?.1.0 as f64 / 1_000.0),
     );
     let mut mismatches = page.family(
         Kind::Counter,
-        "shoal_volume_scrub_mismatches_total",
-        "Number of times that the copy on this host differed from the writer's data.",
+        "shoal_volume_scrub_mismatches_total{volume}",
+        "How often the copy on this host differed from the writer's data.",
     );
     for term in terms {
         if let Some(state) = local.0.get(&term.volume) {

@@ -20,7 +20,6 @@ mod notify;
 mod pools;
 mod profiles;
 mod real_node;
-mod reference_pages;
 mod restore;
 mod roles;
 mod run;

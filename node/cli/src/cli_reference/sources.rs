@@ -1,10 +1,40 @@
-//! The reference pages of labels and metrics list exactly the names that the code defines.
+//! Generates the tables of metrics, and checks that the pages of labels and metrics list exactly the names that the code
+//! defines.
 //!
-//! Neither kind of name has a central table, so they are collected from the string literals in the sources.
+//! Both kinds of name are defined where they are used, so they are collected from the sources. A metric's description
+//! is its help text.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
+use super::{assert_current, table};
+
+/// For each table of metrics.md, the prefixes of its names without `shoal_`.
+const METRIC_TABLES: [&[&str]; 5] = [
+    &[
+        "member",
+        "service_replicas_",
+        "service_update",
+        "job_",
+        "namespace_",
+        "backup_",
+        "notification_",
+    ],
+    &["volume_"],
+    &["task", "service_image_", "service_connections_", "http_"],
+    &[
+        "node_",
+        "engine_",
+        "failover_",
+        "warnings",
+        "host_",
+        "queue_",
+        "deadline_",
+        "disk_",
+        "process_",
+    ],
+    &["peer_"],
+];
 /// Constants that look like labels, but name files, a credential and a key in tar archives.
 const NOT_LABELS: [&str; 4] =
     ["shoal.allocated", "shoal.btrfs", "shoal.btrfs-is-not-mounted", "shoal.unlock-key"];
@@ -27,7 +57,8 @@ fn product_code(dir: &Path) -> String {
     let mut code = String::new();
     for entry in dir.read_dir().unwrap() {
         let path = entry.unwrap().path();
-        if path.file_stem().unwrap().to_string_lossy().ends_with("tests") {
+        let stem = path.file_stem().unwrap().to_string_lossy();
+        if stem.ends_with("tests") || stem == "cli_reference" {
             continue;
         }
         if path.is_dir() {
@@ -64,12 +95,28 @@ fn documented(page: &str, prefixes: [&str; 2]) -> BTreeSet<String> {
 }
 
 #[test]
-fn the_metrics_page_lists_exactly_the_metrics_of_the_code() {
+fn the_tables_of_metrics_match_their_help_texts() {
     let prefixes = ["shoal_", "process_"];
-    let defined = names(&product_code(&repository().join("node/metrics/src")), '"', prefixes);
+    let code = product_code(&repository().join("node/metrics/src"));
+    let mut rows = BTreeSet::new();
+    for parts in Vec::from_iter(code.split('"')).windows(3) {
+        let is_metric = prefixes.iter().any(|prefix| parts[0].starts_with(prefix));
+        if is_metric && parts[2].ends_with('.') {
+            rows.insert((parts[0].to_owned(), parts[2].to_owned()));
+        }
+    }
+    let tables = METRIC_TABLES.map(|starts| {
+        let belongs = |name: &str| {
+            starts.iter().any(|start| name.trim_start_matches("shoal_").starts_with(start))
+        };
+        table("Metric", rows.iter().filter(|(name, _)| belongs(name)).cloned())
+    });
+    assert_current("metrics.md", &tables);
+
+    let defined = names(&code, '"', prefixes);
     let documented = documented("metrics.md", prefixes);
     let differing = Vec::from_iter(defined.symmetric_difference(&documented));
-    assert!(differing.is_empty(), "only in the code or only in metrics.md: {differing:?}");
+    assert!(differing.is_empty(), "not in METRIC_TABLES, or only in metrics.md: {differing:?}");
 }
 
 #[test]
