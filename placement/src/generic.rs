@@ -5,7 +5,8 @@
 
 use std::collections::BTreeMap;
 
-/// The host label that declares generic resources.
+/// Host label: Space-separated [generic resources](docs/guides/placement.md#gpus-and-other-generic-resources),
+/// overriding the engine's.
 pub const RESOURCES: &str = "shoal.resources";
 
 /// A count per resource kind.

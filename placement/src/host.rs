@@ -7,13 +7,16 @@ use std::net::IpAddr;
 use membership::id::NodeId;
 use membership::member::Resources;
 
-/// The host label that lists its engine's plugins, such as `Volume/local Volume/rclone:latest`.
+/// Host label: The engine's volume plugins.
+///
+/// The value looks like `Volume/local Volume/rclone:latest`.
 pub const PLUGINS: &str = "shoal.plugins";
 
-/// The node label that reserves a host for the services that require it in a constraint.
+/// Host label: [Dedicates](docs/guides/placement.md#dedicated-hosts) the host.
 pub const DEDICATED: &str = "shoal.dedicated";
 
-/// The host label that is present while its engine has no disk space for another container.
+/// Host label: Present while
+/// [the engine's disk is full](docs/operations/troubleshooting.md#the-disk-is-full-or-read-only).
 pub const DISK_FULL: &str = "shoal.disk-full";
 
 /// A host, built from the member's profile, from records (labels, availability) and from the view (`accepts`). It does

@@ -2,7 +2,7 @@
 //! committed pages are current.
 //!
 //! They are built from clap's model instead of its help output, which depends on the terminal width and on the values
-//! of environment variables. [`sources`] generates the tables of metrics.
+//! of environment variables. [`sources`] generates the tables of labels and metrics.
 
 mod sources;
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Deserializer, Serialize};
 use shoal_model::io::runtime::label;
 
-/// The label of the container that protects volumes from pruning. Its value is the node ID.
+/// Internal label: On the container that protects volumes from pruning: the node's id.
 pub const ANCHOR_LABEL: &str = "shoal.anchor";
 
 /// An entry of `GET /containers/json`.

@@ -33,9 +33,11 @@ use super::engine::{Container, Engine};
 /// The anchor's label, whose value is the node ID. The anchor lacks [`label::NODE`], so the runtime does not take it
 /// for a task.
 pub const LABEL: &str = shoal_engine::containers::ANCHOR_LABEL;
-/// Set by the engine on a volume that it had to create for an anchor's mount. Its value is the anchor's name.
+/// Internal label: On a volume that the engine had to create for an anchor's mount: the anchor's name.
 const CREATED_FOR: &str = "shoal.anchor.created";
-/// The label of an anchor whose mounts are covered. The anchor of an older release lacks it, and is replaced.
+/// Internal label: Marks an anchor whose mounts a tmpfs covers.
+///
+/// The anchor of an older release lacks it, and is replaced.
 const COVERED: &str = "shoal.anchor.covered";
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -23,9 +23,9 @@ use super::engine::{Engine, VolumeDirs};
 use super::sized::{self, Image, SizedVolumes, reserve};
 use super::{Anchor, AssignmentWatch, SharedStatus, blocking, disk_space, failure};
 
-/// The label of a volume that was created as a copy.
+/// Internal label: Marks a volume that was created as a standby copy.
 const COPY_LABEL: &str = "shoal.copy";
-/// The label of a conflict copy, for operators.
+/// Internal label: Marks a conflict copy.
 const CONFLICT_LABEL: &str = "shoal.conflict-copy";
 /// The released name of that label. shoal sets both and looks for this one: labels are immutable, so volumes that an
 /// older version created have no other.

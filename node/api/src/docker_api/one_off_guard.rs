@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::error::ApiError;
 use crate::state::Api;
 
-/// Marks the job of such a container.
+/// Internal label: Marks a job of `shoal run` that runs the program of a stopped service on that service's data.
 const LABEL: &str = "io.shoal.run.exclusive";
 
 pub(crate) fn mark_exclusive(job: &mut Value) {

@@ -5,7 +5,7 @@ use serde_json::Value;
 use shoal_model::spec::files::AssetKind;
 use shoal_volumes::admin::VolumeUsage;
 
-/// On a secret or config that a deploy has created: the name that all its versions have in the Compose file.
+/// Secret and config label: Set by `shoal deploy`: the name of which this is a [version](docs/reference/compose.md).
 pub const VERSION_OF_LABEL: &str = "shoal.version-of";
 /// The core admits all services of a plan in one step.
 pub const MAX_PLANNED_SERVICES: usize = 200;

@@ -1,14 +1,18 @@
-//! Generates the tables of metrics, and checks that the pages of labels and metrics list exactly the names that the code
-//! defines.
+//! Generates the tables of labels and metrics, and checks that their pages list exactly the names that the code defines.
 //!
 //! Both kinds of name are defined where they are used, so they are collected from the sources. A metric's description
-//! is its help text.
+//! is its help text. A label's is the paragraph of its constant's comment that begins like `Service label: `, with one
+//! of [`LABEL_TABLES`] or `Internal`. A name with a placeholder goes in backticks before the colon, and a link to the
+//! manual begins with `docs/`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use super::{assert_current, table};
 
+/// For each table of labels.md, the objects that have its labels.
+const LABEL_TABLES: [&str; 5] = ["Service", "Container", "Volume", "Secret and config", "Host"];
+const INTERNAL_LABELS_PAGE: &str = "../../node/runtime/README.md";
 /// For each table of metrics.md, the prefixes of its names without `shoal_`.
 const METRIC_TABLES: [&[&str]; 5] = [
     &[
@@ -94,6 +98,24 @@ fn documented(page: &str, prefixes: [&str; 2]) -> BTreeSet<String> {
     names(&text, '`', prefixes)
 }
 
+/// Renders the table of the labels whose description begins with `kind`.
+fn label_table(code: &str, kind: &str) -> String {
+    let mut rows = BTreeSet::new();
+    for rest in code.split(&format!("/// {kind} label")).skip(1) {
+        let mut lines = rest.lines();
+        // The help of `--label` has these words without a colon.
+        let Some((name, start)) = lines.next().unwrap().split_once(": ") else { continue };
+        let continuation = lines.map_while(|line| line.trim_start().strip_prefix("/// "));
+        let text = Vec::from_iter([start].into_iter().chain(continuation)).join(" ");
+        let name = match name.strip_prefix(" `") {
+            Some(quoted) => quoted.trim_end_matches('`'),
+            None => rest.split_once("&str = \"").unwrap().1.split('"').next().unwrap(),
+        };
+        rows.insert((name.to_owned(), text.replace("](docs/", "](../")));
+    }
+    table("Label", rows.into_iter())
+}
+
 #[test]
 fn the_tables_of_metrics_match_their_help_texts() {
     let prefixes = ["shoal_", "process_"];
@@ -120,16 +142,19 @@ fn the_tables_of_metrics_match_their_help_texts() {
 }
 
 #[test]
-fn the_labels_page_lists_every_label_constant_and_no_unknown_label() {
+fn the_tables_of_labels_match_the_comments_of_their_constants() {
     let prefixes = ["shoal.", "io.shoal."];
     let code = ["node", "placement"].map(|dir| product_code(&repository().join(dir))).concat();
-    let documented = documented("labels.md", prefixes);
+    assert_current("labels.md", &LABEL_TABLES.map(|kind| label_table(&code, kind)));
+    assert_current(INTERNAL_LABELS_PAGE, &[label_table(&code, "Internal")]);
 
+    let documented =
+        &documented("labels.md", prefixes) | &documented(INTERNAL_LABELS_PAGE, prefixes);
     let constants: String = code.lines().filter(|line| line.contains("const ")).collect();
     let defined = names(&constants, '"', prefixes);
     assert!(defined.contains("shoal.copies"), "the constants were not found");
     let missing = Vec::from_iter(defined.difference(&documented));
-    assert!(missing.is_empty(), "labels.md lacks {missing:?}");
+    assert!(missing.is_empty(), "no comment describes {missing:?}");
 
     let known = names(&code, '"', prefixes);
     let unknown = Vec::from_iter(documented.difference(&known));

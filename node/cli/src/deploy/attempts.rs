@@ -12,6 +12,8 @@ use crate::client::{Client, filters};
 use crate::exit::{Failure, Outcome};
 use crate::json::{items, text};
 
+/// Secret and config label: Set by `shoal deploy --if-new` and `shoal service pull`: the commit or image of their last
+/// rollout.
 pub(super) const LABEL: &str = "shoal.last-attempt";
 
 pub(super) struct LastAttempt {

@@ -11,7 +11,8 @@ use shoal_model::io::answers::VolumeInfo;
 use shoal_model::record_keys;
 use shoal_model::spec::json::name_of;
 
-/// The label that marks a volume as shared across the cluster.
+/// Volume label: With `docker volume create --label`, `true`
+/// [defines the volume](docs/guides/database.md#shared-storage) on all hosts.
 pub const SHARED: &str = "shoal.shared";
 
 /// The body of a `Kind::Volume` record.

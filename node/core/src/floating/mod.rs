@@ -46,7 +46,7 @@ use election::Election;
 use hook::HookState;
 use impairment::Impairment;
 
-/// The node label with the address that DNS should list for a host, if that is not its advertised one.
+/// Host label: The host's address in a [floating DNS name](docs/guides/floating-address.md#in-dns).
 const PUBLIC_IP_LABEL: &str = "shoal.public-ip";
 const INSPECT_INTERVAL: Millis = Millis(2_000);
 /// How long a host is ineligible after its kernel has refused an action.

@@ -8,7 +8,10 @@ use shoal_model::io::answers::Availability;
 use crate::view::View;
 use crate::view::members::NodeSettings;
 
+/// Host label: The host is `queued` to [drain in turn](docs/operations/hosts.md#draining-hosts-in-turn), or its turn
+/// has `begun`.
 pub const DRAIN_LABEL: &str = "shoal.drain";
+/// Host label: The time to which the host's turn is limited.
 pub const WINDOW_LABEL: &str = "shoal.drain.window";
 const DAYS: [&str; 7] = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 const MINUTES_PER_DAY: u64 = 24 * 60;

@@ -19,7 +19,7 @@ use crate::record_keys;
 const MAX_NAME_BYTES: usize = 40;
 /// These would own the engine's or shoal's own networks and volumes.
 const RESERVED: [&str; 6] = ["shoal", "docker", "ingress", "host", "bridge", "none"];
-/// Placement sees this label on the hosts that run plain processes.
+/// Host label: For constraints only: the host runs plain processes.
 pub const RUNTIME_LABEL: &str = "shoal.runtime";
 pub const PROCESS_RUNTIME: &str = "process";
 const SEPARATORS: [char; 2] = ['_', '-'];

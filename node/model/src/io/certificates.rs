@@ -9,9 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::spec::document::StoredContent;
 use crate::spec::files::RedactedBytes;
 
-/// The label by which a member advertises its CA. The value is the ACME directory URL.
+/// Host label: The host's ACME directory URL.
 pub const LABEL: &str = "shoal.acme";
-/// The label by which a member advertises its DNS hook. The value is a comma-separated list of zones, or [`ALL_ZONES`].
+/// Host label: The comma-separated zones of the host's DNS hook, or `*`.
 pub const DNS_LABEL: &str = "shoal.acme.dns";
 pub const ALL_ZONES: &str = "*";
 

@@ -17,7 +17,7 @@ pub const LIFETIME: Millis = Millis(5_000);
 pub const PROBE_REQUESTS: u64 = 3;
 pub const PROBE_WAIT: Millis = Millis(100);
 pub const HOOK_TIMEOUT: Millis = Millis(30_000);
-/// The label by which a member advertises the address of its TLS API.
+/// Host label: The address of the host's TLS API.
 pub const TLS_API_LABEL: &str = "shoal.api-tls";
 
 /// An Ethernet address.

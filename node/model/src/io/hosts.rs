@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use membership::id::NodeId;
 use membership::time::Wall;
 
-/// The label by which a member advertises that it can provision hosts. The value is the allowed range of host counts.
+/// Host label: The allowed range of host counts, if the host can provision others.
 pub const LABEL: &str = "shoal.hosts";
 
 /// The input of the provisioning hook. Always the complete state, never a delta.

@@ -32,18 +32,23 @@ pub mod label {
 
     use membership::id::NetworkId;
 
-    /// The node that started the container. Several nodes may share one engine, as in the demo.
+    /// Internal label: The node that started a container. Several nodes may share one engine, as in the demo.
     pub const NODE: &str = "shoal.node.id";
+    /// Internal label: A container's cluster. shoal touches no container without this label and `shoal.node.id`.
     pub const CLUSTER: &str = "shoal.cluster.id";
+    /// Internal label: A container's slot.
     pub const SLOT: &str = "shoal.slot";
+    /// Internal label: The epoch of a container's claim.
     pub const EPOCH: &str = "shoal.epoch";
+    /// Internal label: The identity of a container's template.
     pub const TEMPLATE: &str = "shoal.template";
+    /// Internal label: A container's creation time.
     pub const CREATED: &str = "shoal.created";
-    /// The container's addresses on overlay networks.
+    /// Internal label: A container's addresses on overlay networks.
     pub const ADDRESSES: &str = "shoal.addresses";
-    /// The generic resources assigned to the container.
+    /// Internal label `shoal.resources`: The generic resources that are assigned to a container.
     pub const RESOURCES: &str = placement::generic::RESOURCES;
-    /// On an engine network: the id of the cluster network that it represents.
+    /// Internal label: On an engine network: the id of the cluster network that it implements.
     pub const NETWORK: &str = "shoal.network.id";
     pub const SWARM_NODE_ID: &str = "com.docker.swarm.node.id";
     pub const SWARM_SERVICE_ID: &str = "com.docker.swarm.service.id";

@@ -10,11 +10,18 @@ use super::schema::SubmittedSpec;
 use super::{SpecError, invalid};
 use crate::units::parse_duration;
 
+/// Service label: Comma-separated [backup targets](docs/operations/backup.md#settings-per-service), or `none`. The
+/// default is all targets without `--opt-in`.
 pub const TARGETS: &str = "shoal.backup";
+/// Service label: Overrides the target's cron expression, in its time zone.
 pub const SCHEDULE: &str = "shoal.backup.schedule";
+/// Service label: Overrides the target's [retention](docs/operations/backup.md#retention): 1 to 1000.
 pub const KEEP: &str = "shoal.backup.keep";
+/// Service label: `false` backs up only the dump, and not the replicated volumes.
 pub const VOLUMES: &str = "shoal.backup.volumes";
+/// Service label: A [command](docs/operations/backup.md#dumps) whose standard output is backed up.
 pub const DUMP: &str = "shoal.backup.dump";
+/// Service label: The time limit of the dump and its upload: `1s` to `12h`, by default `1h`.
 pub const DUMP_TIMEOUT: &str = "shoal.backup.dump.timeout";
 pub const LABELS: [&str; 6] = [TARGETS, SCHEDULE, KEEP, VOLUMES, DUMP, DUMP_TIMEOUT];
 

@@ -14,6 +14,7 @@ use super::schema::SubmittedSpec;
 use super::{Mode, Partition, ServiceSpec, SpecError, invalid};
 use crate::slot::Slot;
 
+/// Service label: Set by the Kubernetes API: the [rules of a workload](docs/reference/kubernetes.md#updates), as JSON.
 pub const LABEL: &str = "shoal.controller";
 /// The longest delay between two attempts of a Job.
 pub(super) const MAX_JOB_BACKOFF: Millis = Millis::from_secs(360);

@@ -10,11 +10,19 @@ use super::{Mode, ServiceSpec, SpecError};
 use crate::collections::CollectMap;
 use crate::units::parse_duration;
 
+/// Service label: The command of a [migration](docs/guides/updates.md#migrations) that must succeed before an update.
 pub const PREDEPLOY_LABEL: &str = "shoal.predeploy";
+/// Service label: The migration's [volumes](docs/reference/services.md#volumes-in-a-migration): `service` (the default)
+/// or `empty`.
 pub const PREDEPLOY_VOLUMES_LABEL: &str = "shoal.predeploy.volumes";
+/// Service label: The replicas of a [canary](docs/guides/updates.md#canaries), as a number or a percentage.
 pub const CANARY_LABEL: &str = "shoal.canary";
+/// Service label: The canary's share of HTTP requests, or `none`.
 const TRAFFIC_LABEL: &str = "shoal.canary.traffic";
+/// Service label: A duration, which makes promotion and rollback
+/// [automatic](docs/reference/services.md#automatic-promotion-and-rollback).
 const WATCH_LABEL: &str = "shoal.canary.watch";
+/// Service label: `parallel` (the default) or [`ordered`](docs/guides/updates.md#start-order).
 pub const START_LABEL: &str = "shoal.start";
 /// The labels with fixed names.
 pub const LABELS: [&str; 6] = [

@@ -7,7 +7,8 @@ use super::schema::StringMap;
 use super::{SpecError, invalid};
 use crate::slot::{PortStatus, Protocol};
 
-/// The labels are `shoal.endpoint.NAME.selector`, `.ports` and `.mode`.
+/// Service label `shoal.endpoint.NAME.selector`, `.ports`, `.mode`: An [endpoint](docs/guides/networking.md#endpoints)
+/// for several services.
 pub const PREFIX: &str = "shoal.endpoint.";
 const MAX_ENDPOINTS: usize = 16;
 const MAX_PORTS: usize = 64;

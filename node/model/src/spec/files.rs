@@ -197,7 +197,8 @@ fn check_target(target: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The label of a secret or config whose content has several keys.
+/// Secret and config label: The content has [several keys](docs/reference/compose.md#several-keys), in the format `env`
+/// or `json`.
 pub const KEYS_LABEL: &str = "shoal.keys";
 
 /// The format of a content with several keys.

@@ -2,7 +2,9 @@
 
 use super::{SpecError, SubmittedSpec, invalid};
 
-/// A container label, so that it is still known when a container outlives its service.
+/// Container label: `0` saves no [log](docs/operations/monitoring.md#logs-of-ended-tasks) when a task ends.
+///
+/// It is a container label, so that it is still known when a container outlives its service.
 pub const KEEP_LABEL: &str = "shoal.logs.keep";
 
 /// # Errors

@@ -233,7 +233,9 @@ pub(crate) fn ports(spec: &SubmittedSpec) -> Result<Ports, SpecError> {
     Ok(ports)
 }
 
-/// The service label that selects load balancing over all replicas, or a preference for nearby ones.
+/// Service label: `any` (the default), or prefer replicas on the client's host
+/// ([`local`](docs/reference/networking.md#load-balancing)) or in its
+/// [`zone`](docs/reference/networking.md#zone-preference).
 pub const PREFER_LABEL: &str = "shoal.network.prefer";
 
 /// The replicas that get new connections for as long as one of them is ready.

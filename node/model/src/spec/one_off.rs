@@ -12,11 +12,11 @@ use super::schema::SubmittedSpec;
 use super::volumes::VolumeReplication;
 use super::{PARTITION_LABEL, SpecError, invalid, lifecycle, private_ports};
 
-/// The name of the origin.
+/// Internal label: On the job of `shoal run`: the name of the original service.
 pub const ORIGIN_LABEL: &str = "shoal.run.service";
-/// The id of the node that the client is connected to.
+/// Internal label: On the job of `shoal run`: the id of the node that the client is connected to.
 pub const NODE_LABEL: &str = "shoal.run.node";
-/// Marks the container that waits for a client.
+/// Internal label: Marks the container of `shoal run`, which waits for a client.
 pub const CONTAINER_LABEL: &str = "shoal.run";
 /// The longest name of an origin that leaves room for the suffix.
 const MAX_STEM_BYTES: usize = 52;

@@ -2,7 +2,9 @@
 
 use super::{SpecError, SubmittedSpec, invalid};
 
-/// The label that selects a service's partition policy.
+/// Service label: `available`, `majority` or `fenced` in a [network partition](docs/concepts.md#network-partitions).
+/// The default is `available`,
+/// [except with a replicated volume](docs/reference/replication.md#leases-and-network-partitions).
 pub const PARTITION_LABEL: &str = "shoal.partition";
 
 /// A service's behaviour during a network partition.

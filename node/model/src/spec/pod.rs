@@ -14,12 +14,16 @@ use super::schema::TaskTemplate;
 use super::{RestartCondition, SpecError, invalid};
 use crate::collections::IndirectSort;
 
-/// The container label of a template with a composition. Older members would report a `shoal.` label as misspelt.
+/// Internal label: On a template: the order and roles of the containers of a pod.
+///
+/// Older members would report a `shoal.` label as misspelt.
 pub const LABEL: &str = "io.shoal.pod";
 /// Ends the engine's name for a container's previous run, which is kept for its log.
 pub const PREVIOUS_SUFFIX: &str = ".previous";
 
-/// The label under which a task's containers keep their layout. The name contains the task id, which no image can know.
+/// Internal label `shoal.pod.TASK`: The layout of a pod, on each of its containers.
+///
+/// The name contains the task id, which no image can know.
 pub fn stored_label(task: TaskId) -> String {
     format!("shoal.pod.{task}")
 }

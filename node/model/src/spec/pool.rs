@@ -4,9 +4,12 @@ use placement::Constraint;
 
 use super::{Partition, ServiceSpec, SpecError, SubmittedSpec, invalid};
 
-/// The service label that selects a pool. Placement also sees it as an engine label on the hosts of the pool.
+/// Service label: The pool of [restricted hosts](docs/guides/sharing.md#restricted-hosts) that runs the service. It
+/// cannot be changed.
+///
+/// Placement also sees it as an engine label on the hosts of the pool.
 pub const POOL_LABEL: &str = "shoal.pool";
-/// Placement sees this engine label on every restricted host.
+/// Host label: For constraints only: the host is restricted.
 pub const RESTRICTED_LABEL: &str = "shoal.restricted";
 const MAX_NAME_BYTES: usize = 40;
 

@@ -15,7 +15,8 @@ use super::schema::{Port, SubmittedSpec};
 use super::{SpecError, invalid, proxy_protocol};
 use crate::slot::Protocol;
 
-/// The container label with a comma-separated list of [`PrivatePort`]s.
+/// Container label: [Private ports](docs/reference/networking.md#private-ports), as comma-separated
+/// `ADDRESS:[PUBLISHED]:TARGET[/PROTOCOL][/host]`. `shoal deploy` and `--publish` set it for a port with an address.
 pub const LABEL: &str = "shoal.publish";
 
 /// Written as `ADDRESS:[PUBLISHED]:TARGET[/PROTOCOL][/host]`.

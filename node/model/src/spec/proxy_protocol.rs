@@ -9,7 +9,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::spec::{SpecError, SubmittedSpec, invalid};
 
-/// The service label that enables the PROXY protocol.
+/// Service label: `v1` or `v2` sends a [PROXY protocol header](docs/reference/networking.md#client-addresses) on
+/// published TCP ports.
 pub const LABEL: &str = "shoal.ingress.proxy-protocol";
 
 /// The version of the PROXY protocol header.

@@ -5,6 +5,8 @@
 
 use super::{ServiceSpec, SpecError, SubmittedSpec, invalid};
 
+/// Service label: Whether [rebalancing](docs/guides/placement.md#rebalancing) may move replicas. The default is `true`,
+/// except for an only replica, a `fenced` service and a replicated volume.
 pub const LABEL: &str = "shoal.rebalance";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

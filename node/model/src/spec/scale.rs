@@ -7,15 +7,25 @@ use membership::time::Millis;
 use super::{MAX_REPLICAS, Mode, SpecError, SubmittedSpec, invalid};
 use crate::units::parse_duration;
 
+/// Service label: `MIN..MAX` enables [autoscaling](docs/guides/placement.md#autoscaling). A minimum of 0
+/// [scales to zero](docs/guides/placement.md#scaling-to-zero).
 pub const SCALE_LABEL: &str = "shoal.scale";
+/// Service label: For `cpu` and `memory`, a replica's target utilisation in percent: 10 to 95, by default 60.
 const TARGET_LABEL: &str = "shoal.scale.target";
+/// Service label: How long fewer replicas must have been sufficient before a scale-down: `1m` to `24h`, by default
+/// `5m`.
 pub const DELAY_LABEL: &str = "shoal.scale.down-delay";
 /// Applies if [`DELAY_LABEL`] is not set.
 pub const RELEASED_DELAY_LABEL: &str = "shoal.scale.calm";
+/// Service label: How long [a new replica's load](docs/reference/services.md#scaling-up) is ignored: `0s` to `1h`.
 const WARMUP_LABEL: &str = "shoal.scale.warmup";
+/// Service label: The [metric](docs/guides/placement.md#autoscaling): `cpu` (the default), `memory`, `reported` or
+/// `queue`.
 const METRIC_LABEL: &str = "shoal.scale.metric";
+/// Service label: Required for `reported` and `queue`: the load that one replica should handle, as a whole number.
 const PER_REPLICA_LABEL: &str = "shoal.scale.per-replica";
-/// Marks autoscaling settings that a stack file does not contain, and that its next deploy must keep.
+/// Service label: With `true`, a deploy without `shoal.scale` keeps the autoscaling labels. `shoal service scale` sets
+/// this on a stack's service.
 pub const KEEP_LABEL: &str = "shoal.scale.keep";
 pub const LABELS: [&str; 8] = [
     SCALE_LABEL,

@@ -8,6 +8,8 @@ use super::SpecError;
 use super::lifecycle::{label_error, quoted};
 use super::schema::{STACK_LABEL, SubmittedSpec};
 
+/// Service label: The [priority](docs/guides/sharing.md#priorities) when capacity is short: -1000 to 1000, by default
+/// 0.
 pub const PRIORITY_LABEL: &str = "shoal.priority";
 pub const PRIORITIES: RangeInclusive<i32> = -1_000..=1_000;
 const NAME_KEY: &str = "service.name";

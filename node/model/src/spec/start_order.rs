@@ -3,7 +3,7 @@
 use super::schema::SubmittedSpec;
 use super::{SpecError, check_name, invalid};
 
-/// A comma-separated list of service names.
+/// Service label: Comma-separated services that must be [available first](docs/guides/updates.md#start-order).
 pub const LABEL: &str = "shoal.after";
 const MAX_DEPENDENCIES: usize = 32;
 

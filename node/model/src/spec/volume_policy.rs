@@ -7,8 +7,14 @@ use super::volume_size::SIZE;
 use super::{SpecError, invalid};
 use crate::units::parse_duration;
 
+/// Volume label: `auto` (the default), or `wait` to
+/// [wait for a lost host](docs/reference/replication.md#waiting-for-the-host).
 pub const FAILOVER: &str = "shoal.copies.failover";
+/// Volume label: How far a copy may be behind and still [take over](docs/reference/replication.md#failover): `30s` to
+/// `168h`, by default `5m`.
 pub const MAX_LAG: &str = "shoal.copies.max-lag";
+/// Volume label: The [longest freeze](docs/reference/replication.md#effect-on-the-service) for a round: `10ms` to `1m`,
+/// by default `2s`.
 pub const MAX_FREEZE: &str = "shoal.copies.max-freeze";
 /// Each may be set on a volume or on its service.
 pub const LABELS: [&str; 4] = [FAILOVER, MAX_LAG, MAX_FREEZE, SIZE];

@@ -10,6 +10,8 @@ use super::schema::SubmittedSpec;
 use super::{SpecError, invalid};
 use crate::units::{format_size, parse_size};
 
+/// Volume label: Makes it a [sized volume](docs/reference/replication.md#sized-volumes): `1g` to `15t`. On a service it
+/// applies to each replicated volume, or is a list such as `data=20g,wal=4g`. The largest value for a volume counts.
 pub const SIZE: &str = "shoal.copies.size";
 
 /// btrfs wastes much of a smaller device, and a file on ext4 must be smaller than 16 TiB.

@@ -15,8 +15,11 @@ use crate::slot::Slot;
 /// Network file systems. The local driver mounts them, so every host sees the same data.
 const SHARED: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "9p"];
 
-/// The label for a volume's number of standby copies. Set it on the volume, or on the service with the volume's name as
-/// a suffix.
+/// Service label `shoal.copies.VOLUME`: `shoal.copies` for a volume that cannot have labels, such as an `external` one.
+///
+/// Volume label: The number of standby copies of a [replicated volume](docs/reference/replication.md). `0` silences the
+/// warning about an unreplicated volume. `docker volume create` refuses the label, and `docker compose up` ignores it
+/// with a warning in the node's log.
 pub const COPIES: &str = "shoal.copies";
 /// Maximum number of standby copies. More would cost more than they protect.
 const MAX_COPIES: u32 = 8;

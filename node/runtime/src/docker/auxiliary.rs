@@ -6,7 +6,10 @@ use bollard::models::{ContainerCreateBody, HealthConfig, MountType};
 use shoal_model::io::runtime::{StartTask, label};
 use shoal_model::spec::lifecycle::Auxiliary;
 
-/// The label whose value is the main container's name or id. Its name contains the task id, so that an image cannot set it.
+/// Internal label `shoal.main-container.TASK`: On init containers, sidecars and sandboxes: the main container's name or
+/// id.
+///
+/// The name contains the task id, so that an image cannot set it.
 fn marker(task: impl std::fmt::Display) -> String {
     format!("shoal.main-container.{task}")
 }

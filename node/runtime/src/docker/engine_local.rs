@@ -19,7 +19,7 @@ use super::observe::owner_filter;
 use super::{RuntimeState, confinement};
 use crate::Owner;
 
-/// The label that marks an engine network as engine-local, for operators.
+/// Internal label: Marks an engine network that is no overlay.
 const STANDARD_LABEL: &str = "shoal.network.local";
 /// The released name of that label. shoal sets both and looks for this one: labels are immutable, so networks that an
 /// older version created have no other.

@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 
 use super::BadSpec;
 
-/// `true` or `false`: all capabilities and all devices of the host.
+/// Container label: `true` runs the container in privileged mode.
+///
+/// The container gets all capabilities and all devices of the host.
 pub(crate) const PRIVILEGED_LABEL: &str = "shoal.privileged";
-/// Comma-separated host devices, each `/dev/x`, `/dev/x:/dev/y` or `/dev/x:/dev/y:rwm`.
+/// Container label: Devices, as comma-separated `HOST_PATH[:CONTAINER_PATH[:PERMISSIONS]]`.
 pub(crate) const DEVICES_LABEL: &str = "shoal.devices";
 
 /// The extra hardware access that a container requests.

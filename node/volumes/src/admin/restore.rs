@@ -26,7 +26,7 @@ use crate::disk::IMPORTED_FILE;
 use crate::engine::{Volume, VolumeDirs, check_name};
 use crate::{disk_space, pipe};
 
-/// The label of a staging volume. Its value is the node's id.
+/// Internal label: On a staging volume of `shoal volume import`: the node's id.
 const STAGING_LABEL: &str = "shoal.import";
 /// How long the tasks of a service that was scaled to 0 may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);

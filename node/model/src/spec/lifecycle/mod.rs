@@ -21,15 +21,27 @@ use crate::collections::CollectMap;
 
 /// The labels with fixed names.
 pub const LABELS: [&str; 7] = [STARTUP, READINESS, LIVENESS, POST_START, PRE_STOP, GROUP, ENV_FROM];
+/// Container label: The action of the startup [probe](docs/guides/updates.md#probes).
 pub const STARTUP: &str = "shoal.probe.start";
+/// Container label: The action of the readiness probe.
 const READINESS: &str = "shoal.probe.ready";
+/// Container label: The action of the liveness probe.
 const LIVENESS: &str = "shoal.probe.live";
+/// Container label: The action of the post-start [hook](docs/guides/updates.md#hooks).
 const POST_START: &str = "shoal.hook.started";
+/// Container label: The action of the pre-stop hook.
 const PRE_STOP: &str = "shoal.hook.stop";
+/// Container label: The id of a group that [may write the volumes](docs/guides/jobs.md#shared-files).
 const GROUP: &str = "shoal.group";
+/// Container label: Secrets and configs whose keys become
+/// [variables](docs/reference/compose.md#variables-from-secrets).
 const ENV_FROM: &str = "shoal.env-from";
+/// Container label `shoal.env.NAME`: A [variable](docs/reference/compose.md#variables-from-secrets) from a secret, a
+/// config or the task.
 pub(super) const ENV_PREFIX: &str = "shoal.env.";
+/// Container label `shoal.init.NAME.*`: An [init container](docs/guides/jobs.md#init-containers-and-sidecars).
 const INIT: &str = "shoal.init.";
+/// Container label `shoal.sidecar.NAME.*`: A [sidecar](docs/guides/jobs.md#init-containers-and-sidecars).
 const SIDECAR: &str = "shoal.sidecar.";
 /// The first component of each family of labels, after `shoal.`.
 pub(super) const FAMILIES: [&str; 7] =
@@ -77,8 +89,10 @@ pub fn is_label(name: &str) -> bool {
     family.is_some_and(|family| FAMILIES.contains(&family))
 }
 
-/// The label under which a container keeps its lifecycle for later shoal processes. The engine adds an image's labels to
-/// those of its containers, so the name contains the task id, which no image can know.
+/// Internal label `shoal.lifecycle.TASK`: A task's probes, hooks and other containers, for later shoal processes.
+///
+/// The engine adds an image's labels to those of its containers, so the name contains the task id, which no image can
+/// know.
 pub fn stored_label(task: TaskId) -> String {
     format!("shoal.lifecycle.{task}")
 }

@@ -4,7 +4,10 @@ use super::{AddressSet, Peer, Port, PortRange, Rule};
 use crate::slot::Protocol;
 use crate::spec::{SpecError, check_name, invalid};
 
-/// A list of `CLIENT[:PORT[-PORT][/PROTOCOL]]`, where a client is a service or an IPv4 range. `none` is the empty list.
+/// Service label: The [permitted clients](docs/guides/networking.md#network-policies), such as `web:5432,backup`, or
+/// `none`.
+///
+/// The value is a list of `CLIENT[:PORT[-PORT][/PROTOCOL]]`, where a client is a service or an IPv4 range.
 pub const LABEL: &str = "shoal.allow-from";
 const MAX_ENTRIES: usize = 64;
 

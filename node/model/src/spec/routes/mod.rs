@@ -133,7 +133,7 @@ pub enum RouteError {
     NoEffect { name: String, label: String },
 }
 
-/// The label by which a member advertises the ports on which it accepts HTTP requests.
+/// Host label: The ports of the host's HTTP ingress.
 pub const PORTS_LABEL: &str = "shoal.http";
 /// Part of every warning about a route that cannot be served. Another service of the same deploy may resolve the cause.
 pub const CLOSED_ROUTE: &str = "responds with 503 and forwards no requests";

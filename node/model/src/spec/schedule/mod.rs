@@ -15,7 +15,9 @@ use super::schema::SubmittedSpec;
 use super::{SpecError, invalid};
 use crate::units::parse_duration;
 
+/// Service label: A job's [cron expression](docs/guides/jobs.md#scheduled-jobs).
 pub const LABEL: &str = "shoal.schedule";
+/// Service label: The schedule's IANA time zone, by default `UTC`.
 pub const ZONE_LABEL: &str = "shoal.schedule.zone";
 
 /// The release of the IANA time zone database, such as `2026f`.

@@ -95,8 +95,11 @@ impl Request {
     }
 }
 
-/// The label that lists the anonymous volumes which a container has taken over. The engine removes such a volume only with the
-/// container that it was created for. The name contains the task id, so that an image cannot set it.
+/// Internal label `shoal.scratch-volumes.TASK`: The anonymous volumes of a main container that was created again after
+/// a prune.
+///
+/// The engine removes such a volume only with the container that it was created for. The name contains the task id, so
+/// that an image cannot set it.
 pub(super) fn scratch_label(task: TaskId) -> String {
     format!("shoal.scratch-volumes.{task}")
 }
