@@ -16,8 +16,8 @@ use tests::{Options, Testbed, require, secs, wait_for, words};
 use crate::support::{Setup, median};
 use crate::volumes::frozen_ms;
 
-const TIMEOUT: Duration = secs(1_800);
-const OBSERVER: usize = 2;
+pub(crate) const TIMEOUT: Duration = secs(1_800);
+pub(crate) const OBSERVER: usize = 2;
 const SPARE: usize = 3;
 const PASSWORD: &str = "hunter2";
 
@@ -299,7 +299,7 @@ pub(crate) fn summarise(mut values: Vec<f64>) -> String {
 }
 
 /// Checks only once a second, to leave the CPU to the hosts.
-fn poll<T>(description: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
+pub(crate) fn poll<T>(description: &str, mut check: impl FnMut() -> Result<T>) -> Result<T> {
     wait_for(description, TIMEOUT, || check().inspect_err(|_| thread::sleep(secs(1))))
 }
 
@@ -307,17 +307,17 @@ pub(crate) fn docker(bed: &Testbed, line: &str) -> Result<()> {
     bed.host(OBSERVER).docker_by_shoal_with(&words(line, &[])).map(drop)
 }
 
-fn shoal(bed: &Testbed, host: usize, line: &str) -> Result<String> {
+pub(crate) fn shoal(bed: &Testbed, host: usize, line: &str) -> Result<String> {
     let output = bed.host(host).shoal_try(&words(line, &[]), TIMEOUT)?;
     ensure!(output.status.success(), "shoal {line}: {}", output.error_text());
     Ok(output.stdout)
 }
 
-fn query(bed: &Testbed, service: &str, query: &str) -> Result<String> {
+pub(crate) fn query(bed: &Testbed, service: &str, query: &str) -> Result<String> {
     exec(bed, service, &format!("psql -XAtq -c \"{query}\""))
 }
 
-fn exec(bed: &Testbed, service: &str, script: &str) -> Result<String> {
+pub(crate) fn exec(bed: &Testbed, service: &str, script: &str) -> Result<String> {
     let running = bed.running(service);
     let (host, container) = running.first()?;
     let api = bed.host(host).shoal_api().url();

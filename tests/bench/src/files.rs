@@ -44,7 +44,7 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
         ),
     )?;
     let writer = bed.wait_host_of("files", secs(120))?;
-    let root = volume_path(&bed, writer)?;
+    let root = volume_path(&bed, writer, "files")?;
     let started = Instant::now();
     for number in 0..arguments.files {
         if number % FILES_PER_DIRECTORY == 0 {
@@ -76,17 +76,17 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     let restarted = Instant::now();
     wait_caught_up(&bed)?;
     println!("the standby was in sync {:.1?} after a restart", restarted.elapsed());
-    let copy = volume_path(&bed, 1 - writer)?;
+    let copy = volume_path(&bed, 1 - writer, "files")?;
     for number in numbers {
         ensure!(fs::read(file_path(&copy, number))? == b"changed", "file {number} is outdated");
     }
     bed.done()
 }
 
-/// Returns the volume's directory in the host's mount namespace.
-fn volume_path(bed: &Testbed, host: usize) -> Result<PathBuf> {
+/// Returns a volume's directory in the host's mount namespace.
+pub(crate) fn volume_path(bed: &Testbed, host: usize, volume: &str) -> Result<PathBuf> {
     let host = bed.host(host);
-    let path = host.docker(["volume", "inspect", "--format", "{{.Mountpoint}}", "files"])?;
+    let path = host.docker(["volume", "inspect", "--format", "{{.Mountpoint}}", volume])?;
     Ok(format!("/proc/{}/root{}", host.engine_pid()?, path.trim()).into())
 }
 

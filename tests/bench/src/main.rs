@@ -2,6 +2,7 @@
 #![allow(clippy::print_stdout, reason = "command-line tool")]
 
 mod api;
+mod backups;
 mod cluster;
 mod database;
 mod files;
@@ -36,6 +37,7 @@ struct Cli {
 #[derive(Subcommand)]
 enum Benchmark {
     Api(api::Arguments),
+    Backups(backups::Arguments),
     Cluster(cluster::Arguments),
     Database(database::Arguments),
     Files(files::Arguments),
@@ -57,6 +59,7 @@ fn main() -> anyhow::Result<()> {
     let Cli { benchmark, setup } = Cli::parse();
     match benchmark {
         Benchmark::Api(arguments) => api::run(arguments, &setup),
+        Benchmark::Backups(arguments) => backups::run(arguments, &setup),
         Benchmark::Cluster(arguments) => cluster::run(arguments, &setup),
         Benchmark::Database(arguments) => database::run(arguments, &setup),
         Benchmark::Files(arguments) => files::run(arguments, &setup),
