@@ -1,16 +1,28 @@
 //! Waits for restic's locks, removes those of dead hosts, and frees the space of deleted backups.
 //!
-//! Backups share the repository. `forget` and `prune` need it for themselves.
+//! Backups share the repository. `forget` and `prune` need it for themselves, so the lock of an interrupted one blocks all
+//! backups. restic regards a lock as stale after 30 minutes, or if it has this host's name and its process is gone. Two
+//! hosts can have the same name, so each exclusive command runs under a random host name, which is recorded in the cache
+//! directory. That identifies the lock as this host's, also after a reboot. Other hosts must wait for the 30 minutes.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use membership::time::{Millis, Wall};
+use nix::errno::Errno;
+use nix::sys::signal::kill;
+use nix::unistd::{Pid, gethostname};
 use serde::Deserialize;
+use shoal_files::write_atomic;
 use shoal_model::rfc3339;
 use shoal_system::clock::wall_now;
+use shoal_system::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 
+use super::process::Input;
 use super::{READ_TIMEOUT, Restic, WRITE_TIMEOUT};
+use crate::cipher::random_bytes;
+use crate::manifest::hash_series;
 use crate::{Error, Repository};
 
 /// restic refreshes a lock every five minutes, and regards it as stale at this age.
@@ -28,6 +40,18 @@ const IDS_PER_COMMAND: usize = 1_000;
 #[derive(Deserialize)]
 struct Lock {
     time: String,
+    hostname: String,
+    pid: i32,
+}
+
+impl Lock {
+    /// If another process has the pid by now, `restic unlock` would send it SIGHUP, and would keep the lock.
+    fn is_stale(&self, own_name: Option<&str>) -> bool {
+        let is_old = |time| wall_now().since(time) > STALE_AGE;
+        rfc3339::to_wall(&self.time).is_some_and(is_old)
+            || own_name == Some(&self.hostname)
+                && kill(Pid::from_raw(self.pid), None) == Err(Errno::ESRCH)
+    }
 }
 
 /// The retries of a command that another process has locked out.
@@ -57,32 +81,83 @@ impl Restic {
         LockWait { restic: self, deadline: None, pause: Duration::from_secs(1) }
     }
 
-    /// Removes the locks if all of them are old, and returns whether it did. `restic unlock` alone would also remove the
+    /// The file with the host name of the last exclusive command, which exists while that may have a lock.
+    fn lock_record(&self) -> Option<PathBuf> {
+        let name = format!("lock-{:016x}", hash_series(&self.launcher.location()));
+        Some(self.launcher.cache.as_ref()?.join(name))
+    }
+
+    async fn read_lock_name(&self) -> Option<String> {
+        tokio::fs::read_to_string(self.lock_record()?).await.ok()
+    }
+
+    /// Returns `None` if the name cannot be recorded. The command then runs under the machine's name.
+    async fn record_lock_name(&self) -> Option<String> {
+        let (path, host) = (self.lock_record()?, gethostname().ok()?);
+        let random = u64::from_be_bytes(random_bytes().ok()?);
+        // A host name has at most 64 bytes.
+        let name = format!("{:.40}-{random:016x}", host.to_string_lossy());
+        let writing = spawn_blocking(move || write_atomic(&path, name.as_bytes()).map(|()| name));
+        writing.await.ok()?.ok()
+    }
+
+    async fn run_as(
+        &self,
+        host_name: Option<String>,
+        action: &'static str,
+        arguments: &[&str],
+    ) -> Result<(), Error> {
+        let mut launcher = self.launcher.clone();
+        launcher.host_name = host_name;
+        launcher.start(action, arguments, Input::None).await?.finish().await.map(drop)
+    }
+
+    /// Removes the locks if all of them are stale, and returns whether it did. `restic unlock` alone would also remove the
     /// live lock of another host with the same name, and a prune could then delete what that host is uploading.
     async fn remove_stale_locks(&self) -> Result<bool, Error> {
-        let ids = self.list_ids("locks").await?;
+        let (ids, own_name) = (self.list_ids("locks").await?, self.read_lock_name().await);
         for id in &ids {
             // A lock that has just been released or refreshed cannot be read.
             let Ok(json) = self.query(&["cat", "lock", id]).await else { return Ok(false) };
-            let lock = serde_json::from_slice::<Lock>(&json).ok();
-            let time = lock.and_then(|lock| rfc3339::to_wall(&lock.time));
-            if time.is_none_or(|time| wall_now().since(time) <= STALE_AGE) {
+            let lock = serde_json::from_slice::<Lock>(&json);
+            if !lock.is_ok_and(|lock| lock.is_stale(own_name.as_deref())) {
                 return Ok(false);
             }
         }
         if !ids.is_empty() {
-            self.limit(READ_TIMEOUT, self.run("unlock", &["unlock"])).await?;
+            self.limit(READ_TIMEOUT, self.run_as(own_name, "unlock", &["unlock"])).await?;
             tracing::warn!(repository = self.launcher.location(), "removed stale restic locks");
         }
         Ok(!ids.is_empty())
     }
 
-    async fn run_exclusively(&self, arguments: &[&str]) -> Result<(), Error> {
-        match self.run("delete from", arguments).await {
-            Err(Error::Locked { .. }) if self.remove_stale_locks().await? => {
-                self.run("delete from", arguments).await.map(drop)
+    /// Runs restic only if an exclusive command of this host has failed or was interrupted.
+    async fn remove_own_lock(&self) -> Result<(), Error> {
+        if self.read_lock_name().await.is_some() {
+            self.remove_stale_locks().await?;
+        }
+        Ok(())
+    }
+
+    async fn run_with_record(&self, arguments: &[&str]) -> Result<(), Error> {
+        let result = self.run_as(self.record_lock_name().await, "delete from", arguments).await;
+        match (&result, self.lock_record()) {
+            (Ok(()) | Err(Error::Locked { .. }), Some(path)) => {
+                let _ = tokio::fs::remove_file(path).await;
             }
-            result => result.map(drop),
+            // restic may have been killed for lack of memory. Its error is the one to report.
+            _ => drop(self.remove_own_lock().await),
+        }
+        result
+    }
+
+    async fn run_exclusively(&self, arguments: &[&str]) -> Result<(), Error> {
+        self.remove_own_lock().await?;
+        match self.run_with_record(arguments).await {
+            Err(Error::Locked { .. }) if self.remove_stale_locks().await? => {
+                self.run_with_record(arguments).await
+            }
+            result => result,
         }
     }
 

@@ -9,9 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
+use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, sethostname};
 use serde_json::Value;
 use shoal_secrets::secret_key::SecretKey;
 use shoal_system::child::drop_privileges;
@@ -72,7 +73,9 @@ pub(crate) struct Launcher {
     pub(crate) program: PathBuf,
     pub(super) backend: ResticBackend,
     key: SecretKey,
-    cache: Option<PathBuf>,
+    pub(super) cache: Option<PathBuf>,
+    /// The host name that restic sees, if shoal may create a UTS namespace.
+    pub(super) host_name: Option<String>,
 }
 
 #[derive(Clone, Copy)]
@@ -92,7 +95,7 @@ impl Launcher {
     ) -> Result<Self, Error> {
         backend.variables().map_err(Error::InvalidTarget)?;
         let (backend, cache) = (backend.clone(), cache.map(Path::to_owned));
-        Ok(Self { program: PROGRAM.into(), backend, key: key.clone(), cache })
+        Ok(Self { program: PROGRAM.into(), backend, key: key.clone(), cache, host_name: None })
     }
 
     pub(super) fn location(&self) -> String {
@@ -149,6 +152,9 @@ impl Launcher {
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         command.env("GOGC", "50").env("GOMAXPROCS", (cores / 2).clamp(2, 8).to_string());
         drop_privileges(&mut command, None);
+        if let Some(name) = &self.host_name {
+            set_host_name(&mut command, name.clone());
+        }
         match &self.cache {
             Some(directory) => command.arg("--cache-dir").arg(directory),
             None => command.arg("--no-cache"),
@@ -201,6 +207,17 @@ fn write_temporary(text: &str) -> io::Result<NamedTempFile> {
 fn signal_on_parent_exit(command: &mut Command, signal: Signal) {
     // SAFETY: the hook only makes a system call. It neither allocates nor takes a lock.
     unsafe { command.pre_exec(move || Ok(set_pdeathsig(signal)?)) };
+}
+
+/// Without the privilege, the process keeps the machine's name.
+#[allow(unsafe_code, reason = "the namespace must be created between fork and exec")]
+fn set_host_name(command: &mut Command, name: String) {
+    let hook = move || {
+        let _ = unshare(CloneFlags::CLONE_NEWUTS).and_then(|()| sethostname(&name));
+        Ok(())
+    };
+    // SAFETY: the hook only makes system calls. It neither allocates nor takes a lock.
+    unsafe { command.pre_exec(hook) };
 }
 
 #[derive(Default)]
