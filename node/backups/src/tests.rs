@@ -1,4 +1,5 @@
 mod format;
+mod history;
 mod pruning;
 mod s3_faults;
 #[cfg(feature = "restic-tests")]
@@ -15,6 +16,7 @@ use tempfile::TempDir;
 use crate::{Error, Identity, Location, Manifest, Repository, StreamKind, Target, Upload};
 
 const MINUTE: u64 = 60_000;
+const DAY: u64 = 24 * 60 * MINUTE;
 
 fn target(location: Location) -> Target {
     Target { location, key: SecretKey::parse(&"k".repeat(32)).unwrap() }

@@ -5,15 +5,14 @@ use std::fs::{self, File};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt, symlink};
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use rustix::fs::{CWD, FileType, Mode, mknodat};
 
+use super::history::{check_built_in_history, check_history, first_seed};
 use super::*;
 use crate::cipher::{MAX_CONTENT_BYTES, random_bytes};
 use crate::{ResticBackend, ResticLocation};
-
-const DAY: u64 = 24 * 60 * MINUTE;
 
 /// A repository, and a volume to back up.
 struct Fixture {
@@ -69,7 +68,16 @@ impl Fixture {
 
     /// Opens the repository with a shell script in place of restic.
     async fn open_with(&self, script: &str) -> Repository {
-        let (path, mut repository) = (self.path("wrapper"), self.open().await);
+        self.wrap(self.open().await, script)
+    }
+
+    /// Opens the repository as a host does, with a cache directory of its own.
+    async fn open_on(&self, host: &str) -> Repository {
+        Repository::open_cached(&self.target, &self.path(host)).await.unwrap()
+    }
+
+    fn wrap(&self, mut repository: Repository, script: &str) -> Repository {
+        let path = self.path("wrapper");
         // A file that this process has written could still be open in the child of another test.
         let write = r#"printf '#!/bin/sh\n%s\n' "$1" >"$0"; chmod +x "$0""#;
         assert!(
@@ -324,6 +332,33 @@ async fn the_lock_of_a_killed_prune_delays_no_restore_and_is_removed_once_it_is_
 }
 
 #[tokio::test]
+async fn only_the_host_of_a_killed_prune_removes_its_lock_at_once() {
+    let fixture = Fixture::new(false).await;
+    let locks = fixture.path("repo/locks").display().to_string();
+    let killed = format!(
+        r#"case "$*" in *prune*) restic --limit-download 1 "$@" &
+            until ls {locks} | grep -qxE '.{{64}}'; do sleep 0.01; done; kill -9 $!; wait; exit 137;;
+        esac; exec restic "$@""#
+    );
+    let repository = fixture.wrap(fixture.open_on("h0").await, &killed);
+    assert!(repository.free_space(Wall(DAY)).await.unwrap_err().to_string().contains("137"));
+    assert!(fixture.files("repo/locks").is_empty());
+
+    // This time, the host dies too.
+    let died = format!(r#"case "$*" in *unlock) exit 1;; esac; {killed}"#);
+    fixture.wrap(fixture.open_on("h0").await, &died).free_space(Wall(DAY)).await.unwrap_err();
+    let reused_pid = r#"case "$*" in *"cat lock"*) restic "$@" | sed 's/"pid": [0-9]*/"pid": 1/'; exit;; esac; exec restic "$@""#;
+    // Both hosts have this machine's name.
+    for repository in
+        [fixture.open_on("h1").await, fixture.wrap(fixture.open_on("h0").await, reused_pid)]
+    {
+        let refused = repository.put_json("object", &0).await.unwrap_err();
+        assert!(refused.to_string().contains("`restic unlock --remove-all`"), "{refused}");
+    }
+    fixture.back_up_to(&fixture.open_on("h0").await, 1).await.unwrap();
+}
+
+#[tokio::test]
 async fn pruning_frees_only_the_space_of_deleted_backups() {
     let fixture = Fixture::new(false).await;
     fixture.run("backup --tag mine db/_data/rows");
@@ -367,48 +402,51 @@ async fn nothing_is_deleted_from_an_append_only_repository() {
     assert_eq!(ticks(&fixture.open().await).await, [1, 2]);
 }
 
-/// The core's property test shows that the retention keeps its promises. This one shows that both formats follow it alike.
 #[tokio::test]
-async fn both_formats_keep_the_same_backups_through_random_changes() {
-    let (fixture, (_root, built_in)) = (Fixture::new(false).await, create_in_directory().await);
-    let mut seed: u64 = std::env::var("PROPTEST_RNG_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let mut random = |limit: u64| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) % limit
+async fn a_history_in_restic_keeps_its_promises_and_the_same_backups_as_the_built_in_format() {
+    let (fixture, seed, steps) = (Fixture::new(false).await, first_seed(), 12);
+    let outcomes = check_history(&fixture.target, seed, steps).await;
+    assert_eq!(outcomes, check_built_in_history(seed, steps).await);
+    fixture.run("check --read-data");
+    let volumes =
+        fixture.restic("snapshots --json --tag volume=db").stdout(Stdio::piped()).output();
+    let volumes: Vec<serde_json::Value> = serde_json::from_slice(&volumes.unwrap().stdout).unwrap();
+    assert_eq!(volumes.len(), 1, "restic has not forgotten the deleted backups");
+}
+
+/// shoal 0.5.0 and restic 0.14 wrote the repository. It has a second backup, and a tombstone for the first.
+#[tokio::test]
+async fn restic_format_1_stays_restorable() {
+    let target = restic_target(fs::canonicalize("tests/restic-1").unwrap(), false);
+    let repository = Repository::open(&target).await.unwrap();
+    let listing = repository.list().await.unwrap();
+    assert!(listing.unreadable.is_empty());
+    let [backup] = &listing.backups[..] else { panic!("{listing:?}") };
+    assert_eq!(
+        (&*backup.series, backup.tick, backup.cluster()),
+        ("db", Wall(2 * MINUTE), Some("one"))
+    );
+    let stream = async |kind, name| {
+        read(&repository, backup, backup.find(kind, name).unwrap()).await.unwrap()
     };
-    let (mut identity, mut tick, mut deletions) = (owner(), 1, 0);
-    for step in 0..12 {
-        tick += random(4).min(1);
-        let (rules, data) =
-            (rules(1 + random(3) as u32), vec![7; if random(5) == 0 { 9 } else { 40_000 }]);
-        let (confirms, accepts_size) = (random(4) == 0 || step == 11, random(2) == 0);
-        if step == 7 {
-            identity.restores.push("restored".into());
-        }
-        let mut outcomes = Vec::new();
-        for repository in [built_in.clone(), fixture.open().await] {
-            let deleted = Mutex::new(Vec::new());
-            let record = |backup: &Manifest| deleted.lock().unwrap().push(backup.id.sequence);
-            let backup = store_dump(&repository, &identity, tick, &data).await;
-            let (findings, result) =
-                repository.apply_retention(&identity, &backup, &rules, &record).await;
-            result.unwrap();
-            if confirms {
-                let plan = repository.plan_pruning(&identity, "db", &rules, accepts_size).await;
-                plan.unwrap().execute(&record).await.unwrap();
-            }
-            repository.free_space(Wall(step / 4 * DAY)).await.unwrap();
-            let findings = findings.unwrap();
-            let findings = (findings.surplus, findings.shrinkage.is_some(), findings.other_writer);
-            outcomes.push((ticks(&repository).await, deleted.into_inner().unwrap(), findings));
-        }
-        assert_eq!(outcomes[0], outcomes[1], "step {step}");
-        deletions += outcomes[0].1.len();
-    }
-    assert!(deletions > 0);
-    let repository = fixture.open().await;
-    repository.free_space(Wall(9 * DAY)).await.unwrap();
-    for backup in repository.list().await.unwrap().backups {
-        assert_eq!(read(&repository, &backup, 0).await.unwrap().len() as u64, backup.bytes());
-    }
+    assert_eq!(stream(StreamKind::Dump, "db.1").await, b"dump");
+    assert_eq!(stream(StreamKind::State, "cluster").await, b"state");
+
+    let out = tempfile::tempdir().unwrap();
+    let path = |name: &str| out.path().join(name);
+    fs::write(path("archive"), stream(StreamKind::Volume, "db").await).unwrap();
+    assert!(
+        Command::new("tar").args(["-xpf", "archive"]).current_dir(&out).status().unwrap().success()
+    );
+    let rows = fs::metadata(path("dir/rows")).unwrap();
+    assert_eq!((rows.mode(), rows.uid(), rows.gid(), rows.mtime()), (0o100640, 70, 71, 1_000_000));
+    assert_eq!(fs::read(path("dir/rows")).unwrap(), b"rows");
+    assert_eq!(fs::metadata(path("link")).unwrap().ino(), rows.ino());
+    assert_eq!(fs::read_link(path("symlink")).unwrap(), PathBuf::from("dir/rows"));
+    assert!(fs::read(path("sparse")).unwrap() == [&[0; 1 << 20][..], b"end"].concat());
+    assert_eq!(fs::read_dir(path("empty")).unwrap().count(), 0);
+
+    // The marker admits the cluster, and the stored retention is understood.
+    let plan = repository.plan_pruning(&owner(), "db", &rules(1), false).await.unwrap();
+    assert_eq!(plan.released().count(), 0);
 }
