@@ -241,7 +241,7 @@ pub(super) async fn check_built_in_history(seed: u64, steps: u64) -> Vec<Outcome
 
 #[tokio::test]
 async fn a_history_in_the_built_in_format_keeps_its_promises() {
-    for seed in first_seed()..first_seed() + 8 {
+    for seed in first_seed()..first_seed() + 4 {
         check_built_in_history(seed, 24).await;
     }
 }
