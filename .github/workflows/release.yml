@@ -11,6 +11,8 @@ permissions:
 jobs:
   release:
     runs-on: ubuntu-24.04
+    # The WireGuard test gets its kernel from Debian's mirror.
+    container: rust:1-bookworm
     timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
@@ -20,10 +22,10 @@ jobs:
         run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Install the tools
         run: |
-          sudo apt-get update
-          sudo apt-get install -y --no-install-recommends crossbuild-essential-arm64 libc6-dev-arm64-cross dpkg-dev qemu-user
-          rustup target add aarch64-unknown-linux-gnu
-      - name: Build
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          apt-get update
+          apt-get install -y --no-install-recommends dpkg-dev busybox-static cpio iproute2 iptables nftables qemu-system-x86 gh
+      - name: Run the WireGuard test, then build and smoke-test the binaries
         run: node/cli/packaging/build-release target/dist
       - name: Try the install script
         run: |

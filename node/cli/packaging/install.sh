@@ -104,7 +104,7 @@ unpack() {
     case "$(uname -sm)" in
     'Linux x86_64') architecture=amd64 ;;
     'Linux aarch64') architecture=arm64 ;;
-    *) fail "releases are for Linux on amd64 and arm64, but this is $(uname -sm)" ;;
+    *) fail "releases are for Linux on amd64, but this is $(uname -sm)" ;;
     esac
     case "$release" in
     *://*)
@@ -141,6 +141,13 @@ install_simulator() {
     [ -e "$work/shoal-simulate" ] || return 0
     install -m 755 "$work/shoal-simulate" "$1.new"
     mv "$1.new" "$1"
+}
+
+# Debian and Ubuntu put ~/.local/bin on the PATH only if it existed at login.
+check_path() {
+    directory="$(cd "$1" && pwd -P)"
+    [ "$(realpath -q "$(command -v shoal)")" = "$directory/shoal" ] ||
+        echo "To use it as 'shoal', run: export PATH=\"$directory:\$PATH\""
 }
 
 check_host() {
@@ -213,7 +220,10 @@ main() {
     fi
     install_binary "${client:-/usr/local/bin}/shoal"
     install_simulator "${client:-/usr/local/bin}/shoal-simulate"
-    [ -z "$client" ] || return 0
+    if [ -n "$client" ]; then
+        check_path "$client"
+        return
+    fi
     [ "$docker" = require ] || install_missing
     start_node
 }

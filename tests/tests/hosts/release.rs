@@ -1,4 +1,4 @@
-//! The release script and the install script, with shell scripts in place of the binaries and mdbook. No host is started.
+//! The release script and the install script, with shell scripts in place of the binaries and the build tools. No host is started.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -10,27 +10,77 @@ use std::process::Command;
 use anyhow::{Context, Result, ensure};
 use tests::{run, secs};
 
-const BINARY: &str = "#!/bin/sh\n[ $1 != manual ] || touch \"$2/shoal.1\"\necho shoal 9.9.9\n";
-const SIMULATOR: &str = "#!/bin/sh\necho simulator\n";
-const MDBOOK: &str =
-    "#!/bin/sh\nmkdir -p \"$2/target/book\"\necho manual >\"$2/target/book/index.html\"\n";
+const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../node/cli/packaging");
+const MDBOOK: &str = r#"mkdir -p "$2/target/book"; echo manual >"$2/target/book/index.html""#;
 const ARCHITECTURE: &str = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+
+fn write_script(path: &Path, body: &str) -> Result<()> {
+    fs::create_dir_all(path.parent().context("no directory")?)?;
+    fs::write(path, format!("#!/bin/sh\n{body}\n"))?;
+    Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o755))?)
+}
+
+/// Returns the command that packages two scripts into `release`. The first passes the smoke test's commands on to `node`.
+fn prepare_build(dir: &Path, release: &Path, node: &Path, simulator: &str) -> Result<Command> {
+    let shoal = format!(
+        r#"case $1 in manual) touch "$2/shoal.1" ;; --version | completion) echo shoal 9.9.9 ;; *) exec '{}' "$@" ;; esac"#,
+        node.display()
+    );
+    write_script(&dir.join("shoal"), &shoal)?;
+    write_script(&dir.join("shoal-simulate"), simulator)?;
+    write_script(&dir.join("mdbook"), MDBOOK)?;
+    let mut build = Command::new(format!("{PACKAGING}/build-release"));
+    build.arg(release).arg(format!("{ARCHITECTURE}={}/shoal", dir.display()));
+    build.env("MDBOOK", dir.join("mdbook"));
+    Ok(build)
+}
+
+fn expect_refusal(build: &mut Command, release: &Path, cause: &str) -> Result<()> {
+    let output = run::run(build, b"", secs(180))?;
+    ensure!(!output.status.success() && output.stderr.contains(cause), "{output:?}");
+    ensure!(fs::read_dir(release)?.next().is_none(), "something was packaged: {output:?}");
+    Ok(())
+}
+
+#[test]
+fn binaries_that_fail_the_smoke_test_are_not_packaged() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let release = dir.path().join("release");
+    let shoal = tests::shoal::find_binary().context("no shoal binary")?;
+    for (node, simulator, cause) in [
+        (Path::new("/bin/false"), "true", "a node has exited"),
+        (&shoal, "false", "the simulation has failed"),
+    ] {
+        let mut build = prepare_build(dir.path(), &release, node, simulator)?;
+        expect_refusal(&mut build, &release, cause)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn no_release_is_built_for_publication_if_the_wireguard_test_fails() -> Result<()> {
+    let dir = tempfile::tempdir()?;
+    let [script, release, tools] =
+        ["node/cli/packaging/build-release", "release", "bin"].map(|name| dir.path().join(name));
+    write_script(&script, &fs::read_to_string(format!("{PACKAGING}/build-release"))?)?;
+    write_script(&dir.path().join("tests/run"), r#"[ "$*" != --kernel ]"#)?;
+    // The script asks for the standard library's directory and for glibc's minor version.
+    write_script(&tools.join("rustc"), "echo /")?;
+    write_script(&tools.join("x86_64-linux-gnu-gcc"), "echo 36")?;
+    write_script(&tools.join("qemu-x86_64"), "false")?;
+    let mut build = Command::new(script);
+    build.arg(&release).env("PATH", format!("{}:{}", tools.display(), std::env::var("PATH")?));
+    expect_refusal(&mut build, &release, "the WireGuard test has not passed")
+}
 
 #[test]
 fn a_release_is_installed_from_a_server_unless_it_is_damaged() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let [binary, release, destination] =
         ["shoal", "the release", "the bin"].map(|name| dir.path().join(name));
-    fs::write(&binary, BINARY)?;
-    fs::write(dir.path().join("shoal-simulate"), SIMULATOR)?;
-    fs::set_permissions(&binary, fs::Permissions::from_mode(0o755))?;
-    let mdbook = dir.path().join("mdbook");
-    fs::write(&mdbook, MDBOOK)?;
-    fs::set_permissions(&mdbook, fs::Permissions::from_mode(0o755))?;
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../node/cli/packaging/build-release");
-    let target = format!("{ARCHITECTURE}={}", binary.display());
-    let mut build = Command::new(script);
-    run::succeed(build.arg(&release).arg(target).env("MDBOOK", mdbook), b"", secs(180))?;
+    let shoal = tests::shoal::find_binary().context("no shoal binary")?;
+    let mut build = prepare_build(dir.path(), &release, &shoal, "echo simulator")?;
+    run::succeed(&mut build, b"", secs(180))?;
     let checksums = fs::read_to_string(release.join("SHA256SUMS"))?;
     ensure!(checksums.contains(&format!("_{ARCHITECTURE}.deb")), "{checksums}");
     ensure!(checksums.contains("shoal-9.9.9-manual.tar.gz"), "{checksums}");
@@ -46,8 +96,8 @@ fn a_release_is_installed_from_a_server_unless_it_is_damaged() -> Result<()> {
         run::run(command.env("no_proxy", "*"), b"", secs(60))
     };
     let output = install(&url)?;
-    ensure!(output.status.success(), "{output:?}");
-    ensure!(fs::read_to_string(destination.join("shoal"))? == BINARY);
+    ensure!(output.status.success() && output.stdout.contains("export PATH="), "{output:?}");
+    ensure!(fs::read(destination.join("shoal"))? == fs::read(binary)?);
     ensure!(
         run::tool([&destination.join("shoal-simulate").to_string_lossy()])?.trim() == "simulator"
     );
