@@ -87,7 +87,8 @@ struct Bench<'a> {
 pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     let mut bed = Testbed::with(setup.options(3))?;
     let source = match arguments.data {
-        Data::Files => format!("{BUSYBOX} sleep 1000000"),
+        // On a busy machine, the default freeze is too short for the standby to catch up.
+        Data::Files => format!("--label shoal.copies.max-freeze=30s {BUSYBOX} sleep 1000000"),
         Data::Database => {
             (POSTGRES.load_image)(&bed)?;
             let size = 2 * arguments.megabytes + 2_000;
