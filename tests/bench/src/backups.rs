@@ -192,7 +192,8 @@ impl Bench<'_> {
             SCHEMA,
             &format!("insert into orders (status) select 'paid' from generate_series(1, {orders})"),
             "create index on orders (customer)",
-            "vacuum freeze analyze",
+            // Parallel workers need more shared memory than a container has.
+            "vacuum (freeze, analyze, parallel 0)",
             "checkpoint",
             "alter system reset wal_recycle",
             "select pg_reload_conf()",
