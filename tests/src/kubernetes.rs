@@ -11,7 +11,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Result, anyhow, ensure};
 
 use crate::image::BUSYBOX;
 use crate::wait::wait_for;
@@ -63,6 +63,11 @@ pub struct Workstation {
 impl Workstation {
     /// Starts shoal on all hosts, with the TLS API and the HTTP ingress.
     pub fn set_up(bed: &mut Testbed) -> Result<Self> {
+        Self::set_up_on(bed, bed.hosts().len())
+    }
+
+    /// Like [`Self::set_up`], on the first `members` hosts only.
+    pub fn set_up_on(bed: &mut Testbed, members: usize) -> Result<Self> {
         let certificates = bed.directory().join("certificates").display().to_string();
         std::fs::create_dir(&certificates)?;
         let (key, certificate) =
@@ -76,16 +81,16 @@ impl Workstation {
             "--certificates",
             &certificates,
         ];
-        for index in 0..bed.hosts().len() {
+        for index in 0..members {
             bed.host_mut(index).shoal_settings().flags.extend(flags.map(str::to_owned));
             bed.host(index).docker(["tag", BUSYBOX, "busybox:latest"])?;
         }
-        bed.shoal_up_all()?;
+        bed.shoal_up(members)?;
         let directory = bed.directory().join("workstation");
         crate::run::tool(["cp", "-r", FILES, &directory.to_string_lossy()])?;
         bed.host(0).shoal(["user", "add", "root", "--grant", "admin", "--no-invite"])?;
         let workstation = Self { host: 0, helm: helms().remove(0), directory };
-        for host in bed.hosts() {
+        for host in &bed.hosts()[..members] {
             let file = workstation.directory.join(format!("{}.kubeconfig", host.name()));
             bed.host(0).shoal([
                 "kubeconfig",
@@ -113,7 +118,7 @@ impl Workstation {
             self.directory.display(),
             host.name(),
             std::env::var("PATH")?,
-            crate::shoal::find_binary().context("shoal is not built")?.display(),
+            host.shoal_up_argv()?[0],
             self.helm,
             api = host.shoal_api().url(),
         );

@@ -73,6 +73,17 @@ impl Load {
         threads: usize,
         timeout: Duration,
     ) -> Result<Load> {
+        Self::with_pause(pid, targets, threads, timeout, PAUSE)
+    }
+
+    /// Like [`Self::with_timeout`], with a custom pause between a thread's requests.
+    pub fn with_pause(
+        pid: i32,
+        targets: &[SocketAddr],
+        threads: usize,
+        timeout: Duration,
+        pause: Duration,
+    ) -> Result<Load> {
         let stop = Arc::new(AtomicBool::new(false));
         let started_at = Instant::now();
         let threads = (0..threads)
@@ -96,7 +107,7 @@ impl Load {
                             }
                         }
                         report.slowest = report.slowest.max(sent_at.elapsed());
-                        std::thread::sleep(PAUSE);
+                        std::thread::sleep(pause);
                     }
                     report
                 })

@@ -39,14 +39,15 @@ if ! [ -e /data/pg/ready ]; then
     rm -rf /data/pg/*
     as_postgres initdb -N -D /data/pg --locale=C -E UTF8 -A trust && as_postgres touch /data/pg/ready || exit 1
 fi
+own_log=/log/writer-$(hostname)-$(date +%s)
 [ -z "$RATE" ] || while :; do
     as_postgres pgbench -n -h /tmp -c 4 -j 2 -R "$RATE" -T 86400 >/dev/null 2>&1
     sleep 0.1
 done &
 [ -z "$RATE" ] || while :; do
     while echo "insert into pgbench_history (delta, mtime) values (0, clock_timestamp())
-        returning extract(epoch from mtime::timestamptz);"; do usleep 50000; done |
-        psql -U postgres -h /tmp -XAtq -v ON_ERROR_STOP=1 >>/log/acknowledged 2>/dev/null
+        returning extract(epoch from mtime::timestamptz);"; do usleep $((RATE < 20 ? 1000000 / RATE : 50000)); done |
+        psql -U postgres -h /tmp -XAtq -v ON_ERROR_STOP=1 2>/dev/null | tee -a $own_log >>/log/acknowledged
     sleep 0.1
 done &
 exec su -s /bin/sh postgres -c 'exec postgres -D /data/pg -k /tmp -c listen_addresses= -c jit=off -c max_wal_size=512MB'

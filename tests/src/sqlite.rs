@@ -35,6 +35,7 @@ cat >/ask <<'END'
 exec sqlite3 -batch -bail -cmd '.timeout 30000' -cmd "attach '/history/history.db' as h" /data/accounts.db "$@"
 END
 chmod 755 /ask
+own_log=/log/writer-$(hostname)-$(date +%s)
 [ -z "$RATE" ] || while :; do
     while :; do
         echo "begin immediate;
@@ -44,7 +45,7 @@ chmod 755 /ask
             commit;
             select mtime from h.history where rowid = last_insert_rowid();" || break
         usleep $((1000000 / RATE))
-    done | /ask >>/log/acknowledged 2>/dev/null
+    done | /ask 2>/dev/null | tee -a $own_log >>/log/acknowledged
     sleep 0.1
 done &
 exec sleep 1000000

@@ -222,6 +222,17 @@ impl Testbed {
         })
     }
 
+    /// Returns the running hosts that have a floating address. With a wider scope than `host`, the kernel could use it as a source.
+    pub fn holders_of(&self, address: &str) -> Result<Vec<usize>> {
+        let (assigned, mut holders) = (format!("{address}/32 scope host"), Vec::new());
+        for host in self.running_hosts() {
+            if self.host(host).tool(&["ip", "address"])?.contains(&assigned) {
+                holders.push(host);
+            }
+        }
+        Ok(holders)
+    }
+
     /// The index of the running host that coordinates the service.
     pub fn coordinator_of(&self, service: &str) -> Result<usize> {
         let hosts = self.running_hosts();

@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use tests::{Nat, Options, Power, Site, Testbed, guard, removal, shoal};
+use tests::{Nat, Options, Power, Site, Testbed, cluster_endurance, guard, removal, shoal};
 
 /// Create, break and remove real Docker hosts on this machine.
 #[derive(Parser)]
@@ -54,6 +54,8 @@ enum Action {
     },
     /// Start engines only, in a uniquely named testbed that is removed when this process exits or is killed.
     Hold { hosts: usize },
+    /// Run all kinds of workloads through a seeded schedule of faults and operations, in a testbed of its own.
+    Endurance(cluster_endurance::Arguments),
     /// Remove everything.
     Down,
     /// Show the hosts and how to use them.
@@ -172,6 +174,7 @@ fn main() -> Result<()> {
             up(options, no_shoal)
         }
         Action::Hold { hosts } => hold(hosts),
+        Action::Endurance(arguments) => cluster_endurance::run(&arguments),
         Action::Sweep => {
             let swept = removal::sweep()?;
             println!("removed {} abandoned testbeds: {}", swept.len(), swept.join(" "));
@@ -249,6 +252,7 @@ fn apply(mut bed: Testbed, action: Action) -> Result<()> {
         Action::UnhangEngine { host } => change(&mut bed, host)?.unhang_engine()?,
         Action::Up { .. }
         | Action::Hold { .. }
+        | Action::Endurance(_)
         | Action::Down
         | Action::Status
         | Action::Sweep

@@ -46,20 +46,9 @@ fn ports_routes_and_the_api_follow_a_floating_address() -> Result<()> {
 
     bed.host_mut(first).kill_shoal()?;
     wait_for("the address to expire", secs(60), || {
-        require(holders(&bed, &address)?.is_empty(), "it is assigned")
+        require(bed.holders_of(&address)?.is_empty(), "it is assigned")
     })?;
     bed.done()
-}
-
-/// With a wider scope than `host`, the kernel could use the address as a source.
-fn holders(bed: &Testbed, address: &str) -> Result<Vec<usize>> {
-    let mut holders = Vec::new();
-    for host in bed.running_hosts() {
-        if bed.host(host).tool(&["ip", "address"])?.contains(&format!("{address}/32 scope host")) {
-            holders.push(host);
-        }
-    }
-    Ok(holders)
 }
 
 /// Waits until the client is served and one of `expected` is the only holder, and returns it.
@@ -69,7 +58,7 @@ fn wait_served(bed: &Testbed, address: &str, ca: &str, expected: &[usize]) -> Re
         $curl --fail "http://$0:8000/"
         echo "$1" | $curl --cacert /proc/self/fd/0 "https://$0:2376/_ping""#;
     wait_for("the address to answer", secs(90), || {
-        let holders = holders(bed, address)?;
+        let holders = bed.holders_of(address)?;
         ensure!(holders.len() == 1 && expected.contains(&holders[0]), "held by {holders:?}");
         bed.host(CLIENT).tool(&["sh", "-c", script, address, ca])?;
         Ok(holders[0])

@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
+use tests::receiver::Receiver;
 use tests::{Options, Testbed, secs, wait_for, wait_for_text};
 
 fn wait_status(bed: &Testbed, host: usize, text: &str) -> Result<String> {
@@ -15,18 +16,8 @@ fn create(bed: &Testbed, name: &str, flags: &[&str], command: &[&str]) -> Result
 
 /// Adds a notification target with a receiver on h1, and waits for a message with this text.
 fn wait_notification(bed: &Testbed, text: &str) -> Result<String> {
-    let host = bed.host(1);
-    let (root, address) = (host.directory().join("receiver"), format!("{}:8099", host.address()));
-    std::fs::create_dir_all(root.join("cgi-bin"))?;
-    std::fs::write(root.join("url"), format!("http://{address}/cgi-bin/hook"))?;
-    let script = "#!/bin/sh\nhead -c $CONTENT_LENGTH >>../messages; printf 'Content-Type: text/plain\\r\\n\\r\\n'";
-    std::fs::write(root.join("cgi-bin/hook"), script)?;
-    let root = root.display();
-    let serve =
-        format!("chmod +x {root}/cgi-bin/hook; exec busybox httpd -f -p {address} -h {root}");
-    host.spawn("receiver", &["sh".into(), "-c".into(), serve], &[])?;
-    host.shoal(["notify", "add", "ops", "--format=json", &format!("--url-file={root}/url")])?;
-    wait_for_text(text, secs(150), || Ok(std::fs::read_to_string(format!("{root}/messages"))?))
+    let receiver = Receiver::start(bed.host(1), bed.host(1))?;
+    wait_for_text(text, secs(150), || receiver.messages())
 }
 
 #[test]
