@@ -38,6 +38,7 @@ pub(crate) struct Channel {
     attempt: Option<Attempt>,
     next_attempt: Instant,
     outage: Option<ReceiverOutage>,
+    was_minority: bool,
 }
 
 #[derive(Debug)]
@@ -141,7 +142,11 @@ impl Channel {
     ) {
         let (at, failure) = (observation.at, self.log.failure.as_ref());
         self.outage.take_if(|outage| outage.sequence != self.log.sequence);
-        if failure.is_none() && observation.has_majority() && self.outage.take().is_some() {
+        let is_minority = observation.snapshot.is_minority();
+        let was_minority = std::mem::replace(&mut self.was_minority, is_minority);
+        let was_cut_off =
+            failure.is_none() && observation.has_majority() && self.outage.take().is_some();
+        if was_cut_off || was_minority && !is_minority {
             // This host has just rejoined, and may still see some of the others as down.
             self.next_attempt = self.next_attempt.max(at + MIN_PAUSE);
         }

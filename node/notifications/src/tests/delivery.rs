@@ -52,6 +52,20 @@ fn short_and_planned_outages_wait_and_a_minority_says_so() {
 }
 
 #[test]
+fn a_host_that_rejoins_announces_only_what_outlasts_its_return() {
+    for (lasts, expected) in [(4, &[][..]), (20, &["0: firing h2"])] {
+        let mut cluster = Cluster::new(1);
+        cluster.view.quorum = (1, 3);
+        cluster.view.alerts = vec![alert(Host, "h2")];
+        assert_eq!(cluster.pass(45), NONE);
+        cluster.view.quorum = (2, 3);
+        assert_eq!(cluster.pass(lasts), expected);
+        cluster.view.alerts.clear();
+        assert_eq!(cluster.pass(20), NONE);
+    }
+}
+
+#[test]
 fn a_recovery_takes_no_young_problem_along() {
     let mut cluster = with_outage(1);
     cluster.pass(60);
