@@ -107,6 +107,15 @@ pub(super) fn judge(notices: &[Notice], first: usize, is_fault: bool) -> Result<
     Ok(())
 }
 
+/// Judges the notices of a step that has affected only one host.
+pub(super) fn judge_hosts(notices: &[Notice], affected: &str) -> Result<()> {
+    for notice in notices.iter().filter(|notice| notice.kind == "host") {
+        let is_alarm = notice.state != State::Resolved;
+        ensure!(!is_alarm || notice.subject == affected, "a false alarm: {notice:?}");
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -127,6 +136,7 @@ mod tests {
         let once =
             notices(&[("a", "firing"), ("a", "firing"), ("b", "ongoing"), ("c", "resolved")]);
         assert!(judge(&once, 0, true).is_ok());
+        assert!(judge_hosts(&once, "h1").is_ok() && judge_hosts(&once, "h2").is_err());
         assert!(judge(&once, 0, false).is_err(), "there was no fault");
         assert!(judge(&notices(&[("a", "firing"), ("b", "firing")]), 1, true).is_err());
         assert!(judge(&notices(&[("a", "resolved")]), 0, true).is_err());

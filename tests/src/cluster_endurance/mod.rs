@@ -61,6 +61,9 @@ pub fn run(arguments: &Arguments) -> Result<()> {
     for step in schedule::draw(*seed).take_while(|_| now() < started + secs(minutes * 60)) {
         run.take(step);
     }
+    if run.baseline.is_none() {
+        print("the run was shorter than a round, so the resource levels are not judged");
+    }
     run.take(Step::Audit);
     run.finish()
 }
@@ -138,7 +141,7 @@ impl Run {
             let result = self.check_database(index, since, &tolerance);
             results.extend(self.record(&self.cluster.databases[index].service.clone(), result));
         }
-        let result = self.check_alerts(&tolerance);
+        let result = self.check_alerts(host, &tolerance);
         results.extend(self.record("alerts", result));
         let result = self.check_conflict_copies();
         results.extend(self.record("conflict copies", result));
@@ -217,13 +220,16 @@ impl Run {
         Ok(format!("{} paused {pause:.1?}, lost {}", loaded.service, missing.len()))
     }
 
-    fn check_alerts(&mut self, tolerance: &Tolerance) -> Result<String> {
+    fn check_alerts(&mut self, host: Option<usize>, tolerance: &Tolerance) -> Result<String> {
         let resolved = wait_for("all alerts to be resolved", TIMEOUT, || {
             alerts::require_resolved(&self.cluster.notices()?)
         });
         let notices = self.cluster.notices()?;
         let first = std::mem::replace(&mut self.notices, notices.len());
         alerts::judge(&notices, first, tolerance.is_fault)?;
+        if let Some(host) = host {
+            alerts::judge_hosts(&notices[first..], &self.cluster.bed.host(host).name())?;
+        }
         resolved?;
         let new = Vec::from_iter(notices[first..].iter().map(ToString::to_string));
         Ok(format!("alerts [{}]", new.join(", ")))
