@@ -77,7 +77,7 @@ fn draw_round(round: usize, random: &mut ChaCha8Rng) -> Vec<Step> {
         Step::Restore([POSTGRES, SQLITE][round % 2]),
         Step::PacketLoss,
     ];
-    let groups: [&[fn(Target) -> Step]; 3] = [
+    let groups: [&[TargetedStep]; 3] = [
         &[Step::Crash, Step::CrashAndRelease, Step::Partition],
         &[Step::Reboot, Step::KillShoal, Step::RestartEngine],
         &[Step::Drain, Step::Drain],
@@ -91,6 +91,8 @@ fn draw_round(round: usize, random: &mut ChaCha8Rng) -> Vec<Step> {
     steps.push(Step::Audit);
     steps
 }
+
+type TargetedStep = fn(Target) -> Step;
 
 #[cfg(test)]
 mod tests {
