@@ -133,6 +133,8 @@ pub enum Feature {
     HostProcesses,
     /// The containers of `shoal run`. Older members would start one without its client, and again after a failover.
     OneOffs,
+    /// Backups of local volumes and bind mounts. Older members ignore the labels.
+    PinnedBackups,
 }
 
 impl Feature {
@@ -198,7 +200,8 @@ impl Feature {
             | Self::UpdateStrategies
             | Self::RenamedPods
             | Self::HostProcesses
-            | Self::OneOffs => 20,
+            | Self::OneOffs
+            | Self::PinnedBackups => 20,
         }
     }
 }

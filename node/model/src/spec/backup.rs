@@ -1,4 +1,4 @@
-//! The labels with which a service chooses its backup targets, overrides their settings, or adds a dump.
+//! The labels with which a service chooses its backup targets, overrides their settings, or adds a dump or pinned data.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use membership::time::{Millis, Wall};
 
 use super::lifecycle::parse_command;
 use super::schedule::Schedule;
-use super::schema::SubmittedSpec;
+use super::schema::{Mount, SubmittedSpec};
 use super::{SpecError, invalid};
 use crate::units::parse_duration;
 
@@ -23,7 +23,13 @@ pub const VOLUMES: &str = "shoal.backup.volumes";
 pub const DUMP: &str = "shoal.backup.dump";
 /// Service label: The time limit of the dump and its upload: `1s` to `12h`, by default `1h`.
 pub const DUMP_TIMEOUT: &str = "shoal.backup.dump.timeout";
-pub const LABELS: [&str; 6] = [TARGETS, SCHEDULE, KEEP, VOLUMES, DUMP, DUMP_TIMEOUT];
+/// Service label: The comma-separated container paths of [pinned data](docs/operations/backup.md#pinned-data) that is
+/// backed up as of one moment.
+pub const PATHS: &str = "shoal.backup.paths";
+/// Service label: Like `shoal.backup.paths`, for files that may change while they are read.
+pub const LIVE_PATHS: &str = "shoal.backup.paths.live";
+pub const LABELS: [&str; 8] =
+    [TARGETS, SCHEDULE, KEEP, VOLUMES, DUMP, DUMP_TIMEOUT, PATHS, LIVE_PATHS];
 
 /// Each replica's dump has a record on every node.
 pub const MAX_DUMPED_REPLICAS: u32 = 64;
@@ -42,6 +48,22 @@ pub struct BackupPolicy {
     pub keep: Option<u32>,
     pub skips_volumes: bool,
     pub dump: Option<DumpHook>,
+    /// One for each of the labels [`PATHS`] and [`LIVE_PATHS`] that is set.
+    pub pinned: Vec<PinnedData>,
+}
+
+/// Data on the host of a pinned service.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PinnedData {
+    /// The names of local volumes, and the host's directories; see [`is_directory`].
+    pub sources: BTreeSet<String>,
+    /// Files are read while they may change, instead of as of one moment.
+    pub is_live: bool,
+}
+
+/// Whether the source of a mount is a directory of the host, rather than the name of a volume.
+pub fn is_directory(source: &str) -> bool {
+    source.starts_with('/')
 }
 
 /// A command in a task's container whose standard output is the backup.
@@ -66,7 +88,20 @@ impl BackupPolicy {
         let includes_volumes = parse_label(spec, VOLUMES, |text| {
             text.parse::<bool>().map_err(|_| format!("expected true or false, got {text:?}"))
         })?;
+        let mut pinned = Vec::new();
+        for (label, is_live) in [(PATHS, false), (LIVE_PATHS, true)] {
+            let sources = parse_label(spec, label, |text| {
+                text.split(',').map(|path| find_source(spec, path.trim())).collect()
+            })?;
+            pinned.extend(sources.map(|sources| PinnedData { sources, is_live }));
+        }
+        if let [whole, live] = pinned.as_slice()
+            && let Some(source) = whole.sources.intersection(&live.sources).next()
+        {
+            return Err(invalid(format!("only one of {PATHS} and {LIVE_PATHS} can name {source}")));
+        }
         Ok(Self {
+            pinned,
             targets: parse_label(spec, TARGETS, parse_targets)?,
             schedule: parse_label(spec, SCHEDULE, |text| {
                 check_schedule(text, "UTC").map(|()| text.to_owned())
@@ -76,6 +111,38 @@ impl BackupPolicy {
             dump: command.map(|command| DumpHook { command, timeout }),
         })
     }
+
+    pub fn pinned_sources(&self) -> impl Iterator<Item = &String> {
+        self.pinned.iter().flat_map(|data| &data.sources)
+    }
+}
+
+/// Returns the volume or the host's directory that is mounted at a path of the container.
+fn find_source(spec: &SubmittedSpec, path: &str) -> Result<String, String> {
+    let mounts = &spec.container().mounts;
+    let is_at_path =
+        |mount: &&Mount| mount.target.trim_end_matches('/') == path.trim_end_matches('/');
+    let Some(mount) = mounts.iter().find(is_at_path) else {
+        let targets = Vec::from_iter(mounts.iter().map(|mount| mount.target.as_str()));
+        return Err(format!(
+            "nothing is mounted at {path:?}. Name the paths of mounts in the container: {}",
+            if targets.is_empty() { "the service has none".to_owned() } else { targets.join(", ") }
+        ));
+    };
+    let (source, driver) =
+        (mount.source.trim_end_matches('/'), &mount.volume_options.driver_config);
+    let reason = if !matches!(mount.kind.as_str(), "bind" | "volume") {
+        "is neither a volume nor a bind mount"
+    } else if source.is_empty() {
+        "is an anonymous volume, or the host's root directory"
+    } else if source.contains("{{") {
+        "has a template as its source"
+    } else if !matches!(driver.name.as_str(), "" | "local") || !driver.options.is_empty() {
+        "is a volume with a driver or options. Use a bind mount for a directory of the host"
+    } else {
+        return Ok(source.to_owned());
+    };
+    Err(format!("{path} {reason}"))
 }
 
 fn parse_label<T>(

@@ -200,6 +200,11 @@ impl ServiceSpec {
         })
     }
 
+    /// The constraint that keeps all tasks on one host.
+    pub fn pin(&self) -> Option<&Constraint> {
+        self.constraints.iter().find(|constraint| constraint.names_one_host())
+    }
+
     /// The named volumes that stay on their host when a replica moves.
     pub fn plain_volumes(&self) -> Vec<&str> {
         let plain = self.local_volumes.iter().filter(|name| !self.is_replicated(name));
