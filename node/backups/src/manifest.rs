@@ -99,12 +99,15 @@ pub struct Stream {
     /// The bytes that the stream has added to a restic repository.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) added: Option<u64>,
+    /// The directory of a restic snapshot that has the files, unless it is that of a volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) root: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum StreamKind {
-    /// A tar archive, named after its volume.
+    /// A tar archive, named after its volume or after the absolute path of a host's directory.
     Volume,
     /// The output of a hook, named after its service.
     Dump,

@@ -5,6 +5,7 @@
 //! when it could not read some files, so a snapshot alone proves nothing.
 
 mod catalog;
+mod files;
 mod location;
 mod maintenance;
 mod process;
@@ -15,8 +16,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::Deserialize;
+use shoal_model::spec::backup::is_directory;
 use shoal_secrets::secret_key::SecretKey;
-use shoal_system::task::spawn_blocking;
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard};
 use tokio::time::timeout;
 
@@ -25,15 +26,17 @@ pub use self::location::{RestLocation, ResticBackend, ResticLocation};
 pub(crate) use self::process::Process;
 pub use self::process::restic_version;
 use self::process::{Input, Launcher};
-use crate::manifest::{DATA, MANIFESTS, MARKER, ObjectSizes, series_prefix};
-use crate::{BackupId, Error, Stream, StreamKind};
+pub(crate) use self::reading::ChunkWriter;
+use crate::cipher::random_bytes;
+use crate::manifest::{MANIFESTS, MARKER, ObjectSizes};
+use crate::storage::Storage;
+use crate::{BackupId, Error, Location, Stream, StreamKind};
 
 /// The directory of a volume's files, on the host and in its snapshot.
-const VOLUME_ROOT: &str = "_data";
+pub(crate) const VOLUME_ROOT: &str = "_data";
 /// The parts of a volume's stream.
 const FILES_PART: usize = 0;
 const OUTLINE_PART: usize = 1;
-const OUTLINE_FILE: &str = "outline";
 /// restic retries an unreachable server for up to 15 minutes for each request.
 const READ_TIMEOUT: Duration = Duration::from_secs(300);
 /// For a small object. restic first loads the index of the whole repository.
@@ -75,11 +78,21 @@ impl StreamRef<'_> {
     /// The tag by which people find the stream's snapshots.
     fn label(&self) -> String {
         let kind = match self.stream.kind {
+            StreamKind::Volume if is_directory(&self.stream.name) => "directory",
             StreamKind::Volume => "volume",
             StreamKind::Dump => "dump",
             StreamKind::State => "state",
         };
-        format!("{kind}={}", self.stream.name)
+        self.label_as(kind)
+    }
+
+    /// restic splits a tag at commas.
+    fn label_as(&self, kind: &str) -> String {
+        format!("{kind}={}", self.stream.name.replace(',', "_"))
+    }
+
+    fn root(&self) -> &str {
+        self.stream.root.as_deref().unwrap_or(VOLUME_ROOT)
     }
 
     fn tags(&self, part: usize, label: String) -> [String; 3] {
@@ -99,6 +112,12 @@ fn backup_arguments(host: &str, tags: &[String], file: Option<&str>) -> Vec<Stri
     arguments
 }
 
+/// `restic forget` groups snapshots by their paths. With a name of its own, a snapshot survives a policy such as
+/// `--keep-daily`, which would otherwise keep one manifest a day for all series together.
+fn unique_file(stem: &str) -> Result<String, Error> {
+    Ok(format!("{stem}-{:016x}", u64::from_be_bytes(random_bytes()?)))
+}
+
 impl Restic {
     pub(crate) fn new(
         location: &ResticLocation,
@@ -116,10 +135,19 @@ impl Restic {
             Err(Error::NoRepository(_)) => {}
             opened => return opened.map(|()| false),
         }
-        // restic would create the directory, for example below the mount point of a share that is not mounted.
-        if let ResticBackend::Directory(path) = &self.launcher.backend {
-            let found = self.limit(READ_TIMEOUT, async { Ok(tokio::fs::read_dir(path).await) });
-            drop(found.await?.map_err(|error| self.launcher.error("create", error))?);
+        // restic would create a mistyped bucket, or a directory below the mount point of a share that is not mounted.
+        match &self.launcher.backend {
+            ResticBackend::Directory(path) => {
+                let found = self.limit(READ_TIMEOUT, async { Ok(tokio::fs::read_dir(path).await) });
+                let missing = |error| {
+                    self.launcher.error("use", format!("the directory must exist: {error}"))
+                };
+                drop(found.await?.map_err(missing)?);
+            }
+            ResticBackend::S3(s3) => {
+                drop(Storage::new(&Location::S3(s3.clone()))?.list("keys/").await?)
+            }
+            _ => {}
         }
         self.limit(READ_TIMEOUT, self.run("create", &["init"])).await.map(|_| true)
     }
@@ -231,7 +259,7 @@ impl Restic {
     }
 
     async fn store_tags(&self, host: &str, tags: &[String]) -> Result<String, Error> {
-        let arguments = backup_arguments(host, tags, Some("README"));
+        let arguments = backup_arguments(host, tags, Some(&unique_file("README")?));
         let input = Input::Bytes(b"The tags of this snapshot describe backups of shoal.\n");
         Ok(self.limit(WRITE_TIMEOUT, self.back_up(&arguments, input)).await?.snapshot_id)
     }
@@ -286,62 +314,5 @@ impl Restic {
         let summary = self.summarise(process).await?;
         self.invalidate_catalog().await;
         Ok(summary.added_bytes())
-    }
-
-    /// Stores the files of a volume, which must not change meanwhile. Returns the length of its archive, and the number of
-    /// bytes that it has added to the repository.
-    pub(crate) async fn put_volume(
-        &self,
-        at: StreamRef<'_>,
-        data: &Path,
-    ) -> Result<(u64, u64), Error> {
-        let (Some(parent), true) = (data.parent(), data.ends_with(VOLUME_ROOT)) else {
-            return Err(Error::internal(format!("{} is not a volume's directory", data.display())));
-        };
-        let path = data.to_owned();
-        let outlining = spawn_blocking(move || shoal_volume_sync::outline(&path));
-        let outline = outlining.await.map_err(Error::internal)?.map_err(Error::internal)?;
-
-        let mut arguments = backup_arguments("shoal", &at.tags(FILES_PART, at.label()), None);
-        // restic skips a file whose size, times and inode are as in the parent. `--ignore-ctime` would extend that to
-        // copies of a volume, but would miss a change that keeps the size and the modification time.
-        arguments.push(
-            self.find_parent(at, data)
-                .await?
-                .map_or("--force".into(), |id| format!("--parent={id}")),
-        );
-        arguments.push(VOLUME_ROOT.into());
-        let files = self.back_up(&arguments, Input::Directory(parent)).await;
-        // A failure may leave a partial snapshot, which the caller deletes.
-        self.invalidate_catalog().await;
-        let files = files?;
-        if files.total_files_processed != outline.files {
-            let (stored, all) = (files.total_files_processed, outline.files);
-            return Err(self
-                .launcher
-                .error("write to", format!("restic stored {stored} of {all} files")));
-        }
-        let tags = at.tags(OUTLINE_PART, format!("outline={}", at.stream.name));
-        let arguments = backup_arguments("shoal", &tags, Some(OUTLINE_FILE));
-        let stored = self.back_up(&arguments, Input::Bytes(&outline.encoded)).await?;
-        self.invalidate_catalog().await;
-        Ok((outline.archive_bytes, files.added_bytes() + stored.added_bytes()))
-    }
-
-    /// restic's own choice needs the same path each time, which the snapshots of a volume do not have. It could also be a
-    /// failed attempt, whose files may have changed while they were read.
-    async fn find_parent(&self, at: StreamRef<'_>, data: &Path) -> Result<Option<String>, Error> {
-        let (prefix, label) = (series_prefix(DATA, at.backup.series), at.label());
-        let objects = &self.catalog().await?.objects;
-        let is_complete = |id: BackupId| objects.contains_key(&id.name_in(MANIFESTS));
-        let earlier = objects.iter().filter(|(name, snapshot)| {
-            name.starts_with(&prefix)
-                && snapshot.has_tag(&label)
-                && BackupId::from_object_name(name).is_some_and(is_complete)
-        });
-        // Of equal candidates, this returns the last.
-        let parent = earlier
-            .max_by_key(|(_, snapshot)| snapshot.paths.iter().flatten().any(|path| path == data));
-        Ok(parent.map(|(_, snapshot)| snapshot.id.clone()))
     }
 }

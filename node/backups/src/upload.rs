@@ -5,13 +5,14 @@ use std::path::Path;
 
 use futures_util::FutureExt;
 use shoal_system::clock::wall_now;
-use shoal_system::task::spawn_task;
+use shoal_system::task::{spawn_blocking, spawn_task};
+use tokio::sync::mpsc;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::cipher::MAX_CONTENT_BYTES;
 use crate::manifest::MANIFESTS;
 use crate::repository::CONCURRENT_PARTS;
-use crate::restic::{Process, StreamRef};
+use crate::restic::{ChunkWriter, Process, StreamRef, VOLUME_ROOT};
 use crate::{Error, Manifest, Repository, Stream, StreamKind};
 
 /// A backup in progress. If it is dropped, a later backup of its series deletes its parts.
@@ -58,6 +59,7 @@ impl Upload {
             bytes: 0,
             parts: Vec::new(),
             added: None,
+            root: None,
         });
         Ok(())
     }
@@ -82,21 +84,61 @@ impl Upload {
         Ok(())
     }
 
-    /// Ends the current stream, and stores the files of a volume in a restic repository. They must not change meanwhile.
+    /// Ends the current stream, and stores the files of a volume. They must not change meanwhile.
     ///
     /// # Errors
     /// The target fails, or a file cannot be read.
     pub async fn write_volume(&mut self, name: &str, data: &Path) -> Result<(), Error> {
+        self.write_directory(name, data, false).await
+    }
+
+    /// Like [`Self::write_volume`], but the files may change if `is_live`.
+    ///
+    /// # Errors
+    /// The target fails, or a file cannot be read.
+    pub async fn write_directory(
+        &mut self,
+        name: &str,
+        data: &Path,
+        is_live: bool,
+    ) -> Result<(), Error> {
         self.start_stream(StreamKind::Volume, name).await?;
         self.note_time();
-        let stored = match self.repository.storage.restic() {
-            Some(restic) => restic.put_volume(self.stream_ref()?, data).boxed().await,
-            None => Err(Error::internal("the target stores only archives")),
+        let written = if self.repository.is_restic() {
+            self.write_files(data, is_live).boxed().await
+        } else {
+            self.write_archive(data, is_live).boxed().await
         };
-        let (bytes, added) = stored.inspect_err(|error| self.failure = Some(error.clone()))?;
+        written.inspect_err(|error| self.failure = Some(error.clone()))
+    }
+
+    async fn write_files(&mut self, data: &Path, is_live: bool) -> Result<(), Error> {
+        let root = data.file_name().and_then(|name| name.to_str());
+        let root =
+            root.ok_or_else(|| Error::internal(format!("{} has no usable name", data.display())))?;
+        self.current_stream()?.root = (root != VOLUME_ROOT).then(|| root.to_owned());
+        let restic =
+            self.repository.storage.restic().ok_or_else(|| Error::internal("it needs restic"))?;
+        let (bytes, added) = restic.put_directory(self.stream_ref()?, data, is_live).await?;
         let stream = self.current_stream()?;
         (stream.bytes, stream.parts, stream.added) = (bytes, vec![0; 2], Some(added));
         Ok(())
+    }
+
+    async fn write_archive(&mut self, data: &Path, is_live: bool) -> Result<(), Error> {
+        let ((sender, mut chunks), data) = (mpsc::channel(CONCURRENT_PARTS), data.to_owned());
+        let exporting = spawn_blocking(move || {
+            let out = &mut ChunkWriter(sender);
+            if is_live {
+                shoal_volume_sync::export_live(&data, out)
+            } else {
+                shoal_volume_sync::export(&data, out, &mut |_| {})
+            }
+        });
+        while let Some(chunk) = chunks.recv().await {
+            self.write(&chunk).await?;
+        }
+        exporting.await.map_err(Error::internal)?.map(drop).map_err(Error::internal)
     }
 
     fn note_time(&mut self) {

@@ -8,13 +8,15 @@ mod acl;
 mod export;
 mod header;
 mod import;
+mod live;
 mod outline;
 mod reader;
 mod sparse;
 
 pub use export::{export, outline};
 pub use import::import;
-pub use outline::{Outline, fill_outline, find_in_outline};
+pub use live::{Survey, export_live};
+pub use outline::{Outline, OutlinedFile, fill_outline, find_in_outline};
 
 use crate::Error;
 

@@ -12,13 +12,13 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use shoal_system::task::spawn_blocking;
-use shoal_volume_sync::{fill_outline, find_in_outline};
+use shoal_volume_sync::{OutlinedFile, fill_outline, find_in_outline};
 use tokio::sync::mpsc;
 use tokio::task::JoinError;
 use tokio::time::timeout;
 
 use super::process::{Input, Launcher, Process};
-use super::{FILES_PART, OUTLINE_FILE, OUTLINE_PART, Restic, StreamRef, VOLUME_ROOT};
+use super::{FILES_PART, OUTLINE_PART, Restic, StreamRef};
 use crate::{Error, StreamKind};
 
 const CHUNK_BYTES: usize = 256 * 1024;
@@ -28,7 +28,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 type Chunks = BoxStream<'static, Result<Bytes, Error>>;
 
-struct ChunkWriter(mpsc::Sender<Bytes>);
+/// Blocks while the channel is full.
+pub(crate) struct ChunkWriter(pub(crate) mpsc::Sender<Bytes>);
 
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
@@ -42,7 +43,12 @@ impl Write for ChunkWriter {
 }
 
 /// Copies restic's output, or fills an outline with it. The output is read to its end, so that restic's exit code is its own.
-fn convert(outline: Option<&[u8]>, from: &mut dyn Read, to: ChunkWriter) -> Result<(), String> {
+fn convert(
+    outline: Option<&[u8]>,
+    root: &str,
+    from: &mut dyn Read,
+    to: ChunkWriter,
+) -> Result<(), String> {
     let reader = to.0.clone();
     let mut out = BufWriter::with_capacity(CHUNK_BYTES, to);
     let Some(outline) = outline else {
@@ -50,7 +56,7 @@ fn convert(outline: Option<&[u8]>, from: &mut dyn Read, to: ChunkWriter) -> Resu
             .and_then(|_| out.flush())
             .map_err(|error| error.to_string());
     };
-    let filled = fill_outline(outline, VOLUME_ROOT, from, &mut out);
+    let filled = fill_outline(outline, root, from, &mut out);
     if !reader.is_closed() {
         io::copy(from, &mut io::sink()).map_err(|error| error.to_string())?;
     }
@@ -106,8 +112,10 @@ impl Restic {
             process.stdout.take().ok_or_else(|| Error::internal("restic has no output"))?;
         let mut output = File::from(stdout.into_owned_fd().map_err(Error::internal)?);
         let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS);
-        let converting =
-            spawn_blocking(move || convert(outline.as_deref(), &mut output, ChunkWriter(sender)));
+        let root = path.to_string_lossy().into_owned();
+        let converting = spawn_blocking(move || {
+            convert(outline.as_deref(), &root, &mut output, ChunkWriter(sender))
+        });
         let converting = Box::pin(converting);
         let download = Download { launcher, process, chunks, converting, name, expected, bytes: 0 };
         Ok(stream::try_unfold(download, Download::next_chunk).boxed())
@@ -115,7 +123,14 @@ impl Restic {
 
     async fn read_outline(&self, at: StreamRef<'_>) -> Result<Vec<u8>, Error> {
         let name = at.backup.part_name(at.index, OUTLINE_PART);
-        let chunks = self.dump(name, OUTLINE_FILE.as_ref(), None, None).await?;
+        let path = self
+            .catalog()
+            .await?
+            .objects
+            .get(&name)
+            .and_then(|snapshot| snapshot.paths.as_ref()?.first().cloned());
+        let path = path.ok_or_else(|| Error::Missing(name.clone()))?;
+        let chunks = self.dump(name, &path, None, None).await?;
         Ok(chunks.try_collect::<Vec<_>>().await?.concat())
     }
 
@@ -125,7 +140,7 @@ impl Restic {
             _ if at.stream.parts.is_empty() => Ok(stream::empty().boxed()),
             StreamKind::Volume => {
                 let outline = self.read_outline(at).await?;
-                self.dump(name, VOLUME_ROOT.as_ref(), Some(outline), bytes).await
+                self.dump(name, at.root().as_ref(), Some(outline), bytes).await
             }
             _ => self.dump(name, at.stream.name.as_ref(), None, bytes).await,
         }
@@ -142,8 +157,11 @@ impl Restic {
         let path = PathBuf::from_iter(path.components().filter(is_name));
         let outline = self.read_outline(at).await?;
         let found = find_in_outline(&outline, path.as_os_str().as_bytes());
-        let Some(len) = found.map_err(Error::internal)? else { return Ok(None) };
+        let Some(OutlinedFile { len, has_changed }) = found.map_err(Error::internal)? else {
+            return Ok(None);
+        };
         let name = at.backup.part_name(at.index, FILES_PART);
-        Ok(Some((len, self.dump(name, &Path::new(VOLUME_ROOT).join(path), None, Some(len)).await?)))
+        let expected = (!has_changed).then_some(len);
+        Ok(Some((len, self.dump(name, &Path::new(at.root()).join(path), None, expected).await?)))
     }
 }

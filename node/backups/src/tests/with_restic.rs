@@ -167,6 +167,54 @@ async fn a_repository_is_created_only_in_an_existing_directory_and_belongs_to_on
 }
 
 #[tokio::test]
+async fn the_latest_backup_survives_a_count_policy_of_plain_restic() {
+    let fixture = Fixture::new(false).await;
+    let (backup, repository) = (fixture.back_up(1).await, fixture.open().await);
+    let mut upload = repository.begin(&owner(), "other", Wall(MINUTE)).await.unwrap();
+    fs::create_dir(fixture.path("other")).unwrap();
+    upload.write_volume("other", &fixture.path("other")).await.unwrap();
+    upload.finish().await.unwrap();
+    fixture.run("forget --keep-daily 7");
+    let repository = fixture.open().await;
+    assert_eq!(repository.list().await.unwrap().backups.len(), 2);
+    let chunks: Vec<_> = TryStreamExt::try_collect(repository.read(&backup, 0)).await.unwrap();
+    assert!(chunks.concat() == fixture.export());
+}
+
+#[tokio::test]
+async fn live_files_return_as_they_were_at_the_end_although_a_pass_was_partial() {
+    let fixture = Fixture::new(false).await;
+    let data = fixture.path("-photos");
+    fs::create_dir(&data).unwrap();
+    for name in ["kept", "log", "removed"] {
+        fs::write(data.join(name), name).unwrap();
+    }
+    // The first pass is partial, and too much changes during the second. restic runs in the fixture's directory.
+    let script = r#"restic "$@" || exit
+        case "$*" in *-photos) echo "$*" >>passes; echo more >>./-photos/log; rm -f ./-photos/removed
+            case $(wc -l <passes) in 1) exit 3;; 2) truncate -s 17M ./-photos/video;; esac
+        esac"#;
+    let repository = fixture.open_with(script).await;
+    let mut upload = repository.begin(&owner(), "live/app", Wall(MINUTE)).await.unwrap();
+    upload.write_directory("/srv/a,b", &data, true).await.unwrap();
+    let backup = upload.finish().await.unwrap();
+    let passes = fs::read_to_string(fixture.path("passes")).unwrap();
+    assert_eq!((passes.lines().count(), passes.matches("--parent").count()), (3, 2), "{passes}");
+
+    let mut expected = Vec::new();
+    shoal_volume_sync::export(&data, &mut expected, &mut |_| {}).unwrap();
+    let repository = fixture.open().await;
+    repository.free_space(Wall(DAY)).await.unwrap();
+    let chunks: Vec<_> = TryStreamExt::try_collect(repository.read(&backup, 0)).await.unwrap();
+    assert!(chunks.concat() == expected);
+    let (_, log) = repository.read_file(&backup, 0, "log".as_ref()).await.unwrap().unwrap();
+    let log: Vec<_> = TryStreamExt::try_collect(log).await.unwrap();
+    assert_eq!(log.concat(), b"logmore\nmore\n");
+    fixture.run("restore latest --tag directory=/srv/a_b --target out");
+    assert_eq!(fs::read(fixture.path("out/-photos/kept")).unwrap(), b"kept");
+}
+
+#[tokio::test]
 async fn a_volume_returns_as_its_exact_archive_and_plain_restic_restores_its_files() {
     let fixture = Fixture::new(false).await;
     let data = fixture.path("db/_data");

@@ -1,6 +1,6 @@
 //! Writes a directory as a pax archive.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::ops::Range;
@@ -10,15 +10,18 @@ use std::path::Path;
 use rustix::fs::{OFlags, readlinkat};
 
 use super::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, NAME, SIZE, UID, XATTR};
+use super::live::Survey;
 use super::outline::{MAGIC, Outline, Record};
 use super::sparse::SparseMap;
 use super::{ALLOCATED, CHUNK, acl};
 use crate::Error;
 use crate::metadata::FileMeta;
-use crate::tree::{FileKind, Tree, TreeEntry};
+use crate::tree::{FileKind, FileStamp, Tree, TreeEntry, is_gone};
 
 /// busybox skips longer extended headers.
 const BUSYBOX_RECORDS: usize = 4095;
+/// A directory in which new names keep appearing is walked this often.
+const LIVE_WALKS: usize = 5;
 
 /// Writes a quiescent directory as a tar archive, with names relative to `./`. Sockets, devices and mounts are skipped.
 /// `progress` receives the number of archive bytes so far, and the total is returned.
@@ -31,7 +34,7 @@ pub fn export(
     out: &mut dyn Write,
     progress: &mut dyn FnMut(u64),
 ) -> Result<u64, Error> {
-    write_archive(data, out, progress, false).map(|(bytes, _)| bytes)
+    write_archive(data, out, progress, Form::Archive).map(|(bytes, _)| bytes)
 }
 
 /// Describes the archive that [`export`] would write, without reading the contents of any file.
@@ -39,49 +42,70 @@ pub fn export(
 /// # Errors
 /// When the directory cannot be read, or has something that restic can store but cannot dump.
 pub fn outline(data: &Path) -> Result<Outline, Error> {
+    write_outline(data, Form::Outline)
+}
+
+pub(super) fn write_outline(data: &Path, form: Form<'_>) -> Result<Outline, Error> {
     let mut encoder = zstd::Encoder::new(MAGIC.to_vec(), 1).map_err(Error::Stream)?;
-    let (archive_bytes, files) = write_archive(data, &mut encoder, &mut |_| {}, true)?;
+    let (archive_bytes, files) = write_archive(data, &mut encoder, &mut |_| {}, form)?;
     Ok(Outline { encoded: encoder.finish().map_err(Error::Stream)?, archive_bytes, files })
 }
 
-/// Returns the length of the archive, and the number of regular files.
-fn write_archive(
+/// What is written. The live forms are described in [`super::live`].
+#[derive(Clone, Copy)]
+pub(super) enum Form<'a> {
+    Archive,
+    Outline,
+    LiveArchive,
+    LiveOutline { survey: &'a Survey, max_changed_bytes: u64 },
+}
+
+impl Form<'_> {
+    fn is_outline(self) -> bool {
+        matches!(self, Self::Outline | Self::LiveOutline { .. })
+    }
+
+    fn is_live(self) -> bool {
+        matches!(self, Self::LiveArchive | Self::LiveOutline { .. })
+    }
+}
+
+/// Returns the length of the archive, and the number of regular files whose contents an outline leaves out.
+pub(super) fn write_archive(
     data: &Path,
     out: &mut dyn Write,
     progress: &mut dyn FnMut(u64),
-    is_outline: bool,
+    form: Form<'_>,
 ) -> Result<(u64, u64), Error> {
     let tree = Tree::open(data)?;
-    let out = BufWriter::with_capacity(CHUNK, out as &mut dyn Write);
-    let (mut writer, mut files) = (Writer { out, written: 0, progress, is_outline }, 0);
-    let mut entries = tree.walk(None)?;
-    // tar sets a directory's time when it leaves it, so its contents must not be interrupted by a name like `dir-2`.
-    entries.sort_by(|one, other| one.name.path().cmp(other.name.path()));
-    let mut first_names = HashMap::new();
-    for found in entries.iter().filter(|found| found.kind != FileKind::Other) {
-        if found.kind == FileKind::File {
-            files += 1;
-            let (name, len) = (&found.name.0, found.stamp.len);
-            writer.record(&Record::File { name_bytes: name.len() as u64, len }, name)?;
-        }
-        if found.kind != FileKind::Directory && found.stamp.links > 1 {
-            let first: &TreeEntry = first_names.entry(found.stamp.inode).or_insert(found);
-            if first.name != found.name {
-                writer.header(
-                    b'1',
-                    found,
-                    &FileMeta::without_xattrs(found),
-                    &archive_name(first),
-                )?;
-                continue;
-            }
-        }
-        writer.entry(&tree, found)?;
+    let mut writer = Writer {
+        out: BufWriter::with_capacity(CHUNK, out as &mut dyn Write),
+        written: 0,
+        progress,
+        form,
+        first_names: HashMap::new(),
+        omits_content: false,
+        is_in_order: true,
+        omitted_files: 0,
+        changed_bytes: 0,
+    };
+    if form.is_live() {
+        writer.live_entries(&tree)?;
+    } else {
+        sorted_entries(&tree)?.iter().try_for_each(|found| writer.entry_or_link(&tree, found))?;
     }
     writer.write(&[0; 2 * BLOCK])?;
     writer.out.flush().map_err(Error::Stream)?;
     (writer.progress)(writer.written);
-    Ok((writer.written, files))
+    Ok((writer.written, writer.omitted_files))
+}
+
+fn sorted_entries(tree: &Tree) -> Result<Vec<TreeEntry>, Error> {
+    let mut entries = tree.walk(None)?;
+    entries.retain(|found| found.kind != FileKind::Other);
+    // tar sets a directory's time when it leaves it, so its contents must not be interrupted by a name like `dir-2`.
+    entries.sort_by(|one, other| one.name.path().cmp(other.name.path()));
+    Ok(entries)
 }
 
 fn archive_name(found: &TreeEntry) -> Vec<u8> {
@@ -100,13 +124,21 @@ struct Writer<'a> {
     out: BufWriter<&'a mut dyn Write>,
     written: u64,
     progress: &'a mut dyn FnMut(u64),
-    is_outline: bool,
+    form: Form<'a>,
+    /// The names under which the files with several hard links have been written.
+    first_names: HashMap<FileStamp, Vec<u8>>,
+    /// Whether the content of the current file is stored elsewhere.
+    omits_content: bool,
+    /// An outline can refer to contents only in the order of their names.
+    is_in_order: bool,
+    omitted_files: u64,
+    changed_bytes: u64,
 }
 
 impl Writer<'_> {
     /// Does nothing unless an outline is being written.
     fn record(&mut self, record: &Record, payload: &[u8]) -> Result<(), Error> {
-        if !self.is_outline {
+        if !self.form.is_outline() {
             return Ok(());
         }
         record
@@ -121,6 +153,70 @@ impl Writer<'_> {
         self.out.write_all(bytes).map_err(Error::Stream)
     }
 
+    /// What is renamed after a walk has vanished under its old name, so further walks add the names that are new.
+    fn live_entries(&mut self, tree: &Tree) -> Result<(), Error> {
+        let mut written = HashSet::new();
+        for _ in 0..LIVE_WALKS {
+            tree.clear_dir_cache();
+            let mut entries = sorted_entries(tree)?;
+            entries.retain(|found| !written.contains(&found.name.0));
+            if entries.is_empty() {
+                break;
+            }
+            for TreeEntry { name, .. } in entries {
+                let found = tree
+                    .lookup(&name)
+                    .map_err(|error| Error::file("read", &tree.full_path(&name))(error));
+                match found.and_then(|found| self.entry_or_link(tree, &found)) {
+                    Ok(()) => drop(written.insert(name.0)),
+                    // Nothing of an entry is written before it has been opened.
+                    Err(Error::File { cause, .. }) if is_gone(&cause) && !name.is_root() => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            self.is_in_order = false;
+        }
+        Ok(())
+    }
+
+    fn entry_or_link(&mut self, tree: &Tree, found: &TreeEntry) -> Result<(), Error> {
+        if found.kind == FileKind::File {
+            self.begin_file(tree, found)?;
+        }
+        if let Some(first) = self.first_names.get(&found.stamp).cloned() {
+            return self.header(b'1', found, &FileMeta::without_xattrs(found), &first);
+        }
+        self.entry(tree, found)?;
+        if found.stamp.links > 1 && !matches!(found.kind, FileKind::Directory | FileKind::Other) {
+            self.first_names.insert(found.stamp, archive_name(found));
+        }
+        Ok(())
+    }
+
+    /// Decides where the content of a regular file is stored, and records that in an outline.
+    fn begin_file(&mut self, tree: &Tree, found: &TreeEntry) -> Result<(), Error> {
+        let (name, len) = (&found.name.0, found.stamp.len);
+        let name_bytes = name.len() as u64;
+        if let Form::LiveOutline { survey, max_changed_bytes } = self.form
+            && !(self.is_in_order && survey.has_unchanged(found))
+        {
+            self.omits_content = false;
+            self.changed_bytes = self.changed_bytes.saturating_add(len);
+            if self.changed_bytes > max_changed_bytes {
+                let limit = max_changed_bytes >> 20;
+                let cause =
+                    format!("more than {limit} MiB of files, including this one, keep changing");
+                return Err(Error::file("back up", &tree.full_path(&found.name))(
+                    io::Error::other(cause),
+                ));
+            }
+            return self.record(&Record::ChangedFile { name_bytes, len }, name);
+        }
+        self.omits_content = self.form.is_outline();
+        self.omitted_files += u64::from(self.omits_content);
+        self.record(&Record::File { name_bytes, len }, name)
+    }
+
     fn entry(&mut self, tree: &Tree, found: &TreeEntry) -> Result<(), Error> {
         let name = &found.name;
         let failed = |error| Error::file("read", &tree.full_path(name))(error);
@@ -132,7 +228,7 @@ impl Writer<'_> {
             FileKind::File => {
                 let file = tree.file(name, OFlags::RDONLY).map_err(failed)?;
                 self.file(found, &file, &failed)?;
-                if tree.lookup(name).map_err(failed)?.stamp != found.stamp {
+                if !self.form.is_live() && tree.lookup(name).map_err(failed)?.stamp != found.stamp {
                     return Err(failed(io::Error::other("it changed during the export")));
                 }
                 Ok(())
@@ -183,14 +279,22 @@ impl Writer<'_> {
         Range { start, end }: Range<u64>,
         failed: &dyn Fn(io::Error) -> Error,
     ) -> Result<(), Error> {
-        if self.is_outline {
+        if self.omits_content {
             self.written += end - start;
             return self.record(&Record::Extent(start..end), b"");
         }
         let mut buffer = vec![0; (end - start).min(CHUNK as u64) as usize];
         for at in (start..end).step_by(CHUNK) {
             let chunk = &mut buffer[..(end - at).min(CHUNK as u64) as usize];
-            file.read_exact_at(chunk, at).map_err(failed)?;
+            if self.form.is_live() {
+                chunk.fill(0);
+            }
+            match file.read_exact_at(chunk, at) {
+                // The header has the length, so a file that was truncated is padded.
+                Err(error)
+                    if self.form.is_live() && error.kind() == io::ErrorKind::UnexpectedEof => {}
+                read => read.map_err(failed)?,
+            }
             self.write(chunk)?;
             (self.progress)(self.written);
         }
@@ -239,7 +343,7 @@ impl Writer<'_> {
         if size > 0 && found.is_fully_allocated() {
             header::push_record(&mut records, b"comment", ALLOCATED);
         }
-        if self.is_outline && meta.attributes.iter().any(|(name, _)| name.contains(&b'=')) {
+        if self.form.is_outline() && meta.attributes.iter().any(|(name, _)| name.contains(&b'=')) {
             let cause =
                 io::Error::other("restic cannot dump an extended attribute with = in its name");
             return Err(Error::file("back up", found.name.path())(cause));

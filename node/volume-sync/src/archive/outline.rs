@@ -21,8 +21,15 @@ pub struct Outline {
     pub encoded: Vec<u8>,
     /// The length of the complete archive.
     pub archive_bytes: u64,
-    /// The number of regular files. Each hard link counts.
+    /// The number of regular files whose contents are stored elsewhere. Each hard link counts.
     pub files: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OutlinedFile {
+    pub len: u64,
+    /// The content that is stored elsewhere is another version, or is missing.
+    pub has_changed: bool,
 }
 
 pub(super) enum Record {
@@ -30,6 +37,8 @@ pub(super) enum Record {
     Literal(u64),
     /// Selects a regular file. Its name follows.
     File { name_bytes: u64, len: u64 },
+    /// Names a regular file whose content is in the outline. Its name follows.
+    ChangedFile { name_bytes: u64, len: u64 },
     /// This range of the selected file belongs to the archive. Ranges ascend.
     Extent(Range<u64>),
 }
@@ -39,6 +48,7 @@ impl Record {
         let (kind, first, second) = match self {
             Self::Literal(len) => (b'L', *len, 0),
             Self::File { name_bytes, len } => (b'F', *name_bytes, *len),
+            Self::ChangedFile { name_bytes, len } => (b'C', *name_bytes, *len),
             Self::Extent(range) => (b'E', range.start, range.end),
         };
         out.write_all(&[&[kind][..], &first.to_be_bytes(), &second.to_be_bytes()].concat())
@@ -70,6 +80,9 @@ impl<'a> Records<'a> {
             [b'L'] => Ok(Some(Record::Literal(first))),
             [b'F'] if first <= MAX_NAME_BYTES => {
                 Ok(Some(Record::File { name_bytes: first, len: second }))
+            }
+            [b'C'] if first <= MAX_NAME_BYTES => {
+                Ok(Some(Record::ChangedFile { name_bytes: first, len: second }))
             }
             [b'E'] if first <= second => Ok(Some(Record::Extent(first..second))),
             _ => Err(malformed()),
@@ -156,6 +169,7 @@ pub fn fill_outline(
                 let name = [root.as_bytes(), b"/", &records.name(name_bytes)?].concat();
                 contents.select(&name, len)?;
             }
+            Record::ChangedFile { name_bytes, .. } => records.copy(name_bytes, &mut io::sink())?,
             Record::Extent(Range { start, end }) => {
                 contents.advance(start, &mut io::sink())?;
                 contents.advance(end, out)?;
@@ -165,18 +179,19 @@ pub fn fill_outline(
     out.flush().map_err(Error::Stream)
 }
 
-/// Returns the length of the regular file with this relative path, if the outline has one.
+/// Returns the regular file with this relative path, if the outline has one.
 ///
 /// # Errors
 /// The outline is malformed.
-pub fn find_in_outline(encoded: &[u8], path: &[u8]) -> Result<Option<u64>, Error> {
+pub fn find_in_outline(encoded: &[u8], path: &[u8]) -> Result<Option<OutlinedFile>, Error> {
     let mut records = Records::new(encoded)?;
     while let Some(record) = records.next()? {
         match record {
             Record::Literal(len) => records.copy(len, &mut io::sink())?,
-            Record::File { name_bytes, len } => {
+            Record::File { name_bytes, len } | Record::ChangedFile { name_bytes, len } => {
                 if records.name(name_bytes)? == path {
-                    return Ok(Some(len));
+                    let has_changed = matches!(record, Record::ChangedFile { .. });
+                    return Ok(Some(OutlinedFile { len, has_changed }));
                 }
             }
             Record::Extent(_) => {}
@@ -208,6 +223,7 @@ mod tests {
     #[test]
     fn the_stored_format_stays_readable() {
         let records = b"F\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x04a\
+            C\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02b\
             L\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0<>\
             E\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x03";
         let frame = zstd::encode_all(&records[..], 1).unwrap();
@@ -230,7 +246,7 @@ mod tests {
         for files in [&[one][..], &[two], &[one, ("root/b", "tw")], &[two, one]] {
             assert!(fill(&encoded, files).is_err(), "{files:?}");
         }
-        assert_eq!(find_in_outline(&encoded, b"b").unwrap(), Some(3));
+        assert_eq!(find_in_outline(&encoded, b"b").unwrap().map(|file| file.len), Some(3));
         assert_eq!(find_in_outline(&encoded, b"").unwrap(), None);
     }
 }
