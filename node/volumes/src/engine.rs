@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use shoal_engine::DockerClient;
 use shoal_engine::http::filters;
+use shoal_model::io::runtime::label;
 pub use shoal_model::spec::volumes::check_name;
 use tracing::debug;
 
@@ -122,6 +123,8 @@ pub(crate) struct Container {
 pub(crate) struct Mount {
     #[serde(rename = "Name")]
     pub(crate) name: String,
+    #[serde(rename = "Source")]
+    pub(crate) source: PathBuf,
     #[serde(rename = "RW")]
     pub(crate) writable: bool,
 }
@@ -265,6 +268,22 @@ impl Engine {
             pids.extend(self.main_pid(container["Id"].as_str().unwrap_or_default()).await?);
         }
         pids.sort_unstable();
+        Ok(pids)
+    }
+
+    /// Returns the main PIDs of the running tasks that mount a host's directory, or a part of it, read-write. Other containers
+    /// are left out, because shoal's own may be among them.
+    pub(crate) async fn directory_writer_pids(&self, directory: &Path) -> Result<Vec<u32>, String> {
+        let (real, mut pids) =
+            (directory.canonicalize().unwrap_or_else(|_| directory.to_owned()), Vec::new());
+        let writes = |mount: &Mount| {
+            mount.writable && [directory, &real].iter().any(|root| mount.source.starts_with(root))
+        };
+        for task in self.containers("label", label::NODE).await? {
+            if task.is_running() && task.mounts.iter().flatten().any(writes) {
+                pids.extend(self.main_pid(&task.id).await?);
+            }
+        }
         Ok(pids)
     }
 

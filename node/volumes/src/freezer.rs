@@ -3,19 +3,22 @@
 //!
 //! An exec through shoal's socket postpones the next freeze by up to 2 s while it starts.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use shoal_system::lock::locked;
-use shoal_volume_sync::Freezer;
+use shoal_volume_sync::{FreezeError, Freezer, Frozen};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock};
 
 use super::GUARD;
 
 /// The file in the data directory that lists the frozen control groups.
 const LIST: &str = "frozen";
+pub(crate) const RESTARTING: &str = "its containers keep restarting";
 
 #[derive(Clone, Debug)]
 pub struct SharedFreezer {
@@ -42,6 +45,34 @@ impl SharedFreezer {
     pub async fn postpone(&self) -> Option<OwnedRwLockReadGuard<()>> {
         let gate = self.is_used.load(Ordering::Relaxed).then(|| Arc::clone(&self.gate))?;
         Some(gate.read_owned().await)
+    }
+
+    /// Calls `read` while the containers whose main PIDs `list` returns are frozen. Returns the result of the freeze, which
+    /// may be retried, and whether a container has started meanwhile, which invalidates what was read.
+    ///
+    /// # Errors
+    /// The containers cannot be listed, or can never be frozen.
+    pub(crate) fn with_writers(
+        &self,
+        list: &dyn Fn() -> Result<BTreeSet<u32>, String>,
+        max_freeze: Duration,
+        read: &mut dyn FnMut(Option<Frozen<'_>>),
+    ) -> Result<(Result<(), FreezeError>, bool), String> {
+        let pids = list()?;
+        let groups: Option<Vec<PathBuf>> =
+            pids.iter().map(|pid| shoal_volume_sync::cgroup_of(*pid)).collect();
+        let result = match groups {
+            None if list()? != pids => Err(FreezeError::Gone(PathBuf::new())),
+            None => return Err("the control groups of its containers are not visible. If shoal runs in a container, start that with -v /sys/fs/cgroup:/sys/fs/cgroup".to_owned()),
+            Some(groups) if groups.is_empty() => {
+                read(None);
+                Ok(())
+            }
+            Some(groups) => self.with(|freezer| {
+                freezer.freeze(&groups, max_freeze).map(|frozen| read(Some(frozen)))
+            })?,
+        };
+        Ok((result, !list()?.is_subset(&pids)))
     }
 
     /// Blocks until the freezer is free, then runs `work` with it. The first call starts the guard process.

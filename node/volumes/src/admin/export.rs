@@ -28,6 +28,7 @@ use super::{VolumeAdmin, blocking};
 use crate::disk::describe_skipped;
 use crate::disk_space;
 use crate::engine::{Volume, VolumeDirs};
+use crate::freezer::RESTARTING;
 
 /// Maximum number of snapshot attempts when the data is changed by a writer that was not frozen.
 const SNAPSHOT_ATTEMPTS: usize = 3;
@@ -425,22 +426,10 @@ impl Export {
             return Err(cancelled().to_string());
         }
         let sealed = self.standby.then(|| self.wait_until_sealed()).transpose()?;
-        let users = self.users()?;
-        let groups: Option<Vec<PathBuf>> =
-            users.iter().map(|pid| shoal_volume_sync::cgroup_of(*pid)).collect();
-        let result = match groups {
-            None if self.users()? != users => Err(FreezeError::Gone(PathBuf::new())),
-            None => return Err("the control groups of its containers are not visible. If shoal runs in a container, start that with -v /sys/fs/cgroup:/sys/fs/cgroup".to_owned()),
-            Some(groups) if groups.is_empty() => {
-                read(None);
-                Ok(())
-            }
-            Some(groups) => self.admin.freezer.with(|freezer| {
-                freezer.freeze(&groups, max_freeze).map(|frozen| read(Some(frozen)))
-            })?,
-        };
-        if self.users()?.iter().any(|pid| !users.contains(pid)) {
-            self.invalid_reason = Some("its containers keep restarting".to_owned());
+        let (result, has_restarted) =
+            self.admin.freezer.with_writers(&|| self.users(), max_freeze, read)?;
+        if has_restarted {
+            self.invalid_reason = Some(RESTARTING.to_owned());
         } else if sealed.as_ref().is_some_and(|(before, _)| !self.is_unchanged(before)) {
             self.invalid_reason = Some("replication keeps changing this standby copy".to_owned());
         }
@@ -549,7 +538,7 @@ impl Write for Archive<'_> {
 }
 
 /// Runs a call as a task. Unlike `Handle::block_on`, this does not panic when the runtime shuts down.
-fn wait_on<T: Send + 'static>(
+pub(super) fn wait_on<T: Send + 'static>(
     runtime: &Handle,
     call: impl Future<Output = Result<T, String>> + Send + 'static,
 ) -> Result<T, String> {

@@ -9,6 +9,7 @@
 //! | `export`, `restore` | back up, import and promote on this host |
 //! | `usage` | reports this host's volumes, and containers outside the cluster that write them |
 //! | `backup` | reads a replication group for a scheduled backup |
+//! | `pinned` | reads local volumes and the host's directories for a scheduled backup |
 //! | `operations`, `transfers`, `messages` | run exports, imports and promotions on another host |
 
 mod backup;
@@ -19,11 +20,13 @@ mod housekeeping;
 mod messages;
 mod operations;
 mod orphans;
+mod pinned;
 mod restore;
 mod transfers;
 mod usage;
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
@@ -37,6 +40,7 @@ use tokio::sync::{Notify, mpsc, watch};
 
 pub use self::backup::{ArchivePart, GroupArchives, VolumeFiles, VolumeForm};
 pub use self::messages::{Failure, FailureKind, Operation, TAG};
+pub use self::pinned::PinnedFiles;
 pub use self::transfers::Incoming;
 use self::transfers::Transfers;
 pub use self::usage::{LocalVolume, SecondWriter, VolumeUsage};
@@ -68,6 +72,8 @@ pub struct VolumeAdmin {
     /// The volumes that are being exported, once for each export.
     exported: Mutex<Vec<String>>,
     snapshotting: Mutex<()>,
+    /// Where the snapshots of pinned data are made.
+    scratch: PathBuf,
     /// The latest result of [`Self::second_writer_warnings`].
     writer_warnings: Mutex<Vec<String>>,
     /// Distinguishes this process's snapshots from those that a crash left behind.
@@ -96,6 +102,7 @@ impl VolumeAdmin {
             reserved: Mutex::default(),
             exported: Mutex::default(),
             snapshotting: Mutex::default(),
+            scratch: settings.data_dir.join("backup-snapshots"),
             writer_warnings: Mutex::default(),
             run: rand::random(),
         })
@@ -104,6 +111,7 @@ impl VolumeAdmin {
     /// Runs the background work and responds to peers, until the node stops.
     pub fn run(self: Arc<Self>, calls: mpsc::Receiver<BlobCall>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
+            self.remove_pinned_snapshots();
             let (passes, catalogs) = watch::channel(VolumeCatalog::default());
             tokio::select! {
                 () = self.serve(calls) => {}
