@@ -3,11 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use serde_json::json;
 use shoal_model::io::backups::{BackupSource, SettingsUpdate, TargetChange, TargetSettings};
 use shoal_model::io::command::Command;
+use shoal_model::spec::backup::PATHS;
 use shoal_model::spec::files::RedactedBytes;
 
 use super::Run;
+use super::operators::service;
 use crate::checks::Invariant;
 use crate::kernel::time::{At, Span};
 
@@ -49,8 +52,41 @@ impl Run {
         if self.world.backups.series.values().any(|series| series.deleted > 0) {
             self.verify(Invariant::BackupHistory, self.check_history(since));
         }
+        self.require_pinned_backup();
         self.change_backup_target(TargetChange::Remove { name: TARGET.into() });
         self.pass(Span::secs(5));
+    }
+
+    /// Only the host of a pinned service has its directory. The service has no replicas, so it disturbs no other check.
+    fn require_pinned_backup(&mut self) {
+        let (Some(first), Some(owner)) = (self.first_active_host(), self.active_hosts().last())
+        else {
+            return;
+        };
+        let mut spec = service("photos", "sim/web", 0);
+        let pin = format!("node.id=={}", self.world.hosts[owner.i()].id);
+        spec["Labels"] = json!({ PATHS: "/photos" });
+        spec["TaskTemplate"]["Placement"] = json!({ "Constraints": [pin] });
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+            json!([{ "Type": "bind", "Source": "/srv/photos", "Target": "/photos" }]);
+        // Older members make the cluster refuse the label.
+        let Some(id) = self.create_and_wait(first, spec) else { return };
+        let hosts = |run: &Self| {
+            let stored = run.world.backups.stored.iter();
+            let pinned =
+                stored.filter(|backup| matches!(backup.job.source, BackupSource::Pinned(_)));
+            BTreeSet::from_iter(pinned.map(|backup| backup.host))
+        };
+        self.run_until(TIMEOUT, |run| !hosts(run).is_empty());
+        let hosts = hosts(self);
+        let result = if hosts == BTreeSet::from([owner]) {
+            Ok(())
+        } else {
+            Err(format!("the directory of {owner} is backed up by {hosts:?}"))
+        };
+        self.verify(Invariant::PinnedBackups, result);
+        let removal = self.operators.remove(&mut self.world, first, id);
+        drop(self.wait_for_reply(removal));
     }
 
     fn change_backup_target(&mut self, change: TargetChange) {

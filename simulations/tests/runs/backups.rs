@@ -86,7 +86,13 @@ fn a_standby_that_is_recorded_as_in_sync_but_lags_leaves_the_backup_to_the_write
 #[test]
 fn checker_detects_backups_that_are_never_taken() {
     let schedule = Schedule::generate(1, &Profile::only(Workload::Backups, 2, 10));
-    assert_mutants_detected(&schedule, &[(Mutation::DropsBackupJobs, "is not backed up")]);
+    assert_mutants_detected(
+        &schedule,
+        &[
+            (Mutation::DropsBackupJobs, "is not backed up"),
+            (Mutation::SkipsPinnedData, "is backed up by {}"),
+        ],
+    );
 }
 
 #[test]

@@ -11,7 +11,7 @@ use shoal_model::io::backups::BackupSource;
 use shoal_model::io::operations::Operation;
 use shoal_model::io::retention::Rule;
 use shoal_model::slot::{Slot, SlotId};
-use shoal_model::spec::backup::{BackupPolicy, DumpHook, MAX_DUMPED_REPLICAS};
+use shoal_model::spec::backup::{BackupPolicy, DumpHook, MAX_DUMPED_REPLICAS, PinnedData};
 use shoal_model::spec::schedule::Schedule;
 
 use super::stored::{BackupTarget, Progress, RunRequest, read_or_default};
@@ -19,7 +19,7 @@ use crate::desired::groups::ReplicationGroup;
 use crate::desired::operations::read_operation;
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
-use crate::view::View;
+use crate::view::{View, to_placement};
 
 pub const CLUSTER_SERIES: &str = "cluster";
 /// A new service gets this long to initialise its data before its first unscheduled backup.
@@ -57,10 +57,16 @@ impl<'a> Series<'a> {
         let mut groups = BTreeMap::new();
         for (service, policy) in selected_services(view, target) {
             all.extend(Self::of_dumps(view, target, service, &policy));
+            let of_data = |data| Self::of_pinned_data(view, target, service, &policy, data);
+            all.extend(policy.pinned.iter().map(of_data));
             if policy.skips_volumes {
                 continue;
             }
-            for group in service.groups.values() {
+            // An import gives a local volume a writer, and thereby a group.
+            let is_pinned = |name: &String| policy.pinned_sources().any(|source| source == name);
+            for group in
+                service.groups.values().filter(|group| !group.volumes.iter().all(is_pinned))
+            {
                 groups.entry(&group.volumes).or_insert((group, Vec::new())).1.push(policy.clone());
             }
         }
@@ -70,7 +76,7 @@ impl<'a> Series<'a> {
             let name = volume_series(&group.volumes);
             all.push(Self {
                 subject: term.volume.clone(),
-                is_being_restored: is_being_restored(view, group),
+                is_being_restored: is_being_restored(view, &group.volumes),
                 created: Wall(term.since_ms),
                 ..Self::new(view, target, name, &policies, volume_candidates(view, group))
             });
@@ -133,6 +139,30 @@ impl<'a> Series<'a> {
             }
         };
         spec.gaps.slots(spec.replicas.clamp(1, MAX_DUMPED_REPLICAS)).map(of_slot).collect()
+    }
+
+    /// The name has no host in it, so a service that starts empty on another host shows as a series that has shrunk.
+    fn of_pinned_data(
+        view: &View,
+        target: &'a BackupTarget,
+        service: &Service,
+        policy: &BackupPolicy,
+        data: &PinnedData,
+    ) -> Self {
+        let name = format!("{}/{}", if data.is_live { "live" } else { "pinned" }, service.name());
+        // A restore on another host leaves the data of the other label empty until it is restored too.
+        let is_being_restored = is_being_restored(view, policy.pinned_sources());
+        let candidates = if is_being_restored {
+            Err("its restore has not been finished or dismissed".to_owned())
+        } else {
+            pinned_candidates(view, service, data)
+        };
+        Self {
+            subject: service.name().to_owned(),
+            is_being_restored,
+            created: Wall(service.created.ms),
+            ..Self::new(view, target, name, from_ref(policy), candidates)
+        }
     }
 
     /// The state is backed up again after the other series, so that it has the services and secrets of the newest data.
@@ -207,8 +237,8 @@ pub(crate) fn selected_services<'v>(
     selected
 }
 
-fn is_being_restored(view: &View, group: &ReplicationGroup) -> bool {
-    let mut names = group.volumes.iter().map(|volume| Operation::restore_name(volume));
+fn is_being_restored<'v>(view: &View, volumes: impl IntoIterator<Item = &'v String>) -> bool {
+    let mut names = volumes.into_iter().map(|volume| Operation::restore_name(volume));
     names.any(|name| read_operation(view.registers(), &name).is_some())
 }
 
@@ -220,7 +250,7 @@ fn volume_candidates(view: &View, group: &ReplicationGroup) -> Candidates {
     if group.services.iter().all(is_held) {
         return Err("its service is held after a restore".to_owned());
     }
-    if is_being_restored(view, group) {
+    if is_being_restored(view, &group.volumes) {
         return Err("its restore has not been finished or dismissed".to_owned());
     }
     let (Some(writer), true) = (group.writer(), group.terms.len() == group.volumes.len()) else {
@@ -237,6 +267,33 @@ fn volume_candidates(view: &View, group: &ReplicationGroup) -> Candidates {
     let hosts = standbys.filter(|host| *host != writer).chain([writer]);
     let source = |is_standby| BackupSource::Volumes { names: group.volumes.clone(), is_standby };
     Ok(hosts.map(|host| (host, source(host != writer))).collect())
+}
+
+/// The service need not be running.
+fn pinned_candidates(view: &View, service: &Service, data: &PinnedData) -> Candidates {
+    if service.body.hold.is_some() {
+        return Err("its service is held after a restore".to_owned());
+    }
+    let pin = service.spec.as_ref().ok().and_then(|spec| spec.pin());
+    let pin = pin.ok_or("its service is not pinned to a host")?;
+    let mut hosts = view.members().iter().filter(|(id, member)| {
+        view.members().holds_claims(*id)
+            && to_placement::host(*id, member).is_some_and(|host| pin.holds(&host))
+    });
+    let (Some((host, member)), None) = (hosts.next(), hosts.next()) else {
+        return Err(format!(
+            "its host, {}, is down or unknown, or two hosts have that name",
+            pin.value()
+        ));
+    };
+    if !member.profile.as_ref().is_some_and(|profile| profile.supports(Feature::PinnedBackups)) {
+        return Err(format!("its host, {}, runs an older shoal", pin.value()));
+    }
+    let mut terms = view.writer_terms().iter().filter(|term| data.sources.contains(&term.volume));
+    if let Some(term) = terms.find(|term| term.writer != host || term.missing) {
+        return Err(format!("the data of volume {} is not on {}", term.volume, pin.value()));
+    }
+    Ok(vec![(host, BackupSource::Pinned(data.clone()))])
 }
 
 fn dump_candidates(view: &View, slot_id: SlotId, task: &str, hook: &DumpHook) -> Candidates {

@@ -8,7 +8,7 @@ use membership::time::{Now, Wall};
 use rand::RngExt;
 use shoal_model::io::backups::{SettingsUpdate, TargetChange, TargetSettings};
 use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, invalid, not_found};
-use shoal_model::spec::backup::{BackupPolicy, DUMP, MAX_DUMPED_REPLICAS, TARGETS};
+use shoal_model::spec::backup::{BackupPolicy, DUMP, MAX_DUMPED_REPLICAS, PATHS, TARGETS};
 use shoal_model::spec::{Mode, ServiceSpec};
 
 use crate::backups::series::selected_services;
@@ -40,9 +40,10 @@ impl Drafter<'_> {
                     is_paused: false,
                 };
                 let services = selected_services(view, &target).into_iter();
-                let specs = services.filter_map(|(service, _)| service.active());
-                warnings
-                    .extend(specs.filter_map(|spec| omission_warning(spec, &spec.plain_volumes())));
+                warnings.extend(services.filter_map(|(service, policy)| {
+                    let spec = service.active()?;
+                    omission_warning(spec, &policy, spec.plain_volumes())
+                }));
                 writes.push((BackupTarget::key(&target.settings.name), json_body(&target)?));
             }
             TargetChange::Update { name, settings, credentials } => {
@@ -140,7 +141,7 @@ fn check_policy_change(
 /// Applies [`check_policy_change`] to a change of a service's labels.
 fn check_label_change(view: &View, old: &Service, new: &BackupPolicy) -> Result<(), CommandError> {
     let before = BackupPolicy::parse(&old.submitted).unwrap_or_default();
-    if old.groups.is_empty() && before.dump.is_none() {
+    if !has_data(old, &before) {
         return Ok(());
     }
     for target in BackupTarget::all(view.registers()) {
@@ -154,11 +155,14 @@ fn check_label_change(view: &View, old: &Service, new: &BackupPolicy) -> Result<
     Ok(())
 }
 
+fn has_data(service: &Service, policy: &BackupPolicy) -> bool {
+    !service.groups.is_empty() || policy.dump.is_some() || !policy.pinned.is_empty()
+}
+
 fn deselection_warning(view: &View, old: &BackupTarget, new: &BackupTarget) -> Option<String> {
     let names = |target| {
         let selected = selected_services(view, target).into_iter();
-        let with_data = selected
-            .filter(|(service, policy)| !service.groups.is_empty() || policy.dump.is_some());
+        let with_data = selected.filter(|(service, policy)| has_data(service, policy));
         BTreeSet::from_iter(with_data.map(|(service, _)| service.name()))
     };
     let dropped = Vec::from_iter(&names(old) - &names(new));
@@ -168,10 +172,15 @@ fn deselection_warning(view: &View, old: &BackupTarget, new: &BackupTarget) -> O
     })
 }
 
-fn omission_warning(spec: &ServiceSpec, volumes: &[&str]) -> Option<String> {
+fn omission_warning(
+    spec: &ServiceSpec,
+    policy: &BackupPolicy,
+    mut volumes: Vec<&str>,
+) -> Option<String> {
+    volumes.retain(|name| policy.pinned_sources().all(|source| source != name));
     (!volumes.is_empty()).then(|| {
         format!(
-            "volume {} of service {} is not backed up, because it is not replicated: give it the label shoal.copies=1",
+            "volume {} of service {} is not backed up, because it is not replicated: give it the label shoal.copies=1, or pin the service and set {PATHS}",
             volumes.join(", "),
             spec.name
         )
@@ -196,6 +205,11 @@ pub(super) fn check_backup_labels(
             "label {DUMP}: only a replicated service with up to {MAX_DUMPED_REPLICAS} replicas, outside a pool, can have a dump"
         )));
     }
+    if let Ok(policy) = &policy
+        && !policy.pinned.is_empty()
+    {
+        check_pinned_data(view, spec, policy)?;
+    }
     // A service can still be updated after its target was removed.
     if old.is_some_and(|old| BackupPolicy::parse(&old.submitted) == policy) {
         return Ok(None);
@@ -209,15 +223,53 @@ pub(super) fn check_backup_labels(
         return Ok(None);
     }
     require_feature(view, Feature::Backups, &format!("a service with {TARGETS} labels"))?;
-    if policy.dump.is_none() && (policy.skips_volumes || replicated.is_empty()) {
+    if !policy.pinned.is_empty() {
+        require_feature(view, Feature::PinnedBackups, &format!("the label {PATHS}"))?;
+    } else if policy.dump.is_none() && (policy.skips_volumes || replicated.is_empty()) {
         return Err(invalid(format!(
-            "the {TARGETS} labels select nothing to back up: replicate a volume with shoal.copies=1, set {DUMP}, or set {TARGETS}=none"
+            "the {TARGETS} labels select nothing to back up: replicate a volume with shoal.copies=1, set {PATHS} or {DUMP}, or set {TARGETS}=none"
         )));
     }
     check_targets_exist(&policy, &BackupTarget::all(view.registers())).map_err(invalid)?;
     let mut omitted = spec.plain_volumes();
     omitted.retain(|name| policy.dump.is_none() && !replicated.iter().any(|other| other == name));
-    Ok(omission_warning(spec, &omitted))
+    Ok(omission_warning(spec, &policy, omitted))
+}
+
+fn check_pinned_data(
+    view: &View,
+    spec: &ServiceSpec,
+    policy: &BackupPolicy,
+) -> Result<(), CommandError> {
+    let refuse = |reason: String| Err(invalid(format!("label {PATHS}: {reason}")));
+    let Some(pin) = spec.pin() else {
+        return refuse("the service could start on a host without its data. Pin it with a constraint such as node.hostname==HOST".to_owned());
+    };
+    if spec.submitted.pool().is_some() {
+        return refuse("restricted hosts take no backups".to_owned());
+    }
+    let is_named = |name: &&String| policy.pinned_sources().any(|source| source == *name);
+    if let Some(name) = spec.replication.iter().flat_map(|volumes| &volumes.names).find(is_named) {
+        return refuse(format!("volume {name} is replicated, and is backed up without this label"));
+    }
+    // A restore finds a backup by the name of its source, so that name must mean the data of one host.
+    for other in
+        view.services().iter().filter(|other| other.origin.is_none() && other.name() != spec.name)
+    {
+        let theirs = BackupPolicy::parse(&other.submitted).unwrap_or_default();
+        if let Some(source) = theirs.pinned_sources().find(is_named)
+            && other
+                .spec
+                .as_ref()
+                .is_ok_and(|other| other.pin().is_some_and(|theirs| theirs.value() != pin.value()))
+        {
+            return refuse(format!(
+                "service {} backs up {source} of another host, and a restore could not tell the two apart. Rename one of them, or remove the other service's label",
+                other.name()
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// # Errors

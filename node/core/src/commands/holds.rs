@@ -13,7 +13,7 @@ use membership::time::{Instant, Now, Wall};
 use shoal_model::io::command::{CommandError, Outcome, done, not_found};
 use shoal_model::settings::Settings;
 use shoal_model::slot::short_text;
-use shoal_model::spec::backup::BackupPolicy;
+use shoal_model::spec::backup::{BackupPolicy, PinnedData, is_directory};
 
 use crate::commands::admission::{Operation, admit};
 use crate::commands::drafter::Drafter;
@@ -58,11 +58,7 @@ pub fn hold_for_restore(
 ) -> Result<(), CommandError> {
     let mut view = view_of(records, wall);
     // The old backups of a volume stay on the target after its services have opted out.
-    let covered = view.services().iter().filter(|service| backs_up_volumes(service));
-    let covered: BTreeSet<String> = covered
-        .flat_map(|service| service.groups.values())
-        .flat_map(|group| group.volumes.clone())
-        .collect();
+    let covered: BTreeSet<String> = view.services().iter().flat_map(covered_volumes).collect();
     let saved = &covered & &plan.volumes;
     let lacks_data =
         view.services().iter().any(|service| !volumes_without_backup(service, &saved).is_empty());
@@ -99,26 +95,44 @@ fn hold_for_spec(view: &mut View, service: &Service, wall: Wall) -> Option<Hold>
     Some(Hold::Refused(short_text(&error.message)))
 }
 
-fn local_volumes(service: &Service) -> Vec<String> {
+/// The local volumes, and the directories that are important enough to be backed up.
+fn local_data(service: &Service) -> Vec<String> {
     let Ok(spec) = &service.spec else { return Vec::new() };
     let plain = spec.plain_volumes();
-    spec.persistent_volumes().filter(|name| plain.contains(&name.as_str())).cloned().collect()
+    let policy = BackupPolicy::parse(&service.submitted).unwrap_or_default();
+    let volumes = spec.persistent_volumes().filter(|name| plain.contains(&name.as_str()));
+    volumes.chain(policy.pinned_sources().filter(|source| is_directory(source))).cloned().collect()
 }
 
-fn backs_up_volumes(service: &Service) -> bool {
-    BackupPolicy::parse(&service.submitted).is_ok_and(|policy| {
-        !policy.skips_volumes && policy.targets.is_none_or(|targets| !targets.is_empty())
-    })
+/// Returns `None` if the service has opted out of backups.
+fn active_policy(service: &Service) -> Option<BackupPolicy> {
+    let policy = BackupPolicy::parse(&service.submitted).ok()?;
+    policy.targets.as_ref().is_none_or(|targets| !targets.is_empty()).then_some(policy)
 }
 
-fn volumes_without_backup(service: &Service, saved: &BTreeSet<String>) -> Vec<String> {
-    let mut names = local_volumes(service);
-    names.extend(service.groups.keys().filter(|name| !saved.contains(*name)).cloned());
+/// The sets of local volumes that are backed up together.
+pub(super) fn pinned_volumes(service: &Service) -> Vec<BTreeSet<String>> {
+    let volumes = |data: PinnedData| {
+        data.sources.into_iter().filter(|source| !is_directory(source)).collect()
+    };
+    active_policy(service).unwrap_or_default().pinned.into_iter().map(volumes).collect()
+}
+
+fn covered_volumes(service: &Service) -> Vec<String> {
+    let mut names = Vec::from_iter(pinned_volumes(service).into_iter().flatten());
+    if active_policy(service).is_some_and(|policy| !policy.skips_volumes) {
+        names.extend(service.groups.values().flat_map(|group| group.volumes.clone()));
+    }
     names
 }
 
+fn volumes_without_backup(service: &Service, saved: &BTreeSet<String>) -> Vec<String> {
+    let names = local_data(service).into_iter().chain(service.groups.keys().cloned());
+    names.filter(|name| !saved.contains(name)).collect()
+}
+
 fn hold_for_data(service: &Service) -> Option<Hold> {
-    let mut empty = local_volumes(service);
+    let mut empty = local_data(service);
     // A task waits for a replicated volume only if a writer was recorded before the backup.
     for (name, group) in service.groups.iter() {
         if group.terms.iter().all(|term| term.volume != *name) {

@@ -6,7 +6,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::record::{Kind, Record};
 use membership::time::Wall;
 
-use crate::commands::holds::view_of;
+use crate::commands::holds::{pinned_volumes, view_of};
 use crate::desired::service_records::Hold;
 use crate::view::members::{Admission, AdmissionBody};
 
@@ -20,9 +20,9 @@ pub struct RestoreProgress {
     pub starts_services: bool,
     /// The volumes of the services that start then.
     pub required: BTreeSet<String>,
-    /// The replicated volumes that may lack their data, and that no task has written to since the restore began.
+    /// The volumes that may lack their data, and that no task has written to since the restore began.
     pub pending: BTreeSet<String>,
-    /// For each replicated volume that has had a writer, the volumes of its group, including itself.
+    /// For each volume that has had a writer or is backed up as pinned data, the volumes of its group, including itself.
     pub groups: BTreeMap<String, BTreeSet<String>>,
     /// The members that have not been removed.
     pub members: BTreeSet<NodeId>,
@@ -40,14 +40,18 @@ impl RestoreProgress {
         let members = admissions.map(|record| NodeId(record.key.id)).collect();
         let mut progress = Self { members, ..Self::default() };
         let view = view_of(records, wall);
-        let mut writable = BTreeSet::new();
+        let (mut writable, mut pinned_groups) = (BTreeSet::new(), Vec::new());
         for service in view.services().iter().filter(|service| service.origin.is_none()) {
             let volumes = service.groups.values().flat_map(|group| group.volumes.iter().cloned());
+            let pinned = pinned_volumes(service);
+            let local = Vec::from_iter(pinned.iter().flatten().cloned());
+            let volumes = volumes.chain(local.clone());
+            pinned_groups.extend(pinned);
             if let Some(Hold::Restore { until, next }) = &service.body.hold {
                 progress.until = Some(*until);
                 if next.is_none() {
                     progress.starts_services = true;
-                    progress.required.extend(service.groups.keys().cloned());
+                    progress.required.extend(service.groups.keys().cloned().chain(local));
                 }
                 progress.held.push(service.id);
                 progress.pending.extend(volumes);
@@ -68,6 +72,9 @@ impl RestoreProgress {
             }
             let group = term.group.iter().chain([&term.volume]).cloned().collect();
             progress.groups.insert(term.volume.clone(), group);
+        }
+        for group in pinned_groups {
+            progress.groups.extend(group.iter().map(|volume| (volume.clone(), group.clone())));
         }
         progress
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_model::spec::backup::{BackupPolicy, TARGETS, VOLUMES};
+use shoal_model::spec::backup::{BackupPolicy, PATHS, TARGETS, VOLUMES};
 use shoal_model::spec::volumes::{COPIES, is_writable};
 
 use crate::backups::series::selected_services;
@@ -23,10 +23,13 @@ impl Node {
     pub fn uncovered_volumes(&self) -> Vec<UncoveredVolume> {
         let (view, targets) = (&self.env.view, self.backup_targets());
         let selected = targets.iter().flat_map(|target| selected_services(view, target));
-        let covered: BTreeSet<&String> = selected
-            .filter(|(_, policy)| !policy.skips_volumes)
-            .flat_map(|(service, _)| service.groups.values().flat_map(|group| &group.volumes))
-            .collect();
+        let mut covered = BTreeSet::new();
+        for (service, policy) in selected {
+            covered.extend(policy.pinned_sources().cloned());
+            if !policy.skips_volumes {
+                covered.extend(service.groups.values().flat_map(|group| group.volumes.clone()));
+            }
+        }
         let mut uncovered = BTreeMap::new();
         let mut add = |name: String, service: Option<&str>, reason| {
             if !covered.contains(&name) {
@@ -71,7 +74,7 @@ impl Node {
     }
 }
 
-/// The named volumes in which a service keeps data, each with the reason that applies if no target covers it.
+/// The named volumes and pinned directories in which a service keeps data, each with the reason that applies if no target covers it.
 fn reasons_if_uncovered(service: &Service, has_targets: bool) -> Vec<(String, String)> {
     let policy = BackupPolicy::parse(&service.submitted).unwrap_or_default();
     let unselected = if !has_targets {
@@ -82,14 +85,23 @@ fn reasons_if_uncovered(service: &Service, has_targets: bool) -> Vec<(String, St
         format!("no target applies to its service; name one in the label {TARGETS}")
     };
     let replicated = service.groups.values().flat_map(|group| &group.volumes);
-    let mut reasons = Vec::from_iter(replicated.map(|name| (name.clone(), unselected.clone())));
+    let selectable = replicated.chain(policy.pinned_sources());
+    let mut reasons = Vec::from_iter(selectable.map(|name| (name.clone(), unselected.clone())));
     let Ok(spec) = &service.spec else { return reasons };
     let (task, plain) = (&service.submitted.task_template, spec.plain_volumes());
-    for name in spec.persistent_volumes() {
-        if plain.contains(&name.as_str()) && is_writable(task, name) {
-            let reason = format!("it is local to its host; replicate it with the label {COPIES}=1");
-            reasons.push((name.clone(), reason));
-        }
+    for mount in task.container().mounts.iter().filter(|mount| !mount.read_only) {
+        let (source, target) = (mount.source.trim_end_matches('/'), &mount.target);
+        let is_local =
+            plain.contains(&source) && spec.persistent_volumes().any(|name| name == source);
+        let is_bound = mount.kind == "bind" && !source.contains(".sock");
+        let remedy = if spec.pin().is_some() && (is_local || is_bound) {
+            format!("add {target} to the label {PATHS}")
+        } else if is_local {
+            format!("replicate it with the label {COPIES}=1")
+        } else {
+            continue;
+        };
+        reasons.push((source.to_owned(), format!("it is local to its host; {remedy}")));
     }
     for name in task.volume_names().filter(|name| is_writable(task, name)) {
         if spec.local_volumes.iter().all(|local| local != name) {

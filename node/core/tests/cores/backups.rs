@@ -60,7 +60,7 @@ fn fail(host: &mut Host) {
 }
 
 /// Completes jobs until none is due, and returns the last one of each series.
-fn complete_all(host: &mut Host) -> BTreeMap<String, Arc<BackupJob>> {
+pub(crate) fn complete_all(host: &mut Host) -> BTreeMap<String, Arc<BackupJob>> {
     let mut jobs = BTreeMap::new();
     host.advance(20_000);
     for _ in 0..10 {

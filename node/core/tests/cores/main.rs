@@ -3,6 +3,7 @@
 mod admission;
 mod autoscaling;
 mod backup_history;
+mod backup_pinned;
 mod backups;
 mod capacity;
 mod certificate_core;

@@ -24,7 +24,7 @@ use shoal_model::io::backups::{BackupJob, BackupSource, MAX_DURATION, StoredBack
 use shoal_model::io::command::Command;
 use shoal_store::backup::ClusterState;
 use shoal_system::clock::wall_now;
-use shoal_volumes::admin::{ArchivePart, GroupArchives, VolumeForm};
+use shoal_volumes::admin::{ArchivePart, GroupArchives, PinnedFiles, VolumeForm};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -116,8 +116,8 @@ async fn take(
     let cache = std::path::absolute(node.joiner.settings.data_dir.join(RESTIC_CACHE))?;
     let repository = Repository::open_cached(&target, &cache).await?;
     let identity = identity_of(&read_state(node).await?);
-    let mut form =
-        if repository.is_restic() { VolumeForm::FilesInPlace } else { VolumeForm::Archive };
+    let takes_files = repository.is_restic() || matches!(job.source, BackupSource::Pinned(_));
+    let mut form = if takes_files { VolumeForm::FilesInPlace } else { VolumeForm::Archive };
     let manifest = loop {
         let series = stored_series_name(&job.series);
         let mut upload = repository.begin(&identity, series, job.tick).await?;
@@ -177,6 +177,29 @@ async fn write_source(
             upload.start_stream(StreamKind::Dump, task).await?;
             dump::run(engine, &admin.freezer, container, hook, &mut upload).await?;
         }
+        BackupSource::Pinned(data) => {
+            let admin = node.volume_admin.as_ref().ok_or(NO_ENGINE)?;
+            let files = admin.open_pinned(data, form == VolumeForm::Files).await?;
+            let written = write_pinned(&files, data.is_live, &mut upload).await;
+            if files.has_changed().await? {
+                return Err(VolumeChanged("its files have changed".into()).into());
+            }
+            written?;
+        }
+    }
+    Ok(())
+}
+
+async fn write_pinned(
+    files: &PinnedFiles,
+    is_live: bool,
+    upload: &mut Sender<'_>,
+) -> Result<(), BackupError> {
+    for (source, path) in &files.directories {
+        upload.write_directory(source, path, is_live).await?;
+    }
+    if files.is_empty {
+        upload.mark_empty();
     }
     Ok(())
 }
@@ -190,7 +213,7 @@ async fn write_volumes(
             ArchivePart::Start(name) => upload.start_stream(StreamKind::Volume, &name).await?,
             ArchivePart::Data(data) => upload.write(&data).await?,
             ArchivePart::Files(name, files) => {
-                if let Err(error) = upload.write_volume(&name, &files.path).await {
+                if let Err(error) = upload.write_directory(&name, &files.path, false).await {
                     drop(files);
                     // The export now finds out whether a change of the files was the cause.
                     archives.next_part().await?;

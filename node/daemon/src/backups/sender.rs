@@ -33,8 +33,13 @@ impl<'a> Sender<'a> {
     }
 
     /// restic's progress is not followed, so a volume that takes long counts as stalled.
-    pub(super) async fn write_volume(&mut self, name: &str, data: &Path) -> Result<(), Error> {
-        release_on_stall(&mut self.guard, self.upload.write_volume(name, data)).await
+    pub(super) async fn write_directory(
+        &mut self,
+        name: &str,
+        data: &Path,
+        is_live: bool,
+    ) -> Result<(), Error> {
+        release_on_stall(&mut self.guard, self.upload.write_directory(name, data, is_live)).await
     }
 
     pub(super) fn mark_empty(&mut self) {

@@ -4,7 +4,7 @@ use membership::time::{Millis, Wall};
 use serde::{Deserialize, Serialize};
 
 use crate::io::retention::{Findings, Rule};
-use crate::spec::backup::{DumpHook, check_keep, check_schedule, check_target_name};
+use crate::spec::backup::{DumpHook, PinnedData, check_keep, check_schedule, check_target_name};
 use crate::spec::files::RedactedBytes;
 
 /// The driver abandons a backup after this long, and other hosts stop waiting for it.
@@ -123,6 +123,7 @@ pub enum BackupSource {
         container: String,
         hook: DumpHook,
     },
+    Pinned(PinnedData),
 }
 
 /// Whether a standby copy has every write from before its job began. The record that calls it in sync allows minutes of lag.

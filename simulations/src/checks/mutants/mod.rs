@@ -32,6 +32,7 @@ use shoal_core::images::backup::ImageCatalog;
 use shoal_core::query::deploy::{DeployPreview, ServiceDraft};
 use shoal_core::{Node, Settings};
 use shoal_model::io::answers::ServiceInfo;
+use shoal_model::io::backups::BackupSource;
 use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::io::event::EventKind;
 use shoal_model::io::network::config::DesiredNetworkConfig;
@@ -235,6 +236,11 @@ impl Mutant {
             (Mutation::KeepsOneBackup, Effect::Backup(jobs)) => {
                 let rules = jobs.iter_mut().filter_map(|job| Arc::make_mut(job).rules.as_mut());
                 rules.flatten().for_each(|rule| rule.keep = 1);
+            }
+            (Mutation::SkipsPinnedData, Effect::Backup(jobs)) => {
+                for job in jobs.iter_mut().filter(|job| job.series.starts_with("pinned/")) {
+                    Arc::make_mut(job).source = BackupSource::ClusterState;
+                }
             }
             (Mutation::SharesAllSecrets, effect) => members::add_secrets(&*self.core, effect),
             (Mutation::RevivesLostTasks, Effect::Network(config)) => {

@@ -105,6 +105,8 @@ pub enum Mutation {
     DropsBackupJobs,
     /// Keeps one backup of each series, whatever the policy says.
     KeepsOneBackup,
+    /// Backs up the cluster state in place of pinned data.
+    SkipsPinnedData,
     /// Takes and keeps a floating address that another machine uses.
     IgnoresArp,
     /// Never finds out that a floating address is free.
