@@ -354,6 +354,7 @@ fn is_same(one: &Location, other: &Location) -> bool {
         (Some(a), Some(b)) => {
             (&a.endpoint, &a.bucket, &a.prefix) == (&b.endpoint, &b.bucket, &b.prefix)
         }
+        _ if one.directory().is_some() => one.directory() == other.directory(),
         _ => one.to_string() == other.to_string(),
     }
 }
