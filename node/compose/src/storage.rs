@@ -2,6 +2,7 @@
 //! over would find an empty one. Unless the file decides otherwise, the volume is therefore replicated.
 
 use serde_json::{Value, json};
+use shoal_model::spec::backup::{BackupPolicy, PATHS};
 use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::volumes::{COPIES, is_writable};
 
@@ -95,9 +96,18 @@ fn mounts(service: &Service, volume: &str) -> bool {
 /// Uses the service's label instead of the volume's, which would change the task template.
 fn replicate(service: &mut Service, volume: &str) -> Result<(), String> {
     let fields = service.fields();
+    let policy = BackupPolicy::parse(&fields).unwrap_or_default();
+    if pin_constraint(&fields).is_some() && policy.pinned_sources().any(|source| source == volume) {
+        // Without the label, a restore of the volume would cause a warning that it has no standby copy.
+        service.spec["Labels"][format!("{COPIES}.{volume}")] = "0".into();
+        service.notes.push(format!(
+            "volume {volume} is backed up, but not replicated, because the service is pinned"
+        ));
+        return Ok(());
+    }
     if pin_constraint(&fields).is_some() {
         service.notes.push(format!(
-            "volume {volume} is neither replicated nor backed up, because the service is pinned"
+            "volume {volume} is neither replicated nor backed up, because the service is pinned. The label {PATHS} backs it up"
         ));
         return Ok(());
     }

@@ -8,6 +8,7 @@ mod added;
 mod ansible;
 mod backup;
 mod backup_dumps;
+mod backup_pinned;
 mod backup_restic;
 mod backup_restore;
 mod builds;

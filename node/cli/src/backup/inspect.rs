@@ -9,6 +9,7 @@ use serde_json::json;
 use shoal_backups::{Manifest, Repository, StreamKind};
 use shoal_model::collections::IndirectSort;
 use shoal_model::rfc3339;
+use shoal_model::spec::backup::is_directory;
 use shoal_model::units::format_size;
 use tokio::io::AsyncWriteExt;
 
@@ -33,7 +34,7 @@ pub(super) struct VerifyFlags {
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct FetchFlags {
-    /// Name of a volume, or with --dump of a dump, as in `shoal backup ls`
+    /// Name of a volume, path of a host's directory, or with --dump name of a dump, as in `shoal backup ls`
     name: String,
     /// Download a dump instead of a volume
     #[arg(long)]
@@ -164,7 +165,12 @@ pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
     let history = flags.source.history(client, &flags.time).await?;
     let listing = source::list_for_restore(&repository, flags.time.at, &history).await?;
     let kind = if flags.dump { StreamKind::Dump } else { StreamKind::Volume };
-    let (backup, index) = source::select(&listing, kind, &flags.name, flags.time.at)?;
+    let (backup, index) =
+        source::select(&listing, kind, flags.name.trim_end_matches('/'), flags.time.at)?;
+    // A directory has no other way to be restored.
+    if is_directory(&flags.name) && flags.time.at.is_none() {
+        super::restore_volume::check_not_shrunk(&listing, backup)?;
+    }
     let mut subject = describe_stream(kind, &flags.name);
     let (bytes, mut chunks) = match &flags.file {
         None => (backup.streams[index].bytes, repository.read(backup, index)),
@@ -176,7 +182,7 @@ pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
         Some(file) => {
             let found = repository.read_file(backup, index, file).await?;
             let missing = format!(
-                "{subject} has no regular file {} in {}",
+                "{subject} has no regular file {} in {}. The path is relative to its root. For a directory, pipe the whole archive into `tar -x ./PATH`",
                 file.display(),
                 describe_backup(backup)
             );

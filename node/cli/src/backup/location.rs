@@ -54,7 +54,7 @@ impl S3Flags {
         let Some(path) = text.strip_prefix("s3://") else {
             if !text.starts_with('/') {
                 return Err(Failure::usage(
-                    "a location is s3://BUCKET/PREFIX, or the absolute path of a directory. For a restic repository, put restic: before one of these, rest:URL or sftp:USER@HOST:/PATH",
+                    "a location is s3://BUCKET/PREFIX, or the absolute path of a directory. For a restic repository, put restic: before one of these, rest:URL or sftp:USER@HOST:/PATH. The server of a bucket is given with --endpoint",
                 ));
             }
             if *self != Self::default() {

@@ -16,6 +16,7 @@ use shoal_api::v1::CLUSTER_RESTORE;
 use shoal_backups::{Listing, Manifest, Repository, StreamKind, Target};
 use shoal_core::{RestorePlan, RestoreProgress, hold_for_restore};
 use shoal_model::rfc3339;
+use shoal_model::spec::backup::is_directory;
 use shoal_store::backup::ClusterState;
 use shoal_system::clock::wall_now;
 
@@ -149,6 +150,9 @@ fn check_backups(listing: &Listing, saved: &RestoreProgress, until: Wall) -> BTr
                 (StreamKind::State, _) => {}
                 (StreamKind::Dump, _) => note(format!(
                     "dump {name} is not loaded: get it with `shoal backup fetch --dump {name}`"
+                )),
+                (StreamKind::Volume, _) if is_directory(name) => note(format!(
+                    "directory {name} is not restored, and its service will stay held: unpack the archive from `shoal backup fetch {name}` on its host, and then run `shoal service resume`"
                 )),
                 (StreamKind::Volume, None) => note(format!(
                     "warning: volume {name} has a backup, but the cluster state does not list it. If you need it, run `shoal volume restore {name}`"

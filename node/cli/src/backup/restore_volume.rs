@@ -7,10 +7,14 @@ use clap::Args;
 use futures_util::TryStreamExt;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
+use serde_json::Value;
 use shoal_api::v1::Volume;
 use shoal_backups::{Listing, Manifest, Repository, StreamKind};
+use shoal_compose::data::pinned_host;
 use shoal_core::RestoreProgress;
 use shoal_model::rfc3339::with_seconds;
+use shoal_model::spec::backup::{BackupPolicy, is_directory};
+use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::units::format_size;
 use shoal_system::clock::wall_now;
 
@@ -29,7 +33,7 @@ use crate::volumes::progress::Progress;
 pub(crate) struct VolumeRestoreFlags {
     /// Name of the volume
     volume: String,
-    /// Put the data on this host [default: the last writer if it is reachable, else this node]
+    /// Put the data on this host [default: a pinned service's host, the last writer if it is reachable, or this node]
     #[arg(long, value_name = "HOST")]
     node: Option<String>,
     /// Verify the backup, stop the volume's services, and start them again after the restore
@@ -46,6 +50,11 @@ pub(crate) struct VolumeRestoreFlags {
 
 pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome {
     let volume = &flags.volume;
+    if is_directory(volume) {
+        return Err(Failure::usage(format!(
+            "shoal does not overwrite a host's directory. Stop its service, and unpack the archive from `shoal backup fetch {volume}` on that host"
+        )));
+    }
     let repository = flags.source.open(client).await?;
     let history = flags.source.history(client, &flags.time).await?;
     let listing = source::list_for_restore(&repository, flags.time.at, &history).await?;
@@ -56,13 +65,14 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
             check_not_shrunk(&listing, backup)?;
         }
     }
-    let groups =
-        RestoreProgress::read(&file::fetch_state(client).await?.records, wall_now()).groups;
-    let saved = BTreeSet::from_iter(backup.streams.iter().map(|stream| stream.name.clone()));
+    let RestoreProgress { groups, pending, .. } =
+        RestoreProgress::read(&file::fetch_state(client).await?.records, wall_now());
+    let names = backup.streams.iter().map(|stream| stream.name.clone());
+    let saved = BTreeSet::from_iter(names.filter(|name| !is_directory(name)));
     let group = groups.get(volume).unwrap_or(&saved);
     if let Some(other) = group.difference(&saved).next() {
         return Err(Failure::failed(format!(
-            "volume {volume} is replicated together with {other}, which {} lacks. Nothing was changed. To restore {volume} alone, pipe `shoal backup fetch {volume}` into `shoal volume import {volume}`",
+            "volume {volume} is backed up together with {other}, which {} lacks. Nothing was changed. To restore {volume} alone, pipe `shoal backup fetch {volume}` into `shoal volume import {volume}`",
             describe_backup(backup)
         )));
     }
@@ -72,42 +82,123 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
         checked.map_err(|failure| Failure::failed(format!("{failure}. Nothing was changed")))?;
     }
     let volumes: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
+    let specs = Vec::from_iter(items(&client.get("/services").await?).map(service_spec));
     let services_of = |name: &str| -> BTreeSet<String> {
-        let named = volumes.iter().filter(|listed| listed.name == name);
-        named.flat_map(|listed| listed.services.clone()).collect()
+        match volumes.iter().find(|listed| listed.name == name) {
+            Some(listed) => listed.services.iter().cloned().collect(),
+            None if find_owner(&specs, name).is_none() => BTreeSet::new(),
+            None => mounting(&specs, name).map(|spec| spec.name.clone()).collect(),
+        }
     };
     let (mut streams, mut services) = (Vec::new(), BTreeSet::new());
     for (index, stream) in backup.streams.iter().enumerate() {
         let (name, users) = (&stream.name, services_of(&stream.name));
-        if !group.contains(name) && !users.is_empty() && users.is_disjoint(&services_of(volume)) {
+        if is_directory(name) {
+            note(format!(
+                "directory {name} is in the same backup, and is not restored: get it with `shoal backup fetch {name}`"
+            ));
+        } else if !group.contains(name)
+            && !users.is_empty()
+            && users.is_disjoint(&services_of(volume))
+        {
             note(format!(
                 "volume {name} no longer belongs to the services of {volume}, and is not restored"
             ));
         } else {
-            streams.push(index);
+            streams.push((backup, index));
             services.extend(users);
         }
     }
+    let owner = find_owner(&specs, volume);
+    let siblings = owner.map(pinned_volumes).unwrap_or_default();
+    check_writer_responds(client, &volumes, &siblings).await?;
+    for name in siblings.difference(&saved) {
+        // The first import would give such a volume an empty directory, which would become its latest backup.
+        if pending.contains(name) {
+            note(format!(
+                "volume {name} of the same service has lost its host, and is restored too"
+            ));
+            streams.push(source::select(&listing, StreamKind::Volume, name, flags.time.at)?);
+            services.extend(services_of(name));
+        } else {
+            note(format!(
+                "volume {name} of the same service has its own backups, and is not restored"
+            ));
+        }
+    }
+    for &(backup, index) in &streams {
+        check_one_host(&specs, &backup.streams[index].name)?;
+    }
     let mut operation = describe_operation(flags, backup, group.first().unwrap_or(volume));
     if flags.stop {
-        check_no_one_offs(client, &services).await?;
+        check_no_one_offs(&specs, &services)?;
         operation.stopped = count_replicas(client, &services).await?;
     }
+    let node = flags.node.clone().or(owner.and_then(pinned_host));
     let tracker = Tracker::begin(client, operation).await?;
     if flags.stop {
         for name in services.iter().filter(|name| !tracker.stopped().contains_key(*name)) {
             note(format!("{name} is a job or already has 0 replicas, and will not be started"));
         }
     }
-    let imports = import_all(client, &repository, backup, &streams, flags.node.as_deref());
+    let imports = import_all(client, &repository, &streams, node.as_deref());
     Box::pin(run_while_stopped(client, tracker, imports)).await
 }
 
+/// The service that backs a volume up as pinned data.
+fn find_owner<'a>(specs: &'a [SubmittedSpec], volume: &str) -> Option<&'a SubmittedSpec> {
+    specs.iter().find(|spec| {
+        BackupPolicy::parse(spec)
+            .is_ok_and(|policy| policy.pinned_sources().any(|source| source == volume))
+    })
+}
+
+fn pinned_volumes(spec: &SubmittedSpec) -> BTreeSet<String> {
+    let policy = BackupPolicy::parse(spec).unwrap_or_default();
+    policy.pinned_sources().filter(|source| !is_directory(source)).cloned().collect()
+}
+
+/// Volumes that were imported before form a group, and the import of one would wait for the others.
+async fn check_writer_responds(
+    client: &Client,
+    volumes: &[Volume],
+    names: &BTreeSet<String>,
+) -> Outcome {
+    let mut listed = volumes.iter().filter(|listed| names.contains(&listed.name));
+    let Some(Volume { host, .. }) = listed.nth(1) else { return Ok(()) };
+    let nodes = client.get("/nodes").await?;
+    let is_down = |node: &Value| {
+        node["Description"]["Hostname"] == *host && node["Status"]["State"] == "down"
+    };
+    if !items(&nodes).any(is_down) {
+        return Ok(());
+    }
+    Err(Failure::failed(format!(
+        "the service's volumes are on {host}, which is down. Start it, or if it is gone for good, remove it with `shoal node rm {host}`. Nothing was changed"
+    )))
+}
+
+fn mounting<'a>(
+    specs: &'a [SubmittedSpec],
+    volume: &'a str,
+) -> impl Iterator<Item = &'a SubmittedSpec> {
+    specs.iter().filter(move |spec| spec.task_template.volume_names().any(|name| name == volume))
+}
+
+/// After an import the cluster has one volume of that name, which would replace the local volumes of other hosts.
+fn check_one_host(specs: &[SubmittedSpec], volume: &str) -> Outcome {
+    let Some(host) = find_owner(specs, volume).and_then(pinned_host) else { return Ok(()) };
+    let is_elsewhere = |spec: &&SubmittedSpec| pinned_host(spec).is_some_and(|other| other != host);
+    let Some(other) = mounting(specs, volume).find(is_elsewhere) else { return Ok(()) };
+    Err(Failure::failed(format!(
+        "service {} has its own volume {volume} on another host, which a restore would replace. Nothing was changed. Unpack the archive from `shoal backup fetch {volume}` on {host} yourself",
+        other.name
+    )))
+}
+
 /// It would keep the volume in use after the services have been stopped.
-async fn check_no_one_offs(client: &Client, users: &BTreeSet<String>) -> Outcome {
-    let services = client.get("/services").await?;
-    let mut specs = items(&services).map(service_spec);
-    match specs.find(|spec| spec.one_off_origin().is_some() && users.contains(&spec.name)) {
+fn check_no_one_offs(specs: &[SubmittedSpec], users: &BTreeSet<String>) -> Outcome {
+    match specs.iter().find(|spec| spec.one_off_origin().is_some() && users.contains(&spec.name)) {
         Some(job) => Err(Failure::failed(format!(
             "a one-off container uses the volume: wait for it, or end it with `shoal service rm {}`. Nothing was changed",
             job.name
@@ -126,7 +217,7 @@ fn check_not_empty(listing: &Listing, backup: &Manifest, volume: &str) -> Outcom
     )))
 }
 
-fn check_not_shrunk(listing: &Listing, backup: &Manifest) -> Outcome {
+pub(super) fn check_not_shrunk(listing: &Listing, backup: &Manifest) -> Outcome {
     let Some(larger) = source::find_larger_predecessor(listing, backup) else { return Ok(()) };
     let [small, large] = [backup, larger].map(|choice| {
         format!("--at {} ({})", with_seconds(choice.taken), format_size(choice.bytes()))
@@ -165,12 +256,11 @@ fn describe_operation(flags: &VolumeRestoreFlags, backup: &Manifest, first: &str
 async fn import_all(
     client: &Client,
     repository: &Repository,
-    backup: &Manifest,
-    streams: &[usize],
+    streams: &[(&Manifest, usize)],
     node: Option<&str>,
 ) -> Result<(), OperationError> {
     let mut restored: Vec<&str> = Vec::new();
-    for &index in streams {
+    for &(backup, index) in streams {
         if let Err(mut error) = import(client, repository, backup, index, node).await {
             if !restored.is_empty() {
                 error.is_unchanged = false;
@@ -225,4 +315,26 @@ pub(super) async fn import(
     }
     imported.notes.iter().for_each(note);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_restore_is_refused_if_another_host_has_a_volume_of_the_same_name() {
+        let spec = |host: &str, labels| {
+            let mounts = json!([{ "Type": "volume", "Source": "data", "Target": "/data" }]);
+            let placement = json!({ "Constraints": [format!("node.hostname=={host}")] });
+            let task = json!({ "ContainerSpec": { "Mounts": mounts }, "Placement": placement });
+            SubmittedSpec::of(&json!({ "Name": host, "Labels": labels, "TaskTemplate": task }))
+        };
+        for (other, is_allowed) in [("h0", true), ("h1", false)] {
+            let specs =
+                [spec("h0", json!({ "shoal.backup.paths": "/data" })), spec(other, json!({}))];
+            assert_eq!(check_one_host(&specs, "data").is_ok(), is_allowed);
+        }
+    }
 }

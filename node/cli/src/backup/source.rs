@@ -10,6 +10,7 @@ use shoal_api::v1::BackupTarget;
 use shoal_backups::{Listing, Manifest, Repository, Stream, StreamKind, Target};
 use shoal_model::io::retention::MIN_COMPARED_BYTES;
 use shoal_model::rfc3339;
+use shoal_model::spec::backup::is_directory;
 use shoal_model::units::parse_duration;
 use shoal_system::clock::wall_now;
 
@@ -154,6 +155,7 @@ pub(super) async fn list_for_restore(
 
 pub(super) fn describe_stream(kind: StreamKind, name: &str) -> String {
     match kind {
+        StreamKind::Volume if is_directory(name) => format!("directory {name}"),
         StreamKind::Volume => format!("volume {name}"),
         StreamKind::Dump => format!("dump {name}"),
         StreamKind::State => "cluster state".to_owned(),
