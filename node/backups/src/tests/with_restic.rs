@@ -273,11 +273,12 @@ async fn only_changes_are_read_and_uploaded_even_if_size_and_time_stay() {
 async fn a_partial_snapshot_is_no_backup() {
     let fixture = Fixture::new(false).await;
     // Not even root can read this file.
-    for (extra, reason) in
-        [("/proc/self/mem", "left something out"), ("--exclude=rows", "stored 0 of 1 files")]
-    {
+    for (arguments, reason) in [
+        (r#""$@" /proc/self/mem"#, "left something out"),
+        (r#"--exclude=rows "$@""#, "stored 0 of 1 files"),
+    ] {
         let script =
-            format!(r#"case "$*" in *_data) exec restic "$@" {extra};; esac; exec restic "$@""#);
+            format!(r#"case "$*" in *_data) exec restic {arguments};; esac; exec restic "$@""#);
         let error = fixture.back_up_to(&fixture.open_with(&script).await, 1).await.unwrap_err();
         assert!(error.to_string().contains(reason), "{error}");
     }
