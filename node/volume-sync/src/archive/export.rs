@@ -51,7 +51,7 @@ pub(super) fn write_outline(data: &Path, form: Form<'_>) -> Result<Outline, Erro
     Ok(Outline { encoded: encoder.finish().map_err(Error::Stream)?, archive_bytes, files })
 }
 
-/// What is written. The live forms are described in [`super::live`].
+/// The kind of output. The live forms are described in [`super::live`].
 #[derive(Clone, Copy)]
 pub(super) enum Form<'a> {
     Archive,
@@ -153,7 +153,7 @@ impl Writer<'_> {
         self.out.write_all(bytes).map_err(Error::Stream)
     }
 
-    /// What is renamed after a walk has vanished under its old name, so further walks add the names that are new.
+    /// Repeats the walk to add new names, because an entry may have been renamed since it was listed.
     fn live_entries(&mut self, tree: &Tree) -> Result<(), Error> {
         let mut written = HashSet::new();
         for _ in 0..LIVE_WALKS {
