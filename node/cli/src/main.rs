@@ -9,6 +9,8 @@ use std::process::ExitCode;
 mod access;
 mod addresses;
 mod age;
+#[cfg(target_env = "gnu")]
+mod allocator;
 mod assets;
 mod backup;
 #[cfg(test)]
@@ -73,6 +75,8 @@ const MAX_BLOCKING_THREADS: usize = 8_192;
 fn main() -> ExitCode {
     #[cfg(target_env = "gnu")]
     name_service::restrict_if_static();
+    #[cfg(target_env = "gnu")]
+    allocator::limit_arenas();
     // Internal helper processes, started only by a node.
     let mut arguments = std::env::args_os().skip(1);
     match arguments.next() {

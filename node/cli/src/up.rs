@@ -54,6 +54,8 @@ pub(crate) async fn run(flags: UpFlags) -> Outcome {
     if host::hides_remembered(&settings.data_dir, &settings.api) {
         host::warn_of_hidden_cluster();
     }
+    #[cfg(target_env = "gnu")]
+    tokio::spawn(crate::allocator::trim_periodically());
     let stop = CancellationToken::new();
     let client = Client::new(settings.api.clone());
     let (ready, mut is_ready) = oneshot::channel();
