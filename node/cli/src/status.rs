@@ -64,7 +64,8 @@ fn print(status: Status) -> Outcome {
     // Without these columns, the table fits 80 characters while all members are healthy.
     nodes::table(&status.members, &["ID", "FREE", "ZONE", "ENGINE"])?;
     output::section("Writes lost in the last day", Colour::Red, &status.lost_writes)?;
-    let warnings = warnings(&status);
+    let mut warnings = warnings(&status);
+    warnings.retain(|warning| !repeats_loss(warning, &status.lost_writes));
     if check(&status).is_ok() {
         print_line(format!("\n{}", palette.paint(Colour::Green, "No problems found")))?;
     }
@@ -74,6 +75,12 @@ fn print(status: Status) -> Outcome {
     let differences = hosts::describe_differences(&status.members);
     output::section("Settings that differ between hosts", Colour::Yellow, &differences)?;
     output::section("Hint", Colour::Bold, status.hint.as_slice())
+}
+
+/// The new writer has a warning that repeats the first sentence of the report of the loss.
+fn repeats_loss(warning: &str, lost_writes: &[String]) -> bool {
+    let mut beginnings = lost_writes.iter().filter_map(|lost| lost.split_inclusive(". ").next());
+    beginnings.any(|beginning| warning.contains(beginning))
 }
 
 fn outages(all: &[Outage]) -> Vec<String> {
@@ -172,6 +179,18 @@ mod tests {
         let outage = json!({ "kind": "host", "subject": "h1", "text": "down" });
         assert_eq!(code(json!({ "outages": [outage], "warnings": ["w"] })), Some(Code::Failed));
         assert_eq!(code(json!({})), Some(Code::Failed));
+    }
+
+    #[test]
+    fn only_the_warning_about_a_listed_loss_is_left_out() {
+        let loss = |volume: &str, place: &str| {
+            format!(
+                "volume {volume}: failed over from h1 to h2, and lost up to 2s of writes. {place}"
+            )
+        };
+        let listed = [loss("db", "They are in a conflict copy")];
+        assert!(repeats_loss(&format!("on h2: {}", loss("db", "They may be on h1")), &listed));
+        assert!(!repeats_loss(&loss("cache", "They may be on h1"), &listed));
     }
 
     #[test]

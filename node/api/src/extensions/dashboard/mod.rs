@@ -172,7 +172,7 @@ async fn details(api: &Api) -> Value {
     warnings.extend(problems::warnings(&status.warnings, &services, &reports));
     let lost_writes = backend.lost_writes().await;
     // The new writer has a warning about the same loss.
-    warnings.retain(|warning| !lost_writes.iter().any(|lost| warning.starts_with(&lost.summary)));
+    warnings.retain(|warning| !lost_writes.iter().any(|lost| warning.contains(&lost.summary)));
     let describe = |lost: &LostWrites| json!({ "subject": lost.volume, "text": lost.to_string() });
     let disks = reports.iter().map(|(host, report)| (host, &report.disk_usage)).collect_map();
     json!({
