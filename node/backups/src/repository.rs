@@ -101,7 +101,7 @@ impl Repository {
         probed
     }
 
-    /// Whether volumes are stored as files, and uploaded with [`Upload::write_volume`].
+    /// Whether volumes are stored as files, and uploaded with [`Upload::write_directory`].
     pub fn is_restic(&self) -> bool {
         self.storage.restic().is_some()
     }

@@ -84,15 +84,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Ends the current stream, and stores the files of a volume. They must not change meanwhile.
-    ///
-    /// # Errors
-    /// The target fails, or a file cannot be read.
-    pub async fn write_volume(&mut self, name: &str, data: &Path) -> Result<(), Error> {
-        self.write_directory(name, data, false).await
-    }
-
-    /// Like [`Self::write_volume`], but the files may change if `is_live`.
+    /// Ends the current stream, and stores the files of a volume or directory. They may change meanwhile only if `is_live`.
     ///
     /// # Errors
     /// The target fails, or a file cannot be read.

@@ -79,7 +79,7 @@ impl History {
             let mut upload =
                 repository.begin(&self.identity, "db", Wall(tick * MINUTE)).await.unwrap();
             if repository.is_restic() {
-                upload.write_volume("db", &data).await.unwrap();
+                upload.write_directory("db", &data, false).await.unwrap();
             } else {
                 upload.start_stream(StreamKind::Volume, "db").await.unwrap();
                 upload.write(&archive).await.unwrap();

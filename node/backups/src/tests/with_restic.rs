@@ -110,7 +110,7 @@ impl Fixture {
 
     async fn back_up_to(&self, repository: &Repository, tick: u64) -> Result<Manifest, Error> {
         let mut upload = repository.begin(&owner(), "db", Wall(tick * MINUTE)).await?;
-        let written = upload.write_volume("db", &self.path("db/_data")).await;
+        let written = upload.write_directory("db", &self.path("db/_data"), false).await;
         let finished = upload.finish().await;
         assert_eq!(written.is_ok(), finished.is_ok());
         finished
@@ -172,7 +172,7 @@ async fn the_latest_backup_survives_a_count_policy_of_plain_restic() {
     let (backup, repository) = (fixture.back_up(1).await, fixture.open().await);
     let mut upload = repository.begin(&owner(), "other", Wall(MINUTE)).await.unwrap();
     fs::create_dir(fixture.path("other")).unwrap();
-    upload.write_volume("other", &fixture.path("other")).await.unwrap();
+    upload.write_directory("other", &fixture.path("other"), false).await.unwrap();
     upload.finish().await.unwrap();
     fixture.run("forget --keep-daily 7");
     let repository = fixture.open().await;
