@@ -10,7 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use tests::{Nat, Options, Power, Site, Testbed, cluster_endurance, guard, removal, shoal};
+use tests::{Nat, Options, Power, Site, Testbed, cluster_endurance, guard, removal, run, shoal};
 
 /// Create, break and remove real Docker hosts on this machine.
 #[derive(Parser)]
@@ -34,6 +34,9 @@ enum Action {
         /// Start only the engines.
         #[arg(long, conflicts_with = "shoal")]
         no_shoal: bool,
+        /// Start fresh servers instead: with systemd and without shoal. Until it reboots, each accepts the others' root over ssh.
+        #[arg(long, conflicts_with = "shoal")]
+        systemd: bool,
         /// Passed to `shoal up`: local, lan or wan.
         #[arg(long)]
         profile: Option<String>,
@@ -150,6 +153,7 @@ fn main() -> Result<()> {
             hosts,
             shoal,
             no_shoal,
+            systemd,
             profile,
             zones,
             disk,
@@ -166,12 +170,13 @@ fn main() -> Result<()> {
                 zones,
                 disk_mib: disk,
                 live_restore,
+                systemd,
                 current_hosts: if current { hosts } else { 0 },
                 public: !sites.is_empty(),
                 sites,
                 ..Options::default()
             };
-            up(options, no_shoal)
+            up(options, no_shoal || systemd)
         }
         Action::Hold { hosts } => hold(hosts),
         Action::Endurance(arguments) => cluster_endurance::run(&arguments),
@@ -197,13 +202,27 @@ fn main() -> Result<()> {
 fn up(mut options: Options, no_shoal: bool) -> Result<()> {
     let found = options.shoal.take().or_else(shoal::find_binary);
     options.shoal = if no_shoal { None } else { found };
-    let with_shoal = options.shoal.is_some();
+    let (with_shoal, with_ssh) = (options.shoal.is_some(), options.systemd);
     let mut bed = Testbed::with(options)?;
     if with_shoal {
         bed.shoal_up_all()?;
     }
+    if with_ssh {
+        share_ssh_key(&bed)?;
+    }
     show(&bed);
     bed.keep()
+}
+
+fn share_ssh_key(bed: &Testbed) -> Result<()> {
+    let key = bed.directory().join("key");
+    let path = key.to_string_lossy();
+    run::tool(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", &path])?;
+    for host in bed.hosts() {
+        host.serve_openssh(&key.with_extension("pub"))?;
+        host.tool(&["install", "-m", "600", &path, "/root/.ssh/id_ed25519"])?;
+    }
+    Ok(())
 }
 
 fn hold(hosts: usize) -> Result<()> {
