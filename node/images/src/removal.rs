@@ -17,6 +17,7 @@ use tracing::{debug, info, warn};
 
 use super::engine::{ListedImage, repository};
 use super::pulled::PulledNames;
+use super::registry::REPOSITORY;
 use super::{Images, LOCAL_REGISTRY, UNNAMED};
 
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,6 +64,13 @@ fn is_own_tag(tag: &str) -> bool {
     tag.split('/').next() == Some(LOCAL_REGISTRY) && !tag.contains('@') && digest_of(tag).is_some()
 }
 
+/// An upload leaves its temporary tag behind if the host crashes.
+fn is_upload_tag(tag: &str) -> bool {
+    let path = tag.strip_prefix("127.0.0.1:").and_then(|rest| rest.split_once('/'));
+    path.zip(digest_of(tag))
+        .is_some_and(|((_, path), digest)| path == format!("{REPOSITORY}:{}", digest.hex()))
+}
+
 /// Whether pulling `name` creates `tag`. A pull by digest creates none.
 fn creates_tag(name: &str, tag: &str) -> bool {
     let version = name.rsplit_once(':').filter(|(_, version)| !version.contains('/'));
@@ -89,13 +97,19 @@ fn unused(
         if is_needed || image.tags.iter().any(|tag| is_build_tag(tag)) {
             continue;
         }
+        let others = || image.tags.iter().filter(|tag| !is_own_tag(tag) && !is_upload_tag(tag));
         let is_only_ours = pulled.get(&image.id).is_some_and(|pulls| {
-            let mut others = image.tags.iter().filter(|tag| !is_own_tag(tag));
-            others.all(|tag| pulls.iter().any(|name| creates_tag(name, tag)))
+            others().all(|tag| pulls.iter().any(|name| creates_tag(name, tag)))
         });
+        // The next build takes such a name. Without shoal's tag, the image would then be anonymous, and stay forever.
+        let is_latest_build = |name: &str| others().any(|tag| base_name(tag) == base_name(name));
         // An upload tags any untagged image, which may be a user's earlier build.
         let is_fetched = |name: &str| is_own_tag(name) && base_name(name) != UNNAMED;
-        let own = Vec::from_iter(names().filter(|name| is_only_ours || is_fetched(name)).cloned());
+        let is_removed = |name: &&String| {
+            let is_leftover = is_upload_tag(name) && image.tags.len() > 1;
+            is_only_ours || is_leftover || (is_fetched(name) && !is_latest_build(name))
+        };
+        let own = Vec::from_iter(names().filter(is_removed).cloned());
         if !own.is_empty() {
             unused.insert(image.id.clone(), own);
         }
@@ -275,6 +289,30 @@ mod tests {
         assert_eq!(removed(&[], "other"), [new.as_str(), old.as_str()]);
         assert_eq!(removed(&[digest(4)], "other"), [new.as_str()]);
         assert_eq!(removed(&[], "team/app:dev"), [old.as_str()]);
+    }
+
+    #[test]
+    fn a_build_keeps_its_tag_until_the_next_build_has_taken_its_name() {
+        let own = local_tag("shop-web", digest(1));
+        let removed = |tags: &[&str]| {
+            let unused = unused(&[image(1, tags)], &PulledNames::new(), &NeededImages::default());
+            Vec::from_iter(unused.into_values().flatten())
+        };
+        assert!(removed(&[&own, "shop-web:latest"]).is_empty());
+        assert_eq!(removed(&[&own]), [own.as_str()]);
+    }
+
+    #[test]
+    fn the_tag_of_an_interrupted_upload_is_removed_with_the_image() {
+        let own = local_tag("db", digest(1));
+        let push = format!("127.0.0.1:7947/{REPOSITORY}:{}", digest(1).hex());
+        let images = [
+            image(1, &[&own, &push]),
+            image(2, &["127.0.0.1:5000/images:1", "a:1"]),
+            image(3, &[&push]),
+        ];
+        let unused = unused(&images, &PulledNames::new(), &NeededImages::default());
+        assert_eq!(Vec::from_iter(unused.into_values().flatten()), [own, push]);
     }
 
     #[test]
