@@ -361,7 +361,7 @@ fn compete(seed: u64, delay: Millis) -> [u64; 3] {
 }
 
 #[test]
-#[allow(clippy::print_stderr, reason = "the manual quotes these figures")]
+#[allow(clippy::print_stderr, reason = "the figures are a benchmark")]
 fn teams_get_their_shares_and_stale_views_waste_few_preemptions() {
     // The mean of a few runs varies by several points, so the goal of 90% is checked only with `SHARING_RUNS=100`.
     let count: u64 = std::env::var("SHARING_RUNS").map_or(6, |runs| runs.parse().unwrap());
