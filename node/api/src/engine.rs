@@ -9,19 +9,19 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Method, Request, StatusCode};
-use bytes::Bytes;
 use hyper::body::Incoming;
 use serde_json::Value;
-use shoal_engine::{DockerClient, common_version, http};
+use shoal_engine::{DockerClient, http};
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::requests::version::ApiVersion;
 
-/// Timeout for shoal's own small queries (`/_ping`, `/version`, `/info`).
-const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for requests that make the engine do work.
-const WORK_TIMEOUT: Duration = Duration::from_secs(60);
-/// Interval for re-reading the engine's versions, since it may have been upgraded.
+/// How long a request that can do without the engine waits for one that is not known to respond.
+const BRIEF_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for each request of a refresh, which no client waits for.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval for pinging the engine, since it may have been upgraded.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 /// Retry interval while the engine does not respond.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,8 +33,10 @@ pub(crate) struct EngineApiInfo {
     pub(crate) min_version: ApiVersion,
     pub(crate) os: String,
     pub(crate) builder: Option<String>,
+    /// The `Server` header of a ping, which names the engine's release.
+    release: Option<String>,
     /// The last refresh succeeded.
-    pub(crate) responsive: bool,
+    responsive: bool,
 }
 
 impl Default for EngineApiInfo {
@@ -45,6 +47,7 @@ impl Default for EngineApiInfo {
             min_version: ApiVersion { major: 1, minor: 24 },
             os: "linux".to_owned(),
             builder: None,
+            release: None,
             responsive: false,
         }
     }
@@ -82,8 +85,13 @@ impl Engine {
         self.info.read().map(|info| info.clone()).unwrap_or_default()
     }
 
+    /// Reads the versions before the first client is served, unless that would delay it for long.
+    pub(crate) async fn refresh_briefly(&self) {
+        let _ = timeout(BRIEF_TIMEOUT, self.refresh()).await;
+    }
+
     /// Re-reads the versions. The cached values are kept while the engine does not respond.
-    pub(crate) async fn refresh(&self) {
+    async fn refresh(&self) {
         if self.client.is_none() {
             return;
         }
@@ -101,18 +109,21 @@ impl Engine {
     }
 
     async fn fetch_info(&self) -> Result<EngineApiInfo, EngineError> {
-        let (headers, _) = self.fetch(Method::GET, "/_ping", QUERY_TIMEOUT).await?;
-        let version = self.get_json("/version").await?;
+        let (headers, _) = self.fetch("/_ping").await?;
+        let header = |name| Some(headers.get(name)?.to_str().ok()?.to_owned());
+        let (builder, release, known) = (header("builder-version"), header("server"), self.info());
+        // The engine spawns processes to report its version.
+        if known.responsive && release.is_some() && release == known.release {
+            return Ok(EngineApiInfo { builder, ..known });
+        }
+        let (_, version) = self.fetch("/version").await?;
         let read = |key: &str| version[key].as_str().and_then(ApiVersion::parse);
-        let known = self.info();
         Ok(EngineApiInfo {
             api_version: read("ApiVersion").unwrap_or(known.api_version),
             min_version: read("MinAPIVersion").unwrap_or(known.min_version),
             os: version["Os"].as_str().unwrap_or("linux").to_owned(),
-            builder: headers
-                .get("builder-version")
-                .and_then(|value| value.to_str().ok())
-                .map(str::to_owned),
+            builder,
+            release,
             responsive: true,
         })
     }
@@ -129,15 +140,9 @@ impl Engine {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(pause) => {}
             }
-            if !self.info().responsive
-                && self.fetch(Method::GET, "/_ping", QUERY_TIMEOUT).await.is_err()
-            {
-                retry = RETRY_INTERVAL;
-                continue;
-            }
             self.refresh().await;
-            // The engine spawns processes to report its version. Back off if it is too busy for that.
-            retry = if self.info().responsive {
+            // An attempt costs a stopped engine nothing, but adds to the load of a busy one.
+            retry = if self.info().responsive || self.is_stopped().await {
                 RETRY_INTERVAL
             } else {
                 (retry * 2).min(REFRESH_INTERVAL)
@@ -145,9 +150,29 @@ impl Engine {
         }
     }
 
+    /// Whether there is no engine, or nothing listens on its socket. Unlike a timeout, that is a definite result.
+    pub(crate) async fn is_stopped(&self) -> bool {
+        match &self.client {
+            Some(client) => client.is_stopped().await,
+            None => true,
+        }
+    }
+
     /// Sends a small GET and parses the JSON response.
     pub(crate) async fn get_json(&self, path: &str) -> Result<Value, EngineError> {
-        self.json(Method::GET, path, QUERY_TIMEOUT).await
+        self.json(Method::GET, path, None).await
+    }
+
+    /// Like [`Self::get_json`], for a Swarm command that must also work while the engine hangs.
+    pub(crate) async fn try_get_json(&self, path: &str) -> Option<Value> {
+        let response = if self.info().responsive {
+            self.get_json(path).await
+        } else {
+            timeout(BRIEF_TIMEOUT, self.get_json(path)).await.ok()?
+        };
+        response
+            .inspect_err(|error| tracing::debug!(%error, path, "continuing without the engine"))
+            .ok()
     }
 
     /// Inspects one object; `None` if the engine does not have it.
@@ -163,72 +188,51 @@ impl Engine {
 
     /// Sends a POST without a body that triggers work, and parses the JSON response.
     pub(crate) async fn post_json(&self, path: &str) -> Result<Value, EngineError> {
-        self.json(Method::POST, path, WORK_TIMEOUT).await
+        self.json(Method::POST, path, None).await
     }
 
     /// Sends a POST with a JSON body. The body of a successful response is ignored.
     pub(crate) async fn post_body(&self, path: &str, body: &Value) -> Result<(), EngineError> {
-        let exchange = async {
-            let request = http::request(Method::POST, &self.versioned(path), Some(body))
-                .map_err(|reason| self.unresponsive(reason))?;
-            let response = self.send(request).await?;
-            let status = response.status();
-            let reply = http::read_body(response.into_body()).await.unwrap_or_default();
-            if status.is_success() {
-                return Ok(());
-            }
-            Err(self.unresponsive(format!(
-                "{path} returned {status}: {}",
-                String::from_utf8_lossy(&reply)
-            )))
-        };
-        tokio::time::timeout(WORK_TIMEOUT, exchange).await.unwrap_or_else(|_| {
-            Err(self.unresponsive(format!("no response within {WORK_TIMEOUT:?}")))
-        })
+        self.json(Method::POST, path, Some(body)).await.map(drop)
     }
 
     async fn json(
         &self,
         method: Method,
         path: &str,
-        timeout: Duration,
+        body: Option<&Value>,
     ) -> Result<Value, EngineError> {
-        let (_, body) = self.fetch(method, &self.versioned(path), timeout).await?;
-        serde_json::from_slice(&body).map_err(|error| {
-            self.unresponsive(format!("the response to {path} is not JSON: {error}"))
-        })
+        let client = self.client.as_ref().ok_or(EngineError::None)?;
+        let reason = match client.json(method, path, body).await {
+            Ok((status, reply)) if !status.is_success() => {
+                format!(
+                    "{path} returned {status}: {}",
+                    reply["message"].as_str().unwrap_or_default()
+                )
+            }
+            Ok((_, Value::Null)) => format!("the response to {path} is not JSON"),
+            Ok((_, reply)) => return Ok(reply),
+            Err(reason) => reason,
+        };
+        Err(self.unresponsive(reason))
     }
 
-    /// Prefixes a path with an API version that both sides support.
-    fn versioned(&self, path: &str) -> String {
-        let info = self.info();
-        if path == "/version" || !info.responsive || info.api_version.major != 1 {
-            return path.to_owned();
-        }
-        let (oldest, newest) = (info.min_version.minor, info.api_version.minor);
-        format!("/v1.{}{path}", common_version(oldest.into(), newest.into()))
-    }
-
-    async fn fetch(
-        &self,
-        method: Method,
-        path: &str,
-        timeout: Duration,
-    ) -> Result<(HeaderMap, Bytes), EngineError> {
+    /// Sends a GET without an API version. A body that is not JSON becomes null.
+    async fn fetch(&self, path: &str) -> Result<(HeaderMap, Value), EngineError> {
         let exchange = async {
-            let request =
-                http::request(method, path, None).map_err(|reason| self.unresponsive(reason))?;
+            let request = http::request(Method::GET, path, None)
+                .map_err(|reason| self.unresponsive(reason))?;
             let response = self.send(request).await?;
             if !response.status().is_success() {
                 return Err(self.unresponsive(format!("{path} returned {}", response.status())));
             }
             let (head, body) = response.into_parts();
             let body = http::read_body(body).await.map_err(|reason| self.unresponsive(reason))?;
-            Ok((head.headers, body))
+            Ok((head.headers, serde_json::from_slice(&body).unwrap_or_default()))
         };
-        tokio::time::timeout(timeout, exchange)
-            .await
-            .unwrap_or_else(|_| Err(self.unresponsive(format!("no response within {timeout:?}"))))
+        timeout(REFRESH_TIMEOUT, exchange).await.unwrap_or_else(|_| {
+            Err(self.unresponsive(format!("no response within {REFRESH_TIMEOUT:?}")))
+        })
     }
 
     /// Sends one request; see [`DockerClient::forward`].
@@ -247,5 +251,43 @@ impl Engine {
             }
             None => EngineError::None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use axum::routing::get;
+    use axum::{Json, Router};
+    use serde_json::json;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_version_is_read_again_only_after_an_upgrade() {
+        let dir = tempfile::tempdir().unwrap();
+        let socket = dir.path().join("engine.sock");
+        let [pings, reads] = [(); 2].map(|()| Arc::new(AtomicUsize::new(0)));
+        let ping = move || {
+            let release =
+                if pings.fetch_add(1, Ordering::SeqCst) < 3 { "Docker/26" } else { "Docker/27" };
+            async move { [("server", release)] }
+        };
+        let version = move || {
+            let minor = 45 + reads.fetch_add(1, Ordering::SeqCst);
+            async move { Json(json!({ "ApiVersion": format!("1.{minor}") })) }
+        };
+        let router = Router::new().route("/_ping", get(ping)).route("/version", get(version));
+        tokio::spawn(
+            axum::serve(tokio::net::UnixListener::bind(&socket).unwrap(), router).into_future(),
+        );
+        let (engine, mut minors) = (Engine::new(Some(DockerClient::new(socket))), Vec::new());
+        for _ in 0..5 {
+            engine.refresh().await;
+            minors.push(engine.info().api_version.minor);
+        }
+        assert_eq!(minors, [45, 45, 45, 46, 46]);
     }
 }

@@ -212,7 +212,7 @@ impl Listeners {
     ) -> Self {
         let Handles { engine, access, history, .. } = backend.handles();
         let engine = Engine::new(engine);
-        engine.refresh().await;
+        engine.refresh_briefly().await;
         let dispatcher = Dispatcher::new(ApiState {
             access,
             node: NodeView::unrestricted(Arc::clone(&backend)),

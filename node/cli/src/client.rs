@@ -25,8 +25,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Response timeout. A command waits until two nodes have persisted it, and the node's own timeout for that is shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The node may pull a deployer's image for up to five minutes before it accepts a service.
-const REGISTRY_TIMEOUT: Duration = Duration::from_secs(360);
 /// Maximum response size, enough for tens of thousands of tasks.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 
@@ -220,9 +218,9 @@ impl Client {
             request = request.header("X-Registry-Auth", auth);
         }
         let body = Full::<Bytes>::from(body.map(Value::to_string).unwrap_or_default());
-        let response =
-            tokio::time::timeout(REGISTRY_TIMEOUT, self.send_request(request, body)).await;
-        let response = response.unwrap_or(Err(ClientError::Timeout(REGISTRY_TIMEOUT)))?;
+        // The node may first pull the image, which takes as long as the link needs. It gives up itself if the pull stalls.
+        let ping = || self.forward(Method::GET, "/_ping", Bytes::new());
+        let response = while_responsive(self.send_request(request, body), ping).await?;
         Self::json(check(response, StatusCode::is_success).await?).await
     }
 
@@ -352,6 +350,25 @@ async fn with_timeout<T>(
         .unwrap_or(Err(ClientError::Timeout(RESPONSE_TIMEOUT)))
 }
 
+/// Waits for `work` until a periodic `ping` fails. That counts as a timeout, because the outcome of `work` is then unknown.
+async fn while_responsive<T, R, F: Future<Output = Result<R, ClientError>>>(
+    work: impl Future<Output = Result<T, ClientError>>,
+    ping: impl Fn() -> F,
+) -> Result<T, ClientError> {
+    let silence = async {
+        loop {
+            tokio::time::sleep(RESPONSE_TIMEOUT).await;
+            if ping().await.is_err() {
+                return;
+            }
+        }
+    };
+    tokio::select! {
+        result = work => result,
+        () = Box::pin(silence) => Err(ClientError::Timeout(RESPONSE_TIMEOUT)),
+    }
+}
+
 async fn read(body: Incoming) -> Result<Bytes, ClientError> {
     let collected = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
     collected
@@ -398,4 +415,24 @@ pub(crate) fn url_encode(text: &str) -> String {
 /// Builds the `filters=…` query parameter.
 pub(crate) fn filters(filters: &Value) -> String {
     format!("filters={}", url_encode(&filters.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_request_is_abandoned_only_if_the_node_stops_responding() {
+        let completes = async |responds: bool| {
+            let work = async {
+                tokio::time::sleep(RESPONSE_TIMEOUT * 100).await;
+                Ok(())
+            };
+            let ping = || async move {
+                if responds { Ok(()) } else { Err(ClientError::Timeout(RESPONSE_TIMEOUT)) }
+            };
+            while_responsive(work, ping).await.is_ok()
+        };
+        assert_eq!([completes(true).await, completes(false).await], [true, false]);
+    }
 }

@@ -13,6 +13,7 @@ pub mod logs;
 pub mod owner;
 pub mod plugins;
 pub mod predefined;
+mod stopped;
 mod transfer;
 mod version;
 

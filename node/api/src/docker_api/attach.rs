@@ -5,7 +5,7 @@
 //! added so that the container can resolve service names.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::extract::{Path, Request};
 use axum::http::StatusCode;
@@ -26,6 +26,8 @@ use shoal_model::io::runtime::label;
 
 /// Timeout for a network to become ready: the node must claim an address block, and the engine must create the network.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
+/// On a slow host, the timeout is this many times the duration of the slowest query. Creating a network takes several requests.
+const READY_QUERIES: u32 = 10;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) async fn create_container(api: Api, request: Request) -> Result<Response, ApiError> {
@@ -129,8 +131,8 @@ async fn ensure_node_local(api: &Api, view: &NetworkInfo) -> Result<(), ApiError
     let config = match view.spec.fields().config_name() {
         None => None,
         Some(name) => {
-            let config = api.engine.get_json(&format!("/networks/{name}")).await;
-            let config = config.map_err(|_| {
+            let config = api.engine.find(&format!("/networks/{name}")).await;
+            let config = config.map_err(|error| passthrough::to_api_error(&error))?.ok_or_else(|| {
                 let text = format!("network {} has no local configuration on this host: create one here with 'docker network create --config-only ... {name}'", view.name);
                 ApiError::new(StatusCode::NOT_FOUND, text)
             })?;
@@ -152,24 +154,24 @@ async fn ensure_ready(api: &Api, view: &NetworkInfo) -> Result<NetworkInfo, ApiE
         return ensure_node_local(api, view).await.map(|()| view.clone());
     }
     let id = view.id.to_string();
-    let wait_ready = async {
-        loop {
-            let now =
-                api.backend.networks().await.into_iter().find(|network| network.id == view.id);
-            if let Some(now) = now.filter(|now| now.gateway.is_some())
-                && let Ok(local) = api.engine.get_json(&format!("/networks/{}", view.name)).await
-                && local["Labels"][label::NETWORK] == id.as_str()
-            {
-                return now;
+    let (started, mut limit) = (Instant::now(), READY_TIMEOUT);
+    while started.elapsed() < limit {
+        let now = api.backend.networks().await.into_iter().find(|network| network.id == view.id);
+        if let Some(now) = now.filter(|now| now.gateway.is_some()) {
+            let asked = Instant::now();
+            match api.engine.find(&format!("/networks/{}", view.name)).await {
+                Ok(Some(local)) if local["Labels"][label::NETWORK] == id.as_str() => {
+                    return Ok(now);
+                }
+                Ok(_) => limit = limit.max(asked.elapsed() * READY_QUERIES),
+                Err(_) => {}
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
         }
-    };
-    tokio::time::timeout(READY_TIMEOUT, wait_ready).await.map_err(|_| {
-        ApiError::unavailable(format!(
-            "network {} is not ready on this host after {} s: its engine may be slow, or the network has no free address block (see 'docker service ps' and shoal's log). Nothing was attached",
-            view.name,
-            READY_TIMEOUT.as_secs()
-        ))
-    })
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    Err(ApiError::unavailable(format!(
+        "network {} is not ready on this host after {} s: its engine may be slow, or the network has no free address block (see 'docker service ps' and shoal's log). Nothing was attached",
+        view.name,
+        limit.as_secs()
+    )))
 }

@@ -5,7 +5,7 @@
 //! to the members' image if they all agree. A pulled image is only a copy and may be outdated, so it is used only if
 //! its registry reports that the name does not exist.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::{Path, Request};
@@ -59,12 +59,15 @@ pub(crate) async fn digest(api: &Api, image: &str, headers: &HeaderMap) -> Optio
 /// Resolves a name with `request` at its registry, or else from the hosts' images.
 async fn resolve(api: &Api, name: &str, request: Request) -> Response {
     let registry_lookup = passthrough::forward_or_refuse(api.clone(), request);
+    let started = Instant::now();
     let local = api.engine.find(&format!("/images/{name}/json")).await.ok().flatten();
     let from_registry = match &local {
         Some(_) => {
-            tokio::time::timeout(REGISTRY_TIMEOUT, registry_lookup).await.unwrap_or_else(|_| {
+            // The lookup passes through the engine, so a slow engine must not count against the registry.
+            let limit = REGISTRY_TIMEOUT + started.elapsed() * 2;
+            tokio::time::timeout(limit, registry_lookup).await.unwrap_or_else(|_| {
                 let text =
-                    format!("the registry of {name} did not respond within {REGISTRY_TIMEOUT:?}");
+                    format!("the registry of {name} did not respond within {}s", limit.as_secs());
                 ApiError::new(StatusCode::GATEWAY_TIMEOUT, text).into_response()
             })
         }
@@ -114,7 +117,7 @@ pub(crate) async fn warning(api: &Api, name: &str) -> Option<String> {
     if name.contains('@') || !is_valid_name(name) {
         return None;
     }
-    let found = api.engine.get_json(&format!("/images/{name}/json")).await.ok()?;
+    let found = api.engine.try_get_json(&format!("/images/{name}/json")).await?;
     let local = HostImage {
         host: "this host".to_owned(),
         content: found["Id"].as_str()?.parse().ok()?,

@@ -5,17 +5,20 @@ use std::time::Duration;
 
 use axum::extract::Request;
 use axum::http::{HeaderMap, Method};
+use axum::response::Response;
 use http_body_util::BodyExt;
 use serde_json::Value;
 use shoal_core::images::ImageDigest;
 use shoal_images::{FetchOrPull, is_valid_name, local_tag};
 use shoal_model::spec::schema::SubmittedSpec;
+use tokio::time::timeout;
 
 use crate::docker_api::passthrough;
 use crate::error::ApiError;
 use crate::state::Api;
 
-pub(super) const PULL_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a pull may report no progress. The engine reports none while it unpacks a layer.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Whether the name can be a part of a URL without changing its meaning.
 pub(super) fn is_reference(image: &str) -> bool {
@@ -54,8 +57,7 @@ pub(crate) async fn inspect(
     if !is_reference(image) {
         return Err(ApiError::bad_request("invalid reference format"));
     }
-    let found = tokio::time::timeout(PULL_TIMEOUT, Box::pin(obtain(api, spec, headers))).await;
-    found.unwrap_or_else(|_| Err(format!("it took more than {PULL_TIMEOUT:?}"))).map_err(|reason| {
+    Box::pin(obtain(api, spec, headers)).await.map_err(|reason| {
         ApiError::unavailable(format!("the node's host cannot get the image {image}: {reason}"))
     })
 }
@@ -69,7 +71,9 @@ async fn obtain(api: &Api, spec: &SubmittedSpec, headers: &HeaderMap) -> Result<
         names.extend([digest.to_string(), local_tag(image, digest)]);
     }
     for name in &names {
-        if let Ok(found) = find(api, name).await {
+        let found = api.engine.find(&format!("/images/{name}/json")).await;
+        // An engine that has only failed to respond may have the image, and a pull would move its tag.
+        if let Some(found) = found.map_err(|error| error.to_string())? {
             return Ok(found);
         }
     }
@@ -131,12 +135,17 @@ pub(super) async fn pull(
 async fn send_pull(api: &Api, path: &str, headers: &HeaderMap) -> Result<(), String> {
     let request =
         registry_request(Method::POST, path, headers).map_err(|error| error.to_string())?;
-    let response = passthrough::forward_or_refuse(api.clone(), request).await;
+    follow_pull(passthrough::forward_or_refuse(api.clone(), request)).await
+}
+
+async fn follow_pull(response: impl Future<Output = Response>) -> Result<(), String> {
+    let stalled = |_| format!("the pull made no progress for {} s", IDLE_TIMEOUT.as_secs());
+    let response = timeout(IDLE_TIMEOUT, response).await.map_err(stalled)?;
     let status = response.status();
     let mut progress = response.into_body();
     // A pull that fails after it has begun says so in its last line.
     let mut last = Value::Null;
-    while let Some(frame) = progress.frame().await {
+    while let Some(frame) = timeout(IDLE_TIMEOUT, progress.frame()).await.map_err(stalled)? {
         if let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() {
             let line = data.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
             last = serde_json::from_slice(line.unwrap_or_default()).unwrap_or_default();
@@ -146,5 +155,26 @@ async fn send_pull(api: &Api, path: &str, headers: &HeaderMap) -> Result<(), Str
         Some(reason) => Err(reason.to_owned()),
         None if status.is_success() => Ok(()),
         None => Err(format!("the engine responded with {status}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::body::Body;
+    use futures_util::{StreamExt, stream};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pull_may_take_any_time_while_it_reports_progress() {
+        let pull = |pause| {
+            let lines = stream::iter(0..100).then(move |_| async move {
+                tokio::time::sleep(pause).await;
+                Ok::<_, std::io::Error>("{\"status\":\"Downloading\"}\n")
+            });
+            follow_pull(async { Response::new(Body::from_stream(lines)) })
+        };
+        assert_eq!(pull(IDLE_TIMEOUT / 2).await, Ok(()));
+        assert!(pull(IDLE_TIMEOUT * 2).await.unwrap_err().contains("no progress"));
     }
 }

@@ -50,7 +50,7 @@ const MAX_FOLLOWED: usize = 2000;
 /// Poll interval for new tasks with `follow`.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Idle timeout for a log that is read without `follow`.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A task that is stopped is listed as ended at once, and is taken to print for at most this long afterwards.
 const MAX_SHUTDOWN: Millis = Millis(3_600_000);
 
@@ -278,7 +278,9 @@ async fn next_frame(
     if request.options.follow {
         return stream.next().await;
     }
-    tokio::time::timeout(IDLE_TIMEOUT, stream.next()).await.unwrap_or(None)
+    tokio::time::timeout(IDLE_TIMEOUT, stream.next()).await.unwrap_or_else(|_| {
+        Some(Err(LogsUnavailable(format!("it has sent nothing for {} s", IDLE_TIMEOUT.as_secs()))))
+    })
 }
 
 /// A saved log is transferred whole, so it is not fetched if no line can match.
@@ -353,5 +355,20 @@ mod tests {
         assert!(select_new(&mut seen, &listed, MAX_FOLLOWED).is_empty());
         assert_eq!(select_new(&mut seen, &listed, MAX_FOLLOWED - 1), [TaskId(1)].into());
         assert_eq!(select_new(&mut seen, &listed, MAX_FOLLOWED - 1), [TaskId(2)].into());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_log_that_stalls_does_not_count_as_complete() {
+        let options = LogOptions {
+            stdout: true,
+            stderr: true,
+            follow: false,
+            since: None,
+            until: None,
+            tail: None,
+        };
+        let request = LogRequest { options, timestamps: false, details: false };
+        let mut stream = futures_util::stream::pending().boxed();
+        assert!(matches!(next_frame(&mut stream, &request).await, Some(Err(_))));
     }
 }

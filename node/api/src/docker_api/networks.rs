@@ -161,7 +161,7 @@ async fn backing_network(api: &Api, view: &NetworkInfo) -> Option<Value> {
     if view.gateway.is_none() && !view.is_engine_local() {
         return None;
     }
-    let network = api.engine.get_json(&format!("/networks/{}", view.name)).await.ok()?;
+    let network = api.engine.try_get_json(&format!("/networks/{}", view.name)).await?;
     let cluster_id = json_label(network.get("Labels"), label::NETWORK);
     (cluster_id == Some(view.id.to_string().as_str())).then_some(network)
 }
@@ -218,7 +218,7 @@ pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiEr
     if swarm_wide {
         check_create(&spec)?;
     }
-    if let Ok(Value::Array(local)) = api.engine.get_json("/networks").await {
+    if let Some(Value::Array(local)) = api.engine.try_get_json("/networks").await {
         let is_backing =
             |network: &Value| json_label(network.get("Labels"), label::NETWORK).is_some();
         if local.iter().any(|network| network["Name"] == name && !is_backing(network)) {

@@ -46,17 +46,7 @@ pub(crate) async fn version(api: Api) -> Json<Value> {
 
 /// The engine's response, if there is an engine and it responds.
 async fn query_engine(api: &Api, path: &str) -> Option<Value> {
-    if !api.engine.exists() {
-        return None;
-    }
-    match api.engine.get_json(path).await {
-        Ok(body) if body.is_object() => Some(body),
-        Ok(_) => None,
-        Err(error) => {
-            tracing::debug!(%error, path, "engine unavailable; synthesizing the response");
-            None
-        }
-    }
+    api.engine.try_get_json(path).await.filter(Value::is_object)
 }
 
 fn synthesize_version(api: &Api, status: &StatusInfo) -> Value {

@@ -13,9 +13,7 @@ use shoal_model::access::allowance::AllowanceKind;
 use shoal_model::io::answers::ServiceInfo;
 use shoal_model::spec::schema::SubmittedSpec;
 
-use crate::docker_api::local_images::{
-    PULL_TIMEOUT, is_reference, pull, registry_request, repository,
-};
+use crate::docker_api::local_images::{is_reference, pull, registry_request, repository};
 use crate::docker_api::passthrough;
 use crate::error::ApiError;
 use crate::state::Api;
@@ -131,13 +129,10 @@ async fn verify_digest(
     if is_in_use || !ids_on_hosts(api, &format!("{name}@{digest}")).await.is_empty() {
         return Ok(true);
     }
-    match tokio::time::timeout(PULL_TIMEOUT, Box::pin(pull(api, image, spec, headers))).await {
-        Ok(Ok(_)) => Ok(true),
-        Ok(Err(reason)) => Err(ApiError::forbidden(format!(
+    match Box::pin(pull(api, image, spec, headers)).await {
+        Ok(_) => Ok(true),
+        Err(reason) => Err(ApiError::forbidden(format!(
             "the namespace refuses the image {image}, because the pull that verifies its digest has failed: {reason}. Nothing was changed"
-        ))),
-        Err(_) => Err(ApiError::unavailable(format!(
-            "the pull that verifies the digest of {image} took more than {PULL_TIMEOUT:?}. Try again, or ask an admin to pull it. Nothing was changed"
         ))),
     }
 }

@@ -144,10 +144,19 @@ pub(crate) async fn remove(
     response
 }
 
-/// Refuses as the engine would, but before anything is removed. An engine that is down does not prevent a removal.
+/// Refuses as the engine would, but before anything is removed. Only an engine that is stopped need not confirm that the volume is
+/// unused: one that is slow or fails may well be running a container on it.
 async fn check_unused(api: &Api, name: &str) -> Result<(), ApiError> {
     let path = format!("/containers/json?all=1&{}", filters(&json!({ "volume": [name] })));
-    let containers = api.engine.get_json(&path).await.unwrap_or_default();
+    let containers = match api.engine.get_json(&path).await {
+        Ok(containers) => containers,
+        Err(_) if api.engine.is_stopped().await => return Ok(()),
+        Err(error) => {
+            return Err(ApiError::unavailable(format!(
+                "volume {name} was not removed, because it is unknown whether a container uses it: {error}"
+            )));
+        }
+    };
     let users = containers
         .as_array()
         .into_iter()

@@ -1,7 +1,6 @@
 //! Finds the volumes and containers of a stack on all hosts, and deletes a volume that only one host's engine knows.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
@@ -25,7 +24,6 @@ use crate::state::Api;
 use crate::v1::{HostLeftovers, Leftovers};
 
 pub(crate) const LOCAL_PATH: &str = "/shoal/v1/leftovers/local";
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// `GET /shoal/v1/leftovers?stack=STACK&names=A,B`: the volumes that have the stack's label or one of the names.
 pub(crate) async fn of_cluster(
@@ -38,8 +36,10 @@ pub(crate) async fn of_cluster(
     }
     let query = serde_urlencoded::to_string([("stack", stack), ("names", names)]);
     let path = format!("{LOCAL_PATH}?{}", query.unwrap_or_default());
-    let (local, remote) =
-        tokio::join!(read(&api, stack, names), peers::get_from_all_within(&api, &path, TIMEOUT));
+    let (local, remote) = tokio::join!(
+        read(&api, stack, names),
+        peers::get_from_all_within(&api, &path, peers::ENGINE_TIMEOUT)
+    );
     let me = api.node.members().await.into_iter().find(|member| member.is_me);
     let responses = remote.into_iter().chain(me.map(|me| (me, local.ok())));
     let mut hosts = Vec::from_iter(responses.map(|(member, found)| HostLeftovers {
@@ -65,7 +65,10 @@ async fn read(api: &Api, stack: &str, names: &str) -> Result<Leftovers, EngineEr
         return Ok(Leftovers::default());
     }
     let names = BTreeSet::from_iter(names.split_terminator(','));
-    let listed = api.engine.get_json("/volumes").await?;
+    let of_stack = filters(&json!({ "label": [format!("{STACK_LABEL}={stack}"), label::NODE] }));
+    let containers = format!("/containers/json?{of_stack}");
+    let (listed, running): (Value, Value) =
+        tokio::try_join!(api.engine.get_json("/volumes"), api.engine.get_json(&containers))?;
     let (mut volumes, mut creators) = (BTreeSet::new(), BTreeMap::new());
     for volume in listed["Volumes"].as_array().into_iter().flatten() {
         let name = volume["Name"].as_str().unwrap_or_default();
@@ -75,8 +78,6 @@ async fn read(api: &Api, stack: &str, names: &str) -> Result<Leftovers, EngineEr
             creators.extend(creator.map(|creator| (name.to_owned(), creator.to_owned())));
         }
     }
-    let of_stack = filters(&json!({ "label": [format!("{STACK_LABEL}={stack}"), label::NODE] }));
-    let running: Value = api.engine.get_json(&format!("/containers/json?{of_stack}")).await?;
     Ok(Leftovers { volumes, creators, containers: running.as_array().map_or(0, Vec::len) })
 }
 

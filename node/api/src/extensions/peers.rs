@@ -13,6 +13,8 @@ use shoal_model::io::answers::MemberInfo;
 use crate::state::{Api, read_body};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// For a request that a member answers by asking its engine, which may be slow. It is shorter than a client's own timeout.
+pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(50);
 /// Each request needs a handshake.
 pub(super) const MAX_CONCURRENT: usize = 32;
 
@@ -28,8 +30,8 @@ pub(super) async fn get_within<T: DeserializeOwned>(
     limit: Duration,
 ) -> Option<T> {
     let exchange = async {
-        let session =
-            tokio::time::timeout(TIMEOUT, api.backend.open_session(node)).await.ok()?.ok()?;
+        let opening = api.backend.open_session(node);
+        let session = tokio::time::timeout(TIMEOUT.max(limit / 5), opening).await.ok()?.ok()?;
         let request = Request::get(path).header("Host", "shoal").body(Body::empty()).ok()?;
         let response = send_over(session, request).await.ok()?;
         let body = response.status().is_success().then(|| Body::new(response.into_body()))?;

@@ -1,7 +1,5 @@
 //! Asks all hosts about volumes, of which the cluster has no record unless they are replicated.
 
-use std::time::Duration;
-
 use axum::Json;
 use axum::extract::{Path, Request};
 use axum::http::StatusCode;
@@ -19,7 +17,6 @@ use crate::v1::HostVolumeUsage;
 
 pub(crate) const LOCAL_PATH: &str = "/shoal/v1/volume-usage/local";
 const MAX_VOLUMES: usize = 500;
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 fn requested_names(params: &Params) -> Result<Vec<String>, ApiError> {
     let names = Vec::from_iter(params.get("names").unwrap_or_default().split_terminator(','));
@@ -63,7 +60,7 @@ pub(crate) async fn of_cluster(
 
 async fn ask_peers(api: &Api, names: &[String]) -> Vec<HostVolumeUsage> {
     let path = format!("{LOCAL_PATH}?names={}", names.join(","));
-    let responses = peers::get_from_all_within(api, &path, TIMEOUT).await.into_iter();
+    let responses = peers::get_from_all_within(api, &path, peers::ENGINE_TIMEOUT).await.into_iter();
     responses.map(|(member, usage)| HostVolumeUsage { host: member.name, usage }).collect()
 }
 

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use shoal_kubernetes::Failure;
 use shoal_kubernetes::json::Json;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::CloseFrame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
@@ -29,6 +29,8 @@ const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 /// How long the engine may take to record an exit code, and a client to close its side.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for one inspection of the exec, which a slow engine may delay.
+const INSPECT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 struct Session {
@@ -175,23 +177,16 @@ impl Session {
     }
 
     async fn exit_code(&self) -> Result<i64, Failure> {
-        while self.is_exec() {
-            let exec = pod_host::read(self.request(Method::GET, "json").await?).await?;
-            if let Some(code) = exec["ExitCode"].as_i64()
-                && exec["Running"] == false
-            {
-                return Ok(code);
-            }
-            sleep(POLL_INTERVAL).await;
+        if !self.is_exec() {
+            return Ok(0);
         }
-        Ok(0)
+        wait_for_exit(|| async { pod_host::read(self.request(Method::GET, "json").await?).await })
+            .await
     }
 
     /// A stream that broke is never reported as a success, because a client may be writing a backup from it.
     async fn status(&self) -> Value {
-        let broken =
-            |_| Err(Failure::new(503, "the connection to the pod ended before the command did"));
-        match timeout(END_TIMEOUT, self.exit_code()).await.unwrap_or_else(broken) {
+        match self.exit_code().await {
             Ok(0) => json!({ "metadata": {}, "status": "Success" }),
             Ok(code) => json!({
                 "metadata": {}, "status": "Failure", "reason": "NonZeroExitCode", "message": format!("command terminated with exit code {code}"),
@@ -199,5 +194,41 @@ impl Session {
             }),
             Err(failure) => failure.status(),
         }
+    }
+}
+
+/// Polls until the exec has exited, or an inspection that began after [`END_TIMEOUT`] shows that it has not.
+async fn wait_for_exit<F: Future<Output = Result<Value, Failure>>>(
+    inspect: impl Fn() -> F,
+) -> Result<i64, Failure> {
+    let started = Instant::now();
+    loop {
+        let is_last = started.elapsed() >= END_TIMEOUT;
+        let Ok(exec) = timeout(INSPECT_TIMEOUT, inspect()).await else { break };
+        let exec = exec?;
+        match exec["ExitCode"].as_i64() {
+            Some(code) if exec["Running"] == false => return Ok(code),
+            _ if is_last => break,
+            _ => sleep(POLL_INTERVAL).await,
+        }
+    }
+    Err(Failure::new(503, "the connection to the pod ended before the command did"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_engine_still_reports_the_exit_code() {
+        let exit_code = async |delay: u64, is_running: bool| {
+            let inspect = || async move {
+                sleep(Duration::from_secs(delay)).await;
+                Ok(json!({ "ExitCode": 7, "Running": is_running }))
+            };
+            wait_for_exit(inspect).await.ok()
+        };
+        assert_eq!(exit_code(20, false).await, Some(7));
+        assert_eq!([exit_code(20, true).await, exit_code(999, false).await], [None, None]);
     }
 }

@@ -56,6 +56,8 @@ async fn serve(stream: UnixStream, node: Arc<TestNode>, is_pulled: Arc<AtomicBoo
     } else if first.contains("/images/served@") && is_pulled.load(Ordering::SeqCst) {
         let response = json!({"Id": "sha256:5e", "Config": {"Volumes": {"/db": {}}}});
         stream.write_all(json_response(response).as_bytes()).await.unwrap();
+    } else if first.starts_with("GET") && first.contains("/images/") && first.contains("/json") {
+        stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await.unwrap();
     } else if first.starts_with("GET") && first.contains("/networks") {
         let response = list_networks(&node);
         stream.write_all(json_response(response).as_bytes()).await.unwrap();

@@ -414,3 +414,23 @@ async fn a_restic_target_is_refused_while_a_member_is_older() {
     let refused = server.post("/shoal/v1/backup-targets", &target).await;
     refused.expect_error(409, "a restic target needs protocol 20 on all members: upgrade beta");
 }
+
+#[tokio::test]
+async fn a_volume_is_removed_only_if_the_engine_confirms_that_it_is_unused_or_is_stopped() {
+    let dir = tempfile::tempdir().unwrap();
+    let socket = dir.path().join("engine.sock");
+    let listener = tokio::net::UnixListener::bind(&socket).unwrap();
+    // A connection that ends without a response takes the same path as a timeout.
+    let engine = tokio::spawn(async move { while listener.accept().await.is_ok() {} });
+    let server = Server::with_engine(Some(socket)).await;
+    add_volume(&server, "db", ALPHA, behind(1_000)).await;
+    server.delete("/services/db-user").await.expect(200);
+    server.cluster().settle();
+    server.delete("/volumes/db").await.expect_error(503, "unknown whether a container uses it");
+    assert_eq!(server.cluster().core().replicated_volumes().len(), 1);
+
+    engine.abort();
+    engine.await.unwrap_err();
+    server.delete("/volumes/db").await.expect(204);
+    assert!(server.cluster().core().replicated_volumes().is_empty());
+}
