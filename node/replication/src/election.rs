@@ -15,8 +15,10 @@ use super::primary::EXTERNAL;
 
 /// How long to wait for the last writer. After an outage of all hosts, the host with the newest data may come up last.
 const WRITER_TIMEOUT: Millis = Millis(300_000);
-/// How long to wait for a live member to describe its data.
+/// How long to wait for a live member that fails to describe its data.
 const MEMBER_TIMEOUT: Millis = Millis(8_000);
+/// How long to wait for one that is still inspecting its data. A host with a hung disk must not block a volume for good.
+const SLOW_MEMBER_TIMEOUT: Millis = Millis(300_000);
 /// How long to wait for the term of an apparent successor. It may instead be a standby whose copy was edited.
 const SUCCESSOR_TIMEOUT: Millis = Millis(15_000);
 /// A copy that is no older than this is as good as one that is recorded as in sync. It covers a round and a failover.
@@ -62,6 +64,8 @@ pub(super) struct Election<'a> {
     /// The final round received on a stream that compared the content recently.
     pub(super) received: Option<Position>,
     pub(super) responses: Option<&'a Responses>,
+    /// A live member has neither responded nor failed within the poll's timeout.
+    pub(super) has_slow_peer: bool,
     pub(super) waited: Millis,
     pub(super) uptime: Millis,
 }
@@ -208,7 +212,12 @@ impl Election<'_> {
         let is_stale =
             self.promotion.takeover.is_none() && self.promotion.suspects.iter().any(responds);
         let reason = format!("asking the other hosts about their copies of volume {}", self.volume);
-        ((silent || is_stale) && self.waited < MEMBER_TIMEOUT).then_some(Choice::Wait(reason))
+        // A slow standby can hardly have more than a copy that kept up with the writer.
+        let has_kept_up = self.lag.is_some_and(|lag| lag <= RECENT_AGE);
+        let is_worth_waiting =
+            self.has_slow_peer && !has_kept_up && self.promotion.takeover.is_none();
+        let limit = if is_worth_waiting { SLOW_MEMBER_TIMEOUT } else { MEMBER_TIMEOUT };
+        ((silent || is_stale) && self.waited < limit).then_some(Choice::Wait(reason))
     }
 
     /// The copy of a former standby may be arbitrarily old. It is not used while a member with recent data may return.

@@ -60,7 +60,7 @@ pub enum Job {
     Open { stream: StreamId, to: NodeId, request: Request },
     /// Wait for the next response: [`Outcome::Response`].
     Receive { stream: StreamId, timeout: Millis },
-    /// Send a request and wait for a single response: [`Outcome::Response`].
+    /// Send a request and wait for a single response: [`Outcome::Response`], or [`Failure::Timeout`].
     Ask { to: NodeId, request: Request, timeout: Millis },
     /// Send a request that has no response.
     Notify { to: NodeId, request: Request },
@@ -191,6 +191,9 @@ pub enum Failure {
     /// Not a fault: a stream that scans has found that the next one can send snapshots.
     #[error("the stream restarts to use snapshots")]
     SnapshotsAvailable,
+    /// The other host has neither responded nor closed the stream, so it may only be slow.
+    #[error("the other host does not respond")]
+    Timeout,
     #[error("{0}")]
     Other(String),
 }

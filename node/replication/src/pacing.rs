@@ -14,7 +14,7 @@ const FREEZE_SHARE: u64 = 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Pacing {
-    /// The freeze of the last round; `None` if changes were sent without a freeze since then.
+    /// The freeze of the last round, or the limit of a later one that failed. `None` if changes were sent without a freeze since then.
     last_freeze: Option<Millis>,
     round_at: Instant,
     freeze_at: Instant,
@@ -42,6 +42,11 @@ impl Pacing {
 
     pub(super) fn note_round(&mut self, frozen: Millis) {
         self.last_freeze = Some(frozen);
+    }
+
+    /// Doubles the limit, of which the containers have a part to become frozen. A process in a slow `fsync` needs longer.
+    pub(super) fn note_failed_freeze(&mut self, limit: Millis) {
+        self.last_freeze = Some(limit);
     }
 
     pub(super) fn note_freeze(&mut self, frozen: Millis, standbys: u64, at: Instant) {

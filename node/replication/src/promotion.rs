@@ -12,11 +12,15 @@ use shoal_model::io::volumes::{
 use super::disk::{Inspection, Ticket, VolumeState};
 use super::election::{Choice, Election, Responses};
 use super::group::Group;
-use super::job::{Job, JobResult, Outcome};
+use super::job::{Failure, Job, JobResult, Outcome};
 use super::message::Request;
 use super::{Context, Owner, QUICK_RETRY, RETRY};
 
+/// The shortest poll timeout for a live host. A response needs an inspection, which takes much longer on a slow host, so each poll
+/// may last as long as the promotion has so far. That doubles the timeout with every attempt.
 const POLL_TIMEOUT: Millis = Millis(5_000);
+/// The longest poll timeout for any host but the writer, without whose response a planned move cannot complete.
+const MAX_POLL_TIMEOUT: Millis = Millis(120_000);
 /// Poll timeout for a host that is believed to be down. Every failover waits this long.
 const SUSPECT_TIMEOUT: Millis = Millis(400);
 /// Interval between elections while data is being fetched.
@@ -50,6 +54,12 @@ struct Poll {
     number: u64,
     pending: BTreeSet<NodeId>,
     responses: Responses,
+    /// The hosts whose request has timed out.
+    slow: BTreeSet<NodeId>,
+}
+
+fn live_writer(params: &PromotionRequest) -> Option<NodeId> {
+    if params.writer_alive { params.last } else { None }
 }
 
 #[derive(Debug)]
@@ -166,8 +176,16 @@ impl Group {
         context: &mut Context,
     ) {
         let Step::Electing { poll, .. } = &mut promotion.step else { return };
-        if poll.as_ref().is_some_and(|poll| !poll.pending.is_empty()) {
-            return;
+        if let Some(Poll { pending, .. }) = poll {
+            // A host that has gone down during a long poll is not waited for.
+            if !pending.is_empty() && context.is_due(promotion.polled_at + POLL_TIMEOUT) {
+                pending.retain(|host| {
+                    params.peers.contains(host) || live_writer(params) == Some(*host)
+                });
+            }
+            if !pending.is_empty() {
+                return;
+            }
         }
         let (volume, at) = (self.name(), context.now.at);
         // A volume that is used again soon after its removal, or on a host that missed that, must start empty.
@@ -209,6 +227,7 @@ impl Group {
             policy: self.policy(),
             received: self.standby.final_position(),
             responses: poll.as_ref().map(|poll| &poll.responses),
+            has_slow_peer: poll.as_ref().is_some_and(|poll| !poll.slow.is_disjoint(&params.peers)),
             waited: at.since(promotion.since),
             uptime: context.uptime(),
         };
@@ -231,7 +250,7 @@ impl Group {
         };
         match choice {
             Choice::Poll => {
-                let started = self.poll(params, context);
+                let started = self.poll(params, at.since(promotion.since), context);
                 let finished = started.pending.is_empty();
                 *poll = Some(started);
                 promotion.polled_at = at;
@@ -285,8 +304,8 @@ impl Group {
         }
     }
 
-    fn poll(&self, params: &PromotionRequest, context: &mut Context) -> Poll {
-        let writer = if params.writer_alive { params.last } else { None };
+    fn poll(&self, params: &PromotionRequest, waited: Millis, context: &mut Context) -> Poll {
+        let writer = live_writer(params);
         // With the writer's final round here, only the writer's confirmation is missing.
         let handover = writer.is_some()
             && params.takeover.is_none()
@@ -299,12 +318,17 @@ impl Group {
         let number = context.next_id();
         for &to in &pending {
             let request = Request::Describe { volume: self.name() };
-            let timeout =
-                if params.suspects.contains(&to) { SUSPECT_TIMEOUT } else { POLL_TIMEOUT };
+            let timeout = if params.suspects.contains(&to) {
+                SUSPECT_TIMEOUT
+            } else if writer == Some(to) {
+                waited.max(POLL_TIMEOUT)
+            } else {
+                waited.clamp(POLL_TIMEOUT, MAX_POLL_TIMEOUT)
+            };
             let ask = Job::Ask { to, request, timeout };
             context.start(&self.volumes, Owner::Poll(number, to), ask);
         }
-        Poll { number, pending, responses: Responses::new() }
+        Poll { number, pending, responses: Responses::new(), slow: BTreeSet::new() }
     }
 
     /// Delays the promotion and reports the reason. Without a reason, the task is waiting for data that is being
@@ -339,6 +363,9 @@ impl Group {
         let step = self.promotion.as_mut().map(|promotion| &mut promotion.step);
         let Some(Step::Electing { poll: Some(poll), .. }) = step else { return };
         if poll.number == number && poll.pending.remove(&member) {
+            if result == Err(Failure::Timeout) {
+                poll.slow.insert(member);
+            }
             let response = if let Ok(Outcome::Response(it)) = result { Some(it) } else { None };
             poll.responses.insert(member, response);
         }

@@ -15,7 +15,8 @@ use super::job::{Job, JobResult, Outcome};
 use super::message::{Request, Response};
 use super::{Context, Owner};
 
-const RESPONSE_TIMEOUT: Millis = Millis(5_000);
+/// Enough for an inspection on a slow host, and shorter than the time that the core waits for the recheck.
+const RESPONSE_TIMEOUT: Millis = Millis(25_000);
 
 #[derive(Debug, Default)]
 pub(super) struct Recheck {

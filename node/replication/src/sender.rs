@@ -29,7 +29,6 @@ const SHORT_ROUND: Millis = Millis(1_000);
 /// Failed freezes are reported after this many in a row. A few happen whenever a container exits.
 const MAX_FAILED_FREEZES: u32 = 20;
 const NO_CGROUP: &str = "the containers that write the volume cannot be frozen because their cgroups are not visible. If shoal runs in a container, start it with -v /sys/fs/cgroup:/sys/fs/cgroup";
-const NO_FREEZE: &str = "no changes are sent, because the containers that write the volume keep restarting or do not freeze in time";
 
 /// A member's request for a stream.
 #[derive(Clone, Copy, Debug)]
@@ -502,9 +501,12 @@ impl Group {
                 sender.failed_freezes = failed_freezes.saturating_add(1);
                 if let Snapshot::Disturbed { frozen } = snapshot {
                     sender.pacing.note_freeze(frozen, standbys, at);
+                    sender.pacing.note_failed_freeze(max_freeze);
                 }
                 if failed_freezes >= MAX_FAILED_FREEZES {
-                    self.primary.read_problem = Some(NO_FREEZE.to_owned());
+                    self.primary.read_problem = Some(format!(
+                        "no changes are sent, because the containers that write the volume keep restarting or do not freeze in time. On a slow disk, allow a longer freeze with the label {MAX_FREEZE}"
+                    ));
                 }
             }
         }

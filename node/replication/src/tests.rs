@@ -9,6 +9,8 @@ use shoal_model::spec::volume_policy::VolumePolicy;
 use super::election::{Choice, Election};
 use super::*;
 
+mod slow_hosts;
+
 fn now(ms: u64) -> Now {
     Now { at: Instant(ms), wall: Wall(ms) }
 }
@@ -92,6 +94,7 @@ fn election<'a>(promotion: &'a PromotionRequest, inspection: &'a Inspection) -> 
         policy: VolumePolicy::default(),
         received: None,
         responses: None,
+        has_slow_peer: false,
         waited: Millis::ZERO,
         uptime: Millis::ZERO,
     }

@@ -102,7 +102,7 @@ impl Stream {
     pub(super) async fn receive(&self, limit: Millis) -> Result<Response, Failure> {
         let mut reader = self.reader.lock().await;
         let next = timeout(Duration::from_millis(limit.0), reader.as_mut().ok_or(BROKEN)?.next());
-        let frame = next.await.map_err(|_| "the other host does not respond")?;
+        let frame = next.await.map_err(|_| Failure::Timeout)?;
         wire::decode(&frame.ok_or("the connection ended")?.map_err(failure)?).map_err(failure)
     }
 
@@ -168,7 +168,7 @@ impl JobContext {
             self.open(&stream, to, request).await?;
             stream.receive(limit).await
         };
-        timeout(Duration::from_millis(limit.0), exchange).await.map_err(failure)?
+        timeout(Duration::from_millis(limit.0), exchange).await.map_err(|_| Failure::Timeout)?
     }
 
     pub(super) async fn send_inventory(

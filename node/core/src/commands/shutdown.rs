@@ -39,7 +39,7 @@ const NOTIFY_INTERVAL: Millis = Millis(250);
 /// How long another host may take to start a replica. No data depends on it.
 const TAKEOVER_TIMEOUT: Millis = Millis(30_000);
 /// How long a reply waits for the inspections. After that, the periodic ones count.
-const RECHECK_TIMEOUT: Millis = Millis(10_000);
+const RECHECK_TIMEOUT: Millis = Millis(30_000);
 
 #[derive(Debug)]
 pub(crate) struct Shutdown {

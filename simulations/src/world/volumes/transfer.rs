@@ -128,7 +128,7 @@ impl World {
                 StandbyEvent::BulkReceived { is_still_valid },
             );
         }
-        let result = result.or_else(|| late.then(|| Err("the other host does not respond".into())));
+        let result = result.or(late.then_some(Err(Failure::Timeout)));
         if result.is_some() {
             self.close_stream(ix, private_stream(id), None);
         }
