@@ -5,6 +5,7 @@
 
 mod endpoint;
 mod probe;
+mod progress;
 mod signature;
 mod xml;
 
@@ -15,15 +16,16 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Limited};
 use hyper::{Method, Request, StatusCode};
 use md5::{Digest, Md5};
 use shoal_system::clock::wall_now;
 use shoal_system::error_chain::root_cause;
 use shoal_system::task::spawn_blocking;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 pub(crate) use self::endpoint::validate;
+use self::progress::Progress;
 use self::signature::CanonicalRequest;
 pub(crate) use self::signature::percent_encode;
 use crate::S3Location;
@@ -37,6 +39,7 @@ const BUCKET_IN_ENDPOINT: &str = "the server responded to a listing with NoSuchK
 
 struct RetryPolicy {
     retries: u32,
+    /// How long an attempt may neither send nor receive anything.
     timeout: Duration,
 }
 
@@ -150,13 +153,14 @@ impl Bucket {
         let policy = if request.path.ends_with(MARKER) { MARKER_POLICY } else { TRANSFER_POLICY };
         let mut retries = 0;
         loop {
-            let attempt = Box::pin(self.send_once(request, body.clone()));
-            let reason = match timeout(policy.timeout, attempt).await {
-                Ok(Ok(body)) => return Ok(Some(body)),
-                Ok(Err(Failure::NoSuchKey)) => return Ok(None),
-                Ok(Err(Failure::Permanent(reason))) => return Err(reason),
-                Ok(Err(Failure::Transient(reason))) => reason,
-                Err(_) => format!("{} did not respond within {:?}", self.host, policy.timeout),
+            let progress = Progress::default();
+            let attempt = Box::pin(self.send_once(request, body.clone(), &progress));
+            let reason = match progress.unless_idle(policy.timeout, attempt).await {
+                Some(Ok(body)) => return Ok(Some(body)),
+                Some(Err(Failure::NoSuchKey)) => return Ok(None),
+                Some(Err(Failure::Permanent(reason))) => return Err(reason),
+                Some(Err(Failure::Transient(reason))) => reason,
+                None => format!("{} did not respond within {:?}", self.host, policy.timeout),
             };
             if retries == policy.retries {
                 return Err(format!("{reason} ({} attempts)", retries + 1));
@@ -169,15 +173,21 @@ impl Bucket {
         }
     }
 
-    async fn send_once(&self, request: &CanonicalRequest, body: Bytes) -> Result<Bytes, Failure> {
+    async fn send_once(
+        &self,
+        request: &CanonicalRequest,
+        body: Bytes,
+        progress: &Progress,
+    ) -> Result<Bytes, Failure> {
         let endpoint = self.location.endpoint.trim_end_matches('/');
         let uri = format!("{endpoint}{}?{}", request.path, request.query);
         let mut builder = Request::builder().method(&request.method).uri(uri.trim_end_matches('?'));
         for (name, value) in request.sign(&self.location, wall_now()) {
             builder = builder.header(name, value);
         }
-        let request =
-            builder.body(Full::new(body)).map_err(|error| Failure::Permanent(error.to_string()))?;
+        let request = builder
+            .body(progress.body(body))
+            .map_err(|error| Failure::Permanent(error.to_string()))?;
         let interrupted = |cause: String| Failure::Transient(format!("{}: {cause}", self.host));
         let response =
             self.client.request(request).await.map_err(|error| interrupted(root_cause(&error)))?;
@@ -185,7 +195,11 @@ impl Bucket {
             self.is_versioned.store(true, Ordering::Relaxed);
         }
         let status = response.status();
-        let body = Limited::new(response.into_body(), MAX_OBJECT_BYTES).collect().await;
+        let body = response.into_body().map_frame(|frame| {
+            progress.note();
+            frame
+        });
+        let body = Limited::new(body, MAX_OBJECT_BYTES).collect().await;
         check_response(status, body.map_err(|error| interrupted(error.to_string()))?.to_bytes())
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use shoal_model::io::backups::{BackupJob, BackupSource, CATCH_UP_TIMEOUT, StoredBackup};
+use shoal_model::io::backups::{BackupJob, BackupSource, StoredBackup};
 use shoal_model::io::command::Command;
 use shoal_model::io::retention::{Backup, Position, RetentionState};
 use shoal_model::io::{CommandId, Input};
@@ -104,7 +104,7 @@ impl World {
         } else if let BackupSource::Volumes { names, is_standby: true } = &attempt.job.source
             && self.snapshot_standby(host, names, age).is_none()
         {
-            if age.as_ms() > CATCH_UP_TIMEOUT.0 {
+            if age.as_ms() > self.catch_up_timeout(host, names).0 {
                 self.finish_backup(attempt, Some("the standby copy did not catch up"));
             } else {
                 self.later(POLL, next);

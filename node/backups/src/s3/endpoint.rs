@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use http_body_util::Full;
 use hyper::Uri;
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
@@ -13,6 +11,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use shoal_secrets::server_trust::{Roots, client_config};
 
+use super::progress::RequestBody;
 use super::signature::is_unreserved;
 use crate::S3Location;
 
@@ -20,7 +19,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// S3 limits a key to 1,024 bytes, which includes the object's name.
 const MAX_PREFIX_BYTES: usize = 900;
 
-pub(super) type HttpClient = Client<HttpsConnector<HttpConnector>, Full<Bytes>>;
+pub(super) type HttpClient = Client<HttpsConnector<HttpConnector>, RequestBody>;
 
 /// Returns the value of the `Host` header.
 pub(crate) fn validate(location: &S3Location) -> Result<String, String> {

@@ -9,7 +9,7 @@ use bollard::exec::{CreateExecOptions, StartExecResults};
 use bollard::models::ExecInspectResponse;
 use futures_util::StreamExt;
 use futures_util::stream::{BoxStream, Fuse};
-use shoal_engine::{CallError, DockerClient, READ_TIMEOUT, with_timeout};
+use shoal_engine::{CallError, DockerClient, with_timeout};
 use shoal_model::spec::backup::{DUMP_TIMEOUT, DumpHook};
 use shoal_runtime::docker::kill_command;
 use shoal_volumes::SharedFreezer;
@@ -18,6 +18,9 @@ use tokio::time::{sleep, timeout};
 use super::BackupError;
 use super::sender::Sender;
 
+/// Enough for the three requests of a start on a slow engine. A start needs a limit, because no volume on this host is frozen
+/// meanwhile.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How much of the end of the standard error is reported.
 const MAX_STDERR_BYTES: usize = 400;
@@ -34,7 +37,7 @@ pub(super) async fn run(
     // A command cannot start while a replication round has frozen the container.
     let postponed = freezer.postpone().await;
     let starting = Box::pin(DumpProcess::start(engine.typed()?, container, hook));
-    let started = timeout(READ_TIMEOUT, starting).await;
+    let started = timeout(ENGINE_TIMEOUT, starting).await;
     drop(postponed);
     let mut process =
         started.map_err(|_| "the engine did not start the dump command in time")??;
@@ -149,5 +152,5 @@ impl Drop for DumpProcess {
 }
 
 async fn inspect(docker: &Docker, exec: &str) -> Result<ExecInspectResponse, CallError> {
-    with_timeout("inspect the dump command", READ_TIMEOUT, docker.inspect_exec(exec)).await
+    with_timeout("inspect the dump command", ENGINE_TIMEOUT, docker.inspect_exec(exec)).await
 }

@@ -9,8 +9,8 @@ use crate::spec::files::RedactedBytes;
 
 /// The driver abandons a backup after this long, and other hosts stop waiting for it.
 pub const MAX_DURATION: Millis = Millis::from_secs(24 * 3_600);
-/// How long a standby waits for the writes that preceded its job.
-pub const CATCH_UP_TIMEOUT: Millis = Millis::from_secs(60);
+/// See [`catch_up_timeout`].
+const MIN_CATCH_UP_TIMEOUT: Millis = Millis::from_secs(60);
 
 /// The settings of a backup target. They are stored, and are part of the API.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -129,6 +129,12 @@ pub enum BackupSource {
 /// Whether a standby copy has every write from before its job began. The record that calls it in sync allows minutes of lag.
 pub fn has_caught_up(lag: Option<Millis>, job_age: Millis) -> bool {
     lag.is_some_and(|lag| lag < job_age)
+}
+
+/// How long a standby waits for the writes that preceded its job. While its replication works, rounds may be as far apart as the
+/// volume's `max_lag` allows.
+pub fn catch_up_timeout(max_lag: Millis, is_replicating: bool) -> Millis {
+    if is_replicating { max_lag.max(MIN_CATCH_UP_TIMEOUT) } else { MIN_CATCH_UP_TIMEOUT }
 }
 
 /// A backup that is complete on its target.

@@ -6,22 +6,23 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use membership::time::Millis;
-use shoal_model::io::backups::{CATCH_UP_TIMEOUT, has_caught_up};
+use shoal_model::io::backups::{catch_up_timeout, has_caught_up};
 use shoal_model::io::volumes::VolumeRole;
 use shoal_system::task::spawn_task;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
 
 use super::VolumeAdmin;
 use super::export::Purpose;
 use super::messages::{Failure, FailureKind};
 use super::transfers::Event;
-use crate::PUBLISH_INTERVAL;
+use crate::{PUBLISH_INTERVAL, SharedStatus};
 
 const QUEUED_CHUNKS: usize = 4;
 /// The published lag can be this much out of date.
@@ -127,7 +128,10 @@ impl VolumeAdmin {
             return Err("the volume is being moved or promoted".to_owned());
         }
         if is_standby {
-            self.wait_until_caught_up(names).await?;
+            let group =
+                names.first().and_then(|first| self.assignments.borrow().get(first).cloned());
+            let max_lag = group.map(|group| group.policy).unwrap_or_default().max_lag();
+            wait_until_caught_up(&self.status, names, max_lag).await?;
         }
         let was_empty = self.are_empty(names).await?;
         let (sender, mut events) = mpsc::channel(QUEUED_CHUNKS);
@@ -165,24 +169,6 @@ impl VolumeAdmin {
         (has_role && assignment.names() == names).then_some(assignment.epoch)
     }
 
-    async fn wait_until_caught_up(&self, names: &[String]) -> Result<(), String> {
-        let started = Instant::now();
-        loop {
-            let age = Millis(started.elapsed().saturating_sub(STATUS_AGE).as_millis() as u64);
-            let states = self.status.all().0;
-            let lag = |name: &String| states.get(name)?.behind_ms.map(Millis);
-            if names.iter().all(|name| has_caught_up(lag(name), age)) {
-                return Ok(());
-            }
-            if age > CATCH_UP_TIMEOUT {
-                return Err(format!(
-                    "the standby copy did not catch up within {CATCH_UP_TIMEOUT}: `shoal volume ls` shows why"
-                ));
-            }
-            tokio::time::sleep(PUBLISH_INTERVAL).await;
-        }
-    }
-
     async fn are_empty(&self, names: &[String]) -> Result<bool, String> {
         for name in names {
             if self.engine.volume(name).await?.is_some_and(|volume| !volume.is_empty()) {
@@ -190,5 +176,67 @@ impl VolumeAdmin {
             }
         }
         Ok(true)
+    }
+}
+
+async fn wait_until_caught_up(
+    status: &SharedStatus,
+    names: &[String],
+    max_lag: Millis,
+) -> Result<(), String> {
+    let started = Instant::now();
+    loop {
+        let age = crate::millis(started.elapsed().saturating_sub(STATUS_AGE));
+        let states = status.all().0;
+        let lag = |name: &String| states.get(name)?.behind_ms.map(Millis);
+        if names.iter().all(|name| has_caught_up(lag(name), age)) {
+            return Ok(());
+        }
+        let is_replicating = |name: &String| {
+            states
+                .get(name)
+                .is_some_and(|state| state.behind_ms.is_some() && state.reason.is_empty())
+        };
+        let limit = catch_up_timeout(max_lag, names.iter().all(is_replicating));
+        if age > limit {
+            return Err(format!(
+                "the standby copy did not catch up within {limit}: `shoal volume ls` shows why"
+            ));
+        }
+        sleep(PUBLISH_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_replication::Status;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_backup_waits_for_a_rare_round_only_while_replication_works() {
+        let succeeds = async |round_after: u64, problem: Option<&str>| {
+            let (status, names) = (SharedStatus::default(), ["db".to_owned()]);
+            let publish = |behind, problem: Option<&str>| {
+                let state = Status {
+                    behind: Some(behind),
+                    problem: problem.map(str::to_owned),
+                    ..Status::default()
+                };
+                status.publish([("db".to_owned(), state)].into());
+            };
+            publish(Millis::from_secs(3_600), problem);
+            let round = async {
+                sleep(Duration::from_secs(round_after)).await;
+                publish(Millis::ZERO, None);
+            };
+            tokio::join!(wait_until_caught_up(&status, &names, Millis::from_secs(600)), round)
+                .0
+                .is_ok()
+        };
+        assert!(succeeds(500, None).await);
+        assert!(!succeeds(700, None).await);
+        assert!(succeeds(50, Some("the connection broke")).await);
+        assert!(!succeeds(500, Some("the connection broke")).await);
     }
 }

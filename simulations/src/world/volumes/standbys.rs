@@ -2,7 +2,7 @@
 
 use membership::id::NodeId;
 use membership::time::Millis;
-use shoal_model::io::backups::has_caught_up;
+use shoal_model::io::backups::{catch_up_timeout, has_caught_up};
 use shoal_model::io::volumes::{VolumeMark, VolumeRole};
 
 use super::{VolumeBug, World};
@@ -69,6 +69,22 @@ impl World {
             self.observe_standby(ix, volume, StandbyEvent::BacksUp { writer, job_age });
         }
         Some(())
+    }
+
+    /// How long a backup waits for the host's standby copy.
+    pub(in crate::world) fn catch_up_timeout(&self, ix: HostIx, volumes: &[String]) -> Millis {
+        let host = &self.hosts[ix.i()];
+        let state = host.process.as_ref().zip(volumes.first()).and_then(|(process, volume)| {
+            let status = process
+                .volumes
+                .replicator
+                .as_ref()?
+                .status(host.now(self.now).at)
+                .remove(volume)?;
+            Some((process.volumes.assignments.get(volume)?.policy, status))
+        });
+        let (policy, status) = state.unwrap_or_default();
+        catch_up_timeout(policy.max_lag(), status.behind.is_some() && status.problem.is_none())
     }
 
     /// Reports a new term of a volume that waits for its host, unless an operator has ended the wait.
