@@ -1,7 +1,7 @@
 //! Image operations on the local Docker engine. Existing tags are never moved, and only tags that shoal added are
 //! removed.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bollard::errors::Error as BollardError;
 use hyper::{Method, StatusCode};
@@ -13,9 +13,7 @@ use tokio::sync::OnceCell;
 
 use super::LOCAL_REGISTRY;
 
-/// Timeout for a push or a pull.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-/// Timeout for checking whether a registry has an image.
+/// How long a registry may take to say whether it has an image. The delay of the engine is added.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
@@ -202,8 +200,7 @@ impl ImageEngine {
         tag: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<(), String> {
-        let pushing = self.client.push(name, tag, auth);
-        with_timeout(TRANSFER_TIMEOUT, pushing).await
+        self.client.push(name, tag, auth).await.map_err(describe_failure)
     }
 
     pub(super) async fn pull(
@@ -212,8 +209,7 @@ impl ImageEngine {
         tag: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<(), String> {
-        let pulling = self.client.pull(name, tag, auth);
-        with_timeout(TRANSFER_TIMEOUT, pulling).await
+        self.client.pull(name, tag, auth).await.map_err(describe_failure)
     }
 }
 
@@ -236,9 +232,14 @@ pub fn is_valid_name(name: &str) -> bool {
 
 /// Returns whether the image's registry serves it without credentials.
 pub(crate) async fn is_in_registry(client: &DockerClient, name: &str) -> bool {
-    let path = format!("/distribution/{name}/json");
-    let lookup = tokio::time::timeout(LOOKUP_TIMEOUT, client.json(Method::GET, &path, None));
-    is_valid_name(name) && matches!(lookup.await, Ok(Ok((status, _))) if status.is_success())
+    let started = Instant::now();
+    if !is_valid_name(name) || client.json(Method::GET, "/_ping", None).await.is_err() {
+        return false;
+    }
+    let (path, limit) =
+        (format!("/distribution/{name}/json"), LOOKUP_TIMEOUT + started.elapsed() * 2);
+    let lookup = tokio::time::timeout(limit, client.json(Method::GET, &path, None));
+    matches!(lookup.await, Ok(Ok((status, _))) if status.is_success())
 }
 
 /// Whether an inspected image was pulled from, or pushed to, the repository of `name`. An engine with containerd's store
@@ -272,17 +273,11 @@ pub(super) fn repository(name: &str) -> &str {
     name.strip_prefix("library/").unwrap_or(name)
 }
 
-async fn with_timeout(
-    time: Duration,
-    work: impl Future<Output = Result<(), BollardError>>,
-) -> Result<(), String> {
-    match tokio::time::timeout(time, work).await {
-        Ok(done) => done.map_err(|error| match error {
-            BollardError::DockerResponseServerError { message, .. } => message,
-            BollardError::DockerStreamError { error } => error,
-            other => other.to_string(),
-        }),
-        Err(_) => Err(format!("timed out after {} minutes", time.as_secs() / 60)),
+fn describe_failure(error: BollardError) -> String {
+    match error {
+        BollardError::DockerResponseServerError { message, .. } => message,
+        BollardError::DockerStreamError { error } => error,
+        other => other.to_string(),
     }
 }
 

@@ -27,6 +27,8 @@ use super::{Availability, ImageQuery, Images};
 
 /// Interval for reading the catalog, and for checking an image that has no backup.
 const INTERVAL: Duration = Duration::from_secs(5);
+/// The checks take at most 1/`CHECK_SHARE` of the time, because they query the engines of many hosts.
+const CHECK_SHARE: u32 = 5;
 /// Interval for checking an image that another host has, while the catalog does not change.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(120);
 /// How long a backup may take before its absence is reported. A failed one is reported at once.
@@ -188,6 +190,7 @@ impl Images {
             confirmed_at
                 .retain(|_, at| latest.hosts == catalog.hosts && at.elapsed() < RECHECK_INTERVAL);
             catalog = latest;
+            let started = Instant::now();
             let was_missing = std::mem::take(&mut missing_since);
             let mut unprotected = Vec::new();
             for (key, image) in &catalog.images {
@@ -215,6 +218,12 @@ impl Images {
                 }
             }
             *locked(&self.unprotected) = unprotected;
+            sleep(
+                (started.elapsed() * (CHECK_SHARE - 1))
+                    .min(RECHECK_INTERVAL)
+                    .saturating_sub(INTERVAL),
+            )
+            .await;
         }
     }
 

@@ -6,12 +6,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::join_all;
 use futures_util::{Stream, StreamExt};
 use gossip::CallReader;
 use membership::id::NodeId;
@@ -22,19 +22,21 @@ use shoal_core::images::{ImageDigest, ImagePeer};
 use shoal_handle::peer_request::PeerRequest;
 use shoal_system::task::spawn_task;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 use tracing::{debug, info};
 
 use super::fetch_state::FetchState;
 use super::manifest::{MAX_MANIFEST_BYTES, Manifest};
 use super::protocol::{Availability, BlobHeader, BlobRequest, ImageQuery};
 use super::registry::REPOSITORY;
+use super::slow_members::{PROMPT_RESPONSE, prompt_first, wait_while_up};
 use super::{Images, LOCAL_REGISTRY, base_name};
 
-/// Timeout for an availability query.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a source may send nothing before another source is tried.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for an availability query to a member that is up. It may need three requests to its engine, and reports if one fails.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(180);
+/// How long a source may send nothing before another source is tried: the first if it is down, the second if it is up. The engine's
+/// pull must not time out before that.
+const IDLE_TIMEOUTS: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(30);
 /// Number of frames buffered for the engine.
 const BUFFERED_FRAMES: usize = 16;
 /// Maximum number of fetch attempts when members send invalid data.
@@ -81,14 +83,14 @@ struct Download {
 
 impl Download {
     /// Returns the next chunk, or `None` on end of stream, error or timeout.
-    async fn next(&mut self) -> Option<Bytes> {
-        timeout(IDLE_TIMEOUT, self.reader.next()).await.ok()??.ok()
+    async fn next(&mut self, images: &Images) -> Option<Bytes> {
+        images.next_frame(self.source.id, &mut self.reader).await
     }
 
     /// Reads the complete body. Returns `None` if it exceeds `limit` or differs from the announced size.
-    async fn read_to_end(mut self, limit: usize) -> Option<Bytes> {
+    async fn read_to_end(mut self, images: &Images, limit: usize) -> Option<Bytes> {
         let mut body = Vec::new();
-        while let Some(bytes) = self.next().await {
+        while let Some(bytes) = self.next(images).await {
             body.extend_from_slice(&bytes);
             if body.len() > limit {
                 return None;
@@ -159,7 +161,7 @@ impl Images {
         loop {
             let download = self.open_download(&BlobRequest::Image { image }, excluded).await?;
             let (source, vouched) = (download.source.clone(), download.vouched);
-            let bytes = download.read_to_end(MAX_MANIFEST_BYTES).await;
+            let bytes = download.read_to_end(self, MAX_MANIFEST_BYTES).await;
             let manifest = bytes.and_then(|bytes| Manifest::read(bytes).ok());
             match manifest.filter(|manifest| vouched || manifest.describes(image)) {
                 Some(manifest) => {
@@ -240,7 +242,7 @@ impl Images {
         let blob_request = BlobRequest::Part { image: fetch.image, part, from: 0 };
         let download = self.open_download(&blob_request, &fetch.excluded()).await.ok()?;
         let source = download.source.id;
-        let bytes = download.read_to_end(MAX_MANIFEST_BYTES).await;
+        let bytes = download.read_to_end(self, MAX_MANIFEST_BYTES).await;
         let manifest = bytes.and_then(|bytes| Manifest::read(bytes).ok());
         let Some(manifest) = manifest.filter(|manifest| manifest.content == part) else {
             fetch.exclude([source]);
@@ -301,7 +303,7 @@ impl Images {
                 FetchError::Failed(reason) => reason,
             })?;
             let before = offset;
-            while let Some(bytes) = download.next().await {
+            while let Some(bytes) = download.next(self).await {
                 offset += bytes.len() as u64;
                 if offset > size {
                     break;
@@ -363,9 +365,11 @@ impl Images {
                 }
             };
             batch.sort_by_cached_key(|member| Distance::of(self.gossip.path(*member)));
-            let answers =
-                join_all(batch.iter().map(|member| self.query_runnable(*member, &query))).await;
-            for (member, answer) in batch.into_iter().zip(answers) {
+            let queries =
+                Vec::from_iter(batch.iter().map(|member| self.query_runnable(*member, &query)));
+            let mut answers = prompt_first(queries).await;
+            while let Some((index, answer)) = answers.next().await {
+                let member = batch[index];
                 let Some(source) = sources.iter().find(|source| source.id == member) else {
                     continue;
                 };
@@ -423,7 +427,11 @@ impl Images {
                 None => Some(Availability::Lacks),
             }
         };
-        timeout(QUERY_TIMEOUT, call).await.ok().flatten()
+        wait_while_up(PROMPT_RESPONSE..QUERY_TIMEOUT, || self.is_source(member), call).await?
+    }
+
+    async fn next_frame(&self, source: NodeId, reader: &mut CallReader) -> Option<Bytes> {
+        wait_while_up(IDLE_TIMEOUTS, || self.is_source(source), reader.next()).await??.ok()
     }
 
     async fn request(
@@ -437,8 +445,8 @@ impl Images {
         let mut reader = call.map_err(|error| silent(&error.to_string()))?;
         let mut vouched = false;
         loop {
-            let head = timeout(IDLE_TIMEOUT, reader.next()).await.ok().flatten();
-            let Some(Ok(head)) = head else { return Err(silent("stopped responding")) };
+            let head = self.next_frame(source.id, &mut reader).await;
+            let Some(head) = head else { return Err(silent("stopped responding")) };
             match wire::decode(&head) {
                 Ok(BlobHeader::Wait) => {}
                 Ok(BlobHeader::Vouched) => vouched = true,

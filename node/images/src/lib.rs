@@ -25,6 +25,7 @@ mod pull_once;
 mod pulled;
 mod registry;
 mod removal;
+mod slow_members;
 mod upload;
 
 use std::collections::BTreeMap;
@@ -61,6 +62,7 @@ use self::loopback::{LoopbackRegistry, RegistryGuard};
 use self::pull_once::ActivePulls;
 use self::pulled::PulledImages;
 use self::registry::RegistryState;
+use self::slow_members::OpenLookups;
 
 /// The repository in the tag that an untagged image gets when it is uploaded.
 const UNNAMED: &str = "image";
@@ -99,7 +101,8 @@ pub struct Images {
     host_name: String,
     gossip: GossipHandle,
     core: CoreHandle,
-    engine: ImageEngine,
+    engine: Arc<ImageEngine>,
+    lookups: OpenLookups,
     cache: Arc<LayerCache>,
     archive: Archive,
     loopback: Arc<LoopbackRegistry>,
@@ -141,7 +144,8 @@ impl Images {
             host_name: settings.name.clone(),
             gossip,
             core,
-            engine: ImageEngine::new(docker),
+            engine: Arc::new(ImageEngine::new(docker)),
+            lookups: OpenLookups::default(),
             cache: Arc::new(LayerCache::empty(data.join(CACHE_DIR))?),
             archive: Archive::open(data.join(BACKUP_DIR)),
             loopback: Arc::new(LoopbackRegistry::new()),
@@ -161,6 +165,10 @@ impl Images {
     /// The members that can currently be queried for images.
     async fn sources(&self) -> Vec<ImagePeer> {
         self.core.read(Node::image_peers).await.unwrap_or_default()
+    }
+
+    async fn is_source(&self, member: NodeId) -> bool {
+        self.sources().await.iter().any(|source| source.id == member)
     }
 
     /// Starts the loopback registry, which listens until the returned guard is dropped.
@@ -195,10 +203,11 @@ impl Images {
 
     /// Looks up an image in this host's backups, then in its engine.
     async fn find(&self, image: ImageDigest) -> Result<Option<ImageInfo>, String> {
-        match self.archive.find(image) {
-            Some(known) => Ok(Some(known)),
-            None => self.engine.find(image).await,
+        if let Some(known) = self.archive.find(image) {
+            return Ok(Some(known));
         }
+        let engine = Arc::clone(&self.engine);
+        self.lookups.join(image, Box::pin(async move { engine.find(image).await })).await
     }
 
     /// Returns the reachable hosts that have an image, including this host.

@@ -19,8 +19,15 @@ pub enum Availability {
         architecture: String,
         variant: String,
     },
-    /// Why the host has no backup. Only in response to [`ImageQuery::BackupOf`].
+    /// In response to [`ImageQuery::BackupOf`], why the host has no backup. Otherwise, why it cannot tell what its engine has.
     Failed(String),
+}
+
+impl Availability {
+    /// Whether the host can serve the request now or later.
+    pub(super) fn is_forthcoming(&self) -> bool {
+        matches!(self, Self::Has { .. } | Self::Busy)
+    }
 }
 
 impl Versioned for Availability {

@@ -14,7 +14,7 @@ use shoal_core::images::search::{preceding_pullers, pull_delay};
 use shoal_system::lock::locked;
 use tokio::time::sleep;
 
-use super::{Availability, FetchError, ImageQuery, Images};
+use super::{FetchError, ImageQuery, Images};
 
 /// How many times a host defers to other hosts. If all their pulls fail, it pulls from the registry itself.
 const MAX_ROUNDS: usize = 3;
@@ -106,7 +106,7 @@ impl Images {
         let query = ImageQuery::Image(image);
         let answers =
             join_all(members.iter().map(|member| self.query_runnable(*member, &query))).await;
-        answers.into_iter().flatten().any(|answer| answer != Availability::Lacks)
+        answers.into_iter().flatten().any(|answer| answer.is_forthcoming())
     }
 }
 

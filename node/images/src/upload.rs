@@ -90,7 +90,9 @@ impl Images {
                     (found, _) => Ok(found),
                 }
             }
-            ImageQuery::Part { image, part } if self.cache.has(*part) => {
+            ImageQuery::Part { image, part }
+                if self.cache.has(*part) || self.cache.manifest(*part).is_some() =>
+            {
                 Ok(Some(ImageInfo::from_digest(*image)))
             }
             ImageQuery::Image(image) | ImageQuery::Part { image, .. } => self.find(*image).await,
@@ -112,10 +114,8 @@ impl Images {
                 variant: info.variant,
             },
             Ok(None) => Availability::Lacks,
-            Err(error) => {
-                debug!(%error, "cannot query the engine for an image that a member requested");
-                Availability::Lacks
-            }
+            Err(_) if self.engine.client.is_stopped().await => Availability::Lacks,
+            Err(error) => Availability::Failed(error.chars().take(MAX_REASON_CHARS).collect()),
         }
     }
 
@@ -155,7 +155,7 @@ impl Images {
                 join_all(recipients.iter().map(|member| images.query(*member, &query))).await;
             let have = recipients.iter().copied().zip(answers);
             let have = have.filter(|(_, response)| {
-                response.as_ref().is_some_and(|response| *response != Availability::Lacks)
+                response.as_ref().is_some_and(Availability::is_forthcoming)
             });
             let have = have.map(|(member, _)| member).collect();
             images.turns().0.on_checked(part, &recipients, &have);
