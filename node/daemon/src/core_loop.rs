@@ -492,7 +492,7 @@ impl CoreLoop {
                 Effect::Measure(query) => {
                     let (gauges, to_loop) = (self.gauges.clone(), state.to_loop.clone());
                     self.work.spawn(async move {
-                        let measured = gauges.read(query).await;
+                        let Some(measured) = gauges.read(query).await else { return };
                         let _ = to_loop.send(Completion::Measured(measured)).await;
                     });
                 }

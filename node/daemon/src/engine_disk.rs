@@ -1,15 +1,18 @@
 //! Tells the core when the engine's disk is full, so that placement avoids this host.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::statvfs;
 use shoal_handle::CoreHandle;
 use shoal_model::io::runtime::RuntimeEvent;
 use shoal_system::task::spawn_blocking;
 
+use super::engine_labels::pause_after_info;
 use super::host_report::Reporter;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// A full disk goes unnoticed until the engine has named its directory.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// A disk is full when less than a twentieth of it is free, and less than this.
 const MIN_BYTES: u64 = 100_000_000;
 /// Likewise for inodes.
@@ -18,10 +21,18 @@ const MIN_INODES: u64 = 1_000;
 /// Polls the disk and reports every change. A disk that this process cannot see, as from inside a container, never
 /// counts as full.
 pub(super) async fn watch_disk(reporter: Reporter, core: CoreHandle) {
+    let root = loop {
+        let started = Instant::now();
+        if let Some(root) = reporter.engine_root().await {
+            break root;
+        }
+        tokio::time::sleep(pause_after_info(started.elapsed(), POLL_INTERVAL).min(MAX_RETRY_DELAY))
+            .await;
+    };
     let mut was_full = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(root) = reporter.engine_root().await else { continue };
+        let root = root.clone();
         let disk = spawn_blocking(move || statvfs(&root)).await;
         let Ok(Ok(disk)) = disk else { continue };
         // The engine runs as root, so it may use the blocks that the file system reserves.

@@ -9,7 +9,6 @@ use hyper::Method;
 use membership::wire::Versioned;
 use nix::sys::statvfs::statvfs;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 use shoal_api::audit::AuditLog;
 use shoal_api::event_history::EventHistory;
 use shoal_engine::DockerClient;
@@ -25,8 +24,7 @@ use shoal_volumes::admin::VolumeAdmin;
 use super::local_status::LocalStatus;
 use super::supervisor;
 
-/// Shorter than the requesting node's timeout, so that a slow engine does not hide the rest of the report.
-const ENGINE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Shorter than the requesting node's timeout, so that a slow disk does not hide the rest of the report.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A disk is reported when less than a twentieth of it is free, and less than this.
 const LOW_BYTES: u64 = 2_000_000_000;
@@ -82,7 +80,8 @@ impl Reporter {
     /// Builds the report. `frozen` lists the tasks that the core knows to be frozen.
     pub(super) async fn report(self, mut frozen: Vec<(String, String)>) -> HostReport {
         frozen.truncate(MAX_ENTRIES);
-        let (engine_root, second_writers) = tokio::join!(self.engine_root(), self.second_writers());
+        let second_writers = self.second_writers().await;
+        let engine_root = self.local_status().engine_root.clone();
         let data_dir = self.local_status().settings.data_dir.clone();
         let directories = [Some(data_dir), engine_root].into_iter().flatten();
         // A hung file system must not block a runtime thread.
@@ -135,18 +134,14 @@ impl Reporter {
         locked(&self.local_status)
     }
 
-    async fn query_engine(&self, path: &str) -> Option<Value> {
-        let request = self.engine.as_ref()?.json(Method::GET, path, None);
-        Some(tokio::time::timeout(ENGINE_TIMEOUT, request).await.ok()?.ok()?.1)
-    }
-
-    /// The engine's data directory. Cached, because the engine spawns several processes to serve `/info`.
+    /// The engine's data directory. Cached, because the engine spawns several processes to serve `/info`. A report does not wait for it.
     pub(super) async fn engine_root(&self) -> Option<PathBuf> {
         let known = self.local_status().engine_root.clone();
         if known.is_some() {
             return known;
         }
-        let root = PathBuf::from(self.query_engine("/info").await?["DockerRootDir"].as_str()?);
+        let (_, info) = self.engine.as_ref()?.json(Method::GET, "/info", None).await.ok()?;
+        let root = PathBuf::from(info["DockerRootDir"].as_str()?);
         self.local_status().engine_root = Some(root.clone());
         Some(root)
     }

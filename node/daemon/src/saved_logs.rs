@@ -26,7 +26,8 @@ const PART_BYTES: usize = 64 * 1024;
 const MAX_RESPONSE_BYTES: usize = 8 * 1024 * 1024;
 /// Leaves room for the request's own fields.
 const MAX_TAIL_BYTES: usize = MAX_REQUEST_BYTES - 64;
-const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a peer may send nothing. A whole log can take much longer on a slow link.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 /// How many members are asked to take a copy in one attempt.
@@ -98,21 +99,18 @@ pub(super) async fn call(
     if node == local.gossip.node() {
         return local.saved_logs.execute(request, node).await;
     }
-    let exchange = async {
-        let request = wire::encode(&PeerRequest::Archive(request)).ok()?;
-        let mut reader = local.gossip.call(node, &request).await.ok()?;
-        let (mut frames, mut bytes) = (Vec::new(), 0);
-        while bytes <= MAX_RESPONSE_BYTES {
-            let frame = reader.next().await?.ok()?;
-            if frame.is_empty() {
-                return Some(frames);
-            }
-            bytes += frame.len() + size_of::<Vec<u8>>();
-            frames.push(frame.to_vec());
+    let request = wire::encode(&PeerRequest::Archive(request)).ok()?;
+    let mut reader = local.gossip.call(node, &request).await.ok()?;
+    let (mut frames, mut bytes) = (Vec::new(), 0);
+    while bytes <= MAX_RESPONSE_BYTES {
+        let frame = timeout(IDLE_TIMEOUT, reader.next()).await.ok()??.ok()?;
+        if frame.is_empty() {
+            return Some(frames);
         }
-        None
-    };
-    timeout(CALL_TIMEOUT, exchange).await.ok()?
+        bytes += frame.len() + size_of::<Vec<u8>>();
+        frames.push(frame.to_vec());
+    }
+    None
 }
 
 /// Runs until the node stops.

@@ -24,6 +24,8 @@ pub struct Gauges {
     pub hour: Arc<UsageHistory>,
     pub timings: Arc<LoopTimings>,
     meters: Arc<Mutex<Meters>>,
+    /// Held by the open measurement for services, and by that for the host.
+    turns: Arc<[tokio::sync::Mutex<()>; 2]>,
 }
 
 /// CPU time counters, by container id.
@@ -37,6 +39,7 @@ impl Gauges {
             hour: Arc::default(),
             timings: Arc::default(),
             meters: Arc::default(),
+            turns: Arc::default(),
         }
     }
 
@@ -45,12 +48,16 @@ impl Gauges {
         locked(&self.meters)
     }
 
-    /// Takes the requested measurements, omitting any that cannot be read.
-    pub fn read(self, query: MeasureRequest) -> BoxFuture<'static, Measured> {
-        Box::pin(self.measure_tasks(query))
+    /// Takes the requested measurements, omitting any that cannot be read. Returns `None` while the previous ones wait for the
+    /// engine, so that requests do not pile up on a slow one.
+    pub fn read(self, query: MeasureRequest) -> BoxFuture<'static, Option<Measured>> {
+        Box::pin(async move {
+            let _turn = self.turns[usize::from(query.host)].try_lock().ok()?;
+            Some(self.measure_tasks(query).await)
+        })
     }
 
-    async fn measure_tasks(self, query: MeasureRequest) -> Measured {
+    async fn measure_tasks(&self, query: MeasureRequest) -> Measured {
         let (host, gauges) = (query.host, self.read_gauges(&query).await);
         let received = query.services.into_iter();
         let received = received.map(|(id, name)| (id, self.requests.received(&name))).collect();
@@ -116,4 +123,24 @@ async fn read_gauge(
         (_, engine) => super::reported::load_of(&engine?, &container?).await?,
     };
     Some((task, value))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_measurement_is_not_repeated_while_the_last_one_waits_for_the_engine() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("socket");
+        let engine = tokio::net::UnixListener::bind(&socket).unwrap();
+        let gauges = Gauges::new(Some(DockerClient::new(socket)), Arc::default());
+        let measure =
+            |tasks| gauges.clone().read(MeasureRequest { tasks, ..MeasureRequest::default() });
+        let first = tokio::spawn(measure(vec![(TaskId(1), Some("new".to_owned()), None)]));
+        let connection = engine.accept().await.unwrap();
+        assert!(measure(Vec::new()).await.is_none());
+        drop(connection);
+        assert!(first.await.unwrap().is_some() && measure(Vec::new()).await.is_some());
+    }
 }

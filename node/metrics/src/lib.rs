@@ -195,18 +195,27 @@ fn outstanding_replicas(service: &ServiceInfo) -> u64 {
     }
 }
 
-/// Usage by container id. Empty if the engine does not respond in time.
+/// Usage by container id. It lacks the new containers that the engine does not describe in time.
 async fn container_usage(engine: DockerClient, containers: Vec<String>) -> BTreeMap<String, Usage> {
-    let queries = futures_util::stream::iter(containers)
-        .map(move |container| {
+    let (mut used, mut queries) = (BTreeMap::new(), Vec::new());
+    for container in containers {
+        if let Some(usage) = usage::of_known(&container) {
+            used.insert(container, usage);
+        } else {
             let engine = engine.clone();
-            async move { Some((usage::of(&engine, &container).await?, container)) }
-        })
-        .buffered(MAX_CONCURRENT_QUERIES)
-        .filter_map(std::future::ready)
-        .map(|(usage, container)| (container, usage))
-        .collect();
-    tokio::time::timeout(ENGINE_TIMEOUT, queries).await.unwrap_or_default()
+            queries.push(async move {
+                usage::of(&engine, &container).await.map(|usage| (container, usage))
+            });
+        }
+    }
+    used.extend(collect_in_time(queries).await.into_iter().flatten());
+    used
+}
+
+/// Returns the results of those queries that complete within [`ENGINE_TIMEOUT`].
+async fn collect_in_time<F: Future>(queries: Vec<F>) -> Vec<F::Output> {
+    let results = futures_util::stream::iter(queries).buffer_unordered(MAX_CONCURRENT_QUERIES);
+    results.take_until(tokio::time::sleep(ENGINE_TIMEOUT)).collect().await
 }
 
 fn write_tasks(page: &mut Page, tasks: &[TaskInfo], used: &BTreeMap<String, Usage>) {
@@ -423,5 +432,14 @@ mod tests {
         write_cluster(&mut page, &[], &[once]);
         let page = page.finish();
         assert!(page.contains("shoal_service_replicas_wanted{service=\"mail\"} 0\n"), "{page}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_response_does_not_discard_the_others() {
+        let query = async |seconds| {
+            tokio::time::sleep(Duration::from_secs(seconds)).await;
+            seconds
+        };
+        assert_eq!(collect_in_time(Vec::from([20, 1, 4].map(query))).await, [1, 4]);
     }
 }

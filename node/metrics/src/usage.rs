@@ -42,6 +42,11 @@ pub(super) async fn of(engine: &DockerClient, container: &str) -> Option<Usage> 
     with_cgroups(engine, container, read).await
 }
 
+/// A container's usage, if it can be read without asking the engine.
+pub(super) fn of_known(container: &str) -> Option<Usage> {
+    locked(&CGROUP_CACHE).get(container).and_then(read)
+}
+
 /// Opens a container's CPU time counter, which is read every two seconds.
 pub(super) async fn meter_of(engine: &DockerClient, container: &str) -> Option<CpuCounter> {
     with_cgroups(engine, container, CpuCounter::open).await

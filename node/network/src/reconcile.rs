@@ -49,6 +49,7 @@ const MAX_PASSES: usize = 4;
 #[derive(Debug)]
 pub(super) struct NetworkDriver {
     engine: DockerClient,
+    bridge_search: engines::BridgeSearch,
     host: Host,
     kernel: Kernel,
     gossip: Option<GossipHandle>,
@@ -94,6 +95,7 @@ impl NetworkDriver {
     ) -> Self {
         Self {
             engine,
+            bridge_search: engines::BridgeSearch::default(),
             host,
             kernel,
             gossip,
@@ -354,11 +356,9 @@ impl NetworkDriver {
     ) -> BTreeSet<String> {
         let missing: BTreeSet<String> =
             desired.overlays.keys().filter(|bridge| !present(bridge)).cloned().collect();
-        if missing.is_empty() {
-            return missing;
-        }
-        match engines::bridges(&self.engine).await {
-            Ok(bridges) => missing.intersection(&bridges).cloned().collect(),
+        match self.bridge_search.find_deleted(missing, engines::bridges(self.engine.clone())).await
+        {
+            Ok(deleted) => deleted,
             Err(error) => {
                 debug!(%error, "bridges are missing, and the engine cannot be queried");
                 BTreeSet::new()

@@ -24,6 +24,8 @@ const CATALOG_INTERVAL: Duration = Duration::from_secs(2);
 const DEBOUNCE: Duration = Duration::from_millis(700);
 const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// New volumes lack their protection for at most this long after the cause of a failure has gone.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 impl VolumeAdmin {
     /// Publishes the catalog of each pass to `passes`. Returns when the core has stopped.
@@ -31,7 +33,7 @@ impl VolumeAdmin {
         let mut next_pass = Instant::now();
         // The shared volume definitions with which the engine is known to agree.
         let mut applied: Option<Vec<VolumeInfo>> = None;
-        let mut swept = false;
+        let (mut swept, mut backoff) = (false, RETRY_DELAY);
         let mut changes = self.core.changes();
         loop {
             let woken = tokio::select! {
@@ -68,8 +70,14 @@ impl VolumeAdmin {
             if let Err(error) = protected {
                 debug!(%error, "cannot update the anchor container");
                 // A failed start causes volume events of its own.
-                sleep(RETRY_DELAY).await;
+                sleep(backoff).await;
                 next_pass = Instant::now();
+                // A stopped engine has no load to add to, and its volumes need their protection as soon as it is back.
+                if !self.engine.client.is_stopped().await {
+                    backoff = (backoff * 2).min(MAX_RETRY_DELAY);
+                }
+            } else {
+                backoff = RETRY_DELAY;
             }
         }
     }

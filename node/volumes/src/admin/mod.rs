@@ -76,6 +76,8 @@ pub struct VolumeAdmin {
     scratch: PathBuf,
     /// The latest result of [`Self::second_writer_warnings`].
     writer_warnings: Mutex<Vec<String>>,
+    /// Held by the search that updates them.
+    writer_search: Arc<tokio::sync::Mutex<()>>,
     /// Distinguishes this process's snapshots from those that a crash left behind.
     run: u32,
 }
@@ -104,6 +106,7 @@ impl VolumeAdmin {
             snapshotting: Mutex::default(),
             scratch: settings.data_dir.join("backup-snapshots"),
             writer_warnings: Mutex::default(),
+            writer_search: Arc::default(),
             run: rand::random(),
         })
     }

@@ -3,9 +3,11 @@
 //! The engine lets anyone start such a container, so it can only be reported. Nothing here stops one.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::Method;
 use serde::{Deserialize, Serialize};
 use shoal_compose::data::is_system_path;
@@ -13,6 +15,9 @@ use shoal_core::query::volumes::VolumeHost;
 use shoal_engine::containers::ListedContainer;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_task;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
 use tracing::debug;
 
 use super::{VolumeAdmin, blocking};
@@ -21,6 +26,8 @@ use super::{VolumeAdmin, blocking};
 const SHARES_VOLUMES: &str = "shoal.shares-volumes";
 /// A slow engine must not delay the rest of the host's report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The member that asks for the usage does not wait for long, so the lookups must not add up on a slow engine.
+const CONCURRENT_LOOKUPS: usize = 8;
 
 /// The state of one host, as its API sends it to other members.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -55,10 +62,12 @@ impl VolumeAdmin {
     /// Returns the engine's error.
     pub fn usage<'a>(&'a self, names: &'a [String]) -> BoxFuture<'a, Result<VolumeUsage, String>> {
         Box::pin(async move {
-            let containers = self.running_containers().await?;
+            let lookups = Vec::from_iter(names.iter().map(|name| self.engine.volume(name)));
+            let lookups =
+                stream::iter(lookups).buffered(CONCURRENT_LOOKUPS).try_collect::<Vec<_>>();
+            let (containers, found) = tokio::try_join!(self.running_containers(), lookups)?;
             let mut volumes = BTreeMap::new();
-            for name in names {
-                let found = self.engine.volume(name).await?;
+            for (name, found) in names.iter().zip(found) {
                 let Some(volume) = found.filter(|volume| !volume.is_external()) else { continue };
                 let writers = containers.iter().filter(|container| {
                     is_suspect(container) && container.written().any(|source| source == name)
@@ -80,15 +89,20 @@ impl VolumeAdmin {
         })
     }
 
-    /// Returns the warnings for `shoal status`. While the engine does not respond, these are the last ones that were found.
-    pub async fn second_writer_warnings(&self) -> Vec<String> {
-        match tokio::time::timeout(REPORT_TIMEOUT, self.running_containers()).await {
-            Ok(Ok(containers)) => {
-                let writers = self.second_writers(&containers).await.into_iter();
-                *locked(&self.writer_warnings) = writers.map(|writer| writer.warning).collect();
+    /// Returns the warnings for `shoal status`. While the engine is slow, these are the result of an earlier search.
+    pub async fn second_writer_warnings(self: &Arc<Self>) -> Vec<String> {
+        let admin = Arc::clone(self);
+        let search = async move {
+            match admin.running_containers().await {
+                Ok(containers) => {
+                    let writers = admin.second_writers(&containers).await.into_iter();
+                    *locked(&admin.writer_warnings) =
+                        writers.map(|writer| writer.warning).collect();
+                }
+                Err(error) => debug!(%error, "cannot look for second writers"),
             }
-            failed => debug!(?failed, "cannot look for second writers"),
-        }
+        };
+        wait_briefly(&self.writer_search, search).await;
         locked(&self.writer_warnings).clone()
     }
 
@@ -106,6 +120,19 @@ impl VolumeAdmin {
         let writers = self.core.read(|node| node.volume_catalog().writers).await;
         find_second_writers(containers, &writers.unwrap_or_default())
     }
+}
+
+/// Runs `search` once no other one holds `turn`, and waits for it for a moment. If it has started by then, it continues.
+async fn wait_briefly(turn: &Arc<Mutex<()>>, search: impl Future<Output = ()> + Send + 'static) {
+    let _ = timeout(REPORT_TIMEOUT, async {
+        let guard = Arc::clone(turn).lock_owned().await;
+        spawn_task(async move {
+            search.await;
+            drop(guard);
+        })
+        .await
+    })
+    .await;
 }
 
 fn is_suspect(container: &ListedContainer) -> bool {
@@ -196,5 +223,22 @@ mod tests {
             assert_eq!(found.len(), usize::from(!expected.is_empty()), "{labels} {source}");
             assert!(found.iter().all(|writer| writer.warning.contains(expected)), "{found:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_search_is_completed_and_not_repeated_meanwhile() {
+        let (turn, (results, mut completed)) =
+            (Arc::default(), tokio::sync::mpsc::unbounded_channel());
+        for number in 0..3 {
+            let results = results.clone();
+            let search = async move {
+                tokio::time::sleep(REPORT_TIMEOUT * 20).await;
+                results.send(number).unwrap();
+            };
+            wait_briefly(&turn, search).await;
+        }
+        drop(results);
+        assert!(completed.is_empty());
+        assert_eq!([completed.recv().await, completed.recv().await], [Some(0), None]);
     }
 }

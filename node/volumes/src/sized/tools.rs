@@ -6,9 +6,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use tokio::process::Command;
+use tokio::time::{Instant, timeout};
+use tracing::warn;
 
-/// A mount may have to replay a log.
-const TIMEOUT: Duration = Duration::from_secs(120);
+/// A program that runs for this long is logged, and again after each such interval. It is not killed: a mount may have to replay a
+/// log, an allocation or a sync takes as long as the disk needs, and another attempt would only start from the beginning.
+const WARNING_INTERVAL: Duration = Duration::from_secs(120);
 
 /// Runs a program with `options` and then `paths`. A failure has the program's own message.
 /// Dropping the future kills the program.
@@ -19,9 +22,9 @@ pub(super) async fn run(program: &str, options: &[&str], paths: &[&Path]) -> io:
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
-    let reason = match tokio::time::timeout(TIMEOUT, Box::pin(output)).await {
-        Ok(Ok(output)) if output.status.success() => return Ok(()),
-        Ok(Ok(output)) => {
+    let reason = match wait_and_warn(program, paths, Box::pin(output)).await {
+        Ok(output) if output.status.success() => return Ok(()),
+        Ok(output) => {
             let text = String::from_utf8_lossy(&output.stderr);
             format!(
                 "{program} failed ({}): {:.300}",
@@ -29,13 +32,30 @@ pub(super) async fn run(program: &str, options: &[&str], paths: &[&Path]) -> io:
                 text.lines().next().unwrap_or_default()
             )
         }
-        Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound && program.contains("btrfs") => {
+        Err(error) if error.kind() == io::ErrorKind::NotFound && program.contains("btrfs") => {
             format!("{program} was not found: install the package btrfs-progs")
         }
-        Ok(Err(error)) => format!("cannot run {program}: {error}"),
-        Err(_) => format!("{program} did not finish within {} s", TIMEOUT.as_secs()),
+        Err(error) => format!("cannot run {program}: {error}"),
     };
     Err(io::Error::other(reason))
+}
+
+async fn wait_and_warn<T>(
+    program: &str,
+    paths: &[&Path],
+    mut running: impl Future<Output = T> + Unpin,
+) -> T {
+    let started = Instant::now();
+    loop {
+        match timeout(WARNING_INTERVAL, &mut running).await {
+            Ok(output) => return output,
+            Err(_) => warn!(
+                ?paths,
+                "{program} is still running after {} s: the disk is slow or hangs",
+                started.elapsed().as_secs()
+            ),
+        }
+    }
 }
 
 /// A line of `/proc/self/mountinfo`.
@@ -90,5 +110,11 @@ mod tests {
     async fn a_missing_btrfs_tool_names_its_package() {
         let error = run("/nonexistent/mkfs.btrfs", &[], &[]).await.unwrap_err();
         assert!(error.to_string().ends_with("install the package btrfs-progs"), "{error}");
+    }
+
+    /// The paused clock advances by itself while the program runs.
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_program_is_waited_for() {
+        run("sleep", &["0.05"], &[]).await.unwrap();
     }
 }
