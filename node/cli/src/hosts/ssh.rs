@@ -3,11 +3,13 @@
 use std::process::Stdio;
 use std::time::Duration;
 
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::process::Command;
+use tokio::time::{sleep, timeout};
 
-/// Timeout for one remote command. Installing Docker takes longest.
+/// Timeout for one remote command, from the last input that it has read. Installing Docker takes longest.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
+const INPUT_CHUNK_BYTES: usize = 64 * 1024;
 
 /// An ssh command and its destination.
 #[derive(Clone, Debug)]
@@ -50,19 +52,11 @@ impl SshTarget {
             .kill_on_drop(true)
             .spawn()
             .map_err(|error| format!("cannot run `{program}`: {error}"))?;
-        let stdin = child.stdin.take();
-        let feed = async {
-            if let Some(mut stdin) = stdin {
-                // A command may exit without reading all input. Its exit status reports any failure.
-                let _ = stdin.write_all(input).await;
-                let _ = stdin.shutdown().await;
-            }
+        let stalled = feed_until_stalled(child.stdin.take(), input);
+        let output = tokio::select! {
+            output = child.wait_with_output() => output.map_err(|error| format!("`{program}` failed: {error}"))?,
+            () = stalled => return Err(format!("the host did not respond within {} s", STEP_TIMEOUT.as_secs())),
         };
-        let both = async { tokio::join!(feed, child.wait_with_output()).1 };
-        let output = tokio::time::timeout(STEP_TIMEOUT, both)
-            .await
-            .map_err(|_| format!("the host did not respond within {} s", STEP_TIMEOUT.as_secs()))?
-            .map_err(|error| format!("`{program}` failed: {error}"))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
@@ -74,5 +68,48 @@ impl SshTarget {
             // OpenSSH ends its own messages with CRLF.
             stderr.replace("\r\n", "\n")
         })
+    }
+}
+
+/// Writes `input` and closes the pipe. Returns once the command has read nothing for [`STEP_TIMEOUT`].
+async fn feed_until_stalled(stdin: Option<impl AsyncWrite + Unpin>, input: &[u8]) {
+    if let Some(mut stdin) = stdin {
+        for chunk in input.chunks(INPUT_CHUNK_BYTES) {
+            match timeout(STEP_TIMEOUT, stdin.write_all(chunk)).await {
+                Ok(Ok(())) => {}
+                // A command may exit without reading all input. Its exit status reports any failure.
+                Ok(Err(_)) => break,
+                Err(_) => return,
+            }
+        }
+    }
+    sleep(STEP_TIMEOUT).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_upload_may_take_any_time_while_the_host_reads_it() {
+        let completes = async |pause| {
+            let (stdin, mut host) = tokio::io::duplex(INPUT_CHUNK_BYTES);
+            let (input, mut buffer) = (vec![0; 10 * INPUT_CHUNK_BYTES], vec![0; INPUT_CHUNK_BYTES]);
+            let reading = async {
+                while host.read(&mut buffer).await.unwrap() > 0 {
+                    sleep(pause).await;
+                }
+            };
+            tokio::select! {
+                () = reading => true,
+                () = feed_until_stalled(Some(stdin), &input) => false,
+            }
+        };
+        assert_eq!(
+            [completes(STEP_TIMEOUT / 4).await, completes(STEP_TIMEOUT * 2).await],
+            [true, false]
+        );
     }
 }

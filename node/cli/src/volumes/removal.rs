@@ -1,12 +1,13 @@
 //! Finds volumes on all hosts and deletes them, for `shoal down --volumes` and `shoal volume rm --data`.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use hyper::StatusCode;
 use serde_json::Value;
 use shoal_api::v1::{ConflictCopy, HostLeftovers, Volume};
 use shoal_model::units::format_size;
+use tokio::time::Instant;
 
 use crate::client::{Client, ClientError, url_encode};
 use crate::exit::{Failure, Outcome};
@@ -17,6 +18,7 @@ use crate::service::try_each;
 
 /// A stopped container keeps its volumes until its host has removed it.
 const IN_USE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for the next deletion of a copy.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -135,7 +137,9 @@ impl FoundVolumes {
     pub(crate) async fn delete(&self, client: &Client) -> Outcome {
         let unused = Vec::from_iter(self.list.iter().filter(|volume| volume.claims.is_empty()));
         try_each(&unused, async |volume| volume.delete(client).await).await?;
-        wait_until_gone(client, &unused.iter().map(|volume| volume.name.clone()).collect()).await?;
+        let names = unused.iter().map(|volume| volume.name.clone()).collect();
+        let holders = unused.iter().flat_map(|volume| &volume.hosts).map(|(id, _)| id.as_str());
+        wait_until_gone(&holders.collect(), async || ask_hosts(client, "", &names).await).await?;
         if self.silent.is_empty() {
             return Ok(());
         }
@@ -146,16 +150,27 @@ impl FoundVolumes {
     }
 }
 
-/// Each host deletes its copy of a replicated volume by itself.
-async fn wait_until_gone(client: &Client, names: &BTreeSet<String>) -> Outcome {
-    let deadline = Instant::now() + REMOVAL_TIMEOUT;
+/// Each host deletes its copy of a replicated volume by itself. The hosts with the ids `holders` had one, and must confirm that it is gone.
+async fn wait_until_gone(
+    holders: &BTreeSet<&str>,
+    ask: impl AsyncFn() -> Result<Vec<HostLeftovers>, ClientError>,
+) -> Outcome {
+    let (mut fewest, mut progress_at) = (usize::MAX, Instant::now());
     loop {
-        let mut hosts = ask_hosts(client, "", names).await?;
-        hosts.retain(|host| host.found.as_ref().is_some_and(|found| !found.volumes.is_empty()));
-        if hosts.is_empty() {
+        let copies = |host: &HostLeftovers| match &host.found {
+            Some(found) => found.volumes.len(),
+            None => usize::from(holders.contains(host.id.as_str())),
+        };
+        let mut hosts = ask().await?;
+        hosts.retain(|host| copies(host) > 0);
+        let left: usize = hosts.iter().map(copies).sum();
+        if left == 0 {
             return Ok(());
         }
-        if Instant::now() >= deadline {
+        if left < fewest {
+            (fewest, progress_at) = (left, Instant::now());
+        }
+        if progress_at.elapsed() >= REMOVAL_TIMEOUT {
             let hosts = Vec::from_iter(hosts.into_iter().map(|host| host.host)).join(", ");
             return Err(Failure::not_converged(format!(
                 "copies are still being deleted on {hosts}: run the command again to check"
@@ -244,4 +259,32 @@ pub(super) async fn remove(client: &Client, names: &[String], is_confirmed: bool
         prompt::confirm("\nDelete this data?", "nothing was deleted", "--yes")?;
     }
     found.delete(client).await
+}
+
+#[cfg(test)]
+mod tests {
+    use shoal_api::v1::Leftovers;
+
+    use super::*;
+
+    /// Whether the wait succeeds if the host `h1` reports `copies` of the elapsed seconds.
+    async fn is_confirmed(holder: &str, copies: impl Fn(u64) -> Option<u64>) -> bool {
+        let started = Instant::now();
+        let ask = async || {
+            let found = copies(started.elapsed().as_secs()).map(|count| Leftovers {
+                volumes: (0..count).map(|number| number.to_string()).collect(),
+                ..Leftovers::default()
+            });
+            Ok(vec![HostLeftovers { id: "h1".into(), host: "h1".into(), found }])
+        };
+        wait_until_gone(&[holder].into(), ask).await.is_ok()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_deletion_is_awaited_while_it_progresses_and_silence_does_not_confirm_it() {
+        assert!(is_confirmed("h1", |seconds| Some(5 - seconds / 100)).await);
+        assert!(!is_confirmed("h1", |_| Some(1)).await);
+        assert!(!is_confirmed("h1", |_| None).await);
+        assert!(is_confirmed("h2", |_| None).await);
+    }
 }
