@@ -9,7 +9,52 @@ permissions:
   contents: write
 
 jobs:
+  parts:
+    runs-on: ubuntu-24.04
+    outputs:
+      list: ${{ steps.list.outputs.list }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "list=$(tests/run --parts | jq -Rcn '[inputs]')" >>"$GITHUB_OUTPUT"
+
+  # Each part leaves a file that shows build-release which tree it has passed on.
+  long:
+    needs: parts
+    runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(needs.parts.outputs.list) }}
+    container:
+      image: rust:1-bookworm
+      # The test hosts need namespaces, loop devices, and a /tmp that is not an overlay.
+      options: --privileged --volume /dev:/dev --volume /tmp
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          # The endurance test builds an earlier commit.
+          fetch-depth: 0
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          apt-get update
+          tests/run --long "$PART"
+        env:
+          PART: ${{ matrix.part }}
+      - uses: actions/upload-artifact@v4
+        with:
+          name: long-${{ matrix.part }}
+          path: target/long
+
   release:
+    needs: long
     runs-on: ubuntu-24.04
     # The WireGuard test gets its kernel from Debian's mirror.
     container: rust:1-bookworm
@@ -25,6 +70,11 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
           apt-get install -y --no-install-recommends dpkg-dev busybox-static cpio iproute2 iptables nftables qemu-system-x86 gh
+      - uses: actions/download-artifact@v5
+        with:
+          pattern: long-*
+          merge-multiple: true
+          path: target/long
       - name: Run the WireGuard test, then build and smoke-test the binaries
         run: node/cli/packaging/build-release target/dist
       - name: Try the install script

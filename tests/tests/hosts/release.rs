@@ -58,19 +58,26 @@ fn binaries_that_fail_the_smoke_test_are_not_packaged() -> Result<()> {
 }
 
 #[test]
-fn no_release_is_built_for_publication_if_the_wireguard_test_fails() -> Result<()> {
+fn no_release_is_built_for_publication_unless_the_long_tests_and_the_wireguard_test_pass()
+-> Result<()> {
     let dir = tempfile::tempdir()?;
     let [script, release, tools] =
         ["node/cli/packaging/build-release", "release", "bin"].map(|name| dir.path().join(name));
     write_script(&script, &fs::read_to_string(format!("{PACKAGING}/build-release"))?)?;
-    write_script(&dir.path().join("tests/run"), r#"[ "$*" != --kernel ]"#)?;
     // The script asks for the standard library's directory and for glibc's minor version.
     write_script(&tools.join("rustc"), "echo /")?;
     write_script(&tools.join("x86_64-linux-gnu-gcc"), "echo 36")?;
     write_script(&tools.join("qemu-x86_64"), "false")?;
     let mut build = Command::new(script);
     build.arg(&release).env("PATH", format!("{}:{}", tools.display(), std::env::var("PATH")?));
-    expect_refusal(&mut build, &release, "the WireGuard test has not passed")
+    for (failing, cause) in [
+        ("--long", "the long tests have not passed"),
+        ("--kernel", "the WireGuard test has not passed"),
+    ] {
+        write_script(&dir.path().join("tests/run"), &format!(r#"[ "$*" != {failing} ]"#))?;
+        expect_refusal(&mut build, &release, cause)?;
+    }
+    Ok(())
 }
 
 #[test]
