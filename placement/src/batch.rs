@@ -210,6 +210,9 @@ impl<'c> Batch<'c> {
         if self.request.volume.is_some() {
             self.fewest_stateful_first(&order, &mut chosen);
         }
+        if !self.cluster.slow.is_empty() {
+            chosen.sort_by_key(|idx| self.cluster.slow.contains(idx));
+        }
         self.order = order;
         if chosen.is_empty() {
             let pending = Arc::new(self.pending(&skip));

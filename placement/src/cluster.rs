@@ -96,6 +96,8 @@ pub struct Cluster {
     pub(crate) totals: Totals,
     /// Hosts that accept no new replicas but still run some.
     pub(crate) closed_and_loaded: BTreeSet<HostIndex>,
+    /// Hosts whose engine is slow.
+    pub(crate) slow: BTreeSet<HostIndex>,
     /// Replicas with a replicated volume ([`Request::volume`]) on each host that has any.
     stateful: BTreeMap<NodeId, u32>,
     /// The replicas on each host of the services that have constraints on [`Neighbors`](crate::Neighbors).
@@ -179,12 +181,22 @@ impl Cluster {
             zones: names.iter().map(|n| Zone { key: name_key(n), ..Zone::default() }).collect(),
             totals: Totals::default(),
             closed_and_loaded: BTreeSet::new(),
+            slow: BTreeSet::new(),
             stateful: BTreeMap::new(),
             neighbors: BTreeMap::new(),
             hosts,
         };
         cluster.recount();
+        cluster.indexes().for_each(|idx| cluster.note_speed(idx));
         cluster
+    }
+
+    fn note_speed(&mut self, idx: HostIndex) {
+        if self.host_at(idx).engine_labels.contains_key(crate::host::ENGINE_SLOW) {
+            self.slow.insert(idx);
+        } else {
+            self.slow.remove(&idx);
+        }
     }
 
     /// Recomputes the zones and totals.
@@ -329,6 +341,7 @@ impl Cluster {
                 Some((idx, _)) => {
                     self.set_accepts(host.id, host.accepts.clone());
                     self.hosts[idx as usize] = host;
+                    self.note_speed(idx);
                 }
                 None => _ = moved.insert(host.id, host),
             }

@@ -19,6 +19,9 @@ pub const DEDICATED: &str = "shoal.dedicated";
 /// [the engine's disk is full](docs/operations/troubleshooting.md#the-disk-is-full-or-read-only).
 pub const DISK_FULL: &str = "shoal.disk-full";
 
+/// Host label: Present while [the engine is slow](docs/operations/troubleshooting.md#a-host-is-slow).
+pub const ENGINE_SLOW: &str = "shoal.engine-slow";
+
 /// A host, built from the member's profile, from records (labels, availability) and from the view (`accepts`). It does
 /// not include load.
 #[derive(Clone, Debug, PartialEq, Eq)]

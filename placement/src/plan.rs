@@ -8,7 +8,8 @@
 //! For each orphan, the planner picks the most under-represented group (preferences, then zones; see `spread`) and its
 //! least filled hosts (see `buckets`). Of those that are not far above the average load, it takes the first [`CHOICES`]
 //! in rendezvous order and sorts them by load. If that yields fewer than [`CHOICES`], it adds hosts above the average,
-//! then from higher levels, from other groups, and finally hosts at their soft limit.
+//! then from higher levels, from other groups, and finally hosts at their soft limit. Of the candidates found in this way,
+//! those with a slow engine rank last.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

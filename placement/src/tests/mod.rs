@@ -6,6 +6,7 @@ mod planning;
 mod rebalancing;
 mod rosters;
 mod sharing;
+mod slow_hosts;
 mod stateful;
 mod what_if;
 pub(crate) mod worlds;
