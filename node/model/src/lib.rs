@@ -3,6 +3,7 @@
 
 pub mod access;
 pub mod collections;
+pub mod heartbeat;
 pub mod io;
 pub mod lifecycle;
 pub mod record_keys;
