@@ -9,6 +9,8 @@ use membership::time::Instant;
 pub(crate) struct Agenda {
     dirty: BTreeSet<ServiceId>,
     deadlines: ServiceDeadlines,
+    /// Services that have a record to write once the pending writes are complete.
+    awaiting_store: BTreeSet<ServiceId>,
 }
 
 impl Agenda {
@@ -21,6 +23,15 @@ impl Agenda {
     /// each pass must repeat this call for as long as it waits.
     pub(crate) fn at(&mut self, service: ServiceId, at: Instant) {
         self.deadlines.schedule(service, at);
+    }
+
+    /// Schedules a service for the time when no write is pending. A slow or full disk can take minutes.
+    pub(crate) fn after_writes(&mut self, service: ServiceId) {
+        self.awaiting_store.insert(service);
+    }
+
+    pub(crate) fn on_store_idle(&mut self) {
+        self.dirty.append(&mut self.awaiting_store);
     }
 
     pub(crate) fn forget(&mut self, service: ServiceId) {

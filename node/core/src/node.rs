@@ -49,6 +49,7 @@ use crate::slots::jobs::{
 use crate::slots::misplaced::is_forbidden;
 use crate::slots::{Reconciler, Slots};
 use crate::tasks::Tasks;
+use crate::tasks::engine_errors::engine_retry_delay;
 use crate::tasks::start::NodeContext;
 use crate::traffic::Traffic;
 use crate::traffic::draining::DrainReporter;
@@ -107,13 +108,15 @@ struct Timers {
     last_pass: Instant,
     sync: Instant,
     resync: Instant,
+    /// Consecutive listings that have failed.
+    failed_listings: u32,
     rebalance: Instant,
     housekeeping: Instant,
 }
 
 /// Interval for cleaning up facts, clocks and other expired state.
 const HOUSEKEEPING: Millis = Millis(10_000);
-/// Delay before a failed listing is repeated. A restarted node renews no lease until it has one.
+/// Delay before a failed listing is first repeated. A restarted node renews no lease until it has one.
 const LIST_RETRY: Millis = Millis(3_000);
 
 impl Node {
@@ -167,6 +170,7 @@ impl Node {
                 last_pass: now.at,
                 sync: now.at,
                 resync: now.at + env.settings.resync,
+                failed_listings: 0,
                 rebalance: now.at + env.settings.rebalance_after,
                 housekeeping: now.at + HOUSEKEEPING,
             },
@@ -262,7 +266,9 @@ impl Node {
             Input::Done { id, result } => {
                 let listed = matches!(result, ActionResult::Listed(_));
                 if matches!(result, ActionResult::ListFailed { .. }) && self.tasks.engine_ok() {
-                    self.timers.resync = self.timers.resync.min(now.at + LIST_RETRY);
+                    self.timers.failed_listings = self.timers.failed_listings.saturating_add(1);
+                    let delay = engine_retry_delay(LIST_RETRY, self.timers.failed_listings);
+                    self.timers.resync = self.timers.resync.min(now.at + delay);
                 }
                 let networks = match &result {
                     ActionResult::Networks { found, failed } => {
@@ -277,6 +283,7 @@ impl Node {
                 self.preloads.on_result(&mut self.env, id, &result, now.at);
                 self.tasks.on_action_result(id, result, self.env.view.services(), now);
                 if listed {
+                    self.timers.failed_listings = 0;
                     self.peers.engine_listed();
                 }
             }
@@ -372,7 +379,7 @@ impl Node {
         }
         self.env.agenda.advance(now.at);
         self.peers.report_failover_suspension(&mut self.env, &self.tasks, now);
-        self.tasks.expire_starts(self.env.view.services(), now);
+        self.tasks.expire_health_waits(self.env.view.services(), now);
         self.tasks.issue_stops(now.at);
         let delays: Vec<ServiceId> = self.tasks.due_services(now.at);
         self.env.agenda.mark_dirty(delays);

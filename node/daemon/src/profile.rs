@@ -1,6 +1,7 @@
 //! Derives the node's published profile and the core's configuration from the settings and the host.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use gossip::{GossipHandle, NetworkProfile};
 use membership::member::{Profile as MemberProfile, Resources};
@@ -15,29 +16,33 @@ use tracing::warn;
 
 use super::SHOAL_VERSION;
 
+/// A node that restarts must be back before the others replace its tasks, however slow its engine is. The
+/// engine's labels are published when they arrive.
+const MAX_ENGINE_WAIT: Duration = Duration::from_secs(15);
+
 /// Gets the host's details from the engine, or from the OS if the engine does not respond. The runtime reports the
 /// engine's state to the core, so a node can start without an engine and use it once it appears.
 pub(super) async fn host_info(
     settings: &Settings,
     runtime: &dyn Runtime,
 ) -> Result<HostInfo, HostError> {
-    match runtime.host().await {
-        result @ (Ok(_) | Err(HostError::Unsupported(_))) => result,
-        Err(error) => {
-            warn!(%error, "starting without a container engine");
-            Ok(process::this_host().unwrap_or_else(|error| {
-                warn!(%error, "this host's capacity is unknown: no limit is applied");
-                HostInfo {
-                    capacity: Resources::default(),
-                    hostname: settings.name.clone(),
-                    os: std::env::consts::OS.to_owned(),
-                    arch: std::env::consts::ARCH.to_owned(),
-                    engine_version: String::new(),
-                    labels: std::collections::BTreeMap::new(),
-                }
-            }))
+    let error = match tokio::time::timeout(MAX_ENGINE_WAIT, runtime.host()).await {
+        Ok(result @ (Ok(_) | Err(HostError::Unsupported(_)))) => return result,
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("it has not described its host within {} s", MAX_ENGINE_WAIT.as_secs()),
+    };
+    warn!(error, "starting without a container engine");
+    Ok(process::this_host().unwrap_or_else(|error| {
+        warn!(%error, "this host's capacity is unknown: no limit is applied");
+        HostInfo {
+            capacity: Resources::default(),
+            hostname: settings.name.clone(),
+            os: std::env::consts::OS.to_owned(),
+            arch: std::env::consts::ARCH.to_owned(),
+            engine_version: String::new(),
+            labels: std::collections::BTreeMap::new(),
         }
-    }
+    }))
 }
 
 /// The profile that this node publishes to its peers.

@@ -40,6 +40,10 @@ impl CallError {
         self.is_conflict() && self.to_string().contains("already in use by container")
     }
 
+    pub fn is_network_name_taken(&self) -> bool {
+        matches!(self, Self::Refused { message, .. } if message.contains("network with name") && message.contains("already exists"))
+    }
+
     pub fn is_image_missing(&self) -> bool {
         let text = self.to_string().to_ascii_lowercase();
         self.is_missing() && (text.contains("no such image") || text.contains("manifest"))

@@ -2,7 +2,7 @@
 
 use bollard::models::{SystemInfo, SystemInfoCgroupVersionEnum, SystemVersion};
 
-use crate::{CallError, DockerClient, READ_TIMEOUT, with_timeout};
+use crate::{CallError, DockerClient, READ_TIMEOUT};
 
 /// How the engine's OCI runtime turns CPU shares into the kernel's weight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,8 +37,9 @@ impl DockerClient {
     /// Reads the engine's features. The engine spawns several processes for this.
     pub async fn features(&self) -> Result<EngineFeatures, CallError> {
         let docker = self.typed()?;
-        let version = with_timeout("report its version", READ_TIMEOUT, docker.version()).await?;
-        let info = with_timeout("describe its host", READ_TIMEOUT, docker.info()).await?;
+        let version =
+            self.calls().run("report its version", READ_TIMEOUT, docker.version()).await?;
+        let info = self.calls().run("describe its host", READ_TIMEOUT, docker.info()).await?;
         Ok(EngineFeatures::of(&info, &version))
     }
 }

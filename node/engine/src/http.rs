@@ -5,7 +5,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use axum::body::Body;
+use bollard::errors::Error as BollardError;
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
@@ -16,7 +18,7 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
-use super::{DockerClient, READ_TIMEOUT};
+use super::{CallError, DockerClient, READ_TIMEOUT, WRITE_TIMEOUT};
 
 const MAX_RESPONSE_BYTES: usize = 4 * 1024 * 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,21 +39,28 @@ impl DockerClient {
         self.send(request(Method::GET, path, None)?).await
     }
 
-    /// Sends a small request and parses the response as JSON. A body that is not JSON becomes null.
+    /// Sends a small request and parses the response as JSON. A body that is not JSON becomes null. It takes
+    /// its turn and has its limit like a typed call.
     pub async fn json(
         &self,
         method: Method,
         path: &str,
         body: Option<&Value>,
     ) -> Result<(StatusCode, Value), String> {
+        let limit = if method == Method::GET { READ_TIMEOUT } else { WRITE_TIMEOUT };
         let exchange = async {
             let response = self.send(request(method, path, body)?).await?;
             let status = response.status();
             let body = read_body(response.into_body()).await?;
             Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
         };
-        let response = tokio::time::timeout(READ_TIMEOUT, exchange).await;
-        response.map_err(|_| "the engine does not respond".to_owned())?
+        let exchange = exchange
+            .map_err(|reason: String| BollardError::IOError { err: std::io::Error::other(reason) });
+        self.calls().run("respond", limit, exchange).await.map_err(|error| match error {
+            CallError::Timeout { .. } => "the engine does not respond".to_owned(),
+            CallError::Unavailable(reason) => reason,
+            other => other.to_string(),
+        })
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! Typed calls go through bollard; [`http`] forwards bytes and fetches raw JSON; [`transfer`] pulls and pushes images.
 //! A dead engine refuses connections, but a hung engine accepts them and never responds, so every call that is not a
-//! stream has a timeout.
+//! stream has a limit, which [`Calls`] adapts to the engine's speed.
 
+mod calls;
 pub mod containers;
 mod error;
 pub mod features;
@@ -26,17 +27,17 @@ use bollard::errors::Error as BollardError;
 use futures_util::FutureExt;
 use shoal_system::error_chain::root_cause;
 
+pub use self::calls::Calls;
 pub use self::error::CallError;
+pub use self::transfer::PullProgress;
 use self::version::NegotiatedVersion;
 pub use self::version::common_version;
 
-/// Timeout for read-only calls.
+/// The limit of read-only calls to an engine of normal speed.
 pub const READ_TIMEOUT: Duration = Duration::from_secs(15);
-/// Timeout for calls that change state. It is generous: fifty concurrent starts take eight seconds each on two cores,
+/// The same for calls that change state. It is generous: fifty concurrent starts take eight seconds each on two cores,
 /// and longer on a slow disk.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for a heartbeat.
-const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// bollard's own timeout, set above all of ours. It only bounds the wait for the response head.
 const BOLLARD_TIMEOUT_SECS: u64 = 24 * 3600;
@@ -50,19 +51,29 @@ struct Endpoint {
     socket: PathBuf,
     version: NegotiatedVersion,
     typed: OnceLock<Docker>,
+    calls: Calls,
 }
 
 impl DockerClient {
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         let version = NegotiatedVersion::default();
-        Self(Arc::new(Endpoint { socket: socket.into(), version, typed: OnceLock::new() }))
+        Self(Arc::new(Endpoint {
+            socket: socket.into(),
+            version,
+            typed: OnceLock::new(),
+            calls: Calls::new(),
+        }))
     }
 
     pub fn socket(&self) -> &Path {
         &self.0.socket
     }
 
-    /// Returns the typed client, whose calls go through [`with_timeout`].
+    pub fn calls(&self) -> &Calls {
+        &self.0.calls
+    }
+
+    /// Returns the typed client, whose calls go through [`Calls::run`].
     /// Creating it fails only while the socket is missing.
     pub fn typed(&self) -> Result<Docker, CallError> {
         if let Some(typed) = self.0.typed.get() {
@@ -82,14 +93,15 @@ impl DockerClient {
         self.0.version.get().is_some_and(|negotiated| negotiated < minor)
     }
 
-    pub async fn ping(&self) -> Result<(), CallError> {
-        with_timeout("respond to a ping", PING_TIMEOUT, self.typed()?.ping()).await.map(drop)
+    /// Sends a ping, also to an engine that is silent.
+    pub async fn ping(&self, timeout: Duration) -> Result<(), CallError> {
+        with_timeout("respond to a ping", timeout, self.typed()?.ping()).await.map(drop)
     }
 
     /// Negotiates the API version for all later requests, and returns the engine's own version.
     pub async fn negotiate(&self) -> Result<String, CallError> {
         let version =
-            with_timeout("report its version", READ_TIMEOUT, self.typed()?.version()).await?;
+            self.calls().run("report its version", READ_TIMEOUT, self.typed()?.version()).await?;
         let minor = |text: Option<String>| text?.strip_prefix("1.")?.parse::<u32>().ok();
         if let Some(newest) = minor(version.api_version) {
             let oldest = minor(version.min_api_version).unwrap_or(0);
@@ -99,7 +111,7 @@ impl DockerClient {
     }
 }
 
-/// Runs a typed call until it completes or times out. `operation` completes "the Docker engine did not ...".
+/// Runs a typed call with a fixed timeout. `operation` completes "the Docker engine did not ...".
 // An `async fn` would store the call twice, and some calls take several kilobytes.
 pub fn with_timeout<T>(
     operation: &'static str,

@@ -4,9 +4,11 @@
 //! alphabet (RFC 4648 section 5) and silently ignore credentials that they cannot decode. Passwords whose encoding
 //! contains one of the two differing characters would fail.
 
+use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE;
 use bollard::errors::Error as BollardError;
@@ -16,13 +18,77 @@ use hyper::body::Incoming;
 use hyper::header::{CONTENT_LENGTH, HOST};
 use serde_json::Value;
 use shoal_model::spec::registry_auth::RegistryAuth;
+use shoal_system::lock::locked;
+use tokio::time::Instant;
 
 use super::DockerClient;
 
-/// Idle timeout for a transfer. An unreachable registry often just never responds.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Idle timeout while the engine waits for the registry. An unreachable registry often just never responds.
+const REGISTRY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Idle timeout while it only compresses, verifies or unpacks layers, of which it reports little.
+const LOCAL_IDLE_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 /// Maximum size of a progress line or an error body.
 const MAX_LINE_BYTES: usize = 256 * 1024;
+
+/// The latest reports about the layers of a transfer.
+#[derive(Debug, Default)]
+pub struct PullProgress(Mutex<BTreeMap<String, Layer>>);
+
+#[derive(Debug, Default)]
+struct Layer {
+    status: String,
+    /// The count of the last report, whose unit depends on the status.
+    current: Option<u64>,
+    downloaded_bytes: u64,
+}
+
+impl PullProgress {
+    pub fn downloaded_bytes(&self) -> u64 {
+        locked(&self.0).values().fold(0, |sum, layer| sum.saturating_add(layer.downloaded_bytes))
+    }
+
+    /// Whether the engine works on a layer, and transfers none.
+    pub fn is_local(&self) -> bool {
+        let layers = locked(&self.0);
+        let any = |statuses: &[&str]| {
+            let has =
+                |layer: &Layer| statuses.iter().any(|status| layer.status.starts_with(status));
+            layers.values().any(has)
+        };
+        // A queued layer needs the network next, unless it waits for the extraction of another.
+        let is_queued = any(&["Waiting"]) && !any(&["Extracting"]);
+        any(&[
+            "Preparing",
+            "Verifying Checksum",
+            "Download complete",
+            "Extracting",
+            "Pull complete",
+        ]) && !any(&["Pulling fs layer", "Downloading", "Pushing", "Retrying"])
+            && !is_queued
+    }
+
+    /// Records one line of the progress stream, and returns whether it is news. The containerd image store repeats its
+    /// reports while a transfer is stalled.
+    fn read_line(&self, line: &[u8]) -> Result<bool, BollardError> {
+        let step = serde_json::from_slice::<Value>(line).unwrap_or_default();
+        // Older engines use the deprecated `error` field.
+        if let Some(error) = step["errorDetail"]["message"].as_str().or(step["error"].as_str()) {
+            return Err(failed(error.to_owned()));
+        }
+        let (Some(id), Some(status)) = (step["id"].as_str(), step["status"].as_str()) else {
+            return Ok(true);
+        };
+        let current = step["progressDetail"]["current"].as_u64();
+        let mut layers = locked(&self.0);
+        let layer = layers.entry(id.to_owned()).or_default();
+        let is_news = layer.status != status || layer.current != current;
+        (layer.status, layer.current) = (status.to_owned(), current);
+        if let ("Downloading", Some(bytes)) = (status, current) {
+            layer.downloaded_bytes = bytes;
+        }
+        Ok(is_news)
+    }
+}
 
 impl DockerClient {
     /// Pulls `name` with `tag`, which may be a digest. Only the idle timeout applies.
@@ -32,9 +98,20 @@ impl DockerClient {
         tag: &str,
         auth: Option<&RegistryAuth>,
     ) -> Result<(), BollardError> {
+        self.pull_with_progress(name, tag, auth, &PullProgress::default()).await
+    }
+
+    /// Like [`Self::pull`], and keeps `progress` up to date.
+    pub async fn pull_with_progress(
+        &self,
+        name: &str,
+        tag: &str,
+        auth: Option<&RegistryAuth>,
+        progress: &PullProgress,
+    ) -> Result<(), BollardError> {
         let query = serde_urlencoded::to_string([("fromImage", name), ("tag", tag)])
             .map_err(|error| failed(error.to_string()))?;
-        transfer(self, &format!("/images/create?{query}"), auth).await
+        transfer(self, &format!("/images/create?{query}"), auth, progress).await
     }
 
     /// Pushes `name` with `tag` to the registry in its name. Only the idle timeout applies.
@@ -46,7 +123,8 @@ impl DockerClient {
     ) -> Result<(), BollardError> {
         let query = serde_urlencoded::to_string([("tag", tag)])
             .map_err(|error| failed(error.to_string()))?;
-        transfer(self, &format!("/images/{name}/push?{query}"), auth).await
+        transfer(self, &format!("/images/{name}/push?{query}"), auth, &PullProgress::default())
+            .await
     }
 }
 
@@ -54,19 +132,19 @@ async fn transfer(
     client: &DockerClient,
     path: &str,
     auth: Option<&RegistryAuth>,
+    progress: &PullProgress,
 ) -> Result<(), BollardError> {
     let mut request = Request::post(path).header(HOST, "docker").header(CONTENT_LENGTH, 0);
     if let Some(auth) = auth {
         request = request.header("X-Registry-Auth", URL_SAFE.encode(auth.reveal()));
     }
     let request = request.body(Body::empty()).map_err(|error| failed(error.to_string()))?;
-    let response = tokio::time::timeout(IDLE_TIMEOUT, client.send(request))
-        .await
-        .map_err(|_| idle_timeout_error())?
+    let response = unless_idle(client, progress, Instant::now(), client.send(request))
+        .await?
         .map_err(|reason| BollardError::IOError { err: std::io::Error::other(reason) })?;
     let status = response.status();
     if status.is_success() {
-        follow(response.into_body()).await
+        follow(client, progress, response.into_body()).await
     } else {
         error_from_response(status, response).await
     }
@@ -85,13 +163,16 @@ async fn error_from_response(
 }
 
 /// Reads the progress stream to its end. Errors arrive in the last line, after a successful status.
-async fn follow(mut body: Incoming) -> Result<(), BollardError> {
+async fn follow(
+    client: &DockerClient,
+    progress: &PullProgress,
+    mut body: impl hyper::body::Body<Data = Bytes, Error: ToString> + Unpin,
+) -> Result<(), BollardError> {
     let mut line = Vec::new();
+    let mut progressed_at = Instant::now();
     loop {
-        let frame = tokio::time::timeout(IDLE_TIMEOUT, body.frame())
-            .await
-            .map_err(|_| idle_timeout_error())?;
-        let Some(frame) = frame else { return check_line(&line) };
+        let frame = unless_idle(client, progress, progressed_at, body.frame()).await?;
+        let Some(frame) = frame else { return progress.read_line(&line).map(drop) };
         let frame = frame.map_err(|error| BollardError::IOError {
             err: std::io::Error::other(error.to_string()),
         })?;
@@ -100,7 +181,9 @@ async fn follow(mut body: Incoming) -> Result<(), BollardError> {
                 line.push(*byte);
                 continue;
             }
-            check_line(&line)?;
+            if progress.read_line(&line)? {
+                progressed_at = Instant::now();
+            }
             line.clear();
         }
         if line.len() > MAX_LINE_BYTES {
@@ -109,26 +192,74 @@ async fn follow(mut body: Incoming) -> Result<(), BollardError> {
     }
 }
 
-fn check_line(line: &[u8]) -> Result<(), BollardError> {
-    let step = serde_json::from_slice::<Value>(line).unwrap_or_default();
-    // Older engines use the deprecated `error` field.
-    match step["errorDetail"]["message"].as_str().or(step["error"].as_str()) {
-        Some(error) => Err(failed(error.to_owned())),
-        None => Ok(()),
-    }
+/// Waits for the engine's next output.
+async fn unless_idle<T>(
+    client: &DockerClient,
+    progress: &PullProgress,
+    progressed_at: Instant,
+    output: impl Future<Output = T>,
+) -> Result<T, BollardError> {
+    let (limit, subject) = if progress.is_local() {
+        (LOCAL_IDLE_TIMEOUT, "the engine reported no progress")
+    } else {
+        (REGISTRY_IDLE_TIMEOUT + client.calls().extension(), "the registry sent nothing")
+    };
+    let output = tokio::time::timeout_at(progressed_at + limit, output).await;
+    output.map_err(|_| failed(format!("{subject} for {} s", limit.as_secs())))
 }
 
 fn failed(error: String) -> BollardError {
     BollardError::DockerStreamError { error }
 }
 
-fn idle_timeout_error() -> BollardError {
-    failed(format!("the registry sent nothing for {} s", IDLE_TIMEOUT.as_secs()))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::check_line;
+    use super::*;
+
+    fn check_line(line: &[u8]) -> Result<(), BollardError> {
+        PullProgress::default().read_line(line).map(drop)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_ends_a_download_but_not_the_unpacking() {
+        let (client, progress) = (DockerClient::new("unused"), PullProgress::default());
+        for (layer, status, may_be_silent) in [
+            ("a", "Pulling fs layer", false),
+            ("b", "Downloading", false),
+            ("a", "Extracting", false),
+            ("b", "Download complete", true),
+            ("a", "Pull complete", true),
+            ("c", "Waiting", false),
+            ("c", "Retrying in 5 seconds", false),
+        ] {
+            let detail = serde_json::json!({ "current": 700 });
+            let line =
+                serde_json::json!({ "id": layer, "status": status, "progressDetail": detail });
+            progress.read_line(line.to_string().as_bytes()).unwrap();
+            let silence = tokio::time::sleep(Duration::from_secs(600));
+            let result = unless_idle(&client, &progress, Instant::now(), silence).await;
+            assert_eq!(result.is_ok(), may_be_silent, "{status}");
+        }
+        assert_eq!(progress.downloaded_bytes(), 700);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn repeated_reports_are_no_progress() {
+        for bytes_per_report in [0, 1] {
+            let lines = futures_util::StreamExt::then(
+                futures_util::stream::iter(0..100),
+                move |report| async move {
+                    tokio::time::sleep(Duration::from_secs(7)).await;
+                    let detail = serde_json::json!({ "current": report * bytes_per_report });
+                    let line = serde_json::json!({ "id": "a", "status": "Downloading", "progressDetail": detail });
+                    Ok::<_, std::io::Error>(format!("{line}\n"))
+                },
+            );
+            let (client, progress) = (DockerClient::new("unused"), PullProgress::default());
+            let result = follow(&client, &progress, Body::from_stream(lines)).await;
+            assert_eq!(result.is_ok(), bytes_per_report > 0);
+        }
+    }
 
     #[test]
     fn errors_are_read_from_either_field() {

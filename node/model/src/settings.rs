@@ -26,7 +26,7 @@ pub struct Settings {
     pub pass_interval: Millis,
     /// Maximum number of concurrent container starts. Engine throughput levels off at 4 to 8; more only adds latency.
     pub max_starting: usize,
-    /// A start, or a first healthy report, that takes longer than this counts as failed.
+    /// A task fails if it runs for this long without a result of its health check, unless the check allows more time.
     pub start_timeout: Millis,
     /// Restart delay after the first failure, if the spec sets none. Doubles with each consecutive failure.
     pub restart_delay: Millis,

@@ -83,7 +83,7 @@ pub trait Runtime: fmt::Debug + Send + Sync {
     /// `MAX_WAITING_ACTIONS` pending actions, the result is an immediate failure.
     fn act(&self, id: ActionId, action: RuntimeAction);
 
-    /// Returns information about the host. Completes or fails within 15 s.
+    /// Returns information about the host. Fails if the engine is lost, or does not describe it in time.
     async fn host(&self) -> Result<HostInfo, HostError>;
 
     /// Streams the logs of this node's container for `task`, unless it has been removed. A failure is the stream's only

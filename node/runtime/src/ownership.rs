@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use membership::id::{ID_CHARS, TaskId};
-use membership::time::Wall;
+use membership::time::{Millis, Wall};
 use shoal_model::io::runtime::{ContainerState, ObservedContainer, StartTask, label};
 use shoal_model::slot::{Epoch, PortStatus, Slot, TemplateId};
 use shoal_model::spec::lifecycle::{Lifecycle, stored_label};
@@ -100,6 +100,7 @@ pub(super) fn read(
         stopping: false,
         interrupted: false,
         stop_grace: None,
+        health_allowance: Millis::ZERO,
         volumes: Vec::new(),
         pid: None,
         ports: Vec::<PortStatus>::new(),

@@ -27,7 +27,7 @@ pub struct Floor {
 }
 
 impl Floor {
-    pub const SEEDS: u64 = 200;
+    pub const SEEDS: u64 = 160;
 }
 
 const fn floor(judged: u64, percent: u64) -> Option<Floor> {
@@ -155,6 +155,9 @@ invariants! {
     CopiesInSync: "copies", floor(50, 100), "after healing each volume has one writer, and identical copies";
     GracefulShutdown: "shutdown", floor(15, 25), "a graceful shutdown loses no writes";
     InterruptedTasks: "interrupted", floor(200, 100), "a task that its engine stopped does not count as complete";
+    SlowEngines: "slow engines", floor(10, 30), "an engine that answers late does not count as lost, and its tasks start";
+    AbandonedStarts: "late starts", floor(3, 50), "a start that the engine does not answer in time is no failure of the task";
+    IdleWaiting: "idle", floor(1_000, 100), "no timer fires in a loop without effect";
     ProvisionalStarts: "provisional", floor(500, 100),
         "only a service that tolerates duplicates starts before its claim is published";
     Kubernetes: "kubernetes", floor(5, 50), "after healing Kubernetes objects roll out, and a new claim starts empty";

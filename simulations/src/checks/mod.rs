@@ -41,6 +41,7 @@ mod removed;
 mod responses;
 mod sharing;
 mod shutdown;
+mod slow_hosts;
 mod standbys;
 mod start_order;
 mod ticks;
@@ -181,6 +182,7 @@ impl Default for Checks {
                 Box::new(ticks::Ticks::default()),
                 Box::new(sharing::Sharing),
                 Box::new(rebalancing::Rebalancing::default()),
+                Box::new(slow_hosts::SlowHosts::default()),
                 Box::new(deployments::Deployments::default()),
             ],
         }

@@ -46,7 +46,7 @@ pub struct SoakFlags {
     /// Directory for failures: one schedule file each, plus a line in findings.txt.
     #[arg(long = "output-dir", alias = "folder", value_name = "DIR", default_value = "findings")]
     output_dir: PathBuf,
-    /// Fail if a check judged too few cases. Needs at least 200 seeds.
+    /// Fail if a check judged too few cases. Needs at least 160 seeds.
     #[arg(long)]
     require_coverage: bool,
     /// Print only failures and the totals.

@@ -16,6 +16,7 @@ use shoal_model::io::{Effect, Input, JoinPolicy, PersistId};
 use shoal_model::spec::files::RedactedBytes;
 use shoal_model::spec::pool::POOL_LABEL;
 
+use super::slow_hosts::IdleTicks;
 use crate::kernel::time::{At, Span};
 use crate::models::disk::Disk;
 use crate::models::engine::{Boot, Container, Engine};
@@ -216,6 +217,7 @@ pub struct Process {
     /// Only in a run with NAT.
     pub transport: Option<Transport>,
     pub wake_at: Option<At>,
+    pub idle_ticks: IdleTicks,
     /// Its HTTPS certificates and the ACME action to perform.
     pub certificates: Arc<Certificates>,
     /// The ACME action in progress. The next field is the last action whose outcome the core has received.
@@ -247,6 +249,7 @@ impl Process {
             unsent: BTreeMap::new(),
             transport: None,
             wake_at: None,
+            idle_ticks: IdleTicks::default(),
             certificates: Arc::default(),
             acme_action: None,
             last_acme_action: None,

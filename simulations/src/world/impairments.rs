@@ -34,6 +34,7 @@ impl World {
     /// Reports the current impairments. Called once per second, and whenever a fault begins or ends.
     pub fn sample_impairments(&mut self) {
         self.sample_paths();
+        self.sample_lagging_engines();
         let effective = self.effective_links();
         let mut components = Vec::new();
         let mut links = Vec::new();
@@ -62,7 +63,9 @@ impl World {
     fn impaired_components(&self, host: &Host) -> impl Iterator<Item = Component> {
         let is_starved = host.slow > Span::ZERO || host.cpu.is_some();
         let engine = host.engine.behavior;
-        let is_slow = engine.start != self.engine.start || engine.stop != self.engine.stop;
+        let is_slow = engine.start != self.engine.start
+            || engine.stop != self.engine.stop
+            || engine.lag > Span::ZERO;
         let is_slow_to_read =
             host.volumes.read_cost != ReadCost::default() || self.now < host.volumes.paused_until;
         let disk = DiskBehavior { lies: false, ..host.disk.behavior() };

@@ -29,6 +29,7 @@ mod provisioning;
 pub mod requests;
 mod routing;
 pub mod sharing;
+pub mod slow_hosts;
 mod tokens;
 mod traffic;
 pub mod volumes;
@@ -48,6 +49,7 @@ use membership::message::Message;
 use shoal_model::collections::CollectMap;
 use shoal_model::io::Input;
 
+use self::slow_hosts::SlowHostEvent;
 use crate::kernel::queue::Queue;
 use crate::kernel::rng::{SimRng, Stream};
 use crate::kernel::time::{At, Span};
@@ -494,6 +496,9 @@ impl World {
             if change.transition == Transition::Ended {
                 self.observe_exit(host, change.slot_id, change.task);
             }
+        }
+        for task in out.abandoned_starts {
+            self.observe_slow_host(host, SlowHostEvent::StartAbandoned(task));
         }
         for (job, image) in out.missing_images {
             self.search_image(host, job, image);

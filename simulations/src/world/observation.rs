@@ -23,6 +23,7 @@ use crate::world::CommandNo;
 use crate::world::deployments::DeploymentEvent;
 use crate::world::history::HistoryStep;
 use crate::world::sharing::SharingEvent;
+use crate::world::slow_hosts::SlowHostEvent;
 
 /// Reports of recovered links, and of exited containers found by the next listing. Both may arrive some time after
 /// convergence.
@@ -264,6 +265,10 @@ pub enum Observation {
     Deployment {
         host: HostIx,
         event: DeploymentEvent,
+    },
+    SlowHost {
+        host: HostIx,
+        event: SlowHostEvent,
     },
     Sharing {
         host: HostIx,
@@ -523,6 +528,7 @@ impl Observation {
             | Self::Container { host, .. }
             | Self::Start { host, .. }
             | Self::StartsAfter { host, .. }
+            | Self::SlowHost { host, .. }
             | Self::Sharing { host, .. }
             | Self::Deployment { host, .. }
             | Self::TickStored { host, .. }

@@ -23,6 +23,7 @@ use super::World;
 use super::format::{ShortAction, ShortNotice, ShortRecords, ShortSlot};
 use super::inspect::{assets_in, leaks_content, networks_in};
 use super::process::record_name;
+use super::slow_hosts::SlowHostEvent;
 use crate::models::links::HostIx;
 use crate::models::volumes::mounted;
 use crate::world::history::HistoryStep;
@@ -119,6 +120,13 @@ impl World {
                                 about: *id,
                                 to: *to,
                             });
+                        }
+                        Notice::Task {
+                            task,
+                            state: TaskState::Failed | TaskState::Rejected,
+                            ..
+                        } => {
+                            self.observe_slow_host(host, SlowHostEvent::FailureReported(*task));
                         }
                         Notice::Task { task, state: TaskState::Shutdown, .. } => {
                             let container = self.hosts[host.i()].engine.container_of(*task);

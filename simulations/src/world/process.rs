@@ -185,7 +185,9 @@ impl World {
             return;
         }
         process.wake_at = None;
-        if process.core.next_wake() <= now && !is_throttled {
+        // An expired timer fires once, however long the process takes to notice.
+        let has_fired = process.backlog.iter().any(|input| matches!(input, Input::Tick));
+        if process.core.next_wake() <= now && !is_throttled && (is_limited || !has_fired) {
             // The daemon's timer does not queue up behind other inputs.
             if is_limited { self.handle(ix, vec![Input::Tick]) } else { self.feed(ix, Input::Tick) }
         }
@@ -220,6 +222,7 @@ impl World {
                 }
             }
         }
+        let is_tick = matches!(inputs[..], [Input::Tick]);
         let effects = match inputs.pop() {
             Some(only) if inputs.is_empty() => process.core.handle(now, only),
             last => {
@@ -227,6 +230,9 @@ impl World {
                 process.core.handle_all(now, inputs)
             }
         };
+        if is_tick && effects.is_empty() {
+            self.count_idle_tick(ix);
+        }
         self.take_effects(ix, effects);
     }
 

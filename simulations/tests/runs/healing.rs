@@ -195,7 +195,8 @@ fn hung_engine_is_distinguished_from_a_lost_host() {
     let before = script.running_by_host();
     let actions_before = script.actions();
     script.engine(h(0), |engine, _, out| engine.hang(out));
-    script.wait("the unstable verdict", 20, |script| {
+    // The silence limit is 20 s.
+    script.wait("the unstable verdict", 25, |script| {
         script.state_of(h(2), h(0)) == Some(MemberState::Unstable)
     });
     script.pass(20);

@@ -27,6 +27,7 @@ use crate::env::Env;
 use crate::network::blocks::{OwnBlock, PeerBlocks, choose, is_lost};
 use crate::network::policy::identity::Identity;
 use crate::peers::state::Peers;
+use crate::tasks::engine_errors::engine_retry_delay;
 use crate::tasks::own_slot::OwnSlot;
 use crate::tasks::{PendingAction, Tasks};
 use crate::view::View;
@@ -56,6 +57,8 @@ pub(crate) struct Networking {
     pub(super) engine_networks: Option<BTreeMap<NetworkId, ObservedNetwork>>,
     /// Whether an engine request is in flight.
     request_in_flight: bool,
+    /// Consecutive requests that the engine has not answered.
+    failed_requests: u32,
     next_request_at: Instant,
     /// The networks that were last requested from the engine.
     requested: Option<Vec<EngineNetwork>>,
@@ -493,12 +496,15 @@ impl Networking {
                     found.into_iter().map(|found| (found.id, found)).collect_map();
                 self.recreating.retain(|id| found.contains_key(id));
                 self.engine_networks = Some(found);
+                self.failed_requests = 0;
                 // Failures are retried on each start and each resync, but reported only once.
                 self.report_network_errors(env, failed);
             }
             Err(text) => {
                 self.report_network_errors(env, vec![text]);
-                self.schedule_networks_request(now.at + RETRY_DELAY);
+                self.failed_requests = self.failed_requests.saturating_add(1);
+                let delay = engine_retry_delay(RETRY_DELAY, self.failed_requests);
+                self.schedule_networks_request(now.at + delay);
             }
         }
         tasks.mark_all_dirty(env);

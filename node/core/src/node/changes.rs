@@ -41,7 +41,11 @@ impl Node {
                     return self.env.out.push(Effect::Rewrite { id, records });
                 }
                 None => {
-                    if self.store.busy() || !self.executor().execute_next(now) {
+                    if self.store.busy() {
+                        return;
+                    }
+                    self.env.agenda.on_store_idle();
+                    if !self.executor().execute_next(now) {
                         return;
                     }
                 }

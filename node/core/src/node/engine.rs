@@ -2,7 +2,7 @@
 
 use membership::time::Now;
 use placement::generic::RESOURCES;
-use placement::host::{DISK_FULL, PLUGINS};
+use placement::host::{DISK_FULL, ENGINE_SLOW, PLUGINS};
 use shoal_model::io::runtime::RuntimeEvent;
 use shoal_model::io::{Effect, Notice};
 
@@ -10,6 +10,8 @@ use crate::node::Node;
 
 /// The subject of notices about engine problems.
 const ENGINE: &str = "the container engine";
+const ENGINE_SPEED: &str = "the container engine's speed";
+const SLOW_WARNING: &str = "the container engine is slow: its tasks keep running, but starts and stops take longer, and new tasks prefer other hosts. Check this host's CPU, memory and disk";
 
 impl Node {
     pub(super) fn on_runtime(&mut self, event: RuntimeEvent, now: Now) {
@@ -38,6 +40,13 @@ impl Node {
                         .push(Effect::Notice(Notice::Problems { about, texts: vec![text] }));
                 }
                 self.peers.publish_health(&mut self.env, &self.tasks, now);
+            }
+            RuntimeEvent::EngineSlow(is_slow) => {
+                let about = ENGINE_SPEED.to_owned();
+                let texts = if is_slow { vec![SLOW_WARNING.to_owned()] } else { Vec::new() };
+                self.env.out.push(Effect::Notice(Notice::Problems { about, texts }));
+                self.tasks.set_engine_slow(is_slow, now.at);
+                self.publish_engine_label(ENGINE_SLOW, if is_slow { "true" } else { "" }, now)
             }
             RuntimeEvent::EngineBack { version } => {
                 let about = ENGINE.to_owned();

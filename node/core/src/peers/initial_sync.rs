@@ -62,7 +62,8 @@ impl InitialSync {
     }
 
     pub(crate) fn next_wake(&self) -> Option<Instant> {
-        self.active.then_some(self.deadline)
+        // Without a listing, the timeout ends nothing.
+        (self.active && self.listed).then_some(self.deadline)
     }
 
     /// Counts facts received from a peer.

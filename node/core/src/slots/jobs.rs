@@ -172,7 +172,7 @@ impl Reconciler<'_> {
             return;
         }
         if self.store.busy() {
-            self.env.agenda.at(service.id, now.at + self.env.settings.pass_interval);
+            self.env.agenda.after_writes(service.id);
             return;
         }
         let registers = self.env.view.registers();

@@ -148,6 +148,7 @@ impl Reconciler<'_> {
             || self.peers.in_initial_sync()
             || self.peers.is_leaving()
             || self.peers.slowdown(now.at) > 1
+            || self.tasks.is_engine_slow()
         {
             return;
         }

@@ -303,9 +303,7 @@ impl Reconciler<'_> {
             }
             RolloutAction::Wait(None) => {}
             RolloutAction::Wait(Some(at)) => self.env.agenda.at(service.id, at),
-            _ if self.store.busy() => {
-                self.env.agenda.at(service.id, now.at + self.env.settings.pass_interval)
-            }
+            _ if self.store.busy() => self.env.agenda.after_writes(service.id),
             RolloutAction::Write(rollout) => {
                 let rollout = Rollout { noop_update: service.noop_update, ..rollout };
                 self.store.write_own(

@@ -58,6 +58,10 @@ impl Tasks {
         self.engine == EngineState::Ok
     }
 
+    pub(crate) fn is_engine_slow(&self) -> bool {
+        self.is_engine_slow
+    }
+
     /// Whether this process knows all containers that an earlier process left.
     pub(crate) fn has_listed(&self) -> bool {
         self.has_listed

@@ -25,6 +25,8 @@ impl Tasks {
     /// Handles the engine becoming available. Any container may have changed in the meantime.
     pub(crate) fn on_engine_available(&mut self, at: Instant) {
         self.engine = EngineState::Ok;
+        self.engine_recovered_at = at;
+        self.slots.mark_dirty();
         self.suspend_stops();
         self.relist(at);
     }
@@ -276,6 +278,7 @@ impl Tasks {
             is_preempted: false,
             reservation: service.active().map(|spec| spec.reservation).unwrap_or_default(),
             start_unanswered: false,
+            health_allowance: found.health_allowance,
             awaits_dependencies: false,
             is_fenced: false,
             is_paused: false,
@@ -350,6 +353,8 @@ impl Tasks {
             EngineState::Ok => now.wall,
             EngineState::Unavailable { since, .. } => since,
         };
+        // The cached deadline depends on the engine's state.
+        self.slots.mark_dirty();
         let lost = EngineState::Unavailable { since, reason: reason.to_owned() };
         std::mem::replace(&mut self.engine, lost) != self.engine
     }

@@ -15,11 +15,12 @@ use shoal_model::slot::{SlotId, TaskState, short_text};
 use shoal_model::spec::{RestartCondition, RestartPolicy};
 
 use crate::desired::services::Services;
+use crate::tasks::engine_errors::engine_retry_delay;
 use crate::tasks::own_slot::{Stage, StoppingTask, TaskRun};
 use crate::tasks::{ExitCause, PendingAction, TaskExit, Tasks};
 
 const UNHEALTHY: &str = "its health check reached the limit of consecutive failures";
-/// Delay before a failed stop is retried.
+/// Delay before a failed stop is first retried.
 const STOP_RETRY: Millis = Millis(3_000);
 
 /// How long an ended task is remembered, so that a listing taken before it ended does not bring it back.
@@ -144,7 +145,7 @@ impl Tasks {
         if failure == StartFailure::EngineUnavailable {
             // This is not the task's fault. Retry after a delay, since the engine may still respond to other requests.
             if let Some(own) = self.slots.get_mut(&slot_id) {
-                own.not_before = now.at + self.settings.restart_delay;
+                own.back_off_from_engine(self.settings.restart_delay, now.at);
             }
             if let Some(run) = self.run_mut(slot_id, task) {
                 run.stage = Stage::Queued;
@@ -201,7 +202,7 @@ impl Tasks {
     fn stop_failed(&mut self, task: TaskId, at: Instant) {
         if let Some(stopping) = self.stopping.get_mut(&task) {
             stopping.action = None;
-            stopping.retry_at = at + STOP_RETRY;
+            stopping.retry_at = at + engine_retry_delay(STOP_RETRY, stopping.tries);
         }
     }
 
@@ -280,6 +281,7 @@ impl Tasks {
             run.since = now.at;
         }
         run.stage = stage;
+        run.health_allowance = found.health_allowance;
         run.status.container = Some(found.container.clone());
         run.status.pid = found.pid.or(run.status.pid);
         run.status.ports.clone_from(&found.ports);
@@ -297,6 +299,9 @@ impl Tasks {
         }
         if changed {
             let status = run.status.clone();
+            if let Some(own) = self.slots.get_mut(&slot_id) {
+                own.unanswered_calls = 0;
+            }
             self.log(slot_id, &status);
             self.complete_start_first(slot_id, services, now);
         }
@@ -435,40 +440,6 @@ impl Tasks {
         let stopping = self.stopping.values().map(|stopping| stopping.slot_id.service);
         let referenced: BTreeSet<ServiceId> = own.chain(stopping).collect();
         self.names.retain(|service, _| referenced.contains(service));
-    }
-
-    /// Fails attempts that do not start or become healthy in time.
-    pub(crate) fn expire_starts(&mut self, services: &Services, now: Now) {
-        if self.is_idle(now.at) {
-            return;
-        }
-        let limit = self.settings.start_timeout;
-        let late: Vec<(SlotId, TaskId, bool)> = self
-            .slots
-            .iter()
-            .flat_map(|(slot_id, own)| own.runs().map(|run| (*slot_id, run)))
-            .filter(|(_, r)| r.has_start_timeout())
-            .filter(|(_, r)| now.at.since(r.since) >= limit)
-            .map(|(slot_id, r)| (slot_id, r.id(), matches!(r.stage, Stage::Starting(_))))
-            .collect();
-        for (slot_id, task, starting) in late {
-            let Some(run) = self.run_mut(slot_id, task) else { continue };
-            let (status, addresses) = (run.status.clone(), run.addresses.clone());
-            let failure = if starting { "did not start" } else { "did not report healthy" };
-            let end = TaskExit {
-                state: TaskState::Failed,
-                exit_code: None,
-                text: format!("{failure} within {limit}"),
-                cause: ExitCause::Failed,
-            };
-            run.status.container.take_if(|_| starting);
-            let retain = run.status.container.is_some();
-            self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
-            let grace = grace_of(services, slot_id);
-            let stopping = StoppingTask::new(slot_id, status, grace, now.at);
-            let stopping = StoppingTask { starting, retain, addresses, ..stopping };
-            self.enqueue_stop(stopping, now.at);
-        }
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use membership::id::TaskId;
+use membership::time::Millis;
 use shoal_model::io::Notice;
 use shoal_model::io::runtime::ActionResult;
 use shoal_model::slot::short_text;
@@ -11,6 +12,14 @@ use crate::tasks::{PendingAction, Tasks};
 
 /// Maximum number of failed stops that are listed.
 const MAX_STOPS: usize = 10;
+
+const MAX_RETRY_DELAY: Millis = Millis(30_000);
+
+/// The delay before a call is repeated that has failed this many times in a row. It doubles, so that retries do not keep
+/// an overloaded engine from recovering.
+pub(crate) fn engine_retry_delay(first: Millis, failures: u32) -> Millis {
+    (first * (1 << failures.saturating_sub(1).min(10))).min(MAX_RETRY_DELAY)
+}
 
 #[derive(Debug, Default)]
 pub(super) struct EngineErrors {

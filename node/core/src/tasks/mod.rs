@@ -13,11 +13,12 @@ pub(crate) mod containers;
 mod dependencies;
 pub(crate) mod dirty;
 pub(crate) mod edit;
-mod engine_errors;
+pub(crate) mod engine_errors;
 mod events;
 pub(crate) mod files;
 mod frozen;
 mod generic;
+mod health_limit;
 pub(crate) mod history;
 mod lifecycle;
 pub(crate) mod open_requests;
@@ -125,6 +126,9 @@ pub(crate) struct Tasks {
     failed_removals: BTreeSet<TaskId>,
     in_flight: BTreeMap<ActionId, PendingAction>,
     engine: EngineState,
+    is_engine_slow: bool,
+    /// When the engine last came back, or stopped being slow.
+    engine_recovered_at: Instant,
     engine_errors: engine_errors::EngineErrors,
     /// The names of the local tasks' services, kept for log messages after a service is removed.
     names: BTreeMap<ServiceId, String>,
@@ -163,6 +167,8 @@ impl Tasks {
             failed_removals: BTreeSet::new(),
             in_flight: BTreeMap::new(),
             engine: EngineState::Ok,
+            is_engine_slow: false,
+            engine_recovered_at: Instant::default(),
             engine_errors: engine_errors::EngineErrors::default(),
             names: BTreeMap::new(),
             stale_since: None,
@@ -458,18 +464,16 @@ impl Tasks {
     }
 
     fn compute_deadline(&self) -> Option<Instant> {
-        let stops = self.stopping.values().filter(|l| l.is_waiting()).map(|l| l.retry_at);
+        // Without an engine no stop can be issued, so none is due.
+        let stops = self.stopping.values().filter(|stop| stop.is_waiting() && self.engine_ok());
+        let stops = stops.map(|stop| stop.retry_at);
         let delays = self
             .slots
             .values()
             .filter(|h| h.run.is_none() && h.outcome.is_none() && h.waits_for.is_none())
             .map(|h| h.not_before);
-        let late = self
-            .slots
-            .values()
-            .flat_map(OwnSlot::runs)
-            .filter(|r| r.has_start_timeout())
-            .map(|r| r.since + self.settings.start_timeout);
+        let late =
+            self.slots.values().flat_map(OwnSlot::runs).filter_map(|run| self.health_deadline(run));
         stops.chain(delays).chain(late).min()
     }
 }

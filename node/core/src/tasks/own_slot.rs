@@ -11,6 +11,7 @@ use shoal_model::slot::{
     Claim, Epoch, FROZEN_PREFIX, Phase, Slot, SlotId, TaskState, TaskStatus, TemplateId, short_text,
 };
 
+use crate::tasks::engine_errors::engine_retry_delay;
 use crate::tasks::files::ConfigDigests;
 use crate::tasks::open_requests::RequestWait;
 use crate::tasks::start::TaskSpec;
@@ -79,6 +80,8 @@ pub(crate) struct TaskRun {
     pub reservation: Resources,
     /// A start got no response from the engine, which may still execute it.
     pub start_unanswered: bool,
+    /// The time that its container's health check may take for a first result, as the runtime has reported it.
+    pub health_allowance: Millis,
     /// It may not start yet, because of its service's start order or predeploy job.
     pub awaits_dependencies: bool,
     /// It was observed to be frozen after its lease had expired.
@@ -110,6 +113,7 @@ impl TaskRun {
             is_preempted: false,
             reservation: Resources::default(),
             start_unanswered: false,
+            health_allowance: Millis::ZERO,
             awaits_dependencies: false,
             is_fenced: false,
             is_paused: false,
@@ -132,11 +136,6 @@ impl TaskRun {
     /// Whether its update waits for capacity, for a host that satisfies the constraints, or for another service.
     pub(crate) fn has_blocked_update(&self) -> bool {
         self.remark.as_deref().is_some_and(|remark| BLOCKED_UPDATE.contains(&remark))
-    }
-
-    /// Whether it fails unless it becomes ready in time. Probes have their own limits.
-    pub(crate) fn has_start_timeout(&self) -> bool {
-        matches!(self.stage, Stage::AwaitingHealth | Stage::Starting(_)) && self.unready.is_none()
     }
 
     /// Whether no container has been requested for it yet.
@@ -179,6 +178,8 @@ pub(crate) struct OwnSlot {
     pub failures: u32,
     /// Consecutive attempts that exited with 0 soon after their start. They add to the backoff, but are no failures.
     pub early_exits: u32,
+    /// Consecutive starts and pulls that the engine has not answered. They have their own backoff, and are no failures.
+    pub unanswered_calls: u32,
     /// The times of failed attempts, for the spec's limit within a window.
     pub failed_at: Vec<Instant>,
     /// No attempt starts before this.
@@ -216,6 +217,12 @@ pub(crate) struct OwnSlot {
 impl OwnSlot {
     pub(crate) fn new(epoch: Epoch, at: Instant) -> Self {
         Self { epoch, not_before: at, ..Self::default() }
+    }
+
+    /// Delays the next request to an engine that has not answered the last one.
+    pub(crate) fn back_off_from_engine(&mut self, first_delay: Millis, at: Instant) {
+        self.unanswered_calls = self.unanswered_calls.saturating_add(1);
+        self.not_before = at + engine_retry_delay(first_delay, self.unanswered_calls);
     }
 
     pub(crate) fn phase(&self) -> Phase {

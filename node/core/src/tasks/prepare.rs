@@ -56,8 +56,6 @@ impl Tasks {
         let waits =
             |run: &&mut TaskRun| matches!(run.stage, Stage::Preparing(_) | Stage::Starting(_));
         let Some(run) = self.run_mut(slot_id, task).filter(waits) else { return };
-        // Progress resets the start timeout.
-        run.since = now.at;
         run.set_state(TaskState::Preparing, &short_text(text), now.wall);
         self.changed.insert(slot_id.service);
     }
@@ -79,8 +77,9 @@ impl Tasks {
             let pause = self.settings.restart_delay;
             if let Some(own) = self.slots.get_mut(&slot_id) {
                 own.next = None;
-                own.not_before = now.at + pause;
+                own.back_off_from_engine(pause, now.at);
             }
+            self.changed.insert(slot_id.service);
             return;
         }
         let end = TaskExit {

@@ -69,6 +69,9 @@ pub(super) fn member_state(
         Availability::Active if member.has_full_disk() => {
             (Alive, "its container engine's disk is full: it accepts no new tasks".to_owned())
         }
+        Availability::Active if member.has_slow_engine() => {
+            (Alive, "its container engine is slow: new tasks prefer other hosts".to_owned())
+        }
         Availability::Active => (Alive, String::new()),
     }
 }

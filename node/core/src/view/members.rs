@@ -251,6 +251,11 @@ impl MemberEntry {
         self.profile.as_ref().is_some_and(|p| p.labels.contains_key(placement::host::DISK_FULL))
     }
 
+    pub(crate) fn has_slow_engine(&self) -> bool {
+        let labels = self.profile.as_ref().map(|profile| &profile.labels);
+        labels.is_some_and(|labels| labels.contains_key(placement::host::ENGINE_SLOW))
+    }
+
     /// Whether it reports being in its initial sync.
     pub(crate) fn in_initial_sync(&self) -> bool {
         self.health.as_ref().is_some_and(|h| h.settling)

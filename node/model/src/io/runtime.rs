@@ -185,6 +185,9 @@ pub struct ObservedContainer {
     pub interrupted: bool,
     /// The grace period with which it was created, where the runtime knows it.
     pub stop_grace: Option<Millis>,
+    /// The [allowance](crate::spec::schema::HealthCheck::allowance) of its health check, which may come from its image. Zero
+    /// if it has none, or if only the spec can define one.
+    pub health_allowance: Millis,
     /// The names of its volumes. May be empty in the answer to a start.
     pub volumes: Vec<String>,
     pub pid: Option<u32>,
@@ -267,6 +270,8 @@ pub enum RuntimeEvent {
     Standalone(Vec<StandaloneContainer>),
     /// The engine stopped responding.
     EngineLost { reason: String },
+    /// Whether the engine responds late, as decided by its [heartbeat](crate::heartbeat). Its calls continue.
+    EngineSlow(bool),
     /// The engine is responding, possibly after an outage. Anything may have changed, so the core lists the containers.
     EngineBack { version: String },
     /// The engine's plugins changed. The value has the format of [`placement::host::PLUGINS`].

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
 
+use membership::time::Millis;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
@@ -338,6 +339,19 @@ impl SubmittedSpec {
 
     pub fn container(&self) -> &ContainerSpec {
         self.task_template.container()
+    }
+}
+
+impl HealthCheck {
+    /// The time after which an engine has found a new container healthy or unhealthy: the start period, and then all retries.
+    pub fn allowance(&self) -> Millis {
+        const DEFAULT_DURATION: Millis = Millis::from_secs(30);
+        const DEFAULT_RETRIES: u64 = 3;
+        let or_default =
+            |nanos| if nanos > 0 { Millis::from_nanos(nanos) } else { DEFAULT_DURATION };
+        let retries = if self.retries > 0 { self.retries.unsigned_abs() } else { DEFAULT_RETRIES };
+        Millis::from_nanos(self.start_period)
+            + (or_default(self.interval) + or_default(self.timeout)) * retries
     }
 }
 

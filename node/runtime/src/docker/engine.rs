@@ -1,6 +1,6 @@
 //! The runtime's view of the Docker engine: the client, with liveness tracking.
 //!
-//! Every call is aborted as soon as the heartbeat ([`super::watch`]) marks the engine as lost. Otherwise hung calls
+//! Every call is aborted as soon as the heartbeat ([`super::heartbeat`]) marks the engine as lost. Otherwise hung calls
 //! would hold all the permits that new calls need after the engine recovers.
 
 use std::collections::HashMap;
@@ -13,7 +13,7 @@ use bollard::errors::Error as BollardError;
 use bollard::models::{ContainerSummary, Network};
 use bollard::query_parameters::{ListContainersOptionsBuilder, ListNetworksOptionsBuilder};
 use shoal_engine::features::EngineFeatures;
-use shoal_engine::{CallError, DockerClient, READ_TIMEOUT, with_timeout};
+use shoal_engine::{CallError, DockerClient, READ_TIMEOUT};
 use shoal_system::lock::locked;
 use tokio::sync::watch;
 
@@ -88,22 +88,36 @@ impl Engine {
         }
     }
 
-    /// Runs a call until it completes, times out or the engine is lost.
+    /// Waits until the engine's version and features are known, or it is lost.
+    pub(super) async fn wait_until_probed(&self) {
+        // The sender lives as long as `self`.
+        drop(self.liveness.subscribe().wait_for(|liveness| *liveness != Liveness::Unknown).await);
+    }
+
+    /// Runs work that has its own limit, until it completes or the engine is lost.
+    pub(super) async fn unless_lost<T>(
+        &self,
+        work: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
+        tokio::select! {
+            biased;
+            lost = self.lost() => Err(lost),
+            result = work => result,
+        }
+    }
+
+    /// Runs a call until it completes, times out or the engine is lost. A slow engine gets more time than `limit`.
     pub(super) async fn call<T, F>(
         &self,
         operation: &'static str,
-        deadline: Duration,
+        limit: Duration,
         call: impl FnOnce(Docker) -> F,
     ) -> Result<T, CallError>
     where
         F: Future<Output = Result<T, BollardError>>,
     {
         let typed = self.client.typed()?;
-        tokio::select! {
-            biased;
-            lost = self.lost() => Err(lost),
-            response = with_timeout(operation, deadline, call(typed)) => response,
-        }
+        self.unless_lost(self.client.calls().run(operation, limit, call(typed))).await
     }
 
     pub(super) async fn list_networks(&self, filters: &Filters) -> Result<Vec<Network>, CallError> {

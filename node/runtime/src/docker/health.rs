@@ -4,12 +4,26 @@
 //! it has no lease. The OCI runtime rejects a check that starts during the freeze, and a check in progress may time
 //! out. The engine counts both as failures, so its health status is checked against its log of recent results.
 
-use bollard::models::{ContainerInspectResponse, HealthcheckResult};
+use bollard::models::{ContainerInspectResponse, HealthConfig, HealthcheckResult};
+use membership::time::Millis;
+use shoal_model::spec::schema::HealthCheck;
 
 /// The engine's default for `retries`.
 const DEFAULT_RETRIES: usize = 3;
 /// The exit code that the engine logs for a check that did not run to completion.
 const NOT_RUN: i64 = -1;
+
+/// Returns the allowance of a container's health check, in which the engine has merged those of the spec and the image.
+pub(super) fn allowance(config: &HealthConfig) -> Millis {
+    let check = HealthCheck {
+        interval: config.interval.unwrap_or_default(),
+        timeout: config.timeout.unwrap_or_default(),
+        retries: config.retries.unwrap_or_default(),
+        start_period: config.start_period.unwrap_or_default(),
+        ..HealthCheck::default()
+    };
+    check.allowance()
+}
 
 /// Returns whether a container is reported unhealthy only because it was frozen. Only containers with volumes are
 /// frozen.

@@ -6,24 +6,23 @@
 //! has pulled need not be pulled again.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
-use bollard::errors::Error as BollardError;
+use futures_util::TryFutureExt;
 use serde_json::Value;
 use shoal_core::images::ImageDigest;
-use shoal_engine::{CallError, READ_TIMEOUT};
+use shoal_engine::{CallError, PullProgress};
 use shoal_images::{FetchError, FetchOrPull, local_tag};
 use shoal_model::slot::{MAX_TEXT_BYTES, truncate_middle};
 use shoal_model::spec::registry_auth::RegistryAuth;
+use shoal_model::units::format_size;
 use shoal_system::lock::locked;
 use tokio::sync::Semaphore;
 
 use super::RuntimeState;
 use super::engine::Engine;
 
-/// Timeout for a pull.
-const PULL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// Maximum number of concurrent pulls, which share the host's bandwidth.
 const MAX_CONCURRENT_PULLS: usize = 2;
 /// How long a failed pull is cached.
@@ -49,6 +48,8 @@ struct Pull {
 pub(super) struct Pulls {
     images: Mutex<BTreeMap<PullKey, Arc<tokio::sync::Mutex<Pull>>>>,
     permits: Semaphore,
+    /// The progress of the pulls from registries, by image. An entry ends with its pull.
+    downloads: Mutex<BTreeMap<String, Weak<PullProgress>>>,
 }
 
 // The map keys contain credentials.
@@ -60,7 +61,27 @@ impl std::fmt::Debug for Pulls {
 
 impl Pulls {
     pub(super) fn new() -> Self {
-        Self { images: Mutex::new(BTreeMap::new()), permits: Semaphore::new(MAX_CONCURRENT_PULLS) }
+        Self {
+            images: Mutex::default(),
+            permits: Semaphore::new(MAX_CONCURRENT_PULLS),
+            downloads: Mutex::default(),
+        }
+    }
+
+    /// Describes a pull from a registry, once it has received something.
+    pub(super) fn registry_progress(&self, image: &str) -> Option<String> {
+        let progress = locked(&self.downloads).get(image)?.upgrade()?;
+        let bytes = progress.downloaded_bytes();
+        let step = if progress.is_local() { ", unpacking" } else { "" };
+        (bytes > 0).then(|| format!("its registry: {}{step}", format_size(bytes)))
+    }
+
+    fn track_download(&self, image: &str) -> Arc<PullProgress> {
+        let progress = Arc::default();
+        let mut downloads = locked(&self.downloads);
+        downloads.retain(|_, progress| progress.strong_count() > 0);
+        downloads.insert(image.to_owned(), Arc::downgrade(&progress));
+        progress
     }
 
     fn pull_of(&self, image: &str, auth: Option<&RegistryAuth>) -> Arc<tokio::sync::Mutex<Pull>> {
@@ -120,7 +141,7 @@ async fn obtain(
             }
         }
     }
-    let pull = Box::pin(download(&shared.engine, image, auth));
+    let pull = Box::pin(download(shared, image, auth));
     let pulled = match images {
         Some(images) => images.track_pull(image, pull).await,
         None => pull.await,
@@ -202,25 +223,22 @@ async fn local(engine: &Engine, image: &str) -> Result<Option<String>, ImageErro
 }
 
 pub(super) async fn inspect(engine: &Engine, image: &str) -> Result<Option<Value>, ImageError> {
-    let inspected = engine
-        .call("inspect an image", READ_TIMEOUT, |_| async move {
-            let found = shoal_images::inspect(&engine.client, image).await;
-            found.map_err(|reason| BollardError::IOError { err: std::io::Error::other(reason) })
-        })
-        .await;
-    inspected.map_err(ImageError::Engine)
+    let inspected = shoal_images::inspect(&engine.client, image).map_err(CallError::Unavailable);
+    engine.unless_lost(Box::pin(inspected)).await.map_err(ImageError::Engine)
 }
 
+/// Pulls an image from its registry. Only the time without progress is limited.
 async fn download(
-    engine: &Engine,
+    shared: &RuntimeState,
     image: &str,
     auth: Option<&RegistryAuth>,
 ) -> Result<(), CallError> {
     let reference = Reference::parse(image);
     // Without a tag the engine would pull all tags. It accepts a digest in place of the tag.
     let tag = reference.digest.or(reference.tag).unwrap_or("latest");
-    let pull = |_| engine.client.pull(reference.name, tag, auth);
-    engine.call("pull an image", PULL_TIMEOUT, pull).await
+    let progress = shared.pulls.track_download(image);
+    let pull = shared.engine.client.pull_with_progress(reference.name, tag, auth, &progress);
+    shared.engine.unless_lost(pull.map_err(CallError::from_bollard)).await
 }
 
 /// A parsed image reference.

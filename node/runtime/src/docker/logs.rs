@@ -20,6 +20,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::pod::{Pod, start_time};
 use super::{RuntimeState, observe};
+use crate::archive::KILL_DELAY;
 use crate::frames::{self, FrameSender};
 
 const START_POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -68,7 +69,10 @@ async fn save_all(
     limit: Duration,
 ) -> Result<Option<JoinHandle<()>>, LogsUnavailable> {
     let Some(archive) = shared.archive.get() else { return Ok(None) };
-    let deadline = Instant::now() + limit;
+    // A container that still has to be killed does not wait for a slow engine.
+    let extension =
+        if limit > KILL_DELAY { shared.engine.client.calls().extension() } else { Duration::ZERO };
+    let deadline = Instant::now() + limit + extension;
     let containers = timeout_at(deadline, find)
         .await
         .map_err(|_| LogsUnavailable("the engine did not respond in time".to_owned()))?

@@ -1,8 +1,8 @@
 //! The production runtime, which runs tasks as containers on the local Docker engine.
 //!
 //! Each action runs in its own Tokio task: [`create`] translates the spec into a request, [`start`] and [`stop`] make
-//! the calls, and [`image`] fetches missing images. A background task, [`watch`], follows the engine's events and
-//! heartbeat. Every report about a container is a fresh, complete inspection ([`observe`]) and never the event itself,
+//! the calls, and [`image`] fetches missing images. A background task, [`watch`], follows the engine's events beside its
+//! [`heartbeat`]. Every report about a container is a fresh, complete inspection ([`observe`]) and never the event itself,
 //! so reports may be repeated or skipped and the latest is always correct. Only a container that was just started is
 //! reported without an inspection ([`started`]).
 
@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Instant;
 
 use async_trait::async_trait;
 use membership::id::TaskId;
@@ -41,6 +42,7 @@ mod create;
 mod engine;
 pub mod engine_local;
 mod health;
+mod heartbeat;
 mod host;
 mod image;
 mod interruption;
@@ -90,6 +92,8 @@ struct RuntimeState {
     /// Tasks that are being started. The start action reports their state, so the engine's `start` event needs no
     /// inspection. The value is true if another event has arrived, in which case an inspection follows the start.
     starting: Mutex<BTreeMap<TaskId, bool>>,
+    /// Tasks whose last start got no response, and when. The engine may still execute it, so their files stay.
+    unanswered: Mutex<BTreeMap<TaskId, Instant>>,
     files: Arc<MemoryFiles>,
     /// The socket that replaces the engine's socket in services' mounts, if any.
     api_socket: OnceLock<PathBuf>,
@@ -105,6 +109,17 @@ impl RuntimeState {
     fn starting(&self) -> std::sync::MutexGuard<'_, BTreeMap<TaskId, bool>> {
         // No code panics while holding this lock.
         locked(&self.starting)
+    }
+
+    /// Whether the engine may be creating or starting a container of the task.
+    fn may_be_starting(&self, task: TaskId) -> bool {
+        self.starting().contains_key(&task) || locked(&self.unanswered).contains_key(&task)
+    }
+
+    /// Removes the files of a task that will not start or run again.
+    async fn remove_files(&self, task: TaskId) {
+        locked(&self.unanswered).remove(&task);
+        self.files.remove(task).await;
     }
 }
 
@@ -143,6 +158,7 @@ impl DockerRuntime {
             stop_signals: interruption::StopSignals::default(),
             files: Arc::new(files),
             starting: Mutex::default(),
+            unanswered: Mutex::default(),
             api_socket: OnceLock::new(),
             networks: networks::Networks::default(),
             network_watch: OnceLock::new(),
@@ -152,7 +168,7 @@ impl DockerRuntime {
         });
         let watched = shared.clone();
         let watch = spawn_task(async move {
-            tokio::join!(watch::run(&watched), standalone::run(&watched));
+            tokio::join!(heartbeat::run(&watched), watch::run(&watched), standalone::run(&watched));
         });
         (Self { shared, watch }, receiver)
     }
@@ -195,6 +211,10 @@ impl Runtime for DockerRuntime {
             return;
         };
         spawn_task(async move {
+            // What is created depends on the engine's features, which a slow engine takes a while to report.
+            if matches!(action, RuntimeAction::Start(_) | RuntimeAction::Networks { .. }) {
+                shared.engine.wait_until_probed().await;
+            }
             let permit = shared.limiter.acquire(&action).await;
             match action {
                 RuntimeAction::Start(task) => start::start(&shared, id, &task, permit).await,

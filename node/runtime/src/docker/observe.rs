@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Mutex;
+use std::time::Duration;
 
 use bollard::models::{
     ContainerInspectResponse, ContainerStateStatusEnum, ContainerSummary,
@@ -27,6 +28,8 @@ use shoal_volumes::Fence;
 use super::{RuntimeState, auxiliary, health, interruption, lifecycle, pod};
 use crate::{Owner, ownership};
 
+/// No engine executes a start this late. The task may have been given up without a stop, which would remove its files.
+const MAX_START_DELAY: Duration = Duration::from_secs(3_600);
 /// Maximum number of concurrent inspections during a listing.
 const MAX_CONCURRENT_INSPECTS: usize = 8;
 
@@ -143,7 +146,7 @@ pub(super) async fn observe(shared: &RuntimeState, container: &str, task: TaskId
         Ok(Some(found)) => {
             if matches!(found.state, ContainerState::Exited { .. }) {
                 // The task is never restarted, so its secrets can be deleted now.
-                shared.files.remove(found.task).await;
+                shared.remove_files(found.task).await;
             }
             shared.reports.event(RuntimeEvent::Container(Box::new(found))).await;
         }
@@ -240,11 +243,12 @@ pub(super) async fn interpret(
 
 /// Handles [`shoal_model::io::runtime::RuntimeAction::List`].
 pub(super) async fn list(shared: &RuntimeState, id: ActionId) {
+    locked(&shared.unanswered).retain(|_, since| since.elapsed() < MAX_START_DELAY);
     // Collect these before listing: a task that has files and is not starting is then either listed or gone.
     let mut with_files = shared.files.tasks();
-    with_files.retain(|task| !shared.starting().contains_key(task));
+    with_files.retain(|task| !shared.may_be_starting(*task));
     let mut supervised = shared.lifecycles.tasks();
-    supervised.retain(|task| !shared.starting().contains_key(task));
+    supervised.retain(|task| !shared.may_be_starting(*task));
     *shared.order.touched() = Some(BTreeMap::new());
     let result = match inspect_all(shared).await {
         Ok(found) => {
@@ -253,6 +257,9 @@ pub(super) async fn list(shared: &RuntimeState, id: ActionId) {
                 found.iter().filter(|f| !ended(f)).map(|f| f.task).collect();
             for task in with_files.into_iter().filter(|task| !live.contains(task)) {
                 shared.files.remove(task).await;
+            }
+            for started in found.iter().filter(|found| found.state != ContainerState::Created) {
+                locked(&shared.unanswered).remove(&started.task);
             }
             let listed: BTreeSet<TaskId> = found.iter().map(|container| container.task).collect();
             supervised
@@ -391,6 +398,7 @@ pub(super) fn parse_container(
     found.stopping = inspected.name.is_some_and(|name| name.ends_with(STOPPING_SUFFIX));
     found.started = state.started_at.as_deref().and_then(engine_time);
     found.stop_grace = stop_grace(config.stop_timeout);
+    found.health_allowance = config.healthcheck.as_ref().map_or(Millis::ZERO, health::allowance);
     found.volumes = inspected.mounts.into_iter().flatten().filter_map(|mount| mount.name).collect();
     found.pid = state.pid.and_then(|pid| u32::try_from(pid).ok()).filter(|pid| *pid != 0);
     found.state = container_state(state);

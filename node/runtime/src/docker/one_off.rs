@@ -9,7 +9,7 @@ use std::time::Duration;
 use bollard::models::ContainerCreateBody;
 use bollard::query_parameters::EventsOptionsBuilder;
 use futures_util::StreamExt;
-use shoal_engine::CallError;
+use shoal_engine::{CallError, with_timeout};
 use shoal_model::io::runtime::StartFailure;
 use shoal_model::spec::one_off::CONTAINER_LABEL;
 
@@ -29,8 +29,11 @@ pub(super) async fn wait_for_client(
     let filters = HashMap::from([("container", vec![container]), ("event", vec!["attach"])]);
     // The client may have been faster than this request.
     let options = EventsOptionsBuilder::default().since("1").filters(&filters).build();
-    let attached = shared.engine.call("wait for a client", CLIENT_TIMEOUT, |docker| async move {
-        docker.events(Some(options)).next().await.transpose()
+    let client = &shared.engine.client;
+    let attached = shared.engine.unless_lost(async {
+        let mut events = client.typed()?.events(Some(options));
+        let limit = CLIENT_TIMEOUT + client.calls().extension();
+        with_timeout("wait for a client", limit, async { events.next().await.transpose() }).await
     });
     let reason = match attached.await {
         Ok(Some(_)) => return Ok(()),

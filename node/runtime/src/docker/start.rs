@@ -1,9 +1,10 @@
 //! Creates and starts a container. An earlier attempt may already have done either step.
 //!
 //! The container name is unique on the host and acts as a lock. If the same task already holds the name, this attempt
-//! resumes from where the earlier attempt stopped.
+//! resumes from where the earlier attempt stopped. The engine completes a call that got no response, so the next attempt
+//! begins by looking for the container.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bollard::models::ContainerCreateBody;
 use bollard::query_parameters::CreateContainerOptionsBuilder;
@@ -17,6 +18,7 @@ use shoal_model::io::runtime::{
 use shoal_model::spec::lifecycle::Lifecycle;
 use shoal_model::spec::registry_auth::RegistryAuth;
 use shoal_model::spec::schema::TaskTemplate;
+use shoal_system::lock::locked;
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::composition::Composer;
@@ -94,16 +96,15 @@ pub(super) async fn start(
                 Some(found) => ActionResult::Started(Box::new(found)),
                 None => inspect_started(shared, task.task, &started.container).await,
             };
-            shared.reports.done(id, result).await;
+            report(shared, id, task.task, result).await;
             Some(started.container.as_str())
         }
         Err(StartError { reason, message }) => {
-            // An engine that did not respond may still be starting the container.
             if *reason != StartFailure::EngineUnavailable {
-                shared.files.remove(task.task).await;
+                shared.remove_files(task.task).await;
             }
-            let message = message.clone();
-            shared.reports.done(id, ActionResult::StartFailed { reason: *reason, message }).await;
+            let failed = ActionResult::StartFailed { reason: *reason, message: message.clone() };
+            report(shared, id, task.task, failed).await;
             None
         }
     };
@@ -112,6 +113,16 @@ pub(super) async fn start(
     if let (Some(container), true) = (result, needs_inspect) {
         observe::observe(shared, container, task.task).await;
     }
+}
+
+async fn report(shared: &RuntimeState, id: ActionId, task: TaskId, result: ActionResult) {
+    // An engine that did not respond may still be starting the container.
+    if matches!(result, ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, .. }) {
+        locked(&shared.unanswered).insert(task, Instant::now());
+    } else {
+        locked(&shared.unanswered).remove(&task);
+    }
+    shared.reports.done(id, result).await;
 }
 
 /// A container that was started.
@@ -185,7 +196,7 @@ async fn run(
     task: &StartTask,
     permit: Option<OwnedSemaphorePermit>,
 ) -> Result<StartedContainer, StartError> {
-    let permit = if task.files.files.iter().any(|file| file.driver.is_some()) {
+    let mut permit = if task.files.files.iter().any(|file| file.driver.is_some()) {
         // Release the permit so that a slow plugin does not block other starts.
         drop(permit);
         fetch_driver_secrets(shared, task).await?;
@@ -218,31 +229,9 @@ async fn run(
     }
     let _pin = shared.networks.pin(&task.networks);
     ensure_networks(shared, task).await?;
-    let created = match create(shared, task.task, &task.name, body.clone()).await {
-        Err(error) if error.is_network_missing() => {
-            // The network was removed externally.
-            shared.networks.clear_cache().await;
-            ensure_networks(shared, task).await?;
-            create(shared, task.task, &task.name, body.clone()).await
-        }
-        created => created,
-    };
-    let (container, mut permit) = match created {
-        Ok(container) => (container, permit),
-        Err(error) if error.is_name_taken() => match inspect_earlier_attempt(shared, task).await? {
-            EarlierAttempt::Created(container) => (container, permit),
-            EarlierAttempt::AlreadyStarted(container) => {
-                return Ok(StartedContainer { container, params: None });
-            }
-        },
-        Err(error) if error.is_image_missing() => {
-            drop(permit);
-            body = with_image(shared, task.task, body, task.registry_auth.as_ref()).await?;
-            let permit = shared.limiter.acquire_start().await;
-            let created = create(shared, task.task, &task.name, body.clone()).await;
-            (created.map_err(not_created)?, permit)
-        }
-        Err(error) => return Err(not_created(error)),
+    let container = match Box::pin(create_or_find(shared, task, &mut body, &mut permit)).await? {
+        Progress::Created(container) => container,
+        Progress::Started(container) => return Ok(StartedContainer { container, params: None }),
     };
     if one_off::needs_client(&body) {
         drop(permit.take());
@@ -258,6 +247,43 @@ async fn run(
         container,
         params: lifecycle.is_none().then(|| CreateParams::of(&body, task)),
     })
+}
+
+/// Creates the task's container unless an earlier attempt has done so. If the image must be fetched, `permit` is released
+/// meanwhile, and `body` gets the name under which it has arrived.
+async fn create_or_find(
+    shared: &RuntimeState,
+    task: &StartTask,
+    body: &mut ContainerCreateBody,
+    permit: &mut Option<OwnedSemaphorePermit>,
+) -> Result<Progress, StartError> {
+    let was_unanswered = locked(&shared.unanswered).contains_key(&task.task);
+    if was_unanswered && let Some(progress) = find_earlier_attempt(shared, task).await? {
+        return Ok(progress);
+    }
+    let mut created = create(shared, task.task, &task.name, body.clone()).await;
+    if created.as_ref().is_err_and(CallError::is_network_missing) {
+        // The network was removed externally.
+        shared.networks.clear_cache().await;
+        ensure_networks(shared, task).await?;
+        created = create(shared, task.task, &task.name, body.clone()).await;
+    }
+    if created.as_ref().is_err_and(CallError::is_image_missing) {
+        *permit = None;
+        let image = body.image.as_deref().unwrap_or_default();
+        let fetched = fetch(shared, task.task, image, task.registry_auth.as_ref()).await;
+        body.image = Some(fetched.map_err(not_fetched)?);
+        *permit = shared.limiter.acquire_start().await;
+        created = create(shared, task.task, &task.name, body.clone()).await;
+    }
+    match created {
+        Ok(container) => Ok(Progress::Created(container)),
+        Err(error) if error.is_name_taken() => {
+            let found = find_earlier_attempt(shared, task).await?;
+            found.ok_or_else(|| not_created(still_creating(&task.name)))
+        }
+        Err(error) => Err(not_created(error)),
+    }
 }
 
 /// Fetches all images first, because the containers of a pod are created together.
@@ -310,7 +336,16 @@ pub(super) async fn create(
         .call("create a container", WRITE_TIMEOUT, |docker| async move {
             docker.create_container(Some(options), body).await
         })
-        .await?;
+        .await;
+    // The engine reserves a name when a creation begins, but shows the container only when it is complete.
+    if created.as_ref().is_err_and(CallError::is_name_taken) {
+        match observe::inspect_raw(shared, name).await {
+            Ok(_) => {}
+            Err(error) if error.is_missing() => return Err(still_creating(name)),
+            Err(error) => return Err(error),
+        }
+    }
+    let created = created?;
     for warning in &created.warnings {
         tracing::warn!(container = name, warning, "warning from the engine");
     }
@@ -318,6 +353,10 @@ pub(super) async fn create(
         fence.register(task, &created.id);
     }
     Ok(created.id)
+}
+
+fn still_creating(name: &str) -> CallError {
+    CallError::Unavailable(format!("it has not finished an earlier request to create {name}"))
 }
 
 pub(super) fn bad_spec(reason: impl ToString) -> StartError {
@@ -342,6 +381,10 @@ pub(super) async fn ensure_networks(
     task: &StartTask,
 ) -> Result<(), StartError> {
     let failed = |error| match error {
+        // The network was absent just before, so an abandoned request has created it since. The next attempt finds it.
+        EngineNetworkError::Engine(error) if error.is_network_name_taken() => {
+            StartError::new(StartFailure::EngineUnavailable, error.to_string())
+        }
         EngineNetworkError::Engine(error) => {
             StartError::from_call("creating its network failed", StartFailure::DidNotStart, error)
         }
@@ -416,6 +459,7 @@ pub(super) async fn fetch(
             () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
         }
         let progress = shared.images.get().and_then(|images| images.progress(image));
+        let progress = progress.or_else(|| shared.pulls.registry_progress(image));
         let progress = progress.map(|text| format!("{name} from {text}")).or_else(|| {
             (last_reported.is_none() && began.elapsed() >= WAIT_NOTICE_DELAY).then(|| {
                 format!("waiting for {name}: a registry pull is running, or the hosts that have it are busy")
@@ -430,35 +474,29 @@ pub(super) async fn fetch(
     }
 }
 
-async fn with_image(
-    shared: &RuntimeState,
-    task: TaskId,
-    body: ContainerCreateBody,
-    auth: Option<&RegistryAuth>,
-) -> Result<ContainerCreateBody, StartError> {
-    let image = body.image.clone().unwrap_or_default();
-    match fetch(shared, task, &image, auth).await {
-        Ok(image) => Ok(ContainerCreateBody { image: Some(image), ..body }),
-        Err(error) => Err(not_fetched(error)),
-    }
-}
-
-/// The progress of an earlier attempt of the same task.
-enum EarlierAttempt {
+/// How far the start of a task has come, with the id of its container.
+enum Progress {
     Created(String),
-    AlreadyStarted(String),
+    Started(String),
 }
 
-async fn inspect_earlier_attempt(
+/// Looks for the container of an earlier attempt of the same task.
+async fn find_earlier_attempt(
     shared: &RuntimeState,
     task: &StartTask,
-) -> Result<EarlierAttempt, StartError> {
+) -> Result<Option<Progress>, StartError> {
     let name = &task.name;
     match observe::inspect(shared, name).await {
-        Ok(Some(found)) if found.task == task.task => Ok(match found.state {
-            ContainerState::Created => EarlierAttempt::Created(found.container),
-            _ => EarlierAttempt::AlreadyStarted(found.container),
-        }),
+        Ok(Some(found)) if found.task == task.task => {
+            if let Some(fence) = shared.fence.get() {
+                fence.register(task.task, &found.container);
+            }
+            Ok(Some(match found.state {
+                ContainerState::Created => Progress::Created(found.container),
+                _ => Progress::Started(found.container),
+            }))
+        }
+        Err(error) if error.is_missing() => Ok(None),
         Ok(_) => Err(StartError::new(
             StartFailure::DidNotStart,
             format!(

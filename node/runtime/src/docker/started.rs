@@ -2,8 +2,8 @@
 //!
 //! When many containers start at once, every extra engine call slows the starts down. A container that was just started
 //! is running, and the rest of its state follows from the request, with two exceptions. Ports that the engine chose
-//! require an inspection. A health check defined by the image is looked up once per image and cached until any image
-//! event arrives.
+//! require an inspection, and so does a health check, whose settings may come from the image. Whether an image defines
+//! one is looked up once and cached until any image event arrives.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -113,7 +113,9 @@ impl CreateParams {
             Some(test) => is_check(test),
             None => checks.image_has_check(engine, &self.image).await?,
         };
-        let health = if checked { ContainerHealth::Starting } else { ContainerHealth::None };
+        if checked {
+            return None;
+        }
         let mut ports = task.ports.clone();
         ports.sort();
         ports.dedup();
@@ -126,7 +128,7 @@ impl CreateParams {
             epoch: task.epoch,
             template: task.template,
             created: task.created,
-            state: ContainerState::Running { health },
+            state: ContainerState::Running { health: ContainerHealth::None },
             detail: None,
             containers: Vec::new(),
             // The core records the start time itself.
@@ -134,6 +136,7 @@ impl CreateParams {
             stopping: false,
             interrupted: false,
             stop_grace: self.stop_grace,
+            health_allowance: Millis::ZERO,
             volumes: Vec::new(),
             pid: None,
             ports,

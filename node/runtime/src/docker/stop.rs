@@ -35,7 +35,7 @@ pub(super) async fn stop(
         None => stop_container(shared, task, container, grace, retain).await,
     };
     if result == ActionResult::Stopped {
-        shared.files.remove(task).await;
+        shared.remove_files(task).await;
     }
     result
 }
@@ -145,13 +145,11 @@ pub(super) async fn signal_and_wait(
 ) -> Result<(), CallError> {
     let secs = i32::try_from(grace.as_millis().div_ceil(1000)).unwrap_or(i32::MAX);
     let options = StopContainerOptionsBuilder::default().t(secs).build();
-    let deadline = grace.saturating_add(WRITE_TIMEOUT);
-    shared
-        .engine
-        .call("stop a container", deadline, |docker| async move {
-            docker.stop_container(container, Some(options)).await
-        })
-        .await
+    let limit = grace.saturating_add(WRITE_TIMEOUT);
+    let client = &shared.engine.client;
+    let docker = client.typed()?;
+    let stop = docker.stop_container(container, Some(options));
+    shared.engine.unless_lost(client.calls().run_unqueued("stop a container", limit, stop)).await
 }
 
 pub(super) async fn rename(
@@ -197,7 +195,7 @@ pub(super) async fn remove(shared: &RuntimeState, task: TaskId, container: &str)
         }
     };
     if result == ActionResult::Stopped {
-        shared.files.remove(task).await;
+        shared.remove_files(task).await;
     }
     result
 }

@@ -1,10 +1,10 @@
-//! Watches the engine's events for this node's containers, and monitors its heartbeat.
+//! Watches the engine's events for this node's containers.
 //!
 //! ```text
-//!         ping succeeds           stream ends, or two heartbeats in a row are missed
-//! probing ────────────> following ───────────────────────────────────────────────┐
-//!   ^  └─ no: EngineLost, wait, retry                                            │
-//!   └────────────────────────────────────────────────────────────────────────────┘
+//!         the engine responds      the stream ends, or the heartbeat reports the engine as lost
+//! probing ───────────────────> following ──────────────────────────────────────────────────────┐
+//!   ^  └─ no: EngineLost, wait, retry                                                          │
+//!   └──────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
 //! Each subscription starts slightly in the past, so no event is missed between two streams as long as the engine
@@ -28,13 +28,11 @@ use shoal_system::task::spawn_task;
 use tokio::time::MissedTickBehavior;
 
 use super::engine::Liveness;
+use super::heartbeat::report_lost;
 use super::{RuntimeState, auxiliary, networks, observe};
 
-/// Interval between heartbeats.
-const HEARTBEAT: Duration = Duration::from_secs(2);
-/// Number of consecutive missed heartbeats after which the engine counts as lost. With the ping timeout of 3 s, a hung
-/// engine is detected within 10 s, usually within 8.
-const MAX_MISSES: u32 = 2;
+/// Interval for inspecting the containers whose health the engine sends no events about.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How far into the past a new subscription starts.
 const OVERLAP_MS: u64 = 2_000;
 /// Bounds of the exponential backoff for reconnecting to the engine.
@@ -50,6 +48,7 @@ pub(super) async fn run(shared: &RuntimeState) {
     let mut since = wall_now();
     let mut retry = MIN_BACKOFF;
     while !shared.reports.is_closed() {
+        shared.engine.client.calls().wait_for_response().await;
         match probe(shared).await {
             Ok(version) => {
                 retry = MIN_BACKOFF;
@@ -58,9 +57,7 @@ pub(super) async fn run(shared: &RuntimeState) {
                     Ok(events) => {
                         shared.engine.set_liveness(Liveness::Alive);
                         shared.reports.event(RuntimeEvent::EngineBack { version }).await;
-                        if let Some(missed) = follow(shared, events).await {
-                            report_lost(shared, missed).await;
-                        }
+                        follow(shared, events).await;
                         since = subscribed.max(Wall(wall_now().0.saturating_sub(OVERLAP_MS)));
                     }
                     Err(error) => report_lost(shared, error).await,
@@ -81,7 +78,6 @@ async fn probe(shared: &RuntimeState) -> Result<String, CallError> {
     if let Some(rotation) = shared.log_rotation.get() {
         rotation.reset();
     }
-    shared.engine.client.ping().await?;
     let version = shared.engine.client.negotiate().await?;
     let was_refused = shared.engine.features().refusal.is_some();
     shared.engine.refresh_features().await;
@@ -91,16 +87,6 @@ async fn probe(shared: &RuntimeState) -> Result<String, CallError> {
         shared.engine.set_liveness(Liveness::Unknown);
     }
     Err(CallError::Unavailable(reason.to_owned()))
-}
-
-async fn report_lost(shared: &RuntimeState, error: CallError) {
-    let reason = match error {
-        CallError::Unavailable(reason) => reason,
-        other => other.to_string(),
-    };
-    if shared.engine.set_liveness(Liveness::Lost(reason.clone())) {
-        shared.reports.event(RuntimeEvent::EngineLost { reason }).await;
-    }
 }
 
 type Events = std::pin::Pin<Box<dyn Stream<Item = Result<EventMessage, BollardError>> + Send>>;
@@ -128,15 +114,13 @@ fn subscribe(shared: &RuntimeState, since: Wall) -> Result<Events, CallError> {
     Ok(Box::pin(futures_util::stream::select(containers, others)))
 }
 
-/// Handles events until the stream ends (`None`) or the heartbeat fails (the last error).
-async fn follow(shared: &RuntimeState, mut events: Events) -> Option<CallError> {
+/// Handles events until the stream ends or the engine is lost.
+async fn follow(shared: &RuntimeState, mut events: Events) {
     let mut pending = InspectQueue::default();
     let mut in_flight = FuturesUnordered::new();
-    // Ping concurrently, so that a slow response does not delay events.
-    let mut pings = FuturesUnordered::new();
-    let mut heartbeat = tokio::time::interval(HEARTBEAT);
-    heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut misses = 0;
+    let mut lost = std::pin::pin!(shared.engine.lost());
+    let mut polls = tokio::time::interval(POLL_INTERVAL);
+    polls.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         while in_flight.len() < MAX_CONCURRENT_INSPECTS {
             let Some((container, task)) = pending.next() else { break };
@@ -146,34 +130,25 @@ async fn follow(shared: &RuntimeState, mut events: Events) -> Option<CallError> 
             });
         }
         tokio::select! {
-            event = events.next() => match event? {
-                Ok(event) => handle_event(shared, &mut pending, event),
-                Err(BollardError::JsonDataError { message, .. }) => {
-                    tracing::warn!(message, "cannot parse an engine event");
-                    return None;
+            event = events.next() => match event {
+                Some(Ok(event)) => {
+                    shared.engine.client.calls().record_response();
+                    handle_event(shared, &mut pending, event);
                 }
-                // The next ping shows whether the engine or only this stream has failed.
-                Err(error) => {
-                    tracing::debug!(%error, "the engine's event stream failed");
-                    return None;
+                Some(Err(BollardError::JsonDataError { message, .. })) => {
+                    return tracing::warn!(message, "cannot parse an engine event");
                 }
+                // The next probe shows whether the engine or only this stream has failed.
+                Some(Err(error)) => return tracing::debug!(%error, "the engine's event stream failed"),
+                None => return,
             },
             Some(container) = in_flight.next() => pending.done(&container),
-            _ = heartbeat.tick(), if pings.is_empty() => {
-                pings.push(shared.engine.client.ping());
+            _ = polls.tick() => {
                 for (container, task) in shared.cache.excused() {
                     pending.push(container, task);
                 }
             }
-            Some(response) = pings.next() => match response {
-                Ok(()) => misses = 0,
-                Err(error) => {
-                    misses += 1;
-                    if misses >= MAX_MISSES {
-                        return Some(error);
-                    }
-                }
-            },
+            _ = &mut lost => return,
         }
     }
 }

@@ -3,16 +3,19 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use membership::id::{ClusterId, NodeId};
+use membership::id::{AssetId, ClusterId, NodeId};
+use membership::time::Millis;
+use serde_json::json;
 use shoal_model::io::runtime::{
     ActionResult, ContainerState, RuntimeAction, RuntimeEvent, StartFailure,
 };
+use shoal_model::spec::files::{AssetKind, RedactedBytes, TaskFile, TaskFiles};
 use shoal_runtime::archive::LogArchive;
 use shoal_runtime::{Owner, Runtime};
 use shoal_system::problems::Problems;
 use tokio::sync::watch;
 
-use crate::harness::{Harness, TIMEOUT, docker, random, task};
+use crate::harness::{Harness, IMAGE, TIMEOUT, docker, random, task, task_of};
 use crate::relay::Relay;
 
 fn is_back(event: &RuntimeEvent) -> bool {
@@ -30,7 +33,6 @@ async fn hung_engine_is_detected_and_blocks_no_action() {
     let running = task(&["sleep", "1000"]);
     let found = harness.start(&running).await;
     relay.hung.send_replace(true);
-    let started = Instant::now();
     let start = harness.act(RuntimeAction::Start(Box::new(task(&["sleep", "1000"]))));
     let stop = harness.stop(running.task, &found.container, 1000).await;
     assert!(matches!(stop, ActionResult::StopFailed { .. }), "{stop:?}");
@@ -39,10 +41,9 @@ async fn hung_engine_is_detected_and_blocks_no_action() {
         matches!(result, ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, .. }),
         "{result:?}"
     );
-    harness.event("loss", is_lost).await;
-    let noticed = started.elapsed();
     // The heartbeat has ended the actions, before any call timed out.
-    assert!(noticed < shoal_engine::READ_TIMEOUT, "noticed after {noticed:?}");
+    assert!(format!("{stop:?}{result:?}").matches("has sent nothing").count() == 2, "{stop:?}");
+    harness.event("loss", is_lost).await;
     // While the engine is lost, actions fail immediately.
     let again = Instant::now();
     let (reason, _) = harness.start_fails(&task(&["sleep", "1000"])).await;
@@ -59,6 +60,64 @@ async fn hung_engine_is_detected_and_blocks_no_action() {
     let listed = harness.list().await;
     let state = listed.iter().find(|f| f.task == running.task).unwrap().state;
     assert_eq!(state, ContainerState::Exited { code: 137, out_of_memory: false });
+}
+
+fn password() -> TaskFile {
+    TaskFile {
+        kind: AssetKind::Secret,
+        id: AssetId(7),
+        name: "password".to_owned(),
+        target: "password".to_owned(),
+        path: "/run/secrets/password".to_owned(),
+        uid: 0,
+        gid: 0,
+        mode: 0o444,
+        content: RedactedBytes::new(b"hunter2".to_vec()),
+        driver: None,
+        templated: false,
+        keys: None,
+        signal: None,
+    }
+}
+
+/// The connection breaks while the engine has the request, which it executes later.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_container_that_is_created_late_keeps_its_files_and_is_adopted() {
+    let relay = Relay::new();
+    let mut harness = relay.harness().await;
+    let mut late = task(&["sleep", "1000"]);
+    late.files = Arc::new(TaskFiles { files: vec![password()], ..TaskFiles::default() });
+    relay.postponed.send_replace(Some("POST /containers/create"));
+    assert_eq!(harness.start_fails(&late).await.0, StartFailure::EngineUnavailable);
+    assert_eq!(harness.list().await, []);
+
+    // The engine refuses to create the container if the source of a mount is missing.
+    relay.postponed.send_replace(None);
+    let deadline = Instant::now() + TIMEOUT;
+    while harness.containers().is_empty() {
+        assert!(Instant::now() < deadline, "the container was not created");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    relay.take_requests();
+    let found = harness.start(&late).await;
+    assert!(!relay.take_requests().1.iter().any(|call| call.ends_with("/create")));
+    assert_eq!(harness.containers(), [found.container.as_str()]);
+    assert_eq!(docker(&["exec", &found.container, "cat", "/run/secrets/password"]), "hunter2");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_start_period_of_an_image_is_reported() {
+    let mut harness = Harness::new();
+    let name = format!("shoal-runtime-test:start-period-{}", random());
+    let container = docker(&["create", IMAGE, "true"]);
+    let check = "HEALTHCHECK --start-period=10m --interval=9s --timeout=1s CMD false";
+    docker(&["commit", "--change", check, &container, &name]);
+    docker(&["rm", &container]);
+    let template = json!({ "ContainerSpec": { "Image": name, "Command": ["sleep", "1000"] } });
+    let found = harness.start(&task_of(template)).await;
+    drop(harness);
+    docker(&["rmi", &name]);
+    assert_eq!(found.health_allowance, Millis::from_secs(630));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

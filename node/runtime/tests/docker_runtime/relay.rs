@@ -22,6 +22,8 @@ pub(crate) struct Relay {
     pub(crate) overrides: Arc<Mutex<BTreeMap<String, String>>>,
     /// How long a request is held back, by request line.
     pub(crate) delays: Arc<Mutex<BTreeMap<String, Duration>>>,
+    /// The client of this request is disconnected, and the engine gets the request when this is unset.
+    pub(crate) postponed: watch::Sender<Option<&'static str>>,
     /// The first line of each request, as `POST /containers/create`, without version and query.
     requests: Arc<Mutex<Vec<String>>>,
     task: Option<tokio::task::JoinHandle<()>>,
@@ -35,6 +37,7 @@ impl Relay {
             hung: watch::Sender::new(false),
             overrides: Arc::default(),
             delays: Arc::default(),
+            postponed: watch::Sender::new(None),
             requests: Arc::default(),
             task: None,
         };
@@ -51,13 +54,21 @@ impl Relay {
         let listener = UnixListener::bind(self.socket()).unwrap();
         let (hung, requests) = (self.hung.subscribe(), self.requests.clone());
         let (overrides, delays) = (self.overrides.clone(), self.delays.clone());
+        let postponed = self.postponed.subscribe();
         self.task = Some(tokio::spawn(async move {
             // Dropping the set aborts all connections.
             let mut connections = tokio::task::JoinSet::new();
             while let Ok((client, _)) = listener.accept().await {
                 let overrides = overrides.lock().unwrap().clone();
                 let delays = delays.lock().unwrap().clone();
-                connections.spawn(relay(client, hung.clone(), requests.clone(), overrides, delays));
+                connections.spawn(relay(
+                    client,
+                    hung.clone(),
+                    postponed.clone(),
+                    requests.clone(),
+                    overrides,
+                    delays,
+                ));
             }
         }));
     }
@@ -93,6 +104,7 @@ impl Relay {
 async fn relay(
     mut client: UnixStream,
     mut hung: watch::Receiver<bool>,
+    mut postponed: watch::Receiver<Option<&'static str>>,
     requests: Arc<Mutex<Vec<String>>>,
     overrides: BTreeMap<String, String>,
     delays: BTreeMap<String, Duration>,
@@ -111,6 +123,18 @@ async fn relay(
     let call = request(&head[..read]);
     if let Some(delay) = delays.get(&call) {
         tokio::time::sleep(*delay).await;
+    }
+    if *postponed.borrow() == Some(call.as_str()) {
+        let mut request = head[..read].to_vec();
+        // A body is JSON.
+        while !request.ends_with(b"}")
+            && client.read_buf(&mut request).await.is_ok_and(|read| read > 0)
+        {}
+        drop(client);
+        postponed.wait_for(Option::is_none).await.unwrap();
+        engine.write_all(&request).await.unwrap();
+        assert!(engine.read(&mut head).await.unwrap() > 0);
+        return;
     }
     let canned = overrides.get(&call);
     requests.lock().unwrap().push(call);

@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use membership::fact::{FactKey, SignedFact};
 use membership::id::{Incarnation, NodeId, ServiceId};
-use membership::member::MemberState;
+use membership::member::{EngineState, MemberState};
 use membership::message::Message;
 use membership::record::{Kind, Record};
 use membership::time::{Instant, Millis, Now, Wall};
@@ -31,14 +31,16 @@ use shoal_core::desired::schedule::TickRecord;
 use shoal_core::images::backup::ImageCatalog;
 use shoal_core::query::deploy::{DeployPreview, ServiceDraft};
 use shoal_core::{Node, Settings};
-use shoal_model::io::answers::ServiceInfo;
+use shoal_model::io::answers::{MemberInfo, ServiceInfo};
 use shoal_model::io::backups::BackupSource;
 use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::io::event::EventKind;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::notifications::AlertSnapshot;
 use shoal_model::io::releases::Release;
-use shoal_model::io::runtime::{ActionResult, RuntimeAction, StartTask};
+use shoal_model::io::runtime::{
+    ActionResult, RuntimeAction, RuntimeEvent, StartFailure, StartTask,
+};
 use shoal_model::io::{Effect, Input, Notice};
 use shoal_model::slot::{ClaimPart, Epoch, Phase, SlotId};
 use shoal_model::spec::PARTITION_LABEL;
@@ -144,6 +146,16 @@ impl Mutant {
                 Mutation::ListsNoContainers => all.clear(),
                 _ => {}
             },
+            (
+                Mutation::LosesSlowEngines,
+                Input::Runtime(event @ RuntimeEvent::EngineSlow(true)),
+            ) => {
+                *event = RuntimeEvent::EngineLost { reason: "a ping was late".to_owned() };
+            }
+            (
+                Mutation::FailsAbandonedStarts,
+                Input::Done { result: ActionResult::StartFailed { reason, .. }, .. },
+            ) => *reason = StartFailure::DidNotStart,
             (Mutation::ReportsZeroLoad, Input::Measured(measured)) => {
                 measured.used.values_mut().for_each(|used| *used = 0);
             }
@@ -421,6 +433,19 @@ impl Core for Mutant {
 
     fn node(&self) -> &Node {
         self.core.node()
+    }
+
+    fn next_wake(&self) -> Instant {
+        let lacks_engine = |member: &MemberInfo| {
+            member.is_me
+                && member.health.as_ref().is_some_and(|health| health.engine != EngineState::Ok)
+        };
+        if self.mutation == Mutation::SpinsWithoutEngine
+            && self.core.members().iter().any(lacks_engine)
+        {
+            return Instant(0);
+        }
+        self.core.next_wake()
     }
 
     fn services(&self) -> Vec<ServiceInfo> {

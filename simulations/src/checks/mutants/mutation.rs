@@ -225,4 +225,10 @@ pub enum Mutation {
     IgnoresHolds,
     /// Rebalances databases and only replicas without being asked to.
     RebalancesEverything,
+    /// Treats a slow engine as lost.
+    LosesSlowEngines,
+    /// Counts a start that got no response as a failure of its task.
+    FailsAbandonedStarts,
+    /// Keeps its timer due while its engine is lost.
+    SpinsWithoutEngine,
 }

@@ -302,6 +302,7 @@ impl Container {
             started: None,
             stopping: self.marked,
             interrupted: self.predates_engine,
+            health_allowance: membership::time::Millis::ZERO,
             stop_grace: None,
             volumes: self.volumes.clone(),
             pid: None,

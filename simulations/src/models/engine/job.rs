@@ -3,9 +3,12 @@
 use shoal_model::io::runtime::{ActionId, ActionResult, RuntimeAction, StartFailure};
 use shoal_model::spec::schema::TaskTemplate;
 
-use super::{Boot, Engine, EngineBehavior, ImageBehavior, missing_image, no_such_image};
+use super::{
+    Boot, Engine, EngineBehavior, EngineOutput, ImageBehavior, missing_image, no_such_image,
+};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
+use shoal_model::io::Input;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JobId(pub u64);
@@ -47,7 +50,7 @@ impl Job {
             }
             _ => Span::ZERO,
         };
-        match &self.action {
+        let work = match &self.action {
             RuntimeAction::Prepare { task_template, .. } => {
                 pull(task_template) + rng.long_tailed(Span::ms(2), Span::ms(50))
             }
@@ -65,8 +68,20 @@ impl Job {
             RuntimeAction::List | RuntimeAction::Networks { .. } => {
                 rng.long_tailed(Span::ms(5), Span::ms(100))
             }
-        }
+        };
+        // Responses take up to twice the lag, so that some actions outlast their deadline.
+        let lag = total_lag(&self.action, behavior);
+        if lag == Span::ZERO { work } else { work + rng.span(lag, lag + lag) }
     }
+}
+
+/// The lag of all the requests that the driver makes for an action.
+pub(super) fn total_lag(action: &RuntimeAction, behavior: EngineBehavior) -> Span {
+    let requests = match action {
+        RuntimeAction::Start(_) | RuntimeAction::Stop { .. } => 3,
+        _ => 1,
+    };
+    Span(behavior.lag.0 * requests)
 }
 
 /// Returns the driver's result for an action when the engine does not respond.
@@ -86,6 +101,22 @@ pub(super) fn failure(action: &RuntimeAction, message: &str) -> ActionResult {
 }
 
 impl Engine {
+    /// Ends the driver's wait for a call. The engine still completes it if it has begun.
+    pub(super) fn abandon(&mut self, id: JobId, out: &mut EngineOutput) {
+        let Some(job) = self.jobs.get_mut(&id) else { return };
+        if !std::mem::replace(&mut job.answered, true) {
+            let result = failure(&job.action, "no response");
+            out.inputs.push((job.boot, Input::Done { id: job.action_id, result }));
+            if let RuntimeAction::Start(start) = &job.action {
+                out.abandoned_starts.push(start.task);
+            }
+        }
+        if !job.begun {
+            self.jobs.remove(&id);
+            self.waiting.retain(|waiting| *waiting != id);
+        }
+    }
+
     pub(super) fn fetched(&mut self, template: &TaskTemplate) -> ActionResult {
         let behavior = ImageBehavior::of(template);
         let missing = behavior == ImageBehavior::Missing && self.behavior.image_faults;

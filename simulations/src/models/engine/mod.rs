@@ -1,13 +1,14 @@
 //! A simulated container engine, including the daemon's driver for it.
 //!
 //! It behaves like Docker and its driver as far as the core can observe: starts take time and have limited concurrency;
-//! containers die, turn unhealthy or are removed externally; the engine hangs or restarts; the driver times out
+//! containers die, turn unhealthy or are removed externally; the engine lags, hangs or restarts; the driver times out
 //! although the engine may still execute the call. Containers outlive the shoal process and die with their host.
 //!
 //! [`Engine`] has no clock: it returns future events to the caller in [`EngineOutput`] and receives them back through
 //! [`Engine::on`].
 
 mod container;
+mod heartbeat;
 mod job;
 mod lifecycle;
 mod network;
@@ -31,6 +32,7 @@ use shoal_model::io::runtime::{
 use shoal_model::slot::SlotId;
 use shoal_model::spec::schema::TaskTemplate;
 
+use self::heartbeat::Monitor;
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 
@@ -40,10 +42,8 @@ pub struct Boot(pub u64);
 
 /// Maximum number of concurrent calls; the rest are queued. Real throughput levels off at 4 to 8.
 const MAX_CONCURRENT_CALLS: usize = 8;
-/// The driver's timeout for a start or stop.
+/// The driver's timeout for an action, beyond the engine's lag.
 const ACTION_DEADLINE: Span = Span::secs(60);
-/// The driver reports the engine as lost after it has been unresponsive for this long.
-const UNRESPONSIVE_AFTER: Span = Span::secs(10);
 
 /// An event that the engine schedules for itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,10 +65,8 @@ pub enum EngineEvent {
     Application {
         container: String,
     },
-    /// The driver notices that the engine has been unresponsive since this hang.
-    Silent {
-        hang: u64,
-    },
+    /// A second passes for the driver's heartbeat.
+    Tick,
     /// The engine's daemon is up again.
     Up {
         hang: u64,
@@ -85,6 +83,8 @@ pub struct EngineOutput {
     pub changes: Vec<Change>,
     /// Missing images that calls need. Each call waits for [`Engine::finish_image_fetch`].
     pub missing_images: Vec<(JobId, String)>,
+    /// Tasks whose start the driver no longer waits for.
+    pub abandoned_starts: Vec<TaskId>,
 }
 
 /// A change of a container's state, as an external observer of the engine would see it.
@@ -127,6 +127,8 @@ pub enum EngineState {
 pub struct EngineBehavior {
     pub start: (Span, Span),
     pub stop: (Span, Span),
+    /// The delay of every response. Set it with [`Engine::set_lag`].
+    pub lag: Span,
     /// Starts that fail through no fault of the service, per thousand.
     pub start_fails: u32,
     /// Events that never reach the driver, per thousand.
@@ -144,6 +146,7 @@ impl Default for EngineBehavior {
         Self {
             start: (Span::ms(200), Span::ms(1500)),
             stop: (Span::ms(50), Span::secs(2)),
+            lag: Span::ZERO,
             start_fails: 0,
             events_lost: 0,
             all_crash: false,
@@ -160,8 +163,9 @@ pub struct Engine {
     networks: BTreeMap<NetworkId, EngineNetwork>,
     /// Counts hangs and stops, so that late events from an earlier one are ignored.
     hang: u64,
-    /// The driver has reported the engine as lost, and not yet as back.
-    reported_lost: bool,
+    monitor: Monitor,
+    /// An [`EngineEvent::Tick`] is scheduled.
+    is_ticking: bool,
     containers: BTreeMap<String, Container>,
     /// Images built on this host or received from other hosts.
     pub images: BTreeSet<String>,
@@ -206,14 +210,12 @@ impl Engine {
     /// Attaches a shoal process. It first learns whether the engine is available, then receives its events.
     pub fn attach(&mut self, boot: Boot, out: &mut EngineOutput) {
         self.listener = Some(boot);
-        self.reported_lost = self.state == EngineState::Stopped;
-        if self.reported_lost {
+        self.monitor = Monitor::default();
+        self.monitor.reported_lost = self.state == EngineState::Stopped;
+        if self.monitor.reported_lost {
             self.notify(RuntimeEvent::EngineLost { reason: "connection refused".to_owned() }, out);
         } else {
             self.notify(RuntimeEvent::EngineBack { version: VERSION.to_owned() }, out);
-        }
-        if self.state == EngineState::Hung {
-            out.later.push((UNRESPONSIVE_AFTER, EngineEvent::Silent { hang: self.hang }));
         }
     }
 
@@ -248,6 +250,7 @@ impl Engine {
     /// Emits an event on the event stream, which is lossy and silent while the engine hangs.
     fn emit_event(&mut self, event: RuntimeEvent, rng: &mut SimRng, out: &mut EngineOutput) {
         if self.state == EngineState::Responsive && !rng.per_mille(self.behavior.events_lost) {
+            self.monitor.heartbeat.on_response();
             self.notify(event, out);
         }
     }
@@ -261,11 +264,12 @@ impl Engine {
         rng: &mut SimRng,
         out: &mut EngineOutput,
     ) {
-        if self.state == EngineState::Stopped {
-            let result = job::failure(&action, "connection refused");
+        if self.state == EngineState::Stopped || self.monitor.reported_lost {
+            let result = job::failure(&action, "the engine is lost");
             out.inputs.push((boot, Input::Done { id, result }));
             return;
         }
+        let deadline = ACTION_DEADLINE + job::total_lag(&action, self.behavior);
         let job_id = JobId(self.next_job);
         self.next_job += 1;
         self.jobs.insert(
@@ -281,7 +285,7 @@ impl Engine {
             },
         );
         self.waiting.push_back(job_id);
-        out.later.push((ACTION_DEADLINE, EngineEvent::Deadline(job_id)));
+        out.later.push((deadline, EngineEvent::Deadline(job_id)));
         self.begin_waiting(rng, out);
     }
 
@@ -347,16 +351,11 @@ impl Engine {
     /// Handles an event scheduled through [`EngineOutput::later`].
     pub fn on(&mut self, event: EngineEvent, rng: &mut SimRng, out: &mut EngineOutput) {
         match event {
-            EngineEvent::Deadline(id) => self.deadline(id, rng, out),
-            EngineEvent::Silent { hang } => {
-                if self.hang == hang && self.state == EngineState::Hung && !self.reported_lost {
-                    self.reported_lost = true;
-                    self.notify(
-                        RuntimeEvent::EngineLost { reason: "no response for 10 s".to_owned() },
-                        out,
-                    );
-                }
+            EngineEvent::Deadline(id) => {
+                self.abandon(id, out);
+                self.begin_waiting(rng, out);
             }
+            EngineEvent::Tick => self.tick(rng, out),
             EngineEvent::Up { hang } => {
                 if self.hang == hang {
                     self.resume(rng, out);
@@ -385,20 +384,6 @@ impl Engine {
                 }
             }
         }
-    }
-
-    fn deadline(&mut self, id: JobId, rng: &mut SimRng, out: &mut EngineOutput) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
-        if !job.answered {
-            job.answered = true;
-            let result = job::failure(&job.action, "no response within 60 s");
-            out.inputs.push((job.boot, Input::Done { id: job.action_id, result }));
-        }
-        if !job.begun {
-            self.jobs.remove(&id);
-            self.waiting.retain(|waiting| *waiting != id);
-        }
-        self.begin_waiting(rng, out);
     }
 
     fn finish_job(&mut self, id: JobId, rng: &mut SimRng, out: &mut EngineOutput) {
@@ -440,6 +425,7 @@ impl Engine {
             }
         };
         if !job.answered {
+            self.monitor.heartbeat.on_response();
             if let (RuntimeAction::Start(start), ActionResult::StartFailed { .. }) =
                 (&job.action, &result)
             {

@@ -1,20 +1,17 @@
 //! Engine outages: hangs, restarts, and the host's loss of power or disk.
 
 use shoal_model::io::Input;
-use shoal_model::io::runtime::RuntimeEvent;
 
-use super::{
-    Engine, EngineEvent, EngineOutput, EngineState, Transition, UNRESPONSIVE_AFTER, VERSION, job,
-};
+use super::{Engine, EngineOutput, EngineState, Transition, job};
 use crate::kernel::rng::SimRng;
 
 impl Engine {
-    /// Stops responding. The caller schedules [`EngineEvent::Up`]; see [`Engine::recover`].
+    /// Stops responding. The caller schedules [`super::EngineEvent::Up`]; see [`Engine::recover`].
     pub fn hang(&mut self, out: &mut EngineOutput) {
         if self.state == EngineState::Responsive {
             self.state = EngineState::Hung;
             self.hang += 1;
-            out.later.push((UNRESPONSIVE_AFTER, EngineEvent::Silent { hang: self.hang }));
+            self.start_ticking(out);
         }
     }
 
@@ -42,10 +39,7 @@ impl Engine {
         if containers_too {
             self.interrupt_all(0, rng, out);
         }
-        if !self.reported_lost {
-            self.reported_lost = true;
-            self.notify(RuntimeEvent::EngineLost { reason: "event stream ended".to_owned() }, out);
-        }
+        self.report_responsiveness(rng, out);
     }
 
     /// All containers exit with `code`: 0 when they are asked to stop, as most servers do.
@@ -74,10 +68,8 @@ impl Engine {
         for event in std::mem::take(&mut self.deferred) {
             self.on(event, rng, out);
         }
-        if self.reported_lost {
-            self.reported_lost = false;
-            self.notify(RuntimeEvent::EngineBack { version: VERSION.to_owned() }, out);
-        }
+        self.monitor.heartbeat.on_response();
+        self.report_responsiveness(rng, out);
         self.begin_waiting(rng, out);
     }
 
@@ -88,7 +80,6 @@ impl Engine {
         self.stop(false, rng, &mut silent);
         self.interrupt_all(137, rng, &mut silent);
         out.changes.append(&mut silent.changes);
-        self.reported_lost = false;
     }
 
     /// The disk was replaced: no containers are left.

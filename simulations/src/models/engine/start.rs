@@ -1,6 +1,8 @@
 //! Creates and starts a task's container.
 
-use shoal_model::io::runtime::{ActionResult, RuntimeEvent, StartFailure, StartTask};
+use shoal_model::io::runtime::{
+    ActionResult, ContainerState, RuntimeEvent, StartFailure, StartTask,
+};
 use shoal_model::slot::SlotId;
 
 use super::{
@@ -17,7 +19,19 @@ impl Engine {
         rng: &mut SimRng,
         out: &mut EngineOutput,
     ) -> ActionResult {
-        let created = job.created.as_ref().and_then(|id| self.containers.remove(id));
+        // The driver resumes from where an earlier attempt of the task has stopped. The engine refuses an abandoned repetition.
+        let earlier = self.containers.values().find(|other| other.name == start.name);
+        let mut created = job.created.clone();
+        match earlier {
+            Some(earlier) if !job.answered && earlier.state == ContainerState::Created => {
+                created = Some(earlier.id.clone());
+            }
+            Some(earlier) if !job.answered => {
+                return ActionResult::Started(Box::new(earlier.inspect()));
+            }
+            _ => {}
+        }
+        let created = created.and_then(|id| self.containers.remove(&id));
         if job.created.is_some() && created.is_none() {
             return ActionResult::Stopped;
         }

@@ -159,7 +159,7 @@ fn names_are_exclusive_and_stopping_a_missing_container_succeeds() {
     bench.start(1, "sim/web");
     bench.start(1, "sim/web");
     bench.run_for(Span::secs(5));
-    assert_eq!(bench.started(), 1);
+    assert_eq!((bench.started(), bench.engine.containers().count()), (2, 1));
     let stop = RuntimeAction::Stop {
         task: TaskId(9),
         container: "nothing".to_owned(),

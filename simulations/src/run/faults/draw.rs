@@ -91,6 +91,10 @@ impl Fault {
             ),
             Kind::ClockJump => (one, rng.between(5_000, 60_000), 3_600_000),
             Kind::EngineSlow => (one, rng.between(10_000, 90_000), amount(rng.between(2, 12))),
+            Kind::EngineLag => {
+                let hosts = if rng.per_mille(500) { all } else { one };
+                (hosts, rng.between(120_000, 300_000), amount(rng.between(3_000, 30_000)))
+            }
             Kind::CrashLoop => (one, rng.between(10_000, 60_000), 0),
             Kind::SlowPull => (one, rng.between(10_000, 90_000), 45_000),
             Kind::DiskLies => (one, rng.between(2_000, 30_000), 0),

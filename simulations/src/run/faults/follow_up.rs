@@ -38,6 +38,7 @@ pub enum FollowUp {
     Garbage(HostIx),
     Engine(HostIx),
     ResetEngine(HostIx),
+    EndEngineLag(HostIx),
     /// Restores the engine's previous behaviour.
     RestoreEngine(HostIx, EngineBehavior),
     CurrentRelease(HostIx),
@@ -116,7 +117,11 @@ impl FollowUp {
                     world.with_engine(host, |engine, rng, out| engine.recover(rng, out));
                 }
             }
-            Self::ResetEngine(host) => world.hosts[host.i()].engine.behavior = world.engine,
+            Self::ResetEngine(host) => {
+                let behavior = &mut world.hosts[host.i()].engine.behavior;
+                *behavior = EngineBehavior { lag: behavior.lag, ..world.engine };
+            }
+            Self::EndEngineLag(host) => world.hosts[host.i()].engine.behavior.lag = Span::ZERO,
             Self::Disk(host) => world.hosts[host.i()].disk.set_behavior(DiskBehavior::default()),
             Self::Clock { host, by_ms } => world.shift_clock(host, -by_ms),
             Self::Restore { host, copy } => {

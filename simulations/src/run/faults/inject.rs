@@ -58,6 +58,18 @@ impl Fault {
             | Kind::EngineSlow
             | Kind::CrashLoop
             | Kind::SlowPull => self.inject_engine(*hosts.first()?, world),
+            Kind::EngineLag => {
+                let lag = Span::ms(self.number());
+                for host in &hosts {
+                    world.with_engine(*host, |engine, _, out| engine.set_lag(lag, out));
+                }
+                Some(
+                    hosts
+                        .iter()
+                        .map(|host| (self.duration(), FollowUp::EndEngineLag(*host)))
+                        .collect(),
+                )
+            }
             Kind::DiskFull
             | Kind::DiskSlow
             | Kind::DiskLies

@@ -120,12 +120,14 @@ pub enum Kind {
     MappingLoss,
     /// The hosts stop relaying, but keep running.
     RelayRefusal,
+    /// The engines of the hosts answer every request `amount` milliseconds late.
+    EngineLag,
 }
 
 /// The number of kinds that a [`Mix`] draws from. Later kinds have their own streams, so existing seeds are unaffected.
 const MIXED: usize = 40;
 
-/// The kinds that apply to any cluster. The others need hosts behind NAT.
+/// The kinds that are drawn in any run. The others belong to a workload.
 pub const KINDS: [Kind; 44] = [
     Kind::Crash,
     Kind::CrashWithDisk,

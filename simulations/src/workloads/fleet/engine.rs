@@ -178,6 +178,7 @@ fn inspect(
         started: Some(container.created),
         stopping: container.released,
         interrupted: false,
+        health_allowance: membership::time::Millis::ZERO,
         stop_grace: None,
         volumes: Vec::new(),
         pid: None,

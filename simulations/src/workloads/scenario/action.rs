@@ -345,7 +345,7 @@ fn action_for(kind: crate::run::faults::Kind) -> &'static str {
         Kind::LinkLoss | Kind::LinkDelay => "link",
         Kind::EngineHang => "engine-hang",
         Kind::EngineRestart => "engine-restart",
-        Kind::EngineSlow => "engine-slow",
+        Kind::EngineSlow | Kind::EngineLag => "engine-slow",
         Kind::CrashLoop => "crash-loop",
         Kind::SlowPull => "slow-pull",
         Kind::ContainerDies => "container-dies",

@@ -49,6 +49,12 @@ impl Schedule {
         }
     }
 
+    /// Adds one fault of a kind that lasts long, near the beginning.
+    pub(super) fn draw_early(&mut self, kind: Kind, rng: &mut SimRng) {
+        let at_ms = UP_MS + FAULT_FREE_MS + rng.below(30_000);
+        self.add_fault(at_ms, self.draw_fault(&[kind], rng));
+    }
+
     fn draw_sparse(&mut self, rng: &mut SimRng) {
         let mut at_ms = UP_MS + FAULT_FREE_MS + rng.between(5_000, 20_000);
         while at_ms < self.heal_ms {

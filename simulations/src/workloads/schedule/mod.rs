@@ -229,6 +229,7 @@ impl Schedule {
             Workload::Maintenance => {
                 self.draw_occasional(&[Kind::Shutdown, Kind::RestartShoal], rng)
             }
+            Workload::LaggingEngines => self.draw_early(Kind::EngineLag, rng),
             Workload::Overload => self.draw_occasional(&[Kind::Stall, Kind::CpuLimit], rng),
             Workload::SlowHosts => self.draw_occasional(
                 &[Kind::EngineSlow, Kind::EngineHang, Kind::DiskSlow, Kind::DiskFull],
@@ -434,8 +435,9 @@ mod tests {
             assert!(schedule.steps.is_sorted_by_key(|step| step.at_ms));
             counts.extend(schedule.count_faults());
         }
-        let of_nat = [Kind::AddressChange, Kind::MappingLoss, Kind::RelayRefusal];
-        assert!(counts.keys().eq(KINDS.iter().chain(&of_nat)), "{counts:?}");
+        let of_workloads =
+            [Kind::AddressChange, Kind::MappingLoss, Kind::RelayRefusal, Kind::EngineLag];
+        assert!(counts.keys().eq(KINDS.iter().chain(&of_workloads)), "{counts:?}");
     }
 
     #[test]

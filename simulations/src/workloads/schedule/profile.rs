@@ -80,6 +80,8 @@ pub enum Workload {
     WriterReboot,
     /// The majority changes sides or restarts during a partition, while a fenced service runs.
     ShiftingMajority,
+    /// Engines that answer every request late, for minutes.
+    LaggingEngines,
 }
 
 /// The number of runs in a thousand that have each workload.
@@ -122,6 +124,7 @@ const SHARES: &[(Workload, u32)] = &[
     (Workload::Observers, 50),
     (Workload::WriterReboot, 350),
     (Workload::ShiftingMajority, 100),
+    (Workload::LaggingEngines, 120),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -155,7 +158,7 @@ impl Profile {
             _ => 9,
         };
         let density = if rng.per_mille(500) { FaultDensity::Sparse } else { FaultDensity::Dense };
-        let fault_secs = match density {
+        let mut fault_secs = match density {
             _ if rng.per_mille(60) => rng.between(200, 400),
             FaultDensity::Sparse => rng.between(80, 160),
             _ => rng.between(40, 110),
@@ -165,6 +168,9 @@ impl Profile {
         // Every run needs replicas for its faults to hit.
         if !workloads.contains(&Workload::Databases) {
             workloads.insert(Workload::Services);
+        }
+        if workloads.contains(&Workload::LaggingEngines) {
+            fault_secs = fault_secs.max(180);
         }
         Self { hosts, fault_secs, density, workloads }
     }

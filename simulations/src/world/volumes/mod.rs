@@ -236,6 +236,11 @@ impl World {
             _ if needs_engine && self.hosts[ix.i()].engine.state() != EngineState::Responsive => {
                 late.then(|| Err("the engine does not respond".into()))
             }
+            _ if needs_engine
+                && now.since(running.started) < self.hosts[ix.i()].engine.behavior.lag =>
+            {
+                None
+            }
             Job::Report(_) if running.sent => None,
             Job::Report(report) => return self.report(ix, id, report.clone()),
             job if job.stream().is_some()

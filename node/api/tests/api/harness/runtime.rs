@@ -154,6 +154,7 @@ fn new_container(request: &StartTask, health: ContainerHealth) -> ObservedContai
         started: Some(request.created),
         stopping: false,
         interrupted: false,
+        health_allowance: membership::time::Millis::ZERO,
         stop_grace: None,
         volumes: Vec::new(),
         pid: Some(4242),

@@ -190,6 +190,7 @@ pub(crate) fn container(slot: u32, epoch: Epoch, task: TaskId) -> ObservedContai
         started: None,
         stopping: false,
         interrupted: false,
+        health_allowance: membership::time::Millis::ZERO,
         stop_grace: None,
         volumes: Vec::new(),
         pid: None,
