@@ -47,6 +47,7 @@ mod schedules;
 mod seeds;
 mod shared_volumes;
 mod sharing;
+mod slow_engines;
 mod snapshot_rounds;
 mod soak;
 mod spreading;

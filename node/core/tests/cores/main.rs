@@ -35,6 +35,7 @@ mod retained;
 mod route_references;
 mod routes;
 mod single_node;
+mod slow_engine;
 mod start_requests;
 mod stop_grace;
 mod volume_core;
