@@ -67,6 +67,7 @@ mod shared_volumes;
 mod sharing;
 mod sites;
 mod sized_volumes;
+mod slow_engines;
 mod spread;
 mod start_conditions;
 mod status;
