@@ -214,6 +214,8 @@ fn own_routes() -> Vec<Route> {
         post("/shoal/v1/services/{id}/run", DEPLOYER, one_offs::create).named("service run"),
         post("/shoal/v1/one-offs/{name}/hold", DEPLOYER, one_offs::hold).audit(Audit::Never, "").streaming(),
         post("/shoal/v1/one-offs/{name}/attach", DEPLOYER, one_offs::attach).audit(Audit::Never, ""),
+        post("/shoal/v1/one-offs/{name}/reattach", DEPLOYER, one_offs::reattach).audit(Audit::Never, ""),
+        post("/shoal/v1/one-offs/{name}/renew", DEPLOYER, one_offs::renew).audit(Audit::Never, ""),
         post("/shoal/v1/one-offs/{name}/resize", DEPLOYER, one_offs::resize).audit(Audit::Never, ""),
         get("/shoal/v1/token", ADMIN, extensions::token).audit(Audit::Read, "token read").on_members(),
         post("/shoal/v1/token/rotate", ADMIN, extensions::rotate_token).change("token rotate").on_members(),

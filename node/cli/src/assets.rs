@@ -145,14 +145,14 @@ pub(crate) async fn run_for_configs(client: &Client, command: ConfigCommand) -> 
 }
 
 fn read(file: &Path) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    let mut content = Zeroizing::new(Vec::new());
     let result = if file == Path::new("-") {
-        io::stdin().take(MAX_BYTES).read_to_end(&mut content)
+        secret_input::read_input(MAX_BYTES)?
     } else {
-        std::fs::File::open(file).and_then(|file| file.take(MAX_BYTES).read_to_end(&mut content))
+        let mut content = Zeroizing::new(Vec::new());
+        let file = std::fs::File::open(file);
+        file.and_then(|file| file.take(MAX_BYTES).read_to_end(&mut content)).map(|_| content)
     };
     result.map_err(|error| {
         Failure::failed(format!("cannot read {}: {error}; nothing was changed", file.display()))
-    })?;
-    Ok(content)
+    })
 }

@@ -1,4 +1,6 @@
 //! HTTP client for a node's Unix socket, directly or over ssh, or for its TLS API: small requests with timeouts, and unbounded streams.
+//!
+//! This is where a [signal](crate::interrupt) takes effect: no request is sent after it.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,9 +15,11 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use shoal_api::v1::{CHUNKED_SESSION, ERROR_TRAILER};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
+use crate::interrupt::{self, Interrupted};
 use crate::remote::Remote;
 use crate::tunnel::Tunnel;
 
@@ -25,6 +29,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const TLS_CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Response timeout. A command waits until two nodes have persisted it, and the node's own timeout for that is shorter.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long an interrupted command still waits for a request that has no timeout.
+const ABANDON_TIMEOUT: Duration = Duration::from_millis(900);
 /// Maximum response size, enough for tens of thousands of tasks.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 
@@ -53,6 +59,19 @@ pub(crate) enum ClientError {
     Timeout(Duration),
     #[error("cannot read the node's response: {0}. Check that this is the socket of a shoal node")]
     Malformed(String),
+    /// The request has changed nothing.
+    #[error("interrupted; no further change was sent")]
+    Cancelled,
+    #[error(
+        "interrupted while the node was working on a request, which it may still complete; check before you retry"
+    )]
+    Abandoned,
+}
+
+impl From<Interrupted> for ClientError {
+    fn from(_: Interrupted) -> Self {
+        Self::Cancelled
+    }
 }
 
 impl ClientError {
@@ -63,6 +82,27 @@ impl ClientError {
     /// Whether the node has refused the request itself, and has not failed.
     pub(crate) fn is_client_error(&self) -> bool {
         matches!(self, Self::Refused { status, .. } if status.is_client_error())
+    }
+
+    /// Whether the same request may succeed later.
+    pub(crate) fn is_temporary(&self) -> bool {
+        match self {
+            Self::Refused { status, .. } => *status == StatusCode::SERVICE_UNAVAILABLE,
+            Self::Cancelled => false,
+            _ => true,
+        }
+    }
+
+    /// Whether the node has certainly not received a change.
+    pub(crate) fn is_unsent(&self) -> bool {
+        matches!(
+            self,
+            Self::Unreachable { .. }
+                | Self::UnreachableTls { .. }
+                | Self::UnreachableSsh { .. }
+                | Self::Denied(_)
+                | Self::Cancelled
+        )
     }
 
     /// Whether the update was rejected because the object was modified concurrently.
@@ -77,7 +117,14 @@ pub(crate) trait RequestBody:
 {
 }
 impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> RequestBody for B {}
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+
+/// A connection to the input and output of a process in a container.
+pub(crate) struct Attachment {
+    pub(crate) stream: TokioIo<Upgraded>,
+    /// Whether the output has [an explicit end](CHUNKED_SESSION).
+    pub(crate) is_chunked: bool,
+}
 
 /// A client for one node's API.
 #[derive(Clone, Debug)]
@@ -96,7 +143,10 @@ impl Client {
     pub(crate) fn over_ssh(ssh: &[String], address: &str) -> Result<Self, ClientError> {
         match Tunnel::open(ssh, address) {
             Ok(tunnel) => Ok(Self::Ssh(Arc::new(tunnel))),
-            Err(reason) => Err(ClientError::UnreachableSsh { address: address.to_owned(), reason }),
+            Err(reason) => {
+                interrupt::check()?;
+                Err(ClientError::UnreachableSsh { address: address.to_owned(), reason })
+            }
         }
     }
 
@@ -123,7 +173,7 @@ impl Client {
     }
 
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Value, ClientError> {
-        with_timeout(self.post_and_wait(path, body)).await
+        with_timeout(self.exchange(Method::POST, path, Some(body))).await
     }
 
     /// Like [`Client::post`], but without a timeout, for a request that the node responds to only when its work is done.
@@ -132,7 +182,7 @@ impl Client {
         path: &str,
         body: &Value,
     ) -> Result<Value, ClientError> {
-        self.exchange(Method::POST, path, Some(body)).await
+        abandon_after_signal(Box::pin(self.exchange(Method::POST, path, Some(body)))).await
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<Value, ClientError> {
@@ -141,7 +191,8 @@ impl Client {
 
     /// Starts a streaming GET. Only the response head has a timeout. Dropping the body cancels the request.
     pub(crate) async fn stream(&self, path: &str) -> Result<Incoming, ClientError> {
-        let response = self.forward(Method::GET, path, Bytes::new()).await?;
+        let request = Request::get(path).header("TE", "trailers");
+        let response = with_timeout(self.send_request(request, Full::default())).await?;
         Ok(check(response, StatusCode::is_success).await?.into_body())
     }
 
@@ -155,7 +206,8 @@ impl Client {
     ) -> Result<Response<Incoming>, ClientError> {
         let request = Request::builder().method(method).uri(path);
         let request = request.header("Content-Type", "application/x-tar").header("TE", "trailers");
-        check(self.send_request(request, body).await?, StatusCode::is_success).await
+        let response = abandon_after_signal(Box::pin(self.send_request(request, body))).await?;
+        check(response, StatusCode::is_success).await
     }
 
     /// Posts a request whose connection then carries raw bytes both ways.
@@ -164,13 +216,28 @@ impl Client {
         path: &str,
         body: &Value,
     ) -> Result<TokioIo<Upgraded>, ClientError> {
-        let request = Request::post(path).header("Content-Type", "application/json");
+        Ok(self.request_upgrade(Request::post(path), body).await?.stream)
+    }
+
+    /// Like [`Client::upgrade`], for the streams of a process.
+    pub(crate) async fn attach(&self, path: &str, body: &Value) -> Result<Attachment, ClientError> {
+        self.request_upgrade(Request::post(path).header(CHUNKED_SESSION, "1"), body).await
+    }
+
+    async fn request_upgrade(
+        &self,
+        request: hyper::http::request::Builder,
+        body: &Value,
+    ) -> Result<Attachment, ClientError> {
+        let request = request.header("Content-Type", "application/json");
         let request = request.header("Connection", "Upgrade").header("Upgrade", "tcp");
         let response =
             with_timeout(self.send_request(request, Full::from(body.to_string()))).await?;
         let response = check(response, |status| *status == StatusCode::SWITCHING_PROTOCOLS).await?;
+        let is_chunked = response.headers().contains_key(CHUNKED_SESSION);
         let upgraded = hyper::upgrade::on(response).await;
-        upgraded.map(TokioIo::new).map_err(|error| ClientError::Interrupted(error.to_string()))
+        let upgraded = upgraded.map_err(|error| ClientError::Interrupted(error.to_string()))?;
+        Ok(Attachment { stream: TokioIo::new(upgraded), is_chunked })
     }
 
     /// Reads a response's JSON body. An empty body is null.
@@ -251,19 +318,26 @@ impl Client {
 
     async fn send_request(
         &self,
-        request: hyper::http::request::Builder,
+        mut request: hyper::http::request::Builder,
         body: impl RequestBody,
     ) -> Result<Response<Incoming>, ClientError> {
-        match self {
-            Self::Local(socket) => send_over(connect_local(socket).await?, request, body).await,
-            Self::Ssh(tunnel) => send_over(connect_tunnel(tunnel).await?, request, body).await,
-            Self::Remote(remote) => {
-                let bearer = remote.token.iter().map(|token| format!("Bearer {}", **token));
-                let request =
-                    bearer.fold(request, |request, value| request.header("Authorization", value));
-                send_over(Box::pin(connect_remote(remote)).await?, request, body).await
-            }
+        if let Self::Remote(Remote { token: Some(token), .. }) = self {
+            request = request.header("Authorization", format!("Bearer {}", **token));
         }
+        let stream = interrupt::cancellable(self.connect()).await??;
+        if request.method_ref().is_some_and(Method::is_safe) {
+            interrupt::cancellable(send_over(stream, request, body)).await?
+        } else {
+            interrupt::atomic(send_over(stream, request, body)).await?
+        }
+    }
+
+    async fn connect(&self) -> Result<Box<dyn Stream>, ClientError> {
+        Ok(match self {
+            Self::Local(socket) => Box::new(connect_local(socket).await?),
+            Self::Ssh(tunnel) => Box::new(connect_tunnel(tunnel).await?),
+            Self::Remote(remote) => Box::new(Box::pin(connect_remote(remote)).await?),
+        })
     }
 }
 
@@ -279,10 +353,11 @@ async fn connect_local(socket: &Path) -> Result<UnixStream, ClientError> {
 }
 
 async fn connect_tunnel(tunnel: &Tunnel) -> Result<UnixStream, ClientError> {
-    connect_local(tunnel.socket()).await.map_err(|_| ClientError::UnreachableSsh {
-        address: tunnel.address.clone(),
-        reason: "the ssh connection has ended".to_owned(),
-    })
+    let unreachable =
+        |reason| ClientError::UnreachableSsh { address: tunnel.address.clone(), reason };
+    tunnel.reopen_if_ended().await.map_err(unreachable)?;
+    let connected = connect_local(tunnel.socket()).await;
+    connected.map_err(|_| unreachable("the ssh connection has ended".to_owned()))
 }
 
 async fn connect_remote(remote: &Remote) -> Result<impl Stream + use<>, ClientError> {
@@ -308,12 +383,11 @@ trait Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Stream for S {}
 
 async fn send_over(
-    stream: impl Stream,
+    stream: Box<dyn Stream>,
     request: hyper::http::request::Builder,
     body: impl RequestBody,
 ) -> Result<Response<Incoming>, ClientError> {
     let broken = |error: hyper::Error| ClientError::Interrupted(error.to_string());
-    let stream: Box<dyn Stream> = Box::new(stream);
     let (mut sender, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(broken)?;
     // Connection errors also fail the response, and are reported there.
@@ -323,6 +397,20 @@ async fn send_over(
         .body(body)
         .map_err(|error| ClientError::Interrupted(error.to_string()))?;
     sender.send_request(request).await.map_err(broken)
+}
+
+/// Returns the next part of a streamed response, or `None` at its end. The error is the reason why the stream is incomplete.
+pub(crate) async fn next_chunk(body: &mut Incoming) -> Result<Option<Bytes>, String> {
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|_| "lost the connection to the node".to_owned())?;
+        if let Some(error) = frame.trailers_ref().and_then(|trailers| trailers.get(ERROR_TRAILER)) {
+            return Err(String::from_utf8_lossy(error.as_bytes()).into_owned());
+        }
+        if let Ok(data) = frame.into_data() {
+            return Ok(Some(data));
+        }
+    }
+    Ok(None)
 }
 
 /// Converts a response body to its type in [`shoal_api::v1`].
@@ -342,6 +430,21 @@ async fn check(
     Err(error_from_response(status, &with_timeout(read(response.into_body())).await?))
 }
 
+/// The node may work on such a request for hours.
+async fn abandon_after_signal<T>(
+    request: impl Future<Output = Result<T, ClientError>>,
+) -> Result<T, ClientError> {
+    let abandoned = async {
+        interrupt::received().await;
+        tokio::time::sleep(ABANDON_TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        response = request => response,
+        () = abandoned => Err(ClientError::Abandoned),
+    }
+}
+
 async fn with_timeout<T>(
     work: impl Future<Output = Result<T, ClientError>>,
 ) -> Result<T, ClientError> {
@@ -358,7 +461,7 @@ async fn while_responsive<T, R, F: Future<Output = Result<R, ClientError>>>(
     let silence = async {
         loop {
             tokio::time::sleep(RESPONSE_TIMEOUT).await;
-            if ping().await.is_err() {
+            if interrupt::exempt(ping()).await.is_err() {
                 return;
             }
         }

@@ -10,6 +10,7 @@ use shoal_model::spec::files::AssetKind;
 
 use crate::access::{audit, kubeconfig, lock, login, namespaces, users};
 use crate::exit::{Failure, Outcome};
+use crate::interrupt::run_until_stopped;
 use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
 use crate::stacks::{self, StackCommand};
@@ -48,6 +49,13 @@ pub(crate) struct Cli {
     selection: host::Selection,
     #[command(subcommand)]
     command: Command,
+}
+
+impl Cli {
+    /// The other commands run nodes or become another program, and handle signals themselves.
+    pub(crate) fn is_client(&self) -> bool {
+        !matches!(self.command, Command::Up(_) | Command::Demo(_) | Command::Simulate(_))
+    }
 }
 
 #[derive(Subcommand, Clone, Debug)]
@@ -196,7 +204,7 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Status(flags) => status::run(&client()?, flags).await,
         Command::Doctor(flags) => doctor::run(&client()?, &flags).await,
         Command::Top(flags) => top::run(&client()?, &flags).await,
-        Command::Dashboard(flags) => dashboard::run(&client()?, &flags).await,
+        Command::Dashboard(flags) => run_until_stopped(dashboard::run(&client()?, &flags)).await,
         Command::Token(flags) => token::run(&client()?, &flags).await,
         Command::Trust(command) => trust::run(&client()?, command).await,
         Command::User(command) => users::run(&client()?, command).await,
@@ -267,6 +275,46 @@ mod tests {
         let line = Cli::command().render_version();
         assert!(line.starts_with(&format!("shoal {SHOAL_VERSION} (commit ")), "{line}");
         assert!(line.ends_with(&format!(", protocol {PROTOCOL_VERSION})\n")), "{line}");
+    }
+
+    /// Adds the paths of `command` and its subcommands, hidden ones included, if they do something themselves.
+    fn collect_paths(command: &clap::Command, path: &str, paths: &mut Vec<String>) {
+        if !command.is_subcommand_required_set() {
+            paths.push(path.to_owned());
+        }
+        for subcommand in command.get_subcommands() {
+            collect_paths(subcommand, &format!("{path}{} ", subcommand.get_name()), paths);
+        }
+    }
+
+    #[test]
+    fn every_command_is_in_the_table_of_interruptions() {
+        let mut listed = Vec::new();
+        for row in include_str!("../tests/commands/interruptions/commands.txt").lines() {
+            let line = match row.split_once(' ') {
+                Some(("other", path)) => {
+                    listed.push(format!("{path} "));
+                    continue;
+                }
+                Some(("changes" | "streams" | "ssh", rest)) => rest.split(' ').skip(1),
+                _ => continue,
+            };
+            let mut matches =
+                &Cli::command().try_get_matches_from(["shoal"].into_iter().chain(line)).unwrap();
+            let mut path = String::new();
+            while let Some((name, below)) = matches.subcommand() {
+                (path, matches) = (format!("{path}{name} "), below);
+            }
+            listed.push(path);
+        }
+        let mut missing = Vec::new();
+        collect_paths(&Cli::command(), "", &mut missing);
+        // `host` is another name for `node`.
+        missing.retain(|path| !listed.contains(path) && !path.starts_with("host "));
+        assert!(
+            missing.is_empty(),
+            "add these to tests/commands/interruptions/commands.txt: {missing:?}"
+        );
     }
 
     fn accepts(line: &str) -> bool {

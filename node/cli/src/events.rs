@@ -13,6 +13,7 @@ use shoal_model::units::parse_duration;
 
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
+use crate::interrupt;
 use crate::output::{Colour, Format, Palette, note, print_wrapped, stream_line};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -107,7 +108,7 @@ pub(crate) async fn run(client: &Client, flags: &EventFlags) -> Outcome {
         printed.retain(|_, event| now.since(event.time) <= CATCH_UP + OVERLAP);
         let overlap = if missed.is_subset(&missing) { OVERLAP } else { CATCH_UP };
         since = first.max(Time::Ago(overlap).resolve(now));
-        tokio::time::sleep(POLL_INTERVAL).await;
+        interrupt::cancellable(tokio::time::sleep(POLL_INTERVAL)).await?;
     }
 }
 

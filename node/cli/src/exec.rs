@@ -1,6 +1,5 @@
 //! `shoal exec`: runs a command in a replica on any host, through Docker's exec API.
 
-use std::io;
 use std::time::Duration;
 
 use clap::Args;
@@ -9,8 +8,9 @@ use serde_json::json;
 use crate::client::{Client, url_encode};
 use crate::deploy::{StackFlag, Target};
 use crate::exit::{Code, Failure, Outcome};
+use crate::interrupt;
 use crate::json::text;
-use crate::session::{self, SessionFlags};
+use crate::session::{self, Session, SessionError, SessionFlags};
 
 /// Attempts and interval for polling the exit code, which the engine records shortly after the output ends.
 const EXIT_POLLS: (u32, Duration) = (50, Duration::from_millis(100));
@@ -46,19 +46,24 @@ pub(crate) async fn run(target: &Target, flags: &ExecFlags) -> Outcome {
     let id = url_encode(text(&container["id"]));
     let created = client.post(&format!("/containers/{id}/exec"), &exec).await?;
     let path = format!("/exec/{}", url_encode(text(&created["Id"])));
-    let stream = client.upgrade(&format!("{path}/start"), &json!({ "Tty": tty })).await?;
-    let copied = session::attach(client, stream, &path, tty).await;
+    let mut session = Session::open(tty)?;
+    let attachment = client.attach(&format!("{path}/start"), &json!({ "Tty": tty })).await?;
     let host = text(&container["host"]);
+    let copied = interrupt::cancellable(session.attach(client, attachment, &path)).await;
+    let copied = copied.map_err(|_| {
+        session::interrupted(
+            Code::Interrupted,
+            &format!("the command may still be running on host {host}"),
+        )
+    })?;
     let lost = |reason: &str| {
         Failure::failed(format!(
-            "the session on host {host} ended early ({reason}); the command may still be running"
+            "the session on host {host} ended early ({reason}): the output may be incomplete, and the command may still be running"
         ))
     };
     match copied {
-        Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-            return Err(Failure::from_output_error(&error));
-        }
-        Err(error) => return Err(lost(&error.to_string())),
+        Err(SessionError::Local(failure)) => return Err(failure),
+        Err(SessionError::Lost(reason)) => return Err(lost(&reason)),
         Ok(()) => {}
     }
     match exit_code(client, &path).await.map_err(|reason| lost(&reason))? {

@@ -7,6 +7,7 @@
 //! | 2 | invalid usage; no request was sent |
 //! | 3 | the change was accepted but has not converged (yet): timed out, paused or interrupted; for `plan`: replicas would stay pending; for `diff`: a difference; for `status --check` and `doctor`: only warnings |
 //! | 4 | no shoal node could be reached |
+//! | 128 + signal | [interrupted](crate::interrupt), unless one of the above applies |
 
 use std::process::ExitCode;
 
@@ -21,6 +22,8 @@ pub(crate) enum Code {
     Usage,
     NotConverged,
     Unreachable,
+    /// The process ends by the signal that it has received.
+    Interrupted,
     /// The exit code of the command that `shoal exec` or `shoal run` ran. No message is printed.
     Command(u8),
 }
@@ -33,6 +36,7 @@ impl From<Code> for ExitCode {
             Code::Usage => 2,
             Code::NotConverged => 3,
             Code::Unreachable => 4,
+            Code::Interrupted => 130,
             Code::Command(code) => code,
         })
     }
@@ -91,6 +95,7 @@ impl From<ClientError> for Failure {
             | ClientError::UnreachableTls { .. }
             | ClientError::UnreachableSsh { .. }
             | ClientError::Denied(_) => Code::Unreachable,
+            ClientError::Cancelled | ClientError::Abandoned => Code::Interrupted,
             _ => Code::Failed,
         };
         Self::new(code, error.to_string())

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
+use crate::interrupt;
 use crate::output::{note, print_line};
 use crate::service::duration;
 
@@ -44,14 +45,15 @@ pub(crate) async fn run(client: &Client, flags: &LeaveFlags) -> Outcome {
         }
         return print_line("leaving");
     }
+    interrupt::check()?;
     tokio::select! {
+        biased;
+        () = interrupt::received() => Err(Failure::not_converged("stopped waiting; this node continues to leave. See `shoal status`")),
         done = async { tokio::try_join!(request_leave(client), report_progress(client)) } => {
             done?;
             print_line("this node has left the cluster")
         }
         () = tokio::time::sleep(limit) => Err(Failure::not_converged("timed out; this node continues to hand over its replicas; see `shoal status`",
-        )),
-        _ = tokio::signal::ctrl_c() => Err(Failure::not_converged("stopped waiting; this node continues to leave. See `shoal status`",
         )),
     }
 }

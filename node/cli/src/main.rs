@@ -5,6 +5,7 @@
 
 use std::path::Path;
 use std::process::ExitCode;
+use std::time::Duration;
 
 mod access;
 mod addresses;
@@ -13,6 +14,7 @@ mod age;
 mod allocator;
 mod assets;
 mod backup;
+mod children;
 #[cfg(test)]
 mod cli_reference;
 mod client;
@@ -31,10 +33,12 @@ mod help;
 mod host;
 mod hosts;
 mod import;
+mod interrupt;
 mod jobs;
 mod join;
 mod json;
 mod layout;
+mod lease;
 mod leave;
 mod logging;
 mod maintenance;
@@ -71,6 +75,8 @@ const MAX_THREADS: usize = 4;
 /// Each volume transfer holds a thread while it waits for its peer. If transfers took all of tokio's default 512, leases would
 /// expire, and two hosts could wait for each other forever. Threads are started on demand.
 const MAX_BLOCKING_THREADS: usize = 8_192;
+/// How long an interrupted command waits for its threads, which may be writing to a pipe that nobody reads.
+const THREAD_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn main() -> ExitCode {
     #[cfg(target_env = "gnu")]
@@ -98,13 +104,25 @@ fn main() -> ExitCode {
             return ExitCode::from(exit::Code::Failed);
         }
     };
-    match runtime.block_on(command_line::run(cli)) {
+    if cli.is_client()
+        && let Err(error) = interrupt::install()
+    {
+        output::note(format!("shoal cannot handle signals: {error}"));
+        return ExitCode::from(exit::Code::Failed);
+    }
+    let outcome = runtime.block_on(interrupt::run_command(Box::pin(command_line::run(cli))));
+    if let Err(failure) = &outcome
+        && !matches!(failure.code, exit::Code::BrokenPipe | exit::Code::Command(_))
+    {
+        output::note(format!("shoal: {failure}"));
+    }
+    if interrupt::signal().is_some() {
+        children::stop_all();
+        runtime.shutdown_timeout(THREAD_TIMEOUT);
+    }
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => {
-            if !matches!(failure.code, exit::Code::BrokenPipe | exit::Code::Command(_)) {
-                output::note(format!("shoal: {failure}"));
-            }
-            ExitCode::from(failure.code)
-        }
+        Err(failure) if failure.code == exit::Code::Interrupted => interrupt::exit_by_signal(),
+        Err(failure) => ExitCode::from(failure.code),
     }
 }

@@ -159,7 +159,7 @@ async fn hand_over(
 
 /// `shoal node handover`.
 pub(crate) async fn prepare_shutdown(client: &Client, limit: Duration) -> Outcome {
-    // Printed first, because Ctrl-C ends the process without a message.
+    // Printed first, because it also holds if the command is killed.
     note(
         "Once the handover has begun, this host accepts no tasks until shoal is restarted, even if the command fails.",
     );

@@ -1,9 +1,9 @@
 //! `shoal run`: runs a command in a new container of a service, and removes the container afterwards.
 //!
-//! The node removes it too if the request that holds its lease ends, so a client that is killed leaves nothing behind.
+//! The node removes it too when its [lease](crate::lease) expires, so a client that is killed leaves nothing behind. A broken
+//! connection does not stop the command, which may be a migration: the client waits for its end, and then reports the lost output.
 
 use std::convert::Infallible;
-use std::io;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -12,23 +12,25 @@ use futures_util::stream;
 use http_body_util::StreamBody;
 use hyper::Method;
 use hyper::body::Frame;
-use hyper::upgrade::Upgraded;
-use hyper_util::rt::TokioIo;
 use serde_json::{Value, json};
 use shoal_api::v1::StartedOneOff;
 use shoal_model::spec::one_off::OneOff;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::{Client, decode, filters, url_encode};
+use crate::client::{Attachment, Client, decode, filters, url_encode};
 use crate::deploy::{StackFlag, Target};
 use crate::exit::{Code, Failure, Outcome};
+use crate::interrupt;
 use crate::json::{items, text};
+use crate::lease::{self, Lease};
 use crate::output::note;
-use crate::session::{self, SessionFlags};
+use crate::session::{self, Session, SessionError, SessionFlags};
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval of attempts to attach again, and of queries for the end of a command whose output was interrupted.
+const RECOVERY_INTERVAL: Duration = Duration::from_secs(1);
 /// A longer wait for the container is explained to the user.
 const SILENT_WAIT: Duration = Duration::from_secs(3);
 /// How long the exit code may take to arrive after the end of the output.
@@ -79,12 +81,16 @@ pub(crate) async fn run(target: &Target, flags: &RunFlags) -> Outcome {
     let path = format!("/shoal/v1/services/{}/run", url_encode(&service));
     let StartedOneOff { name } = decode(client.post(&path, &json!(request)).await?)?;
     let job = Job { client, path: format!("/shoal/v1/one-offs/{name}"), name: &name };
-    let _lease = AbortOnDropHandle::new(tokio::spawn(hold(client.clone(), job.path.clone())));
-    let outcome = tokio::select! {
-        outcome = job.follow(request.tty, flags.timeout) => outcome,
-        _ = tokio::signal::ctrl_c() => Err(Failure::new(Code::Command(INTERRUPTED), "")),
-    };
-    if let Err(error) = client.delete(&format!("/services/{name}")).await
+    let _lease = Lease::keep(client, format!("{}/renew", job.path), Value::Null, |_| {});
+    let _hold = AbortOnDropHandle::new(tokio::spawn(interrupt::exempt(hold(
+        client.clone(),
+        job.path.clone(),
+    ))));
+    let outcome = interrupt::cancellable(job.follow(request.tty, flags.timeout)).await;
+    let outcome = outcome.unwrap_or_else(|_| {
+        Err(session::interrupted(Code::Command(INTERRUPTED), "the command is stopped"))
+    });
+    if let Err(error) = interrupt::shield(client.delete(&format!("/services/{name}"))).await
         && !error.is_not_found()
     {
         note(format!("warning: cannot remove {name}, so the cluster will: {error}"));
@@ -92,7 +98,7 @@ pub(crate) async fn run(target: &Target, flags: &RunFlags) -> Outcome {
     outcome
 }
 
-/// Sends a request that never ends. If it fails, so does the session, which uses the same node.
+/// Sends a request that never ends, so that the node notices if this process is killed. For an older node, it is the only renewal.
 async fn hold(client: Client, path: String) {
     let heartbeats = stream::unfold(Duration::ZERO, async |delay| {
         sleep(delay).await;
@@ -110,34 +116,67 @@ struct Job<'a> {
 
 impl Job<'_> {
     async fn follow(&self, tty: bool, timeout: Duration) -> Outcome {
-        let stream = self.attach(timeout).await?;
-        let lost = |reason: &str| {
-            Failure::failed(format!(
-                "the session ended early ({reason}), so the command is stopped"
-            ))
-        };
-        match session::attach(self.client, stream, &self.path, tty).await {
-            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => {
-                return Err(Failure::from_output_error(&error));
+        let mut session = Session::open(tty)?;
+        let attachment = self.attach(timeout).await?;
+        let reason = match session.attach(self.client, attachment, &self.path).await {
+            Err(SessionError::Local(failure)) => return Err(failure),
+            Err(SessionError::Lost(reason)) => reason,
+            Ok(()) => {
+                match tokio::time::timeout(EXIT_TIMEOUT, self.wait_for_end(POLL_INTERVAL)).await {
+                    Ok(outcome) => return outcome,
+                    Err(_) => "its output was closed".to_owned(),
+                }
             }
-            Err(error) => return Err(lost(&error.to_string())),
-            Ok(()) => {}
-        }
-        let deadline = Instant::now() + EXIT_TIMEOUT;
-        while Instant::now() < deadline {
+        };
+        note(format!(
+            "the session was interrupted ({reason}): waiting for the command to end. Ctrl-C stops it"
+        ));
+        session.note_gap();
+        let ended = tokio::select! {
+            ended = self.wait_for_end(RECOVERY_INTERVAL) => ended,
+            failure = self.reattach(&mut session) => Err(failure),
+        };
+        let result = match ended {
+            Ok(()) => "The command itself has exited with 0".to_owned(),
+            Err(Failure { code: Code::Command(code), .. }) => {
+                format!("The command itself has exited with {code}")
+            }
+            Err(failure) => failure.message,
+        };
+        Err(Failure::failed(format!(
+            "the output and the input may be incomplete, because the session was interrupted ({reason})\n{result}"
+        )))
+    }
+
+    /// Returns the command's outcome.
+    async fn wait_for_end(&self, interval: Duration) -> Outcome {
+        loop {
             if let Some(outcome) = outcome_of(&self.read_status().await?) {
                 return outcome;
             }
-            sleep(POLL_INTERVAL).await;
+            sleep(interval).await;
         }
-        Err(lost("its output was closed"))
+    }
+
+    /// Keeps the container's output flowing. Returns only if this process cannot read or write its own streams.
+    async fn reattach(&self, session: &mut Session) -> Failure {
+        let path = format!("{}/reattach", self.path);
+        loop {
+            if let Ok(attachment) = self.client.attach(&path, &Value::Null).await
+                && let Err(SessionError::Local(failure)) =
+                    session.attach(self.client, attachment, &self.path).await
+            {
+                return failure;
+            }
+            sleep(RECOVERY_INTERVAL).await;
+        }
     }
 
     /// Waits until the container exists.
-    async fn attach(&self, timeout: Duration) -> Result<TokioIo<Upgraded>, Failure> {
+    async fn attach(&self, timeout: Duration) -> Result<Attachment, Failure> {
         let (started, mut reported) = (Instant::now(), String::new());
         loop {
-            match self.client.upgrade(&format!("{}/attach", self.path), &Value::Null).await {
+            match self.client.attach(&format!("{}/attach", self.path), &Value::Null).await {
                 Err(error) if error.is_not_found() => {}
                 attached => return Ok(attached?),
             }
@@ -160,7 +199,7 @@ impl Job<'_> {
     /// The status of the first task. A later one replaces a task that was lost, and never gets a client.
     async fn read_status(&self) -> Result<Value, Failure> {
         let filter = filters(&json!({"service": [self.name]}));
-        let tasks = match self.client.get(&format!("/tasks?{filter}")).await {
+        let tasks = match lease::read_patiently(self.client, &format!("/tasks?{filter}")).await {
             Err(error) if error.is_not_found() => {
                 return Err(Failure::failed(format!("{} was removed before it ended", self.name)));
             }

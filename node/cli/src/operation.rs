@@ -9,15 +9,15 @@ use shoal_api::v1::{NewOperation, OperationEnd, OperationRenewal, StartedOperati
 use shoal_model::io::operations::LEASE;
 pub(crate) use shoal_model::io::operations::{Ending, Operation};
 use shoal_system::clock::wall_now;
-use tokio::time::{sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::time::sleep;
 
 use crate::client::{Client, ClientError, decode, url_encode};
 use crate::exit::Failure;
+use crate::interrupt;
+use crate::lease::Lease;
 use crate::output::note;
 
 const ROOT: &str = "/shoal/v1/operations";
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(LEASE.0 / 4);
 /// Long enough for the lease of a killed command to expire.
 const MAX_WAIT: Duration = Duration::from_millis(LEASE.0 + LEASE.0 / 4);
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -26,14 +26,14 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct Tracker {
     started: StartedOperation,
     /// `None` if the node keeps no record.
-    lease: Option<Lease>,
+    record: Option<Record>,
 }
 
-struct Lease {
+struct Record {
     client: Client,
     name: String,
     run: String,
-    renewal: AbortOnDropHandle<()>,
+    lease: Lease,
 }
 
 fn path_of(name: &str) -> String {
@@ -49,10 +49,12 @@ impl Tracker {
         let NewOperation { run, operation: Operation { name, stopped, .. } } = request;
         match response {
             Ok(started) => {
-                let renewal = tokio::spawn(renew(client.clone(), name.clone(), run.clone()));
-                let renewal = AbortOnDropHandle::new(renewal);
-                let lease = Lease { client: client.clone(), name, run, renewal };
-                Ok(Self { started, lease: Some(lease) })
+                let path = format!("{}/renew", path_of(&name));
+                let renewal = json!(OperationRenewal { run: run.clone() });
+                let lease =
+                    Lease::keep(client, path, renewal, |reason| note(format!("warning: {reason}")));
+                let record = Record { client: client.clone(), name, run, lease };
+                Ok(Self { started, record: Some(record) })
             }
             Err(ClientError::Refused {
                 status: StatusCode::NOT_FOUND | StatusCode::FORBIDDEN,
@@ -61,7 +63,7 @@ impl Tracker {
                 note(
                     "`shoal status` will not show an interruption: that needs the role admin, and a node with protocol 18",
                 );
-                Ok(Self { started: StartedOperation { is_repeat: false, stopped }, lease: None })
+                Ok(Self { started: StartedOperation { is_repeat: false, stopped }, record: None })
             }
             Err(ClientError::Refused { message, .. }) => {
                 let reason = message.trim_end_matches(". Nothing was changed");
@@ -82,10 +84,10 @@ impl Tracker {
     }
 
     pub(crate) async fn end(self, ending: Ending) {
-        let Some(Lease { client, name, run, renewal }) = self.lease else { return };
-        drop(renewal);
+        let Some(Record { client, name, run, lease }) = self.record else { return };
+        drop(lease);
         let (path, body) = (format!("{}/end", path_of(&name)), json!(OperationEnd { run, ending }));
-        if let Err(error) = client.post(&path, &body).await
+        if let Err(error) = interrupt::shield(client.post(&path, &body)).await
             && ending == Ending::Finished
         {
             note(format!(
@@ -112,22 +114,9 @@ async fn request_lease(
                     ));
                 }
                 has_waited = true;
-                sleep(RETRY_INTERVAL).await;
+                interrupt::cancellable(sleep(RETRY_INTERVAL)).await?;
             }
             response => return decode(response?),
-        }
-    }
-}
-
-async fn renew(client: Client, name: String, run: String) {
-    let (path, body) = (format!("{}/renew", path_of(&name)), json!(OperationRenewal { run }));
-    loop {
-        sleep(RENEWAL_INTERVAL).await;
-        // After any other failure the operation looks interrupted, but only until a renewal succeeds.
-        if let Ok(Err(ClientError::Refused { status: StatusCode::CONFLICT, message })) =
-            timeout(RENEWAL_INTERVAL, client.post(&path, &body)).await
-        {
-            return note(format!("warning: {message}"));
         }
     }
 }

@@ -11,6 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use crate::client::{Client, ClientError, url_encode};
 use crate::deploy::{StackFlag, Target};
 use crate::exit::{Failure, Outcome};
+use crate::interrupt;
 use crate::json::text;
 use crate::output::{note, print_line};
 
@@ -20,7 +21,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
-Each connection goes to a replica that is running at that time, so the forward outlasts a deploy and a failover. It ends with its ssh connection.
+Each connection goes to a replica that is running at that time, so the forward outlasts a deploy and a failover. It ends if its ssh connection is lost for good.
 
 Examples:
   shoal port-forward db 5432
@@ -63,11 +64,13 @@ pub(crate) async fn run(target: &Target, flags: &PortForwardFlags) -> Outcome {
     lines.iter().try_for_each(print_line)?;
     note(format!("The replica runs on {}. Press Ctrl-C to stop.", text(&container["host"])));
     let accepting = listeners.iter().map(|(listener, path)| accept(client, listener, path));
-    tokio::select! {
-        _ = join_all(accepting) => Ok(()),
-        _ = tokio::signal::ctrl_c() => Ok(()),
-        error = wait_for_disconnect(client, &path) => Err(error.into()),
-    }
+    interrupt::run_until_stopped(async {
+        tokio::select! {
+            _ = join_all(accepting) => Ok(()),
+            error = wait_for_disconnect(client, &path) => Err(error.into()),
+        }
+    })
+    .await
 }
 
 /// No later connection would work without ssh, whereas a replica or a node may come back.

@@ -2,7 +2,8 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use crate::exit::{Failure, Outcome};
+use crate::exit::{Code, Failure, Outcome};
+use crate::interrupt;
 
 /// Fails with the text `unchanged` unless the user answers yes. Without a terminal, it fails and names `flag`, which skips
 /// the question.
@@ -17,10 +18,17 @@ pub(crate) fn confirm(question: &str, unchanged: &str, flag: &str) -> Outcome {
 
 /// Like [`confirm`], for a caller that has found a terminal.
 pub(crate) fn ask(question: &str, unchanged: &str) -> Outcome {
-    let mut answer = String::new();
-    let prompted =
-        write!(io::stderr(), "{question} [y/N] ").and_then(|()| io::stdin().read_line(&mut answer));
-    if prompted.is_ok() && matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes") {
+    let answer = interrupt::read_blocking({
+        let prompt = format!("{question} [y/N] ");
+        move || {
+            let mut answer = String::new();
+            io::stderr().write_all(prompt.as_bytes())?;
+            io::stdin().read_line(&mut answer).map(|_| answer.trim().to_ascii_lowercase())
+        }
+    });
+    let answer =
+        answer.map_err(|_| Failure::new(Code::Interrupted, format!("interrupted; {unchanged}")))?;
+    if matches!(answer.as_deref(), Ok("y" | "yes")) {
         return Ok(());
     }
     Err(Failure::failed(unchanged))

@@ -4,12 +4,14 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::{Value, json};
 use shoal_secrets::credentials::{self, KeyWithCertificate, to_pem};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -17,6 +19,8 @@ use zeroize::Zeroizing;
 
 use crate::exit::Failure;
 
+/// The same as for ssh.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Docker's port for TLS.
 const DEFAULT_PORT: u16 = 2376;
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
@@ -91,6 +95,12 @@ impl Remote {
     pub(crate) async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
         let stream = TcpStream::connect(&self.address).await?;
         stream.set_nodelay(true)?;
+        // After a change of network, a stream that only receives would otherwise wait forever.
+        let keepalive = TcpKeepalive::new()
+            .with_time(KEEPALIVE_INTERVAL)
+            .with_interval(KEEPALIVE_INTERVAL)
+            .with_retries(3);
+        SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
         TlsConnector::from(Arc::clone(&self.config)).connect(self.name.clone(), stream).await
     }
 }

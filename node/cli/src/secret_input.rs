@@ -7,6 +7,7 @@ use shoal_files::TextError;
 use zeroize::Zeroizing;
 
 use crate::exit::Failure;
+use crate::interrupt::{self, Interrupted};
 use crate::output::note;
 use crate::session::RawMode;
 
@@ -17,12 +18,14 @@ const MAX_BYTES: u64 = 64 * 1024;
 pub(crate) fn read(file: &Path, noun: &str) -> Result<Zeroizing<String>, Failure> {
     let text = if file == Path::new("-") && std::io::stdin().is_terminal() {
         note(format!("Paste the {noun} and press Enter:"));
-        let mut line = String::new();
-        std::io::stdin().read_line(&mut line).map(|_| line).map_err(TextError::from)
+        let line = interrupt::read_blocking(|| {
+            let mut line = String::new();
+            std::io::stdin().read_line(&mut line).map(|_| line)
+        });
+        line?.map_err(TextError::from)
     } else if file == Path::new("-") {
-        let mut bytes = Vec::new();
-        let read = std::io::stdin().take(MAX_BYTES).read_to_end(&mut bytes);
-        read.map_err(TextError::from).and_then(|_| shoal_files::decode(&bytes))
+        let bytes = read_input(MAX_BYTES)?;
+        bytes.map_err(TextError::from).and_then(|bytes| shoal_files::decode(&bytes))
     } else {
         shoal_files::read_text(file, MAX_BYTES)
     };
@@ -31,15 +34,26 @@ pub(crate) fn read(file: &Path, noun: &str) -> Result<Zeroizing<String>, Failure
     })
 }
 
+/// Reads standard input to its end, or up to `limit` bytes.
+pub(crate) fn read_input(limit: u64) -> Result<std::io::Result<Zeroizing<Vec<u8>>>, Interrupted> {
+    interrupt::read_blocking(move || {
+        let mut bytes = Zeroizing::new(Vec::new());
+        std::io::stdin().take(limit).read_to_end(&mut bytes).map(|_| bytes)
+    })
+}
+
 /// Reads one line from the terminal without showing it. The line break is not part of the value.
 pub(crate) fn ask_hidden(name: &str) -> Result<Zeroizing<Vec<u8>>, Failure> {
     note(format!("Type the value of {name}, which is not shown, and press Enter:"));
     // In raw mode Ctrl-C is read as input, so it cannot leave the terminal without its echo.
     let _raw_mode = RawMode::enter();
-    let (mut value, mut chunk) = (Zeroizing::new(String::new()), Zeroizing::new([0; 4_096]));
+    let mut value = Zeroizing::new(String::new());
     let failed = |reason: &str| Failure::failed(format!("{reason}; nothing was changed"));
     loop {
-        let length = std::io::stdin().read(&mut *chunk).unwrap_or(0);
+        let (length, chunk) = interrupt::read_blocking(|| {
+            let mut chunk = Zeroizing::new([0; 4_096]);
+            (std::io::stdin().read(&mut *chunk).unwrap_or(0), chunk)
+        })?;
         let text = std::str::from_utf8(&chunk[..length]).ok().filter(|text| !text.is_empty());
         let mut keys = text.ok_or_else(|| failed("cannot read the terminal"))?.chars();
         while let Some(key) = keys.next() {

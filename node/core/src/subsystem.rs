@@ -36,6 +36,7 @@ macro_rules! subsystems {
 }
 
 subsystems!(
+    ClientLeases,
     Operations,
     Releases,
     Routes,
@@ -65,23 +66,12 @@ pub(crate) fn work_in_progress_on(view: &View, host: NodeId, wall: Wall) -> Vec<
 impl Subsystem {
     #[allow(clippy::match_same_arms, reason = "the arms have different reasons")]
     fn work_in_progress(self, view: &View, host: NodeId, wall: Wall) -> Vec<String> {
-        let in_progress = |work: String| format!("{work} is in progress");
         match self {
             Self::Backups => describe_backups(view, host, wall),
-            // Their clients may be connected to any node.
-            Self::Releases => {
-                let all = read_all_releases(view.registers()).into_iter();
-                all.filter(|release| release.is_running(wall))
-                    .map(|release| in_progress(release.describe()))
-                    .collect()
-            }
-            Self::Operations => {
-                let all = read_operations(view.registers()).into_iter();
-                all.filter(|record| record.is_running(wall))
-                    .map(|record| in_progress(record.operation.description))
-                    .collect()
-            }
-            // A stopping node hands its addresses over and extends its leases. Tasks, including jobs, keep running.
+            Self::ClientLeases => describe_client_leases(view, host, wall),
+            // While they run, they hold a client lease.
+            Self::Operations | Self::Releases => Vec::new(),
+            // A stopping node hands its addresses over and extends its leases. Tasks keep running.
             Self::Addresses | Self::Volumes | Self::Services => Vec::new(),
             // Their traffic never ends, so waiting would not help.
             Self::Relays | Self::Routes | Self::Networks => Vec::new(),
@@ -104,12 +94,35 @@ impl Subsystem {
             Self::Services | Self::Volumes => Vec::new(),
             // Every host has these.
             Self::Routes | Self::Networks => Vec::new(),
-            // Their progress is in the records, from which another member or the client continues.
-            Self::Operations | Self::Releases | Self::Notifications | Self::Certificates => {
-                Vec::new()
-            }
+            Self::ClientLeases => describe_client_leases(view, host, wall),
+            // While they run, they hold a client lease.
+            Self::Operations | Self::Releases => Vec::new(),
+            // Their progress is in the records, from which another member continues.
+            Self::Notifications | Self::Certificates => Vec::new(),
         }
     }
+}
+
+/// Describes the work that a client's command holds a lease on, if it may depend on the host.
+fn describe_client_leases(view: &View, host: NodeId, wall: Wall) -> Vec<String> {
+    // The clients of releases and operations may be connected to any node.
+    let releases = read_all_releases(view.registers()).into_iter();
+    let releases = releases.filter(|release| release.is_running(wall));
+    let operations = read_operations(view.registers()).into_iter();
+    let operations = operations.filter(|record| record.is_running(wall));
+    // The job of a one-off container exists for as long as its lease does. Its session passes through two nodes.
+    let one_offs = view.services().iter().filter(|job| {
+        job.submitted.one_off_node().is_some_and(|client_node| {
+            let mut claims = view.claims().slots(job.id).flat_map(|(_, holders)| holders);
+            client_node == host || claims.any(|(node, _)| *node == host)
+        })
+    });
+    releases
+        .map(|release| release.describe())
+        .chain(operations.map(|record| record.operation.description))
+        .chain(one_offs.map(|job| format!("the one-off container {}", job.name())))
+        .map(|work| format!("{work} is in progress"))
+        .collect()
 }
 
 fn describe_address(view: &View, host: NodeId, address: &Address) -> Option<String> {

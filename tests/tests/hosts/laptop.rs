@@ -182,6 +182,8 @@ fn a_cluster_is_built_used_and_cleared_from_a_laptop() -> Result<()> {
     )?;
 
     back_up_and_restore(&laptop)?;
+    // The lease of the console that was killed has expired meanwhile.
+    laptop.wait_until_gone("-run-")?;
     deploy_and_remove_a_preview(&laptop)?;
     remove_the_stack(&laptop)?;
     laptop.bed.done()
@@ -216,8 +218,7 @@ fn run_consoles(laptop: &Laptop) -> Result<()> {
     laptop.wait_for("shoal service scale -d shop_cache=1", "")?;
     laptop.expect("shoal audit", 0, "service run")?;
     let killed = "shoal run web sh -c 'echo started; sleep 1000' >/tmp/out & until grep started /tmp/out; do sleep 0.1; done; kill -9 $!";
-    laptop.expect(killed, 0, "started")?;
-    laptop.wait_until_gone("-run-")
+    laptop.expect(killed, 0, "started")
 }
 
 fn forward_the_database(laptop: &Laptop) -> Result<()> {

@@ -1,7 +1,8 @@
 //! Logs of a service from all its hosts, or of one task, as Docker's multiplexed frames with one line each.
 //!
 //! One pump per task feeds a shared bounded queue. Lines are sent in arrival order, with no ordering between hosts. An
-//! unreachable node produces one error line and does not fail the whole call. With `follow`, tasks that start later are
+//! unreachable node produces one error line, and the other logs go on. A client that asks for it is also told in a trailer.
+//! With `follow`, tasks that start later are
 //! included. A task whose container is gone is read from its saved log.
 
 mod ended;
@@ -13,10 +14,12 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Path;
-use axum::http::header;
+use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use bytes::{BufMut, Bytes, BytesMut};
-use futures_util::StreamExt;
+use futures_util::{StreamExt, stream};
+use http_body_util::StreamBody;
+use hyper::body::Frame;
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::time::{Millis, Wall};
 use shoal_model::collections::IndirectSort;
@@ -39,6 +42,7 @@ use crate::node_view::saved_logs::LogCatalog;
 use crate::requests::filters::Params;
 use crate::state::Api;
 use crate::user_limits::StreamKind;
+use crate::v1::ERROR_TRAILER;
 
 /// Lines buffered for a slow client before the pumps block.
 const QUEUE: usize = 256;
@@ -59,6 +63,9 @@ struct LogRequest {
     options: LogOptions,
     timestamps: bool,
     details: bool,
+    error_trailer: bool,
+    /// Nodes whose logs are incomplete.
+    reported: Arc<ReportedNodes>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -116,25 +123,35 @@ fn parse_request(params: &Params) -> Result<LogRequest, ApiError> {
         },
         timestamps: params.flag("timestamps"),
         details: params.flag("details"),
+        error_trailer: params.flag("error_trailer"),
+        reported: Arc::default(),
     })
 }
 
 fn respond(api: Api, scope: Scope, tty: bool, request: LogRequest) -> Result<Response, ApiError> {
     let (sender, receiver) = mpsc::channel::<Bytes>(QUEUE);
+    let response = stream_response(receiver, tty, &request);
     spawn_task(collect(api, scope, Arc::new(request), sender));
-    Ok(stream_response(receiver, tty))
+    Ok(response)
 }
 
-fn stream_response(mut receiver: mpsc::Receiver<Bytes>, tty: bool) -> Response {
-    let lines = futures_util::stream::poll_fn(move |cx| {
-        receiver.poll_recv(cx).map(|line| line.map(Ok::<_, Infallible>))
-    });
+fn stream_response(
+    mut receiver: mpsc::Receiver<Bytes>,
+    tty: bool,
+    request: &LogRequest,
+) -> Response {
+    let lines = stream::poll_fn(move |context| receiver.poll_recv(context)).map(Frame::data);
+    let reported = request.error_trailer.then(|| Arc::clone(&request.reported));
+    let trailers = stream::iter(reported)
+        .filter_map(|reported| std::future::ready(reported.trailers().map(Frame::trailers)));
+    let body = Body::new(StreamBody::new(lines.chain(trailers).map(Ok::<_, Infallible>)));
     let kind = if tty {
         "application/vnd.docker.raw-stream"
     } else {
         "application/vnd.docker.multiplexed-stream"
     };
-    ([(header::CONTENT_TYPE, kind)], Body::from_stream(lines)).into_response()
+    let announced = request.error_trailer.then_some([(header::TRAILER, ERROR_TRAILER)]);
+    ([(header::CONTENT_TYPE, kind)], announced, body).into_response()
 }
 
 /// Starts a pump for each task that may have logs. Runs until the client disconnects or, without `follow`, until all
@@ -145,7 +162,6 @@ async fn collect(api: Api, scope: Scope, request: Arc<LogRequest>, out: mpsc::Se
     } else {
         MAX_CONCURRENT_READS
     }));
-    let reported = Arc::new(ReportedNodes::default());
     let mut pumps = JoinSet::new();
     let mut seen = BTreeSet::new();
     loop {
@@ -169,12 +185,12 @@ async fn collect(api: Api, scope: Scope, request: Arc<LogRequest>, out: mpsc::Se
         for run in runs.map(<[TaskInfo]>::to_vec) {
             let catalog = Arc::clone(&catalog);
             let (api, request, out) = (api.clone(), Arc::clone(&request), out.clone());
-            let (limit, reported) = (Arc::clone(&limit), Arc::clone(&reported));
+            let limit = Arc::clone(&limit);
             pumps.spawn(async move {
                 // The semaphore is never closed.
                 let Ok(_permit) = limit.acquire_owned().await else { return };
                 for view in &run {
-                    pump(&api, view, &request, &reported, &catalog, &out).await;
+                    pump(&api, view, &request, &catalog, &out).await;
                 }
             });
         }
@@ -212,23 +228,32 @@ impl ReportedNodes {
     fn is_first(&self, node: NodeId) -> bool {
         locked(&self.0).insert(node)
     }
+
+    fn trailers(&self) -> Option<HeaderMap> {
+        if locked(&self.0).is_empty() {
+            return None;
+        }
+        let mut trailers = HeaderMap::new();
+        trailers.insert(ERROR_TRAILER, HeaderValue::from_static("some logs could not be read"));
+        Some(trailers)
+    }
 }
 
 async fn pump(
     api: &Api,
     view: &TaskInfo,
     request: &LogRequest,
-    reported: &ReportedNodes,
     catalog: &OnceCell<LogCatalog>,
     out: &mpsc::Sender<Bytes>,
 ) {
     let Some(node) = view.node else { return };
     let origin = (node, view.service, view.id());
+    let mut has_lines = false;
     let reading = async {
         let _permit = api.open_stream(node, StreamKind::Log).map_err(LogsUnavailable)?;
         let mut stream = match api.backend.logs(node, view.id(), request.options.clone()).await {
             Ok(stream) => stream,
-            Err(error) => futures_util::stream::iter([Err(error)]).boxed(),
+            Err(error) => stream::iter([Err(error)]).boxed(),
         };
         let mut next = next_frame(&mut stream, request).await;
         // After a power cut, a container may have lost its log.
@@ -238,10 +263,11 @@ async fn pump(
             && let Some(output) = saved_output(api, view, catalog).await
         {
             let frames = output.select(None, &request.options);
-            stream = futures_util::stream::iter(frames).map(Ok).boxed();
+            stream = stream::iter(frames).map(Ok).boxed();
             next = stream.next().await;
         }
         while let Some(frame) = next.transpose()? {
+            has_lines = true;
             if out.send(encode(&frame, origin, request)).await.is_err() {
                 break;
             }
@@ -255,8 +281,8 @@ async fn pump(
     };
     // A finished task's log may have been empty or have expired, so that error is not reported.
     if let Err(error) = ended
-        && !view.state().is_terminal()
-        && reported.is_first(node)
+        && (has_lines || !view.state().is_terminal())
+        && request.reported.is_first(node)
     {
         let members = api.backend.members().await;
         let host = escape_line(host_name(view.node, &members));
@@ -367,8 +393,14 @@ mod tests {
             until: None,
             tail: None,
         };
-        let request = LogRequest { options, timestamps: false, details: false };
-        let mut stream = futures_util::stream::pending().boxed();
+        let request = LogRequest {
+            options,
+            timestamps: false,
+            details: false,
+            error_trailer: false,
+            reported: Arc::default(),
+        };
+        let mut stream = stream::pending().boxed();
         assert!(matches!(next_frame(&mut stream, &request).await, Some(Err(_))));
     }
 }

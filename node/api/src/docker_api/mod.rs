@@ -3,6 +3,7 @@
 pub(super) mod assets;
 pub(super) mod attach;
 pub(super) mod auxiliary_images;
+mod chunked_session;
 mod compose_containers;
 pub(super) mod container_requests;
 pub(super) mod containers;

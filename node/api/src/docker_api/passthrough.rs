@@ -14,10 +14,12 @@ use serde_json::Value;
 use shoal_system::task::spawn_task;
 use tokio::io::{AsyncRead, AsyncWrite};
 
+use crate::docker_api::chunked_session;
 use crate::engine::EngineError;
 use crate::error::ApiError;
 use crate::requests::version;
 use crate::state::{Api, ConnectionClosed, ConnectionPermit};
+use crate::v1::CHUNKED_SESSION;
 
 /// The path and query as the client sent them, including the version prefix.
 #[derive(Clone, Debug)]
@@ -46,10 +48,14 @@ pub(crate) fn rebuild(
     head.extensions.insert(Rebuilt);
     let upgrades = head.headers.contains_key(header::UPGRADE)
         && (path.ends_with("/start") || path.contains("/attach?"));
+    let chunked = head.headers.remove(CHUNKED_SESSION);
     head.headers.clear();
     head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     if upgrades {
         head.headers.extend(upgrade_headers());
+        if chunked.is_some() {
+            head.headers.insert(CHUNKED_SESSION, HeaderValue::from_static("1"));
+        }
     }
     Ok(Request::from_parts(head, body.map_or_else(Body::empty, |json| json.to_string().into())))
 }
@@ -98,8 +104,35 @@ pub(crate) fn to_api_error(error: &EngineError) -> ApiError {
     }
 }
 
-async fn forward(api: &Api, request: Request) -> Result<Response, EngineError> {
-    relay(request, |request| api.engine.send(request)).await
+async fn forward(api: &Api, mut request: Request) -> Result<Response, EngineError> {
+    let send = |request| api.engine.send(request);
+    if request.headers_mut().remove(CHUNKED_SESSION).is_none() {
+        return relay(request, send).await;
+    }
+    let client = hyper::upgrade::on(&mut request);
+    let permit = request.extensions_mut().remove::<ConnectionPermit>();
+    let ConnectionClosed(closed) = request.extensions_mut().remove().unwrap_or_default();
+    let mut response = relay(request, send).await?;
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS {
+        response.headers_mut().insert(CHUNKED_SESSION, HeaderValue::from_static("1"));
+        let (engine, api) = (hyper::upgrade::on(&mut response), api.clone());
+        spawn_task(closed.run_until_cancelled_owned(async move {
+            let _permit = permit;
+            let Ok((client, engine)) = tokio::try_join!(client, engine) else { return };
+            let (client, engine) = (TokioIo::new(client), TokioIo::new(engine));
+            if let Err(error) = chunked_session::join(client, engine, responds(&api)).await {
+                tracing::debug!(%error, "upgraded connection failed");
+            }
+        }));
+    }
+    Ok(response)
+}
+
+/// It has no timeout, because a slow engine has not lost any output.
+async fn responds(api: &Api) -> bool {
+    let ping = Request::get("/_ping").header(header::HOST, "docker").body(Body::empty());
+    let Ok(ping) = ping else { return false };
+    api.engine.send(ping).await.is_ok()
 }
 
 /// Forwards a client's request with `send`, and joins the two connections if the response upgrades them.

@@ -23,9 +23,8 @@ use shoal_volumes::admin::{Failure, FailureKind, Incoming, Operation, VolumeAdmi
 use super::volumes::conflict_copy;
 use crate::error::ApiError;
 use crate::state::Api;
+use crate::v1::ERROR_TRAILER;
 
-/// The trailer that gives the reason for a failed export, if the client asked for it.
-const ERROR_TRAILER: &str = "shoal-error";
 /// How long the rest of a refused upload is read, so that the client gets the response instead of a broken pipe.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 

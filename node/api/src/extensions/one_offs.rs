@@ -12,7 +12,7 @@ use serde_json::Value;
 use shoal_compose::data::{is_remote_device, is_system_path, pinned_host, written_mounts};
 use shoal_model::io::answers::{MemberInfo, ServiceInfo, TaskInfo};
 use shoal_model::io::command::{Command, CommandError};
-use shoal_model::slot::Slot;
+use shoal_model::slot::{Slot, TaskState};
 use shoal_model::spec::one_off::{OneOff, Setting};
 use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::{Mount, SubmittedSpec};
@@ -21,12 +21,11 @@ use tokio::time::timeout;
 use crate::backend::TaskQuery;
 use crate::docker_api::{containers, one_off_guard, passthrough};
 use crate::error::ApiError;
-use crate::one_off_leases::LEASE;
 use crate::requests::filters::Params;
 use crate::requests::normalise::normalise;
 use crate::requests::task_names;
 use crate::requests::validate::validate;
-use crate::state::{Api, read_body, read_json, read_typed};
+use crate::state::{Api, ConnectionClosed, read_body, read_json, read_typed};
 use crate::v1;
 
 /// `POST /shoal/v1/services/{id}/run`, where the service may be followed by `.SLOT` or `.HOST`.
@@ -63,7 +62,6 @@ pub(crate) async fn create(
     }
     normalise(&mut spec);
     validate(&spec)?;
-    api.one_offs.renew(&draft.name);
     api.command(Command::CreateService { spec, auth: None }).await?;
     Ok(Json(v1::StartedOneOff { name: draft.name }))
 }
@@ -224,7 +222,28 @@ pub(crate) async fn attach(
     request: Request,
 ) -> Result<Response, ApiError> {
     let task = find_task(&api, &name).await?;
-    send(&api, &task, request, "attach?stream=1&stdin=1&stdout=1&stderr=1").await
+    attach_to(&api, &task, request).await
+}
+
+/// Attaches again after a lost connection. Unlike [`attach`], it cannot start the replacement of a task that was lost.
+pub(crate) async fn reattach(
+    api: Api,
+    Path(name): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let task = find_task(&api, &name).await?;
+    if task.state() != TaskState::Running {
+        return Err(ApiError::conflict(format!("{name} is not running")));
+    }
+    attach_to(&api, &task, request).await
+}
+
+async fn attach_to(api: &Api, task: &TaskInfo, mut request: Request) -> Result<Response, ApiError> {
+    let ConnectionClosed(closed) = request.extensions_mut().remove().unwrap_or_default();
+    let attachment = closed.child_token();
+    api.one_offs.replace_attachment(&task.service_name, attachment.clone());
+    request.extensions_mut().insert(ConnectionClosed(attachment));
+    send(api, task, request, "attach?stream=1&stdin=1&stdout=1&stderr=1").await
 }
 
 pub(crate) async fn resize(
@@ -238,23 +257,28 @@ pub(crate) async fn resize(
     send(&api, &task, request, &format!("resize?h={}&w={}", number("h"), number("w"))).await
 }
 
-/// Ends a lease when its request ends, which includes being dropped with its connection.
+pub(crate) async fn renew(api: Api, Path(name): Path<String>) -> Result<StatusCode, ApiError> {
+    api.one_offs.renew(&find(&api, &name).await?.name);
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Shortens a lease when its request ends, which includes being dropped with its connection.
 struct Holder(Api, String);
 
 impl Drop for Holder {
     fn drop(&mut self) {
-        self.0.one_offs.end(&self.1);
+        self.0.one_offs.hang_up(&self.1);
     }
 }
 
-/// Each chunk of the request's body renews the lease.
+/// Tells the node when the client's process ends. Each chunk of the request's body also renews the lease.
 pub(crate) async fn hold(
     api: Api,
     Path(name): Path<String>,
     mut body: Body,
 ) -> Result<StatusCode, ApiError> {
     let holder = Holder(api.clone(), find(&api, &name).await?.name);
-    while let Ok(Some(Ok(_))) = timeout(LEASE, body.frame()).await {
+    while let Ok(Some(Ok(_))) = timeout(v1::RECONNECT_TIMEOUT, body.frame()).await {
         api.one_offs.renew(&holder.1);
     }
     Ok(StatusCode::NO_CONTENT)

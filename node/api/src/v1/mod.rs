@@ -27,6 +27,7 @@ mod placement;
 mod releases;
 mod sharing;
 mod stacks;
+mod streams;
 
 pub use access::*;
 pub use addresses::*;
@@ -43,3 +44,4 @@ pub use placement::*;
 pub use releases::*;
 pub use sharing::*;
 pub use stacks::*;
+pub use streams::*;

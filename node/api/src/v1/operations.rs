@@ -1,12 +1,17 @@
-//! The operations that a client performs in several steps.
+//! The operations that a client performs in several steps, and the lease that it holds on its work.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use shoal_model::io::operations::{Ending, Operation};
 
 /// The name of the operation that restores a cluster. While it exists, no backup target can be resumed.
 pub const CLUSTER_RESTORE: &str = "restore";
+
+/// How long a client that has fallen silent may take to come back to its work. A laptop that changes its network needs a minute to
+/// notice that its ssh connection is dead.
+pub const RECONNECT_TIMEOUT: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -11,6 +11,7 @@ use shoal_secrets::secret_key::{SecretKey, UNLOCK_PREFIX};
 
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
+use crate::interrupt;
 use crate::output::{note, print_line, print_secret};
 use crate::remote::create_parent;
 use crate::secret_input;
@@ -95,6 +96,7 @@ fn install(key: &SecretKey) -> Result<(), String> {
     {
         return Err("systemd-creds cannot decrypt what it has encrypted".to_owned());
     }
+    interrupt::check().map_err(|_| "interrupted")?;
     // The key goes first, because the host must not be locked unless somebody has it.
     print_secret(key.reveal()).map_err(|failure| failure.message)?;
     let unit = format!(

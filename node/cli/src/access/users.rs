@@ -15,6 +15,7 @@ use shoal_secrets::credentials::{self, KeyWithCertificate};
 
 use crate::client::{Client, decode, url_encode};
 use crate::exit::{Failure, Outcome};
+use crate::interrupt;
 use crate::output::{self, note, print_line, print_secret, short_id};
 use crate::remote::{Context, TlsFiles, parse_address};
 use crate::service::FormatFlag;
@@ -159,7 +160,7 @@ pub(super) async fn revoke_unless_delivered<T>(
 ) -> Result<T, Failure> {
     let Err(failure) = delivery else { return delivery };
     let revocation = json!(Revocation { target: id.to_owned() });
-    Err(failure.with_state(match client.post(&path(user, "/revoke"), &revocation).await {
+    Err(failure.with_state(match interrupt::shield(client.post(&path(user, "/revoke"), &revocation)).await {
         Ok(_) => "The new credential was revoked".to_owned(),
         Err(error) => format!("The new credential could not be revoked: {error}\nIt stays valid until `shoal user revoke {user} {}`", short_id(id)),
     }))

@@ -16,6 +16,7 @@ use tokio::io::AsyncWriteExt;
 use super::source::{self, AtFlag, SourceFlags, describe_backup, describe_stream};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
+use crate::interrupt;
 use crate::output::{self, Format, note, print_line};
 use crate::volumes::archive::{Output, until_interrupted};
 use crate::volumes::progress::Progress;
@@ -109,6 +110,7 @@ pub(super) async fn verify(client: &Client, flags: &VerifyFlags) -> Outcome {
     let total = backups.len() + failures;
     for backup in backups {
         let result = read_back(&repository, backup).await;
+        interrupt::check()?;
         failures += usize::from(result.is_err());
         let verdict = result.map_or_else(|failure| failure.message, |()| "intact".to_owned());
         // A closed pipe must not look like a successful verification.
@@ -146,7 +148,7 @@ pub(super) async fn read_back(repository: &Repository, backup: &Manifest) -> Out
         }
         Ok(())
     };
-    progress.show_during(false, work).await
+    interrupt::cancellable(progress.show_during(false, work)).await?
 }
 
 pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
@@ -193,7 +195,6 @@ pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
     let name = path.map_or("the output".into(), Path::to_string_lossy);
     let unwritable = |error: io::Error| Failure::failed(format!("cannot write {name}: {error}"));
     let mut output = Output::open(path).map_err(unwritable)?;
-    let has_temporary = output.has_temporary();
     let progress = Progress::default();
     progress.phase(format!("fetching {subject}"), Some(bytes));
     let work = Box::pin(async {
@@ -203,8 +204,7 @@ pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
         }
         output.finish().await.map_err(unwritable)
     });
-    let work = async { if has_temporary { until_interrupted(work).await } else { work.await } };
-    progress.show_during(false, work).await?;
+    progress.show_during(false, until_interrupted(work)).await?;
     note(format!(
         "fetched {subject} from {}: {}",
         describe_backup(backup),

@@ -227,7 +227,11 @@ async fn restore_volumes(
             failed.extend(progress.required.get(&volume).cloned());
             continue;
         };
-        if let Err(error) = restore_volume::import(client, repository, backup, index, None).await {
+        if crate::interrupt::check().is_err() {
+            failed.push(volume);
+        } else if let Err(error) =
+            restore_volume::import(client, repository, backup, index, None).await
+        {
             note(error.failure.message);
             failed.push(volume);
         }

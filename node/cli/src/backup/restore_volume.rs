@@ -299,10 +299,16 @@ pub(super) async fn import(
     let origin = describe_backup(backup);
     let imported =
         progress.show_during(false, work).await.map_err(|error| match read_error.get() {
-            Some(error) => OperationError { is_unchanged: true, failure: Failure::failed(format!(
-                "cannot read {origin}: {error}. Volume {volume} is unchanged"
-            )) },
-            None => OperationError { is_unchanged: matches!(&error, ClientError::Refused { status, .. } if status.is_client_error()), failure: restore_failure(error) },
+            Some(error) => OperationError {
+                is_unchanged: true,
+                failure: Failure::failed(format!(
+                    "cannot read {origin}: {error}. Volume {volume} is unchanged"
+                )),
+            },
+            None => OperationError {
+                is_unchanged: error.is_client_error() || error == ClientError::Cancelled,
+                failure: restore_failure(error),
+            },
         })?;
     // This goes to standard error, so that a closed pipe cannot end a restore halfway.
     note(format!(

@@ -16,7 +16,7 @@ use shoal_secrets::secret_key::{BACKUP_PREFIX, SecretKey};
 use super::location::{S3Flags, read_key};
 use super::source::fetch_targets;
 use crate::age::ago;
-use crate::client::{Client, ClientError, decode, url_encode};
+use crate::client::{Client, decode, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Colour, note, print_line, print_secret};
 use crate::prompt;
@@ -165,7 +165,7 @@ async fn add(client: &Client, flags: AddFlags) -> Outcome {
     let response = client.post_and_wait(&format!("{TARGETS}?force={force}"), &json!(request)).await;
     // After any other error the target may exist nevertheless, so its key must not be lost.
     let is_refused =
-        matches!(&response, Err(ClientError::Refused { status, .. }) if status.is_client_error());
+        response.as_ref().is_err_and(|error| error.is_client_error() || error.is_unsent());
     let name = &request.settings.name;
     let with_state = |failure: Failure| {
         if is_refused {

@@ -5,13 +5,11 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::FutureExt;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_compose::Stack;
 use shoal_engine::containers::{InspectedContainer, ListedContainer, RestartPolicy};
 use shoal_release::Verdict;
-use tokio::signal::unix::{SignalKind, signal};
 
 use super::Project;
 use super::apply::{self, Options};
@@ -24,6 +22,7 @@ use super::release::{Release, describe_failure};
 use crate::client::{Client, ClientError, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
+use crate::interrupt;
 use crate::json::{items, service_name};
 use crate::operation::{self, Ending, Operation, Tracker};
 use crate::output::note;
@@ -149,7 +148,7 @@ async fn switch(
         tracker.end(Ending::Unfinished).await;
         return Err(Failure::failed(message));
     }
-    if let Err(error) = undo(client, old, name, &created).await {
+    if let Err(error) = interrupt::shield(undo(client, old, name, &created)).await {
         let message =
             format!("{failure}\nThe adoption could not be undone: {error}. Run {way_back}");
         tracker.end(Ending::Unfinished).await;
@@ -161,7 +160,10 @@ async fn switch(
     let is_repeat = tracker.is_repeat();
     tracker.end(Ending::Unchanged).await;
     // The steps of the earlier run have been undone too.
-    if is_repeat && let Err(error) = operation::dismiss(client, &operation_name(name)).await {
+    if is_repeat
+        && let Err(error) =
+            interrupt::shield(operation::dismiss(client, &operation_name(name))).await
+    {
         note(format!("warning: `shoal status` still lists the adoption: {error}"));
     }
     Err(Failure::failed(message))
@@ -222,19 +224,13 @@ async fn describe_own_data(
     describe_own_files(client, container).await.or(mounts)
 }
 
-/// Ctrl-C takes effect between two containers, because a stop that is in progress would also end the restarted container.
 async fn stop(client: &Client, old: &OldProject) -> Outcome {
-    let mut interrupts = signal(SignalKind::interrupt())
-        .map_err(|error| Failure::failed(format!("cannot handle Ctrl-C: {error}")))?;
     for container in old.containers.iter().rev() {
         note(format!("stopping {}", container.name()));
         // With `restart: always`, a reboot would start it beside the task.
         let never = RestartPolicy { name: "no".to_owned(), maximum_retry_count: 0 };
         set_restart_policy(client, container, &never).await?;
         post(client, container, "stop", None).await?;
-        if interrupts.recv().now_or_never().is_some() {
-            return Err(Failure::failed("interrupted"));
-        }
     }
     Ok(())
 }

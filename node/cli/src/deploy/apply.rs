@@ -16,7 +16,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{is_equivalent, scale, with_replicas};
 use shoal_release::{Action, Change, Step, Verdict};
 
-use super::driver::{self, Driver, Finished, Interrupts, Written};
+use super::driver::{self, Driver, Finished, Written};
 use super::plan::{Plan, Purpose, stack_filter};
 use super::release::{self, Release, stack_path};
 use super::{history, registry};
@@ -100,13 +100,10 @@ pub(super) async fn run(
     let driver = Driver { client, path, is_quiet: false, write: &write };
     let is_rollback = plan.purpose == Purpose::Rollback;
     let rollout = shoal_release::Options { is_rollback, ..options.rollout };
-    let Some(release) = release else {
-        return driver.run(steps_of(plan), rollout, &mut Interrupts::catch()?).await;
-    };
-    let finished =
-        driver.run(steps_of(plan), rollout, &mut *release.interrupts.lock().await).await?;
+    let finished = driver.run(steps_of(plan), rollout).await?;
     // The lock is still held, so no other deploy has a version that it is about to use.
-    if finished.verdict == Verdict::Succeeded
+    if release.is_some()
+        && finished.verdict == Verdict::Succeeded
         && let Err(error) = remove_old_versions(client, &plan.stack).await
     {
         note(format!("warning: old versions of secrets and configs were kept: {error}"));
@@ -118,7 +115,7 @@ pub(super) async fn run(
 pub(super) async fn check(client: &Client, plan: &Plan, options: &Options) -> Outcome {
     let (Finished { verdict, code }, stack) =
         (run(client, plan, options, None).await?, &plan.stack.name);
-    let history = history::read(client, stack).await?;
+    let history = crate::interrupt::shield(history::read(client, stack)).await?;
     if let Verdict::Failed(failure) = verdict {
         let advice = release::advise(&history, stack, None);
         return Err(Failure::new(

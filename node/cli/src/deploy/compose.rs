@@ -198,6 +198,7 @@ impl<'a> Compose<'a> {
         if command.status().map_err(|error| cannot_run(&error))?.success() {
             return Ok(());
         }
+        crate::interrupt::check()?;
         Err(Failure::failed(
             "the build has failed, and no service was changed. Building needs the role admin; --no-build uses existing images instead",
         ))
@@ -310,7 +311,7 @@ fn find_program() -> Result<&'static [&'static str], Failure> {
                 problem = format!("`{}` is version {}", program.join(" "), version.trim())
             }
             Ok(_) => return Ok(program),
-            Err(_) => {}
+            Err(_) => crate::interrupt::check()?,
         }
     }
     Err(Failure::failed(format!(
@@ -325,6 +326,7 @@ fn cannot_run(error: &io::Error) -> Failure {
 /// Returns the standard output and the standard error.
 fn run(command: &mut Command) -> Result<(String, String), Failure> {
     let output = command.output().map_err(|error| cannot_run(&error))?;
+    crate::interrupt::check()?;
     let [out, errors] =
         [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
     if !output.status.success() {

@@ -238,16 +238,16 @@ pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -
     }
     let deadline = Instant::now() + flags.timeout;
     remove_services(client, stack, &found, after).await?;
-    // The release has taken over Ctrl-C.
-    tokio::select! {
-        outcome = remove_rest(client, stack, &found, flags.volumes, deadline) => outcome.map_err(|failure| match failure.code {
+    remove_rest(client, stack, &found, flags.volumes, deadline).await.map_err(|failure| {
+        let state = format!(
+            "The services of stack {stack} are removed. Run the command again to remove the rest"
+        );
+        match failure.code {
             Code::NotConverged => failure,
-            _ => failure.after_change(format!("The services of stack {stack} are removed. Run the command again to remove the rest")),
-        }),
-        _ = tokio::signal::ctrl_c() => {
-            Err(Failure::not_converged("interrupted: run the command again to remove the rest"))
+            Code::Interrupted => Failure::not_converged(failure.message).with_state(state),
+            _ => failure.after_change(state),
         }
-    }
+    })
 }
 
 /// Holds the stack's lock, and fails if there has been a release since number `after`.
@@ -283,11 +283,17 @@ async fn remove_rest(
     with_volumes: bool,
     deadline: Instant,
 ) -> Outcome {
-    wait_until_stopped(client, stack, deadline).await?;
-    for network in &found.networks {
-        remove_unless_used(client, "networks", text(&network["Id"]), text(&network["Name"]))
-            .await?;
-    }
+    let stopped = async {
+        wait_until_stopped(client, stack, deadline).await?;
+        for network in &found.networks {
+            remove_unless_used(client, "networks", text(&network["Id"]), text(&network["Name"]))
+                .await?;
+        }
+        Ok(())
+    };
+    stopped.await.map_err(|failure: Failure| {
+        if with_volumes { failure.with_state("No volume was deleted") } else { failure }
+    })?;
     if with_volumes {
         found.volumes.delete(client).await?;
     }

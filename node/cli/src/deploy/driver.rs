@@ -1,23 +1,21 @@
 //! Executes the actions of a rollout, and shows it the progress of the services. [`shoal_release`] makes all decisions.
 
-use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
-use hyper::StatusCode;
 use membership::time::{self, Millis};
 use serde_json::json;
-use shoal_model::io::operations::LEASE;
 use shoal_model::io::progress::{ServiceProgress, TaskFailure};
 use shoal_release::{Action, Options, Rollout, Step, Verdict, WriteError};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::sleep;
 
 use super::progress::Display;
-use crate::client::{Client, ClientError, filters};
+use crate::client::{Client, ClientError, decode, filters};
 use crate::escape;
 use crate::exit::{Code, Failure};
+use crate::interrupt;
 use crate::json::{items, text};
+use crate::lease;
 use crate::output::note;
 use crate::service::flags::WaitFlags;
 use crate::service::logs::{self, LogFlags};
@@ -25,8 +23,6 @@ use crate::service::logs::{self, LogFlags};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The share of the time that a node may spend on the queries of one rollout is the inverse of this.
 const POLL_BACKOFF: u32 = 4;
-/// A node that restarts is back before the release's lease has expired.
-const MAX_SILENCE: Duration = Duration::from_millis(LEASE.0);
 const MAX_BATCH_TIME: Duration = Duration::from_secs(2);
 const LOG_LINES: u64 = 20;
 
@@ -57,61 +53,24 @@ pub(super) fn options_of(wait: &WaitFlags) -> Options {
     }
 }
 
-/// Ctrl-C, and the signal with which a CI job is cancelled.
-pub(super) struct Interrupts {
-    signals: [Signal; 2],
-    pub(super) has_received: bool,
-}
-
-impl Interrupts {
-    /// From this call on, they no longer end the process.
-    pub(super) fn catch() -> Result<Self, Failure> {
-        let catch = |kind| {
-            signal(kind).map_err(|error| Failure::failed(format!("cannot handle signals: {error}")))
-        };
-        let signals = [catch(SignalKind::interrupt())?, catch(SignalKind::terminate())?];
-        Ok(Self { signals, has_received: false })
-    }
-
-    async fn next(&mut self) {
-        let [interrupt, terminate] = &mut self.signals;
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-        self.has_received = true;
-    }
-}
-
 impl Driver<'_> {
-    /// The first Ctrl-C interrupts the rollout between two writes, and the second ends this call.
+    /// The first signal interrupts the rollout between two writes, and the second ends this call.
     pub(super) async fn run(
         &self,
         steps: Vec<Step>,
         options: Options,
-        interrupts: &mut Interrupts,
     ) -> Result<Finished, Failure> {
-        let is_interrupted = Cell::new(false);
-        let interrupted_twice = async {
-            interrupts.next().await;
-            is_interrupted.set(true);
-            interrupts.next().await
-        };
         tokio::select! {
             biased;
-            () = interrupted_twice => Err(Failure::not_converged(
+            () = interrupt::repeated() => Err(Failure::not_converged(
                 "interrupted twice; the cluster continues the updates that are stored"
             )),
-            finished = Box::pin(self.drive(steps, options, &is_interrupted)) => finished,
+            finished = interrupt::shield(self.drive(steps, options)) => finished,
         }
     }
 
-    async fn drive(
-        &self,
-        steps: Vec<Step>,
-        options: Options,
-        is_interrupted: &Cell<bool>,
-    ) -> Result<Finished, Failure> {
+    async fn drive(&self, steps: Vec<Step>, options: Options) -> Result<Finished, Failure> {
+        let mut is_interrupted = false;
         let started = Instant::now();
         let now = || time::Instant(started.elapsed().as_millis() as u64);
         let mut display = Display::new(steps.len(), self.is_quiet);
@@ -121,12 +80,16 @@ impl Driver<'_> {
             let observed = Instant::now();
             // A slow write ends the batch, so that none is based on an old observation or an expired lease.
             while observed.elapsed() < MAX_BATCH_TIME {
-                if is_interrupted.take() {
+                if !is_interrupted && interrupt::signal().is_some() {
+                    is_interrupted = true;
                     display.print_line("interrupted: going back where that is safe. Press Ctrl-C again to leave at once");
                     rollout.interrupt();
                 }
                 let Some(action) = rollout.next_action() else { break };
                 let result = self.execute(&action, &display).await;
+                if result == Err(ClientError::Cancelled) && !is_interrupted {
+                    continue;
+                }
                 if let (Err(error), Action::Submit(_) | Action::Remove(_)) = (&result, &action) {
                     code = Failure::from(error.clone()).code;
                 }
@@ -159,22 +122,17 @@ impl Driver<'_> {
 
     async fn execute(&self, action: &Action, display: &Display) -> Result<(), ClientError> {
         let name = action.service().unwrap_or("the release");
-        for warning in (self.write)(action.clone()).await? {
+        let write = (self.write)(action.clone());
+        // Only the way back may be written after a signal.
+        let is_forward = matches!(action, Action::Submit(_) | Action::Remove(_));
+        for warning in if is_forward { interrupt::unshield(write).await? } else { write.await? } {
             display.print_line(&format!("warning: {name}: {warning}"));
         }
         Ok(())
     }
 
     async fn read_progress(&self) -> Result<Vec<ServiceProgress>, ClientError> {
-        let started = Instant::now();
-        loop {
-            match self.client.get_as(&self.path).await {
-                Err(error) if is_temporary(&error) && started.elapsed() < MAX_SILENCE => {
-                    sleep(POLL_INTERVAL * 5).await
-                }
-                response => return response,
-            }
-        }
+        decode(lease::read_patiently(self.client, &self.path).await?)
     }
 
     /// The latest task of a service, if it has started without becoming ready. It is only advice, so an error is ignored.
@@ -209,16 +167,9 @@ impl Driver<'_> {
     }
 }
 
-fn is_temporary(error: &ClientError) -> bool {
-    !matches!(error, ClientError::Refused { status, .. } if *status != StatusCode::SERVICE_UNAVAILABLE)
-}
-
 fn describe_error(error: ClientError) -> WriteError {
-    let is_unsent = matches!(
-        error,
-        ClientError::Unreachable { .. }
-            | ClientError::UnreachableTls { .. }
-            | ClientError::Denied(_)
-    );
-    WriteError { may_be_stored: is_temporary(&error) && !is_unsent, message: error.to_string() }
+    WriteError {
+        may_be_stored: error.is_temporary() && !error.is_unsent(),
+        message: error.to_string(),
+    }
 }

@@ -308,7 +308,7 @@ async fn deploy_if_new(
         let outcome = build_and_apply(client, project, flags).await;
         // Any other failure may be temporary, so the next run tries again.
         if matches!(outcome, Ok(Attempt::Done) | Err(Failure { code: Code::NotConverged, .. }))
-            && let Err(failure) = last.replace(client, &commit).await
+            && let Err(failure) = crate::interrupt::shield(last.replace(client, &commit)).await
         {
             let result = outcome
                 .map_or_else(|failure| failure.message, |_| "The deploy has succeeded".to_owned());
@@ -342,7 +342,7 @@ async fn build_and_apply(
     }
     let builds = images::pin_all(client, &mut project, &flags.project).await?;
     let outcome = Box::pin(plan_and_apply(client, &project, old, origins, &builds, flags)).await;
-    builds.discard(client).await;
+    crate::interrupt::shield(builds.discard(client)).await;
     outcome
 }
 

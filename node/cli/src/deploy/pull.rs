@@ -1,14 +1,12 @@
 //! `shoal service pull`: updates services whose image tag has moved. A scheduled job can run it to follow a tag.
 
-use std::cell::Cell;
-
 use clap::Args;
 use futures_util::FutureExt;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_release::{Action, Change, Step, Verdict};
 
 use super::attempts::LastAttempt;
-use super::driver::{self, Driver, Finished, Interrupts};
+use super::driver::{self, Driver, Finished};
 use super::images::PinnedImage;
 use super::{apply, release};
 use crate::client::{Client, url_encode};
@@ -31,24 +29,10 @@ pub(crate) struct PullFlags {
 }
 
 pub(crate) async fn run(client: &Client, flags: &PullFlags) -> Outcome {
-    let is_interrupted = Cell::new(false);
-    try_each(&flags.services, async |service: &String| {
-        if is_interrupted.get() {
-            return Err(Failure::not_converged(format!(
-                "{service} was not changed, because the command was interrupted"
-            )));
-        }
-        pull(client, service, flags, &is_interrupted).await
-    })
-    .await
+    try_each(&flags.services, async |service: &String| pull(client, service, flags).await).await
 }
 
-async fn pull(
-    client: &Client,
-    reference: &str,
-    flags: &PullFlags,
-    is_interrupted: &Cell<bool>,
-) -> Outcome {
+async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
     let service = client.get(&format!("/services/{}", url_encode(reference))).await?;
     let fields = service_spec(&service);
     let (name, running) = (&fields.name, &fields.container().image);
@@ -78,7 +62,7 @@ async fn pull(
             let Action::Submit(_) = action else { return Ok(Vec::new()) };
             let mut warnings =
                 apply::submit(client, spec, service, flags.with_registry_auth, false).await?;
-            if let Err(error) = last.replace(client, image).await {
+            if let Err(error) = crate::interrupt::shield(last.replace(client, image)).await {
                 warnings.push(format!("this image may be tried again after a rollback: {error}"));
             }
             Ok(warnings)
@@ -89,9 +73,7 @@ async fn pull(
     let driver = Driver { client, path, is_quiet: flags.wait.quiet, write: &write };
     let step = Step::new(&SubmittedSpec::of(spec), Change::Update, true, false);
     let options = driver::options_of(&flags.wait);
-    let mut interrupts = Interrupts::catch()?;
-    let finished = driver.run(vec![step], options, &mut interrupts).await;
-    is_interrupted.set(interrupts.has_received);
+    let finished = driver.run(vec![step], options).await;
     match finished.map_err(|failure| {
         failure.with_state(format!(
             "If the update of {name} was stored, it continues. See `shoal service ps {name}`"

@@ -10,18 +10,17 @@ use shoal_api::v1::{
 use shoal_model::io::operations::LEASE;
 use shoal_model::io::releases::ReleaseOutcome;
 use shoal_release::Verdict;
-use tokio::sync::Mutex;
-use tokio::time::{sleep, timeout};
-use tokio_util::task::AbortOnDropHandle;
+use tokio::time::sleep;
 
-use super::driver::{Finished, Interrupts, Written};
+use super::driver::{Finished, Written};
 use super::history;
 use crate::client::{Client, ClientError, decode, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
+use crate::interrupt;
+use crate::lease::Lease;
 use crate::output::note;
 
-const RENEWAL_INTERVAL: Duration = Duration::from_millis(LEASE.0 / 4);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A release in progress. If it is dropped without [`Release::end`], it expires.
@@ -29,10 +28,8 @@ pub(super) struct Release {
     client: Client,
     stack: String,
     pub(super) record: v1::Release,
-    /// It receives every Ctrl-C since the release began, so that none leaves the stack locked.
-    pub(super) interrupts: Mutex<Interrupts>,
     started: Instant,
-    _renewal: AbortOnDropHandle<()>,
+    _lease: Lease,
 }
 
 pub(super) fn stack_path(stack: &str) -> String {
@@ -86,20 +83,23 @@ impl Release {
                 response => decode(response?)?,
             };
         warnings.iter().for_each(|text| note(format!("warning: {text}")));
-        let renewal = tokio::spawn(renew(client.clone(), format!("{path}/{}", record.id)));
+        // The next query of the progress fails if the lease is lost.
+        let renewal = json!(ReleaseUpdate::Renew);
+        let _lease = Lease::keep(client, format!("{path}/{}", record.id), renewal, |_| {});
         Ok(Ok(Self {
             client: client.clone(),
             stack: stack.to_owned(),
             record,
-            interrupts: Mutex::new(Interrupts::catch()?),
             started: Instant::now(),
-            _renewal: AbortOnDropHandle::new(renewal),
+            _lease,
         }))
     }
 
+    /// It also works after a signal, so that none leaves the stack locked.
     pub(super) async fn update(&self, update: &ReleaseUpdate) -> Written {
         let path = format!("{}/releases/{}", stack_path(&self.stack), self.record.id);
-        let response: ReleaseWarnings = decode(self.client.post(&path, &json!(update)).await?)?;
+        let response: ReleaseWarnings =
+            decode(interrupt::shield(self.client.post(&path, &json!(update))).await?)?;
         Ok(response.warnings)
     }
 
@@ -152,7 +152,7 @@ impl Release {
             }
             Ok(Finished { verdict: Verdict::Succeeded, .. }) => self.end_with(Ok(())).await,
         };
-        let history = history::read(&self.client, stack).await;
+        let history = interrupt::shield(history::read(&self.client, stack)).await;
         let Err(failure) = outcome else {
             let verb = if self.record.returns_to.is_some() { "rolled back" } else { "deployed" };
             note(format!("{verb} stack {stack} in {:.1} s", self.started.elapsed().as_secs_f32()));
@@ -175,14 +175,6 @@ impl Release {
             ),
         };
         Err(Failure::new(failure.code, format!("release {number} has failed: {failure}\n{advice}")))
-    }
-}
-
-/// A failure is not reported here: the next query of the progress fails if the lease is lost.
-async fn renew(client: Client, path: String) {
-    loop {
-        sleep(RENEWAL_INTERVAL).await;
-        let _ = timeout(RENEWAL_INTERVAL, client.post(&path, &json!(ReleaseUpdate::Renew))).await;
     }
 }
 

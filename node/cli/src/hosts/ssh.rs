@@ -7,6 +7,8 @@ use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
+use crate::interrupt;
+
 /// Timeout for one remote command, from the last input that it has read. Installing Docker takes longest.
 const STEP_TIMEOUT: Duration = Duration::from_secs(900);
 const INPUT_CHUNK_BYTES: usize = 64 * 1024;
@@ -41,6 +43,11 @@ impl SshTarget {
     /// # Errors
     /// Returns the standard error of the command or of `ssh`, or a description of the failure.
     pub(crate) async fn run(&self, line: &str, input: &[u8]) -> Result<String, String> {
+        let result = interrupt::atomic(self.run_to_end(line, input)).await;
+        result.unwrap_or_else(|_| Err("interrupted before the next step".to_owned()))
+    }
+
+    async fn run_to_end(&self, line: &str, input: &[u8]) -> Result<String, String> {
         let (program, options) = self.ssh.split_first().ok_or("no ssh command was given")?;
         let mut child = Command::new(program)
             .args(options)

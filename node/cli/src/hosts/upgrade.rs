@@ -26,6 +26,7 @@ use crate::client::{Client, ClientError};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::host::Selection;
+use crate::interrupt;
 use crate::maintenance;
 use crate::nodes::list_behind_nat;
 use crate::output::{note, print_line};
@@ -54,7 +55,7 @@ pub(crate) struct UpgradeFlags {
     /// How long the cluster may take to recover after each host
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = timeout)]
     timeout: Duration,
-    /// Start although members are down, copies are not in sync or services are failing, and do not wait for backups, restores and deploys; new problems still stop the upgrade
+    /// Start although members are down, copies are not in sync or services are failing, and do not wait for backups, restores, deploys and `shoal run`; new problems still stop the upgrade
     #[arg(long)]
     force: bool,
     /// Accept a version that is older than the running one
@@ -152,6 +153,9 @@ impl Host {
             _ => Some(format!("{name} has not rejoined")),
         };
         wait_until_healthy(client, limit, is_new, absence).await.map_err(|problems| {
+            if interrupt::check().is_err() {
+                return "it has the new version, but the wait for its return was interrupted".to_owned();
+            }
             format!(
                 "it has the new version, but the cluster did not recover within {} s:{problems}\nIts previous binary is {}.previous",
                 limit.as_secs(),
@@ -193,7 +197,7 @@ pub(super) async fn run(selection: &Selection, flags: &UpgradeFlags) -> Outcome 
     }
     let outcome = upgrade_all(client, &hosts, known, flags).await;
     for host in &hosts {
-        if let Err(reason) = host.run("discard", &[], b"").await {
+        if let Err(reason) = interrupt::shield(host.run("discard", &[], b"")).await {
             note(format!("{}: cannot remove the staged files: {reason}", host.member.name));
         }
     }
@@ -216,6 +220,7 @@ async fn check_start(client: &Client, flags: &UpgradeFlags) -> Result<(Status, P
     // Without a node, fail at once.
     client.get("/shoal/v1/status").await?;
     let waited = wait_until_healthy(client, START_GRACE.min(flags.timeout), blocks, |_| None).await;
+    interrupt::check()?;
     waited.map_err(|problems| {
         Failure::failed(format!(
             "the cluster is not healthy:{problems}\nNo host was changed. Correct that first, or pass --force"
@@ -336,6 +341,7 @@ async fn wait_until_healthy(
                 problems.retain(|subject, _| counts(subject));
                 Vec::from_iter(problems.into_values().chain(other_problem(&status)))
             }
+            Err(ClientError::Cancelled) => return Err("\n  the wait was interrupted".to_owned()),
             // The node that is asked restarts too.
             Err(error) => vec![error.to_string()],
         };

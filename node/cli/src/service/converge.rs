@@ -14,6 +14,7 @@ use super::display::ProgressDisplay;
 use super::flags::WaitFlags;
 use crate::client::{Client, filters};
 use crate::exit::{Code, Failure, Outcome};
+use crate::interrupt;
 use crate::json::{items, service_name, service_spec, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -115,13 +116,13 @@ async fn wait_for(
     };
     let display = ProgressDisplay::new(name, flags.quiet);
     let result = tokio::select! {
+        biased;
+        () = interrupt::received() => Err(Failure::not_converged(format!("stopped waiting; the change to {name} is stored and continues in the background. See `shoal service ps {name}`"))),
         done = watch(client, id, &display, operation) => done.map_err(|failure| match failure.code {
             Code::NotConverged => failure,
             _ => failure.with_state(format!("The change to {name} is stored, and continues if the service still exists. See `shoal service ps {name}`")),
         }),
         () = limit => Err(Failure::not_converged(format!("timed out waiting for {name} to converge; the change is stored and continues in the background. See `shoal service ps {name}`"),
-        )),
-        _ = tokio::signal::ctrl_c() => Err(Failure::not_converged(format!("stopped waiting; the change to {name} is stored and continues in the background. See `shoal service ps {name}`"),
         )),
     };
     display.finish();

@@ -7,6 +7,7 @@ use super::flags::WaitFlags;
 use super::{converge, find};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
+use crate::interrupt;
 use crate::json::{service_spec, text};
 use crate::operation::{Ending, Tracker};
 use crate::output::note;
@@ -54,7 +55,10 @@ pub(crate) async fn run_while_stopped(
     }
     let steps = async {
         for name in counts.keys() {
-            set_replicas(client, name, 0).await?;
+            // After a signal, `work` fails without a change, and the services are started again.
+            if interrupt::check().is_ok() {
+                interrupt::shield(set_replicas(client, name, 0)).await?;
+            }
         }
         let outcome = match work.await {
             Err(error) if !error.is_unchanged || tracker.is_repeat() => return Err(error.failure),
@@ -62,7 +66,7 @@ pub(crate) async fn run_while_stopped(
         };
         let mut started = Vec::new();
         for (name, count) in &counts {
-            started.push((name, set_replicas(client, name, *count).await?));
+            started.push((name, interrupt::shield(set_replicas(client, name, *count)).await?));
         }
         Ok((outcome, started))
     };

@@ -5,12 +5,13 @@ use std::io::{IsTerminal, Write};
 
 use bytes::{Buf, BytesMut};
 use clap::Args;
-use http_body_util::BodyExt;
 
+use super::log_lines::{LogLine, LogLines};
 use super::values;
-use crate::client::{Client, url_encode};
+use crate::client::{Client, next_chunk, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
+use crate::interrupt;
 use crate::json::{service_name, service_spec, task_template, text};
 use crate::output::{Colour, Palette, short_id};
 
@@ -71,6 +72,11 @@ impl LogFlags {
 }
 
 pub(crate) async fn run(client: &Client, flags: &LogFlags) -> Outcome {
+    let shown = Box::pin(show(client, flags));
+    if flags.follow { interrupt::run_until_stopped(shown).await } else { shown.await }
+}
+
+async fn show(client: &Client, flags: &LogFlags) -> Outcome {
     // An older node would ignore the parameters, and send the plain log.
     if flags.reads_saved_logs()
         && client.get("/shoal/v1/jobs").await.is_err_and(|error| error.is_not_found())
@@ -99,33 +105,40 @@ pub(crate) async fn run(client: &Client, flags: &LogFlags) -> Outcome {
     }
     let mut stream = client.stream(&path(scope, flags)?).await?;
     let mut prefixer = LinePrefixer::new(client, flags, Palette::stdout());
-    let mut buffer = BytesMut::new();
-    loop {
-        let frame = tokio::select! {
-            frame = stream.frame() => frame,
-            _ = tokio::signal::ctrl_c() => return Ok(()),
+    let (mut buffer, mut lines) = (BytesMut::new(), LogLines::new(flags.timestamps));
+    let ended = loop {
+        let data = match interrupt::cancellable(next_chunk(&mut stream)).await? {
+            Ok(Some(data)) => data,
+            Ok(None) if flags.follow || !buffer.is_empty() => {
+                break Err("the node has closed the stream".to_owned());
+            }
+            Ok(None) => break Ok(()),
+            Err(reason) => break Err(reason),
         };
-        let Some(frame) = frame else { return Ok(()) };
-        let frame = frame.map_err(|error| {
-            Failure::failed(format!(
-                "the log stream was interrupted: {error}. Run the command again"
-            ))
-        })?;
-        let Some(data) = frame.data_ref() else { continue };
         if tty {
-            write(1, data)?;
+            write(1, &data)?;
             continue;
         }
-        buffer.extend_from_slice(data);
+        buffer.extend_from_slice(&data);
         while let Some((stream, payload)) = next_frame(&mut buffer)? {
-            let line = prefixer.tag(&payload).await?;
-            write(stream, &line)?;
+            if let Some(line) = lines.push(stream, &payload) {
+                write(stream, &prefixer.tag(&line).await)?;
+            }
         }
+    };
+    for line in lines.into_unfinished() {
+        write(line.stream, &prefixer.tag(&line).await)?;
     }
+    ended.map_err(|reason| {
+        Failure::failed(format!("the log of {} is incomplete: {reason}", flags.service))
+    })
 }
 
 fn path(scope: &str, flags: &LogFlags) -> Result<String, Failure> {
-    let mut path = format!("/{scope}/{}/logs?stdout=1&stderr=1", url_encode(&flags.service));
+    let mut path = format!(
+        "/{scope}/{}/logs?stdout=1&stderr=1&details=1&error_trailer=true",
+        url_encode(&flags.service)
+    );
     if flags.follow {
         path.push_str("&follow=1");
     }
@@ -135,9 +148,6 @@ fn path(scope: &str, flags: &LogFlags) -> Result<String, Failure> {
     if flags.reads_saved_logs() {
         path.push_str(&format!("&ended=1&failed={}", flags.failed));
         path.extend(flags.task.iter().map(|task| format!("&task={}", url_encode(task))));
-    }
-    if !flags.is_raw() {
-        path.push_str("&details=1");
     }
     if let Some(tail) = flags.tail {
         path.push_str(&format!("&tail={tail}"));
@@ -204,7 +214,6 @@ fn write(stream: u8, bytes: &[u8]) -> Outcome {
 struct LinePrefixer<'a> {
     client: &'a Client,
     raw: bool,
-    timestamps: bool,
     palette: Palette,
     nodes: BTreeMap<String, String>,
     tasks: BTreeMap<String, (String, usize)>,
@@ -215,38 +224,21 @@ impl<'a> LinePrefixer<'a> {
         Self {
             client,
             raw: flags.is_raw(),
-            timestamps: flags.timestamps,
             palette,
             nodes: BTreeMap::new(),
             tasks: BTreeMap::new(),
         }
     }
 
-    async fn tag(&mut self, payload: &[u8]) -> Result<Vec<u8>, Failure> {
-        if self.raw {
-            return Ok(payload.to_vec());
+    async fn tag(&mut self, line: &LogLine) -> Vec<u8> {
+        let mut prefix = String::from_iter(line.timestamp.iter().map(|time| format!("{time} ")));
+        if !self.raw {
+            let node = self.node(line.detail("com.docker.swarm.node.id")).await;
+            let (name, slot) = self.task(line.detail("com.docker.swarm.task.id")).await;
+            prefix +=
+                &self.palette.paint(COLOURS[slot % COLOURS.len()], &format!("{name}@{node} | "));
         }
-        let (stamp, rest) = if self.timestamps { split_word(payload) } else { (&b""[..], payload) };
-        let (details, line) = split_word(rest);
-        let details = String::from_utf8_lossy(details);
-        let detail = |name: &str| {
-            details
-                .split(',')
-                .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
-                .unwrap_or_default()
-                .to_owned()
-        };
-        let node = self.node(&detail("com.docker.swarm.node.id")).await;
-        let task = detail("com.docker.swarm.task.id");
-        let (name, slot) = self.task(&task).await;
-        let tag = format!("{name}@{node} | ");
-        let tag = self.palette.paint(COLOURS[slot % COLOURS.len()], &tag);
-        let stamp = if stamp.is_empty() {
-            String::new()
-        } else {
-            format!("{} ", String::from_utf8_lossy(stamp))
-        };
-        Ok([stamp.as_bytes(), tag.as_bytes(), line].concat())
+        [prefix.as_bytes(), &line.text].concat()
     }
 
     async fn node(&mut self, id: &str) -> String {
@@ -283,14 +275,6 @@ impl<'a> LinePrefixer<'a> {
     }
 }
 
-/// Splits at the first space.
-fn split_word(bytes: &[u8]) -> (&[u8], &[u8]) {
-    match bytes.iter().position(|byte| *byte == b' ') {
-        Some(at) => (&bytes[..at], &bytes[at + 1..]),
-        None => (bytes, b""),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -321,11 +305,5 @@ mod tests {
         assert_eq!(since_time("2026-01-31T12:00:00Z"), Ok("2026-01-31T12:00:00Z".to_owned()));
         assert!(since_time("10m").unwrap().parse::<u64>().is_ok());
         assert!(since_time("yesterday").is_err());
-    }
-
-    #[test]
-    fn words_end_at_the_first_space() {
-        assert_eq!(split_word(b"a b c"), (&b"a"[..], &b"b c"[..]));
-        assert_eq!(split_word(b""), (&b""[..], &b""[..]));
     }
 }

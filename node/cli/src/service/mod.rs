@@ -1,11 +1,14 @@
 //! `shoal service …`: the docker CLI's service commands, for hosts without the docker CLI.
 
+use std::fmt::Display;
+
 use clap::Subcommand;
 use serde_json::Value;
 
 use crate::client::{Client, url_encode};
 use crate::deploy::pull;
 use crate::exit::{Failure, Outcome};
+use crate::interrupt::{self, Interrupted};
 use crate::output::Format;
 
 mod assets;
@@ -16,6 +19,7 @@ mod display;
 pub(crate) mod downtime;
 pub(crate) mod flags;
 mod inspect;
+mod log_lines;
 pub(crate) mod logs;
 mod ls;
 mod ports;
@@ -116,20 +120,33 @@ async fn remove(client: &Client, services: &[String]) -> Outcome {
     .await
 }
 
-/// Runs `act` on every item, continuing after errors, and fails at the end if any item failed.
-pub(crate) async fn try_each<T>(items: &[T], act: impl AsyncFn(&T) -> Outcome) -> Outcome {
+/// Runs `act` on every item, continuing after errors, and fails at the end if any item failed. A signal ends the list.
+pub(crate) async fn try_each<T: Display>(items: &[T], act: impl AsyncFn(&T) -> Outcome) -> Outcome {
+    let (mut done, mut unfinished, mut not_begun) = (Vec::new(), Vec::new(), Vec::new());
     let mut failed: Option<Failure> = None;
     for item in items {
-        if let Err(failure) = act(item).await {
+        if interrupt::check().is_err() {
+            not_begun.push(item.to_string());
+        } else if let Err(failure) = act(item).await {
+            unfinished.push(item.to_string());
             failed = Some(match failed {
                 None => failure,
-                Some(before) => {
-                    Failure::new(before.code, format!("{}\n{}", before.message, failure.message))
-                }
+                Some(before) => before.with_state(failure.message),
             });
+        } else {
+            done.push(item.to_string());
         }
     }
-    failed.map_or(Ok(()), Err)
+    if interrupt::check().is_ok() || done.len() == items.len() {
+        return failed.map_or(Ok(()), Err);
+    }
+    let mut failure = failed.unwrap_or_else(|| Interrupted.into());
+    for (title, names) in [("Done", done), ("Not finished", unfinished), ("Not begun", not_begun)] {
+        if !names.is_empty() {
+            failure = failure.with_state(format!("{title}: {}", names.join(", ")));
+        }
+    }
+    Err(failure)
 }
 
 #[derive(clap::Args, Clone, Copy, Debug, Default)]

@@ -13,7 +13,8 @@ use super::state::{Action, LogLine, State};
 use super::usage::Sort;
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::session::{RawMode, terminated};
+use crate::interrupt;
+use crate::session::RawMode;
 
 /// Switches to the alternate screen, hides the cursor, and turns off wrapping, which wide characters would trigger.
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
@@ -34,12 +35,7 @@ impl Drop for AlternateScreen {
 pub(super) async fn run(client: &Client, first: Load, sort: Sort) -> Outcome {
     let mut resized = signal(SignalKind::window_change())
         .map_err(|error| Failure::failed(format!("cannot watch the terminal's size: {error}")))?;
-    let stopped = async {
-        tokio::select! {
-            () = terminated() => {}
-            _ = tokio::signal::ctrl_c() => {}
-        }
-    };
+    let stopped = interrupt::run_until_stopped(std::future::pending());
     tokio::pin!(stopped);
     let _raw_mode = RawMode::enter();
     let _screen = AlternateScreen;
@@ -60,7 +56,7 @@ pub(super) async fn run(client: &Client, first: Load, sort: Sort) -> Outcome {
         }
         draw(&render::screen(&state, width.into(), height.into()), width.into())?;
         tokio::select! {
-            () = &mut stopped => return Ok(()),
+            outcome = &mut stopped => return outcome,
             _ = resized.recv() => {}
             Some(sample) = samples.recv() => match sample {
                 Ok((usage, down)) => (state.usage, state.down, state.error) = (Some(usage), down, None),

@@ -4,9 +4,12 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use http_body_util::{BodyExt, Empty, StreamBody};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use http_body_util::{BodyStream, Empty, StreamBody};
 use hyper::body::Frame;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
@@ -14,13 +17,13 @@ use shoal_api::v1::ConflictCopy;
 use shoal_model::units::format_size;
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use super::action_path;
 use super::progress::Progress;
-use crate::client::{Client, ClientError, RequestBody};
-use crate::exit::{Failure, Outcome};
+use crate::client::{BoxError, Client, ClientError, RequestBody, next_chunk};
+use crate::exit::{Code, Failure, Outcome};
+use crate::interrupt;
 use crate::json::text;
 use crate::operation::{Ending, Operation, Tracker};
 use crate::output::{note, print_line, short_id};
@@ -53,10 +56,6 @@ impl Output {
         Ok(Self { file: file.into(), rename: Some((temporary, target)) })
     }
 
-    pub(crate) fn has_temporary(&self) -> bool {
-        self.rename.is_some()
-    }
-
     pub(crate) async fn finish(mut self) -> io::Result<()> {
         self.file.flush().await?;
         if self.file.metadata().await?.is_file() {
@@ -87,7 +86,6 @@ pub(super) async fn export(
     let progress = Progress::default();
     progress.phase(format!("taking a snapshot of {volume}"), None);
     let mut output = Output::open(path).map_err(unwritable)?;
-    let has_temporary = output.has_temporary();
     let work = async {
         let separator = if from.is_some() { '&' } else { '?' };
         let url = format!("{}{separator}error_trailer=true", action_path(volume, "export", from));
@@ -100,25 +98,14 @@ pub(super) async fn export(
         progress.phase(format!("exporting {volume} from {host}"), total);
         let incomplete =
             |reason: String| Failure::failed(format!("the archive is incomplete: {reason}"));
-        while let Some(frame) = body.frame().await {
-            let frame =
-                frame.map_err(|_| incomplete("lost the connection to the node".to_owned()))?;
-            if let Some(error) =
-                frame.trailers_ref().and_then(|trailers| trailers.get("shoal-error"))
-            {
-                return Err(incomplete(header_text(error)));
-            }
-            if let Some(data) = frame.data_ref() {
-                output.file.write_all(data).await.map_err(unwritable)?;
-                progress.add(data.len());
-            }
+        while let Some(data) = next_chunk(&mut body).await.map_err(incomplete)? {
+            output.file.write_all(&data).await.map_err(unwritable)?;
+            progress.add(data.len());
         }
         output.finish().await.map_err(unwritable)?;
         Ok(host)
     };
-    let work = Box::pin(work);
-    let work = async { if has_temporary { until_interrupted(work).await } else { work.await } };
-    let host = progress.show_during(quiet, work).await?;
+    let host = progress.show_during(quiet, until_interrupted(Box::pin(work))).await?;
     if !quiet {
         note(format!("exported {volume} from {host}: {}", format_size(progress.bytes())));
     }
@@ -129,19 +116,12 @@ fn header_text(value: &HeaderValue) -> String {
     String::from_utf8_lossy(value.as_bytes()).into_owned()
 }
 
-/// Turns SIGINT and SIGTERM into a failure, so that the temporary file is removed.
+/// Ends a download at a signal, which removes its temporary file.
 pub(crate) async fn until_interrupted<T>(
     work: impl Future<Output = Result<T, Failure>>,
 ) -> Result<T, Failure> {
-    let handle = |kind| signal(kind).map_err(|error| Failure::failed(error.to_string()));
-    let (mut interrupt, mut terminate) =
-        (handle(SignalKind::interrupt())?, handle(SignalKind::terminate())?);
-    tokio::select! {
-        result = work => return result,
-        _ = interrupt.recv() => {}
-        _ = terminate.recv() => {}
-    }
-    Err(Failure::failed("interrupted: the archive is incomplete"))
+    let result = interrupt::cancellable(work).await;
+    result.unwrap_or_else(|_| Err(Failure::failed("interrupted: the archive is incomplete")))
 }
 
 pub(super) async fn import(
@@ -181,14 +161,14 @@ pub(super) async fn import(
             let _ = chunks.blocking_send(Err(kind.into()));
         }
     });
-    let body =
-        StreamBody::new(futures_util::stream::poll_fn(move |context| queue.poll_recv(context)));
+    let body = StreamBody::new(stream::poll_fn(move |context| queue.poll_recv(context)));
     let work = Box::pin(upload(client, volume, node, body));
     let (result, read_error) = (progress.show_during(quiet, work).await, read_error.try_recv());
     let ending = match &result {
         Ok(_) => Ending::Finished,
         Err(
             ClientError::Interrupted(_)
+            | ClientError::Abandoned
             | ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, .. },
         ) if read_error.is_err() => Ending::Unfinished,
         Err(_) => Ending::Unchanged,
@@ -228,7 +208,12 @@ pub(crate) async fn upload(
     let list_copies = || client.get_as::<Vec<ConflictCopy>>("/shoal/v1/conflict-copies");
     let before = list_copies().await;
     let url = action_path(volume, "import", node);
-    let response = Client::json(client.transfer(Method::POST, &url, archive).await?).await?;
+    let is_aborted = Arc::new(AtomicBool::new(false));
+    let archive = abort_at_signal(archive, Arc::clone(&is_aborted));
+    let response = client.transfer(Method::POST, &url, archive).await.map_err(|error| {
+        if is_aborted.load(Ordering::SeqCst) { ClientError::Cancelled } else { error }
+    });
+    let response = Client::json(response?).await?;
     let warnings = response["warnings"].as_array().into_iter().flatten();
     let mut notes = Vec::from_iter(warnings.map(|warning| format!("warning: {}", text(warning))));
     // The import has succeeded even if this hint cannot be given.
@@ -247,6 +232,19 @@ pub(crate) async fn upload(
         }
     }
     Ok(Import { host: text(&response["host"]).to_owned(), notes })
+}
+
+/// An error in the body aborts the request, so the node discards what it has received. Ctrl-C also ends the program that writes
+/// the archive into a pipe, so the end of the input must not pass for the end of the archive.
+fn abort_at_signal(archive: impl RequestBody, is_aborted: Arc<AtomicBool>) -> impl RequestBody {
+    let abort = stream::once(async move {
+        interrupt::signal()?;
+        is_aborted.store(true, Ordering::SeqCst);
+        Some(Err(BoxError::from("interrupted")))
+    });
+    let frames = BodyStream::new(archive).map_err(Into::<BoxError>::into);
+    let frames = frames.take_until(interrupt::received());
+    StreamBody::new(frames.chain(abort.filter_map(std::future::ready)))
 }
 
 fn read_chunks(
@@ -273,6 +271,9 @@ pub(crate) fn restore_failure(error: ClientError) -> Failure {
         ClientError::Interrupted(reason) => Failure::failed(format!(
             "lost the connection to the node ({reason}). The volume has either its previous or the new data: check `shoal volume ls --conflicts`, or run the command again"
         )),
+        ClientError::Cancelled => {
+            Failure::new(Code::Interrupted, "interrupted; the volume is unchanged")
+        }
         error => error.into(),
     }
 }

@@ -1,6 +1,7 @@
 //! Finds volumes on all hosts and deletes them, for `shoal down --volumes` and `shoal volume rm --data`.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Duration;
 
 use hyper::StatusCode;
@@ -10,7 +11,7 @@ use shoal_model::units::format_size;
 use tokio::time::Instant;
 
 use crate::client::{Client, ClientError, url_encode};
-use crate::exit::{Failure, Outcome};
+use crate::exit::{Code, Failure, Outcome};
 use crate::json::{items, service_spec};
 use crate::output::{note, print_line};
 use crate::prompt;
@@ -180,6 +181,12 @@ async fn wait_until_gone(
     }
 }
 
+impl fmt::Display for FoundVolume {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "volume {}", self.name)
+    }
+}
+
 impl FoundVolume {
     fn describe(&self) -> String {
         let place = match &self.replicated {
@@ -219,7 +226,7 @@ impl FoundVolume {
                 .collect(),
         };
         let deadline = Instant::now() + IN_USE_TIMEOUT;
-        for path in paths {
+        for (deleted, path) in paths.into_iter().enumerate() {
             loop {
                 match client.exchange(hyper::Method::DELETE, &path, None).await {
                     Err(ClientError::Refused { status: StatusCode::CONFLICT, .. })
@@ -228,10 +235,17 @@ impl FoundVolume {
                         tokio::time::sleep(RETRY_INTERVAL).await;
                     }
                     Err(error) => {
-                        return Err(Failure::failed(format!(
-                            "cannot delete volume {}: {error}",
-                            self.name
-                        )));
+                        let is_cancelled = error == ClientError::Cancelled;
+                        let code = if is_cancelled { Code::Interrupted } else { Code::Failed };
+                        let mut message = format!("cannot delete {self}: {error}");
+                        if deleted > 0 {
+                            let hosts = self.hosts[..deleted].iter().map(|(_, name)| name.as_str());
+                            message += &format!(
+                                ". It is already deleted on {}",
+                                Vec::from_iter(hosts).join(", ")
+                            );
+                        }
+                        return Err(Failure::new(code, message));
                     }
                     Ok(_) => break,
                 }

@@ -19,15 +19,21 @@ version*) echo "${VERSION:-2.30.0}" ;;
 *) printf %s "$PROJECT" ;;
 esac"#;
 
+pub(crate) fn command(server: &Server, line: &str, project: &Value) -> Command {
+    let mut command = command_without_host(server, project);
+    command.arg("--host").arg(&server.socket).args(words(line));
+    command
+}
+
 /// `docker` is a link to the shell, so `docker compose` runs the file `compose`.
-fn command(server: &Server, line: &str, project: &Value) -> Command {
+pub(crate) fn command_without_host(server: &Server, project: &Value) -> Command {
     let dir = server.dir();
     if !dir.join("compose").exists() {
         fs::write(dir.join("compose"), COMPOSE).unwrap();
         std::os::unix::fs::symlink("/bin/sh", dir.join("docker")).unwrap();
     }
     let mut command = Command::new(env!("CARGO_BIN_EXE_shoal"));
-    command.arg("--host").arg(&server.socket).args(words(line)).current_dir(dir);
+    command.current_dir(dir);
     command.env("PATH", dir).env("DOCKER_CONFIG", dir).env("PROJECT", project.to_string());
     command
 }

@@ -135,7 +135,7 @@ async fn an_interrupted_pull_begins_no_further_update() {
     });
     kill(Pid::from_raw(pull.id().unwrap().try_into().unwrap()), Signal::SIGINT).unwrap();
     let error = String::from_utf8(pull.wait_with_output().await.unwrap().stderr).unwrap();
-    assert!(error.contains("b was not changed"), "{error}");
+    assert!(error.ends_with("Not finished: a\nNot begun: b\n"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

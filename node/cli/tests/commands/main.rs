@@ -15,6 +15,7 @@ mod events;
 mod failures;
 mod import;
 mod inputs;
+mod interruptions;
 mod joining;
 mod notify;
 mod pools;

@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use crate::harness::{Cluster, TestNode};
 
 /// Longer than any command takes on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) struct Server {
     pub(crate) node: Arc<TestNode>,
@@ -53,7 +53,10 @@ impl Server {
         Self::start_with(Cluster::of_one(), |dir| Some(dir.join("engine.sock"))).await
     }
 
-    async fn start_with(cluster: Cluster, engine: impl FnOnce(&Path) -> Option<PathBuf>) -> Self {
+    pub(crate) async fn start_with(
+        cluster: Cluster,
+        engine: impl FnOnce(&Path) -> Option<PathBuf>,
+    ) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("docker.sock");
         let node = TestNode::start(cluster, engine(dir.path()));

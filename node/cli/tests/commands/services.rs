@@ -168,7 +168,7 @@ async fn logs_are_tagged_with_replica_and_host() {
     let host = server.cluster().task("web.2").node.unwrap();
     server.node.calls().unresponsive.push(host);
     let partly = server.run(&["service", "logs", "web"]).await;
-    assert_eq!(partly.code, 0);
+    assert!(partly.code == 1 && partly.err.contains("log of web is incomplete"), "{partly:?}");
     assert!(
         partly
             .err

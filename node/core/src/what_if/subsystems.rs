@@ -33,6 +33,7 @@ impl Subsystem {
             // They depend on no particular host.
             Self::Routes
             | Self::Networks
+            | Self::ClientLeases
             | Self::Operations
             | Self::Releases
             | Self::Notifications

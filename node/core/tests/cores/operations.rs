@@ -1,10 +1,12 @@
 //! The records of clients' operations: what `shoal status` says after an interruption, and how each report ends.
 
+use membership::id::NodeId;
 use serde_json::json;
 use shoal_core::query::outages::OutageKind;
-use shoal_model::io::command::Command;
+use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::io::notifications::AlertKind;
 use shoal_model::io::operations::{Ending, LEASE, Operation, OperationChange};
+use shoal_model::spec::one_off::NODE_LABEL;
 
 use crate::backups::{add_target, database};
 use crate::harness::now;
@@ -164,4 +166,31 @@ fn an_upgrade_waits_for_an_operation_only_while_its_command_runs() {
     let work = |at| host.node.work_in_progress(host.node.snapshot().me, now(at).wall);
     assert_eq!(work(host.at), ["the restore is in progress"]);
     assert!(work(host.at + LEASE.0).is_empty());
+}
+
+#[test]
+fn a_drain_waits_for_an_operation_only_while_its_command_runs() {
+    let mut host = host_during_restore();
+    let waits = |host: &Host| {
+        let pending = host.node.pending(Maintenance::Drain(host.node.snapshot().me));
+        pending.concat().contains("the restore is in progress")
+    };
+    host.drain();
+    assert!(waits(&host));
+    assert!(end(&mut host, "first", Ending::Finished));
+    assert!(!waits(&host));
+}
+
+#[test]
+fn a_one_off_container_is_work_of_its_own_host_and_of_its_clients() {
+    let (client_node, other) = (NodeId(77), NodeId(78));
+    let host = Host::new(&json!({
+        "Name": "web-run-1",
+        "Labels": { NODE_LABEL: client_node.to_string() },
+        "Mode": { "ReplicatedJob": {} },
+        "TaskTemplate": { "ContainerSpec": { "Image": "x" } },
+    }));
+    let work = |node| host.node.work_in_progress(node, now(host.at).wall).concat();
+    let running = "the one-off container web-run-1 is in progress";
+    assert_eq!([host.node.snapshot().me, client_node, other].map(work), [running, running, ""]);
 }

@@ -52,6 +52,7 @@ pub(super) async fn respond(
         return Err(ApiError::new(StatusCode::NOT_FOUND, text));
     }
     let (out, receiver) = mpsc::channel(QUEUE);
+    let response = stream_response(receiver, false, &request);
     spawn_task(async move {
         let _permit = permit;
         for (task, holders) in tasks {
@@ -62,7 +63,7 @@ pub(super) async fn respond(
             }
         }
     });
-    Ok(stream_response(receiver, false))
+    Ok(response)
 }
 
 async fn render(
@@ -74,7 +75,10 @@ async fn render(
 ) -> Vec<Bytes> {
     let output = api.backend.saved_output(task.id, holders).await;
     let remark = match &output {
-        None => " (its log cannot be read)",
+        None => {
+            request.reported.is_first(task.node);
+            " (its log cannot be read)"
+        }
         Some(output) if output.0.iter().any(|log| log.is_truncated) => " (only the last lines)",
         Some(_) => "",
     };

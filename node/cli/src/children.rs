@@ -1,0 +1,77 @@
+//! Ends the child processes of an interrupted command, such as a build.
+//!
+//! A signal from `kill` or from a CI runner reaches only the command itself. The children are found in `/proc`, so that this covers
+//! every program that a command starts, and the programs that these start.
+
+use std::fs;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use shoal_system::lock::locked;
+
+/// The time between SIGTERM and SIGKILL.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+static SPARED: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
+
+/// Spares the children that the process was started with. In `shoal volume export db > >(gzip)`, bash makes `gzip` one.
+pub(crate) fn spare_existing() {
+    locked(&SPARED).extend(children_of(Pid::this()));
+}
+
+/// Spares a child that an interrupted command still needs, and that its owner ends.
+pub(crate) fn spare(child: &std::process::Child) {
+    locked(&SPARED).push(Pid::from_raw(child.id() as i32));
+}
+
+/// Returns when the descendants have exited or were killed.
+pub(crate) fn stop_all() {
+    // The lock also keeps the process from exiting while another thread is between the two signals.
+    let spared = locked(&SPARED);
+    let (mut unvisited, mut running) = (children_of(Pid::this()), Vec::new());
+    unvisited.retain(|child| !spared.contains(child));
+    while let Some(process) = unvisited.pop() {
+        unvisited.extend(children_of(process));
+        running.push(process);
+    }
+    // A signal fails only if its process has exited, or belongs to another user.
+    for &process in &running {
+        let is_deaf = ignores(process, Signal::SIGTERM);
+        let _ = kill(process, if is_deaf { Signal::SIGKILL } else { Signal::SIGTERM });
+    }
+    let deadline = Instant::now() + STOP_TIMEOUT;
+    while !running.is_empty() && Instant::now() < deadline {
+        std::thread::sleep(POLL_INTERVAL);
+        running.retain(|process| is_running(*process));
+    }
+    for process in running {
+        let _ = kill(process, Signal::SIGKILL);
+    }
+}
+
+pub(crate) fn ignores(process: Pid, signal: Signal) -> bool {
+    let mask = read_status(process, "SigIgn:").and_then(|mask| u64::from_str_radix(&mask, 16).ok());
+    mask.is_some_and(|mask| mask & (1 << (signal as i32 - 1)) != 0)
+}
+
+fn is_running(process: Pid) -> bool {
+    read_status(process, "State:").is_some_and(|state| !state.starts_with(['Z', 'X']))
+}
+
+fn read_status(process: Pid, key: &str) -> Option<String> {
+    let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    status.lines().find_map(|line| Some(line.strip_prefix(key)?.trim().to_owned()))
+}
+
+fn children_of(process: Pid) -> Vec<Pid> {
+    let mut children = Vec::new();
+    for thread in fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten() {
+        let list = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
+        let ids = list.split_whitespace().filter_map(|id| id.parse().ok());
+        children.extend(ids.map(Pid::from_raw));
+    }
+    children
+}

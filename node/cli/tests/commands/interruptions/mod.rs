@@ -1,0 +1,297 @@
+//! Sends signals to every command that deletes or replaces something, and cuts the connections of every command that streams, at each
+//! of their requests. `commands.txt` is the table.
+
+mod nodes;
+mod processes;
+mod proxy;
+mod stand_ins;
+
+use std::cell::Cell;
+use std::fs;
+use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
+use std::process::Stdio;
+
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
+use shoal_model::io::command::Command as CoreCommand;
+use tokio::process::Command;
+
+use self::nodes::Cores;
+use self::proxy::{Exchange, Fault, Proxy, Upstream};
+use crate::deploy;
+use crate::real_node::RealNode;
+use crate::run::{TIMEOUT, words};
+
+/// The parts of the requests that may follow a signal: those that undo or record something. The first column limits them to a command.
+const CLEANUP: [(&str, &str); 8] = [
+    ("", "/releases/"),
+    ("", "/end"),
+    ("", "/renew"),
+    ("deploy", "rollback=previous"),
+    ("rollback", "rollback=previous"),
+    ("run", "DELETE /services/a-run-"),
+    ("service pull", "POST /configs/create"),
+    ("service pull", "rollback=previous"),
+];
+
+struct Row {
+    effect: &'static str,
+    node: &'static str,
+    line: &'static str,
+}
+
+fn rows() -> impl Iterator<Item = Row> {
+    let lines = include_str!("commands.txt").lines();
+    lines.filter(|line| !line.starts_with('#') && !line.starts_with("other")).filter_map(|line| {
+        let (effect, rest) = line.split_once(' ')?;
+        let (node, line) = rest.split_once(' ')?;
+        Some(Row { effect, node, line })
+    })
+}
+
+/// One run of a command.
+struct Run {
+    /// As a shell would show it.
+    code: i32,
+    err: String,
+    /// Standard output, or the file `output`.
+    data: Vec<u8>,
+    exchanges: Vec<Exchange>,
+}
+
+impl Run {
+    async fn execute(
+        mut command: Command,
+        dir: &Path,
+        upstream: Upstream,
+        fault: Option<(usize, Fault)>,
+    ) -> Self {
+        let (socket, file) = (dir.join("proxy.sock"), dir.join("output"));
+        let proxy = Proxy::start(&socket, upstream, fault);
+        command.env("SHOAL_HOST", format!("unix://{}", socket.display())).current_dir(dir);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let child = command.kill_on_drop(true).spawn().unwrap();
+        proxy.command.set(Pid::from_raw(child.id().unwrap().try_into().unwrap())).unwrap();
+        let output = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await;
+        let output = output
+            .unwrap_or_else(|_| panic!("{:?} hangs: {fault:?}", command.as_std().get_args()))
+            .unwrap();
+        Proxy::stop(&socket);
+        let data = fs::read(&file).unwrap_or(output.stdout);
+        let _ = fs::remove_file(file);
+        Self {
+            code: output.status.code().unwrap_or_else(|| 128 + output.status.signal().unwrap()),
+            err: String::from_utf8_lossy(&output.stderr).into_owned(),
+            data,
+            exchanges: proxy.exchanges.lock().unwrap().clone(),
+        }
+    }
+
+    fn requests(&self) -> Vec<&str> {
+        self.exchanges.iter().map(|exchange| exchange.request.as_str()).collect()
+    }
+
+    fn describe(&self) -> String {
+        format!("exit code {}\n{}{:#?}", self.code, self.err, self.requests())
+    }
+}
+
+thread_local! {
+    /// Cores that the previous run has not changed, and that the next one can therefore use.
+    static UNCHANGED: Cell<Option<Cores>> = const { Cell::new(None) };
+}
+
+/// Runs a command line any number of times from the same state.
+enum Subject<'a> {
+    Cores { setup: &'a [CoreCommand], line: &'a str },
+    Recorded { node: &'a RealNode, line: &'a str, recording: Vec<Exchange> },
+}
+
+impl Subject<'_> {
+    async fn run(&self, fault: Option<(usize, Fault)>) -> Run {
+        match self {
+            Self::Cores { setup, line } => {
+                let cores = match UNCHANGED.take() {
+                    Some(cores) => cores,
+                    None => Cores::start(setup).await,
+                };
+                let mut command =
+                    deploy::command_without_host(&cores.0, &nodes::project("shop", 3));
+                command.args(words(line));
+                let upstream = Upstream::Node(cores.0.socket.clone());
+                let run = Run::execute(command, cores.0.dir(), upstream, fault).await;
+                if cores.0.cluster().commands.is_empty() {
+                    UNCHANGED.set(Some(cores));
+                }
+                run
+            }
+            Self::Recorded { node, line, recording } => {
+                let upstream = Upstream::Recording(recording.clone());
+                Run::execute(node.command(line).into(), &node.path(""), upstream, fault).await
+            }
+        }
+    }
+}
+
+/// Returns the rule that a run has broken after a signal at request `index`.
+fn check_signal(line: &str, index: usize, run: &Run) -> Option<&'static str> {
+    let requests = run.requests();
+    let is_allowed = |request: &&str| {
+        let mut cleanup = CLEANUP.iter().filter(|(command, _)| line.starts_with(command));
+        // A release goes back by storing the earlier spec, but only for a service that it had updated.
+        let is_same_path = |earlier: &&str| earlier.split('?').next() == request.split('?').next();
+        let is_undo =
+            request.ends_with("rollback=spec") && requests[..=index].iter().any(is_same_path);
+        request.starts_with("GET") || is_undo || cleanup.any(|(_, part)| request.contains(part))
+    };
+    let last = |parts: [&str; 2]| {
+        let is_match =
+            |request: &&str| parts.iter().any(|part| format!("{request}$").contains(part));
+        requests.iter().rposition(|request| request.starts_with("POST") && is_match(request))
+    };
+    // It polls while its only change is in progress, and may have ended before the signal.
+    let has_ended = line.starts_with("leave") && run.code == 0;
+    if !requests[index + 1..].iter().all(is_allowed) {
+        Some("it has sent a change after the signal")
+    } else if last(["/releases$", "/operations$"]) > last(["/releases/", "/end$"]) {
+        Some("it has kept its lease")
+    } else if run.code == 0 && !has_ended {
+        Some("it has succeeded")
+    } else if !["interrupted", "stopped waiting"].iter().any(|word| run.err.contains(word))
+        && !has_ended
+    {
+        Some("it has not said that it was interrupted")
+    } else {
+        None
+    }
+}
+
+/// Returns a description of each broken rule.
+async fn inject_faults(row: &Row, subject: &Subject<'_>, baseline: &Run) -> Vec<String> {
+    let line = row.line;
+    if baseline.code != 0 {
+        return vec![format!("{line} fails without a fault: {}", baseline.describe())];
+    }
+    let (mut problems, mut has_noticed_a_cut) = (Vec::new(), false);
+    let requests = baseline.requests();
+    for (index, Exchange { response, .. }) in baseline.exchanges.iter().enumerate() {
+        // Two rounds of a polling loop are enough.
+        if index >= 2
+            && requests[index - 2..index].iter().all(|earlier| *earlier == requests[index])
+        {
+            continue;
+        }
+        for signal in [Signal::SIGINT, Signal::SIGTERM] {
+            let run = subject.run(Some((index, Fault::Signal(signal)))).await;
+            // A command that polls may need fewer requests this time.
+            if index < run.exchanges.len()
+                && let Some(rule) = check_signal(line, index, &run)
+            {
+                problems.push(format!(
+                    "{line}, {signal} at request {index}: {rule}: {}",
+                    run.describe()
+                ));
+            }
+        }
+        if row.effect != "streams" {
+            continue;
+        }
+        let head =
+            response.windows(4).position(|bytes| bytes == b"\r\n\r\n").map_or(0, |at| at + 4);
+        for bytes in [0, head, head.midpoint(response.len())] {
+            let run = subject.run(Some((index, Fault::Cut(bytes)))).await;
+            has_noticed_a_cut |= run.code != 0;
+            let is_partial_file = line.contains("-o output") && !run.data.is_empty();
+            if (run.code == 0 || is_partial_file) && run.data != baseline.data {
+                problems.push(format!(
+                    "{line} hides a cut after {bytes} bytes of response {index}: {}",
+                    run.describe()
+                ));
+            }
+        }
+    }
+    if row.effect == "streams" && !has_noticed_a_cut {
+        problems.push(format!("no cut makes {line} fail"));
+    }
+    problems
+}
+
+async fn test_on_cores(is_selected: fn(&Row) -> bool) {
+    let (setup, mut problems) = (Cores::prepare().await, Vec::new());
+    for row in rows().filter(|row| row.node == "cores" && is_selected(row)) {
+        let subject = Subject::Cores { setup: &setup, line: row.line };
+        problems.extend(inject_faults(&row, &subject, &subject.run(None).await).await);
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n\n"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_change_follows_a_signal() {
+    test_on_cores(|row| row.effect == "changes").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_is_complete_or_its_command_fails() {
+    test_on_cores(|row| row.effect == "streams").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_commands_that_need_a_real_node_follow_the_same_rules() {
+    let (node, mut problems) = (nodes::start_real().await, Vec::new());
+    for row in rows().filter(|row| row.node != "cores") {
+        let line = row.line.replace("MEMBER", &node.gossip.to_string());
+        let line = line.replace("DIR/", &node.path("").to_string_lossy());
+        fs::write(node.path("join.token"), node.ok("token")).unwrap();
+        let empty = (row.node == "empty").then(|| RealNode::new("empty", ""));
+        let upstream = Upstream::Node(empty.as_ref().unwrap_or(&node).path("api.sock"));
+        let baseline =
+            Run::execute(node.command(&line).into(), &node.path(""), upstream, None).await;
+        let recording = baseline.exchanges.clone();
+        let subject = Subject::Recorded { node: &node, line: &line, recording };
+        problems.extend(inject_faults(&row, &subject, &baseline).await);
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n\n"));
+}
+
+/// The run of `line` with a SIGTERM at the first request that contains `part`.
+async fn terminate_at(setup: &[CoreCommand], line: &str, part: &str) -> Run {
+    let subject = Subject::Cores { setup, line };
+    let index =
+        subject.run(None).await.requests().iter().position(|request| request.contains(part));
+    subject.run(Some((index.unwrap(), Fault::Signal(Signal::SIGTERM)))).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_command_says_what_it_has_done() {
+    let setup = Cores::prepare().await;
+    for (line, part, code, report) in [
+        ("service rm a b", "DELETE", 143, "Done: a\nNot begun: b\n"),
+        ("service rm a", "DELETE", 143, "had already done all its work\n"),
+        ("down -p shop -vy", "DELETE /services/", 143, "Services that are left: shop_"),
+        (
+            "stack rm blog shop -vy",
+            "/volumes/blog_data",
+            3,
+            "Not finished: blog\nNot begun: shop\n",
+        ),
+        ("deploy -yd", "&rollback=", 3, "Went back: shop_"),
+    ] {
+        let run = terminate_at(&setup, line, part).await;
+        assert!(run.code == code && run.err.contains(report), "{line}: {}", run.describe());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_one_off_container_outlasts_a_broken_session() {
+    let setup = Cores::prepare().await;
+    let subject = Subject::Cores { setup: &setup, line: "run a migrate" };
+    let baseline = subject.run(None).await;
+    assert_eq!(baseline.data, b"one\ntwo\n");
+    let index =
+        baseline.requests().iter().position(|request| request.ends_with("/attach")).unwrap();
+    // Only the end of the output is missing.
+    let bytes = baseline.exchanges[index].response.len() - 4;
+    let run = subject.run(Some((index, Fault::Cut(bytes)))).await;
+    assert!(run.code == 1 && run.err.contains("itself has exited with 0"), "{}", run.describe());
+}
