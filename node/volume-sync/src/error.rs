@@ -41,6 +41,8 @@ pub enum Error {
         "the volume changes too fast for a consistent snapshot ({attempts} attempts, the last one: {last_failure}): try again when it is less busy, or stop the service"
     )]
     TooBusy { attempts: usize, last_failure: String },
+    #[error("a program that is not one of its containers keeps writing, and cannot be frozen")]
+    UnfrozenWriter,
     #[error("the archive cannot be imported: {0}")]
     Archive(String),
     #[error(transparent)]

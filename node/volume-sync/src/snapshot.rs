@@ -8,7 +8,7 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::{Dirs, Error, FreezeError, Frozen, GroupDifference, Position, Source, Target};
+use crate::{Dirs, Error, FreezeError, Frozen, GroupDifference, Position, Source, Survey, Target};
 
 /// The permitted freeze of each attempt, in milliseconds.
 const FREEZES: [u64; 7] = [500, 500, 500, 1_000, 2_000, 5_000, 5_000];
@@ -67,11 +67,16 @@ pub fn snapshot(
         let mut result = Err(Error::Thawed);
         let frozen = writers.with_frozen(at_most, &mut |frozen| {
             let until = frozen.as_ref().map(|frozen| frozen.since() + at_most);
-            result = last_round(&mut original, &mut copy, frozen, until);
+            result = match frozen {
+                Some(frozen) => frozen_round(&mut original, &mut copy, frozen, until),
+                None => unfrozen_round(data, &mut original, &mut copy),
+            };
         });
         last_failure = match (frozen, result) {
             (Ok(()), Ok(())) => return Ok(()),
-            (Ok(()), Err(error @ (Error::Timeout | Error::Thawed))) => error.to_string(),
+            (Ok(()), Err(error @ (Error::Timeout | Error::Thawed | Error::UnfrozenWriter))) => {
+                error.to_string()
+            }
             (Ok(()), Err(error)) => return Err(error),
             (Err(error @ (FreezeError::Timeout(_) | FreezeError::Gone(_))), _) => error.to_string(),
             (Err(error), _) => return Err(Error::Freeze(error)),
@@ -80,20 +85,42 @@ pub fn snapshot(
     Err(Error::TooBusy { attempts: FREEZES.len(), last_failure })
 }
 
-fn last_round(
+fn frozen_round(
     original: &mut Source,
     copy: &mut Target,
-    frozen: Option<Frozen<'_>>,
+    frozen: Frozen<'_>,
     until: Option<Instant>,
 ) -> Result<(), Error> {
-    if frozen.is_none() {
-        original.distrust_recent();
-    }
-    let write = move |out: &mut dyn Write| match frozen {
-        Some(frozen) => original.frozen_difference(frozen, out, until),
-        None => original.difference(out, None),
-    };
+    let write = move |out: &mut dyn Write| original.frozen_difference(frozen, out, until);
     piped(write, |from| copy.round_within(u64::MAX, from, Position::default())).map(drop)
+}
+
+/// No container runs, but a process of the host may write.
+fn unfrozen_round(data: &[&Path], original: &mut Source, copy: &mut Target) -> Result<(), Error> {
+    require_unchanged(data, || {
+        original.distrust_recent();
+        let source = &mut *original;
+        let round = piped(
+            move |out| source.difference(out, None),
+            |from| copy.round_within(u64::MAX, from, Position::default()),
+        )?;
+        // The copy has applied the round, so a further attempt must continue from it.
+        original.accept(round);
+        Ok(())
+    })
+}
+
+/// What `read` gets without a freeze is of one moment only if nothing changes meanwhile.
+fn require_unchanged(
+    data: &[&Path],
+    read: impl FnOnce() -> Result<(), Error>,
+) -> Result<(), Error> {
+    let fingerprints = |take: fn(&Path) -> Result<Survey, Error>| {
+        Result::<Vec<u64>, Error>::from_iter(data.iter().map(|path| Ok(take(path)?.fingerprint)))
+    };
+    let before = fingerprints(Survey::take_after_sync)?;
+    read()?;
+    if fingerprints(Survey::take)? == before { Ok(()) } else { Err(Error::UnfrozenWriter) }
 }
 
 /// Runs `write` in another thread, and gives its output to `read`.
@@ -112,4 +139,22 @@ pub(crate) fn piped(
             (written, _) => written,
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_during_a_round_without_a_freeze_is_noticed() {
+        let root = tempfile::tempdir().unwrap();
+        let write = |content: &str| std::fs::write(root.path().join("rows"), content).unwrap();
+        write("old");
+        assert!(require_unchanged(&[root.path()], || Ok(())).is_ok());
+        let result = require_unchanged(&[root.path()], || {
+            write("new");
+            Ok(())
+        });
+        assert!(matches!(result, Err(Error::UnfrozenWriter)), "{result:?}");
+    }
 }

@@ -129,6 +129,14 @@ pub(crate) struct Mount {
     pub(crate) writable: bool,
 }
 
+impl Mount {
+    /// Whether it gives write access to any part of a host's directory. A tmpfs has no source.
+    fn can_write(&self, directory: &Path) -> bool {
+        let overlaps = self.source.starts_with(directory) || directory.starts_with(&self.source);
+        self.writable && self.source.is_absolute() && overlaps
+    }
+}
+
 impl Container {
     pub(crate) fn is_running(&self) -> bool {
         matches!(self.state.as_str(), "running" | "paused")
@@ -271,14 +279,12 @@ impl Engine {
         Ok(pids)
     }
 
-    /// Returns the main PIDs of the running tasks that mount a host's directory, or a part of it, read-write. Other containers
-    /// are left out, because shoal's own may be among them.
+    /// Returns the main PIDs of the running tasks that mount a host's directory, a part of it or a parent, read-write. Other
+    /// containers are left out, because shoal's own may be among them.
     pub(crate) async fn directory_writer_pids(&self, directory: &Path) -> Result<Vec<u32>, String> {
         let (real, mut pids) =
             (directory.canonicalize().unwrap_or_else(|_| directory.to_owned()), Vec::new());
-        let writes = |mount: &Mount| {
-            mount.writable && [directory, &real].iter().any(|root| mount.source.starts_with(root))
-        };
+        let writes = |mount: &Mount| mount.can_write(directory) || mount.can_write(&real);
         for task in self.containers("label", label::NODE).await? {
             if task.is_running() && task.mounts.iter().flatten().any(writes) {
                 pids.extend(self.main_pid(&task.id).await?);
@@ -299,4 +305,24 @@ impl Engine {
 fn parse<T: DeserializeOwned>(response: Value) -> Result<T, String> {
     serde_json::from_value(response)
         .map_err(|error| format!("cannot read the engine's response: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_written_through_its_parts_and_its_parents() {
+        for (source, writable, expected) in [
+            ("/srv/db", true, true),
+            ("/srv/db/wal", true, true),
+            ("/srv", true, true),
+            ("/srv", false, false),
+            ("/srv/db2", true, false),
+            ("", true, false),
+        ] {
+            let mount = Mount { name: String::new(), source: source.into(), writable };
+            assert_eq!(mount.can_write(Path::new("/srv/db")), expected, "{source}");
+        }
+    }
 }
