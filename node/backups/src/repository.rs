@@ -109,7 +109,13 @@ impl Repository {
     /// # Errors
     /// The target is unusable, holds no repository, or has another key.
     pub fn open(target: &Target) -> BoxFuture<'_, Result<Self, Error>> {
-        Box::pin(async move { Self::new(target)?.require_existing().await })
+        Box::pin(async move {
+            let repository = Self::new(target)?;
+            if let Some(restic) = repository.storage.restic() {
+                restic.probe_storage().boxed().await?;
+            }
+            repository.require_existing().await
+        })
     }
 
     /// Like [`Self::open`], with a directory in which restic caches indexes and directories. A verification must not use it.

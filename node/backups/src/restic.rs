@@ -131,6 +131,7 @@ impl Restic {
     /// Creates the restic repository unless it exists. Returns whether it did.
     pub(crate) async fn initialise(&self) -> Result<bool, Error> {
         restic_version().await?;
+        self.probe_storage().await?;
         match self.catalog().await.map(drop) {
             Err(Error::NoRepository(_)) => {}
             opened => return opened.map(|()| false),
@@ -150,6 +151,25 @@ impl Restic {
             _ => {}
         }
         self.limit(READ_TIMEOUT, self.run("create", &["init"])).await.map(|_| true)
+    }
+
+    /// Reports a wrong bucket or address, which restic would retry for minutes.
+    pub(crate) async fn probe_storage(&self) -> Result<(), Error> {
+        match &self.launcher.backend {
+            // The built-in client retries this name only briefly. It need not exist.
+            ResticBackend::S3(s3) => {
+                match Storage::new(&Location::S3(s3.clone()))?.get(MARKER).await {
+                    Ok(_) => return Ok(()),
+                    Err(error) if error.to_string().contains("NoSuchBucket") => return Err(error),
+                    // restic may still succeed: some policies deny a request for a missing object.
+                    Err(_) => {}
+                }
+            }
+            ResticBackend::Rest(_) => {}
+            ResticBackend::Directory(_) | ResticBackend::Sftp(_) => return Ok(()),
+        }
+        let process = self.launcher.start("reach", &["--no-lock", "cat", "config"], Input::None);
+        self.limit(READ_TIMEOUT, process.await?.check_reachable()).await
     }
 
     async fn limit<T>(

@@ -23,7 +23,8 @@ use super::process::Input;
 use super::{READ_TIMEOUT, Restic, WRITE_TIMEOUT};
 use crate::cipher::random_bytes;
 use crate::manifest::hash_series;
-use crate::{Error, Repository};
+use crate::storage::Storage;
+use crate::{Error, Repository, Target};
 
 /// restic refreshes a lock every five minutes, and regards it as stale at this age.
 const STALE_AGE: Millis = Millis::from_secs(1_800);
@@ -42,6 +43,8 @@ struct Lock {
     time: String,
     hostname: String,
     pid: i32,
+    #[serde(default)]
+    exclusive: bool,
 }
 
 impl Lock {
@@ -131,6 +134,20 @@ impl Restic {
         Ok(!ids.is_empty())
     }
 
+    /// Names the process whose exclusive lock keeps backups waiting, if there is one.
+    async fn find_exclusive_lock(&self) -> Result<Option<String>, Error> {
+        for id in self.list_ids("locks").await? {
+            // A lock that has just been released or refreshed cannot be read.
+            if let Ok(json) = self.query(&["cat", "lock", &id]).await
+                && let Ok(Lock { exclusive: true, pid, hostname, .. }) =
+                    serde_json::from_slice(&json)
+            {
+                return Ok(Some(format!("PID {pid} on {hostname}")));
+            }
+        }
+        Ok(None)
+    }
+
     /// Runs restic only if an exclusive command of this host has failed or was interrupted.
     async fn remove_own_lock(&self) -> Result<(), Error> {
         if self.read_lock_name().await.is_some() {
@@ -201,6 +218,17 @@ impl Restic {
 }
 
 impl Repository {
+    /// Describes the lock that a backup to a restic repository has to wait for, if there is one.
+    ///
+    /// # Errors
+    /// The target cannot be read.
+    pub async fn describe_lock(target: &Target) -> Result<Option<String>, Error> {
+        let storage = Storage::of_target(target, None)?;
+        let Some(restic) = storage.restic() else { return Ok(None) };
+        let (holder, location) = (restic.find_exclusive_lock().await?, restic.launcher.location());
+        Ok(holder.map(|holder| Error::Locked { location, holder }.to_string()))
+    }
+
     /// Frees the space of a restic repository's deleted backups, about once a day. A running backup postpones that. The
     /// built-in format frees space as it deletes.
     ///
@@ -214,6 +242,10 @@ impl Repository {
         };
         let age = last.map(|last| Millis(now.0.abs_diff(last.0)));
         if restic.is_append_only || age.is_some_and(|age| age < PRUNE_INTERVAL) {
+            // The lock of an interrupted backup blocks no other, but it does block the operator's `restic check`.
+            if let Err(error) = restic.remove_stale_locks().await {
+                tracing::warn!(%error, "cannot remove stale restic locks");
+            }
             return Ok(());
         }
         match (restic.prune().await, age) {

@@ -20,6 +20,7 @@ use shoal_system::task::spawn_task;
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command};
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -39,6 +40,10 @@ const MAX_MESSAGES: usize = 5;
 const EXIT_INCOMPLETE: i32 = 3;
 /// Before version 0.15, restic continues after this, although another host may prune what it has uploaded.
 const LOST_LOCK: &str = "unable to refresh lock";
+/// restic logs this for each failed request that it repeats.
+const RETRY: &str = "retrying after";
+/// A probe gives up after this many of them, which take a few seconds.
+const MAX_PROBE_RETRIES: u32 = 3;
 
 /// Returns the version of this machine's restic.
 ///
@@ -132,10 +137,19 @@ impl Launcher {
         let mut child = command.args(arguments).spawn().map_err(not_started)?;
         let (stdin, stdout, stderr) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let messages = spawn_task(read_messages(stderr));
+        let (log, retries) = watch::channel(Retries::default());
+        let messages = spawn_task(read_messages(stderr, log));
         let launcher = self.clone();
-        let mut process =
-            Process { child: Some(child), stdin, stdout, messages, launcher, action, _ca: ca };
+        let mut process = Process {
+            child: Some(child),
+            stdin,
+            stdout,
+            messages,
+            retries,
+            launcher,
+            action,
+            _ca: ca,
+        };
         if let Input::Bytes(bytes) = input {
             process.write(bytes).await?;
         }
@@ -165,18 +179,21 @@ impl Launcher {
         Ok(command)
     }
 
+    fn redact(&self, text: String) -> String {
+        let secrets = self.backend.secrets().into_iter().chain([self.key.reveal().to_owned()]);
+        let secrets = secrets.filter(|secret| !secret.is_empty());
+        secrets.fold(text, |text, secret| text.replace(&secret, "***"))
+    }
+
     /// Before version 0.17, all fatal errors have the exit code 1, so the messages decide.
     fn classify(&self, action: &'static str, code: Option<i32>, messages: &Messages) -> Error {
-        let mut text = Vec::from_iter(messages.last.iter().map(String::as_str)).join("; ");
+        let text = Vec::from_iter(messages.last.iter().map(String::as_str)).join("; ");
         let says = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));
         let is_absent = says(&["unable to open config file"])
             && says(&["does not exist", "no such file or directory"]);
         let is_locked = says(&["repository is already locked"]);
         let is_wrong_key = says(&["wrong password or no key found"]);
-        let secrets = self.backend.secrets().into_iter().chain([self.key.reveal().to_owned()]);
-        for secret in secrets.filter(|secret| !secret.is_empty()) {
-            text = text.replace(&secret, "***");
-        }
+        let text = self.redact(text);
         match code {
             Some(EXIT_INCOMPLETE) => {
                 self.error(action, format!("restic left something out: {text}"))
@@ -244,12 +261,28 @@ impl Messages {
     }
 }
 
-async fn read_messages(stderr: Option<ChildStderr>) -> Messages {
+/// The failed requests that restic has repeated so far.
+#[derive(Default)]
+struct Retries {
+    count: u32,
+    last_message: String,
+}
+
+async fn read_messages(stderr: Option<ChildStderr>, retries: watch::Sender<Retries>) -> Messages {
     let mut messages = Messages::default();
     let Some(stderr) = stderr else { return messages };
     let mut lines = BufReader::new(stderr).split(b'\n');
     while let Ok(Some(line)) = lines.next_segment().await {
-        messages.push(&String::from_utf8_lossy(&line));
+        let line = String::from_utf8_lossy(&line);
+        messages.push(&line);
+        if let Some(message) = messages.last.back()
+            && line.contains(RETRY)
+        {
+            retries.send_modify(|retries| {
+                retries.count += 1;
+                retries.last_message.clone_from(message);
+            });
+        }
     }
     messages
 }
@@ -260,6 +293,7 @@ pub(crate) struct Process {
     stdin: Option<ChildStdin>,
     pub(super) stdout: Option<ChildStdout>,
     messages: JoinHandle<Messages>,
+    retries: watch::Receiver<Retries>,
     launcher: Launcher,
     action: &'static str,
     _ca: Option<NamedTempFile>,
@@ -281,6 +315,17 @@ impl Process {
             stdout.read_to_end(&mut output).await.map_err(Error::internal)?;
         }
         self.wait().await.map(|()| output)
+    }
+
+    /// Fails only if restic keeps repeating a request. Any other result is left for the next command to report.
+    pub(super) async fn check_reachable(mut self) -> Result<(), Error> {
+        // The sender is dropped when restic exits.
+        match self.retries.wait_for(|retries| retries.count >= MAX_PROBE_RETRIES).await {
+            Ok(retries) => Err(self
+                .launcher
+                .error(self.action, self.launcher.redact(retries.last_message.clone()))),
+            Err(_) => Ok(()),
+        }
     }
 
     async fn wait(&mut self) -> Result<(), Error> {
@@ -348,5 +393,32 @@ mod tests {
             error.to_string(),
             "cannot read restic:rest:http://nas: restic exited with code 1: Get http://ann:***@nas: refused; ***"
         );
+    }
+
+    #[tokio::test]
+    async fn a_probe_reports_the_error_that_restic_keeps_retrying() {
+        let backend = ResticBackend::Directory("/nonexistent".into());
+        let mut launcher =
+            Launcher::new(&backend, &SecretKey::parse(&"k".repeat(32)).unwrap(), None).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        launcher.program = directory.path().join("restic");
+        // A file that this process has written could still be open in the child of another test.
+        let write = r#"printf '#!/bin/sh\neval "$2"\n' >"$0"; chmod +x "$0""#;
+        let written = Command::new("sh").args(["-c", write]).arg(&launcher.program).status();
+        assert!(written.await.unwrap().success());
+        let retry = "echo Stat returned error, retrying after 1s: connection refused >&2";
+        for (script, is_reachable) in [
+            (format!("{retry}; {retry}; {retry}; exec sleep 600"), false),
+            (format!("{retry}; exit 1"), true),
+        ] {
+            let process = launcher.start("reach", &[script], Input::None).await.unwrap();
+            match process.check_reachable().await {
+                Ok(()) => assert!(is_reachable),
+                Err(error) => assert!(
+                    !is_reachable && error.to_string().ends_with("connection refused"),
+                    "{error}"
+                ),
+            }
+        }
     }
 }

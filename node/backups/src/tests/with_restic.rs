@@ -375,8 +375,17 @@ async fn the_lock_of_a_killed_prune_delays_no_restore_and_is_removed_once_it_is_
         "{refused:?}"
     );
 
+    let lock = Repository::describe_lock(&fixture.target).await.unwrap();
+    assert!(lock.unwrap().contains("is locked by PID"));
+
     let age = r#"case "$*" in *"cat lock"*) restic "$@" | sed 's/"time": "..../"time": "2001/'; exit;; esac; exec restic "$@""#;
     fixture.back_up_to(&fixture.open_with(age).await, 2).await.unwrap();
+    assert_eq!(Repository::describe_lock(&fixture.target).await.unwrap(), None);
+
+    // An old lock also goes while nothing waits for it, and no prune is due.
+    fixture.open().await.free_space(Wall(DAY)).await.unwrap();
+    fixture.kill_a_prune();
+    fixture.open_with(age).await.free_space(Wall(DAY)).await.unwrap();
     fixture.run("check");
 }
 
