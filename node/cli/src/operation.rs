@@ -16,6 +16,7 @@ use crate::exit::Failure;
 use crate::interrupt;
 use crate::lease::Lease;
 use crate::output::note;
+use crate::volumes::way_back::Attempt;
 
 const ROOT: &str = "/shoal/v1/operations";
 /// Long enough for the lease of a killed command to expire.
@@ -63,7 +64,10 @@ impl Tracker {
                 note(
                     "`shoal status` will not show an interruption: that needs the role admin, and a node with protocol 18",
                 );
-                Ok(Self { started: StartedOperation { is_repeat: false, stopped }, record: None })
+                Ok(Self {
+                    started: StartedOperation { stopped, ..StartedOperation::default() },
+                    record: None,
+                })
             }
             Err(ClientError::Refused { message, .. }) => {
                 let reason = message.trim_end_matches(". Nothing was changed");
@@ -76,6 +80,12 @@ impl Tracker {
     /// Whether an earlier run was interrupted.
     pub(crate) fn is_repeat(&self) -> bool {
         self.started.is_repeat
+    }
+
+    /// For an operation that replaces volumes.
+    pub(crate) fn attempt(&self) -> Attempt {
+        let earlier_copies = self.started.earlier_copies.clone();
+        if self.is_repeat() { Attempt::Repeated(earlier_copies) } else { Attempt::First }
     }
 
     /// The services to start at the end, including those that an earlier run has left stopped.

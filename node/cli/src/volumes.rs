@@ -4,6 +4,7 @@ pub(crate) mod archive;
 mod conflict_copies;
 pub(crate) mod progress;
 pub(crate) mod removal;
+pub(crate) mod way_back;
 
 use std::path::PathBuf;
 

@@ -28,6 +28,7 @@ pub(crate) async fn begin(api: Api, body: Bytes) -> Result<Json<v1::StartedOpera
     Ok(Json(v1::StartedOperation {
         is_repeat: record.is_repeat,
         stopped: record.operation.stopped,
+        earlier_copies: record.operation.earlier_copies,
     }))
 }
 

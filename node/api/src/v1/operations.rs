@@ -1,6 +1,6 @@
 //! The operations that a client performs in several steps, and the lease that it holds on its work.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -40,5 +40,7 @@ responses! {
         pub is_repeat: bool,
         /// Includes the services that an earlier run has left stopped.
         pub stopped: BTreeMap<String, u64>,
+        /// The ids of the conflict copies from before the first run, if that has recorded them.
+        pub earlier_copies: Option<BTreeSet<String>>,
     }
 }

@@ -12,8 +12,9 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use membership::time::Wall;
 use serde_json::Value;
-use shoal_api::v1::CLUSTER_RESTORE;
+use shoal_api::v1::{CLUSTER_RESTORE, Volume};
 use shoal_backups::{Listing, Manifest, Repository, StreamKind, Target};
+use shoal_compose::data::pinned_host;
 use shoal_core::{RestorePlan, RestoreProgress, hold_for_restore};
 use shoal_model::rfc3339;
 use shoal_model::spec::backup::is_directory;
@@ -25,8 +26,10 @@ use super::source::{self, describe_backup};
 use super::{RestoreFlags, file, restore_volume};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
+use crate::json::{items, service_spec};
 use crate::operation::{Ending, Operation, Tracker};
 use crate::output::{note, print_line};
+use crate::volumes::way_back::Attempt;
 
 /// A volume's backup that is this much older than the newest backup may be from a schedule that has ended.
 const MAX_AGE_DAYS: u64 = 8;
@@ -80,6 +83,23 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
     ))?;
     note("\nThe cluster has a new join token. Join the other hosts with empty data directories.");
     file::print_next_steps(&client.get_as("/shoal/v1/status").await?, &state);
+    print_misplaced_volumes(client).await
+}
+
+/// All volumes are restored on this node, and nothing moves one that has no standby copy.
+async fn print_misplaced_volumes(client: &Client) -> Outcome {
+    let volumes: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
+    for spec in items(&client.get("/services").await?).map(service_spec) {
+        let Some(host) = pinned_host(&spec) else { continue };
+        let names = restore_volume::pinned_volumes(&spec);
+        let misplaced = volumes.iter().filter(|one| names.contains(&one.name) && one.host != host);
+        for Volume { name, host: current, .. } in misplaced {
+            note(format!(
+                "  volume {name} is on {current}, but service {} is pinned to {host}. When that host has joined, run `shoal volume restore {name} --stop`",
+                spec.name
+            ));
+        }
+    }
     Ok(())
 }
 
@@ -151,6 +171,13 @@ fn check_backups(listing: &Listing, saved: &RestoreProgress, until: Wall) -> BTr
                 (StreamKind::Dump, _) => note(format!(
                     "dump {name} is not loaded: get it with `shoal backup fetch --dump {name}`"
                 )),
+                (StreamKind::Volume, _)
+                    if is_directory(name) && !saved.pinned_sources.contains(name) =>
+                {
+                    note(format!(
+                        "directory {name} has a backup, but no service lists it any more. If you need it, run `shoal backup fetch {name}`"
+                    ))
+                }
                 (StreamKind::Volume, _) if is_directory(name) => note(format!(
                     "directory {name} is not restored, and its service will stay held: unpack the archive from `shoal backup fetch {name}` on its host, and then run `shoal service resume`"
                 )),
@@ -230,7 +257,7 @@ async fn restore_volumes(
         if crate::interrupt::check().is_err() {
             failed.push(volume);
         } else if let Err(error) =
-            restore_volume::import(client, repository, backup, index, None).await
+            restore_volume::import(client, repository, backup, index, None, Attempt::First).await
         {
             note(error.failure.message);
             failed.push(volume);

@@ -28,6 +28,7 @@ use crate::output::note;
 use crate::service::downtime::{OperationError, count_replicas, run_while_stopped};
 use crate::volumes::archive::{restore_failure, upload};
 use crate::volumes::progress::Progress;
+use crate::volumes::way_back::{self, Attempt};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct VolumeRestoreFlags {
@@ -134,6 +135,9 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
         check_no_one_offs(&specs, &services)?;
         operation.stopped = count_replicas(client, &services).await?;
     }
+    let names =
+        Vec::from_iter(streams.iter().map(|(backup, index)| backup.streams[*index].name.as_str()));
+    operation.earlier_copies = way_back::list_ids(client, &names).await;
     let node = flags.node.clone().or(owner.and_then(pinned_host));
     let tracker = Tracker::begin(client, operation).await?;
     if flags.stop {
@@ -141,7 +145,7 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
             note(format!("{name} is a job or already has 0 replicas, and will not be started"));
         }
     }
-    let imports = import_all(client, &repository, &streams, node.as_deref());
+    let imports = import_all(client, &repository, &streams, node.as_deref(), tracker.attempt());
     Box::pin(run_while_stopped(client, tracker, imports)).await
 }
 
@@ -153,7 +157,7 @@ fn find_owner<'a>(specs: &'a [SubmittedSpec], volume: &str) -> Option<&'a Submit
     })
 }
 
-fn pinned_volumes(spec: &SubmittedSpec) -> BTreeSet<String> {
+pub(super) fn pinned_volumes(spec: &SubmittedSpec) -> BTreeSet<String> {
     let policy = BackupPolicy::parse(spec).unwrap_or_default();
     policy.pinned_sources().filter(|source| !is_directory(source)).cloned().collect()
 }
@@ -258,10 +262,13 @@ async fn import_all(
     repository: &Repository,
     streams: &[(&Manifest, usize)],
     node: Option<&str>,
+    attempt: Attempt,
 ) -> Result<(), OperationError> {
     let mut restored: Vec<&str> = Vec::new();
     for &(backup, index) in streams {
-        if let Err(mut error) = import(client, repository, backup, index, node).await {
+        if let Err(mut error) =
+            import(client, repository, backup, index, node, attempt.clone()).await
+        {
             if !restored.is_empty() {
                 error.is_unchanged = false;
                 error.failure.message += &format!(
@@ -283,6 +290,7 @@ pub(super) async fn import(
     backup: &Manifest,
     index: usize,
     node: Option<&str>,
+    attempt: Attempt,
 ) -> Result<(), OperationError> {
     let (volume, bytes) = (&backup.streams[index].name, backup.streams[index].bytes);
     let progress = Progress::default();
@@ -295,7 +303,7 @@ pub(super) async fn import(
         .inspect_ok(move |chunk| counter.add(chunk.len()))
         .map_ok(Frame::data)
         .map_err(move |error| first_error.get_or_init(|| error).clone());
-    let work = Box::pin(upload(client, volume, node, StreamBody::new(frames)));
+    let work = Box::pin(upload(client, volume, node, attempt, StreamBody::new(frames)));
     let origin = describe_backup(backup);
     let imported =
         progress.show_during(false, work).await.map_err(|error| match read_error.get() {

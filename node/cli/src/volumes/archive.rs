@@ -13,7 +13,6 @@ use http_body_util::{BodyStream, Empty, StreamBody};
 use hyper::body::Frame;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode};
-use shoal_api::v1::ConflictCopy;
 use shoal_model::units::format_size;
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
@@ -21,12 +20,13 @@ use tokio::sync::mpsc;
 
 use super::action_path;
 use super::progress::Progress;
+use super::way_back::{self, Attempt};
 use crate::client::{BoxError, Client, ClientError, RequestBody, next_chunk};
 use crate::exit::{Code, Failure, Outcome};
 use crate::interrupt;
 use crate::json::text;
 use crate::operation::{Ending, Operation, Tracker};
-use crate::output::{note, print_line, short_id};
+use crate::output::{note, print_line};
 
 const CHUNK_BYTES: usize = 128 * 1024;
 /// Maximum number of chunks buffered for sending to the node.
@@ -143,7 +143,9 @@ pub(super) async fn import(
     let file = path.map_or_else(stdin, File::open).map_err(unreadable)?;
     let total =
         file.metadata().ok().filter(|metadata| metadata.is_file()).map(|metadata| metadata.len());
-    let tracker = Tracker::begin(client, describe_import(volume)).await?;
+    let earlier_copies = way_back::list_ids(client, &[volume]).await;
+    let tracker =
+        Tracker::begin(client, Operation { earlier_copies, ..describe_import(volume) }).await?;
     let progress = Progress::default();
     progress.phase(format!("importing {volume}"), total);
 
@@ -162,7 +164,7 @@ pub(super) async fn import(
         }
     });
     let body = StreamBody::new(stream::poll_fn(move |context| queue.poll_recv(context)));
-    let work = Box::pin(upload(client, volume, node, body));
+    let work = Box::pin(upload(client, volume, node, tracker.attempt(), body));
     let (result, read_error) = (progress.show_during(quiet, work).await, read_error.try_recv());
     let ending = match &result {
         Ok(_) => Ending::Finished,
@@ -203,10 +205,10 @@ pub(crate) async fn upload(
     client: &Client,
     volume: &str,
     node: Option<&str>,
+    attempt: Attempt,
     archive: impl RequestBody,
 ) -> Result<Import, ClientError> {
-    let list_copies = || client.get_as::<Vec<ConflictCopy>>("/shoal/v1/conflict-copies");
-    let before = list_copies().await;
+    let before = way_back::list_copies(client).await;
     let url = action_path(volume, "import", node);
     let is_aborted = Arc::new(AtomicBool::new(false));
     let archive = abort_at_signal(archive, Arc::clone(&is_aborted));
@@ -217,19 +219,9 @@ pub(crate) async fn upload(
     let warnings = response["warnings"].as_array().into_iter().flatten();
     let mut notes = Vec::from_iter(warnings.map(|warning| format!("warning: {}", text(warning))));
     // The import has succeeded even if this hint cannot be given.
-    if let (Ok(before), Ok(mut copies)) = (before, list_copies().await) {
-        copies.retain(|copy| copy.volume == volume && before.iter().all(|old| old.id != copy.id));
-        if let [copy] = &copies[..] {
-            notes.push(format!(
-                "the previous data is kept as {} on {}: to go back, run `shoal volume promote {}`",
-                copy.name,
-                copy.host,
-                short_id(&copy.id)
-            ));
-        } else {
-            // Its host may not have recorded the copy yet.
-            notes.push("any previous data is kept: see `shoal volume ls --conflicts`".to_owned());
-        }
+    if let (Ok(before), Ok(mut after)) = (before, way_back::list_copies(client).await) {
+        after.retain(|copy| copy.volume == volume);
+        notes.push(way_back::describe(&attempt, &before, &after));
     }
     Ok(Import { host: text(&response["host"]).to_owned(), notes })
 }

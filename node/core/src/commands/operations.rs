@@ -77,6 +77,7 @@ fn begin(
     if let Some(earlier) = &earlier {
         check_not_running(earlier, wall)?;
         operation.stopped.extend(still_stopped(view, &earlier.operation));
+        operation.earlier_copies.clone_from(&earlier.operation.earlier_copies);
     } else if all.len() >= MAX_OPERATIONS {
         return Err(invalid(format!(
             "the cluster has {MAX_OPERATIONS} unfinished operations: finish or dismiss those that `shoal status` lists"

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::{NodeId, ServiceId};
 use membership::record::{Kind, Record};
 use membership::time::Wall;
+use shoal_model::spec::backup::BackupPolicy;
 
 use crate::commands::holds::{pinned_volumes, view_of};
 use crate::desired::service_records::Hold;
@@ -24,6 +25,8 @@ pub struct RestoreProgress {
     pub pending: BTreeSet<String>,
     /// For each volume that has had a writer or is backed up as pinned data, the volumes of its group, including itself.
     pub groups: BTreeMap<String, BTreeSet<String>>,
+    /// The volumes and directories that services back up as pinned data.
+    pub pinned_sources: BTreeSet<String>,
     /// The members that have not been removed.
     pub members: BTreeSet<NodeId>,
 }
@@ -47,6 +50,8 @@ impl RestoreProgress {
             let local = Vec::from_iter(pinned.iter().flatten().cloned());
             let volumes = volumes.chain(local.clone());
             pinned_groups.extend(pinned);
+            let policy = BackupPolicy::parse(&service.submitted).unwrap_or_default();
+            progress.pinned_sources.extend(policy.pinned_sources().cloned());
             if let Some(Hold::Restore { until, next }) = &service.body.hold {
                 progress.until = Some(*until);
                 if next.is_none() {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use membership::id::NodeId;
 use placement::plan_orphans;
 use shoal_model::slot::{Epoch, Slot, SlotId};
+use shoal_model::spec::backup::BackupPolicy;
 
 use crate::desired::services::Service;
 use crate::env::Env;
@@ -93,6 +94,17 @@ pub(crate) fn pending_reasons(
     reasons
 }
 
+/// A volume of the slot that is backed up as pinned data and has no standby copy, so that nothing brings it to another host. A
+/// restore of the cluster leaves it on the first host.
+fn pinned_volume_of(service: &Service, index: u32) -> Option<&String> {
+    let group = service.group_of(Slot::Index(index))?;
+    if group.terms.iter().any(|term| !term.copies.is_empty()) {
+        return None;
+    }
+    let policy = BackupPolicy::parse(&service.submitted).ok()?;
+    group.volumes.iter().find(|volume| policy.pinned_sources().any(|source| source == *volume))
+}
+
 fn placement_reasons(env: &Env, service: &Service, occupancy: &Occupancy) -> PendingReasons {
     let view = &env.view;
     let planned = Vec::from_iter(occupancy.open().take(MAX_PLANNED).map(|open| open.index));
@@ -121,6 +133,14 @@ fn placement_reasons(env: &Env, service: &Service, occupancy: &Occupancy) -> Pen
                 view.node_name(host)
             );
             reasons.set(index, reason);
+        }
+    }
+    for (index, refusal) in plan.pending.iter().filter(|(_, refusal)| !refusal.data.is_empty()) {
+        if let Some(volume) = pinned_volume_of(service, *index) {
+            let reason = format!(
+                "{refusal}. To restore its latest backup on the host that the service is pinned to, run `shoal volume restore {volume} --stop`"
+            );
+            reasons.set(*index, reason);
         }
     }
     for (index, reason) in view.writer_wait_reasons(service) {

@@ -32,6 +32,7 @@ fn begin(host: &mut Host, run: &str, stopped: &[(&str, u64)]) -> bool {
         remedy: "Repeat it".into(),
         is_outage: false,
         stopped: stopped.iter().map(|(name, count)| ((*name).to_owned(), *count)).collect(),
+        earlier_copies: Some([format!("before the {run} run")].into()),
     };
     send(host, OperationChange::Begin { run: run.into(), operation })
 }
@@ -105,7 +106,9 @@ fn a_repeat_inherits_the_replica_counts_and_only_its_success_ends_the_outage() {
     assert!(end(&mut host, "second", Ending::Unchanged));
     assert!(status(&host).0.contains("db=2"));
     assert!(begin(&mut host, "third", &[]), "a run that has ended holds no lease");
-    assert_eq!(host.node.operation(NAME).unwrap().operation.stopped["db"], 2);
+    let Operation { stopped, earlier_copies, .. } = host.node.operation(NAME).unwrap().operation;
+    assert_eq!(stopped["db"], 2);
+    assert_eq!(earlier_copies, Some(["before the first run".to_owned()].into()));
     assert!(end(&mut host, "third", Ending::Finished));
     assert_eq!(status(&host), Default::default());
 }

@@ -3,7 +3,7 @@
 //!
 //! The client holds a lease on the record and renews it. A record without a lease is an interrupted operation.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use membership::time::{Millis, Wall};
 use serde::{Deserialize, Serialize};
@@ -33,6 +33,9 @@ pub struct Operation {
     /// The services that it scales to 0, with their previous replica counts.
     #[serde(default)]
     pub stopped: BTreeMap<String, u64>,
+    /// If it replaces volumes: the ids of the conflict copies that they had before its first run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_copies: Option<BTreeSet<String>>,
 }
 
 impl Operation {
