@@ -98,7 +98,11 @@ impl From<ClientError> for Failure {
             ClientError::Cancelled | ClientError::Abandoned => Code::Interrupted,
             _ => Code::Failed,
         };
-        Self::new(code, error.to_string())
+        let failure = Self::new(code, error.to_string());
+        match crate::host::describe_source(&failure.message) {
+            Some(source) if code == Code::Unreachable => failure.with_state(source),
+            _ => failure,
+        }
     }
 }
 

@@ -152,7 +152,7 @@ pub(crate) fn remember(address: &str) {
     }
     match read_remembered() {
         Ok(None) => match set_default(address) {
-            Ok(()) => note(format!("Commands without --host now use {address}.")),
+            Ok(()) => note(describe_new_default(address)),
             Err(failure) => note(format!("warning: {failure}")),
         },
         Ok(Some(default)) if default != address && io::stderr().is_terminal() => note(format!(
@@ -160,6 +160,24 @@ pub(crate) fn remember(address: &str) {
         )),
         _ => {}
     }
+}
+
+/// Says that an address was remembered, and whether a variable takes precedence over it.
+pub(crate) fn describe_new_default(address: &str) -> String {
+    let mut variables = ["SHOAL_HOST", "DOCKER_HOST"].into_iter();
+    match variables.find_map(|name| Some((name, variable(name)?))) {
+        Some((name, value)) if value != address => format!(
+            "Remembered {address}, but {name} takes precedence: commands without --host use {value} until you unset it."
+        ),
+        _ => format!("Commands without --host now use {address}."),
+    }
+}
+
+/// Names the variable that has chosen an unreachable address, because the user may have forgotten it.
+pub(crate) fn describe_source(message: &str) -> Option<String> {
+    let mut variables = ["SHOAL_HOST", "DOCKER_HOST"].into_iter();
+    let (name, address) = variables.find_map(|name| Some((name, variable(name)?)))?;
+    message.contains(&address).then(|| format!("That address comes from {name}"))
 }
 
 /// Replaces the remembered address.

@@ -99,7 +99,7 @@ async fn choose_default(address: &str) -> Outcome {
     let client = Client::over_ssh(&["ssh".to_owned()], address)?;
     client.get(WHOAMI).await?;
     host::set_default(&client.address())?;
-    print_line(format!("Commands without --host now use {}.", client.address()))
+    print_line(host::describe_new_default(&client.address()))
 }
 
 async fn redeem(
