@@ -284,6 +284,12 @@ impl TaskStatus {
         self.container.is_some()
     }
 
+    /// Whether it was rejected because its host could not get an image.
+    pub fn lacks_image(&self) -> bool {
+        self.state == TaskState::Rejected
+            && self.error.as_ref().is_some_and(|error| error.starts_with("No such image"))
+    }
+
     /// The source and progress of the image pull, while one is in progress.
     pub fn pull_progress(&self) -> Option<&str> {
         let is_pulling = self.state == TaskState::Preparing && self.message != self.state.name();

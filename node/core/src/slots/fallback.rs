@@ -2,6 +2,9 @@
 //!
 //! An update that is delayed, paused or behind a gate must not spread through crashes, so such a slot keeps the last version
 //! that was fully rolled out. Only a gate holds it unconditionally: otherwise the update may be the fix for the crashes.
+//!
+//! A slot that the update has reached also keeps the old version while the new image is unavailable, for example because the only
+//! host that has it is down.
 
 use shoal_model::slot::{SlotId, TaskState, TaskStatus};
 use shoal_model::spec::controller::Strategy;
@@ -32,7 +35,8 @@ impl Reconciler<'_> {
             Strategy::OnDelete if !is_permitted => return self.awaits_deletion(pass, slot_id),
             _ => {}
         }
-        if is_permitted && !self.is_unproven_surge(pass) {
+        let is_surge = is_permitted && self.is_unproven_surge(pass);
+        if is_permitted && !is_surge && !self.lacks_new_image(pass, slot_id) {
             return false;
         }
         if self.env.view.closed_gate(service).is_some() {
@@ -54,7 +58,7 @@ impl Reconciler<'_> {
         {
             return false;
         }
-        if is_permitted {
+        if is_surge {
             return true;
         }
         // A new slot has no old version, and one that has had the new version is never downgraded.
@@ -63,6 +67,18 @@ impl Reconciler<'_> {
             |task: &TaskStatus| task.template != spec.template && task.state != TaskState::Complete;
         started().max_by_key(|task| task.created).is_some_and(is_old)
             && !started().any(|task| rollout.has_created(task))
+    }
+
+    /// Whether the slot's latest attempt with the new version has ended for lack of its image.
+    fn lacks_new_image(&self, pass: ServicePass, slot_id: SlotId) -> bool {
+        let is_ended_attempt =
+            |task: &&TaskStatus| task.template == pass.spec.template && task.state.is_terminal();
+        pass.service.fallback.is_some()
+            && self
+                .known_tasks(slot_id)
+                .filter(is_ended_attempt)
+                .max_by_key(|task| task.created)
+                .is_some_and(TaskStatus::lacks_image)
     }
 
     /// Whether a Kubernetes workload is updated start-first, and no task of the new version is available yet. A slot that loses
