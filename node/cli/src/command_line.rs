@@ -197,6 +197,13 @@ pub(crate) async fn run(line: Cli) -> Outcome {
     let (selection, context) = (&line.selection, line.selection.context());
     let client = || selection.connect();
     let target = || deploy::Target::connect(selection);
+    let project = deploy::StackFlag::default();
+    // Connects, and replaces the short names of the services of this directory's project.
+    let expand = async |stack: deploy::StackFlag, services: Vec<&mut String>| {
+        let target = target()?;
+        Box::pin(stack.expand_short_names(&target, services)).await?;
+        Ok::<_, Failure>(target.client)
+    };
     match line.command {
         Command::Up(flags) => up::run(*flags).await,
         Command::Demo(flags) => demo::run(flags).await,
@@ -212,7 +219,10 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Login(flags) => login::run(context, &flags).await,
         Command::Kubeconfig(flags) => kubeconfig::run(context, client, &flags).await,
         Command::Whoami(flags) => login::whoami(&client()?, flags.format).await,
-        Command::Events(flags) => crate::events::run(&client()?, &flags).await,
+        Command::Events(mut flags) => {
+            let client = expand(project.read_only(), flags.service.iter_mut().collect()).await?;
+            crate::events::run(&client, &flags).await
+        }
         Command::Jobs(flags) => crate::jobs::list(&client()?, flags.format).await,
         Command::Audit(flags) => audit::run(&client()?, &flags).await,
         Command::Lock(flags) => lock::with_systemd(&flags),
@@ -228,7 +238,10 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Releases(flags) => Box::pin(deploy::history::list(&target()?, &flags)).await,
         Command::Rollback(flags) => Box::pin(deploy::rollback::run(&target()?, &flags)).await,
         Command::Diff(flags) => Box::pin(deploy::diff(&target()?, &flags)).await,
-        Command::Service(command) => service::run(&client()?, command).await,
+        Command::Service(mut command) => {
+            let stack = if command.is_read_only() { project.read_only() } else { project };
+            service::run(&expand(stack, command.services_mut()).await?, command).await
+        }
         Command::Stack(command) => Box::pin(stacks::run(&target()?, command)).await,
         Command::Ps(flags) => stacks::list_tasks(&target()?, &flags).await,
         Command::Logs(flags) => stacks::show_logs(&target()?, &flags).await,
@@ -240,8 +253,14 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Secret(command) => assets::run(&client()?, AssetKind::Secret, command).await,
         Command::Network(command) => networks::run(&client()?, command).await,
         Command::Volume(command) => volumes::run(&client()?, command).await,
-        Command::Plan(flags) => plan::run(&client()?, &flags).await,
-        Command::Explain(flags) => explain::run(&client()?, &flags).await,
+        Command::Plan(mut flags) => {
+            let services = flags.scale.iter_mut().map(|(service, _)| service).collect();
+            plan::run(&expand(project.read_only(), services).await?, &flags).await
+        }
+        Command::Explain(mut flags) => {
+            let client = expand(project.read_only(), vec![&mut flags.target]).await?;
+            explain::run(&client, &flags).await
+        }
         Command::Queue(flags) => sharing::queue(&client()?, flags).await,
         Command::Config(command) => assets::run_for_configs(&client()?, command).await,
         Command::Import(command) => import::run(&client()?, command).await,

@@ -32,7 +32,7 @@ pub(crate) struct EventFlags {
     until: Option<Time>,
     /// Show only the events of this service, which may have been removed
     #[arg(long, value_name = "NAME")]
-    service: Option<String>,
+    pub(crate) service: Option<String>,
     /// Show only the events of this host and its tasks
     #[arg(long, value_name = "NAME")]
     node: Option<String>,

@@ -19,7 +19,7 @@ Examples:
 pub(crate) struct ExplainFlags {
     /// SERVICE.SLOT, a service, or a task id
     #[arg(value_name = "TARGET")]
-    target: String,
+    pub(crate) target: String,
     #[command(flatten)]
     format: FormatFlag,
 }

@@ -66,7 +66,7 @@ pub(crate) struct PlanFlags {
     remove_label: Vec<NodeLabel>,
     /// Assume that a service has this many replicas
     #[arg(long, value_name = "SERVICE=COUNT", value_parser = parse_scale)]
-    scale: Vec<(String, u64)>,
+    pub(crate) scale: Vec<(String, u64)>,
     /// Multiply the load of autoscaled services by this factor, such as 3x
     #[arg(long, value_name = "FACTOR", value_parser = parse_factor)]
     load: Option<f64>,

@@ -90,7 +90,7 @@ pub(crate) async fn run(target: &Target, command: StackCommand) -> Outcome {
     match command {
         StackCommand::Ls(flags) => list(client, flags.format).await,
         StackCommand::Ps { stack, list } => {
-            let stack = StackFlag { project_name: Some(stack) };
+            let stack = StackFlag::named(stack);
             list_tasks(target, &PsFlags { stack, list, services: Vec::new() }).await
         }
         StackCommand::Rm { stacks, removal } => {
@@ -136,18 +136,28 @@ pub(crate) async fn select(
 
 pub(crate) async fn list_tasks(target: &Target, flags: &PsFlags) -> Outcome {
     let (client, list) = (&target.client, &flags.list);
-    let mut stack = flags.stack.clone();
+    let mut stack = flags.stack.read_only();
     if flags.services.is_empty() {
-        stack.project_name = stack.find(target)?;
+        stack.project_name = stack.find(target).await?;
     }
     let mut filter = json!({});
     if stack.project_name.is_some() || !flags.services.is_empty() {
-        let services = select(target, &stack, &flags.services).await?;
+        let mut services = select(target, &stack, &flags.services).await?;
+        services.extend(find_derived(client, &services).await?);
         filter["service"] = services.iter().map(|service| service["ID"].clone()).collect();
     }
     let tasks = client.get(&format!("/tasks?{}", filters(&filter))).await?;
     let tasks = if list.all { tasks } else { current_tasks(&tasks).collect() };
     print_tasks(client, tasks, list.format.format, list.no_trunc, list.quiet).await
+}
+
+/// The predeploy jobs and canaries of services, which have no stack's label.
+async fn find_derived(client: &Client, services: &[Value]) -> Result<Vec<Value>, Failure> {
+    let names = BTreeSet::from_iter(services.iter().map(service_name));
+    let is_derived = |service: &&Value| {
+        service_name(service).rsplit_once('.').is_some_and(|(origin, _)| names.contains(origin))
+    };
+    Ok(items(&client.get("/services").await?).filter(is_derived).cloned().collect())
 }
 
 /// The tasks that should run. A slot without a running task also has its last one that has ended, which says why.
@@ -173,10 +183,10 @@ fn current_tasks(tasks: &Value) -> impl Iterator<Item = Value> {
 pub(crate) async fn show_logs(target: &Target, flags: &StackLogFlags) -> Outcome {
     let mut names = Vec::new();
     for name in &flags.services {
-        names.push(flags.stack.find_service(target, name).await?);
+        names.push(flags.stack.read_only().find_service(target, name).await?);
     }
     if names.is_empty() {
-        let mut services = select(target, &flags.stack, &[]).await?;
+        let mut services = select(target, &flags.stack.read_only(), &[]).await?;
         services.retain(|service| service_spec(service).one_off_origin().is_none());
         names.extend(services.iter().map(|service| service_name(service).to_owned()));
     }

@@ -55,6 +55,23 @@ pub(crate) fn copies<'s>(spec: &'s SubmittedSpec, volume: &str) -> Option<&'s st
     spec.label(&format!("{COPIES}.{volume}")).or(on_volume.map(String::as_str))
 }
 
+pub fn share_port(one: &SubmittedSpec, other: &SubmittedSpec) -> bool {
+    let taken = one.all_ports();
+    let is_taken = |number: i64| taken.iter().any(|port| port.published_port == number);
+    other.all_ports().iter().any(|port| port.published_port != 0 && is_taken(port.published_port))
+}
+
+/// Whether a service that changes from `stored` to `new` takes a port of `removed`, or data that they have not shared so far.
+pub fn needs_place_of(
+    removed: &SubmittedSpec,
+    stored: &SubmittedSpec,
+    new: &SubmittedSpec,
+) -> bool {
+    let already_shared = common_data(removed, stored);
+    share_port(removed, new)
+        || common_data(removed, new).iter().any(|source| !already_shared.contains(source))
+}
+
 /// The named volumes and host directories that the service can write.
 pub fn written_mounts(spec: &SubmittedSpec) -> impl Iterator<Item = &Mount> {
     spec.container().mounts.iter().filter(|mount| {

@@ -64,6 +64,8 @@ pub struct Service {
     /// The keys of the services that must be available first, including indirect dependencies.
     pub dependencies: BTreeSet<String>,
     pub is_built: bool,
+    /// Its `build` section without the tags, or null.
+    pub build: Value,
     pub always_pulls: bool,
     /// The file accepts that a restart deletes its anonymous volumes.
     pub discards_anonymous_volumes: bool,

@@ -21,6 +21,14 @@ impl Service {
         self.spec["Labels"][name] = json!(value);
     }
 
+    /// Whether both run the same code: they name one image, or Compose builds their images from the same definition.
+    pub fn shares_image_with(&self, other: &Self) -> bool {
+        let [own, theirs] = [self, other].map(|service| service.fields().container().image.clone());
+        let [(own_tag, own_digest), (tag, digest)] =
+            [&own, &theirs].map(|image| image.split_once('@').unwrap_or((image, image)));
+        own_tag == tag || own_digest == digest || !self.build.is_null() && self.build == other.build
+    }
+
     pub(crate) fn container(&mut self) -> &mut Value {
         field(&mut self.spec, "TaskTemplate.ContainerSpec")
     }
@@ -46,6 +54,7 @@ impl Translator<'_> {
             name,
             spec,
             is_built: !source["build"].is_null(),
+            build: without_tags(&source["build"]),
             always_pulls: !matches!(policy, "" | "missing" | "if_not_present" | "never" | "build"),
             discards_anonymous_volumes: anonymous == "discard" || anonymous[key] == "discard",
             ..Service::default()
@@ -200,4 +209,12 @@ fn route_to_exposed_port(source: &Value, service: &mut Service) {
             service.spec["Labels"][label] = json!(port.to_string());
         }
     }
+}
+
+fn without_tags(build: &Value) -> Value {
+    let mut build = build.clone();
+    if let Some(fields) = build.as_object_mut() {
+        fields.retain(|name, _| name != "tags");
+    }
+    build
 }

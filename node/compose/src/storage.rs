@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 use shoal_model::spec::backup::{BackupPolicy, PATHS};
 use shoal_model::spec::scale::SCALE_LABEL;
+use shoal_model::spec::volume_policy::VolumePolicy;
 use shoal_model::spec::volumes::{COPIES, is_writable};
 
 use crate::data::{copies, is_remote_device, pin_constraint, pinned_host};
@@ -12,8 +13,7 @@ use crate::translator::Translator;
 use crate::{Service, VolumeScope};
 
 /// The end of the note on each volume that is replicated by default.
-pub const REPLICATION_NOTE: &str =
-    "is replicated if there is a second host; a crash loses its latest writes";
+pub const REPLICATION_NOTE: &str = "is replicated if there is a second host";
 
 impl Translator<'_> {
     pub(crate) fn protect_volumes(&mut self) {
@@ -119,6 +119,11 @@ fn replicate(service: &mut Service, volume: &str) -> Result<(), String> {
         return Err(format!("the replicas of {} cannot share it between hosts", service.key));
     }
     service.spec["Labels"][format!("{COPIES}.{volume}")] = json!("1");
-    service.notes.push(format!("volume {volume} {REPLICATION_NOTE}"));
+    let consequence = if VolumePolicy::parse(&fields).is_ok_and(|policy| policy.waits_for_host) {
+        "after a crash it waits for its host"
+    } else {
+        "a crash loses its latest writes"
+    };
+    service.notes.push(format!("volume {volume} {REPLICATION_NOTE}; {consequence}"));
     Ok(())
 }

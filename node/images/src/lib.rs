@@ -25,6 +25,7 @@ mod pull_once;
 mod pulled;
 mod registry;
 mod removal;
+mod second_copy;
 mod slow_members;
 mod upload;
 

@@ -7,13 +7,14 @@
 
 mod display;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use membership::time::{Instant, Millis};
 use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
 use shoal_model::slot::TaskState;
 
 use crate::step::{Change, Step, Work};
+use crate::timeout::Timeout;
 use crate::verdict::{Failure, Verdict};
 use crate::watch::{CRASH_LOOP_LIMIT, Health, Watch};
 
@@ -22,8 +23,7 @@ const WRITES: [Change; 2] = [Change::Create, Change::Update];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
-    /// How long each service may take.
-    pub timeout: Millis,
+    pub timeout: Timeout,
     /// Store all specs at once, and wait for none.
     pub detach: bool,
     /// The specs are those of an earlier release.
@@ -120,7 +120,7 @@ impl Rollout {
         let entry = |step: Step| {
             let before = progress.iter().find(|service| service.name == step.name).cloned();
             let stage = match step.change {
-                Change::Keep => Stage::Forward(Watch::new(now, step.watch, before.clone())),
+                Change::Keep => Stage::Forward(Watch::new(now, &step, before.clone())),
                 _ => Stage::Waiting,
             };
             Entry { step, stage, before, blocked_since: None }
@@ -144,15 +144,12 @@ impl Rollout {
     pub fn observe(&mut self, now: Instant, progress: Vec<ServiceProgress>) {
         (self.now, self.progress) = (now, BTreeMap::new());
         self.progress.extend(progress.into_iter().map(|service| (service.name.clone(), service)));
-        for Step { name, check, .. } in self.entries.iter().map(|entry| &entry.step) {
-            // While an old task serves, its host does not report the new one.
-            if let (Some(progress), Some(check)) = (self.progress.get_mut(name), check)
-                && progress.state == ProgressState::Converging
-                && ["", TaskState::Starting.name()].contains(&progress.detail.as_str())
-            {
-                progress.detail = format!("waiting for {check}");
-            }
-        }
+        self.name_awaited_checks();
+        let starting = self
+            .entries
+            .iter()
+            .filter(|entry| entry.watch().is_some_and(|watch| watch.health == Health::Starting));
+        let starting = BTreeSet::from_iter(starting.map(|entry| entry.step.name.clone()));
         let Options { timeout, detach, is_rollback, .. } = self.options;
         let has_changes = self.entries.iter().any(|entry| entry.step.change != Change::Keep);
         let mut failures = Vec::new();
@@ -162,7 +159,7 @@ impl Rollout {
             let Entry { step, stage, blocked_since, .. } = &mut self.entries[index];
             let (name, progress) = (&step.name, self.progress.get(&step.name));
             *blocked_since = is_blocked.then(|| blocked_since.unwrap_or(now));
-            if blocked_since.is_some_and(|since| now.since(since) > timeout) {
+            if blocked_since.is_some_and(|since| now.since(since) > timeout.limit()) {
                 failures.push((name.clone(), "its earlier run has not ended in time. If it hangs, `docker kill` its container".to_owned()));
             }
             match stage {
@@ -173,7 +170,10 @@ impl Rollout {
                         && has_changes
                         && progress.is_none_or(|one| one.outdated == 0);
                     let timeout =
-                        if is_bystander { timeout.min(CRASH_LOOP_LIMIT) } else { timeout };
+                        if is_bystander { timeout.at_most(CRASH_LOOP_LIMIT) } else { timeout };
+                    if self.failure.is_none() && !step.after.is_disjoint(&starting) {
+                        watch.wait_for_dependency(now);
+                    }
                     watch.observe(now, progress, timeout, is_rollback);
                     let has_run = progress.is_some_and(|one| one.state == ProgressState::Completed);
                     if has_run && step.change != Change::Keep {
@@ -200,6 +200,23 @@ impl Rollout {
         }
     }
 
+    /// While an old task serves, its host does not report the new one, so an empty detail also stands for a starting task.
+    fn name_awaited_checks(&mut self) {
+        for Step { name, check, .. } in self.entries.iter().map(|entry| &entry.step) {
+            let (Some(progress), Some(check)) = (self.progress.get_mut(name), check) else {
+                continue;
+            };
+            if progress.state == ProgressState::Converging
+                && ["", TaskState::Starting.name()].contains(&progress.detail.as_str())
+            {
+                progress.detail = format!("waiting for {check}");
+                progress.is_starting = true;
+            }
+            // An older node does not report that a task is starting.
+            progress.is_starting |= progress.detail.starts_with("waiting for its startup probe");
+        }
+    }
+
     /// The user gives up. The services go back as after a failure, but nothing else is waited for.
     pub fn interrupt(&mut self) {
         self.is_interrupted = true;
@@ -223,7 +240,6 @@ impl Rollout {
     /// The driver must [report](Self::report) its result before it asks for the next.
     pub fn next_action(&self) -> Option<Action> {
         let name_of = |entry: &Entry| entry.step.name.clone();
-        let find = |change| self.entries.iter().find(|entry| entry.is_waiting_to(&[change]));
         if let Some(failure) = &self.failure {
             if !self.is_failure_recorded {
                 return Some(Action::RecordFailure(failure.summary()));
@@ -234,14 +250,20 @@ impl Rollout {
             let action = if was_rolled_out { Action::Restore } else { Action::Revert };
             return Some(action(name_of(entry)));
         }
-        if let Some(first) = find(Change::RemoveFirst) {
-            return Some(Action::Remove(name_of(first)));
-        }
         let mut entries = self.entries.iter();
         if let Some(due) = entries.find(|entry| self.is_due(entry) && !self.is_blocked(entry)) {
-            return Some(Action::Submit(name_of(due)));
+            let predecessor = self.entries.iter().find(|other| {
+                other.is_waiting_to(&[Change::RemoveFirst])
+                    && other.step.successors.contains(&due.step.name)
+            });
+            return Some(match predecessor {
+                Some(predecessor) => Action::Remove(name_of(predecessor)),
+                None => Action::Submit(name_of(due)),
+            });
         }
-        find(Change::Remove).filter(|_| self.all_work()).map(name_of).map(Action::Remove)
+        let removals = [Change::Remove, Change::RemoveFirst];
+        let removal = self.entries.iter().find(|entry| entry.is_waiting_to(&removals))?;
+        self.all_work().then(|| Action::Remove(name_of(removal)))
     }
 
     pub fn report(&mut self, now: Instant, action: &Action, result: Result<(), WriteError>) {
@@ -258,7 +280,8 @@ impl Rollout {
         let mut no_return = None;
         match action {
             Action::Restore(_) | Action::Revert(_) => {
-                let mut watch = Watch::new(now, Millis::ZERO, progress);
+                let mut watch = Watch::new(now, step, progress);
+                watch.period = Millis::ZERO;
                 if let Err(error) = result {
                     watch.health = Health::Failed(error.message);
                 }
@@ -270,7 +293,7 @@ impl Rollout {
                 no_return = Some(format!("{name} was removed"));
             }
             Action::Submit(_) if may_be_stored => {
-                let mut watch = Watch::new(now, step.watch, progress.clone());
+                let mut watch = Watch::new(now, step, progress.clone());
                 if let Err(error) = &result {
                     // A rollback of a spec that was not stored would go one version too far.
                     watch.health = Health::Replaced(error.message.clone());
@@ -294,15 +317,21 @@ impl Rollout {
     }
 
     fn is_due(&self, entry: &Entry) -> bool {
+        let Step { after, migrations, .. } = &entry.step;
         let is_in_the_way = |other: &Entry| {
+            let (name, watch) = (&other.step.name, other.watch());
             let is_awaited =
                 other.step.change != Change::Keep || other.step.work == Work::Migration;
-            entry.step.after.contains(&other.step.name)
-                && is_awaited
-                && !other.watch().is_some_and(|watch| watch.is_ready() || self.options.detach)
+            let is_ready = watch.is_some_and(|watch| watch.is_ready() || self.options.detach);
+            let has_migrated =
+                other.step.work == Work::Predeploy && watch.is_some_and(|watch| watch.has_migrated);
+            is_awaited
+                && !is_ready
+                && (after.contains(name) || migrations.contains(name) && !has_migrated)
         };
         entry.is_waiting_to(&WRITES)
-            && (entry.step.after.is_empty() || !self.entries.iter().any(is_in_the_way))
+            && (after.is_empty() && migrations.is_empty()
+                || !self.entries.iter().any(is_in_the_way))
     }
 
     /// Storing a spec would kill the job that an interrupted release has left running.
@@ -340,7 +369,9 @@ impl Rollout {
                 && other.step.change == Change::Keep
                 && !other.before.as_ref().is_some_and(ServiceProgress::is_converged)
         });
-        self.no_return.is_none() && !was_broken || is_stalled && can_cancel
+        let is_safe = self.no_return.is_none() && !was_broken;
+        // Cancelling only keeps the old tasks, which are serving anyway.
+        is_safe || is_stalled && can_cancel
     }
 
     /// `None` while there is an action, or something to wait for.

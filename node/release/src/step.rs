@@ -7,38 +7,50 @@ use shoal_model::spec::lifecycle::STARTUP;
 use shoal_model::spec::schedule;
 use shoal_model::spec::schema::SubmittedSpec;
 
+use crate::timeout::StartPeriod;
 use crate::watch::STABLE_TIME;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Step {
     pub name: String,
     pub change: Change,
     pub work: Work,
+    /// Whether the change creates the service or replaces its tasks.
+    pub starts_tasks: bool,
     /// Whether it can write a volume or a directory. Such a service never goes back by itself.
     pub has_data: bool,
     /// The services that must be ready before its spec is stored, if the rollout changes them or they are jobs.
     pub after: BTreeSet<String>,
+    /// The further services whose job or predeploy command must have succeeded before its spec is stored.
+    pub migrations: BTreeSet<String>,
+    /// For [`Change::RemoveFirst`], the services that need its port or its data.
+    pub successors: BTreeSet<String>,
+    pub start_period: StartPeriod,
+    /// The pause between the batches of its update.
+    pub delay: Millis,
     /// How long new tasks must keep running before they count as working.
     pub watch: Millis,
     /// What makes a task ready, as a noun phrase. `None` if it is ready as soon as it runs.
     pub check: Option<String>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Change {
     /// It is only checked, so that repeating a failed deploy does not succeed just because its specs are stored.
+    #[default]
     Keep,
     Create,
     Update,
     /// It is removed once all others work.
     Remove,
-    /// It is removed before any other change, because a successor needs its port or its data.
+    /// It is removed when the first of its successors can start.
     RemoveFirst,
 }
 
 /// The effect of a change beyond the service's own tasks, which decides whether going back is safe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Work {
+    #[default]
     None,
     /// A new version starts on a volume or a directory, and may convert the data.
     OpensData,
@@ -49,7 +61,7 @@ pub enum Work {
 }
 
 impl Step {
-    /// `starts_tasks`: the change creates the service or replaces its tasks. `runs_predeploy`: it starts a predeploy job.
+    /// `runs_predeploy`: the change starts a predeploy job.
     pub fn new(
         spec: &SubmittedSpec,
         change: Change,
@@ -79,10 +91,13 @@ impl Step {
             name: spec.name.clone(),
             change,
             work,
+            starts_tasks,
             has_data,
-            after: BTreeSet::new(),
+            start_period: StartPeriod::of(spec),
+            delay: Millis::from_nanos(spec.update_config.as_ref().map_or(0, |config| config.delay)),
             watch,
             check,
+            ..Self::default()
         }
     }
 }

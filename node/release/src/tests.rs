@@ -9,8 +9,8 @@ use shoal_model::slot::TemplateId;
 use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::{
-    Action, CRASH_LOOP_LIMIT, Change, Failure, Options, Rollout, STABLE_TIME, Step, Verdict, Work,
-    WriteError,
+    Action, CRASH_LOOP_LIMIT, Change, Failure, Options, Rollout, STABLE_TIME, StartPeriod, Step,
+    Timeout, Verdict, Work, WriteError, wait_for_migrations,
 };
 
 const TIMEOUT: Millis = Millis::from_secs(600);
@@ -18,7 +18,8 @@ const TIMEOUT: Millis = Millis::from_secs(600);
 fn step(name: &str, change: Change, work: Work, after: &[&str]) -> Step {
     let after = after.iter().map(|name| (*name).to_owned()).collect();
     let has_data = work == Work::OpensData;
-    Step { name: name.to_owned(), change, work, has_data, after, watch: Millis::ZERO, check: None }
+    let starts_tasks = matches!(change, Change::Create | Change::Update);
+    Step { name: name.to_owned(), change, work, starts_tasks, has_data, after, ..Step::default() }
 }
 
 fn stateless(name: &str, after: &[&str]) -> Step {
@@ -39,6 +40,14 @@ impl Cluster {
     }
 
     fn with(steps: Vec<Step>, edit: impl Fn(&mut ServiceProgress)) -> Self {
+        Self::with_timeout(steps, Timeout::WithoutProgress(TIMEOUT), edit)
+    }
+
+    fn with_timeout(
+        steps: Vec<Step>,
+        timeout: Timeout,
+        edit: impl Fn(&mut ServiceProgress),
+    ) -> Self {
         let mut services = BTreeMap::new();
         for Step { name, .. } in steps.iter().filter(|step| step.change != Change::Create) {
             let (name, state) = (name.clone(), ProgressState::Ready);
@@ -47,8 +56,7 @@ impl Cluster {
             edit(&mut service);
             services.insert(service.name.clone(), service);
         }
-        let options =
-            Options { timeout: TIMEOUT, detach: false, is_rollback: false, may_go_back: true };
+        let options = Options { timeout, detach: false, is_rollback: false, may_go_back: true };
         let rollout =
             Rollout::new(steps, options, Instant(0), services.values().cloned().collect());
         Self { rollout, services, now: Instant(0), refusal: None }
@@ -92,6 +100,10 @@ impl Cluster {
         }
     }
 
+    fn service(&mut self, name: &str) -> &mut ServiceProgress {
+        self.services.get_mut(name).unwrap()
+    }
+
     fn then(&mut self, name: &str, state: ProgressState) -> String {
         self.set(name, state);
         self.pass(Millis(100))
@@ -114,9 +126,8 @@ fn independent_services_roll_out_together_and_others_after_their_dependencies() 
         step("migrate", Change::Update, Work::Migration, &["db"]),
         stateless("proxy", &[]),
         stateless("web", &["db", "migrate"]),
-        step("rival", Change::RemoveFirst, Work::None, &[]),
     ]);
-    assert_eq!(cluster.pass(Millis(0)), "remove rival, submit migrate, submit proxy");
+    assert_eq!(cluster.pass(Millis(0)), "submit migrate, submit proxy");
     assert_eq!(cluster.then("proxy", ProgressState::Ready), "");
     assert_eq!(cluster.then("migrate", ProgressState::Completed), "submit web");
     assert_eq!(cluster.rollout.verdict(), None);
@@ -304,4 +315,157 @@ fn only_a_task_without_a_check_is_watched() {
     );
     assert_eq!(watch(checked.clone(), json!({})), Millis::ZERO);
     assert_eq!(watch(checked, json!({"Monitor": 9_000_000_000_u64})), Millis::from_secs(9));
+}
+
+fn spec_with(container: serde_json::Value) -> SubmittedSpec {
+    SubmittedSpec::of(&json!({"Name": "db", "TaskTemplate": {"ContainerSpec": container}}))
+}
+
+/// A database whose crash recovery may take an hour.
+fn slow_starter(change: Change) -> Step {
+    let check = json!({"Test": ["CMD", "true"], "StartPeriod": 3_600_000_000_000_u64});
+    Step::new(&spec_with(json!({"Healthcheck": check})), change, change != Change::Keep, false)
+}
+
+#[test]
+fn a_task_gets_its_start_period_unless_the_timeout_is_explicit() {
+    let mut cluster = Cluster::new(vec![slow_starter(Change::Create)]);
+    cluster.pass(Millis(0));
+    cluster.pass(Millis(0));
+    cluster.pass(Millis::from_secs(3_599));
+    let (_, text) = &cluster.rollout.describe()[0];
+    assert!(
+        text.ends_with("(waiting for its health check, in its start period of 3600 s)"),
+        "{text}"
+    );
+    cluster.pass(TIMEOUT);
+    assert!(cluster.rollout.describe()[0].1.ends_with("(waiting for its health check)"));
+    assert_eq!(cluster.rollout.verdict(), None);
+    cluster.pass(TIMEOUT);
+    assert!(cluster.failure().reason.contains("without progress"));
+
+    let steps = vec![slow_starter(Change::Create)];
+    let mut cluster = Cluster::with_timeout(steps, Timeout::Total(TIMEOUT), |_| {});
+    cluster.pass(Millis(0));
+    cluster.pass(TIMEOUT);
+    assert!(cluster.failure().reason.starts_with("it is not ready after 600 s: "));
+}
+
+#[test]
+fn a_task_without_a_host_gets_no_start_period() {
+    let mut cluster = Cluster::new(vec![slow_starter(Change::Create)]);
+    cluster.pass(Millis(0));
+    cluster.service("db").detail = "no suitable node".to_owned();
+    cluster.pass(Millis(0));
+    cluster.pass(TIMEOUT);
+    assert!(cluster.failure().reason.ends_with("600 s without progress: no suitable node"));
+}
+
+#[test]
+fn an_unchanged_service_and_its_dependants_get_its_start_period() {
+    let steps = vec![slow_starter(Change::Keep), step("web", Change::Create, Work::None, &["db"])];
+    let mut cluster =
+        Cluster::with(steps, |db| (db.state, db.ready) = (ProgressState::Converging, 0));
+    assert_eq!(cluster.pass(Millis(0)), "submit web");
+    for _ in 0..5 {
+        cluster.pass(TIMEOUT);
+    }
+    cluster.then("db", ProgressState::Ready);
+    cluster.then("web", ProgressState::Ready);
+    assert_eq!(cluster.rollout.verdict(), Some(Verdict::Succeeded));
+}
+
+#[test]
+fn a_startup_probe_is_a_start_period_if_it_has_a_limit() {
+    let length = |failures: &str| {
+        let labels =
+            json!({"shoal.probe.start": "tcp://:80", "shoal.probe.start.failures": failures});
+        StartPeriod::of(&spec_with(json!({"Labels": labels}))).length
+    };
+    assert_eq!(length("200"), Millis::from_secs(200 * (5 + 2)));
+    assert_eq!(length("100000"), Millis::ZERO);
+}
+
+#[test]
+fn only_the_time_without_progress_is_limited() {
+    let mut cluster = Cluster::new(vec![step("web", Change::Create, Work::None, &[])]);
+    cluster.pass(Millis(0));
+    for megabytes in 0..3 {
+        cluster.service("web").downloads = vec![format!("web from h1: {megabytes} of 3 MB")];
+        cluster.pass(TIMEOUT);
+    }
+    for steps in 1..=3 {
+        cluster.service("web").start_steps = steps;
+        cluster.pass(TIMEOUT);
+    }
+    assert_eq!(cluster.rollout.verdict(), None);
+    // A second attempt repeats the steps of the first.
+    cluster.service("web").start_steps = 1;
+    cluster.pass(TIMEOUT);
+    assert_eq!(cluster.failure().reason, "it is not ready after 600 s without progress");
+}
+
+#[test]
+fn a_renamed_service_is_removed_only_when_its_successor_can_start() {
+    let start = || {
+        let successors = ["app".to_owned()].into();
+        let mut cluster = Cluster::new(vec![
+            step("migrate", Change::Create, Work::Migration, &[]),
+            step("app", Change::Create, Work::None, &["migrate"]),
+            Step { successors, ..step("web", Change::RemoveFirst, Work::None, &[]) },
+        ]);
+        assert_eq!(cluster.pass(Millis(0)), "submit migrate");
+        cluster
+    };
+    assert_eq!(start().then("migrate", ProgressState::Completed), "remove web, submit app");
+    let mut cluster = start();
+    assert_eq!(cluster.then("migrate", ProgressState::Failed), "");
+    assert_eq!(cluster.failure().not_deployed, ["app"]);
+}
+
+#[test]
+fn a_service_waits_for_the_migration_in_its_image_unless_that_waits_for_it() {
+    let start = || {
+        let mut steps = vec![
+            stateless("cache", &[]),
+            stateless("api", &["cache"]),
+            step("web", Change::Update, Work::Predeploy, &["api"]),
+            stateless("worker", &[]),
+            stateless("other", &[]),
+        ];
+        wait_for_migrations(&mut steps, |one, _| one != "other");
+        let mut cluster = Cluster::new(steps);
+        assert_eq!(cluster.pass(Millis(0)), "submit cache, submit other");
+        cluster.set("other", ProgressState::Ready);
+        assert_eq!(cluster.then("cache", ProgressState::Ready), "submit api");
+        assert_eq!(cluster.then("api", ProgressState::Ready), "submit web");
+        assert_eq!(cluster.pass(Millis(100)), "");
+        cluster
+    };
+    let mut cluster = start();
+    assert!(
+        cluster.rollout.describe().contains(&("worker", "after the migration of web".to_owned()))
+    );
+    cluster.service("web").has_migrated = true;
+    assert_eq!(cluster.pass(Millis(100)), "submit worker");
+
+    let mut cluster = start();
+    assert_eq!(cluster.then("web", ProgressState::Failed), "restore web");
+    assert_eq!(cluster.failure().not_deployed, ["worker"]);
+}
+
+#[test]
+fn migrations_in_one_image_do_not_wait_for_each_other_in_a_cycle() {
+    let mut steps = vec![
+        step("admin", Change::Update, Work::Predeploy, &[]),
+        step("web", Change::Update, Work::Predeploy, &[]),
+        step("schema", Change::Update, Work::Migration, &[]),
+        step("seed", Change::Update, Work::Migration, &[]),
+    ];
+    wait_for_migrations(&mut steps, |_, _| true);
+    let mut cluster = Cluster::new(steps);
+    assert_eq!(cluster.pass(Millis(0)), "submit schema, submit seed");
+    assert_eq!(cluster.then("schema", ProgressState::Completed), "");
+    assert_eq!(cluster.then("seed", ProgressState::Completed), "submit admin");
+    assert_eq!(cluster.then("admin", ProgressState::Ready), "submit web");
 }

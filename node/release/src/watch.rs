@@ -6,6 +6,9 @@ use membership::time::{Instant, Millis, Wall};
 use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
 use shoal_model::slot::TemplateId;
 
+use crate::step::Step;
+use crate::timeout::{StallTimer, StartPeriod, Timeout};
+
 /// How long tasks may keep failing. Many applications exit until their database has initialised itself.
 pub const CRASH_LOOP_LIMIT: Millis = Millis::from_secs(60);
 /// How long a task without a check must keep running. This is also the default monitor period of an update.
@@ -26,6 +29,13 @@ pub(crate) enum Health {
 pub(crate) struct Watch {
     pub(crate) health: Health,
     pub(crate) period: Millis,
+    /// Its predeploy job has succeeded since the change.
+    pub(crate) has_migrated: bool,
+    start_period: StartPeriod,
+    delay: Millis,
+    stall: StallTimer,
+    /// The number of ready replicas when the tasks that are starting now were first seen, and that time.
+    starting: Option<(u64, Instant)>,
     /// The service before the change.
     before: Option<ServiceProgress>,
     /// The template that was first seen after the change.
@@ -39,10 +49,15 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    pub(crate) fn new(now: Instant, period: Millis, before: Option<ServiceProgress>) -> Self {
+    pub(crate) fn new(now: Instant, step: &Step, before: Option<ServiceProgress>) -> Self {
         Self {
             health: Health::Starting,
-            period,
+            period: step.watch,
+            has_migrated: false,
+            start_period: step.start_period,
+            delay: step.delay,
+            stall: StallTimer::new(now),
+            starting: None,
             before,
             template: None,
             since: now,
@@ -64,19 +79,30 @@ impl Watch {
         self.last_failure.clone()
     }
 
+    /// Says so if its new tasks are in their start period.
+    pub(crate) fn describe_start_period(&self, now: Instant) -> Option<String> {
+        let (_, since) = self.starting?;
+        self.start_period.describe(now.since(since))
+    }
+
+    /// Its tasks cannot start before those of another service, which has its own time limit.
+    pub(crate) fn wait_for_dependency(&mut self, now: Instant) {
+        self.stall.restart(now);
+    }
+
     /// A failure is final. `is_rollback`: the change itself is a rollback.
     pub(crate) fn observe(
         &mut self,
         now: Instant,
         progress: Option<&ServiceProgress>,
-        timeout: Millis,
+        timeout: Timeout,
         is_rollback: bool,
     ) {
         if matches!(self.health, Health::Failed(_) | Health::Replaced(_)) {
             return;
         }
         if self.health == Health::Works {
-            (self.since, self.failures) = (now, 0);
+            (self.since, self.failures, self.stall) = (now, 0, StallTimer::new(now));
         }
         self.health = match progress {
             Some(progress) => self.judge(now, progress, timeout, is_rollback),
@@ -88,7 +114,7 @@ impl Watch {
         &mut self,
         now: Instant,
         progress: &ServiceProgress,
-        timeout: Millis,
+        timeout: Timeout,
         is_rollback: bool,
     ) -> Health {
         let rolled_back_before = self.before.as_ref().and_then(|before| before.rolled_back);
@@ -109,6 +135,14 @@ impl Watch {
             self.last_failure.clone_from(&progress.last_failure);
         }
         self.failures += u32::from(has_just_failed);
+        self.has_migrated |= progress.has_migrated;
+        self.stall.observe(now, progress);
+        if !progress.is_starting || !progress.downloads.is_empty() {
+            self.starting = None;
+        } else if has_just_failed || self.starting.is_none_or(|(ready, _)| ready != progress.ready)
+        {
+            self.starting = Some((progress.ready, now));
+        }
         let waited = now.since(self.since);
         let health = match progress.state {
             ProgressState::Failed => return Health::Failed(describe_failure(progress)),
@@ -121,16 +155,34 @@ impl Watch {
             _ if waited > CRASH_LOOP_LIMIT && self.failures > 2 && has_just_failed => {
                 Health::Failed("its tasks keep exiting".to_owned())
             }
-            _ if waited > timeout + self.period => {
-                let detail = if progress.detail.is_empty() { "" } else { ": " };
-                Health::Failed(format!(
-                    "it is not ready after {} s{detail}{}",
-                    timeout.0 / 1_000,
-                    progress.detail
-                ))
-            }
-            pending => pending,
+            pending => self.check_timeout(now, progress, timeout).map_or(pending, Health::Failed),
         }
+    }
+
+    /// Returns the reason to give up, if the time is over.
+    fn check_timeout(
+        &self,
+        now: Instant,
+        progress: &ServiceProgress,
+        timeout: Timeout,
+    ) -> Option<String> {
+        let (elapsed, limit, suffix) = match timeout {
+            Timeout::Total(limit) => (now.since(self.since), limit, ""),
+            Timeout::WithoutProgress(limit) => {
+                let start =
+                    if progress.is_starting { self.start_period.total() } else { Millis::ZERO };
+                let delay = if progress.outdated > 0 { self.delay } else { Millis::ZERO };
+                (self.stall.elapsed(now), limit + start + delay, " without progress")
+            }
+        };
+        let separator = if progress.detail.is_empty() { "" } else { ": " };
+        (elapsed > limit + self.period).then(|| {
+            format!(
+                "it is not ready after {} s{suffix}{separator}{}",
+                limit.0 / 1_000,
+                progress.detail
+            )
+        })
     }
 
     fn watch_ready_tasks(&mut self, now: Instant, progress: &ServiceProgress) -> Health {

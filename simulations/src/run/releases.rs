@@ -2,7 +2,7 @@
 //! healed cluster, a rollback restores the release before without its migration, and a failed release leaves the last good version.
 
 use membership::time::{Millis, Wall};
-use shoal_release::Verdict;
+use shoal_release::{Timeout, Verdict};
 
 use super::Run;
 use super::operators::releases::{ReleaseLog, Request};
@@ -13,7 +13,7 @@ use crate::models::links::HostIx;
 use crate::world::impairments::Component;
 
 /// The timeout of a service that is expected to work. It allows for the longest restart delay.
-const SERVICE_TIMEOUT: Millis = Millis::from_secs(120);
+const SERVICE_TIMEOUT: Timeout = Timeout::WithoutProgress(Millis::from_secs(120));
 /// Time limit for a release, and for the containers to follow it.
 const TIMEOUT: Span = Span::secs(300);
 /// How long a wrong clock may still affect the times in leases.

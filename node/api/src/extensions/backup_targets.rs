@@ -106,6 +106,14 @@ async fn find_repository(api: &Api, name: &str) -> Result<Target, ApiError> {
     })
 }
 
+/// Says whether the backups to a target are waiting for a lock.
+pub(crate) async fn lock(api: Api, Path(name): Path<String>) -> ChangeResult {
+    let target = find_repository(&api, &name).await?;
+    let lock = Box::pin(Repository::describe_lock(&target)).await;
+    let lock = lock.map_err(|error| ApiError::new(StatusCode::BAD_GATEWAY, error.to_string()))?;
+    Ok(Json(v1::Warnings { warnings: Vec::from_iter(lock) }))
+}
+
 async fn read_identity(api: &Api) -> Result<Identity, ApiError> {
     let state = api.backend.as_admin()?.cluster_state().await;
     Ok(identity_of(&state.ok_or_else(|| ApiError::unavailable("this node is stopping"))?))

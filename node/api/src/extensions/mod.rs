@@ -7,6 +7,7 @@ pub(super) mod backup_targets;
 pub(super) mod cluster_backup;
 pub(super) mod dashboard;
 pub(super) mod events;
+pub(super) mod image_copies;
 pub(super) mod jobs;
 pub(super) mod leftovers;
 pub(super) mod load_factor;

@@ -147,7 +147,7 @@ fn hash_content(api: &Api, asset: &AssetInfo) -> Option<String> {
     })
 }
 
-async fn find_in_stack(
+pub(super) async fn find_in_stack(
     api: &Api,
     stack: &str,
     name: &str,

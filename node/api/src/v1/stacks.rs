@@ -35,6 +35,16 @@ pub struct AssetRequest {
     pub sha256: Option<String>,
 }
 
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ImageCopyRequest {
+    /// A service spec, whose main image is meant.
+    pub spec: Value,
+    /// The image is a local build, so no registry is asked for it.
+    #[serde(default)]
+    pub is_built: bool,
+}
+
 responses! {
     /// Both lists have the order of the request.
     pub struct StackPlan {

@@ -143,7 +143,7 @@ async fn every_change_that_is_declared_for_deployers_reaches_the_core() {
                 .iter()
                 .any(|part| path.contains(part))
             && !path.ends_with("/plan")
-            && !path.ends_with("/image-volumes")
+            && !path.contains("/image-")
     });
     routes.sort_by_key(|(method, ..)| method == "DELETE");
     for (method, pattern, _) in routes {

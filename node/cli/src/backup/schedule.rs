@@ -1,6 +1,7 @@
 //! `shoal backup target`, `run` and `status`: the targets of scheduled backups, and the state of their series.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -19,14 +20,17 @@ use crate::age::ago;
 use crate::client::{Client, decode, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Colour, note, print_line, print_secret};
-use crate::prompt;
 use crate::service::FormatFlag;
+use crate::{escape, prompt};
 
 pub(super) const TARGETS: &str = "/shoal/v1/backup-targets";
 const SERIES: &str = "/shoal/v1/backup-series";
 /// It is repeated after the other series, so the last of its backups is the one to wait for.
 const CLUSTER_SERIES: &str = "cluster";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Each check runs restic on the node, so the interval doubles.
+const LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(15);
+const MAX_LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(240);
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum TargetCommand {
@@ -292,7 +296,11 @@ pub(super) async fn run_now(client: &Client, target: Option<String>) -> Outcome 
     for name in &names {
         post_action(client, name, "run").await?;
     }
-    let results = wait_for_results(client, &names).await.map_err(|failure| {
+    let results = tokio::select! {
+        results = wait_for_results(client, &names) => results,
+        never = report_locks(client, &names) => match never {},
+    };
+    let results = results.map_err(|failure| {
         failure.with_state("The backups stay requested: see `shoal backup status`")
     })?;
     print_series(&results)?;
@@ -310,6 +318,23 @@ pub(super) async fn run_now(client: &Client, target: Option<String>) -> Outcome 
         return Err(Failure::failed("not all backups have succeeded, or one needs attention"));
     }
     Ok(())
+}
+
+/// Says when a target is locked, because its backups then wait for minutes. It is only advice, so errors are ignored.
+async fn report_locks(client: &Client, targets: &[String]) -> Infallible {
+    let (mut reported, mut pause) = (BTreeSet::new(), LOCK_CHECK_INTERVAL);
+    loop {
+        tokio::time::sleep(pause).await;
+        pause = MAX_LOCK_CHECK_INTERVAL.min(pause * 2);
+        for target in targets {
+            let lock = client.get_as::<Warnings>(&format!("{}/lock", target_path(target))).await;
+            for text in lock.unwrap_or_default().warnings {
+                if reported.insert(text.clone()) {
+                    note(escape::line(&format!("the backups to {target} are waiting: {text}")));
+                }
+            }
+        }
+    }
 }
 
 async fn wait_for_results(
@@ -355,7 +380,11 @@ impl SeriesTracker {
             note(format!("backing up {}", describe(series)));
         }
         self.was_running = is_running;
-        self.has_failed |= series.state == SeriesState::Failed.name();
+        if series.state == SeriesState::Failed.name() && !self.has_failed {
+            let problem = series.problem.as_deref().unwrap_or("it has failed");
+            note(escape::line(&format!("{}: {problem}", describe(series))));
+            self.has_failed = true;
+        }
         self.backups.insert(series.last.as_ref().map(|last| last.started.clone()));
         // A series whose backups outlast its interval is never idle. Its second new backup began after the request.
         let is_busy = is_running || series.state == SeriesState::Pending.name();

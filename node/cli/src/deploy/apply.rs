@@ -1,6 +1,6 @@
-//! Applies a plan: turns it into the steps of a rollout, and sends the writes that the rollout asks for.
+//! Applies a plan: runs its rollout, and sends the writes that the rollout asks for.
 
-use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,16 +9,16 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_api::v1::{ReleaseUpdate, VERSION_OF_LABEL};
 use shoal_compose::Stack;
-use shoal_compose::data::common_data;
 use shoal_model::spec::objects::AssetSpec;
 use shoal_model::spec::routes::CLOSED_ROUTE;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{is_equivalent, scale, with_replicas};
-use shoal_release::{Action, Change, Step, Verdict};
+use shoal_release::{Action, Timeout, Verdict};
 
 use super::driver::{self, Driver, Finished, Written};
 use super::plan::{Plan, Purpose, stack_filter};
 use super::release::{self, Release, stack_path};
+use super::steps::steps_of;
 use super::{history, registry};
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
@@ -32,8 +32,17 @@ pub(super) struct Options {
 }
 
 impl Options {
-    pub(super) fn new(wait: &WaitFlags, with_registry_auth: bool) -> Self {
-        Self { rollout: driver::options_of(wait), with_registry_auth }
+    pub(super) fn new(timeout: Option<Duration>, detach: bool, with_registry_auth: bool) -> Self {
+        let mut rollout = driver::options_of(&WaitFlags { detach, quiet: false, timeout });
+        if timeout.is_none() {
+            rollout.timeout = Timeout::DEFAULT;
+        }
+        Self { rollout, with_registry_auth }
+    }
+
+    /// When a command that begins now stops waiting for another release.
+    pub(super) fn lock_deadline(&self) -> Instant {
+        Instant::now() + Duration::from_millis(self.rollout.timeout.limit().0)
     }
 }
 
@@ -44,10 +53,13 @@ pub(super) async fn prepare(client: &Client, mut plan: Plan) -> Result<Plan, Fai
     }
     let mut added = Vec::new();
     match create_and_check(client, &mut plan, &mut added).await {
-Ok(()) => Ok(plan),
-Err(failure) if added.is_empty() => Err(failure),
-Err(failure) => Err(failure.after_change(format!("These stay unused until the next deploy, unless you remove them with `shoal network rm`, `secret rm` or `config rm`: {}", added.join(", ")))),
-}
+        Ok(()) => Ok(plan),
+        Err(failure) if added.is_empty() => Err(failure),
+        Err(failure) => Err(failure.after_change(format!(
+            "These stay unused until the next deploy, unless you remove them with `shoal network rm`, `secret rm` or `config rm`: {}",
+            added.join(", ")
+        ))),
+    }
 }
 
 /// Describes each object that it creates in `added`.
@@ -129,35 +141,6 @@ pub(super) async fn check(client: &Client, plan: &Plan, options: &Options) -> Ou
     Ok(())
 }
 
-fn steps_of(plan: &Plan) -> Vec<Step> {
-    let mut steps: Vec<Step> = Vec::new();
-    for (service, change) in plan.stack.services.iter().zip(&plan.changes.services) {
-        let kind = match change.version {
-            None => Change::Create,
-            Some(_) if change.is_changed => Change::Update,
-            Some(_) => Change::Keep,
-        };
-        let spec = service.fields();
-        let mut step = Step::new(&spec, kind, change.starts_tasks, change.runs_predeploy);
-        let dependencies =
-            plan.stack.services.iter().filter(|other| service.dependencies.contains(&other.key));
-        step.after.extend(dependencies.map(|other| other.name.clone()));
-        if !spec.all_ports().is_empty() {
-            // The plan has counted on an earlier service to give up the port.
-            let has_port = |other: &&Step| {
-                share_port(&SubmittedSpec::of(plan.cluster.spec_of(&other.name)), &spec)
-            };
-            step.after.extend(steps.iter().filter(has_port).map(|other| other.name.clone()));
-        }
-        steps.push(step);
-    }
-    for name in &plan.removals {
-        let change = if is_in_the_way(plan, name) { Change::RemoveFirst } else { Change::Remove };
-        steps.push(Step::new(&SubmittedSpec::of(plan.cluster.spec_of(name)), change, false, false));
-    }
-    steps
-}
-
 async fn write(
     client: &Client,
     plan: &Plan,
@@ -190,20 +173,6 @@ async fn write(
             None => Ok(Vec::new()),
         },
     }
-}
-
-fn share_port(one: &SubmittedSpec, other: &SubmittedSpec) -> bool {
-    let numbers = |spec: &SubmittedSpec| {
-        BTreeSet::from_iter(spec.all_ports().iter().map(|port| port.published_port))
-    };
-    numbers(one).intersection(&numbers(other)).any(|number| *number != 0)
-}
-
-/// Whether a service that is pruned has a port or data that its successor needs. Any other stays until the deploy has succeeded.
-pub(super) fn is_in_the_way(plan: &Plan, name: &str) -> bool {
-    let old = SubmittedSpec::of(plan.cluster.spec_of(name));
-    let mut successors = plan.changed().map(|(service, _)| service.fields());
-    successors.any(|new| !common_data(&old, &new).is_empty() || share_port(&old, &new))
 }
 
 pub(super) async fn remove(client: &Client, service: &Value) -> Result<(), ClientError> {

@@ -194,9 +194,6 @@ impl Inventory {
 
 pub(crate) async fn run(target: &Target, flags: &DownFlags) -> Outcome {
     let stack = flags.stack.resolve(target).await?;
-    if flags.stack.project_name.is_none() {
-        origin::check_directory(target, &stack).await?;
-    }
     remove(target, &stack, &flags.removal).await
 }
 

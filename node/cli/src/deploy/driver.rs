@@ -6,7 +6,7 @@ use futures_util::future::LocalBoxFuture;
 use membership::time::{self, Millis};
 use serde_json::json;
 use shoal_model::io::progress::{ServiceProgress, TaskFailure};
-use shoal_release::{Action, Options, Rollout, Step, Verdict, WriteError};
+use shoal_release::{Action, Options, Rollout, Step, Timeout, Verdict, WriteError};
 use tokio::time::sleep;
 
 use super::progress::Display;
@@ -46,7 +46,7 @@ pub(super) struct Finished {
 pub(super) fn options_of(wait: &WaitFlags) -> Options {
     let timeout = wait.timeout.map_or(u32::MAX.into(), |limit| limit.as_millis() as u64);
     Options {
-        timeout: Millis(timeout),
+        timeout: Timeout::Total(Millis(timeout)),
         detach: wait.detach,
         is_rollback: false,
         may_go_back: false,

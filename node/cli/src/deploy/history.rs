@@ -87,7 +87,7 @@ pub(super) fn describe_serving(history: &ReleaseHistory) -> String {
         }
         for (number, count) in replicas {
             let version = match number {
-                0 => "a version without a release".to_owned(),
+                0 => "a version that no kept release has".to_owned(),
                 number => format!("release {number}"),
             };
             let is_whole = is_complete(service) && replicas.len() == 1;
@@ -113,7 +113,7 @@ fn describe_new_images(release: &Release, earlier: Option<&Release>) -> String {
 }
 
 pub(crate) async fn list(target: &Target, flags: &ReleasesFlags) -> Outcome {
-    let stack = flags.stack.resolve(target).await?;
+    let stack = flags.stack.read_only().resolve(target).await?;
     let history = read(&target.client, &stack).await?;
     if flags.format == Format::Json {
         return output::json(&serde_json::json!(history));

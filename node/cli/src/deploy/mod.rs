@@ -7,6 +7,7 @@
 //! repository's content reaches the daemon only as specs. No label marks a deploy, because a changed label would rerun
 //! every job. The node finds a secret's version by its content, so that no hash of a secret is stored.
 
+mod access;
 mod adopt;
 mod anonymous;
 mod apply;
@@ -19,6 +20,7 @@ mod driver;
 mod environment;
 mod git;
 pub(crate) mod history;
+mod image_copies;
 mod images;
 mod nested_settings;
 mod old_project;
@@ -34,6 +36,7 @@ pub(crate) mod restart;
 pub(crate) mod rollback;
 mod routes;
 mod stack_flag;
+mod steps;
 mod target;
 mod volumes;
 
@@ -46,6 +49,7 @@ use serde_json::{Value, json};
 use shoal_api::v1::{MAX_PLANNED_SERVICES, NewRelease, ReleaseHistory};
 use shoal_compose::Stack;
 
+use self::access::WiderAccess;
 use self::attempts::LastAttempt;
 use self::builds::Builds;
 use self::compose::Compose;
@@ -62,7 +66,6 @@ use crate::client::Client;
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::{self, Format, note};
 use crate::prompt;
-use crate::service::flags::WaitFlags;
 
 /// Both of two simultaneous releases may give way, so each waits for a random part of this time.
 const MAX_BACKOFF_MS: u64 = 1_000;
@@ -136,15 +139,14 @@ pub(crate) struct DeployFlags {
     /// Store all changes at once, without waiting for any service
     #[arg(long, short = 'd')]
     detach: bool,
-    /// How long to wait for each service, and for another release
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::service::timeout)]
-    timeout: Duration,
+    /// How long to wait for each service, and for another release [default: until a service has made no progress for 10m, plus the start period of its tasks]
+    #[arg(long, value_name = "DURATION", value_parser = crate::service::timeout)]
+    timeout: Option<Duration>,
 }
 
 impl DeployFlags {
     fn options(&self) -> apply::Options {
-        let wait = WaitFlags { detach: self.detach, quiet: false, timeout: Some(self.timeout) };
-        apply::Options::new(&wait, self.project.with_registry_auth)
+        apply::Options::new(self.timeout, self.detach, self.project.with_registry_auth)
     }
 }
 
@@ -210,6 +212,7 @@ impl<'a> Project<'a> {
         let purpose = if prune { Purpose::Prune } else { Purpose::Deploy };
         let mut plan = Plan::new(client, self.stack.clone(), self.cluster.clone(), purpose).await?;
         plan.fence(client, fencing).await?;
+        WiderAccess::of(&plan).add_to(&mut plan);
         Ok(plan)
     }
 
@@ -273,7 +276,7 @@ enum Attempt {
 }
 
 pub(crate) async fn deploy(target: &Target, flags: &DeployFlags) -> Outcome {
-    let (client, deadline) = (&target.client, Instant::now() + flags.timeout);
+    let (client, deadline) = (&target.client, flags.options().lock_deadline());
     loop {
         let project = Project::load(target, &flags.project).await?;
         if project.history.releases.iter().any(|release| release.state == "running") {
@@ -364,6 +367,7 @@ async fn plan_and_apply(
     if has_changes && !flags.yes {
         prompt::confirm("\nDeploy?", "nothing was changed", "--yes")?;
     }
+    image_copies::secure_all(client, &plan).await;
     let (after, origin) =
         (history::latest_number(&project.history), origin::describe(project).await);
     let request = NewRelease { after, origin, returns_to: None };
@@ -381,6 +385,7 @@ async fn plan_and_apply(
         return Ok(Attempt::Done);
     }
     options.rollout.may_go_back = true;
+    let mut access = WiderAccess::of(&plan);
     let finished = async {
         builds.publish(client).await?;
         let plan = apply::prepare(client, plan).await?;
@@ -388,7 +393,9 @@ async fn plan_and_apply(
         adopt::abandon(client, &plan).await?;
         apply::run(client, &plan, &options, Some(&release)).await
     };
-    release.end(Box::pin(finished).await).await.map(|()| Attempt::Done)
+    let finished = Box::pin(finished).await;
+    access.narrow_to(&finished);
+    access.conclude(release.end(finished).await).map(|()| Attempt::Done)
 }
 
 /// Prints the plan, and refuses it with all its obstacles.

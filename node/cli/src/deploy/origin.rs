@@ -7,7 +7,7 @@ use std::path::Path;
 
 use super::attempts::LastAttempt;
 use super::compose::Compose;
-use super::{Project, ProjectFlags, Target, git};
+use super::{Project, git};
 use crate::client::Client;
 use crate::escape;
 use crate::exit::{Failure, Outcome};
@@ -91,23 +91,21 @@ async fn name_project(compose: &Compose<'_>) -> Vec<String> {
     names
 }
 
-/// Refuses to take a stack for this directory's if it was deployed from elsewhere, and only the directories' names are equal.
-pub(super) async fn check_directory(target: &Target, stack: &str) -> Outcome {
-    let flags = ProjectFlags::default();
-    let compose = Compose::find(target, &flags, None)?;
-    let ((_, known), own) =
-        (read_record(&target.client, stack).await?, name_project(&compose).await);
-    match known.first() {
-        Some(first)
-            if !own.iter().any(|own| known.contains(own)) && compose.has_default_name(stack) =>
-        {
-            Err(Failure::failed(format!(
-                "stack {stack} was deployed from {}, and this project has that name only because of its directory. If it is the same, confirm that with `-p {stack}`. Nothing was changed",
-                escape::line(first)
-            )))
-        }
-        _ => Ok(()),
-    }
+/// Says where a stack was deployed from, if that is not this project, and only the directories' names are equal.
+pub(super) async fn describe_other_origin(
+    client: &Client,
+    compose: &Compose<'_>,
+    stack: &str,
+) -> Result<Option<String>, Failure> {
+    let ((_, known), own) = (read_record(client, stack).await?, name_project(compose).await);
+    let Some(first) = known.first() else { return Ok(None) };
+    let is_other = !own.iter().any(|own| known.contains(own)) && compose.has_default_name(stack);
+    Ok(is_other.then(|| {
+        format!(
+            "stack {stack} was deployed from {}, and this project has that name only because of its directory",
+            escape::line(first)
+        )
+    }))
 }
 
 fn machine_name() -> String {

@@ -160,7 +160,7 @@ impl Plan {
             let is_known = |note: &String| {
                 let volume = note
                     .strip_prefix("volume ")
-                    .and_then(|rest| rest.strip_suffix(REPLICATION_NOTE));
+                    .and_then(|rest| Some(rest.split_once(REPLICATION_NOTE)?.0));
                 volume.is_some_and(|volume| data::is_replicated(&stored, volume.trim()))
             };
             service.notes.retain(|note| !is_known(note));

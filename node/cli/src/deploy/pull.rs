@@ -25,7 +25,7 @@ pub(crate) struct PullFlags {
     with_registry_auth: bool,
     /// Names, ids or id prefixes
     #[arg(required = true, value_name = "SERVICE")]
-    services: Vec<String>,
+    pub(crate) services: Vec<String>,
 }
 
 pub(crate) async fn run(client: &Client, flags: &PullFlags) -> Outcome {

@@ -219,7 +219,7 @@ pub(super) fn advise(history: &ReleaseHistory, stack: &str, no_return: Option<&s
             format!("The data may have changed, because {event}. {retry}")
         }
         Some(event) => format!(
-            "Going back is your decision, because {event}. {retry}. Or, if release {target} works with the data as it is now, run {rollback}"
+            "The rest does not go back by itself, because {event}. {retry}. Or, if release {target} works with the data as it is now, run {rollback}"
         ),
         None => format!("{retry}, or return to release {target} with {rollback}"),
     };

@@ -3,8 +3,8 @@
 use shoal_api::v1::{FieldChange, ServiceChange};
 use shoal_compose::Service;
 
-use super::apply::is_in_the_way;
 use super::plan::Plan;
+use super::steps::steps_of;
 use super::volumes::{AddedVolume, Survey};
 use crate::escape;
 use crate::exit::Outcome;
@@ -22,15 +22,27 @@ pub(super) fn print(plan: &Plan, volumes: &Survey) -> Outcome {
             heading(Colour::Green, &format!("+ {} {}", asset.kind.name(), version.name))?;
         }
     }
+    let steps = steps_of(plan);
+    let step_of = |name: &str| steps.iter().find(|step| step.name == name);
     for (service, change) in plan.changed() {
         print_service(service, change)?;
+        let migrations = step_of(&service.name).into_iter().flat_map(|step| &step.migrations);
+        for other in migrations.filter(|name| plan.changed().any(|(one, _)| one.name == **name)) {
+            print_wrapped(
+                "    ",
+                &format!("waits for the migration of {other}, which has the same image"),
+            )?;
+        }
     }
     for name in &plan.removals {
         heading(Colour::Red, &format!("- service {name}"))?;
-        if is_in_the_way(plan, name) {
+        if let Some(step) = step_of(name).filter(|step| !step.successors.is_empty()) {
+            let successors = Vec::from_iter(step.successors.iter().cloned()).join(" or ");
             print_wrapped(
                 "    ",
-                "stops before its successor starts, which needs its port or its data",
+                &format!(
+                    "stops when {successors} can start, which needs its port or its data. It does not come back if that fails"
+                ),
             )?;
         }
     }

@@ -3,7 +3,7 @@
 use clap::Args;
 use serde_json::Value;
 
-use super::{StackFlag, Target, anonymous, origin};
+use super::{StackFlag, Target, anonymous};
 use crate::client::Client;
 use crate::exit::Outcome;
 use crate::json::{items, service_name, service_spec, text};
@@ -39,10 +39,6 @@ pub(crate) async fn run(target: &Target, flags: &RestartFlags) -> Outcome {
     let mut services = stacks::select(target, &flags.stack, &flags.services).await?;
     if flags.services.is_empty() {
         services.retain(keeps_running);
-        if let (None, Some(first)) = (&flags.stack.project_name, services.first()) {
-            origin::check_directory(target, service_spec(first).stack().unwrap_or_default())
-                .await?;
-        }
     }
     let mut loses_data = false;
     for service in &services {

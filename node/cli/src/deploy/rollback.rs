@@ -1,17 +1,20 @@
 //! `shoal rollback`: returns a stack to the specs of an earlier release. It is a release too, with the same plan and rollout.
 
 use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
 use shoal_api::v1::{self, NewRelease, ReleaseHistory, ReleaseSpecs};
 use shoal_compose::{Service, Stack};
 use shoal_model::spec::files::AssetKind;
-use shoal_model::spec::routes::protection;
+use shoal_model::spec::json::name_of;
+use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_model::spec::start_order;
+use shoal_model::spec::{Mode, start_order, with_replicas};
+use shoal_release::ReplicaCounts;
 
+use super::access::WiderAccess;
 use super::history;
 use super::plan::{Cluster, Fencing, Plan, Purpose};
 use super::release::{self, Release, stack_path};
@@ -21,11 +24,10 @@ use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
 use crate::prompt;
-use crate::service::flags::WaitFlags;
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RollbackFlags {
-    /// Number of the release, from `shoal releases` [default: the last good one before what is serving]
+    /// Number of the release, from `shoal releases` [default: the previous version; after a failed release or an edit by hand, the last good one]
     release: Option<u64>,
     #[command(flatten)]
     stack: StackFlag,
@@ -38,18 +40,16 @@ pub(crate) struct RollbackFlags {
     /// Send the credentials of `docker login`; by default each service keeps its own
     #[arg(long)]
     with_registry_auth: bool,
-    /// How long to wait for each service, and for another release
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = crate::service::timeout)]
-    timeout: Duration,
+    /// How long to wait for each service, and for another release [default: until a service has made no progress for 10m, plus the start period of its tasks]
+    #[arg(long, value_name = "DURATION", value_parser = crate::service::timeout)]
+    timeout: Option<Duration>,
 }
 
 pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
     let (client, stack) = (&target.client, flags.stack.resolve(target).await?);
-    let deadline = Instant::now() + flags.timeout;
-    let wait = WaitFlags { timeout: Some(flags.timeout), ..WaitFlags::default() };
-    let mut options = apply::Options::new(&wait, flags.with_registry_auth);
+    let mut options = apply::Options::new(flags.timeout, false, flags.with_registry_auth);
     options.rollout.may_go_back = true;
-    release::wait_until_free(client, &stack, deadline).await?;
+    release::wait_until_free(client, &stack, options.lock_deadline()).await?;
     let history = history::read(client, &stack).await?;
     let chosen = choose(&history, &stack, flags.release)?;
     let (number, started) = (chosen.number, crate::age::ago(&chosen.started));
@@ -63,11 +63,13 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
             "warning: both sides of a partition have had a release {number}; this is the later good one"
         ));
     }
-    let plan = plan(client, &stack, chosen.id).await.map_err(|failure| {
+    let (mut plan, keeps_counts) = plan(client, &stack, &history, chosen.id).await.map_err(|failure| {
         Failure::new(failure.code, format!(
             "{failure}\nRelease {number} was not restored. If a network or a secret that it used was removed, deploy its files again"
         ))
     })?;
+    let mut access = WiderAccess::of(&plan);
+    access.add_to(&mut plan);
     let volumes = Survey::take(client, &plan.stack).await?;
     report::print(&plan, &volumes)?;
     refuse_all([
@@ -76,6 +78,11 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
         check_losses(&plan.data_left_behind(), flags.leave_data),
     ])?;
     if plan.is_empty() && !history::is_unsettled(&history) {
+        if keeps_counts {
+            return Err(Failure::failed(format!(
+                "release {number} differs only in replica counts that a rollback keeps: change them with `shoal service scale`, or name another release. Nothing was changed"
+            )));
+        }
         return apply::check(client, &plan, &options).await;
     }
     if !plan.is_empty() && !flags.yes {
@@ -87,7 +94,9 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
     let release = Release::begin(client, &stack, &request).await?;
     let release =
         release.map_err(|reason| Failure::failed(format!("{reason}. Nothing was changed")))?;
-    release.end(apply::run(client, &plan, &options, Some(&release)).await).await
+    let finished = apply::run(client, &plan, &options, Some(&release)).await;
+    access.narrow_to(&finished);
+    access.conclude(release.end(finished).await)
 }
 
 fn choose<'h>(
@@ -119,10 +128,52 @@ fn choose<'h>(
     })
 }
 
-async fn plan(client: &Client, name: &str, id: u32) -> Result<Plan, Failure> {
-    let path = format!("{}/releases/{id}", stack_path(name));
-    let ReleaseSpecs { services, jobs } = client.get_as(&path).await?;
+async fn read_specs(client: &Client, stack: &str, id: u32) -> Result<ReleaseSpecs, Failure> {
+    Ok(client.get_as(&format!("{}/releases/{id}", stack_path(stack))).await?)
+}
+
+/// Gives the specs the replica counts that they get in a rollback. Returns a warning for each fixed count that is not restored.
+fn keep_counts(specs: &mut [Value], cluster: &Cluster, deployed: &[Value]) -> Vec<String> {
+    let count_of = |spec: &Value| {
+        let mode = SubmittedSpec::of(spec).mode;
+        if mode.kind() == Mode::Replicated { mode.count() } else { None }
+    };
+    let mut warnings = Vec::new();
+    for spec in specs {
+        let fields = SubmittedSpec::of(spec);
+        let name = fields.name.as_str();
+        let (Some(current), Some(target)) = (count_of(cluster.spec_of(name)), count_of(spec))
+        else {
+            continue;
+        };
+        let deployed = deployed.iter().find(|spec| name_of(spec) == Some(name)).and_then(count_of);
+        let count = ReplicaCounts { current, deployed, target }.after_rollback();
+        if count != target {
+            *spec = with_replicas(spec, count);
+            if fields.label(SCALE_LABEL).is_none() {
+                warnings.push(format!(
+                    "{name} keeps its replica count of {count}; `shoal service scale {name}={target}` sets that of the release"
+                ));
+            }
+        }
+    }
+    warnings
+}
+
+/// Also returns whether a service keeps its replica count instead of getting that of the release.
+async fn plan(
+    client: &Client,
+    name: &str,
+    history: &ReleaseHistory,
+    id: u32,
+) -> Result<(Plan, bool), Failure> {
+    let ReleaseSpecs { mut services, jobs } = read_specs(client, name, id).await?;
     let mut cluster = Cluster::read_stored(client, name).await?;
+    let deployed = match history.releases.iter().rfind(|one| one.kind == "deploy" && one.is_kept) {
+        Some(latest) => read_specs(client, name, latest.id).await?.services,
+        None => Vec::new(),
+    };
+    let kept_counts = keep_counts(&mut services, &cluster, &deployed);
     let jobs = BTreeSet::from_iter(jobs.iter().map(|spec| SubmittedSpec::of(spec).name));
     let services = services.into_iter().map(|spec| restore_service(name, spec, &jobs, &cluster));
     let stack = Stack { name: name.to_owned(), services: services.collect(), ..Stack::default() };
@@ -140,7 +191,9 @@ async fn plan(client: &Client, name: &str, id: u32) -> Result<Plan, Failure> {
         let jobs = Vec::from_iter(jobs).join(", ");
         plan.changes.warnings.push(format!("{jobs}: not run again, and no data is changed back"));
     }
-    Ok(plan)
+    let keeps_counts = !kept_counts.is_empty();
+    plan.changes.warnings.extend(kept_counts);
+    Ok((plan, keeps_counts))
 }
 
 /// `jobs` are not created again, so the service must not wait for one that has been removed.
@@ -175,7 +228,6 @@ fn describe_risks(now: &SubmittedSpec, older: &SubmittedSpec, starts_tasks: bool
     let mut risks = Vec::from_iter(secrets.map(|secret| {
         format!("the secret {} comes back, which a later release has replaced", secret.name)
     }));
-    risks.extend(protection::describe_lost(now, older));
     if starts_tasks
         && older.task_template.has_writable_mounts()
         && !now.name.is_empty()

@@ -1,33 +1,67 @@
 //! Finds the stack that a command means, and its services by the names that they have in the Compose file.
+//!
+//! Every command that takes its stack from the directory does so here, and so passes the guard against another project's stack.
 
 use clap::Args;
+use serde_json::Value;
 use shoal_compose::service_name;
 
 use super::compose::{self, Compose};
-use super::{ProjectFlags, Target, history};
+use super::{ProjectFlags, Target, history, origin};
 use crate::client::{Client, url_encode};
-use crate::exit::Failure;
-use crate::json::{self, items};
+use crate::exit::{Failure, Outcome};
+use crate::json::{self, items, text};
+use crate::output::note;
 
-#[derive(Args, Clone, Debug)]
+#[derive(Args, Clone, Debug, Default)]
 pub(crate) struct StackFlag {
     /// Name of the stack [default: that of the Compose project in this directory]
     #[arg(long, short = 'p', value_name = "NAME")]
     pub(crate) project_name: Option<String>,
+    #[arg(skip)]
+    is_read_only: bool,
 }
 
 impl StackFlag {
+    pub(crate) fn named(stack: String) -> Self {
+        Self { project_name: Some(stack), ..Self::default() }
+    }
+
+    /// For a command that changes nothing and enters no container. Another project's stack then causes only a warning, so that
+    /// a colleague's copy of the project can show its tasks and logs.
+    pub(crate) fn read_only(&self) -> Self {
+        Self { is_read_only: true, ..self.clone() }
+    }
+
+    /// Refuses the stack of another project.
+    async fn guard(&self, target: &Target, compose: &Compose<'_>, stack: &str) -> Outcome {
+        let other = origin::describe_other_origin(&target.client, compose, stack).await;
+        if self.is_read_only {
+            // A viewer may be denied the record.
+            other.into_iter().flatten().for_each(|text| note(format!("warning: {text}")));
+            return Ok(());
+        }
+        match other? {
+            Some(text) => Err(Failure::failed(format!(
+                "{text}. If it is the same, confirm that with `-p {stack}`, or with a service's full name. Nothing was changed"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Returns `None` outside a project's directory.
-    pub(crate) fn find(&self, target: &Target) -> Result<Option<String>, Failure> {
+    pub(crate) async fn find(&self, target: &Target) -> Result<Option<String>, Failure> {
         if self.project_name.is_some() || !compose::is_in_project() {
             return Ok(self.project_name.clone());
         }
-        let name = read_project_name(target);
-        name.map(Some).map_err(|failure| {
+        let flags = ProjectFlags::default();
+        let (compose, stack) = read_project(target, &flags).map_err(|failure| {
             Failure::usage(format!(
                 "{failure}\nTo proceed without the file, name the stack with -p"
             ))
-        })
+        })?;
+        self.guard(target, &compose, &stack).await?;
+        Ok(Some(stack))
     }
 
     /// The stack is never guessed from the cluster, because `--yes` would then change whichever one exists.
@@ -35,8 +69,11 @@ impl StackFlag {
         if let Some(name) = &self.project_name {
             return Ok(name.clone());
         }
-        let failure = match read_project_name(target) {
-            Ok(name) => return Ok(name),
+        let flags = ProjectFlags::default();
+        let failure = match read_project(target, &flags) {
+            Ok((compose, stack)) => {
+                return self.guard(target, &compose, &stack).await.map(|()| stack);
+            }
             Err(failure) => failure,
         };
         let stacks: Vec<String> = history::get(&target.client, "/shoal/v1/released-stacks").await?;
@@ -60,14 +97,11 @@ impl StackFlag {
         let services = client.get("/services").await?;
         let names = Vec::from_iter(items(&services).map(json::service_name));
         // Compose is needed only if some stack has such a service.
-        let similar =
-            Vec::from_iter(names.iter().copied().filter(|known| {
-                [name, key].iter().any(|key| known.ends_with(&service_name("", key)))
-            }));
+        let similar = find_similar(name, &names);
         if similar.is_empty() && self.project_name.is_none() {
             return Ok(name.to_owned());
         }
-        let stack = self.find(target)?;
+        let stack = self.find(target).await?;
         if let Some(found) = stack.as_ref().and_then(|stack| expand(stack, name, &names)) {
             return Ok(found);
         }
@@ -79,10 +113,68 @@ impl StackFlag {
         };
         Err(Failure::failed(format!("service {key} not found{scope}{hint}")))
     }
+
+    /// Replaces the short names among the arguments of a command that has no `-p`. Anything else stays as it is, for the command
+    /// to look up and to report.
+    pub(crate) async fn expand_short_names(
+        &self,
+        target: &Target,
+        arguments: Vec<&mut String>,
+    ) -> Outcome {
+        if arguments.is_empty() || !compose::is_in_project() {
+            return Ok(());
+        }
+        let services = target.client.get("/services").await?;
+        let names = Vec::from_iter(items(&services).map(json::service_name));
+        let is_short = |name: &&mut String| {
+            !names.contains(&split_suffix(name).0) && !find_similar(name, &names).is_empty()
+        };
+        let short = Vec::from_iter(arguments.into_iter().filter(is_short));
+        if short.is_empty() {
+            return Ok(());
+        }
+        let flags = ProjectFlags::default();
+        let (compose, stack) = match read_project(target, &flags) {
+            Ok(project) => project,
+            Err(failure) => {
+                note(format!("warning: short names need the project's name: {failure}"));
+                return Ok(());
+            }
+        };
+        let mut expansions = Vec::new();
+        for name in short {
+            let Some(full) = expand(&stack, name, &names) else { continue };
+            let has_id = |service: &&Value| text(&service["ID"]).starts_with(split_suffix(name).0);
+            if let Some(other) = items(&services).find(has_id).map(json::service_name) {
+                return Err(Failure::failed(format!(
+                    "{name} is short for {full}, and also begins the id of {other}: use the full name. Nothing was changed"
+                )));
+            }
+            expansions.push((name, full));
+        }
+        if !expansions.is_empty() {
+            self.guard(target, &compose, &stack).await?;
+        }
+        expansions.into_iter().for_each(|(name, full)| *name = full);
+        Ok(())
+    }
 }
 
-fn read_project_name(target: &Target) -> Result<String, Failure> {
-    Compose::find(target, &ProjectFlags::default(), None)?.read_name()
+fn read_project<'a>(
+    target: &'a Target,
+    flags: &'a ProjectFlags,
+) -> Result<(Compose<'a>, String), Failure> {
+    let compose = Compose::find(target, flags, None)?;
+    let name = compose.read_name()?;
+    Ok((compose, name))
+}
+
+/// The services for which `name` would be short in their stack.
+fn find_similar<'s>(name: &str, services: &[&'s str]) -> Vec<&'s str> {
+    let ends = name.match_indices('.').map(|(at, _)| at).chain([name.len()]);
+    let suffixes = Vec::from_iter(ends.map(|end| service_name("", &name[..end])));
+    let is_similar = |known: &&str| suffixes.iter().any(|suffix| known.ends_with(suffix));
+    services.iter().copied().filter(is_similar).collect()
 }
 
 fn split_suffix(name: &str) -> (&str, &str) {

@@ -116,7 +116,7 @@ pub(crate) struct RollbackFlags {
     wait: WaitFlags,
     /// Name, id or id prefix
     #[arg(value_name = "SERVICE")]
-    service: String,
+    pub(super) service: String,
 }
 
 pub(super) async fn rollback(client: &Client, flags: &RollbackFlags) -> Outcome {
@@ -148,7 +148,7 @@ pub(crate) struct PromoteFlags {
     force: bool,
     /// Name, id or id prefix
     #[arg(value_name = "SERVICE")]
-    service: String,
+    pub(super) service: String,
 }
 
 pub(super) async fn promote(client: &Client, flags: &PromoteFlags) -> Outcome {
@@ -168,6 +168,12 @@ pub(crate) struct ScaleFlags {
     /// Services and their replica counts; a range such as 2..40 enables autoscaling between those bounds
     #[arg(required = true, value_name = "SERVICE=REPLICAS", value_parser = parse_count)]
     services: Vec<(String, ReplicaCount)>,
+}
+
+impl ScaleFlags {
+    pub(super) fn services_mut(&mut self) -> Vec<&mut String> {
+        self.services.iter_mut().map(|(service, _)| service).collect()
+    }
 }
 
 /// The replica count argument of `shoal service scale`.

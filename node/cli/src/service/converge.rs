@@ -3,15 +3,21 @@
 //! A service has converged when every desired slot has a running task with the current template, and this has held for
 //! `--update-monitor` (or one second if that is unset). Tasks on nodes that are down do not count.
 
+#[cfg(test)]
+mod tests;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use membership::time::Millis;
 use serde_json::{Value, json};
+use shoal_model::io::progress::ServiceProgress;
 use shoal_model::spec::{Mode, scale, schedule};
-use shoal_release::CRASH_LOOP_LIMIT;
+use shoal_release::{CRASH_LOOP_LIMIT, StartPeriod};
 
 use super::display::ProgressDisplay;
 use super::flags::WaitFlags;
+use crate::age;
 use crate::client::{Client, filters};
 use crate::exit::{Code, Failure, Outcome};
 use crate::interrupt;
@@ -51,6 +57,8 @@ enum Operation<'a> {
     /// A create, scale or update. Holds the service before the change, so that an earlier rollback is ignored.
     Change(&'a Value),
     Rollback,
+    /// A start of services that were stopped for work on their data.
+    Resume,
 }
 
 impl Operation<'_> {
@@ -65,7 +73,7 @@ impl Operation<'_> {
             Self::Change(before) => {
                 is_rollback && before["UpdateStatus"]["StartedAt"] != status["StartedAt"]
             }
-            Self::Rollback => false,
+            Self::Rollback | Self::Resume => false,
         }
     }
 
@@ -96,6 +104,11 @@ pub(crate) async fn wait_for_rollback(
     flags: &WaitFlags,
 ) -> Outcome {
     wait_for(client, id, name, flags, Operation::Rollback).await
+}
+
+/// Like [`wait`], for a service that is started again. No update would pause, so it gives up if the tasks keep failing.
+pub(crate) async fn wait_for_resume(client: &Client, id: &str, name: &str) -> Outcome {
+    wait_for(client, id, name, &WaitFlags::default(), Operation::Resume).await
 }
 
 async fn wait_for(
@@ -138,7 +151,8 @@ async fn watch(
     let mut since: Option<Instant> = None;
     // The reason for the failure, if the update is rolled back while we wait.
     let mut failed: Option<String> = None;
-    let (started, mut crashes) = (Instant::now(), BTreeSet::new());
+    let mut replacement = HiddenReplacement::default();
+    let (started, mut crashes) = (Instant::now(), CrashCounter::default());
     loop {
         let service = client.get(&format!("/services/{id}")).await?;
         let tasks = client
@@ -173,6 +187,15 @@ async fn watch(
         let is_waking = is_autoscaled && update == "updating" && progress.desired == 0;
         let converged = progress.has_converged(global) && !is_waking;
         let message = text(&service["UpdateStatus"]["Message"]);
+        if update == "updating"
+            && !converged
+            && progress.reasons.is_empty()
+            && let Some(reported) = read_reported_progress(client, id).await
+        {
+            progress
+                .reasons
+                .extend(replacement.describe(&service, &reported).map(|text| (text, 1)));
+        }
         match update {
             "paused" => {
                 let name = service_name(&service);
@@ -195,14 +218,22 @@ async fn watch(
             _ => {}
         }
         // A rollback that has completed does not pause if its tasks fail later.
-        let failures = items(&tasks).filter(|task| task["Status"]["State"] == "failed");
-        let known = crashes.len();
-        crashes.extend(failures.map(|task| text(&task["ID"]).to_owned()));
-        if matches!(operation, Operation::Rollback)
-            && started.elapsed() > Duration::from_millis(CRASH_LOOP_LIMIT.0)
-            && crashes.len() > known.max(2)
-        {
-            return Err(Failure::not_converged("the tasks of the earlier version keep exiting"));
+        if let Some(task) = crashes.observe(&tasks, started.elapsed()) {
+            let reason = task_reason(task);
+            match operation {
+                Operation::Change(_) => {}
+                Operation::Rollback => {
+                    return Err(Failure::not_converged(format!(
+                        "the tasks of the earlier version keep exiting ({reason})"
+                    )));
+                }
+                Operation::Resume => {
+                    let name = service_name(&service);
+                    return Err(Failure::not_converged(format!(
+                        "the tasks of {name} keep failing ({reason})"
+                    )));
+                }
+            }
         }
         // A new service has no update that could pause.
         if let Some(reason) =
@@ -235,6 +266,52 @@ async fn watch(
             remaining.map_or(POLL_INTERVAL, |remaining| remaining.min(POLL_INTERVAL)),
         )
         .await;
+    }
+}
+
+/// A host does not list the new task of a start-first update until it is ready. This has the number of ready replicas when the
+/// wait for the current replacements began, and that time.
+#[derive(Default)]
+struct HiddenReplacement(Option<(u64, Instant)>);
+
+impl HiddenReplacement {
+    /// Says what the replacement is waiting for, if that is its image or its first check.
+    fn describe(&mut self, service: &Value, reported: &ServiceProgress) -> Option<String> {
+        if !reported.is_starting || !reported.detail.is_empty() {
+            self.0 = None;
+            return (!reported.downloads.is_empty()).then(|| reported.detail.clone());
+        }
+        self.0.take_if(|(ready, _)| *ready != reported.ready);
+        let (_, since) = self.0.get_or_insert((reported.ready, Instant::now()));
+        let elapsed = Millis(since.elapsed().as_millis() as u64);
+        let period = StartPeriod::of(&service_spec(service)).describe(elapsed)?;
+        Some(format!("starting, {period}"))
+    }
+}
+
+/// It only adds to the display, so an error, such as that of an older node, is ignored.
+async fn read_reported_progress(client: &Client, id: &str) -> Option<ServiceProgress> {
+    let path = format!("/shoal/v1/services/{id}/progress");
+    client.get_as::<Vec<ServiceProgress>>(&path).await.ok()?.pop()
+}
+
+/// The ids of the failed tasks that have been seen.
+#[derive(Default)]
+struct CrashCounter(BTreeSet<String>);
+
+impl CrashCounter {
+    /// Returns a task that has just failed, if tasks have kept failing for too long.
+    fn observe<'t>(&mut self, tasks: &'t Value, elapsed: Duration) -> Option<&'t Value> {
+        let mut latest = None;
+        for task in items(tasks) {
+            if matches!(text(&task["Status"]["State"]), "failed" | "rejected")
+                && self.0.insert(text(&task["ID"]).to_owned())
+            {
+                latest = Some(task);
+            }
+        }
+        let is_loop = self.0.len() > 2 && elapsed > Duration::from_millis(CRASH_LOOP_LIMIT.0);
+        if is_loop { latest } else { None }
     }
 }
 
@@ -274,7 +351,8 @@ fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
         .filter(|node| node["Status"]["State"] == "down")
         .map(|node| text(&node["ID"]))
         .collect();
-    let mode = service_spec(service).mode;
+    let spec = service_spec(service);
+    let (mode, start_period) = (&spec.mode, StartPeriod::of(&spec));
     let global = mode.kind() == Mode::Global;
     // Pick each slot's current task: lowest desired state first, then lowest observed state.
     let mut slots: BTreeMap<String, ((u8, u8), &Value)> = BTreeMap::new();
@@ -306,7 +384,13 @@ fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
         if *state == running_rank {
             out.running += 1;
         } else {
-            *out.reasons.entry(task_reason(task)).or_default() += 1;
+            let mut reason = task_reason(task);
+            if *state == rank("starting") {
+                let seconds = age::seconds_since(text(&task["Status"]["Timestamp"]));
+                let elapsed = Millis::from_secs(seconds.unwrap_or(0).max(0).unsigned_abs());
+                reason.extend(start_period.describe(elapsed).map(|period| format!(", {period}")));
+            }
+            *out.reasons.entry(reason).or_default() += 1;
         }
     }
     out
@@ -363,113 +447,5 @@ fn task_reason(task: &Value) -> String {
     match task["Status"]["Err"].as_str() {
         Some(error) if !error.is_empty() => format!("{state}: {error}"),
         _ => state.to_owned(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn task(slot: u32, node: &str, desired: &str, state: &str) -> Value {
-        json!({"Slot": slot, "NodeID": node, "DesiredState": desired, "Status": {"State": state}})
-    }
-
-    fn replicated(replicas: u64) -> Value {
-        json!({"Spec": {"Mode": {"Replicated": {"Replicas": replicas}}}})
-    }
-
-    fn nodes() -> Value {
-        json!([{"ID": "a", "Status": {"State": "ready"}}, {"ID": "b", "Status": {"State": "down"}}])
-    }
-
-    #[test]
-    fn only_a_new_rollback_fails_the_update() {
-        let status = |state: &str, at: &str| json!({"State": state, "StartedAt": at});
-        let (old, new) = (status("rollback_completed", "1"), status("rollback_completed", "2"));
-        let before = json!({ "UpdateStatus": old });
-        assert!(Operation::Change(&before).failed(&new));
-        assert!(Operation::Change(&Value::Null).failed(&status("rollback_started", "2")));
-        assert!(!Operation::Change(&before).failed(&old));
-        assert!(!Operation::Change(&before).failed(&status("completed", "2")));
-        assert!(!Operation::Rollback.failed(&new));
-    }
-
-    #[test]
-    fn only_a_forced_update_runs_a_scheduled_job() {
-        let job = |schedule: &str, forced: u64| json!({ "Spec": { "Labels": { "shoal.schedule": schedule }, "TaskTemplate": { "ForceUpdate": forced } } });
-        let (before, forced) = (job("@daily", 1), job("@daily", 2));
-        assert!(Operation::Change(&before).runs_job(&forced));
-        assert!(Operation::Change(&before).runs_job(&job("", 1)));
-        assert!(!Operation::Change(&before).runs_job(&before));
-        assert!(!Operation::Change(&Value::Null).runs_job(&before));
-        assert!(!Operation::Rollback.runs_job(&forced));
-    }
-
-    #[test]
-    fn each_slot_counts_once_and_down_nodes_do_not() {
-        let tasks = json!([
-            task(1, "a", "running", "running"),
-            task(1, "a", "shutdown", "failed"),
-            task(2, "b", "running", "running"),
-            task(3, "a", "running", "starting"),
-            task(3, "a", "running", "running"),
-        ]);
-        let actual = progress(&replicated(3), &tasks, &nodes());
-        assert_eq!((actual.desired, actual.running), (3, 1));
-        assert_eq!(actual.reasons, BTreeMap::from([("starting".to_owned(), 1)]));
-        assert!(!actual.has_converged(false));
-    }
-
-    #[test]
-    fn scale_down_converges_once_surplus_tasks_are_marked_for_removal() {
-        let mut tasks =
-            json!([task(1, "a", "running", "running"), task(2, "a", "running", "running")]);
-        assert!(!progress(&replicated(1), &tasks, &nodes()).has_converged(false));
-        tasks[1]["DesiredState"] = json!("remove");
-        assert!(progress(&replicated(1), &tasks, &nodes()).has_converged(false));
-        assert!(progress(&replicated(0), &json!([]), &nodes()).has_converged(false));
-    }
-
-    #[test]
-    fn a_global_service_needs_at_least_one_task() {
-        let global = json!({"Spec": {"Mode": {"Global": {}}}});
-        assert!(!progress(&global, &json!([]), &nodes()).has_converged(true));
-        let tasks =
-            json!([{"NodeID": "a", "DesiredState": "running", "Status": {"State": "running"}}]);
-        assert!(progress(&global, &tasks, &nodes()).has_converged(true));
-    }
-
-    #[test]
-    fn job_progress_counts_only_the_current_iteration() {
-        let job = json!({
-            "Spec": {"Mode": {"ReplicatedJob": {"TotalCompletions": 3, "MaxConcurrent": 2}}},
-            "JobStatus": {"JobIteration": {"Index": 4}},
-        });
-        let of = |iteration: u64, slot, desired, state| {
-            let mut task = task(slot, "b", desired, state);
-            task["JobIteration"] = json!({"Index": iteration});
-            task
-        };
-        let tasks = json!([
-            of(4, 0, "shutdown", "failed"),
-            of(4, 0, "complete", "complete"),
-            of(4, 1, "shutdown", "failed"),
-            of(4, 1, "complete", "running"),
-            of(3, 2, "complete", "complete"),
-            of(4, 2, "shutdown", "failed"),
-        ]);
-        let actual = job_progress(&job, &tasks);
-        assert_eq!((actual.desired, actual.running, actual.failed), (3, 1, 1));
-        let global = json!({"Spec": {"Mode": {"GlobalJob": {}}}, "JobStatus": {"JobIteration": {"Index": 0}}});
-        let actual = job_progress(&global, &json!([]));
-        assert_eq!((actual.desired, actual.running), (1, 0));
-    }
-
-    #[test]
-    fn update_monitor_sets_the_stable_time() {
-        assert_eq!(stable_time(&json!({})), Duration::from_secs(1));
-        let service = |nanos: u64| json!({"Spec": {"UpdateConfig": {"Monitor": nanos}}});
-        assert_eq!(stable_time(&service(0)), Duration::from_secs(1));
-        assert_eq!(stable_time(&service(3_000_000_000)), Duration::from_secs(3));
     }
 }

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::change::set_replicas;
-use super::flags::WaitFlags;
 use super::{converge, find};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
@@ -75,7 +74,11 @@ pub(crate) async fn run_while_stopped(
             tracker.end(Ending::Finished).await;
             for (name, before) in started {
                 let id = text(&before["ID"]);
-                converge::wait(client, id, name, &before, &WaitFlags::default()).await?;
+                converge::wait_for_resume(client, id, name).await.map_err(|failure| {
+                    failure.with_state(
+                        "The data is in place, and the cluster keeps starting the services",
+                    )
+                })?;
             }
             return Ok(());
         }

@@ -21,7 +21,7 @@ pub(crate) struct InspectFlags {
     pretty: bool,
     /// Names, ids or id prefixes
     #[arg(required = true, value_name = "SERVICE")]
-    services: Vec<String>,
+    pub(super) services: Vec<String>,
 }
 
 pub(super) async fn run(client: &Client, flags: &InspectFlags) -> Outcome {

@@ -80,6 +80,28 @@ pub(crate) enum ServiceCommand {
     },
 }
 
+impl ServiceCommand {
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(self, Self::Ls(_) | Self::Ps(_) | Self::Inspect(_) | Self::Logs { .. })
+    }
+
+    /// The arguments that name existing services.
+    pub(crate) fn services_mut(&mut self) -> Vec<&mut String> {
+        match self {
+            Self::Create(_) | Self::Ls(_) => Vec::new(),
+            Self::Ps(flags) => flags.services.iter_mut().collect(),
+            Self::Inspect(flags) => flags.services.iter_mut().collect(),
+            Self::Pull(flags) => flags.services.iter_mut().collect(),
+            Self::Resume { services } | Self::Rm { services } => services.iter_mut().collect(),
+            Self::Scale(flags) => flags.services_mut(),
+            Self::Update(flags) => vec![&mut flags.service],
+            Self::Rollback(flags) => vec![&mut flags.service],
+            Self::Promote(flags) => vec![&mut flags.service],
+            Self::Logs { service, .. } => vec![service],
+        }
+    }
+}
+
 pub(crate) async fn run(client: &Client, command: ServiceCommand) -> Outcome {
     match command {
         ServiceCommand::Create(flags) => change::create(client, &flags).await,

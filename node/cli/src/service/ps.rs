@@ -31,7 +31,7 @@ pub(crate) struct PsFlags {
     quiet: bool,
     /// Names, ids or id prefixes
     #[arg(required = true, value_name = "SERVICE")]
-    services: Vec<String>,
+    pub(super) services: Vec<String>,
 }
 
 pub(super) async fn run(client: &Client, flags: &PsFlags) -> Outcome {

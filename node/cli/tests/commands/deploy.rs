@@ -38,7 +38,13 @@ pub(crate) fn command_without_host(server: &Server, project: &Value) -> Command 
     command
 }
 
-async fn expect(server: &Server, line: &str, project: &Value, code: i32, text: &str) -> Output {
+pub(crate) async fn expect(
+    server: &Server,
+    line: &str,
+    project: &Value,
+    code: i32,
+    text: &str,
+) -> Output {
     let output = output_of(&mut command(server, line, project)).await;
     assert!(
         output.code == code && (output.out.contains(text) || output.err.contains(text)),
@@ -48,7 +54,7 @@ async fn expect(server: &Server, line: &str, project: &Value, code: i32, text: &
 }
 
 /// The commands that the node has got, apart from the records of releases.
-fn changes(server: &Server) -> Vec<CoreCommand> {
+pub(crate) fn changes(server: &Server) -> Vec<CoreCommand> {
     let mut commands = server.cluster().commands.clone();
     commands.retain(|command| !matches!(command, CoreCommand::Release(_)));
     commands
@@ -249,7 +255,7 @@ async fn an_update_waits_for_its_migration() {
     expect(&server, "diff", &project("app:2"), 3, "the job runs").await;
 }
 
-fn checked(image: &str) -> Value {
+pub(crate) fn checked(image: &str) -> Value {
     json!({"image": image, "healthcheck": {"test": ["CMD", "true"]}})
 }
 
@@ -299,11 +305,11 @@ async fn a_rollback_restores_services_and_secrets_without_files_or_migrations() 
     expect(&server, "diff", &project(7), 0, "up to date").await;
 
     // A change by hand is recorded before the next deploy replaces it.
-    server.ok(&words("service scale -d shop_app=3")).await;
+    server.ok(&words("service update -d --label-add by=hand shop_app")).await;
     expect(&server, "releases -p shop", none, 0, "release 10, with later changes").await;
     expect(&server, "rollback -p shop", none, 1, "returning to release 10").await;
     expect(&server, "deploy -y", &project(7), 0, "returns to release 11").await;
-    expect(&server, "rollback -p shop", none, 1, "Replicas: 1 -> 3").await;
+    expect(&server, "rollback -p shop", none, 1, "Labels.by: (none) -> ").await;
 }
 
 #[tokio::test]

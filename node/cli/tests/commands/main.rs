@@ -21,6 +21,7 @@ mod notify;
 mod pools;
 mod profiles;
 mod real_node;
+mod releases;
 mod restore;
 mod roles;
 mod run;

@@ -15,6 +15,10 @@ use crate::desired::services::Service;
 use crate::node::Node;
 use crate::slots::gates::describe_gate;
 use crate::slots::misplaced::is_forbidden;
+use crate::tasks::own_slot::{AWAITS_DOWNLOAD, UNREADY_REPLACEMENT};
+
+/// The number of downloads that a response lists.
+const MAX_DOWNLOADS: usize = 16;
 
 impl Node {
     pub fn progress(&self, id: ServiceId) -> Option<ServiceProgress> {
@@ -49,6 +53,8 @@ impl Node {
         let hosts = BTreeSet::from_iter(all().filter(is_live).filter_map(|task| task.node));
         let failures = all().filter(|task| task.up_to_date && has_failed(task, spec));
         let rollback = service.rollout.as_ref().filter(|rollout| rollout.state.is_rollback());
+        let downloads = all().filter(is_live).filter_map(download_of).take(MAX_DOWNLOADS);
+        let new_tasks = || all().filter(|task| task.up_to_date);
         let mut progress = ServiceProgress {
             name,
             template: spec.template,
@@ -71,6 +77,12 @@ impl Node {
                 && all().any(|task| {
                     task.iteration.is_some() && task.state() == TaskState::Running && is_live(&task)
                 }),
+            has_migrated: service.predeploy.is_none(),
+            is_starting: new_tasks()
+                .filter(is_live)
+                .any(|task| task.state() == TaskState::Starting),
+            start_steps: new_tasks().filter(is_live).map(count_start_steps).sum(),
+            downloads: downloads.map(str::to_owned).collect(),
             is_scheduled: spec.schedule.is_some(),
             rollback_reason: rollback.map(|rollout| rollout.message.clone()).unwrap_or_default(),
             rolled_back: rollback.map(|rollout| rollout.status().started),
@@ -78,15 +90,25 @@ impl Node {
             ..ServiceProgress::default()
         };
         (progress.state, progress.detail) = self.judge(service, spec, &progress, &tasks);
-        if progress.detail.is_empty() && !progress.is_converged() {
-            let mut waiting = tasks.iter().filter(is_live).filter(|task| !is_serving(task));
-            progress.detail = match waiting.next() {
-                Some(task) => describe_wait(task),
-                None if tasks.iter().filter(is_live).any(must_move) => {
+        if progress.state != ProgressState::Converging {
+            return Some(progress);
+        }
+        if progress.detail.is_empty() {
+            let live = || tasks.iter().filter(is_live);
+            let waiting = live().find(|task| !is_serving(task)).map(describe_wait);
+            let replaced = || live().filter(|task| !task.up_to_date).find_map(describe_replacement);
+            progress.detail = match waiting.or_else(replaced) {
+                Some(reason) => reason,
+                None if live().any(must_move) => {
                     "a task runs on a host that the constraints exclude".to_owned()
                 }
                 None => String::new(),
             };
+            progress.is_starting |= progress.outdated > 0;
+        } else if let Some(task) =
+            gate_tasks.iter().filter(is_live).find(|task| task.state() != TaskState::Running)
+        {
+            progress.detail += &format!(": {}", describe_wait(task));
         }
         Some(progress)
     }
@@ -172,7 +194,35 @@ fn describe_failure(task: &TaskInfo) -> TaskFailure {
     }
 }
 
+fn count_start_steps(task: &TaskInfo) -> u64 {
+    match task.state() {
+        TaskState::Assigned | TaskState::Accepted => 1,
+        TaskState::Preparing | TaskState::Ready => 2,
+        TaskState::Starting => 3,
+        TaskState::Running => 4,
+        _ => 0,
+    }
+}
+
+/// The image download that the task or its replacement is waiting for.
+fn download_of(task: &TaskInfo) -> Option<&str> {
+    let of_replacement = || task.status.error.as_deref()?.strip_prefix(AWAITS_DOWNLOAD);
+    task.status.pull_progress().or_else(of_replacement)
+}
+
+fn describe_download(task: &TaskInfo) -> Option<String> {
+    let download = download_of(task)?;
+    let is_sentence = download.starts_with("waiting for");
+    Some(if is_sentence { download.to_owned() } else { format!("copying the image {download}") })
+}
+
 fn describe_wait(task: &TaskInfo) -> String {
-    let reason = task.status.error.as_deref().or(task.status.pull_progress());
-    reason.unwrap_or(task.state().name()).to_owned()
+    let reason = task.status.error.clone().or_else(|| describe_download(task));
+    reason.unwrap_or_else(|| task.state().name().to_owned())
+}
+
+/// A host reports no replacement while the old task serves, but says in that task's status what the update waits for.
+fn describe_replacement(old: &TaskInfo) -> Option<String> {
+    let obstacle = old.status.error.as_ref().filter(|text| !text.starts_with(UNREADY_REPLACEMENT));
+    describe_download(old).or_else(|| obstacle.cloned())
 }

@@ -1,4 +1,4 @@
-//! The history of a stack's releases, and the warning about one that was abandoned.
+//! The history of a stack's releases, and the warning about one that has left it partly updated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +6,10 @@ use membership::id::ServiceId;
 use membership::time::Wall;
 use serde_json::Value;
 use shoal_model::io::command::CommandError;
-use shoal_model::io::releases::{History, Release, Serving};
+use shoal_model::io::releases::{Contents, History, Release, ReleaseOutcome, Serving};
 use shoal_model::slot::TemplateId;
-use shoal_model::spec::json::JsonText;
-use shoal_model::spec::{template_id, version_id};
+use shoal_model::spec::json::{JsonText, name_of};
+use shoal_model::spec::{template_id, unscaled_spec_id, version_id};
 
 use super::progress::is_serving;
 use crate::commands::releases::{contents_of, find_holder, is_restorable};
@@ -25,9 +25,20 @@ impl Node {
 
     pub fn release_history(&self, stack: &str) -> History {
         let services = services_of(self.env.view.services(), stack);
-        let digest = contents_of(&self.env.view, &services).digest;
-        let serving = services.into_iter().filter_map(|service| self.serving(service));
-        History { releases: self.releases(stack), serving: serving.collect(), digest }
+        let (releases, stored) = (self.releases(stack), contents_of(&self.env.view, &services));
+        let specs = services.iter().map(|service| service.api_spec.parse());
+        let mut unscaled_digests = BTreeMap::new();
+        unscaled_digests.insert(stored.digest, unscaled_digest(&stored, specs));
+        for release in releases.iter().filter(|release| release.is_good()) {
+            if let Some(contents) = &release.contents
+                && !unscaled_digests.contains_key(&contents.digest)
+                && let Some(specs) = self.release_specs(stack, release.id)
+            {
+                unscaled_digests.insert(contents.digest, unscaled_digest(contents, specs));
+            }
+        }
+        let serving = services.into_iter().filter_map(|service| self.serving(service)).collect();
+        History { releases, serving, digest: stored.digest, unscaled_digests }
     }
 
     /// `None` if the release does not keep its specs.
@@ -73,16 +84,40 @@ impl Node {
         let is_latest = |release: &Release| {
             !all.iter().any(|other| other.stack == release.stack && other.order() > release.order())
         };
-        let abandoned =
-            all.iter().filter(|release| release.is_abandoned(now) && is_latest(release));
         let describe = |release: &Release| {
-            format!(
-                "{} was interrupted, and the stack may be partly updated. Run `shoal deploy` again, or `shoal rollback -p {}`",
+            let problem = if release.is_abandoned(now) {
+                "was interrupted, and the stack may be partly updated".to_owned()
+            } else {
+                self.describe_partial_update(release)?
+            };
+            Some(format!(
+                "{} {problem}. Run `shoal deploy` again, or `shoal rollback -p {}`",
                 release.describe(),
                 release.stack
-            )
+            ))
         };
-        abandoned.map(describe).collect()
+        all.iter().filter(|release| is_latest(release)).filter_map(describe).collect()
+    }
+
+    /// Names the services that a failed release has left on another version than the last good release has.
+    fn describe_partial_update(&self, release: &Release) -> Option<String> {
+        if release.outcome != Some(ReleaseOutcome::Failed) {
+            return None;
+        }
+        let good = self.releases(&release.stack).into_iter().rfind(Release::is_good)?;
+        let services = services_of(self.env.view.services(), &release.stack);
+        let (old, new) = (good.contents?.versions, contents_of(&self.env.view, &services).versions);
+        let mut names = BTreeSet::from_iter(old.keys().chain(new.keys()));
+        names.retain(|name| old.get(*name) != new.get(*name));
+        let others = match names.len().checked_sub(1)? {
+            0 => " differs".to_owned(),
+            count => format!(" and {count} more differ"),
+        };
+        Some(format!(
+            "has failed, and left the stack partly updated: {}{others} from release {}",
+            names.first()?,
+            good.number
+        ))
     }
 
     fn serving(&self, service: &Service) -> Option<Serving> {
@@ -119,4 +154,12 @@ impl Node {
         }
         Some(Serving { service: name, desired, versions })
     }
+}
+
+/// Like the digest of `contents`, whose specs these are, without replica counts.
+fn unscaled_digest(contents: &Contents, specs: impl IntoIterator<Item = Value>) -> u64 {
+    let is_restorable =
+        |spec: &Value| contents.versions.contains_key(name_of(spec).unwrap_or_default());
+    let specs = specs.into_iter().filter(is_restorable);
+    specs.fold(0, |digest, spec| digest ^ unscaled_spec_id(&spec))
 }

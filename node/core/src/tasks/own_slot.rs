@@ -26,6 +26,8 @@ pub(crate) const NO_DEPENDENCY: &str =
     "its update is pending: a service that shoal.after names is not available";
 /// Precedes the reason why the new task of a start-first update is not ready.
 pub(crate) const UNREADY_REPLACEMENT: &str = "its replacement is not ready";
+/// Precedes the progress of the image download of a task's replacement.
+pub(crate) const AWAITS_DOWNLOAD: &str = "its update is waiting for ";
 /// Precedes the name of the host that is fetching the image of a task that moves there.
 pub(crate) const AWAITS_IMAGE: &str = "its move is waiting for its image to reach";
 /// The status message with which a ready replacement tells the previous owner why it has taken the slot.
@@ -279,7 +281,7 @@ impl OwnSlot {
             && self.run.is_some()
             && task.error.is_none()
         {
-            task.error = Some(short_text(&format!("its update is waiting for {text}")));
+            task.error = Some(short_text(&format!("{AWAITS_DOWNLOAD}{text}")));
         }
         let unready = self.next.as_ref().and_then(|next| next.unready.as_ref());
         if let Some(reason) = unready

@@ -1,12 +1,13 @@
 //! The releases of a stack: its lock and its history, and the spec to which a service returns.
 
 use serde_json::{Value, json};
+use shoal_core::Input;
 use shoal_model::io::command::Command;
 use shoal_model::io::operations::LEASE;
 use shoal_model::io::releases::{
     KEPT_GOOD, MAX_LISTED, ReleaseChange, ReleaseKind, ReleaseOutcome, ReleaseStep,
 };
-use shoal_model::io::runtime::ContainerState;
+use shoal_model::io::runtime::{ContainerState, RuntimeAction, RuntimeEvent};
 use shoal_model::slot::Slot;
 use shoal_model::spec::registry_auth::AuthChange;
 use shoal_model::spec::schema::STACK_LABEL;
@@ -253,4 +254,83 @@ fn an_upgrade_waits_for_a_release_until_it_ends() {
     assert_eq!(work(&host), ["release 2 of stack shop from /shop is in progress"]);
     assert!(succeed(&mut host, 1));
     assert!(work(&host).is_empty());
+}
+
+#[test]
+fn a_rollback_after_a_change_of_the_replica_count_leaves_the_version() {
+    let mut host = shop();
+    assert!(begin(&mut host, 1));
+    set_image(&mut host, "slow");
+    assert!(starts_current_spec(&mut host) && succeed(&mut host, 1));
+    let target = |host: &Host| host.node.release_history(STACK).rollback_target().unwrap().number;
+    host.update(|spec| spec["Mode"]["Replicated"]["Replicas"] = json!(3));
+    assert_eq!(target(&host), 1);
+    set_image(&mut host, "edited");
+    assert_eq!(target(&host), 2);
+}
+
+#[test]
+fn a_failed_release_is_a_warning_until_its_changes_are_undone() {
+    let mut host = shop();
+    assert!(begin(&mut host, 1));
+    set_image(&mut host, "new");
+    assert!(send(&mut host, 1, ReleaseStep::End { outcome: ReleaseOutcome::Failed }));
+    let warnings = |host: &Host| host.node.release_warnings(now(host.at).wall).concat();
+    let expected = "left the stack partly updated: shop_web differs from release 1";
+    assert!(warnings(&host).contains(expected), "{}", warnings(&host));
+    revert_to(&mut host, "good");
+    assert_eq!(warnings(&host), "");
+}
+
+#[test]
+fn a_replica_restarts_with_the_old_version_while_the_new_image_is_unavailable() {
+    let mut host = shop();
+    let old = template_id(&host.view().spec);
+    host.cannot_pull = true;
+    set_image(&mut host, "lost");
+    for _ in 0..2 {
+        assert!(!starts_current_spec(&mut host));
+        host.exit_task(1, 137);
+        assert!(!starts_current_spec(&mut host));
+        let is_running = |state| matches!(state, &ContainerState::Running { .. });
+        assert!(
+            host.engine.values().any(|found| found.template == old && is_running(&found.state))
+        );
+    }
+    host.cannot_pull = false;
+    assert!((0..4).any(|_| starts_current_spec(&mut host)), "the new version is still tried");
+}
+
+#[test]
+fn the_progress_says_when_a_predeploy_job_has_succeeded() {
+    let mut host = shop();
+    host.update(|spec| {
+        spec["Labels"]["shoal.predeploy"] = json!("migrate");
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("new");
+    });
+    assert!(!host.node.progress(SERVICE).unwrap().has_migrated);
+    host.exit_task(JOB_SLOT, 0);
+    assert!(starts_current_spec(&mut host));
+    assert!(host.node.progress(SERVICE).unwrap().has_migrated);
+}
+
+#[test]
+fn the_progress_names_the_download_of_a_replacement() {
+    let mut web = spec("shop_web", "good");
+    web["UpdateConfig"] = json!({ "Order": "start-first" });
+    let mut host = Host::new(&web);
+    host.slow_engine = Some(Vec::new());
+    set_image(&mut host, "large");
+    host.advance(1_000);
+    let Some((_, RuntimeAction::Start(start))) = host.slow_engine.iter().flatten().next() else {
+        panic!("no task is starting");
+    };
+    let (task, text) = (start.task, "large from h1: 5 of 90 MB".to_owned());
+    host.feed(Input::Runtime(RuntimeEvent::Fetching { task, text: text.clone() }));
+    host.advance(1_000);
+    let progress = host.node.progress(SERVICE).unwrap();
+    assert_eq!(
+        (progress.detail, progress.downloads),
+        (format!("copying the image {text}"), vec![text])
+    );
 }

@@ -25,6 +25,14 @@ pub struct ServiceProgress {
     pub hosts: Vec<String>,
     /// Whether a task of the job, or of the service's predeploy job, is running.
     pub is_migrating: bool,
+    /// Whether the current spec waits for no predeploy job. An older node never reports that.
+    pub has_migrated: bool,
+    /// Whether a new task may be running its first checks. A replacement counts, because its host does not report its state.
+    pub is_starting: bool,
+    /// The number of steps, from assigned to running, that the new tasks have taken in all.
+    pub start_steps: u64,
+    /// The sources and amounts of the images that new tasks are waiting for.
+    pub downloads: Vec<String>,
     pub is_scheduled: bool,
     /// When the latest rollback began, unless an update has followed it.
     pub rolled_back: Option<Wall>,

@@ -154,6 +154,8 @@ pub struct History {
     pub serving: Vec<Serving>,
     /// The [digest](Contents::digest) of the stored specs.
     pub digest: u64,
+    /// For that digest and those of the good releases, a hash of the same specs without their replica counts.
+    pub unscaled_digests: BTreeMap<u64, u64>,
 }
 
 impl History {
@@ -188,12 +190,30 @@ impl History {
         })
     }
 
-    /// The release to which a rollback returns by default. That is the last good one, unless it is the latest and nothing has
-    /// changed since. Repeated rollbacks go further back, instead of returning to the release that the first one has left.
+    fn without_counts(&self, digest: u64) -> u64 {
+        self.unscaled_digests.get(&digest).copied().unwrap_or(digest)
+    }
+
+    /// Whether two releases are different versions of the stack. Replica counts make a difference only between two deploys,
+    /// because any other release may have them from a command.
+    fn differ(&self, one: &Release, other: &Release) -> bool {
+        let are_deploys = one.kind == ReleaseKind::Deploy && other.kind == ReleaseKind::Deploy;
+        match (one.digest(), other.digest()) {
+            (Some(one), Some(other)) if !are_deploys => {
+                self.without_counts(one) != self.without_counts(other)
+            }
+            (one, other) => one != other,
+        }
+    }
+
+    /// The release to which a rollback returns by default. That is the last good one, unless it is the latest and nothing but
+    /// replica counts has changed since. Repeated rollbacks go further back, instead of returning to the release that the first
+    /// one has left.
     pub fn rollback_target(&self) -> Option<&Release> {
         let mut good = self.releases.iter().rev().filter(|release| release.is_good());
         let last = good.next()?;
-        let is_edited = last.digest().is_some_and(|digest| digest != self.digest);
+        let stored = self.without_counts(self.digest);
+        let is_edited = last.digest().is_some_and(|digest| self.without_counts(digest) != stored);
         if is_edited || self.releases.last() != Some(last) {
             return Some(last);
         }
@@ -201,7 +221,7 @@ impl History {
         for release in self.releases.iter().rev().filter(|release| release.is_good()) {
             match release.kind {
                 ReleaseKind::Rollback(target) if release.number == before => before = target,
-                _ if release.number < before && release.digest() != last.digest() => {
+                _ if release.number < before && self.differ(release, last) => {
                     return Some(release);
                 }
                 _ => {}
@@ -278,7 +298,9 @@ mod tests {
         let digest = versions.last().copied().or_else(|| releases.last()?.digest()).unwrap();
         let versions = versions.iter().map(|version| (TemplateId(*version), 1)).collect();
         let serving = vec![Serving { service: "web".to_owned(), desired: 1, versions }];
-        History { releases: releases.to_vec(), serving, digest }
+        // The digests 21 and 22 are version 2 with other replica counts.
+        let unscaled_digests = [(21, 2), (22, 2)].into();
+        History { releases: releases.to_vec(), serving, digest, unscaled_digests }
     }
 
     #[test]
@@ -314,6 +336,23 @@ mod tests {
         assert_eq!(target(&releases, &[2]), Some(1));
         releases.push(back(6, 1));
         assert_eq!(target(&releases, &[1]), None);
+    }
+
+    #[test]
+    fn a_rollback_leaves_a_version_that_was_scaled_by_hand() {
+        let target = |releases: &[Release], digest: u64| {
+            history(releases, &[digest]).rollback_target().map(|release| release.number)
+        };
+        let found = Release { kind: ReleaseKind::Found, ..good(3, 21) };
+        assert_eq!(target(&[good(1, 1), good(2, 2)], 21), Some(1));
+        assert_eq!(target(&[good(1, 1), good(2, 2), found.clone(), good(4, 2)], 2), Some(1));
+        let back = Release { kind: ReleaseKind::Rollback(3), ..good(5, 21) };
+        assert_eq!(target(&[good(1, 1), good(2, 2), found, good(4, 4), back], 22), Some(1));
+        assert_eq!(
+            target(&[good(1, 1), good(2, 2), good(3, 21)], 21),
+            Some(2),
+            "a count in the file"
+        );
     }
 
     #[test]

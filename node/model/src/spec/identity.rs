@@ -2,7 +2,8 @@
 
 use serde_json::Value;
 
-use super::routes;
+use super::json::with_replicas;
+use super::{routes, scale};
 use crate::collections::CollectMap;
 use crate::slot::TemplateId;
 
@@ -35,6 +36,15 @@ pub fn spec_id(spec: &Value) -> u64 {
     let mut text = String::new();
     canonical(&without_restarts(spec), &mut text);
     membership::record::Digest::of_bytes(text.as_bytes()).0 as u64
+}
+
+/// Like [`spec_id`], but the same after a change of the replica count or the autoscaling.
+pub fn unscaled_spec_id(spec: &Value) -> u64 {
+    let mut spec = with_replicas(spec, 0);
+    if let Some(labels) = spec.get_mut("Labels").and_then(Value::as_object_mut) {
+        labels.retain(|name, _| !scale::LABELS.contains(&name.as_str()));
+    }
+    spec_id(&spec)
 }
 
 fn without_restarts(spec: &Value) -> Value {

@@ -57,7 +57,9 @@ use serde_json::Value;
 use crate::slot::{PortStatus, SlotGaps, TaskState, TemplateId};
 use crate::spec::controller::Controller;
 use crate::spec::deployment::Deployment;
-pub use crate::spec::identity::{is_equivalent, spec_id, template_id, version_id};
+pub use crate::spec::identity::{
+    is_equivalent, spec_id, template_id, unscaled_spec_id, version_id,
+};
 pub use crate::spec::json::with_replicas;
 use crate::spec::networks::{Attachment, IngressPort};
 pub use crate::spec::partition::{PARTITION_LABEL, Partition};

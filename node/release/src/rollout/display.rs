@@ -1,5 +1,6 @@
 //! Describes the state of each service of a rollout.
 
+use membership::time::Instant;
 use shoal_model::io::progress::{ProgressState, ServiceProgress};
 
 use super::{Rollout, Stage};
@@ -15,20 +16,19 @@ impl Rollout {
                 Stage::Waiting if entry.blocked_since.is_some() => {
                     "waiting for its earlier run to end".to_owned()
                 }
-                Stage::Waiting if entry.step.after.is_empty() || self.failure.is_some() => {
-                    return None;
-                }
-                Stage::Waiting => {
-                    format!("after {}", Vec::from_iter(entry.step.after.iter().cloned()).join(", "))
-                }
+                Stage::Waiting if self.failure.is_some() => return None,
+                Stage::Waiting => describe_order(&entry.step)?,
                 Stage::Removed => "removed".to_owned(),
                 Stage::Forward(watch) if entry.step.change == Change::Keep && watch.is_ready() => {
                     return None;
                 }
                 Stage::Forward(_) if self.options.detach => "stored".to_owned(),
-                Stage::Forward(watch) => describe_watch(&entry.step, watch, progress?),
+                Stage::Forward(watch) => describe_watch(&entry.step, watch, progress?, self.now),
                 Stage::Back(watch) => {
-                    format!("going back: {}", describe_watch(&entry.step, watch, progress?))
+                    format!(
+                        "going back: {}",
+                        describe_watch(&entry.step, watch, progress?, self.now)
+                    )
                 }
             };
             Some((entry.step.name.as_str(), text))
@@ -37,7 +37,13 @@ impl Rollout {
     }
 }
 
-fn describe_watch(step: &Step, watch: &Watch, progress: &ServiceProgress) -> String {
+fn describe_order(step: &Step) -> Option<String> {
+    let migrations = step.migrations.iter().map(|name| format!("the migration of {name}"));
+    let awaited = Vec::from_iter(step.after.iter().cloned().chain(migrations));
+    (!awaited.is_empty()).then(|| format!("after {}", awaited.join(", ")))
+}
+
+fn describe_watch(step: &Step, watch: &Watch, progress: &ServiceProgress, now: Instant) -> String {
     let ServiceProgress { ready, desired, outdated, detail, hosts, state, .. } = progress;
     let word = if *state == ProgressState::Completed || step.work == Work::Migration {
         "done"
@@ -56,7 +62,8 @@ fn describe_watch(step: &Step, watch: &Watch, progress: &ServiceProgress) -> Str
         text +=
             &format!(", watched for {} s to see that it stays up", watch.period.0.div_ceil(1_000));
     } else if !detail.is_empty() {
-        text += &format!(" ({detail})");
+        let period = watch.describe_start_period(now).map(|period| format!(", {period}"));
+        text += &format!(" ({detail}{})", period.unwrap_or_default());
     }
     if *outdated > 0 {
         text += &format!("; {outdated} still on the old version");

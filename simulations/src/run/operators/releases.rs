@@ -10,7 +10,7 @@ use shoal_model::io::command::{Command, CommandError, CommandErrorKind, Reply};
 use shoal_model::io::progress::ServiceProgress;
 use shoal_model::io::releases::{ReleaseChange, ReleaseKind, ReleaseStep, find_rival};
 use shoal_model::spec::registry_auth::AuthChange;
-use shoal_release::{Action, Options, Rollout, Verdict, WriteError};
+use shoal_release::{Action, Options, Rollout, Timeout, Verdict, WriteError};
 
 use super::stacks::{STACK, StackPlan, StackService};
 use super::{CommandNo, Operators};
@@ -25,8 +25,7 @@ const RENEW_INTERVAL: Span = Span::secs(5);
 pub(crate) struct Request<'f> {
     /// `None` for a rollback.
     pub(crate) file: Option<&'f [StackService]>,
-    /// How long each service may take.
-    pub(crate) timeout: Millis,
+    pub(crate) timeout: Timeout,
     /// The operator dies instead of making a further change.
     pub(crate) max_writes: usize,
     /// The operator presses Ctrl-C instead of dying.
@@ -36,7 +35,12 @@ pub(crate) struct Request<'f> {
 impl<'f> Request<'f> {
     /// The timeout is short, so that releases fail and go back while the faults last.
     pub(crate) fn new(file: Option<&'f [StackService]>) -> Self {
-        Self { file, timeout: Millis::from_secs(30), max_writes: usize::MAX, interrupts: false }
+        Self {
+            file,
+            timeout: Timeout::Total(Millis::from_secs(30)),
+            max_writes: usize::MAX,
+            interrupts: false,
+        }
     }
 }
 

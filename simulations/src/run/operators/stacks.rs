@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::time::Millis;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shoal_core::query::deploy::ServiceDraft;
@@ -13,7 +12,7 @@ use shoal_model::io::answers::ServiceInfo;
 use shoal_model::slot::SlotId;
 use shoal_model::spec::is_equivalent;
 use shoal_model::spec::schema::STACK_LABEL;
-use shoal_release::{Change, Step, Work};
+use shoal_release::{Change, Step};
 
 use super::service;
 use crate::models::links::HostIx;
@@ -182,11 +181,7 @@ impl StackPlan {
         plan.steps.extend(orphans.into_iter().map(|service| Step {
             name: service.name.clone(),
             change: Change::Remove,
-            work: Work::None,
-            has_data: false,
-            after: BTreeSet::new(),
-            watch: Millis::ZERO,
-            check: None,
+            ..Step::default()
         }));
         Ok(plan)
     }

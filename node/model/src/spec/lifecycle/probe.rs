@@ -55,6 +55,12 @@ pub struct Probe {
 }
 
 impl Probe {
+    /// How long it may keep failing. `None` with the largest permitted number of failures, which stands for no limit.
+    pub fn allowance(&self) -> Option<Millis> {
+        let attempts = (self.period + self.timeout) * u64::from(self.failures);
+        (self.failures < MAX_THRESHOLD).then_some(self.delay + attempts)
+    }
+
     pub(super) fn to_labels(&self, name: &str) -> StringMap {
         let mut labels = self.action.to_labels(name);
         if self.delay != Millis::ZERO {

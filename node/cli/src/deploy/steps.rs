@@ -1,0 +1,47 @@
+//! Turns a plan into the steps of a rollout.
+
+use std::collections::BTreeSet;
+
+use shoal_compose::data::{needs_place_of, share_port};
+use shoal_model::spec::schema::SubmittedSpec;
+use shoal_release::{Change, Step, wait_for_migrations};
+
+use super::plan::Plan;
+
+pub(super) fn steps_of(plan: &Plan) -> Vec<Step> {
+    let stored = |name: &str| SubmittedSpec::of(plan.cluster.spec_of(name));
+    let mut steps: Vec<Step> = Vec::new();
+    for (service, change) in plan.stack.services.iter().zip(&plan.changes.services) {
+        let kind = match change.version {
+            None => Change::Create,
+            Some(_) if change.is_changed => Change::Update,
+            Some(_) => Change::Keep,
+        };
+        let spec = service.fields();
+        let mut step = Step::new(&spec, kind, change.starts_tasks, change.runs_predeploy);
+        let dependencies =
+            plan.stack.services.iter().filter(|other| service.dependencies.contains(&other.key));
+        step.after.extend(dependencies.map(|other| other.name.clone()));
+        if !spec.all_ports().is_empty() {
+            // The plan has counted on an earlier service to give up the port.
+            let holders = steps.iter().filter(|other| share_port(&stored(&other.name), &spec));
+            step.after.extend(holders.map(|other| other.name.clone()));
+        }
+        steps.push(step);
+    }
+    let find = |name: &str| plan.stack.services.iter().find(|service| service.name == name);
+    wait_for_migrations(&mut steps, |one, other| {
+        find(one).zip(find(other)).is_some_and(|(one, other)| one.shares_image_with(other))
+    });
+    for name in &plan.removals {
+        let (old, mut successors) = (stored(name), BTreeSet::new());
+        for (service, _) in plan.changed() {
+            if needs_place_of(&old, &stored(&service.name), &service.fields()) {
+                successors.insert(service.name.clone());
+            }
+        }
+        let change = if successors.is_empty() { Change::Remove } else { Change::RemoveFirst };
+        steps.push(Step { successors, ..Step::new(&old, change, false, false) });
+    }
+    steps
+}
