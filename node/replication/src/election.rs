@@ -64,7 +64,7 @@ pub(super) struct Election<'a> {
     /// The final round received on a stream that compared the content recently.
     pub(super) received: Option<Position>,
     pub(super) responses: Option<&'a Responses>,
-    /// A live member has neither responded nor failed within the poll's timeout.
+    /// A live member has let a poll time out, and has not responded since.
     pub(super) has_slow_peer: bool,
     pub(super) waited: Millis,
     pub(super) uptime: Millis,

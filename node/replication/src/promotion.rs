@@ -54,8 +54,6 @@ struct Poll {
     number: u64,
     pending: BTreeSet<NodeId>,
     responses: Responses,
-    /// The hosts whose request has timed out.
-    slow: BTreeSet<NodeId>,
 }
 
 fn live_writer(params: &PromotionRequest) -> Option<NodeId> {
@@ -70,6 +68,8 @@ pub(super) struct Promotion {
     since: Instant,
     /// When the latest poll began. The ages of copies in an election count up to this time.
     polled_at: Instant,
+    /// The hosts whose request has timed out, and that have not responded since. A later failure proves nothing about their data.
+    slow: BTreeSet<NodeId>,
     step: Step,
     /// The host that data is fetched from.
     pub(super) source: Option<NodeId>,
@@ -127,6 +127,7 @@ impl Group {
             key,
             since: at,
             polled_at: at,
+            slow: BTreeSet::new(),
             step,
             source,
             restored,
@@ -227,7 +228,7 @@ impl Group {
             policy: self.policy(),
             received: self.standby.final_position(),
             responses: poll.as_ref().map(|poll| &poll.responses),
-            has_slow_peer: poll.as_ref().is_some_and(|poll| !poll.slow.is_disjoint(&params.peers)),
+            has_slow_peer: !promotion.slow.is_disjoint(&params.peers),
             waited: at.since(promotion.since),
             uptime: context.uptime(),
         };
@@ -328,7 +329,7 @@ impl Group {
             let ask = Job::Ask { to, request, timeout };
             context.start(&self.volumes, Owner::Poll(number, to), ask);
         }
-        Poll { number, pending, responses: Responses::new(), slow: BTreeSet::new() }
+        Poll { number, pending, responses: Responses::new() }
     }
 
     /// Delays the promotion and reports the reason. Without a reason, the task is waiting for data that is being
@@ -360,11 +361,13 @@ impl Group {
     }
 
     pub(super) fn finish_poll_request(&mut self, number: u64, member: NodeId, result: JobResult) {
-        let step = self.promotion.as_mut().map(|promotion| &mut promotion.step);
-        let Some(Step::Electing { poll: Some(poll), .. }) = step else { return };
+        let Some(Promotion { step, slow, .. }) = &mut self.promotion else { return };
+        let Step::Electing { poll: Some(poll), .. } = step else { return };
         if poll.number == number && poll.pending.remove(&member) {
             if result == Err(Failure::Timeout) {
-                poll.slow.insert(member);
+                slow.insert(member);
+            } else if result.is_ok() {
+                slow.remove(&member);
             }
             let response = if let Ok(Outcome::Response(it)) = result { Some(it) } else { None };
             poll.responses.insert(member, response);

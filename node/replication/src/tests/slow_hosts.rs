@@ -57,6 +57,12 @@ fn a_host_that_fails_delays_a_new_volume_briefly_and_one_that_hangs_for_minutes(
 }
 
 #[test]
+fn a_slow_host_that_then_fails_is_still_waited_for() {
+    let (at, job) = poll_until_decided(adopting_host(), 15_000, &Err("closed".into()));
+    assert!(matches!(job, Job::MarkWritten { .. }) && at >= 300_000, "{at}: {job:?}");
+}
+
+#[test]
 fn a_poll_does_not_wait_for_a_host_that_has_gone_down() {
     let mut host = adopting_host();
     assert!(matches!(host.jobs_at(0)[..], [(_, Job::Ask { .. })]));
