@@ -6,14 +6,6 @@ use membership::time::{Instant, Millis};
 use shoal_model::io::progress::ServiceProgress;
 use shoal_model::spec::schema::SubmittedSpec;
 
-/// Docker's defaults for a health check.
-const HEALTH_INTERVAL: Millis = Millis::from_secs(30);
-const HEALTH_TIMEOUT: Millis = Millis::from_secs(30);
-const HEALTH_RETRIES: u64 = 3;
-/// Keeps the sums of a spec's durations from overflowing.
-const MAX_DURATION: Millis = Millis::from_secs(365 * 86_400);
-const MAX_RETRIES: u64 = 100_000;
-
 /// How long each service may take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timeout {
@@ -43,36 +35,23 @@ impl Timeout {
 pub struct StartPeriod {
     /// During this time, failed checks do not count against the task.
     pub length: Millis,
-    /// The time that the health check's retries may take afterwards.
-    pub retries: Millis,
+    /// The time until the task counts as failed, which includes the health check's retries.
+    pub allowance: Millis,
 }
 
 impl StartPeriod {
     pub fn of(spec: &SubmittedSpec) -> Self {
         let lifecycle = spec.task_template.lifecycle.as_deref();
         let probe = lifecycle.and_then(|lifecycle| lifecycle.startup.as_ref()?.allowance());
-        let mut period = Self { length: probe.unwrap_or_default(), retries: Millis::ZERO };
+        let probe = probe.unwrap_or_default();
+        let mut period = Self { length: probe, allowance: probe };
         if let Some(check) = &spec.container().healthcheck
             && check.test.first().is_none_or(|kind| kind != "NONE")
         {
-            let duration = |nanos: i64, default: Millis| match nanos {
-                1.. => Millis::from_nanos(nanos).min(MAX_DURATION),
-                _ => default,
-            };
-            let attempt =
-                duration(check.interval, HEALTH_INTERVAL) + duration(check.timeout, HEALTH_TIMEOUT);
-            let retries = match check.retries {
-                count @ 1.. => count.unsigned_abs().min(MAX_RETRIES),
-                _ => HEALTH_RETRIES,
-            };
-            period.length = period.length.max(duration(check.start_period, Millis::ZERO));
-            period.retries = attempt * retries;
+            period.length = probe.max(Millis::from_nanos(check.start_period));
+            period.allowance = probe.max(check.allowance());
         }
         period
-    }
-
-    pub(crate) fn total(self) -> Millis {
-        self.length + self.retries
     }
 
     /// Describes a task that has been starting for `elapsed`, if it is still in the period.

@@ -170,7 +170,7 @@ impl Watch {
             Timeout::Total(limit) => (now.since(self.since), limit, ""),
             Timeout::WithoutProgress(limit) => {
                 let start =
-                    if progress.is_starting { self.start_period.total() } else { Millis::ZERO };
+                    if progress.is_starting { self.start_period.allowance } else { Millis::ZERO };
                 let delay = if progress.outdated > 0 { self.delay } else { Millis::ZERO };
                 (self.stall.elapsed(now), limit + start + delay, " without progress")
             }
