@@ -166,7 +166,7 @@ impl Rollout {
                 Stage::Forward(watch) if !detach => {
                     // A service on a host that is down must not hold up every change to the others.
                     let is_bystander = step.change == Change::Keep
-                        && step.work != Work::Migration
+                        && !step.migrates()
                         && has_changes
                         && progress.is_none_or(|one| one.outdated == 0);
                     let timeout =
@@ -190,7 +190,7 @@ impl Rollout {
             if let Stage::Forward(Watch {
                 health: Health::Failed(why) | Health::Replaced(why), ..
             }) = stage
-                && (step.change != Change::Keep || is_sent || step.work == Work::Migration)
+                && (step.change != Change::Keep || is_sent || step.migrates())
             {
                 failures.push((step.name.clone(), why.clone()));
             }
@@ -320,8 +320,7 @@ impl Rollout {
         let Step { after, migrations, .. } = &entry.step;
         let is_in_the_way = |other: &Entry| {
             let (name, watch) = (&other.step.name, other.watch());
-            let is_awaited =
-                other.step.change != Change::Keep || other.step.work == Work::Migration;
+            let is_awaited = other.step.change != Change::Keep || other.step.migrates();
             let is_ready = watch.is_some_and(|watch| watch.is_ready() || self.options.detach);
             let has_migrated =
                 other.step.work == Work::Predeploy && watch.is_some_and(|watch| watch.has_migrated);

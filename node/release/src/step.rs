@@ -61,6 +61,11 @@ pub enum Work {
 }
 
 impl Step {
+    /// Whether it has a job or a predeploy command that other services may be waiting for.
+    pub(crate) fn migrates(&self) -> bool {
+        matches!(self.work, Work::Migration | Work::Predeploy)
+    }
+
     /// `runs_predeploy`: the change starts a predeploy job.
     pub fn new(
         spec: &SubmittedSpec,

@@ -469,3 +469,30 @@ fn migrations_in_one_image_do_not_wait_for_each_other_in_a_cycle() {
     assert_eq!(cluster.then("seed", ProgressState::Completed), "submit admin");
     assert_eq!(cluster.then("admin", ProgressState::Ready), "submit web");
 }
+
+#[test]
+fn a_service_waits_for_a_migration_that_an_earlier_release_has_left_running() {
+    let start = || {
+        let mut steps =
+            vec![step("web", Change::Keep, Work::Predeploy, &[]), stateless("worker", &[])];
+        wait_for_migrations(&mut steps, |_, _| true);
+        let mut cluster = Cluster::with(steps, |service| {
+            if service.name == "web" {
+                (service.state, service.ready) = (ProgressState::Converging, 0);
+                service.is_migrating = true;
+            }
+        });
+        assert_eq!(cluster.pass(Millis(0)), "");
+        assert_eq!(cluster.pass(CRASH_LOOP_LIMIT * 2), "");
+        assert_eq!(cluster.rollout.verdict(), None);
+        cluster.service("web").is_migrating = false;
+        cluster
+    };
+    let mut cluster = start();
+    cluster.service("web").has_migrated = true;
+    assert_eq!(cluster.pass(Millis(100)), "submit worker");
+
+    let mut cluster = start();
+    assert_eq!(cluster.then("web", ProgressState::Failed), "");
+    assert_eq!(cluster.failure().not_deployed, ["worker"]);
+}

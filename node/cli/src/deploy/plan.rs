@@ -67,6 +67,11 @@ impl Cluster {
         unready.map(|service| service.name.as_str()).collect()
     }
 
+    /// Whether a task of the job, or of the service's predeploy job, is running.
+    pub(super) fn is_migrating(&self, name: &str) -> bool {
+        self.progress.iter().any(|service| service.name == name && service.is_migrating)
+    }
+
     /// Whether it is a job or a one-shot service that has failed, which a deploy runs again.
     fn has_given_up(&self, name: &str) -> bool {
         let (service, mut progress) = (self.service(name), self.progress.iter());

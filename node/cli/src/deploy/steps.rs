@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use shoal_compose::data::{needs_place_of, share_port};
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_release::{Change, Step, wait_for_migrations};
+use shoal_release::{Change, Step, Work, wait_for_migrations};
 
-use super::plan::Plan;
+use super::plan::{Plan, Purpose};
 
 pub(super) fn steps_of(plan: &Plan) -> Vec<Step> {
     let stored = |name: &str| SubmittedSpec::of(plan.cluster.spec_of(name));
@@ -19,6 +19,13 @@ pub(super) fn steps_of(plan: &Plan) -> Vec<Step> {
         };
         let spec = service.fields();
         let mut step = Step::new(&spec, kind, change.starts_tasks, change.runs_predeploy);
+        // An interrupted deploy has left its predeploy job running, and the services with that image must still wait for it.
+        if step.work != Work::Migration
+            && plan.purpose != Purpose::Rollback
+            && plan.cluster.is_migrating(&service.name)
+        {
+            step.work = Work::Predeploy;
+        }
         let dependencies =
             plan.stack.services.iter().filter(|other| service.dependencies.contains(&other.key));
         step.after.extend(dependencies.map(|other| other.name.clone()));
