@@ -367,7 +367,7 @@ async fn plan_and_apply(
     if has_changes && !flags.yes {
         prompt::confirm("\nDeploy?", "nothing was changed", "--yes")?;
     }
-    image_copies::secure_all(client, &plan).await;
+    image_copies::secure_all(client, &plan, options.rollout.timeout).await;
     let (after, origin) =
         (history::latest_number(&project.history), origin::describe(project).await);
     let request = NewRelease { after, origin, returns_to: None };
