@@ -218,8 +218,9 @@ pub(crate) async fn upload(
     let response = Client::json(response?).await?;
     let warnings = response["warnings"].as_array().into_iter().flatten();
     let mut notes = Vec::from_iter(warnings.map(|warning| format!("warning: {}", text(warning))));
-    // The import has succeeded even if this hint cannot be given.
-    if let (Ok(before), Ok(mut after)) = (before, way_back::list_copies(client).await) {
+    // The import has succeeded even if this hint cannot be given. A user who has pressed Ctrl-C too late needs it most.
+    let after = interrupt::shield(way_back::list_copies(client)).await;
+    if let (Ok(before), Ok(mut after)) = (before, after) {
         after.retain(|copy| copy.volume == volume);
         notes.push(way_back::describe(&attempt, &before, &after));
     }
