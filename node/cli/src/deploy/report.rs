@@ -44,6 +44,17 @@ pub(super) fn print(plan: &Plan, volumes: &Survey) -> Outcome {
                     "stops when {successors} can start, which needs its port or its data. It does not come back if that fails"
                 ),
             )?;
+            for (service, change) in plan.changed() {
+                if change.runs_predeploy && step.successors.contains(&service.name) {
+                    print_wrapped(
+                        "    ",
+                        &format!(
+                            "warning: neither service runs during the migration of {}. To avoid that, deploy the migration before the rename",
+                            service.name
+                        ),
+                    )?;
+                }
+            }
         }
     }
     let kept = plan.cluster.orphans.iter().filter(|name| !plan.removals.contains(name));
