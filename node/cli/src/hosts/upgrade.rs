@@ -359,3 +359,25 @@ async fn wait_until_healthy(
         sleep(POLL_INTERVAL).await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::SCRIPT;
+
+    #[test]
+    fn the_staged_files_stay_while_an_activation_is_using_them() {
+        let directory = tempfile::tempdir().unwrap();
+        let staged = directory.path().join("shoal.upgrade");
+        std::fs::create_dir(&staged).unwrap();
+        // The activation's first call of systemctl tries to discard the files. It then fails, because no node is running.
+        let systemctl = r#"systemctl() { sh -c "$SCRIPT" sh discard "$binary"; }"#;
+        let run = |verb: &str| {
+            let mut command = std::process::Command::new("sh");
+            command.arg("-c").arg(format!("{systemctl}\n{SCRIPT}")).args(["sh", verb]);
+            command.arg(directory.path().join("shoal")).env("SCRIPT", SCRIPT).output().unwrap()
+        };
+        let errors = String::from_utf8(run("activate").stderr).unwrap();
+        assert!(errors.contains("still in progress") && staged.exists(), "{errors}");
+        assert!(run("discard").status.success() && !staged.exists());
+    }
+}

@@ -4,11 +4,12 @@
 #   stage-simulator BINARY       Stages standard input as shoal-simulate. An archive or package brings its own, or has none.
 #   activate BINARY KIND         Installs the staged binary or package, and restarts the node. Rolls back if it does not start.
 #   install-simulator BINARY     Installs only the staged shoal-simulate. Prints simulator=installed, unless nothing changed.
-#   discard BINARY               Removes the staged files.
+#   discard BINARY               Removes the staged files, unless an activation is using them.
 set -eu
 PATH="$PATH:/usr/local/sbin:/usr/sbin:/sbin"
 binary="${2:?}" kind="${3:-}" checksum="${4:-}"
 staged="$binary.upgrade"
+activation_marker="$staged/activating"
 simulator="${binary%/*}/shoal-simulate"
 START_TIMEOUT=120
 
@@ -121,6 +122,8 @@ print_log() {
 activate() {
     # An interrupted command or a lost connection must not prevent the rollback.
     trap '' HUP INT PIPE
+    touch "$activation_marker"
+    trap 'rm -f "$activation_marker"' EXIT
     old_pid="$(main_pid)" began="$(date +%s)"
     replace "/proc/$old_pid/exe" "$binary.previous"
     # dpkg replaces the simulator before the new node has proved itself.
@@ -149,10 +152,17 @@ $(print_log "$began")"
 $result"
 }
 
+# An activation outlives its ssh connection, and can neither finish nor roll back without the staged files.
+discard() {
+    [ ! -e "$activation_marker" ] ||
+        fail "the upgrade of this host is still in progress, and goes back by itself if the new version does not start. See 'shoal node ls'"
+    rm -rf "$staged"
+}
+
 case "$1" in
 stage) stage ;;
 stage-simulator) stage_simulator ;;
 activate) activate ;;
 install-simulator) install_simulator "$staged/shoal-simulate" ;;
-discard) rm -rf "$staged" ;;
+discard) discard ;;
 esac
