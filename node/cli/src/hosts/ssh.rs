@@ -67,6 +67,10 @@ impl SshTarget {
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
+        // Ctrl-C reaches ssh too, which then exits with 255 or by the signal.
+        if interrupt::check().is_err() && matches!(output.status.code(), None | Some(255)) {
+            return Err("interrupted during a step, which may still be running there".to_owned());
+        }
         let stderr = String::from_utf8_lossy(&output.stderr);
         let stderr = stderr.trim();
         Err(if stderr.is_empty() {
