@@ -70,7 +70,7 @@ impl Driver<'_> {
     }
 
     async fn drive(&self, steps: Vec<Step>, options: Options) -> Result<Finished, Failure> {
-        let mut is_interrupted = false;
+        let (mut is_interrupted, mut has_just_removed) = (false, false);
         let started = Instant::now();
         let now = || time::Instant(started.elapsed().as_millis() as u64);
         let mut display = Display::new(steps.len(), self.is_quiet);
@@ -80,13 +80,17 @@ impl Driver<'_> {
             let observed = Instant::now();
             // A slow write ends the batch, so that none is based on an old observation or an expired lease.
             while observed.elapsed() < MAX_BATCH_TIME {
-                if !is_interrupted && interrupt::signal().is_some() {
+                // A service that has made way for its successor cannot come back, so no signal may separate the two writes.
+                let is_successor =
+                    has_just_removed && matches!(rollout.next_action(), Some(Action::Submit(_)));
+                if !is_interrupted && !is_successor && interrupt::signal().is_some() {
                     is_interrupted = true;
                     display.print_line("interrupted: going back where that is safe. Press Ctrl-C again to leave at once");
                     rollout.interrupt();
                 }
                 let Some(action) = rollout.next_action() else { break };
-                let result = self.execute(&action, &display).await;
+                let result = self.execute(&action, is_successor, &display).await;
+                has_just_removed = matches!(action, Action::Remove(_)) && result.is_ok();
                 if result == Err(ClientError::Cancelled) && !is_interrupted {
                     continue;
                 }
@@ -120,12 +124,20 @@ impl Driver<'_> {
         }
     }
 
-    async fn execute(&self, action: &Action, display: &Display) -> Result<(), ClientError> {
+    async fn execute(
+        &self,
+        action: &Action,
+        is_successor: bool,
+        display: &Display,
+    ) -> Result<(), ClientError> {
         let name = action.service().unwrap_or("the release");
         let write = (self.write)(action.clone());
-        // Only the way back may be written after a signal.
-        let is_forward = matches!(action, Action::Submit(_) | Action::Remove(_));
-        for warning in if is_forward { interrupt::unshield(write).await? } else { write.await? } {
+        // Only the way back, and the successor of a removed service, may be written after a signal.
+        let is_cancellable =
+            !is_successor && matches!(action, Action::Submit(_) | Action::Remove(_));
+        for warning in
+            if is_cancellable { interrupt::unshield(write).await? } else { write.await? }
+        {
             display.print_line(&format!("warning: {name}: {warning}"));
         }
         Ok(())

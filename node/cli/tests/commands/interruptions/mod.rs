@@ -14,6 +14,7 @@ use std::process::Stdio;
 
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
+use serde_json::json;
 use shoal_model::io::command::Command as CoreCommand;
 use tokio::process::Command;
 
@@ -21,7 +22,7 @@ use self::nodes::Cores;
 use self::proxy::{Exchange, Fault, Proxy, Upstream};
 use crate::deploy;
 use crate::real_node::RealNode;
-use crate::run::{TIMEOUT, words};
+use crate::run::{TIMEOUT, output_of, words};
 
 /// The parts of the requests that may follow a signal: those that undo or record something. The first column limits them to a command.
 const CLEANUP: [(&str, &str); 8] = [
@@ -294,4 +295,28 @@ async fn a_one_off_container_outlasts_a_broken_session() {
     let bytes = baseline.exchanges[index].response.len() - 4;
     let run = subject.run(Some((index, Fault::Cut(bytes)))).await;
     assert!(run.code == 1 && run.err.contains("itself has exited with 0"), "{}", run.describe());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_signal_does_not_leave_a_removed_service_without_its_successor() {
+    let project = |name: &str| {
+        let port = json!({"mode": "ingress", "target": 80, "published": "8080", "protocol": "tcp"});
+        json!({"name": "site", "services": {name: {"image": "x:1", "ports": [port]}, "db": {"image": "y:1"}}})
+    };
+    let mut fault = None;
+    // The first run finds the request that removes the old service.
+    for _ in 0..2 {
+        let Cores(server) = &Cores::start(&[]).await;
+        let first = output_of(&mut deploy::command(server, "deploy -yd", &project("old"))).await;
+        assert_eq!(first.code, 0, "{first:?}");
+        let mut command = deploy::command_without_host(server, &project("new"));
+        command.args(words("deploy -yd --prune"));
+        let upstream = Upstream::Node(server.socket.clone());
+        let run = Run::execute(command, server.dir(), upstream, fault).await;
+        let has_successor = server.cluster().core().find_service("site_new").is_some();
+        assert!(has_successor && (run.code == 0) == fault.is_none(), "{}", run.describe());
+        let removal =
+            run.requests().iter().position(|request| request.starts_with("DELETE /services/"));
+        fault = Some((removal.unwrap(), Fault::Signal(Signal::SIGTERM)));
+    }
 }
