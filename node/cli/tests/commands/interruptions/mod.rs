@@ -320,3 +320,13 @@ async fn a_signal_does_not_leave_a_removed_service_without_its_successor() {
         fault = Some((removal.unwrap(), Fault::Signal(Signal::SIGTERM)));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_that_has_replaced_the_data_names_the_way_back_after_a_signal() {
+    let subject = Subject::Cores { setup: &[], line: "volume import db input" };
+    let baseline = subject.run(None).await;
+    let index =
+        baseline.requests().iter().rposition(|request| request.ends_with("/conflict-copies"));
+    let run = subject.run(Some((index.unwrap(), Fault::Signal(Signal::SIGTERM)))).await;
+    assert!(run.code != 0 && run.err.contains("previous data is kept"), "{}", run.describe());
+}
