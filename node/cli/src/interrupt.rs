@@ -199,7 +199,8 @@ impl Drop for Hold {
 pub(crate) fn atomic<F: Future>(change: F) -> impl Future<Output = Result<F::Output, Interrupted>> {
     let change = Box::pin(change);
     async move {
-        let _hold = Hold::new();
+        // A shield has a hold of its own, and background work must not delay the end of the command.
+        let _hold = (!is_exempt()).then(Hold::new);
         check()?;
         let explain = async {
             received().await;
