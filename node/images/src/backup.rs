@@ -208,7 +208,7 @@ impl Images {
         }
         if let Err(local_error) = self.ensure_cached(image).await {
             let (root, source) = self
-                .fetch_root_manifest(image, &mut BTreeSet::new())
+                .fetch_root_manifest(image, &mut BTreeSet::new(), None)
                 .await
                 .map_err(|reason| match reason {
                     FetchError::NotFound if local_error.is_empty() => SkipReason::Absent,

@@ -48,7 +48,7 @@ pub struct PlannedStarts {
 
 impl Images {
     /// This host and the reachable members, or those of them that are in `only`.
-    async fn hosts(&self, only: Option<&BTreeSet<NodeId>>) -> Vec<ImagePeer> {
+    pub(super) async fn hosts(&self, only: Option<&BTreeSet<NodeId>>) -> Vec<ImagePeer> {
         let mut hosts = self.sources().await;
         hosts.push(ImagePeer { id: self.me, name: self.host_name.clone() });
         hosts.retain(|host| only.is_none_or(|only| only.contains(&host.id)));
@@ -73,7 +73,11 @@ impl Images {
         join_all(queries).await.into_iter().flatten().collect()
     }
 
-    async fn copy_on(self: &Arc<Self>, host: ImagePeer, name: &str) -> Option<ImageCopy> {
+    pub(super) async fn copy_on(
+        self: &Arc<Self>,
+        host: ImagePeer,
+        name: &str,
+    ) -> Option<ImageCopy> {
         let queries = match ImageDigest::pinned(name) {
             Some(digest) => vec![ImageQuery::Image(digest)],
             None => vec![ImageQuery::Name(name.to_owned()), ImageQuery::BackupOf(name.to_owned())],

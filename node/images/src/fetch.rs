@@ -25,11 +25,12 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tracing::{debug, info};
 
+use super::engine::is_in_registry;
 use super::fetch_state::FetchState;
 use super::manifest::{MAX_MANIFEST_BYTES, Manifest};
 use super::protocol::{Availability, BlobHeader, BlobRequest, ImageQuery};
 use super::registry::REPOSITORY;
-use super::slow_members::{PROMPT_RESPONSE, prompt_first, wait_while_up};
+use super::slow_members::{OpenQueries, PROMPT_RESPONSE, wait_while_up};
 use super::{Images, LOCAL_REGISTRY, base_name};
 
 /// Timeout for an availability query to a member that is up. It may need three requests to its engine, and reports if one fails.
@@ -101,7 +102,8 @@ impl Download {
 }
 
 impl Images {
-    /// Makes the engine pull an image from members. Returns the image's ID in the local engine.
+    /// Makes the engine pull an image from members. Returns the image's ID in the local engine. A caller that `may_pull` from
+    /// the image's registry does not wait for slow members if the image is public.
     ///
     /// # Errors
     /// [`FetchError`]. The engine has freed any disk space that it used.
@@ -109,19 +111,21 @@ impl Images {
         self: &Arc<Self>,
         image: ImageDigest,
         name: &str,
+        may_pull: bool,
     ) -> Result<String, FetchError> {
+        let pullable = may_pull.then_some(name);
         let mut excluded = BTreeSet::new();
         let mut backup = self.restore(image).await;
         for _ in 0..MAX_ATTEMPTS {
             let root = match backup.take() {
                 Some(root) => Ok((root, "this host's backup".to_owned())),
-                None => self.fetch_root_manifest(image, &mut excluded).await,
+                None => self.fetch_root_manifest(image, &mut excluded, pullable).await,
             };
             let root = match root {
                 // A source detects a corrupt copy after sending it and regenerates it, so retry.
                 Err(FetchError::NotFound) if !excluded.is_empty() => {
                     excluded.clear();
-                    self.fetch_root_manifest(image, &mut excluded).await?
+                    self.fetch_root_manifest(image, &mut excluded, pullable).await?
                 }
                 found => found?,
             };
@@ -157,9 +161,11 @@ impl Images {
         &self,
         image: ImageDigest,
         excluded: &mut BTreeSet<NodeId>,
+        pullable: Option<&str>,
     ) -> Result<(Arc<Manifest>, String), FetchError> {
         loop {
-            let download = self.open_download(&BlobRequest::Image { image }, excluded).await?;
+            let download =
+                self.open_download(&BlobRequest::Image { image }, excluded, pullable).await?;
             let (source, vouched) = (download.source.clone(), download.vouched);
             let bytes = download.read_to_end(self, MAX_MANIFEST_BYTES).await;
             let manifest = bytes.and_then(|bytes| Manifest::read(bytes).ok());
@@ -240,7 +246,7 @@ impl Images {
         part: ImageDigest,
     ) -> Option<Arc<Manifest>> {
         let blob_request = BlobRequest::Part { image: fetch.image, part, from: 0 };
-        let download = self.open_download(&blob_request, &fetch.excluded()).await.ok()?;
+        let download = self.open_download(&blob_request, &fetch.excluded(), None).await.ok()?;
         let source = download.source.id;
         let bytes = download.read_to_end(self, MAX_MANIFEST_BYTES).await;
         let manifest = bytes.and_then(|bytes| Manifest::read(bytes).ok());
@@ -293,7 +299,7 @@ impl Images {
             let blob_request = BlobRequest::Part { image: fetch.image, part, from: offset };
             let excluded = fetch.excluded();
             let download = tokio::select! {
-                download = self.open_download(&blob_request, &excluded) => download,
+                download = self.open_download(&blob_request, &excluded, None) => download,
                 () = out.closed() => return Ok(()),
             };
             let mut download = download.map_err(|reason| match reason {
@@ -334,11 +340,13 @@ impl Images {
         Ok(())
     }
 
-    /// Finds a member that can serve the request now, and opens the download.
+    /// Finds a member that can serve the request now, and opens the download. Slow members are not waited for if a
+    /// registry serves the name `pullable`.
     async fn open_download(
         &self,
         blob_request: &BlobRequest,
         excluded: &BTreeSet<NodeId>,
+        mut pullable: Option<&str>,
     ) -> Result<Download, FetchError> {
         let query = blob_request.query();
         let (ImageQuery::Image(content) | ImageQuery::Part { part: content, .. }) = query else {
@@ -346,17 +354,34 @@ impl Images {
         };
         let mut search = ImageSearch::new(self.me, content);
         let mut reasons = BTreeMap::new();
+        let mut queries: OpenQueries<'_, Option<Availability>> = OpenQueries::new();
         for source in excluded {
             search.on_answer(*source, FetchFailure::WrongContent);
         }
         loop {
             let sources = self.sources().await;
-            let ids: Vec<NodeId> = sources.iter().map(|source| source.id).collect();
-            let mut batch = match search.next(&ids) {
-                SearchStep::Query(batch) => batch,
+            let mut ids: Vec<NodeId> = sources.iter().map(|source| source.id).collect();
+            ids.retain(|member| !queries.contains(*member));
+            let answers = match search.next(&ids) {
+                SearchStep::Query(mut batch) => {
+                    batch.sort_by_cached_key(|member| Distance::of(self.gossip.path(*member)));
+                    for member in &batch {
+                        queries.push(*member, Box::pin(self.query_runnable(*member, &query)));
+                    }
+                    queries.receive_prompt(&batch).await
+                }
                 SearchStep::Wait(span) => {
                     sleep(Duration::from_millis(span.0)).await;
                     continue;
+                }
+                SearchStep::NotFound if !queries.is_empty() => {
+                    // A cached response would keep the slow members from being used after the registry has failed.
+                    if let Some(name) = pullable.take()
+                        && Box::pin(is_in_registry(&self.engine.client, name)).await
+                    {
+                        return Err(FetchError::Failed("a host is slow to respond".to_owned()));
+                    }
+                    Vec::from_iter(queries.receive().await)
                 }
                 SearchStep::NotFound if reasons.is_empty() => return Err(FetchError::NotFound),
                 SearchStep::NotFound => {
@@ -364,12 +389,7 @@ impl Images {
                     return Err(FetchError::Failed(reasons.join("; ")));
                 }
             };
-            batch.sort_by_cached_key(|member| Distance::of(self.gossip.path(*member)));
-            let queries =
-                Vec::from_iter(batch.iter().map(|member| self.query_runnable(*member, &query)));
-            let mut answers = prompt_first(queries).await;
-            while let Some((index, answer)) = answers.next().await {
-                let member = batch[index];
+            for (member, answer) in answers {
                 let Some(source) = sources.iter().find(|source| source.id == member) else {
                     continue;
                 };

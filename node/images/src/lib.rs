@@ -63,7 +63,7 @@ use self::loopback::{LoopbackRegistry, RegistryGuard};
 use self::pull_once::ActivePulls;
 use self::pulled::PulledImages;
 use self::registry::RegistryState;
-use self::slow_members::OpenLookups;
+use self::slow_members::{OpenLookups, gather};
 
 /// The repository in the tag that an untagged image gets when it is uploaded.
 const UNNAMED: &str = "image";
@@ -189,8 +189,13 @@ impl Images {
         name: &'a str,
     ) -> BoxFuture<'a, Result<String, FetchError>> {
         Box::pin(async move {
-            match resolve_name(name, &self.copies(name, None).await) {
-                Ok(Some(content)) => self.fetch(content, name).await,
+            let mut queries = Vec::new();
+            for host in self.hosts(None).await {
+                queries.push(self.copy_on(host, name));
+            }
+            let copies = gather(queries).await;
+            match resolve_name(name, &copies) {
+                Ok(Some(content)) => self.fetch(content, name, false).await,
                 Ok(None) => Err(FetchError::NotFound),
                 Err(reason) => Err(FetchError::Failed(reason)),
             }
@@ -229,30 +234,29 @@ impl Images {
     }
 
     pub async fn was_pulled_by_a_member(&self, name: &str) -> bool {
-        let (sources, query) = (self.sources().await, ImageQuery::Pulled(name.to_owned()));
-        let answers = join_all(sources.iter().map(|source| self.query(source.id, &query))).await;
-        answers.iter().any(|answer| matches!(answer, Some(Availability::Has { .. })))
+        !self.find_on_members(&ImageQuery::Pulled(name.to_owned())).await.is_empty()
     }
 
     /// Returns the images that members have under `name`.
     pub async fn remote_images(&self, name: &str) -> Vec<RemoteImage> {
-        let sources = self.sources().await;
-        let query = ImageQuery::Name(name.to_owned());
-        let answers = join_all(sources.iter().map(|source| self.query(source.id, &query))).await;
-        let known = sources.into_iter().zip(answers);
-        known
-            .filter_map(|(source, answer)| match answer? {
-                Availability::Has { image, built, os, architecture, variant } => {
-                    Some(RemoteImage {
-                        meaning: HostImage { host: source.name, content: image, built },
-                        os,
-                        architecture,
-                        variant,
-                    })
-                }
-                Availability::Lacks | Availability::Busy | Availability::Failed(_) => None,
-            })
-            .collect()
+        self.find_on_members(&ImageQuery::Name(name.to_owned())).await
+    }
+
+    async fn find_on_members(&self, query: &ImageQuery) -> Vec<RemoteImage> {
+        let mut queries = Vec::new();
+        for source in self.sources().await {
+            queries.push(self.find_on(source, query));
+        }
+        gather(queries).await
+    }
+
+    async fn find_on(&self, source: ImagePeer, query: &ImageQuery) -> Option<RemoteImage> {
+        let answer = self.query(source.id, query).await?;
+        let Availability::Has { image, built, os, architecture, variant } = answer else {
+            return None;
+        };
+        let meaning = HostImage { host: source.name, content: image, built };
+        Some(RemoteImage { meaning, os, architecture, variant })
     }
 }
 

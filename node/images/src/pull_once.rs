@@ -12,8 +12,9 @@ use membership::id::NodeId;
 use shoal_core::images::ImageDigest;
 use shoal_core::images::search::{preceding_pullers, pull_delay};
 use shoal_system::lock::locked;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use super::slow_members::PROMPT_RESPONSE;
 use super::{FetchError, ImageQuery, Images};
 
 /// How many times a host defers to other hosts. If all their pulls fail, it pulls from the registry itself.
@@ -78,7 +79,7 @@ impl Images {
         Box::pin(async move {
             let mut reason = FetchError::NotFound;
             for round in 1..=MAX_ROUNDS {
-                match self.fetch(image, name).await {
+                match self.fetch(image, name, true).await {
                     Ok(image_id) => return FetchOrPull::FromMember(image_id),
                     Err(refused) => reason = refused,
                 }
@@ -101,12 +102,15 @@ impl Images {
         })
     }
 
-    /// Returns whether any of `members` has the image by now or is pulling it.
+    /// Returns whether any of `members` has the image by now or is pulling it. One that is pulling says so without
+    /// asking its engine, so slow members are not waited for.
     async fn is_available_from(&self, members: &[NodeId], image: ImageDigest) -> bool {
         let query = ImageQuery::Image(image);
-        let answers =
-            join_all(members.iter().map(|member| self.query_runnable(*member, &query))).await;
-        answers.into_iter().flatten().any(|answer| answer.is_forthcoming())
+        let queries = members
+            .iter()
+            .map(|member| timeout(PROMPT_RESPONSE, self.query_runnable(*member, &query)));
+        let answers = join_all(queries).await;
+        answers.into_iter().flatten().flatten().any(|answer| answer.is_forthcoming())
     }
 }
 

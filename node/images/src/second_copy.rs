@@ -5,7 +5,9 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use membership::id::NodeId;
 use shoal_core::images::ImageDigest;
+use tokio::time::timeout;
 
+use super::slow_members::PROMPT_RESPONSE;
 use super::{FetchError, Images, is_valid_name};
 
 impl Images {
@@ -16,7 +18,17 @@ impl Images {
         name: &str,
         is_built: bool,
     ) -> Option<NodeId> {
-        let holders = self.holders(image).await;
+        let mut search = Box::pin(self.holders(image));
+        let holders = match timeout(PROMPT_RESPONSE, &mut search).await.ok() {
+            Some(holders) => holders,
+            None => {
+                // A slow host must not delay the deploy of a public image.
+                if !is_built && self.is_public(name).await {
+                    return None;
+                }
+                search.await
+            }
+        };
         let [(holder, info)] = &holders[..] else { return None };
         // The classic image store identifies a pulled image by a different digest than its registry does.
         let is_in_registry = !is_built && (info.content != image || self.is_public(name).await);
@@ -36,7 +48,7 @@ impl Images {
                 Some(image) if is_valid_name(name) => image,
                 _ => return Err("invalid reference format".to_owned()),
             };
-            match self.fetch(image, name).await {
+            match self.fetch(image, name, false).await {
                 Ok(_) => Ok(()),
                 Err(FetchError::NotFound) => Err("no reachable host has it".to_owned()),
                 Err(FetchError::Failed(reason)) => Err(reason),

@@ -1,6 +1,6 @@
 //! Waits for members whose engines or disks are slow, without letting them delay the others or repeat their work.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -8,16 +8,19 @@ use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Shared};
 use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, Stream, StreamExt, stream};
+use futures_util::{FutureExt, StreamExt};
+use membership::id::NodeId;
 use shoal_core::images::ImageDigest;
 use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::engine::ImageInfo;
 
 /// A member that is not slow responds to a query within this time.
 pub(super) const PROMPT_RESPONSE: Duration = Duration::from_secs(2);
+/// How long the other members may take to respond once one has the image.
+const GRACE: Duration = Duration::from_secs(10);
 
 /// Waits for a member's `response` for `limits.start`, and then until `limits.end` while the member is up.
 pub(super) async fn wait_while_up<T, F: Future<Output = bool>>(
@@ -37,18 +40,71 @@ pub(super) async fn wait_while_up<T, F: Future<Output = bool>>(
     }
 }
 
-/// Runs all queries at once. Yields the index and the response of the prompt ones in the given order, and then those of the others
-/// as they arrive.
-pub(super) async fn prompt_first<F: Future>(
-    queries: Vec<F>,
-) -> impl Stream<Item = (usize, F::Output)> + Unpin {
+/// The unanswered queries of one search, which continues with other members meanwhile.
+pub(super) struct OpenQueries<'a, T> {
+    members: BTreeSet<NodeId>,
+    responses: FuturesUnordered<BoxFuture<'a, (NodeId, T)>>,
+}
+
+impl<'a, T: Send + 'a> OpenQueries<'a, T> {
+    pub(super) fn new() -> Self {
+        Self { members: BTreeSet::new(), responses: FuturesUnordered::new() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.members.is_empty()
+    }
+
+    pub(super) fn contains(&self, member: NodeId) -> bool {
+        self.members.contains(&member)
+    }
+
+    pub(super) fn push(&mut self, member: NodeId, query: BoxFuture<'a, T>) {
+        self.members.insert(member);
+        self.responses.push(Box::pin(async move { (member, query.await) }));
+    }
+
+    /// Waits for the next response, unless no query is open.
+    pub(super) async fn receive(&mut self) -> Option<(NodeId, T)> {
+        let (member, response) = self.responses.next().await?;
+        self.members.remove(&member);
+        Some((member, response))
+    }
+
+    /// Returns the prompt responses of `batch` in its order, followed by the late responses to earlier queries.
+    pub(super) async fn receive_prompt(&mut self, batch: &[NodeId]) -> Vec<(NodeId, T)> {
+        let deadline = Instant::now() + PROMPT_RESPONSE;
+        let mut responses: Vec<(NodeId, T)> = Vec::new();
+        while batch.iter().any(|member| self.contains(*member)) {
+            let Ok(Some(response)) = timeout_at(deadline, self.receive()).await else { break };
+            responses.push(response);
+        }
+        responses.sort_by_key(|(member, _)| {
+            batch.iter().position(|other| other == member).unwrap_or(usize::MAX)
+        });
+        responses
+    }
+}
+
+/// Runs all queries at once, and returns what they find in their order. After the first result, the others get only [`GRACE`].
+pub(super) async fn gather<T, F: Future<Output = Option<T>>>(queries: Vec<F>) -> Vec<T> {
     let mut pending = FuturesUnordered::new();
     for (index, query) in queries.into_iter().enumerate() {
         pending.push(async move { (index, query.await) });
     }
-    let prompt: BTreeMap<_, _> =
-        pending.by_ref().take_until(sleep(PROMPT_RESPONSE)).collect().await;
-    stream::iter(prompt).chain(pending)
+    let mut found: BTreeMap<usize, T> = BTreeMap::new();
+    let mut deadline: Option<Instant> = None;
+    loop {
+        let next = match deadline {
+            Some(deadline) => timeout_at(deadline, pending.next()).await.ok().flatten(),
+            None => pending.next().await,
+        };
+        let Some((index, response)) = next else { return found.into_values().collect() };
+        if let Some(response) = response {
+            found.insert(index, response);
+            deadline = deadline.or(Some(Instant::now() + GRACE));
+        }
+    }
 }
 
 type Found = Result<Option<ImageInfo>, String>;
@@ -85,7 +141,7 @@ mod tests {
     use super::*;
 
     fn after(seconds: u64) -> tokio::time::Sleep {
-        sleep(Duration::from_secs(seconds))
+        tokio::time::sleep(Duration::from_secs(seconds))
     }
 
     #[tokio::test(start_paused = true)]
@@ -100,12 +156,26 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn slow_members_come_last_and_the_others_in_the_order_of_preference() {
-        let mut responses = prompt_first(Vec::from([60, 1, 12, 0].map(after))).await;
-        let mut order = Vec::new();
-        while let Some((index, ())) = responses.next().await {
-            order.push(index);
+        let (mut queries, batch) = (OpenQueries::new(), [0, 1, 2, 3].map(NodeId));
+        for (member, seconds) in batch.into_iter().zip([60, 1, 12, 0]) {
+            queries.push(member, after(seconds).boxed());
         }
-        assert_eq!(order, [1, 3, 2, 0]);
+        assert_eq!(queries.receive_prompt(&batch).await, [(batch[1], ()), (batch[3], ())]);
+        let started = Instant::now();
+        queries.push(batch[1], after(0).boxed());
+        assert_eq!(queries.receive_prompt(&batch[1..2]).await, [(batch[1], ())]);
+        assert!(started.elapsed() < PROMPT_RESPONSE, "the slow members delay no later batch");
+        assert_eq!(queries.receive().await, Some((batch[2], ())));
+        assert_eq!(queries.receive().await, Some((batch[0], ())));
+        assert!(queries.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_member_is_waited_for_only_while_no_other_has_the_image() {
+        let query =
+            |(seconds, has): (u64, bool)| after(seconds).map(move |()| has.then_some(seconds));
+        assert_eq!(gather(Vec::from([(0, false), (99, true)].map(query))).await, [99]);
+        assert_eq!(gather(Vec::from([(5, true), (99, true), (0, true)].map(query))).await, [5, 0]);
     }
 
     #[tokio::test(start_paused = true)]
