@@ -19,6 +19,8 @@ use crate::requests::version::ApiVersion;
 
 /// How long a request that can do without the engine waits for one that is not known to respond.
 const BRIEF_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request waits for a response that only adds detail to its result.
+pub(crate) const OPTIONAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for each request of a refresh, which no client waits for.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval for pinging the engine, since it may have been upgraded.
@@ -163,8 +165,13 @@ impl Engine {
         self.json(Method::GET, path, None).await
     }
 
-    /// Like [`Self::get_json`], for a Swarm command that must also work while the engine hangs.
+    /// Like [`Self::get_json_unless_hung`], for an optional response, which a slow engine must not delay for long either.
     pub(crate) async fn try_get_json(&self, path: &str) -> Option<Value> {
+        timeout(OPTIONAL_TIMEOUT, self.get_json_unless_hung(path)).await.ok()?
+    }
+
+    /// Like [`Self::get_json`], for a Swarm command that must also work while the engine hangs.
+    pub(crate) async fn get_json_unless_hung(&self, path: &str) -> Option<Value> {
         let response = if self.info().responsive {
             self.get_json(path).await
         } else {

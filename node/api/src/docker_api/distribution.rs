@@ -17,6 +17,7 @@ use shoal_images::{has_unknown_origin, is_valid_name, was_pulled};
 use shoal_model::access::role::Role;
 
 use crate::docker_api::{local_images, passthrough, user_images};
+use crate::engine::OPTIONAL_TIMEOUT;
 use crate::error::ApiError;
 use crate::state::{Api, read_body, read_json};
 
@@ -123,7 +124,9 @@ pub(crate) async fn warning(api: &Api, name: &str) -> Option<String> {
         content: found["Id"].as_str()?.parse().ok()?,
         built: found["Created"].as_str().unwrap_or_default().to_owned(),
     };
-    let remote = api.backend.peer_images(name).await.into_iter().map(|image| image.meaning);
+    let remote =
+        tokio::time::timeout(OPTIONAL_TIMEOUT, api.backend.peer_images(name)).await.ok()?;
+    let remote = remote.into_iter().map(|image| image.meaning);
     let all: Vec<HostImage> = std::iter::once(local).chain(remote).collect();
     resolve_digest(name, &all)
         .err()

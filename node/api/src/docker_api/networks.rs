@@ -218,7 +218,7 @@ pub(crate) async fn create(api: Api, request: Request) -> Result<Response, ApiEr
     if swarm_wide {
         check_create(&spec)?;
     }
-    if let Some(Value::Array(local)) = api.engine.try_get_json("/networks").await {
+    if let Some(Value::Array(local)) = api.engine.get_json_unless_hung("/networks").await {
         let is_backing =
             |network: &Value| json_label(network.get("Labels"), label::NETWORK).is_some();
         if local.iter().any(|network| network["Name"] == name && !is_backing(network)) {
