@@ -1,6 +1,7 @@
 //! Brings an image into this host's engine before any task needs it, so that a request can examine it. Like the image of a task,
 //! it is removed later if no service names it.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::extract::Request;
@@ -11,7 +12,7 @@ use serde_json::Value;
 use shoal_core::images::ImageDigest;
 use shoal_images::{FetchOrPull, is_valid_name, local_tag};
 use shoal_model::spec::schema::SubmittedSpec;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::docker_api::passthrough;
 use crate::error::ApiError;
@@ -145,10 +146,20 @@ async fn follow_pull(response: impl Future<Output = Response>) -> Result<(), Str
     let mut progress = response.into_body();
     // A pull that fails after it has begun says so in its last line.
     let mut last = Value::Null;
-    while let Some(frame) = timeout(IDLE_TIMEOUT, progress.frame()).await.map_err(stalled)? {
+    // With the containerd image store, the engine keeps repeating the last line of each layer while a pull is stalled.
+    let mut layers: BTreeMap<String, [Value; 2]> = BTreeMap::new();
+    let mut deadline = Instant::now() + IDLE_TIMEOUT;
+    while let Some(frame) = timeout_at(deadline, progress.frame()).await.map_err(stalled)? {
         if let Ok(data) = frame.map_err(|error| error.to_string())?.into_data() {
-            let line = data.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
-            last = serde_json::from_slice(line.unwrap_or_default()).unwrap_or_default();
+            for line in data.trim_ascii_end().split(|byte| *byte == b'\n') {
+                last = serde_json::from_slice(line).unwrap_or_default();
+                let id = last["id"].as_str().unwrap_or_default();
+                let state = [last["status"].clone(), last["progressDetail"]["current"].clone()];
+                if layers.get(id) != Some(&state) {
+                    layers.insert(id.to_owned(), state);
+                    deadline = Instant::now() + IDLE_TIMEOUT;
+                }
+            }
         }
     }
     match last["errorDetail"]["message"].as_str().or(last["message"].as_str()) {
@@ -162,19 +173,23 @@ async fn follow_pull(response: impl Future<Output = Response>) -> Result<(), Str
 mod tests {
     use axum::body::Body;
     use futures_util::{StreamExt, stream};
+    use serde_json::json;
 
     use super::*;
 
     #[tokio::test(start_paused = true)]
     async fn a_pull_may_take_any_time_while_it_reports_progress() {
-        let pull = |pause| {
-            let lines = stream::iter(0..100).then(move |_| async move {
+        let pull = |pause: Duration, step: u64| {
+            let lines = stream::iter(0..100_u64).then(move |number| async move {
                 tokio::time::sleep(pause).await;
-                Ok::<_, std::io::Error>("{\"status\":\"Downloading\"}\n")
+                let detail = json!({ "current": number / 2 * step });
+                let line = json!({ "id": (number % 2).to_string(), "progressDetail": detail });
+                Ok::<_, std::io::Error>(format!("{line}\n"))
             });
             follow_pull(async { Response::new(Body::from_stream(lines)) })
         };
-        assert_eq!(pull(IDLE_TIMEOUT / 2).await, Ok(()));
-        assert!(pull(IDLE_TIMEOUT * 2).await.unwrap_err().contains("no progress"));
+        assert_eq!(pull(IDLE_TIMEOUT / 2, 1).await, Ok(()));
+        assert!(pull(IDLE_TIMEOUT / 2, 0).await.unwrap_err().contains("no progress"));
+        assert!(pull(IDLE_TIMEOUT * 2, 1).await.unwrap_err().contains("no progress"));
     }
 }
