@@ -186,8 +186,10 @@ impl Engine {
         let volumes = response.get_mut("Volumes").ok_or("the engine returned no volume list")?;
         let volumes = parse::<Option<Vec<Volume>>>(volumes.take())?.unwrap_or_default();
         for volume in &volumes {
-            // One damaged image must not hide the other volumes. Each use of it reports the error.
-            if let Err(error) = volume.mount_image().await {
+            // One damaged or slow image must not hide the other volumes. Each use of it reports the error, or waits.
+            if !volume.is_external()
+                && let Err(error) = volume.image().mount_briefly().await
+            {
                 debug!(volume = volume.name, %error, "a listed volume is not usable");
             }
         }

@@ -11,17 +11,24 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use nix::mount::{MntFlags, umount2};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use shoal_model::units::format_size;
+use shoal_system::lock::locked;
+use shoal_system::task::spawn_task;
 use shoal_volume_sync::{Dirs, btrfs};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::timeout;
 use tracing::{debug, info, warn};
 
 use super::tools::{Mount, run};
@@ -36,8 +43,12 @@ const PLACEHOLDER: &str = "shoal.btrfs-is-not-mounted";
 /// `nodiscard` keeps the image's blocks allocated.
 pub(super) const MOUNT: [&str; 4] = ["-t", "btrfs", "-o", "loop,noatime,nodiscard"];
 
-/// Held for each change of state. The mount table belongs to the whole process.
-static MOUNTS: Mutex<()> = Mutex::const_new(());
+/// How long work that covers all volumes waits for the mount of one.
+const BRIEF_WAIT: Duration = Duration::from_secs(10);
+
+/// The lock of each volume, which is held for each change of its state. The mount table belongs to the whole process.
+static LOCKS: std::sync::Mutex<BTreeMap<OsString, Arc<Mutex<()>>>> =
+    std::sync::Mutex::new(BTreeMap::new());
 
 /// The place of a volume's image, which may not exist.
 #[derive(Clone, Debug)]
@@ -78,14 +89,62 @@ impl Image {
         file.trim_end().ends_with(FILE).then_some(device)
     }
 
+    async fn lock(&self) -> OwnedMutexGuard<()> {
+        let lock = {
+            let mut locks = locked(&LOCKS);
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            Arc::clone(
+                locks.entry(self.dir.file_name().unwrap_or_default().to_owned()).or_default(),
+            )
+        };
+        lock.lock_owned().await
+    }
+
+    /// Takes the locks in the order of their names, which prevents a deadlock.
+    async fn lock_both(&self, other: &Self) -> Vec<OwnedMutexGuard<()>> {
+        let (first, second) = if self.dir.file_name() < other.dir.file_name() {
+            (self, other)
+        } else {
+            (other, self)
+        };
+        let mut guards = vec![first.lock().await];
+        if first.dir.file_name() != second.dir.file_name() {
+            guards.push(second.lock().await);
+        }
+        guards
+    }
+
     /// Does nothing unless there is an unmounted image.
     pub(crate) async fn mount(&self) -> Result<(), String> {
         if !self.is_unmounted() {
             return Ok(());
         }
-        let _guard = MOUNTS.lock().await;
-        let mounted = Box::pin(self.mount_locked()).await;
-        mounted.map_err(|error| format!("cannot mount {}: {error}", self.dir.join(FILE).display()))
+        let _guard = self.lock().await;
+        Box::pin(self.mount_locked()).await.map_err(|error| self.describe_failure(&error))
+    }
+
+    /// Like [`Self::mount`], but fails after [`BRIEF_WAIT`]. A mount that has begun by then continues.
+    pub(crate) async fn mount_briefly(&self) -> Result<(), String> {
+        if !self.is_unmounted() {
+            return Ok(());
+        }
+        let mounting = async {
+            let (image, guard) = (self.clone(), self.lock().await);
+            let task = spawn_task(async move {
+                let mounted = Box::pin(image.mount_locked()).await;
+                drop(guard);
+                mounted
+            });
+            task.await.unwrap_or_else(|error| Err(error.into()))
+        };
+        let mounted = timeout(BRIEF_WAIT, mounting).await;
+        mounted
+            .unwrap_or_else(|_| Err(io::Error::other("the mount has not finished yet")))
+            .map_err(|error| self.describe_failure(&error))
+    }
+
+    fn describe_failure(&self, error: &io::Error) -> String {
+        format!("cannot mount {}: {error}", self.dir.join(FILE).display())
     }
 
     async fn mount_locked(&self) -> io::Result<()> {
@@ -132,14 +191,14 @@ impl Image {
         &self,
         action: impl Future<Output = T>,
     ) -> io::Result<T> {
-        let _guard = MOUNTS.lock().await;
+        let _guard = self.lock().await;
         self.unmount_locked()?;
         Ok(action.await)
     }
 
     /// Atomically replaces the plain data directory with the draft, which must be durable and unmounted.
     pub(super) async fn adopt_draft(&self) -> io::Result<()> {
-        let _guard = MOUNTS.lock().await;
+        let _guard = self.lock().await;
         self.set_data_aside().await?;
         self.mount_locked().await
     }
@@ -157,7 +216,7 @@ impl Image {
 
     /// Atomically exchanges the data and metadata of two volumes. Either may be plain.
     pub(crate) async fn exchange(&self, other: &Self) -> io::Result<()> {
-        let _guard = MOUNTS.lock().await;
+        let _guard = self.lock_both(other).await;
         self.exchange_locked(other).await?;
         self.mount_locked().await?;
         other.mount_locked().await
@@ -165,7 +224,7 @@ impl Image {
 
     /// Like [`Self::exchange`] with a plain directory, and leaves the image unmounted in that one's place.
     pub(super) async fn replace_with(&self, plain: &Self) -> io::Result<()> {
-        let _guard = MOUNTS.lock().await;
+        let _guard = self.lock_both(plain).await;
         self.exchange_locked(plain).await
     }
 
@@ -178,7 +237,7 @@ impl Image {
 
     /// Grows a mounted image that is smaller than `size`. Every step can be repeated after a crash.
     pub(super) async fn grow(&self, size: u64) -> io::Result<()> {
-        let _guard = MOUNTS.lock().await;
+        let _guard = self.lock().await;
         let current = disk_space::disk_stats(&self.dir).map_or(size, |(total, _)| total);
         if current >= size {
             return Ok(());
@@ -206,7 +265,11 @@ impl Image {
 
     /// Completes a removal on the engine's own socket, which empties a mounted image but cannot remove its mount point.
     pub(super) async fn remove_if_emptied(&self) -> io::Result<()> {
-        let _guard = MOUNTS.lock().await;
+        // This is called for all volumes, so it must not wait for one that is being mounted or grown.
+        if self.device().is_none() || !self.is_emptied()? {
+            return Ok(());
+        }
+        let _guard = self.lock().await;
         if self.device().is_some() && self.is_emptied()? {
             self.unmount_locked()?;
             tokio::fs::remove_dir_all(&self.dir).await?;

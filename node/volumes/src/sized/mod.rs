@@ -204,7 +204,7 @@ fn check_group(group: &VolumeAssignment) -> Option<String> {
 
 /// Mounts and grows an image. The error is a warning for the operator.
 async fn check_image(image: &Image, size: Option<u64>, is_standby: bool) -> Result<(), String> {
-    image.mount().await?;
+    image.mount_briefly().await?;
     if let Some(size) = size {
         let grown = image.grow(size).await;
         grown

@@ -101,3 +101,15 @@ async fn only_a_mounted_image_without_any_data_is_removed() {
     image.remove_if_emptied().await.unwrap();
     assert!(image.dir.exists(), "it is not a mounted image");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_hung_mount_blocks_neither_other_volumes_nor_a_listing() {
+    let root = tempfile::tempdir().unwrap();
+    let (hung, other) = (Image { dir: root.path().join("hung") }, plain(&root, "unaffected"));
+    fs::create_dir(&hung.dir).unwrap();
+    symlink(PLACEHOLDER, hung.dirs().data).unwrap();
+    let _guard = hung.lock().await;
+    timeout(BRIEF_WAIT, other.while_unmounted(async {})).await.unwrap().unwrap();
+    timeout(BRIEF_WAIT, hung.remove_if_emptied()).await.unwrap().unwrap();
+    assert!(hung.mount_briefly().await.unwrap_err().contains("not finished"));
+}
