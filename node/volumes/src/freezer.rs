@@ -11,14 +11,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use shoal_system::lock::locked;
+use shoal_system::task::spawn_task;
 use shoal_volume_sync::{FreezeError, Freezer, Frozen};
-use tokio::sync::{OwnedRwLockReadGuard, RwLock};
+use tokio::sync::{RwLock, oneshot};
+use tokio::time::timeout;
 
 use super::GUARD;
 
 /// The file in the data directory that lists the frozen control groups.
 const LIST: &str = "frozen";
 pub(crate) const RESTARTING: &str = "its containers keep restarting";
+/// No volume on this host is replicated during a postponement, so a slow engine must not prolong it.
+const MAX_POSTPONEMENT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug)]
 pub struct SharedFreezer {
@@ -40,11 +44,17 @@ impl SharedFreezer {
         }
     }
 
-    /// Waits for the current freeze to end, and postpones the next until the result is dropped. Returns `None` on a host
-    /// that has never frozen anything.
-    pub async fn postpone(&self) -> Option<OwnedRwLockReadGuard<()>> {
+    /// Waits for the current freeze to end, and postpones the next until the result is dropped, for at most 15 s.
+    /// Returns `None` on a host that has never frozen anything.
+    pub async fn postpone(&self) -> Option<oneshot::Sender<()>> {
         let gate = self.is_used.load(Ordering::Relaxed).then(|| Arc::clone(&self.gate))?;
-        Some(gate.read_owned().await)
+        let guard = gate.read_owned().await;
+        let (postponement, dropped) = oneshot::channel::<()>();
+        spawn_task(async move {
+            let _ = timeout(MAX_POSTPONEMENT, dropped).await;
+            drop(guard);
+        });
+        Some(postponement)
     }
 
     /// Calls `read` while the containers whose main PIDs `list` returns are frozen. Returns the result of the freeze, which
@@ -93,5 +103,23 @@ impl SharedFreezer {
             }
         };
         Ok(work(slot.insert(freezer)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_postponement_ends_when_it_is_dropped_or_has_reached_its_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let freezer = SharedFreezer::new(dir.path());
+        freezer.is_used.store(true, Ordering::Relaxed);
+        let opens = async || timeout(MAX_POSTPONEMENT * 2 / 3, freezer.gate.write()).await.is_ok();
+        drop(freezer.postpone().await);
+        assert!(opens().await);
+        let _held = freezer.postpone().await;
+        assert!(!opens().await);
+        assert!(opens().await);
     }
 }

@@ -18,8 +18,7 @@ use tokio::time::{sleep, timeout};
 use super::BackupError;
 use super::sender::Sender;
 
-/// Enough for the three requests of a start on a slow engine. A start needs a limit, because no volume on this host is frozen
-/// meanwhile.
+/// Enough for the three requests of a start on a slow engine.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How much of the end of the standard error is reported.
