@@ -14,6 +14,7 @@ use serde_json::Value;
 use shoal_core::images::ImageDigest;
 use shoal_model::rfc3339;
 
+use crate::engine::OPTIONAL_TIMEOUT;
 use crate::failed_lookups::FailedLookups;
 use crate::requests::updates::{image_of, restore_image};
 use crate::state::Api;
@@ -46,7 +47,13 @@ pub(super) async fn check_age(api: &Api, spec: &mut Value, current: &Value) -> O
         return None;
     }
     let built = async |image| {
-        let holders = api.backend.image_holders(image).await;
+        let search = api.backend.image_holders(image);
+        // Unless the lookup was doubtful, only a warning depends on the responses of slow hosts.
+        let holders = if is_doubtful {
+            search.await
+        } else {
+            tokio::time::timeout(OPTIONAL_TIMEOUT, search).await.ok()?
+        };
         let nanos = holders.into_iter().find_map(|holder| rfc3339::parse(&holder.built))?;
         u64::try_from(nanos / 1_000_000).ok().map(Wall)
     };
