@@ -29,6 +29,19 @@ impl Service {
         own_tag == tag || own_digest == digest || !self.build.is_null() && self.build == other.build
     }
 
+    /// Whether this service appears to be a client of `other` that comes with its image, as `psql` does with `postgres`: its
+    /// command or its variables name that host. The image of an application, which the project builds, has no such clients.
+    pub fn is_client_of(&self, other: &Self) -> bool {
+        let spec = self.fields();
+        let container = spec.container();
+        let texts = container.command.iter().chain(&container.args).chain(&container.env);
+        let mut words = texts
+            .flat_map(|text| text.split("//"))
+            .flat_map(|text| text.split([' ', '\n', '=', '@', ':', ',', '"', '\'']))
+            .filter_map(|word| word.split('/').next());
+        other.build.is_null() && words.any(|word| word == other.key || word == other.name)
+    }
+
     pub(crate) fn container(&mut self) -> &mut Value {
         field(&mut self.spec, "TaskTemplate.ContainerSpec")
     }

@@ -261,6 +261,23 @@ fn an_empty_file_is_copied_unless_its_directory_can_be_mounted() {
 }
 
 #[test]
+fn a_job_is_a_client_of_the_hosts_that_it_names() {
+    for (argument, is_client) in [
+        ("psql -h db", true),
+        ("--host=db", true),
+        ("postgres://db/shop", true),
+        ("postgres://me:secret@db:5432", true),
+        ("/srv/db/migrate", false),
+        ("initdb", false),
+    ] {
+        let job = json!({"image": "postgres", "command": [argument]});
+        let stack = stack(json!({"db": {"image": "postgres"}, "job": job}));
+        let find = |key| stack.services.iter().find(|service| service.key == key).unwrap();
+        assert_eq!(find("job").is_client_of(find("db")), is_client, "{argument}");
+    }
+}
+
+#[test]
 fn all_obstacles_are_reported_at_once() {
     let project = project(json!({
         "db": {"volumes": [bind("/src/shop/my db", false), volume("")]},

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use crate::step::{Step, Work};
 
 /// Adds to [`Step::migrations`] each job and predeploy command whose service shares its image with the step's, unless that
-/// service already waits for the step. `shares_image` gets the names of two services.
+/// service already waits for the step. `shares_image` gets the name of the step, and that of the migrating service.
 pub fn wait_for_migrations(steps: &mut [Step], shares_image: impl Fn(&str, &str) -> bool) {
     // Jobs come first, so that a service with a predeploy command waits for them.
     for work in [Work::Migration, Work::Predeploy] {

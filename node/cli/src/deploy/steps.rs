@@ -37,8 +37,10 @@ pub(super) fn steps_of(plan: &Plan) -> Vec<Step> {
         steps.push(step);
     }
     let find = |name: &str| plan.stack.services.iter().find(|service| service.name == name);
-    wait_for_migrations(&mut steps, |one, other| {
-        find(one).zip(find(other)).is_some_and(|(one, other)| one.shares_image_with(other))
+    wait_for_migrations(&mut steps, |service, migration| {
+        find(service).zip(find(migration)).is_some_and(|(service, migration)| {
+            service.shares_image_with(migration) && !migration.is_client_of(service)
+        })
     });
     for name in &plan.removals {
         let (old, mut successors) = (stored(name), BTreeSet::new());
