@@ -114,25 +114,27 @@ impl ReportAggregator {
         if self.members == *members {
             return;
         }
-        let gone = self.members.keys().filter(|id| !members.contains_key(id));
-        let mut any_removed = false;
-        for id in gone {
+        let departed_ids = self.members.keys().filter(|id| !members.contains_key(id));
+        let mut has_departures = false;
+        for id in departed_ids {
             self.rings.remove(*id);
             self.reports.remove(id);
             self.flaps.remove(id);
-            any_removed = true;
+            has_departures = true;
         }
-        let new: BTreeSet<NodeId> =
+        let joined_ids: BTreeSet<NodeId> =
             members.keys().copied().filter(|id| !self.members.contains_key(id)).collect();
         if self.members.is_empty() {
-            self.rings = Rings::new(&new);
+            self.rings = Rings::new(&joined_ids);
         } else {
-            new.iter().for_each(|id| self.rings.insert(*id));
+            joined_ids.iter().for_each(|id| self.rings.insert(*id));
         }
-        let unchanged = members.iter().filter(|(id, now)| self.members.get(id) == Some(now));
-        self.retain_observers_of_down_members(&unchanged.map(|(id, _)| *id).collect());
+        // A member with a new incarnation may have restarted and lost its probe results, so it is not retained.
+        let unchanged_members =
+            members.iter().filter(|(id, incarnation)| self.members.get(id) == Some(incarnation));
+        self.retain_observers_of_down_members(&unchanged_members.map(|(id, _)| *id).collect());
         self.members.clone_from(members);
-        self.is_urgent |= any_removed || !new.is_empty();
+        self.is_urgent |= has_departures || !joined_ids.is_empty();
         self.membership_version += 1;
         self.is_stale = true;
     }
@@ -151,10 +153,10 @@ impl ReportAggregator {
     /// Retains the observers of members that are down across a membership change. Observers that are newly assigned
     /// or have just restarted have not probed yet. Their lack of accusations would clear those members for a few
     /// seconds, and a minority would take itself for a majority.
-    fn retain_observers_of_down_members(&mut self, unchanged: &BTreeSet<NodeId>) {
+    fn retain_observers_of_down_members(&mut self, unchanged_members: &BTreeSet<NodeId>) {
         let verdicts = &self.verdicts;
         self.observers.retain(|id, observers| {
-            observers.retain(|observer| unchanged.contains(observer));
+            observers.retain(|observer| unchanged_members.contains(observer));
             verdicts.get(id) == Some(&Verdict::Down) && !observers.is_empty()
         });
         self.retain_observers_until = (!self.observers.is_empty()).then_some(None);
@@ -162,17 +164,18 @@ impl ReportAggregator {
 
     /// Stores a member's report. A report from an outdated incarnation is ignored.
     pub fn on_report(&mut self, owner: NodeId, incarnation: Incarnation, report: EdgeReport) {
-        let known = self.members.get(&owner);
-        let older = known.is_some_and(|now| incarnation < *now)
+        let member_incarnation = self.members.get(&owner);
+        let is_outdated = member_incarnation.is_some_and(|current| incarnation < *current)
             || self.reports.get(&owner).is_some_and(|stored| incarnation < stored.incarnation);
-        let full = known.is_none()
+        let exceeds_limit = member_incarnation.is_none()
             && self.reports.len() >= MAX_REPORTS
             && !self.reports.contains_key(&owner);
-        if Some(owner) == self.local_node || older || full {
+        // The local node's report comes from `set_local_report`, never from a peer.
+        if Some(owner) == self.local_node || is_outdated || exceeds_limit {
             return;
         }
-        let changed = self.reports.get(&owner).is_none_or(|stored| stored.report != report);
-        self.is_stale |= changed;
+        let has_changed = self.reports.get(&owner).is_none_or(|stored| stored.report != report);
+        self.is_stale |= has_changed;
         self.reports.insert(owner, ReceivedReport { incarnation, report });
     }
 
@@ -197,8 +200,8 @@ impl ReportAggregator {
     /// the accuser learns of the newer one.
     pub fn stale_accusations(&self, accuser: NodeId) -> impl Iterator<Item = NodeId> {
         let edges = self.reports.get(&accuser).into_iter().flat_map(|stored| &stored.report.edges);
-        let known = |id| self.members.get(id).copied().unwrap_or_default();
-        edges.filter(move |(id, edge)| edge.incarnation < known(id)).map(|(id, _)| *id)
+        let known_incarnation = |id| self.members.get(id).copied().unwrap_or_default();
+        edges.filter(move |(id, edge)| edge.incarnation < known_incarnation(id)).map(|(id, _)| *id)
     }
     /// Deprecated alias of [`Self::stale_accusations`].
     #[deprecated(note = "renamed to `stale_accusations`")]
@@ -234,10 +237,10 @@ impl ReportAggregator {
 
     /// Returns the next time at which a grace period expires and may change a verdict.
     pub fn next_wake(&self) -> Option<Instant> {
-        let waiting = self.gone_since.iter();
-        let waiting = waiting.filter(|(id, _)| self.verdicts.get(id) != Some(&Verdict::Down));
-        let waiting = waiting.map(|(_, since)| *since + self.gone_grace);
-        waiting.chain(self.retain_observers_until.flatten()).min()
+        let in_grace = self.gone_since.iter();
+        let in_grace = in_grace.filter(|(id, _)| self.verdicts.get(id) != Some(&Verdict::Down));
+        let grace_ends = in_grace.map(|(_, since)| *since + self.gone_grace);
+        grace_ends.chain(self.retain_observers_until.flatten()).min()
     }
 
     /// Returns a counter that is incremented whenever a verdict changes.
@@ -248,20 +251,25 @@ impl ReportAggregator {
     /// Recomputes the verdicts if reports or members have changed, or a grace period has expired.
     pub fn judge(&mut self, now: Instant) {
         let grace = self.gone_grace;
-        let grace_over = |id: &NodeId, since: &Instant| {
+        let is_grace_over = |id: &NodeId, since: &Instant| {
             now >= *since + grace && self.verdicts.get(id) != Some(&Verdict::Down)
         };
-        let warmup_over = self.retain_observers_until.flatten().is_some_and(|until| now >= until);
-        let is_due = warmup_over || self.gone_since.iter().any(|(id, since)| grace_over(id, since));
+        let is_warmup_over =
+            self.retain_observers_until.flatten().is_some_and(|until| now >= until);
+        let has_timer_expired =
+            is_warmup_over || self.gone_since.iter().any(|(id, since)| is_grace_over(id, since));
         let is_deferred = self.next_evaluation().is_some_and(|next| now < next);
-        if (!self.is_stale || is_deferred) && !is_due {
+        let has_reports_to_evaluate = self.is_stale && !is_deferred;
+        if !has_reports_to_evaluate && !has_timer_expired {
             return;
         }
-        (self.is_urgent, self.last_evaluated) = (false, now);
-        if warmup_over {
+        self.is_urgent = false;
+        self.last_evaluated = now;
+        if is_warmup_over {
             self.observers.clear();
             self.retain_observers_until = None;
         }
+        // `set_members` is not given the time, so the retention period that it has requested starts here.
         if self.retain_observers_until == Some(None) {
             self.retain_observers_until = Some(Some(now + self.observer_warmup));
         }
@@ -270,36 +278,39 @@ impl ReportAggregator {
         let observers = std::mem::take(&mut self.observers);
         let evidence =
             Evidence::gather(self.local_node, &self.members, &self.rings, observers, &self.reports);
-        let down = evidence.down();
+        let down_members = evidence.down();
         let mut tallies: BTreeMap<NodeId, Tally> =
-            evidence.accused().map(|id| (id, evidence.tally(id, &down))).collect();
+            evidence.accused().map(|id| (id, evidence.tally(id, &down_members))).collect();
         // Declared down either by the observers that this view trusts, or by all observers.
         let declared_down = evidence.accused().filter(|id| {
             tallies.get(id).is_some_and(|tally| tally.is_down())
                 || evidence.tally(*id, &BTreeSet::new()).is_down()
         });
         self.declared_down = declared_down.collect();
-        let responding = tallies.iter().filter(|(_, tally)| tally.is_refused());
-        self.responding_hosts = responding.map(|(id, _)| *id).collect();
+        let refused_tallies = tallies.iter().filter(|(_, tally)| tally.is_refused());
+        self.responding_hosts = refused_tallies.map(|(id, _)| *id).collect();
+        // If all members probe each other, every witness is already probed directly.
         self.stand_in_targets = match self.rings.is_all_to_all() {
             true => BTreeMap::new(),
-            false => evidence.stand_in_targets(&down),
+            false => evidence.stand_in_targets(&down_members),
         };
+        // A host that reaches almost nobody stands in for all others, and must not make them unstable.
         for (id, tally) in &mut tallies {
-            if tally.is_unstable() && !down.contains(id) {
-                *tally = evidence.tally_credible(*id, &down);
+            if tally.is_unstable() && !down_members.contains(id) {
+                *tally = evidence.tally_credible(*id, &down_members);
             }
         }
-        let silent = tallies.values().filter(|tally| tally.is_unstable() && !tally.is_refused());
-        self.has_mass_failure = 10 * silent.count() >= self.members.len();
+        let silent_tallies =
+            tallies.values().filter(|tally| tally.is_unstable() && !tally.is_refused());
+        self.has_mass_failure = 10 * silent_tallies.count() >= self.members.len();
         self.observers = evidence.into_observers();
-        self.gone_since.retain(|id, _| down.contains(id));
+        self.gone_since.retain(|id, _| down_members.contains(id));
         let members: Vec<NodeId> = self.members.keys().copied().collect();
         let verdicts: BTreeMap<NodeId, Verdict> = members
             .into_iter()
             .map(|id| {
                 let tally = tallies.get(&id).copied().unwrap_or_default();
-                let verdict = match down.contains(&id) {
+                let verdict = match down_members.contains(&id) {
                     true => self.classify_down(id, tally, now),
                     false if Some(id) != self.local_node && tally.is_unstable() => {
                         Verdict::Unstable { down_edges: tally.down, of: tally.total }
@@ -316,8 +327,14 @@ impl ReportAggregator {
         self.note_flaps(&verdicts, now);
         if self.verdicts != verdicts {
             self.version += 1;
-            let up = |verdict: &Verdict| matches!(verdict, Verdict::Up | Verdict::Unstable { .. });
-            self.up = verdicts.iter().filter(|(_, v)| up(v)).map(|(id, _)| *id).collect();
+            let is_live =
+                |verdict: &Verdict| matches!(verdict, Verdict::Up | Verdict::Unstable { .. });
+            self.up = verdicts
+                .iter()
+                .filter(|(_, verdict)| is_live(verdict))
+                .map(|(id, _)| *id)
+                .collect();
+            // A passive member is never asked to help with an indirect probe.
             self.up.retain(|id| !self.rings.is_passive(*id));
             self.orphans = assign_orphans(&self.rings, &verdicts);
             self.verdicts = verdicts;
@@ -327,6 +344,7 @@ impl ReportAggregator {
     /// Decides whether a member's host is down or only its process, which gets a grace period.
     fn classify_down(&mut self, id: NodeId, tally: Tally, now: Instant) -> Verdict {
         let was_down = self.verdicts.get(&id) == Some(&Verdict::Down);
+        // A member that is already down gets no grace period, because its host may have rebooted.
         if was_down || !tally.is_refused() {
             self.gone_since.remove(&id);
             return Verdict::Down;

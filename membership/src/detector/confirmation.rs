@@ -32,8 +32,9 @@ impl Confirmations {
     /// Returns the first probe whose response confirms a member. An idle node probes each member twice per window.
     fn first_valid(&self, now: Instant, timing: &Timing) -> u64 {
         let max_age = timing.probe_interval * u64::from(timing.window);
-        let recent = self.rounds.iter().find(|(at, _)| now.since(*at) <= max_age);
-        recent.map_or(u64::MAX, |(_, seq)| self.after_loss.max(*seq))
+        let oldest_recent_round = self.rounds.iter().find(|(at, _)| now.since(*at) <= max_age);
+        // Without a recent round, no response confirms a member.
+        oldest_recent_round.map_or(u64::MAX, |(_, seq)| self.after_loss.max(*seq))
     }
 }
 
@@ -48,8 +49,8 @@ impl Detector {
     /// Returns whether this node observes `target`, and has no response to a probe that is recent and was sent after the
     /// [latest loss](Self::note_loss).
     pub fn is_unconfirmed(&self, target: NodeId, now: Instant) -> bool {
-        let first = self.confirmations.first_valid(now, &self.timing);
-        self.observed.get(&target).is_some_and(|edge| !edge.has_acked(first))
+        let first_valid_seq = self.confirmations.first_valid(now, &self.timing);
+        self.observed.get(&target).is_some_and(|edge| !edge.has_acked(first_valid_seq))
     }
 
     /// Makes the next round probe the [unconfirmed](Self::is_unconfirmed) members, even if this node is overloaded.

@@ -33,7 +33,7 @@ pub(super) struct EdgeHistory {
     /// The latest results, newest in the lowest bit, 1 for a failure.
     results: u32,
     samples: u32,
-    down: bool,
+    is_down: bool,
     /// Consecutive results for which the window met the threshold for being up.
     good_streak: u32,
     /// The number of recent recoveries.
@@ -44,9 +44,9 @@ pub(super) struct EdgeHistory {
     /// Since when the host has accepted connections on the port while the process has not responded.
     stalled_since: Option<Instant>,
     /// The number of timely responses that are needed before the member no longer counts as slow.
-    slow_for: u32,
+    timely_responses_needed: u32,
     /// The highest sequence number that the member has acknowledged.
-    acked: u64,
+    highest_acked_seq: u64,
     /// The first sequence number that was used after the member had stopped responding.
     pub(super) silent_from: Option<u64>,
     /// The member that relayed the latest indirect response.
@@ -58,13 +58,14 @@ impl EdgeHistory {
         Self { incarnation, is_stand_in, ..Self::default() }
     }
 
-    pub(super) fn record(&mut self, failed: bool, timing: &Timing) {
+    pub(super) fn record(&mut self, has_failed: bool, timing: &Timing) {
         let window = timing.window.clamp(1, MAX_WINDOW);
-        self.results = (self.results << 1 | u32::from(failed)) & ((1 << window) - 1);
+        self.results = (self.results << 1 | u32::from(has_failed)) & ((1 << window) - 1);
         self.samples = (self.samples + 1).min(window);
         self.discards = 0;
-        if !failed {
-            (self.stalled_since, self.slow_for) = (None, self.slow_for.saturating_sub(1));
+        if !has_failed {
+            self.stalled_since = None;
+            self.timely_responses_needed = self.timely_responses_needed.saturating_sub(1);
         }
         let failures = self.results.count_ones();
         let down_at = match self.is_stand_in {
@@ -73,37 +74,40 @@ impl EdgeHistory {
         };
         self.good_streak =
             if failures <= timing.edge_up_at { self.good_streak.saturating_add(1) } else { 0 };
+        // The thresholds for going down and for coming up are far apart, so that a lossy link does not flap.
         if failures >= down_at {
-            self.down = true;
-        } else if self.down && self.good_streak >= self.probation(timing) {
-            self.down = false;
+            self.is_down = true;
+        } else if self.is_down && self.good_streak >= self.probation(timing) {
+            self.is_down = false;
             self.recoveries += 1;
             self.checks_since_response = None;
-        } else if !self.down && self.good_streak >= FLAP_RESET_AFTER {
+        } else if !self.is_down && self.good_streak >= FLAP_RESET_AFTER {
             self.recoveries = 0;
         }
     }
 
     /// Notes an acknowledgement. Returns false for a duplicate, or one that a later one has overtaken.
     pub(super) fn note_ack(&mut self, seq: u64) -> bool {
-        let is_new = seq > self.acked;
-        self.acked = self.acked.max(seq);
+        let is_new = seq > self.highest_acked_seq;
+        self.highest_acked_seq = self.highest_acked_seq.max(seq);
         self.silent_from.take_if(|_| is_new);
         is_new
     }
 
     /// Returns whether the member has acknowledged the probe `seq` or a later one.
     pub(super) fn has_acked(&self, seq: u64) -> bool {
-        self.acked >= seq
+        self.highest_acked_seq >= seq
     }
 
     /// Clears the failures after a response that came too late for its probe. The member is slow but the link works, so
     /// this does not count as a flap.
     pub(super) fn forgive(&mut self, timing: &Timing) {
-        (self.results, self.down) = (0, false);
-        (self.checks_since_response, self.stalled_since) = (None, None);
+        self.results = 0;
+        self.is_down = false;
+        self.checks_since_response = None;
+        self.stalled_since = None;
         self.good_streak = self.good_streak.max(timing.window);
-        self.slow_for = timing.window;
+        self.timely_responses_needed = timing.window;
     }
 
     /// Returns the number of consecutive good windows needed before the edge is up again: one at first, then
@@ -116,7 +120,7 @@ impl EdgeHistory {
         match self.recoveries {
             0 => 1,
             _ if self.state() == Some(EdgeState::Refused) => timing.window << 1,
-            n => timing.window << n.min(MAX_PROBATION_DOUBLINGS),
+            recoveries => timing.window << recoveries.min(MAX_PROBATION_DOUBLINGS),
         }
     }
 
@@ -129,7 +133,8 @@ impl EdgeHistory {
 
     /// Resets the history after the member refutes or restarts. Only the flap count and the helper are kept.
     pub(super) fn reset(&mut self, incarnation: Incarnation) {
-        let (recoveries, helper) = (self.recoveries, self.helper);
+        let recoveries = self.recoveries;
+        let helper = self.helper;
         *self = Self { recoveries, helper, ..Self::new(incarnation, self.is_stand_in) };
     }
 
@@ -139,16 +144,19 @@ impl EdgeHistory {
     }
 
     pub(super) fn note_port_check(&mut self) {
-        self.checks_since_response = self.checks_since_response.map(|n| n.saturating_add(1));
-        if self.checks_since_response.is_none_or(|checks| checks > 1) && self.is_failing() {
+        self.checks_since_response =
+            self.checks_since_response.map(|checks| checks.saturating_add(1));
+        let missed_previous_check = self.checks_since_response.is_none_or(|checks| checks > 1);
+        if missed_previous_check && self.is_failing() {
             // The host did not respond to the previous check either, so the member is not merely slow.
-            self.slow_for = 0;
+            self.timely_responses_needed = 0;
         }
     }
 
     pub(super) fn note_port_refused(&mut self) {
-        (self.checks_since_response, self.stalled_since) = (Some(0), None);
-        self.slow_for = 0;
+        self.checks_since_response = Some(0);
+        self.stalled_since = None;
+        self.timely_responses_needed = 0;
     }
 
     pub(super) fn note_port_open(&mut self, now: Instant, timing: &Timing) {
@@ -156,13 +164,13 @@ impl EdgeHistory {
         // After a single failure, an open port only shows that a packet was lost.
         if self.is_failing() {
             self.stalled_since.get_or_insert(now);
-            self.slow_for = timing.window;
+            self.timely_responses_needed = timing.window;
         }
     }
 
     /// Returns true if the member has recently been stalled or late. More probes would only add to its load.
     pub(super) fn is_slow(&self) -> bool {
-        self.slow_for > 0
+        self.timely_responses_needed > 0
     }
 
     /// Returns true if the process has been stalled for too short a time to report. Every report is broadcast, which
@@ -174,7 +182,7 @@ impl EdgeHistory {
     }
 
     pub(super) fn is_down(&self) -> bool {
-        self.down
+        self.is_down
     }
 
     /// Returns true if the last two probes failed. A single failure is treated as packet loss.
@@ -186,13 +194,13 @@ impl EdgeHistory {
     /// often.
     pub(super) fn is_silent(&self) -> bool {
         let is_stalled = self.stalled_since.is_some() && self.checks_since_response == Some(0);
-        (self.down || is_stalled) && self.results & 1 == 1
+        (self.is_down || is_stalled) && self.results & 1 == 1
     }
 
     /// Returns true after a full window of successes on a regular edge with no recent flaps.
     pub(super) fn is_healthy(&self, timing: &Timing) -> bool {
-        let flawless = self.results == 0 && self.good_streak >= timing.window;
-        flawless && !self.down && self.recoveries == 0 && !self.is_stand_in
+        let is_flawless = self.results == 0 && self.good_streak >= timing.window;
+        is_flawless && !self.is_down && self.recoveries == 0 && !self.is_stand_in
     }
 
     /// Returns true until the first window is full. The member may still be connecting or syncing.
@@ -206,14 +214,14 @@ impl EdgeHistory {
 
     /// Returns true if the edge is up and the last probe succeeded.
     pub(super) fn is_responsive(&self) -> bool {
-        !self.down && self.samples > 0 && self.results & 1 == 0
+        !self.is_down && self.samples > 0 && self.results & 1 == 0
     }
 
     /// Returns the state to report, or `None` if the edge is up.
     pub(super) fn state(&self) -> Option<EdgeState> {
-        let responds =
+        let does_host_respond =
             self.checks_since_response.is_some_and(|checks| checks < SILENT_AFTER_CHECKS);
-        self.down.then_some(if responds { EdgeState::Refused } else { EdgeState::Down })
+        self.is_down.then_some(if does_host_respond { EdgeState::Refused } else { EdgeState::Down })
     }
 }
 
@@ -266,7 +274,8 @@ mod tests {
 
     #[test]
     fn flapping_edge_of_a_responding_host_recovers_within_the_grace_period() {
-        let (mut edge, timing) = (edge_with(&[]), Timing::lan());
+        let mut edge = edge_with(&[]);
+        let timing = Timing::lan();
         for _ in 0..8 {
             (0..10).for_each(|_| edge.record(true, &timing));
             edge.note_port_refused();

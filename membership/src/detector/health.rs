@@ -31,21 +31,21 @@ const SAME_CAUSE: Millis = Millis(250);
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LocalHealth {
     /// The score right after the last event, and the time of that event.
-    last: Option<(u32, Instant)>,
+    last_event: Option<(u32, Instant)>,
 }
 
 impl LocalHealth {
     /// Returns the score, from 0 (healthy) to [`MAX_HEALTH_SCORE`].
     pub(super) fn score(&self, now: Instant) -> u32 {
-        self.last.map_or(0, |(score, at)| {
-            let recovered = now.since(at).0 / RECOVERY_STEP.0;
-            score.saturating_sub(u32::try_from(recovered).unwrap_or(u32::MAX))
+        self.last_event.map_or(0, |(score, at)| {
+            let recovery_steps = now.since(at).0 / RECOVERY_STEP.0;
+            score.saturating_sub(u32::try_from(recovery_steps).unwrap_or(u32::MAX))
         })
     }
 
     pub(super) fn worsen(&mut self, now: Instant) {
-        if self.last.is_none_or(|(_, at)| now.since(at) >= SAME_CAUSE) {
-            self.last = Some(((self.score(now) + 1).min(MAX_HEALTH_SCORE), now));
+        if self.last_event.is_none_or(|(_, at)| now.since(at) >= SAME_CAUSE) {
+            self.last_event = Some(((self.score(now) + 1).min(MAX_HEALTH_SCORE), now));
         }
     }
 }

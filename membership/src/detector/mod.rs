@@ -101,8 +101,10 @@ pub struct Detector {
     base_probe_timeout: Millis,
     health: LocalHealth,
     incarnation: Incarnation,
-    /// The aggregator's membership version and evaluation count that were last applied.
-    applied_versions: (u64, u64),
+    /// The aggregator's membership version that was last applied.
+    applied_membership_version: u64,
+    /// The aggregator's evaluation count that was last applied.
+    applied_evaluations: u64,
     /// The members that the rings assign to this node.
     assigned: BTreeSet<NodeId>,
     /// The witnesses that this node probes as a stand-in; see [`verdict`].
@@ -122,14 +124,14 @@ pub struct Detector {
     published_at: Instant,
     /// Accusations of removed members, and the time until which they stay published (`None` until the next update sets
     /// it).
-    removed: BTreeMap<NodeId, (Edge, Option<Instant>)>,
+    removed_accusations: BTreeMap<NodeId, (Edge, Option<Instant>)>,
     is_report_new: bool,
     /// An input since the last tick requires an early tick.
     needs_tick: bool,
     /// The other members have declared this node down.
     is_declared_down: bool,
-    refute: bool,
-    refuted: VecDeque<Instant>,
+    must_refute: bool,
+    refuted_at: VecDeque<Instant>,
 }
 
 impl Detector {
@@ -140,7 +142,8 @@ impl Detector {
             base_probe_timeout: timing.probe_timeout,
             health: LocalHealth::default(),
             incarnation: Incarnation::default(),
-            applied_versions: (0, 0),
+            applied_membership_version: 0,
+            applied_evaluations: 0,
             assigned: BTreeSet::new(),
             stand_in_targets: BTreeSet::new(),
             orphans: BTreeSet::new(),
@@ -153,45 +156,48 @@ impl Detector {
             suspicion: SelfSuspicion::default(),
             published: EdgeReport::default(),
             published_at: Instant(0),
-            removed: BTreeMap::new(),
+            removed_accusations: BTreeMap::new(),
             is_report_new: true,
             needs_tick: false,
             is_declared_down: false,
-            refute: false,
-            refuted: VecDeque::new(),
+            must_refute: false,
+            refuted_at: VecDeque::new(),
         }
     }
 
     /// Applies the aggregator's current membership to the probe targets and accusations. Cheap if nothing changed.
     pub fn follow(&mut self, aggregator: &mut ReportAggregator) {
-        if self.applied_versions.0 == aggregator.membership_version {
+        if self.applied_membership_version == aggregator.membership_version {
             return;
         }
-        self.applied_versions.0 = aggregator.membership_version;
+        self.applied_membership_version = aggregator.membership_version;
         let incarnation = aggregator.members.get(&self.me).copied().unwrap_or_default();
         if incarnation != self.incarnation {
+            // The verdict was about the previous incarnation.
             self.incarnation = incarnation;
-            (self.is_declared_down, self.refute) = (false, false);
+            self.is_declared_down = false;
+            self.must_refute = false;
         }
         self.assigned = aggregator.rings.observed_by(self.me);
         let members = &aggregator.members;
         self.observed.retain(|id, _| members.contains_key(id));
         for (id, edge) in &mut self.observed {
-            if let Some(incarnation) = members.get(id).filter(|now| **now != edge.incarnation) {
+            if let Some(incarnation) = members.get(id).filter(|latest| **latest != edge.incarnation)
+            {
                 edge.reset(*incarnation);
             }
         }
-        self.removed.retain(|id, _| !members.contains_key(id));
+        self.removed_accusations.retain(|id, _| !members.contains_key(id));
         self.published.edges.retain(|id, edge| {
             // Keep the accusation: nodes that do not know of the removal yet would take its absence to mean that the
             // member is up.
             if !members.contains_key(id) {
-                self.removed.entry(*id).or_insert((*edge, None));
+                self.removed_accusations.entry(*id).or_insert((*edge, None));
                 return true;
             }
-            let keep = members.get(id) == Some(&edge.incarnation);
-            self.is_report_new |= !keep;
-            keep
+            let is_current = members.get(id) == Some(&edge.incarnation);
+            self.is_report_new |= !is_current;
+            is_current
         });
         self.update_targets(aggregator);
         aggregator.set_local_report(self.me, &self.published);
@@ -211,9 +217,9 @@ impl Detector {
         rng: &mut impl Rng,
     ) -> Vec<ProbeAction> {
         self.follow(aggregator);
-        let late = self.overdue(now);
-        if late >= self.timing.loop_late {
-            self.on_late(late, now);
+        let lateness = self.overdue(now);
+        if lateness >= self.timing.loop_late {
+            self.on_late(lateness, now);
         }
         let slowdown = self.slowdown(now);
         self.timing.probe_timeout = self.base_probe_timeout * slowdown;
@@ -244,18 +250,19 @@ impl Detector {
         rng: &mut impl Rng,
         actions: &mut Vec<ProbeAction>,
     ) {
-        let mut late = self.probes.take_late(now, &self.timing);
-        late.retain(|(_, target)| !self.observed.get(target).is_some_and(EdgeHistory::is_slow));
-        if late.is_empty() {
+        let mut late_probes = self.probes.take_late(now, &self.timing);
+        late_probes
+            .retain(|(_, target)| !self.observed.get(target).is_some_and(EdgeHistory::is_slow));
+        if late_probes.is_empty() {
             return;
         }
         // A new edge is probed in every round anyway. A slow join would otherwise wake the observers of all ten targets.
         let is_unexpected = |edge: &EdgeHistory| !edge.is_down() && !edge.is_new(&self.timing);
-        let mut edges = late.iter().filter_map(|(_, target)| self.observed.get(target));
+        let mut edges = late_probes.iter().filter_map(|(_, target)| self.observed.get(target));
         let was_idle = edges.any(is_unexpected) && self.wake(now);
-        let mut others: Vec<NodeId> =
+        let mut possible_helpers: Vec<NodeId> =
             aggregator.up.iter().copied().filter(|id| *id != self.me).collect();
-        for (seq, target) in late {
+        for (seq, target) in late_probes {
             // Also retry directly, so that one lost datagram is not decisive when there are few or no helpers.
             actions.push(ProbeAction::Ping { to: target, seq });
             let mut helpers: Vec<NodeId> = if was_idle {
@@ -266,10 +273,12 @@ impl Detector {
                     .filter(|id| *id != self.me)
                     .collect()
             } else {
-                probes::choose(&mut others, self.timing.indirect_helpers, target, rng)
+                probes::choose(&mut possible_helpers, self.timing.indirect_helpers, target, rng)
             };
-            let proven = self.observed.get(&target).and_then(|edge| edge.helper);
-            helpers.extend(proven.filter(|id| others.contains(id) && !helpers.contains(id)));
+            let last_helper = self.observed.get(&target).and_then(|edge| edge.helper);
+            helpers.extend(
+                last_helper.filter(|id| possible_helpers.contains(id) && !helpers.contains(id)),
+            );
             actions.extend(helpers.into_iter().map(|helper| ProbeAction::PingFor {
                 helper,
                 seq,
@@ -337,20 +346,24 @@ impl Detector {
             return;
         }
         let interval = self.timing.probe_interval;
-        let due = *self
+        let due_at = *self
             .next_round
             .get_or_insert_with(|| now + Millis(rng.random_range(0..interval.0.max(1))));
-        if now < due {
+        if now < due_at {
             return;
         }
         self.schedule.begin_round();
-        let next = due + interval;
-        self.next_round = Some(if next > now { next } else { now + interval });
-        let confirming = self.confirmations.begin_round(self.probes.next_seq(), now, &self.timing);
+        let next_due_at = due_at + interval;
+        // Rounds that a late tick has missed are not made up for.
+        self.next_round = Some(if next_due_at > now { next_due_at } else { now + interval });
+        let confirm_from_seq =
+            self.confirmations.begin_round(self.probes.next_seq(), now, &self.timing);
         actions.extend(self.catch_up_probe.take().map(|target| self.probes.send(target, now)));
         for (nth, (target, edge)) in self.observed.iter().enumerate() {
+            let needs_confirmation =
+                confirm_from_seq.is_some_and(|seq| !edge.has_acked(seq) && !edge.is_silent());
             if self.schedule.is_due(self.me, edge, nth, self.observed.len(), &self.timing)
-                || confirming.is_some_and(|first| !edge.has_acked(first) && !edge.is_silent())
+                || needs_confirmation
             {
                 actions.push(self.probes.send(*target, now));
             }
@@ -369,18 +382,19 @@ impl Detector {
     ) {
         self.follow(aggregator);
         self.schedule.begin_round();
-        let observed = self.observed.len();
-        self.schedule.wake(observed, &self.timing);
-        let mut changed = false;
+        let target_count = self.observed.len();
+        self.schedule.wake(target_count, &self.timing);
+        let mut needs_update = false;
         for (nth, (target, edge)) in self.observed.iter_mut().enumerate() {
-            if !self.schedule.is_due(self.me, edge, nth, observed, &self.timing) {
+            if !self.schedule.is_due(self.me, edge, nth, target_count, &self.timing) {
                 continue;
             }
-            let (failed, before) = (fails(*target), (edge.is_down(), edge.is_failing()));
-            edge.record(failed, &self.timing);
-            changed |= failed || before != (edge.is_down(), edge.is_failing());
+            let has_failed = fails(*target);
+            let old_state = (edge.is_down(), edge.is_failing());
+            edge.record(has_failed, &self.timing);
+            needs_update |= has_failed || old_state != (edge.is_down(), edge.is_failing());
         }
-        if changed {
+        if needs_update {
             self.update(aggregator, now);
         }
     }
@@ -397,31 +411,31 @@ impl Detector {
 
     /// Returns when [`Self::tick`] should be called next.
     pub fn next_wake(&self) -> Instant {
-        match self.due() {
-            Some(due) => due,
+        match self.due_at() {
+            Some(due_at) => due_at,
             None if self.observed.is_empty() => Instant(u64::MAX),
             // The first round has not been scheduled yet.
             None => Instant(0),
         }
     }
 
-    fn due(&self) -> Option<Instant> {
-        [self.next_round, self.probes.due(&self.timing)].into_iter().flatten().min()
+    fn due_at(&self) -> Option<Instant> {
+        [self.next_round, self.probes.due_at(&self.timing)].into_iter().flatten().min()
     }
 
     fn overdue(&self, now: Instant) -> Millis {
-        self.due().map_or(Millis::ZERO, |due| now.since(due))
+        self.due_at().map_or(Millis::ZERO, |due_at| now.since(due_at))
     }
 
     /// Handles the driver's loop running `late` (frozen or starved). At [`Timing::loop_late`] the probes in flight are
     /// discarded, and at [`Timing::freeze`] failover is suspended. [`Self::tick`] calls this automatically.
     pub fn on_late(&mut self, late: Millis, now: Instant) {
         // A stretched timeout already allows for some lateness.
-        let tolerated = self.timing.loop_late * self.slowdown(now);
+        let tolerance = self.timing.loop_late * self.slowdown(now);
         if late >= self.timing.loop_late {
             self.health.worsen(now);
         }
-        if late >= tolerated {
+        if late >= tolerance {
             let observed = &mut self.observed;
             self.probes
                 .discard(|target| observed.get_mut(&target).is_none_or(EdgeHistory::try_discard));
@@ -459,6 +473,6 @@ impl Detector {
     /// announce it and pass it to [`ReportAggregator::set_members`], which clears the flag. Refutation is suppressed
     /// while most probes fail, and backs off when it is needed repeatedly.
     pub fn refute_needed(&self) -> bool {
-        self.refute
+        self.must_refute
     }
 }

@@ -11,11 +11,11 @@ pub(super) fn assign_orphans(
     rings: &Rings,
     verdicts: &BTreeMap<NodeId, Verdict>,
 ) -> BTreeMap<NodeId, BTreeSet<NodeId>> {
-    let mut assigned: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
+    let mut orphans_by_observer: BTreeMap<NodeId, BTreeSet<NodeId>> = BTreeMap::new();
     if rings.is_all_to_all()
         || verdicts.values().filter(|verdict| **verdict != Verdict::Up).count() < K
     {
-        return assigned;
+        return orphans_by_observer;
     }
     // An unstable observer counts as failed, because stale reports of crashed orphans may be vouching for it.
     let is_up = |id: NodeId| verdicts.get(&id) == Some(&Verdict::Up);
@@ -23,8 +23,8 @@ pub(super) fn assign_orphans(
     let survivors = rings.restricted_to(is_up);
     for orphan in verdicts.keys().copied().filter(is_orphan) {
         for observer in survivors.observers_of(orphan) {
-            assigned.entry(observer).or_default().insert(orphan);
+            orphans_by_observer.entry(observer).or_default().insert(orphan);
         }
     }
-    assigned
+    orphans_by_observer
 }

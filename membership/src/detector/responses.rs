@@ -1,5 +1,6 @@
 //! Handles the responses to probes and port checks, and other members' requests for indirect probes.
 
+use super::edge::EdgeHistory;
 use super::{Detector, ProbeAction, ReportAggregator};
 use crate::id::NodeId;
 use crate::time::Instant;
@@ -20,11 +21,10 @@ impl Detector {
             self.record_success(aggregator, from, now);
             return None;
         }
-        let relayed = self.probes.complete_relay(from, seq);
-        if is_new
-            && relayed.is_none()
-            && let Some(edge) = self.observed.get_mut(&from)
-        {
+        let relayed_ack = self.probes.complete_relay(from, seq);
+        // The probe is no longer in flight, but its ack still shows that the member is alive.
+        let is_late_ack = is_new && relayed_ack.is_none();
+        if is_late_ack && let Some(edge) = self.observed.get_mut(&from) {
             let was_failing = edge.is_down() || edge.is_failing();
             edge.forgive(&self.timing);
             self.note_slow_member(aggregator, now);
@@ -32,7 +32,7 @@ impl Detector {
                 self.update(aggregator, now);
             }
         }
-        relayed
+        relayed_ack
     }
 
     /// Handles `Message::PingFor` and returns the probe to send. Returns `None` for unknown nodes, or if too many
@@ -45,9 +45,9 @@ impl Detector {
         target: NodeId,
         now: Instant,
     ) -> Option<ProbeAction> {
-        let known =
+        let are_members =
             aggregator.members.contains_key(&requester) && aggregator.members.contains_key(&target);
-        if !known || target == self.me {
+        if !are_members || target == self.me {
             return None;
         }
         if self.expects_response(target) && self.wake(now) {
@@ -81,10 +81,10 @@ impl Detector {
 
     fn record_success(&mut self, aggregator: &mut ReportAggregator, target: NodeId, now: Instant) {
         if let Some(edge) = self.observed.get_mut(&target) {
-            let before = (edge.is_down(), edge.is_failing());
+            let old_state = (edge.is_down(), edge.is_failing());
             edge.record(false, &self.timing);
             // Most responses do not change the edge's state.
-            if before != (edge.is_down(), edge.is_failing()) {
+            if old_state != (edge.is_down(), edge.is_failing()) {
                 self.update(aggregator, now);
             }
         }
@@ -124,10 +124,11 @@ impl Detector {
     /// Worsens this node's health if many members seem slow. Either its own inputs are queueing up, which no late tick
     /// reveals, or the whole cluster is overloaded.
     fn note_slow_member(&mut self, aggregator: &ReportAggregator, now: Instant) {
-        let slow =
-            self.observed.iter().filter(|(id, edge)| edge.is_slow() && aggregator.is_live(**id));
-        let slow = slow.count();
-        if slow >= 2 && 5 * slow >= self.observed.len() {
+        let is_slow =
+            |(id, edge): &(&NodeId, &EdgeHistory)| edge.is_slow() && aggregator.is_live(**id);
+        let slow_count = self.observed.iter().filter(is_slow).count();
+        let are_many_slow = slow_count >= 2 && 5 * slow_count >= self.observed.len();
+        if are_many_slow {
             self.health.worsen(now);
         }
     }

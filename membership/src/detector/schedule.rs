@@ -32,8 +32,8 @@ impl ProbeSchedule {
     }
 
     /// Switches to probing all members after a sign of trouble. Returns whether some were being skipped.
-    pub(super) fn wake(&mut self, observed: usize, timing: &Timing) -> bool {
-        let was_idle = self.is_idle() && observed > IDLE_PROBES;
+    pub(super) fn wake(&mut self, target_count: usize, timing: &Timing) -> bool {
+        let was_idle = self.is_idle() && target_count > IDLE_PROBES;
         self.awake_until = self.round + u64::from(timing.window);
         was_idle
     }
@@ -48,23 +48,25 @@ impl ProbeSchedule {
         me: NodeId,
         edge: &EdgeHistory,
         nth: usize,
-        observed: usize,
+        target_count: usize,
         timing: &Timing,
     ) -> bool {
         let is_relaxed = self.is_idle() || self.slowdown > 0;
-        let every = if edge.is_silent() {
+        let period_rounds = if edge.is_silent() {
             timing.down_probe_every.max(1)
         } else if is_relaxed && edge.is_healthy(timing) {
-            observed.div_ceil(IDLE_PROBES).min(MAX_PROBE_GAP) as u64
+            target_count.div_ceil(IDLE_PROBES).min(MAX_PROBE_GAP) as u64
         } else if is_relaxed && edge.is_stand_in() && edge.is_responsive() {
             MAX_PROBE_GAP as u64
         } else {
             1
         };
         let is_settled = edge.is_responsive() || edge.is_silent() || edge.is_slow();
+        // An overloaded node stretches only the periods that do not delay the detection of a failure much.
         let can_wait = edge.is_healthy(timing) || edge.is_stand_in() && is_settled;
-        let every = if can_wait { every * (1 + self.slowdown) } else { every };
+        let period_rounds =
+            if can_wait { period_rounds * (1 + self.slowdown) } else { period_rounds };
         // Offset by the node's id, so that nodes that started together do not probe the same member simultaneously.
-        (u64::from(me.0 as u32) + self.round + nth as u64).is_multiple_of(every)
+        (u64::from(me.0 as u32) + self.round + nth as u64).is_multiple_of(period_rounds)
     }
 }

@@ -106,8 +106,9 @@ impl SilenceWatch {
     ) -> Vec<WatchAction> {
         self.is_enabled = is_enabled && detector.health_score(now) == 0;
         self.resume_at.retain(|_, at| now < *at + REPORT_LIFETIME);
-        let late: Vec<_> = self.starts(detector).filter(|(_, due)| *due <= now).collect();
-        for (target, _) in late {
+        let late_probes: Vec<_> =
+            self.watch_starts(detector).filter(|(_, due)| *due <= now).collect();
+        for (target, _) in late_probes {
             self.watches.insert(target, Watch { step: 0, due: now, is_alerted: false });
         }
         for (target, watch) in std::mem::take(&mut self.watches) {
@@ -125,7 +126,7 @@ impl SilenceWatch {
     }
 
     /// The probes in flight that start a watch unless they are answered, each with the time at which it does.
-    fn starts<'a>(
+    fn watch_starts<'a>(
         &'a self,
         detector: &'a Detector,
     ) -> impl Iterator<Item = (NodeId, Instant)> + 'a {
@@ -158,8 +159,9 @@ impl SilenceWatch {
             self.actions.push(WatchAction::CheckPort { target });
         }
         if watch.step == ALERT_STEP && !watch.is_alerted {
-            let others = live_observers(aggregator, target).filter(|id| *id != self.me);
-            self.actions.extend(others.map(|observer| WatchAction::Alert { observer, target }));
+            let other_observers = live_observers(aggregator, target).filter(|id| *id != self.me);
+            self.actions
+                .extend(other_observers.map(|observer| WatchAction::Alert { observer, target }));
         }
         self.watches.insert(target, Watch { step: watch.step + 1, due, ..watch });
     }
@@ -187,17 +189,19 @@ impl SilenceWatch {
         let is_agreed = |target: &NodeId| {
             let Some(reports) = self.reports.get(target) else { return false };
             let observers: Vec<NodeId> = live_observers(aggregator, *target).collect();
-            let silent = observers.iter().filter(|id| reports.contains_key(id)).count();
-            silent > 0 && silent >= (9 * observers.len()).div_ceil(10)
+            let report_count = observers.iter().filter(|id| reports.contains_key(id)).count();
+            report_count > 0 && report_count >= (9 * observers.len()).div_ceil(10)
         };
         self.suspect = match self.suspect {
             Some(suspect) if is_agreed(&suspect) => Some(suspect),
             Some(suspect) => {
+                // The suspicion has ended without a verdict, so it was wrong.
                 if aggregator.is_live(suspect) {
                     self.cleared.insert(suspect, now + self.flap_memory);
                 }
                 None
             }
+            // Several silent members may mean a network partition, in which none of them has crashed.
             None if self.is_enabled && self.reports.len() == 1 => {
                 let target = self.reports.keys().next().copied();
                 target.filter(|id| !self.cleared.contains_key(id) && is_agreed(id))
@@ -208,12 +212,13 @@ impl SilenceWatch {
 
     /// Handles `Message::Watch`. Returns whether a tick is needed.
     pub fn on_alert(&mut self, detector: &Detector, target: NodeId, now: Instant) -> bool {
-        let starts =
+        let should_watch =
             self.is_enabled && detector.expects_response(target) && self.may_watch(target, now);
-        if starts {
+        if should_watch {
+            // The alerting observer has already covered a single lost packet, so the first step is skipped.
             self.watches.insert(target, Watch { step: ALERT_STEP, due: now, is_alerted: true });
         }
-        starts
+        should_watch
     }
 
     /// Handles `Message::Silent`. A tick is needed afterwards.
@@ -236,6 +241,7 @@ impl SilenceWatch {
         let Some(watch) = self.watches.remove(&member) else { return was_reported };
         let cooldown = if watch.step > ALERT_STEP { COOLDOWN } else { Millis::ZERO };
         self.resume_at.insert(member, now + cooldown);
+        // The other members have this node's report, and must learn that it no longer holds.
         if watch.step > REPORT_STEP {
             self.report(member, false, now);
         }
@@ -244,8 +250,8 @@ impl SilenceWatch {
 
     /// Returns when [`Self::tick`] should be called next.
     pub fn next_wake(&self, detector: &Detector) -> Option<Instant> {
-        let starts = self.starts(detector).map(|(_, due)| due);
-        self.watches.values().map(|watch| watch.due).chain(starts).min()
+        let watch_starts = self.watch_starts(detector).map(|(_, due)| due);
+        self.watches.values().map(|watch| watch.due).chain(watch_starts).min()
     }
 }
 

@@ -22,8 +22,14 @@ pub(super) struct SelfSuspicion {
 
 impl SelfSuspicion {
     /// Records how many of the members that should respond are currently failing.
-    pub(super) fn observe(&mut self, failing: usize, others: usize, now: Instant, timing: &Timing) {
-        if 2 * failing > others {
+    pub(super) fn observe(
+        &mut self,
+        failing_count: usize,
+        target_count: usize,
+        now: Instant,
+        timing: &Timing,
+    ) {
+        if 2 * failing_count > target_count {
             self.isolated_since.get_or_insert(now);
             self.recovered_since = None;
         } else {
@@ -44,17 +50,17 @@ impl SelfSuspicion {
     /// Records that the loop stalled for `late`.
     pub(super) fn on_stall(&mut self, late: Millis, now: Instant, timing: &Timing) {
         let hold = timing.self_suspect_hold;
-        let cooled_down =
+        let has_cooled_down =
             self.stall_hold_until.is_none_or(|end| now >= end + hold * COOLDOWN_FACTOR);
-        if cooled_down || late >= hold {
+        if has_cooled_down || late >= hold {
             self.stall_hold_until = Some(now + hold);
         }
     }
 
     pub(super) fn is_active(&self, now: Instant, timing: &Timing) -> bool {
-        let isolated =
+        let is_recently_isolated =
             self.isolated_since.is_some_and(|since| now < since + timing.self_suspect_hold);
-        isolated || self.stall_hold_until.is_some_and(|end| now < end)
+        is_recently_isolated || self.stall_hold_until.is_some_and(|end| now < end)
     }
 }
 
@@ -64,7 +70,8 @@ mod tests {
 
     #[test]
     fn isolation_suspends_failover_once_for_a_bounded_time() {
-        let (mut suspicion, timing) = (SelfSuspicion::default(), Timing::lan());
+        let mut suspicion = SelfSuspicion::default();
+        let timing = Timing::lan();
         suspicion.observe(1, 2, Instant(0), &timing);
         assert!(!suspicion.is_active(Instant(0), &timing), "one of two is not a majority");
         suspicion.observe(2, 2, Instant(1_000), &timing);
@@ -84,7 +91,8 @@ mod tests {
 
     #[test]
     fn chronically_late_host_is_rarely_suspended() {
-        let (mut suspicion, timing) = (SelfSuspicion::default(), Timing::lan());
+        let mut suspicion = SelfSuspicion::default();
+        let timing = Timing::lan();
         let suspended = (0..60_000)
             .step_by(1_000)
             .filter(|now| {

@@ -21,14 +21,17 @@ impl Detector {
     pub(super) fn update(&mut self, aggregator: &mut ReportAggregator, now: Instant) {
         self.needs_tick = true;
         self.apply_verdicts(aggregator, now);
-        let (mut failing, mut others) = (0, 0);
+        let mut failing_count = 0;
+        let mut target_count = 0;
         for id in &self.assigned {
+            // A member that is down is expected to fail, which says nothing about this node.
             if aggregator.verdicts.get(id) != Some(&Verdict::Down) {
-                others += 1;
-                failing += usize::from(self.observed.get(id).is_some_and(EdgeHistory::is_failing));
+                target_count += 1;
+                failing_count +=
+                    usize::from(self.observed.get(id).is_some_and(EdgeHistory::is_failing));
             }
         }
-        self.suspicion.observe(failing, others, now, &self.timing);
+        self.suspicion.observe(failing_count, target_count, now, &self.timing);
         self.publish(aggregator, now);
     }
 
@@ -40,24 +43,28 @@ impl Detector {
         if is_erratic && now < self.published_at + self.timing.probe_timeout {
             return;
         }
-        let suspended = self.is_failover_suspended(now);
+        let is_suspended = self.is_failover_suspended(now);
         let accusations = self.observed.iter().filter_map(|(id, edge)| {
             // The lack of an accusation would clear a member that the other observers have given up on.
             let is_up = aggregator.verdicts.get(id) == Some(&Verdict::Up);
-            let is_patient = is_up && edge.is_briefly_stalled(now, &self.timing);
-            let withheld = (suspended || is_patient) && !self.published.edges.contains_key(id);
-            if withheld {
+            let is_brief_stall = is_up && edge.is_briefly_stalled(now, &self.timing);
+            let is_withheld =
+                (is_suspended || is_brief_stall) && !self.published.edges.contains_key(id);
+            if is_withheld {
                 return None;
             }
             Some((*id, Edge { incarnation: edge.incarnation, state: edge.state()? }))
         });
-        let until = now + self.timing.probe_interval * REMOVAL_LINGER_ROUNDS;
-        self.removed.retain(|_, (_, expires)| now < *expires.get_or_insert(until));
-        let removed = self.removed.iter().map(|(id, (edge, _))| (*id, *edge));
-        let accusations = accusations.chain(removed).take(MAX_REPORTED_EDGES);
+        let linger_until = now + self.timing.probe_interval * REMOVAL_LINGER_ROUNDS;
+        self.removed_accusations
+            .retain(|_, (_, expires_at)| now < *expires_at.get_or_insert(linger_until));
+        let removed_accusations =
+            self.removed_accusations.iter().map(|(id, (edge, _))| (*id, *edge));
+        let accusations = accusations.chain(removed_accusations).take(MAX_REPORTED_EDGES);
         let report = EdgeReport { edges: accusations.collect() };
         if report != self.published {
-            (self.published, self.published_at) = (report, now);
+            self.published = report;
+            self.published_at = now;
             self.is_report_new = true;
             aggregator.set_local_report(self.me, &self.published);
         }
@@ -66,10 +73,10 @@ impl Detector {
     /// Selects the members to probe: assigned ones, witnesses, orphans, and any whose edge is still down, since no other
     /// node may be left to notice their recovery.
     pub(super) fn update_targets(&mut self, aggregator: &ReportAggregator) {
-        let required = [&self.assigned, &self.stand_in_targets, &self.orphans];
-        let is_required = |id: &NodeId| required.iter().any(|targets| targets.contains(id));
+        let target_sets = [&self.assigned, &self.stand_in_targets, &self.orphans];
+        let is_required = |id: &NodeId| target_sets.iter().any(|targets| targets.contains(id));
         self.observed.retain(|id, edge| is_required(id) || edge.is_down());
-        for id in required.into_iter().flatten() {
+        for id in target_sets.into_iter().flatten() {
             if let Some(incarnation) = aggregator.members.get(id) {
                 let is_stand_in = !self.assigned.contains(id) && self.stand_in_targets.contains(id);
                 self.observed
@@ -83,8 +90,8 @@ impl Detector {
     /// Applies the verdicts to this node: whether it is declared down, and which witnesses it must probe.
     fn apply_verdicts(&mut self, aggregator: &mut ReportAggregator, now: Instant) {
         aggregator.judge(now);
-        if self.applied_versions.1 != aggregator.evaluations {
-            self.applied_versions.1 = aggregator.evaluations;
+        if self.applied_evaluations != aggregator.evaluations {
+            self.applied_evaluations = aggregator.evaluations;
             self.is_declared_down = aggregator.declared_down.contains(&self.me);
             let orphans = aggregator.orphans.get(&self.me).cloned().unwrap_or_default();
             if orphans != self.orphans {
@@ -108,23 +115,28 @@ impl Detector {
     /// stood in, one member that accuses all others would make them probe each other.
     fn should_stand_in(&self, aggregator: &ReportAggregator) -> bool {
         let edges = self.assigned.iter().filter_map(|id| self.observed.get(id));
-        let failing = edges.filter(|edge| edge.is_failing() || edge.is_down()).count();
-        4 * failing >= self.assigned.len() || failing > 0 && aggregator.has_mass_failure
+        let failing_count = edges.filter(|edge| edge.is_failing() || edge.is_down()).count();
+        let is_quarter_failing = 4 * failing_count >= self.assigned.len();
+        let sees_mass_failure = failing_count > 0 && aggregator.has_mass_failure;
+        is_quarter_failing || sees_mass_failure
     }
 
     /// Requests a refutation if this node is declared down: immediately the first time, then with exponential backoff.
     /// A node that reaches few peers does not refute, since it would only flap.
     fn consider_refuting(&mut self, now: Instant) {
         if !self.is_declared_down {
-            self.refute = false;
-        } else if !self.refute && !self.suspicion.is_isolated() {
-            let recent = recent_flaps(&self.refuted, &self.timing, now);
-            let last = self.refuted.back();
-            let backoff = self.timing.self_suspect_hold * (1 << recent.min(MAX_REFUTE_DOUBLINGS));
-            if recent == 0 || last.is_none_or(|last| now >= *last + backoff) {
-                self.refute = true;
+            self.must_refute = false;
+        } else if !self.must_refute && !self.suspicion.is_isolated() {
+            let recent_refutations = recent_flaps(&self.refuted_at, &self.timing, now);
+            let last_refuted_at = self.refuted_at.back();
+            let backoff =
+                self.timing.self_suspect_hold * (1 << recent_refutations.min(MAX_REFUTE_DOUBLINGS));
+            let is_backoff_over = last_refuted_at.is_none_or(|at| now >= *at + backoff);
+            if recent_refutations == 0 || is_backoff_over {
+                self.must_refute = true;
+                // A node that had to refute a verdict may have been too slow to answer its probes.
                 self.health.worsen(now);
-                record_flap(&mut self.refuted, now);
+                record_flap(&mut self.refuted_at, now);
             }
         }
     }

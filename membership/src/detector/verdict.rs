@@ -89,8 +89,9 @@ impl<'a> Evidence<'a> {
         for (owner, received) in reports.iter().filter(|(owner, _)| members.contains_key(owner)) {
             for (target, edge) in &received.report.edges {
                 // A later incarnation than we know also counts: the accuser has newer information.
-                let is_current =
-                    members.get(target).is_some_and(|known| edge.incarnation >= *known);
+                let is_current = members
+                    .get(target)
+                    .is_some_and(|known_incarnation| edge.incarnation >= *known_incarnation);
                 if target != owner && is_current {
                     accusations.entry(*target).or_default().insert(*owner, edge.state);
                 }
@@ -109,13 +110,14 @@ impl<'a> Evidence<'a> {
     /// Returns the members that are down. The local node is never included.
     pub(super) fn down(&self) -> BTreeSet<NodeId> {
         let mut down = self.suspects();
+        // Step 2. A member that is cleared counts as an observer again, so the others are tallied again.
         loop {
-            let remaining: BTreeSet<NodeId> =
+            let still_down: BTreeSet<NodeId> =
                 down.iter().copied().filter(|id| self.tally(*id, &down).is_down()).collect();
-            if remaining.len() == down.len() {
+            if still_down.len() == down.len() {
                 return down;
             }
-            down = remaining;
+            down = still_down;
         }
     }
 
@@ -143,16 +145,17 @@ impl<'a> Evidence<'a> {
             let total = accusers + vouchers.get(id).copied().unwrap_or_default();
             !Tally { total, down: accusers, refused: 0 }.is_down()
         };
-        let mut cleared: Vec<NodeId> =
+        let mut worklist: Vec<NodeId> =
             suspects.iter().copied().filter(|id| is_cleared(id, &vouchers)).collect();
-        while let Some(id) = cleared.pop() {
+        while let Some(id) = worklist.pop() {
+            // A member can be in the worklist twice, but must vouch only once.
             if !suspects.remove(&id) {
                 continue;
             }
-            for vouched in vouches_for.remove(&id).unwrap_or_default() {
-                *vouchers.entry(vouched).or_default() += 1;
-                if suspects.contains(&vouched) && is_cleared(&vouched, &vouchers) {
-                    cleared.push(vouched);
+            for target in vouches_for.remove(&id).unwrap_or_default() {
+                *vouchers.entry(target).or_default() += 1;
+                if suspects.contains(&target) && is_cleared(&target, &vouchers) {
+                    worklist.push(target);
                 }
             }
         }
@@ -193,11 +196,12 @@ impl<'a> Evidence<'a> {
         &self,
         target: NodeId,
         down: &BTreeSet<NodeId>,
-        counts: impl Fn(NodeId) -> bool,
+        is_credible: impl Fn(NodeId) -> bool,
     ) -> Tally {
         let mut tally = Tally::default();
         let Some(accusers) = self.accusations.get(&target) else { return tally };
-        for (_, state) in accusers.iter().filter(|(id, _)| !down.contains(id) && counts(**id)) {
+        for (_, state) in accusers.iter().filter(|(id, _)| !down.contains(id) && is_credible(**id))
+        {
             tally.total += 1;
             tally.down += 1;
             tally.refused += usize::from(*state == EdgeState::Refused);
@@ -216,6 +220,7 @@ impl<'a> Evidence<'a> {
         &self,
         down: &BTreeSet<NodeId>,
     ) -> BTreeMap<NodeId, BTreeSet<NodeId>> {
+        // A witness is an observer that vouches for an accused member, possibly with a stale report.
         let mut witnesses = BTreeSet::new();
         for (target, accusers) in self.accusations.iter().filter(|(id, _)| !down.contains(id)) {
             let observers = self.observers.get(target).into_iter().flatten();
@@ -227,22 +232,23 @@ impl<'a> Evidence<'a> {
         if witnesses.is_empty() {
             return stand_in_targets;
         }
-        let mut fresh: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let mut new_target_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         let stand_ins = self.rings.restricted_to(|id| self.is_unaccused(id));
-        let isolated = self.isolated_members();
+        let isolated_members = self.isolated_members();
         for witness in witnesses {
             let mut probers = stand_ins.observers_of(witness);
-            probers.extend(isolated.iter().copied().filter(|id| *id != witness));
+            probers.extend(isolated_members.iter().copied().filter(|id| *id != witness));
             for stand_in in probers {
                 if self.local_node.is_some_and(|local_node| local_node != stand_in) {
                     continue;
                 }
+                // Accused witnesses are exempt from the limit, because their accusations would otherwise lapse.
                 if !self.accuses(stand_in, witness) {
-                    let fresh = fresh.entry(stand_in).or_default();
-                    if *fresh == MAX_NEW_STAND_IN_TARGETS {
+                    let new_target_count = new_target_counts.entry(stand_in).or_default();
+                    if *new_target_count == MAX_NEW_STAND_IN_TARGETS {
                         continue;
                     }
-                    *fresh += 1;
+                    *new_target_count += 1;
                 }
                 stand_in_targets.entry(stand_in).or_default().insert(witness);
             }
@@ -253,21 +259,26 @@ impl<'a> Evidence<'a> {
     /// Returns the unaccused members that accuse most of their targets. They may be the only survivors, so they cannot
     /// rely on other unaccused members and stand in for every witness.
     fn isolated_members(&self) -> Vec<NodeId> {
-        let mut accusers: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let mut accusation_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for accuser in self.accusations.values().flat_map(BTreeMap::keys) {
-            *accusers.entry(*accuser).or_default() += 1;
+            *accusation_counts.entry(*accuser).or_default() += 1;
         }
-        let unaccused = accusers.into_iter().filter(|(id, accused)| match self.local_node {
+        let candidates = accusation_counts.into_iter().filter(|(id, accusation_count)| match self
+            .local_node
+        {
             Some(local_node) => *id == local_node,
             // When checking all members, filter cheaply first: few accuse enough targets to need the exact check.
-            None => !self.accusations.contains_key(id) && 2 * accused > self.rings.load_of(*id),
+            None => {
+                !self.accusations.contains_key(id) && 2 * accusation_count > self.rings.load_of(*id)
+            }
         });
-        unaccused
+        candidates
             .map(|(id, _)| id)
             .filter(|id| {
-                let observed = self.rings.observed_by(*id);
-                let down = observed.iter().filter(|target| self.accuses(*id, **target)).count();
-                2 * down > observed.len()
+                let targets = self.rings.observed_by(*id);
+                let accused_count =
+                    targets.iter().filter(|target| self.accuses(*id, **target)).count();
+                2 * accused_count > targets.len()
             })
             .collect()
     }
@@ -380,7 +391,8 @@ mod tests {
                     greatest.extend(set.into_iter().map(NodeId));
                 }
             }
-            let (members, reports) = (members(n), reports(&edges));
+            let members = members(n);
+            let reports = reports(&edges);
             let rings = Rings::new(&members.keys().copied().collect());
             let evidence = Evidence::gather(Some(NodeId(1)), &members, &rings, BTreeMap::new(), &reports);
             prop_assert_eq!(evidence.suspects(), greatest);
