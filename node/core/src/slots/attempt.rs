@@ -13,9 +13,10 @@ use crate::tasks::own_slot::OwnSlot;
 
 /// Reopens a completed slot if the template has changed, or if the restart policy no longer treats its outcome as
 /// final.
-pub(super) fn reopen(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
-    let Some(outcome) = &own.outcome else { return Vec::new() };
-    let (spec, restart) = (cx.spec, cx.spec.restart);
+pub(super) fn reopen(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
+    let Some(outcome) = &own_slot.outcome else { return Vec::new() };
+    let spec = cx.spec;
+    let restart = cx.spec.restart;
     let is_final =
         spec.mode.is_job() || restart.max_attempts > 0 || restart.is_final(outcome.state);
     let should_reopen =
@@ -23,40 +24,45 @@ pub(super) fn reopen(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
     Vec::from_iter(should_reopen.then_some(Step::Edit(SlotEdit::Reopen)))
 }
 
-pub(super) fn attempt(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
+pub(super) fn attempt(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
     let spec = cx.spec;
-    if own.handing_over {
+    if own_slot.handing_over {
         // An owner keeps its claim until its companions have stopped.
         return vec![Step::Edit(SlotEdit::WaitUntil(cx.at + RECHECK_DELAY))];
     }
-    if let Some(steps) = prepare_to_recreate(cx, own) {
+    if let Some(steps) = prepare_to_recreate(cx, own_slot) {
         return steps;
     }
     if cx.is(ExceedsQuota) {
         return Vec::new();
     }
-    if own.next.as_ref().is_some_and(|next| next.task_spec.template == spec.template)
-        && !(cx.is(Permitted) && cx.is(Held))
-    {
+    let has_current_successor =
+        own_slot.next.as_ref().is_some_and(|next| next.task_spec.template == spec.template);
+    if has_current_successor && !(cx.is(Permitted) && cx.is(Held)) {
         // The old task exited by itself while its successor was being prepared.
         return vec![Step::Edit(SlotEdit::PromoteNext)];
     }
     // Keep `last` until there is a new attempt. Without either, the slot would have no claim: the coordinator would
     // count it as done, and another node would take it.
     let is_held = cx.is(Held);
-    let updated = !is_held && own.last.as_ref().is_some_and(|last| last.template != spec.template);
-    let mut steps = Vec::from_iter(updated.then_some(Step::Edit(SlotEdit::ForgetFailures(cx.at))));
-    if own.waits_for.is_some() || !updated && cx.at < own.not_before {
+    let is_updated =
+        !is_held && own_slot.last.as_ref().is_some_and(|last| last.template != spec.template);
+    let mut steps =
+        Vec::from_iter(is_updated.then_some(Step::Edit(SlotEdit::ForgetFailures(cx.at))));
+    // Failures of the old template must not delay the first attempt of a new one.
+    let is_backing_off = !is_updated && cx.at < own_slot.not_before;
+    if own_slot.waits_for.is_some() || is_backing_off {
         return steps;
     }
     if spec.runs_once() {
         steps.push(Step::SyncCompletions);
     }
     let wait = Step::Edit(SlotEdit::WaitUntil(cx.at + RECHECK_DELAY));
-    let failures = if updated { 0 } else { own.failures };
+    let failures = if is_updated { 0 } else { own_slot.failures };
+    let may_repeat_finished_work =
+        spec.runs_once() && cx.is(MayMissCompletions) || is_held && cx.is(FallbackFinished);
     // If this node is forbidden, either another node takes the slot or this node releases it.
-    if spec.runs_once() && cx.is(MayMissCompletions)
-        || is_held && cx.is(FallbackFinished)
+    if may_repeat_finished_work
         || cx.any(&[InInitialSync, InMinority, RejectedCompletion, Forbidden, MayRunElsewhere])
     {
         steps.push(wait);
@@ -70,7 +76,8 @@ pub(super) fn attempt(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
         // The host's shutdown would stop a new task without its hook.
         steps.push(wait);
     } else if !cx.lacks_capacity() {
-        if own.recovered {
+        if own_slot.recovered {
+            // An earlier process may have claimed the slot again since, so the attempt needs a new epoch.
             steps.extend([Step::Edit(SlotEdit::Reclaimed), Step::Claim { replaces: None }]);
         }
         steps.push(if is_held { Step::AttemptFallback } else { Step::Attempt });
@@ -97,10 +104,11 @@ fn give_up_reason(cx: &SlotContext, failures: u32) -> Option<&'static str> {
         || spec.persistent_volumes().next().is_some();
     // Only every `give_up_after` failures, so that a crash loop rotates through all nodes instead of alternating
     // between two.
-    let failing = failures > 0 && failures.is_multiple_of(cx.settings.give_up_after) && !is_pinned;
+    let keeps_failing =
+        failures > 0 && failures.is_multiple_of(cx.settings.give_up_after) && !is_pinned;
     let reason = match cx.is(Draining) {
         true => Some("this node is draining"),
-        false => failing.then_some("too many consecutive failures on this node"),
+        false => keeps_failing.then_some("too many consecutive failures on this node"),
     };
     if cx.is(OthersCouldRun) { reason } else { None }
 }

@@ -46,21 +46,24 @@ impl TakeoverBackoff {
 
     /// Records that another node took the slot from this node.
     pub(crate) fn record_yield(&mut self, slot_id: SlotId, at: Instant) {
-        self.yielded.retain(|_, taken| at < taken.at + taken.span * 4);
-        let before = self.yielded.get(&slot_id);
-        let span = before.map_or(YIELD_BACKOFF, |taken| (taken.span * 2).min(MAX_YIELD_BACKOFF));
+        // A yield is remembered beyond its backoff, so that a repeated one doubles it.
+        self.yielded.retain(|_, last_yield| at < last_yield.at + last_yield.span * 4);
+        let previous_yield = self.yielded.get(&slot_id);
+        let span = previous_yield
+            .map_or(YIELD_BACKOFF, |last_yield| (last_yield.span * 2).min(MAX_YIELD_BACKOFF));
         self.yielded.insert(slot_id, Yielded { at, span });
     }
 
     /// When this node may take the slot from an owner that is serving it. This is not urgent, so a slot that was taken
     /// from this node or failed here backs off exponentially.
     pub(crate) fn may_replace_at(&self, slot_id: SlotId) -> Option<Instant> {
-        let taken = self.yielded.get(&slot_id).map(|taken| taken.at + taken.span);
-        let failed = self.given_up.get(&slot_id).map(|given_up| {
+        let yield_backoff_end =
+            self.yielded.get(&slot_id).map(|last_yield| last_yield.at + last_yield.span);
+        let failure_backoff_end = self.given_up.get(&slot_id).map(|given_up| {
             let span = FAILURE_BACKOFF * (1u64 << (given_up.times - 1).min(10));
             (given_up.at + span).min(given_up.until)
         });
-        taken.max(failed)
+        yield_backoff_end.max(failure_backoff_end)
     }
 
     /// Records that this node could not run the slot. Other nodes come first for a period that doubles each time.
@@ -71,9 +74,9 @@ impl TakeoverBackoff {
         settings: &Settings,
         at: Instant,
     ) {
-        let times = self.given_up.get(&slot_id).map_or(0, |g| g.times) + 1;
-        let max = Millis(3_600_000);
-        let span = (settings.exclude_for * (1u64 << (times - 1).min(10))).min(max);
+        let times = self.given_up.get(&slot_id).map_or(0, |given_up| given_up.times) + 1;
+        let max_span = Millis(3_600_000);
+        let span = (settings.exclude_for * (1u64 << (times - 1).min(10))).min(max_span);
         self.given_up.insert(slot_id, GivenUp { at, until: at + span, times, failures });
     }
 
@@ -93,12 +96,19 @@ impl TakeoverBackoff {
 
     /// The slot's consecutive failures when it was given up, while its backoff lasts.
     pub(crate) fn failures_before(&self, slot_id: SlotId, at: Instant) -> Option<u32> {
-        self.given_up.get(&slot_id).filter(|g| g.until > at).map(|g| g.failures)
+        self.given_up
+            .get(&slot_id)
+            .filter(|given_up| given_up.until > at)
+            .map(|given_up| given_up.failures)
     }
 
     /// The given-up slots whose backoff has not expired.
     pub(crate) fn backed_off(&self, at: Instant) -> BTreeSet<SlotId> {
-        self.given_up.iter().filter(|(_, g)| g.until > at).map(|(slot_id, _)| *slot_id).collect()
+        self.given_up
+            .iter()
+            .filter(|(_, given_up)| given_up.until > at)
+            .map(|(slot_id, _)| *slot_id)
+            .collect()
     }
 
     /// Whether any slot was given up, so that the passage of time alone may make this node eligible again.

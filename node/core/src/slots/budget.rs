@@ -32,14 +32,17 @@ pub(super) struct TakeoverBudget {
 impl TakeoverBudget {
     /// The earliest time for the next takeover.
     pub(super) fn available_at(&self) -> Instant {
-        let spare = REFILL_INTERVAL * self.size.saturating_sub(1) as u64;
-        Instant(self.full_at.0.saturating_sub(spare.0))
+        // The bucket has a token as long as it needs at most `size - 1` intervals to be full.
+        let spare_time = REFILL_INTERVAL * self.size.saturating_sub(1) as u64;
+        Instant(self.full_at.0.saturating_sub(spare_time.0))
     }
 
-    /// Records a takeover by a node that had `owned` slots before it.
-    pub(super) fn spend(&mut self, owned: usize, at: Instant) {
+    /// Records a takeover by a node that had `owned_count` slots before it.
+    pub(super) fn spend(&mut self, owned_count: usize, at: Instant) {
+        // The size is set only while the bucket is full, so that the takeovers themselves cannot enlarge it.
         if self.full_at <= at {
-            (self.size, self.full_at) = (owned.max(MIN_BUDGET), at);
+            self.size = owned_count.max(MIN_BUDGET);
+            self.full_at = at;
         }
         self.full_at += REFILL_INTERVAL;
     }
@@ -49,10 +52,12 @@ impl TakeoverBudget {
 pub(super) fn is_in_doubt(env: &Env, peers: &Peers, slot_id: SlotId, at: Instant) -> bool {
     let is_overloaded = peers.health_score(at) > MAX_HEALTH_SCORE / 2;
     env.view.claims().on(slot_id).iter().any(|(node, _)| {
-        let lost = env.view.members().get(*node).filter(|member| !member.state.holds_claims());
-        lost.filter(|member| member.belongs()).is_some_and(|member| {
-            let responds = env.view.aggregator().is_host_responding(*node);
-            is_overloaded || responds && at.since(member.since) < DOUBT_EXPIRES
+        let lost_member =
+            env.view.members().get(*node).filter(|member| !member.state.holds_claims());
+        lost_member.filter(|member| member.belongs()).is_some_and(|member| {
+            let does_host_respond = env.view.aggregator().is_host_responding(*node);
+            let may_still_run = does_host_respond && at.since(member.since) < DOUBT_EXPIRES;
+            is_overloaded || may_still_run
         })
     })
 }

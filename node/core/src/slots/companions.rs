@@ -50,8 +50,8 @@ pub(super) fn must_stop(owner: Owner, is_superseded: bool) -> bool {
 }
 
 /// Permanently stops the slot's tasks on this host. The claim is released once they are gone.
-pub(super) fn depart(own: &OwnSlot, reason: &str) -> Vec<Step> {
-    if own.handing_over {
+pub(super) fn depart(own_slot: &OwnSlot, reason: &str) -> Vec<Step> {
+    if own_slot.handing_over {
         return Vec::new();
     }
     let stop = [Step::StopNext(reason.into()), Step::Stop(reason.into())];
@@ -86,8 +86,8 @@ impl Reconciler<'_> {
             return;
         }
         let reason = format!("volume {} moves to another host", group.name());
-        self.decide_own(pass, slot_id, |cx, own| match &own.outcome {
-            None => depart(own, &reason),
+        self.decide_own_slot(pass, slot_id, |cx, own_slot| match &own_slot.outcome {
+            None => depart(own_slot, &reason),
             // The claim is the only evidence of finished work until the record exists.
             Some(_) if service.ended().contains(slot_id.slot) => vec![Step::Retire],
             Some(end) if spec.mode.is_job() || spec.restart.is_final(end.state) => {
@@ -98,30 +98,34 @@ impl Reconciler<'_> {
     }
 
     fn review_owner(&mut self, pass: ServicePass, slot_id: SlotId, group: &ReplicationGroup) {
-        let Some(own) = self.tasks.slots().get(&slot_id).filter(|own| !own.handing_over) else {
+        let Some(own_slot) =
+            self.tasks.slots().get(&slot_id).filter(|own_slot| !own_slot.handing_over)
+        else {
             return;
         };
         if self.peers.in_initial_sync() {
             return;
         }
-        let container = own.run.as_ref().filter(|run| !run.is_unstarted());
+        let container = own_slot.run.as_ref().filter(|run| !run.is_unstarted());
         if let Some(volume) =
             container.and_then(|run| unfetched_volume(self.env, pass, slot_id, run, group))
         {
             let reason = format!("volume {volume} must be fetched from another host first");
-            return self.decide_own(pass, slot_id, |_, own| depart(own, &reason));
+            return self.decide_own_slot(pass, slot_id, |_, own_slot| depart(own_slot, &reason));
         }
         // A former companion may have an older claim than the last owner had, and writer terms must have rising epochs.
-        let Some(latest) = group.term() else { return };
+        let Some(latest_term) = group.term() else { return };
         let is_joined = group.writer().is_none();
-        if own.epoch.0 < latest.epoch && (latest.writer == self.env.me || is_joined) {
+        let has_outdated_epoch = own_slot.epoch.0 < latest_term.epoch;
+        if has_outdated_epoch && (latest_term.writer == self.env.me || is_joined) {
             self.apply_step(Step::Claim { replaces: None }, pass, slot_id);
         }
         if should_join_companions(self.env, pass, slot_id, group) {
             let has_images = self.preload_on_successor(pass, slot_id);
+            // The volume is prepared even without the images, so that both transfers run at the same time.
             if self.volumes.prepare_move(self.env, self.tasks, slot_id, pass.now) && has_images {
                 let reason = "this node does not satisfy the constraints of a service that shares its volume";
-                self.decide_own(pass, slot_id, |_, own| depart(own, reason));
+                self.decide_own_slot(pass, slot_id, |_, own_slot| depart(own_slot, reason));
             }
             self.env.agenda.at(slot_id.service, pass.now.at + RECHECK_DELAY * 5);
         }
@@ -130,9 +134,9 @@ impl Reconciler<'_> {
 
 fn owner_of(env: &Env, tasks: &Tasks, group: &ReplicationGroup) -> Owner {
     let Some(slot_id) = group.owner else { return Owner::Nowhere };
-    if let Some(own) = tasks.slots().get(&slot_id) {
-        let has_container = own.is_taken();
-        return if own.handing_over { Owner::Leaving } else { Owner::Here { has_container } };
+    if let Some(own_slot) = tasks.slots().get(&slot_id) {
+        let has_container = own_slot.is_taken();
+        return if own_slot.handing_over { Owner::Leaving } else { Owner::Here { has_container } };
     }
     let holder =
         env.view.occupancy(slot_id.service).and_then(|occupancy| occupancy.best(slot_id.slot));
@@ -153,12 +157,12 @@ fn unfetched_volume(
     let sources = run.task_spec.task_template.volume_names();
     let names: Vec<String> =
         sources.filter_map(|source| replication.expand(source, index).ok()).collect();
-    let (own, others): (Vec<_>, Vec<_>) =
+    let (mounted_terms, other_terms): (Vec<_>, Vec<_>) =
         group.terms.iter().partition(|term| names.contains(&term.volume));
-    let foreign = others
-        .into_iter()
-        .find(|other| other.writer != env.me && own.iter().all(|term| term.epoch != other.epoch));
-    foreign.map(|term| term.volume.clone())
+    let foreign_term = other_terms.into_iter().find(|other| {
+        other.writer != env.me && mounted_terms.iter().all(|term| term.epoch != other.epoch)
+    });
+    foreign_term.map(|term| term.volume.clone())
 }
 
 /// Whether a companion cannot run here, and another host that has the data could run the entire group.
@@ -172,10 +176,10 @@ fn should_join_companions(
     else {
         return false;
     };
-    let unsuited = |companion| !suits(env.view.cluster(), companion, env.me);
+    let cannot_run_here = |companion| !suits(env.view.cluster(), companion, env.me);
     occupancy.desired.request.passed_over.contains(&(index, env.me))
         && group.is_written_by(env.me)
-        && env.view.companion_requests(group).iter().any(unsuited)
+        && env.view.companion_requests(group).iter().any(cannot_run_here)
         && others_could_run(env, slot_id, pass.spec)
 }
 
@@ -192,10 +196,10 @@ pub(super) fn has_companions_here(
         return false;
     };
     let slot_ids = group.services.iter().flat_map(|id| tasks.slot_ids(*id));
-    slot_ids.filter(|other| *other != slot_id).any(|other| is_in(view, group, other))
+    slot_ids.filter(|other| *other != slot_id).any(|other| is_in_group(view, group, other))
 }
 
-fn is_in(view: &View, group: &ReplicationGroup, slot_id: SlotId) -> bool {
+fn is_in_group(view: &View, group: &ReplicationGroup, slot_id: SlotId) -> bool {
     let service = view.services().get(slot_id.service);
     let other_group = service.and_then(|service| service.group_of(slot_id.slot));
     other_group.is_some_and(|other_group| other_group.volumes == group.volumes)
@@ -230,21 +234,22 @@ pub(super) fn gate_companions(
     for slot_id in tasks.slot_ids(service.id) {
         let Some(group) = service.group_of(slot_id.slot) else { continue };
         if !service.is_companion_slot(slot_id.slot) {
+            // The companions depend on this slot, but are reconciled with their own services.
             let others = group.services.iter().copied().filter(|id| *id != service.id);
             env.agenda.mark_dirty(others);
             continue;
         }
-        let Some(own) = tasks.slots().get(&slot_id) else { continue };
-        let queued = own.run.as_ref().filter(|run| run.is_unstarted()).map(TaskRun::id);
+        let Some(own_slot) = tasks.slots().get(&slot_id) else { continue };
+        let queued_task = own_slot.run.as_ref().filter(|run| run.is_unstarted()).map(TaskRun::id);
         let is_new = |run: &TaskRun| run.is_unstarted() && now.at < run.since + RENAME_WINDOW;
-        let may_be_renamed = own.last.is_none() && own.run.as_ref().is_some_and(is_new);
-        let blocked = own.outcome.is_some()
+        let may_be_renamed = own_slot.last.is_none() && own_slot.run.as_ref().is_some_and(is_new);
+        let is_blocked = own_slot.outcome.is_some()
             || may_be_renamed
             || tasks.is_stopping(slot_id)
-            || !is_open(env, tasks, volumes, pass, group);
-        tasks.edit(slot_id, SlotEdit::Volume { pending: blocked, remark: None });
-        let Some(task) = queued else { continue };
-        if blocked {
+            || !are_volumes_open(env, tasks, volumes, pass, group);
+        tasks.edit(slot_id, SlotEdit::Volume { pending: is_blocked, remark: None });
+        let Some(task) = queued_task else { continue };
+        if is_blocked {
             let reason = format!("until volume {} is ready on this host", group.name());
             tasks.wait_for(slot_id, task, "waiting for its data", &reason, now);
         }
@@ -252,7 +257,7 @@ pub(super) fn gate_companions(
     }
 }
 
-fn is_open(
+fn are_volumes_open(
     env: &Env,
     tasks: &Tasks,
     volumes: &Volumes,
@@ -262,7 +267,7 @@ fn is_open(
     // The volumes of a removed service are no longer known, so any of its tasks may have this group's open.
     let is_predecessor = |slot_id: SlotId| match env.view.services().get(slot_id.service) {
         None => true,
-        Some(_) => group.owner.is_none() && is_in(&env.view, group, slot_id),
+        Some(_) => group.owner.is_none() && is_in_group(&env.view, group, slot_id),
     };
     if tasks.stopping().values().any(|task| is_predecessor(task.slot_id)) {
         return false;

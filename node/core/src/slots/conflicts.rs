@@ -37,47 +37,56 @@ pub(super) struct Rival {
     pub stale_until: Option<Instant>,
 }
 
-pub(super) fn resolve_conflict(cx: &SlotContext, own: &OwnSlot, rival: Option<Rival>) -> Vec<Step> {
+pub(super) fn resolve_conflict(
+    cx: &SlotContext,
+    own_slot: &OwnSlot,
+    rival: Option<Rival>,
+) -> Vec<Step> {
     // A completed job slot takes precedence over any other attempt.
-    if cx.spec.mode.is_job() && own.outcome.is_some() {
+    if cx.spec.mode.is_job() && own_slot.outcome.is_some() {
         return Vec::new();
     }
     // The verdict, or the end of the suspicion, decides a provisional claim.
-    if own.is_provisional {
+    if own_slot.is_provisional {
         return Vec::new();
     }
     let Some(rival) = rival else {
-        let replacement_done = own.replaces.is_some() && (own.is_ready() || !cx.is(OthersClaim));
+        let is_replacement_done =
+            own_slot.replaces.is_some() && (own_slot.is_ready() || !cx.is(OthersClaim));
         let mut steps = Vec::new();
-        if replacement_done {
+        if is_replacement_done {
             steps.push(Step::Edit(SlotEdit::ClearReplaces));
         }
-        if own.rebalances && !cx.is(OthersClaim) {
+        if own_slot.rebalances && !cx.is(OthersClaim) {
             steps.push(Step::Edit(SlotEdit::Rebalances(false)));
         }
         return steps;
     };
     // The rival's claim may predate this node's freeze or the rival's outage. Do not stop a ready task until the claim
     // has been refreshed.
-    if own.is_ready() && (cx.is(InInitialSync) || rival.stale_until.is_some()) {
+    if own_slot.is_ready() && (cx.is(InInitialSync) || rival.stale_until.is_some()) {
         return Vec::from_iter(rival.stale_until.map(Step::RecheckAt));
     }
     // Nothing runs on the rival, and its claim will be the weaker one once it is updated.
-    let is_current = own.run.as_ref().is_some_and(|run| run.task_spec.template == cx.spec.template);
-    if rival.ended_outdated && own.is_ready() && is_current {
+    let is_current =
+        own_slot.run.as_ref().is_some_and(|run| run.task_spec.template == cx.spec.template);
+    if rival.ended_outdated && own_slot.is_ready() && is_current {
         return Vec::new();
     }
     let mut steps = Vec::new();
-    if own.replaces == Some(rival.node)
+    let is_replacing_rival = own_slot.replaces == Some(rival.node)
         && rival.serves
-        && !is_replacement_obsolete(cx, own, rival.node)
-    {
+        && !is_replacement_obsolete(cx, own_slot, rival.node);
+    // A start-first replacement has the weaker claim until it is ready, so it yields only if it fails.
+    if is_replacing_rival {
         // A missing address counts as a failure: retry later with backoff.
-        let queued = own.run.as_ref().is_some_and(|run| run.stage == Stage::Queued);
-        if own.failures == 0 && !cx.is(CrashLooping) && !(queued && cx.is(NoAddress)) {
+        let is_queued = own_slot.run.as_ref().is_some_and(|run| run.stage == Stage::Queued);
+        let has_failed =
+            own_slot.failures > 0 || cx.is(CrashLooping) || is_queued && cx.is(NoAddress);
+        if !has_failed {
             return steps;
         }
-        steps.push(Step::GiveUp { failures: own.failures });
+        steps.push(Step::GiveUp { failures: own_slot.failures });
     }
     // Back off even if the task was never ready, because two nodes that keep taking the slot from each other may never
     // get that far.
@@ -87,10 +96,10 @@ pub(super) fn resolve_conflict(cx: &SlotContext, own: &OwnSlot, rival: Option<Ri
 
 /// Whether a start-first replacement that has not started yet should be abandoned: a dependency is gone, a constraint
 /// now excludes this node, or the other node may keep the slot (for example, its drain was cancelled).
-fn is_replacement_obsolete(cx: &SlotContext, own: &OwnSlot, other: NodeId) -> bool {
-    own.runs().all(|run| run.stage == Stage::Queued)
+fn is_replacement_obsolete(cx: &SlotContext, own_slot: &OwnSlot, other: NodeId) -> bool {
+    own_slot.runs().all(|run| run.stage == Stage::Queued)
         && (cx.any(&[MissingDependencies, Forbidden])
-            || own.evacuates && !cx.is(MustRelease(other)))
+            || own_slot.evacuates && !cx.is(MustRelease(other)))
 }
 
 impl Reconciler<'_> {
@@ -108,7 +117,9 @@ impl Reconciler<'_> {
                     && claim.task.template != pass.spec.template,
                 stale_until: self.claims_stale_until(node, pass),
             });
-            self.decide_own(pass, slot_id, |cx, own| resolve_conflict(cx, own, rival));
+            self.decide_own_slot(pass, slot_id, |cx, own_slot| {
+                resolve_conflict(cx, own_slot, rival)
+            });
         }
     }
 
@@ -127,11 +138,12 @@ impl Reconciler<'_> {
 
     /// A member that has restarted may have lost the tasks that its previous process claimed.
     fn claims_stale_until(&self, node: NodeId, pass: ServicePass) -> Option<Instant> {
-        let (view, at) = (&self.env.view, pass.now.at);
-        let restarted = view.members().get(node).is_some_and(|member| {
+        let view = &self.env.view;
+        let at = pass.now.at;
+        let has_restarted = view.members().get(node).is_some_and(|member| {
             view.facts().has_earlier_claims(node, pass.service.id, member.incarnation)
         });
-        self.peers.stale_until(node, at).or(restarted.then_some(at + RECHECK_INTERVAL))
+        self.peers.stale_until(node, at).or(has_restarted.then_some(at + RECHECK_INTERVAL))
     }
 }
 
@@ -152,12 +164,13 @@ pub(crate) fn better_claim(
     slot_id: SlotId,
 ) -> Option<(NodeId, Arc<Claim>)> {
     let Slot::Index(index) = slot_id.slot else { return None };
-    let others = || other_claims(env, slot_id);
-    others().next()?;
-    let own_claim = tasks.slots().get(&slot_id).and_then(|own| own.claim(slot_id.slot));
-    let claims = others().map(|(node, claim)| (*node, claim.as_ref()));
+    let rival_claims = || other_claims(env, slot_id);
+    // Most slots have a single claim, which needs no comparison.
+    rival_claims().next()?;
+    let own_claim = tasks.slots().get(&slot_id).and_then(|own_slot| own_slot.claim(slot_id.slot));
+    let claims = rival_claims().map(|(node, claim)| (*node, claim.as_ref()));
     let claims = claims.chain(own_claim.as_ref().map(|claim| (env.me, claim)));
     let writer = env.view.occupancy(slot_id.service).and_then(|occupancy| occupancy.writer(index));
     let (node, _) = strongest(slot_id.service, index, claims, env.view.cluster(), writer)?;
-    others().find(|(other, _)| *other == node).cloned()
+    rival_claims().find(|(other, _)| *other == node).cloned()
 }

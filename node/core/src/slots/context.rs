@@ -133,28 +133,34 @@ impl Reconciler<'_> {
             evaluate: &evaluate,
         };
         let steps = decision(self, &cx);
-        let any = !steps.is_empty();
+        let has_steps = !steps.is_empty();
         for step in steps {
             self.apply_step(step, pass, slot_id);
         }
-        any
+        has_steps
     }
 
     /// Like [`Self::decide`], for a slot that this node claims. Does nothing if the claim is gone.
-    pub(super) fn decide_own(
+    pub(super) fn decide_own_slot(
         &mut self,
         pass: ServicePass,
         slot_id: SlotId,
         decision: impl FnOnce(&SlotContext, &OwnSlot) -> Vec<Step>,
     ) {
         self.decide(pass, slot_id, |reconciler, cx| {
-            reconciler.tasks.slots().get(&slot_id).map(|own| decision(cx, own)).unwrap_or_default()
+            reconciler
+                .tasks
+                .slots()
+                .get(&slot_id)
+                .map(|own_slot| decision(cx, own_slot))
+                .unwrap_or_default()
         });
     }
 
     fn evaluate_condition(&self, condition: Condition, pass: ServicePass, slot_id: SlotId) -> bool {
         let ServicePass { service, spec, now } = pass;
-        let (members, rollout) = (self.env.view.members(), service.rollout.as_ref());
+        let members = self.env.view.members();
+        let rollout = service.rollout.as_ref();
         match condition {
             Condition::InInitialSync => self.peers.in_initial_sync(),
             Condition::Leaving => self.peers.is_leaving(),
@@ -213,7 +219,7 @@ impl Reconciler<'_> {
                 .as_ref()
                 .and_then(|fallback| fallback.active())
                 .is_some_and(|spec| spec.template == template),
-            Condition::RollingBack => rollout.is_some_and(|r| r.state.is_rollback()),
+            Condition::RollingBack => rollout.is_some_and(|rollout| rollout.state.is_rollback()),
         }
     }
 }

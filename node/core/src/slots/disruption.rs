@@ -44,18 +44,22 @@ enum Position {
     },
 }
 
-/// Counts the replicas that will stop for a move before `own` does.
-fn count_ahead(env: &Env, ready: &[(SlotId, NodeId)], own: SlotId) -> u64 {
+/// Counts the replicas that will stop for a move before `own_slot_id` does.
+fn count_ahead(env: &Env, ready_slots: &[(SlotId, NodeId)], own_slot_id: SlotId) -> u64 {
     let will_stop = |slot_id: SlotId, host: NodeId| {
         let Some(service) = env.view.services().get(slot_id.service) else { return false };
         let Some(spec) = service.active() else { return false };
-        spec.moves_stop_first()
-            && must_release(&env.view, service.id, host)
-            && (spec.runs_once()
-                || !service.is_companion_slot(slot_id.slot) && others_could_run(env, slot_id, spec))
+        let can_leave = || {
+            spec.runs_once()
+                || !service.is_companion_slot(slot_id.slot) && others_could_run(env, slot_id, spec)
+        };
+        spec.moves_stop_first() && must_release(&env.view, service.id, host) && can_leave()
     };
-    ready.iter().filter(|(slot_id, host)| *slot_id > own && will_stop(*slot_id, *host)).count()
-        as u64
+    // Higher slots go first. Every host uses this order, so no lock is needed.
+    ready_slots
+        .iter()
+        .filter(|(slot_id, host)| *slot_id > own_slot_id && will_stop(*slot_id, *host))
+        .count() as u64
 }
 
 /// Whether a member will stop for an update, without another check, as soon as its new image is pulled.
@@ -79,7 +83,10 @@ fn find_position(env: &Env, pass: ServicePass, slot_id: SlotId) -> Option<Positi
     // A move that new constraints cause is part of an update, to which budgets do not apply.
     let is_draining = env.view.members().state(env.me) == Some(MemberState::Draining);
     let budgets = if is_draining { env.view.budgets_of(service) } else { Vec::new() };
-    if budgets.iter().any(|(status, ready)| count_ahead(env, ready, slot_id) >= status.allowed()) {
+    if budgets
+        .iter()
+        .any(|(status, ready_slots)| count_ahead(env, ready_slots, slot_id) >= status.allowed())
+    {
         return Some(Position::Behind);
     }
     let is_paced =
@@ -87,11 +94,15 @@ fn find_position(env: &Env, pass: ServicePass, slot_id: SlotId) -> Option<Positi
     if !is_paced || spec.replicas < 2 {
         return (!budgets.is_empty()).then_some(Position::Next { unready: 0 });
     }
-    let ready = env.view.ready_slots(service);
-    let staying =
-        ready.iter().filter(|(other, _)| *other == slot_id || !awaits_update(env, pass, *other));
-    Some(match count_ahead(env, &ready, slot_id) {
-        0 => Position::Next { unready: (spec.replicas as usize).saturating_sub(staying.count()) },
+    let ready_slots = env.view.ready_slots(service);
+    // A member that is about to stop for an update already counts as not ready.
+    let staying_slots = ready_slots
+        .iter()
+        .filter(|(other, _)| *other == slot_id || !awaits_update(env, pass, *other));
+    Some(match count_ahead(env, &ready_slots, slot_id) {
+        0 => Position::Next {
+            unready: (spec.replicas as usize).saturating_sub(staying_slots.count()),
+        },
         _ => Position::Behind,
     })
 }
@@ -108,8 +119,9 @@ impl Reconciler<'_> {
         let Some(position) = find_position(self.env, pass, slot_id) else { return true };
         let waits = &mut self.slots.move_waits;
         waits.retain(|_, wait| at < wait.checked_at + WAIT_EXPIRY);
-        let unchanged = waits.get(&slot_id).filter(|wait| wait.position == position);
-        let since = unchanged.map_or(at, |wait| wait.since);
+        // The delay starts again whenever the position changes.
+        let unchanged_wait = waits.get(&slot_id).filter(|wait| wait.position == position);
+        let since = unchanged_wait.map_or(at, |wait| wait.since);
         waits.insert(slot_id, MoveWait { position, since, checked_at: at });
         self.env.agenda.at(slot_id.service, at + RECHECK_DELAY * 5);
         let delay = match position {

@@ -45,28 +45,32 @@ impl Reconciler<'_> {
         let Some((fallback, rollout)) = service.fallback.as_ref().zip(rollout) else {
             return false;
         };
-        let own = self.tasks.slots().get(&slot_id);
+        let own_slot = self.tasks.slots().get(&slot_id);
         // A slot's count includes the failures of replacements, which say nothing about the old version.
         let has_new_failed = is_permitted
             && self.known_tasks(slot_id).any(|task| {
                 task.template == spec.template
                     && matches!(task.state, TaskState::Failed | TaskState::Rejected)
             });
-        if own.is_some_and(|own| own.failures >= MAX_FAILURES) && !has_new_failed
+        // The update may be the fix for an old version that keeps failing.
+        let is_old_version_broken =
+            own_slot.is_some_and(|own_slot| own_slot.failures >= MAX_FAILURES) && !has_new_failed;
+        if is_old_version_broken
             || has_finished_fallback(service, slot_id)
             || !can_start(&self.env.view, self.peers, fallback)
         {
             return false;
         }
+        // The old version keeps the slot serving while the new one is tried beside it.
         if is_surge {
             return true;
         }
         // A new slot has no old version, and one that has had the new version is never downgraded.
-        let started = || self.known_tasks(slot_id).filter(|task| task.has_started());
+        let started_tasks = || self.known_tasks(slot_id).filter(|task| task.has_started());
         let is_old =
             |task: &TaskStatus| task.template != spec.template && task.state != TaskState::Complete;
-        started().max_by_key(|task| task.created).is_some_and(is_old)
-            && !started().any(|task| rollout.has_created(task))
+        started_tasks().max_by_key(|task| task.created).is_some_and(is_old)
+            && !started_tasks().any(|task| rollout.has_created(task))
     }
 
     /// Whether the slot's latest attempt with the new version has ended for lack of its image.
@@ -95,12 +99,16 @@ impl Reconciler<'_> {
 
     /// The tasks of a slot in any claim or history, including those of members that are down.
     pub(super) fn known_tasks(&self, slot_id: SlotId) -> impl Iterator<Item = &TaskStatus> {
-        let (view, id) = (&self.env.view, slot_id.service);
-        let claimed = view.claims().on(slot_id).iter().map(|(_, claim)| &claim.task);
-        let last = self.tasks.slots().get(&slot_id).and_then(|own| own.last.as_ref());
+        let view = &self.env.view;
+        let id = slot_id.service;
+        let claimed_tasks = view.claims().on(slot_id).iter().map(|(_, claim)| &claim.task);
+        let last_task =
+            self.tasks.slots().get(&slot_id).and_then(|own_slot| own_slot.last.as_ref());
         let histories = view.histories_of(id);
-        let ended =
+        let ended_tasks =
             histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id)).flatten();
-        claimed.chain(last).chain(ended.filter(move |task| task.slot == slot_id.slot))
+        claimed_tasks
+            .chain(last_task)
+            .chain(ended_tasks.filter(move |task| task.slot == slot_id.slot))
     }
 }

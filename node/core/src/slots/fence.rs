@@ -45,9 +45,9 @@ pub(super) fn fence(cx: &SlotContext, minority: Minority) -> Vec<Step> {
         return Vec::new();
     }
     let Minority { alive, all, .. } = minority;
-    let due = minority.stop_at();
-    if cx.at < due {
-        return vec![Step::RecheckAt(due)];
+    let stop_at = minority.stop_at();
+    if cx.at < stop_at {
+        return vec![Step::RecheckAt(stop_at)];
     }
     vec![Step::ReleaseAll(format!(
         "fenced: only {alive} of {all} members are reachable from this node"
@@ -59,8 +59,8 @@ impl Reconciler<'_> {
     /// keeps changing could restart the timeout indefinitely.
     pub(crate) fn track_minority(&mut self, at: Instant) {
         let since = &mut self.slots.minority_since;
-        if let Some(latest) = self.env.view.minority_since() {
-            since.get_or_insert(latest);
+        if let Some(latest_loss) = self.env.view.minority_since() {
+            since.get_or_insert(latest_loss);
         } else if since.is_some() && has_confirmed_majority(self.env, self.peers, at) {
             *since = None;
         }
@@ -69,8 +69,8 @@ impl Reconciler<'_> {
     }
 
     fn minority(&self) -> Option<Minority> {
-        let latest = self.env.view.minority_since()?;
-        let since = self.slots.minority_since.unwrap_or(latest);
+        let latest_loss = self.env.view.minority_since()?;
+        let since = self.slots.minority_since.unwrap_or(latest_loss);
         let (alive, all) = self.env.view.members().quorum();
         let timeouts = self.env.view.shortest_timeouts();
         Some(Minority { since, had_majority: self.env.view.had_majority(), alive, all, timeouts })
@@ -78,7 +78,9 @@ impl Reconciler<'_> {
 
     pub(super) fn apply_fencing(&mut self, pass: ServicePass) {
         let Some(minority) = self.minority() else { return };
+        // The decision releases all slots of the service, so it is made for only one of them.
         let Some(slot_id) = self.tasks.slot_ids(pass.service.id).first().copied() else { return };
+        // The stop must be over before the majority starts the replicas.
         if pass.spec.partition == Partition::Fenced && pass.now.at >= minority.stop_at() {
             self.tasks.limit_grace(pass.service.id, pass.spec.stop_grace, minority.stop_window(2));
         }

@@ -40,7 +40,9 @@ impl Reconciler<'_> {
         timer: &mut GateTimer,
     ) -> Option<RolloutAction> {
         let ServicePass { service, spec, now } = pass;
-        service.body.gates.as_ref().filter(|_| rollout.is_pending_update())?;
+        if service.body.gates.is_none() || !rollout.is_pending_update() {
+            return None;
+        }
         if timer.release != rollout.release() {
             *timer = GateTimer { release: rollout.release(), ..GateTimer::default() };
         }
@@ -51,6 +53,7 @@ impl Reconciler<'_> {
             }
             None => {}
         }
+        // Without an earlier version, there is nothing to compare a canary with.
         service.fallback.as_ref()?;
         let canary = spec.canary()?;
         if !rollout.is_promoted {
@@ -90,15 +93,16 @@ impl Reconciler<'_> {
         if is_ready {
             timer.ready_since.get_or_insert(now.at);
         }
-        let watched = timer.ready_since.map_or(Millis::ZERO, |since| now.at.since(since));
+        let watch_time = timer.ready_since.map_or(Millis::ZERO, |since| now.at.since(since));
         let totals =
-            self.traffic.canary_totals(self.env, service.id, rollout.release(), watched, now.at);
+            self.traffic.canary_totals(self.env, service.id, rollout.release(), watch_time, now.at);
         let Some(watch) = canary.watch else { return wait };
         if is_worse(totals.stable, totals.canary) {
             return RolloutAction::RollBack(format!(", because {}", describe_errors(&totals)));
         }
         // The other side of a network partition may be rolling the release back.
-        let is_proven = is_ready && watched >= watch && !lacks_requests(service, canary, &totals);
+        let is_proven =
+            is_ready && watch_time >= watch && !lacks_requests(service, canary, &totals);
         if is_proven && self.env.view.members().has_majority() {
             return RolloutAction::Write(Rollout { is_promoted: true, ..rollout.clone() });
         }
@@ -107,19 +111,21 @@ impl Reconciler<'_> {
 
     fn failed_canary_task(&self, service: &Service, rollout: &Rollout) -> Option<&TaskStatus> {
         let canary = self.env.view.canary_of(service)?;
-        let (id, template) = (canary.id, canary.active()?.template);
+        let id = canary.id;
+        let template = canary.active()?.template;
         let histories = self.env.view.histories_of(id);
-        let ended =
+        let ended_tasks =
             histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id)).flatten();
         let claims = self.env.view.claims().slots(id).flat_map(|(_, holders)| holders);
         let spec = service.active()?;
         let is_broken = |task: &&TaskStatus| is_broken(task, spec, spec.update.monitor);
-        let broken = claims.map(|(_, claim)| &claim.task).filter(is_broken);
-        let failed = ended.filter(|task| {
+        let broken_tasks = claims.map(|(_, claim)| &claim.task).filter(is_broken);
+        let failed_tasks = ended_tasks.filter(|task| {
             matches!(task.state, TaskState::Failed | TaskState::Rejected) || is_broken(task)
         });
-        failed
-            .chain(broken)
+        // A task that is older than this rollout says nothing about it.
+        failed_tasks
+            .chain(broken_tasks)
             .find(|task| task.template == template && task.created.0 >= rollout.started_ms)
     }
 }
@@ -160,12 +166,12 @@ pub(crate) fn describe_gate(view: &View, traffic: &Traffic, service: &Service) -
     let totals = traffic.known_totals(service.id, service.rollout.as_ref()?.release());
     let mut parts = vec![format!("canary: {ready} of {desired} replicas ready")];
     parts.extend(totals.filter(|totals| totals.canary.requests > 0).map(describe_errors));
-    let watched = totals.and_then(|totals| totals.watched).unwrap_or_default();
+    let watch_time = totals.and_then(|totals| totals.watched).unwrap_or_default();
     parts.extend(match canary.watch {
         _ if ready < desired || service.is_asleep() => None,
         None => Some(format!("{AWAITS_PROMOTION} {}`", service.name())),
-        Some(watch) if watched < watch => {
-            Some(format!("promotion in {} s", (watch.0 - watched.0).div_ceil(1_000)))
+        Some(watch) if watch_time < watch => {
+            Some(format!("promotion in {} s", (watch.0 - watch_time.0).div_ceil(1_000)))
         }
         Some(_) if !view.members().has_majority() => {
             Some("promotion needs a majority of the members".to_owned())

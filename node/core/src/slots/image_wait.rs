@@ -83,8 +83,8 @@ impl Reconciler<'_> {
         request.passed_over.insert((index, self.env.me));
         let mut holders = self.slots.holders(slot_id.service, occupancy, pass.now);
         holders.remove(&index);
-        let planned = plan(self.env.view.cluster(), &request, &holders, &[index]);
-        planned.choices.get(&index)?.iter().copied().find(|host| *host != self.env.me)
+        let placement = plan(self.env.view.cluster(), &request, &holders, &[index]);
+        placement.choices.get(&index)?.iter().copied().find(|host| *host != self.env.me)
     }
 
     /// Asks the destination of a move to load the slot's images. Returns whether the task may be stopped. The caller must repeat
@@ -95,7 +95,8 @@ impl Reconciler<'_> {
         pass: ServicePass,
         slot_id: SlotId,
     ) -> bool {
-        let (at, template) = (pass.now.at, pass.spec.template);
+        let at = pass.now.at;
+        let template = pass.spec.template;
         let is_ready = self.tasks.slots().get(&slot_id).is_some_and(OwnSlot::is_ready);
         let can_wait = is_ready && self.tasks.engine_ok() && !self.peers.is_leaving();
         let Some(destination) = destination.filter(|host| can_wait && can_preload(self.env, *host))
@@ -103,24 +104,26 @@ impl Reconciler<'_> {
             self.tasks.show_image_wait(slot_id, None);
             return true;
         };
-        let earlier = self.slots.image_waits.remove(&slot_id);
-        let mut wait = match earlier {
+        let earlier_wait = self.slots.image_waits.remove(&slot_id);
+        let mut wait = match earlier_wait {
             Some(wait) if (wait.destination, wait.template) == (destination, template) => wait,
             _ => ImageWait {
                 destination,
                 template,
                 pending: self.services_moving_with(slot_id),
-                since: earlier.map_or(at, |wait| wait.since),
+                since: earlier_wait.map_or(at, |wait| wait.since),
                 checked_at: at,
                 next_request: at,
                 unanswered: 0,
             },
         };
         wait.checked_at = at;
+        // The image of a service that was removed meanwhile would never be confirmed.
         wait.pending.retain(|id| self.env.view.services().get(*id).is_some());
         let host = self.env.view.node_name(destination);
         if !wait.pending.is_empty() && at >= wait.next_request {
-            if wait.unanswered >= MAX_UNANSWERED || at >= wait.since + MAX_WAIT {
+            let has_timed_out = wait.unanswered >= MAX_UNANSWERED || at >= wait.since + MAX_WAIT;
+            if has_timed_out {
                 wait.pending.clear();
                 self.env.warn(format!(
                     "{host} has not confirmed in time that it has the image of {}, so the move no longer waits for it",
@@ -128,7 +131,8 @@ impl Reconciler<'_> {
                 ));
             }
             for id in &wait.pending {
-                if let Some(stamp) = self.env.view.services().get(*id).map(|known| known.stamp) {
+                if let Some(stamp) = self.env.view.services().get(*id).map(|service| service.stamp)
+                {
                     self.env.send(destination, Message::FetchImages { service: *id, stamp });
                 }
             }
@@ -147,12 +151,12 @@ impl Reconciler<'_> {
 
     /// The slot's service, and those whose local tasks follow its volume.
     fn services_moving_with(&self, slot_id: SlotId) -> BTreeSet<ServiceId> {
-        let follows = |other: &&SlotId| {
+        let is_companion = |other: &&SlotId| {
             let service = self.env.view.services().get(other.service);
             let group = service.and_then(|service| service.group_of(other.slot));
             group.is_some_and(|group| group.owner == Some(slot_id))
         };
-        let companions = self.tasks.slots().keys().filter(follows).map(|other| other.service);
+        let companions = self.tasks.slots().keys().filter(is_companion).map(|other| other.service);
         companions.chain([slot_id.service]).collect()
     }
 

@@ -24,11 +24,13 @@ impl Reconciler<'_> {
         if job.due.is_empty() || pass.service.body.hold.is_some() || self.peers.in_initial_sync() {
             return Vec::new();
         }
-        let own = self.tasks.slot_ids(pass.service.id).into_iter().filter_map(|slot_id| {
-            let own = self.tasks.slots().get(&slot_id).filter(|own| own.outcome.is_none())?;
-            Some(own.claim(slot_id.slot)?.task)
+        let own_tasks = self.tasks.slot_ids(pass.service.id).into_iter().filter_map(|slot_id| {
+            let own_slot =
+                self.tasks.slots().get(&slot_id).filter(|own_slot| own_slot.outcome.is_none())?;
+            Some(own_slot.claim(slot_id.slot)?.task)
         });
-        let mut tasks = Vec::from_iter(own.filter(|task| task.template == pass.spec.template));
+        let mut tasks =
+            Vec::from_iter(own_tasks.filter(|task| task.template == pass.spec.template));
         let reason = if self.is_overdue(pass, job, rules) {
             tasks.extend(self.stand_in_for_pending(pass, job));
             DEADLINE_EXCEEDED
@@ -38,15 +40,18 @@ impl Reconciler<'_> {
             let layout = PodLayout::of(&pass.service.task_template, pass.spec.restart.condition)
                 .ok()
                 .flatten();
-            let counts = layout.is_some_and(|layout| layout.restart != RestartCondition::Never);
+            let restarts_containers =
+                layout.is_some_and(|layout| layout.restart != RestartCondition::Never);
             let pods = self.env.view.pods_of(pass.service.id).map(|(_, pod)| pod);
-            for pod in pods.filter(|pod| counts && pod.template == pass.spec.template) {
+            for pod in pods.filter(|pod| restarts_containers && pod.template == pass.spec.template)
+            {
                 *failures.entry(pod.slot).or_default() += u64::from(pod.failures());
             }
             let total: u64 = failures.values().sum();
             tasks.retain(|task| {
-                let own = failures.get(&task.slot).copied().unwrap_or(0);
-                u64::from(rules.backoff_limit) < if rules.is_limit_per_slot { own } else { total }
+                let slot_failures = failures.get(&task.slot).copied().unwrap_or(0);
+                let failure_count = if rules.is_limit_per_slot { slot_failures } else { total };
+                failure_count > u64::from(rules.backoff_limit)
             });
             LIMIT_EXCEEDED
         };
@@ -64,24 +69,28 @@ impl Reconciler<'_> {
 
     fn is_overdue(&mut self, pass: ServicePass, job: &Job, rules: JobRules) -> bool {
         let Some(seconds) = rules.deadline_seconds else { return false };
-        let active = self.peers.schedule_time(self.env, pass.now).since(job.started);
-        let remaining = Millis(Millis::from_secs(seconds.into()).0.saturating_sub(active.0));
-        self.env.agenda.at(pass.service.id, pass.now.at + remaining.max(RECHECK_DELAY));
-        remaining == Millis::ZERO
+        let active_time = self.peers.schedule_time(self.env, pass.now).since(job.started);
+        let remaining_time =
+            Millis(Millis::from_secs(seconds.into()).0.saturating_sub(active_time.0));
+        self.env.agenda.at(pass.service.id, pass.now.at + remaining_time.max(RECHECK_DELAY));
+        remaining_time == Millis::ZERO
     }
 
     /// A Job that no host runs has no task to fail, so its coordinator records one.
     fn stand_in_for_pending(&mut self, pass: ServicePass, job: &Job) -> Option<TaskStatus> {
-        let (view, service) = (&self.env.view, pass.service.id);
+        let view = &self.env.view;
+        let service = pass.service.id;
         let slots = job.due.iter().map(|index| SlotId { service, slot: Slot::Index(*index) });
         let mut claims = slots.flat_map(|slot_id| view.claims().on(slot_id));
-        if claims.any(|(node, _)| view.members().holds_claims(*node))
+        let is_claimed = claims.any(|(node, _)| view.members().holds_claims(*node));
+        if is_claimed
             || view.members().coordinator(service, None) != Some(self.env.me)
             || !self.store.ensure_caught_up(self.env, self.peers, pass.now)
         {
             return None;
         }
-        let (id, slot) = (TaskId(self.env.rng.random()), Slot::Index(*job.due.first()?));
+        let id = TaskId(self.env.rng.random());
+        let slot = Slot::Index(*job.due.first()?);
         Some(TaskStatus::new(id, slot, pass.spec.template, TaskState::Pending, job.started))
     }
 }

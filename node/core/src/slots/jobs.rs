@@ -54,22 +54,24 @@ const MAX_DROP_BATCH: usize = 256;
 /// it.
 pub(super) fn review(
     cx: &SlotContext,
-    own: &OwnSlot,
+    own_slot: &OwnSlot,
     slot: Slot,
     job: &Job,
     refusal: Option<Refusal>,
 ) -> Vec<Step> {
-    let (desired, ended) = (cx.spec.template, job.ended.contains(slot));
-    if let Some(outcome) = &own.outcome {
-        let recorded = own.recorded.unwrap_or(cx.at);
-        let is_replicated =
-            ended && (cx.at >= recorded + COMPLETED_CLAIM_TTL || cx.is(Condition::Leaving));
-        return if is_replicated || outcome.template != desired {
+    let desired_template = cx.spec.template;
+    let is_recorded = job.ended.contains(slot);
+    if let Some(outcome) = &own_slot.outcome {
+        let recorded_at = own_slot.recorded.unwrap_or(cx.at);
+        // The claim stays until the record has had time to spread, so that no node takes the slot for open.
+        let is_replicated = is_recorded
+            && (cx.at >= recorded_at + COMPLETED_CLAIM_TTL || cx.is(Condition::Leaving));
+        return if is_replicated || outcome.template != desired_template {
             vec![Step::Retire]
-        } else if ended {
+        } else if is_recorded {
             vec![
-                Step::Edit(SlotEdit::Recorded(recorded)),
-                Step::RecheckAt(recorded + COMPLETED_CLAIM_TTL),
+                Step::Edit(SlotEdit::Recorded(recorded_at)),
+                Step::RecheckAt(recorded_at + COMPLETED_CLAIM_TTL),
             ]
         } else {
             Vec::new()
@@ -80,7 +82,7 @@ pub(super) fn review(
             "the job was suspended"
         } else if cx.spec.job_rules().is_some() && !job.ended.failed.is_empty() {
             "the job has failed"
-        } else if ended {
+        } else if is_recorded {
             "its slot has completed"
         } else if job.is_idle {
             "the job was changed, and waits for its schedule"
@@ -89,30 +91,33 @@ pub(super) fn review(
         };
         return vec![Step::Release(reason.into())];
     }
-    let current = own.run.as_ref().map(|run| run.task_spec.template);
-    let current = current.or(own.last.as_ref().map(|last| last.template));
-    if current.is_some_and(|template| template != desired) {
+    let local_template = own_slot.run.as_ref().map(|run| run.task_spec.template);
+    let local_template = local_template.or(own_slot.last.as_ref().map(|last| last.template));
+    if local_template.is_some_and(|template| template != desired_template) {
         return vec![Step::Release("the job is being executed again".into())];
     }
-    refusal.map(|reason| stop_then_release(own, &reason.to_string())).unwrap_or_default()
+    refusal.map(|reason| stop_then_release(own_slot, &reason.to_string())).unwrap_or_default()
 }
 
 impl Reconciler<'_> {
     pub(super) fn reconcile_job(&mut self, pass: ServicePass) {
         let ServicePass { service, spec, now } = pass;
         let Some(job) = service.job.clone() else { return };
-        let failed = self.enforce_job_limits(pass, &job);
-        self.record_completions(service, spec, failed, now);
+        let failed_tasks = self.enforce_job_limits(pass, &job);
+        self.record_completions(service, spec, failed_tasks, now);
         for slot_id in self.tasks.slot_ids(service.id) {
             let mut refusal = misplaced(
                 self.env.view.cluster(),
                 &self.env.view.request(service.id, spec),
                 self.env.me,
             );
+            // A misplaced task keeps running until its disruption budgets allow the move.
             if refusal.is_some() && !self.may_stop_for_move(pass, slot_id) {
                 refusal = None;
             }
-            self.decide_own(pass, slot_id, |cx, own| review(cx, own, slot_id.slot, &job, refusal));
+            self.decide_own_slot(pass, slot_id, |cx, own_slot| {
+                review(cx, own_slot, slot_id.slot, &job, refusal)
+            });
         }
         remove_earlier_containers(self.tasks, service.id, spec.template);
         match spec.mode {
@@ -136,9 +141,10 @@ impl Reconciler<'_> {
         {
             return;
         }
-        let admitted =
+        let admission =
             self.env.view.members().get(self.env.me).and_then(|member| member.admission.as_ref());
-        if admitted.is_none_or(|admission| admission.since_ms > job.executed.0) {
+        // A node that joined after the job was executed has no slot in it.
+        if admission.is_none_or(|admission| admission.since_ms > job.executed.0) {
             return;
         }
         self.decide(pass, slot_id, |_, cx| take_global(cx));
@@ -149,26 +155,27 @@ impl Reconciler<'_> {
         &mut self,
         service: &Service,
         spec: &ServiceSpec,
-        mut ended: Vec<EndedTask>,
+        mut ended_tasks: Vec<EndedTask>,
         now: Now,
     ) {
         let is_job = service.job.is_some();
-        let local = self.tasks.slot_ids(service.id).into_iter().filter_map(|slot_id| {
+        let local_tasks = self.tasks.slot_ids(service.id).into_iter().filter_map(|slot_id| {
             let outcome = self.tasks.slots().get(&slot_id)?.outcome.as_ref()?;
-            let counts = is_job
+            let completes_slot = is_job
                 || completes_service_slot(
                     self.env, self.tasks, self.peers, slot_id, outcome, spec, now,
                 );
-            (outcome.template == spec.template && counts)
+            (outcome.template == spec.template && completes_slot)
                 .then(|| EndedTask { node: self.env.me, status: outcome.clone() })
         });
-        ended.extend(local);
+        ended_tasks.extend(local_tasks);
+        // A restricted host sends no records. The coordinator records its completions from its claims.
         if self.env.view.own_pool().is_some() {
             return;
         }
-        ended.extend(restricted_completions(self.env, service, spec));
-        ended.retain(|task| !service.ended().contains(task.status.slot));
-        if ended.is_empty() {
+        ended_tasks.extend(restricted_completions(self.env, service, spec));
+        ended_tasks.retain(|task| !service.ended().contains(task.status.slot));
+        if ended_tasks.is_empty() {
             return;
         }
         if self.store.busy() {
@@ -182,12 +189,12 @@ impl Reconciler<'_> {
         let key = key(service.id, writer, key_template);
         let mut body =
             Completions::read_or_empty(&key, registers, service.id, writer, spec.template);
-        ended.into_iter().for_each(|task| body.add(task));
+        ended_tasks.into_iter().for_each(|task| body.add(task));
         match wire::encode(&body) {
             Ok(bytes) => {
                 self.store.write_own_bytes(self.env, self.peers, key, bytes, now);
                 if let Some(job) = &service.job {
-                    let expired = Completions::obsolete_keys(
+                    let obsolete_keys = Completions::obsolete_keys(
                         self.env.view.registers(),
                         service.id,
                         self.env.me,
@@ -195,7 +202,7 @@ impl Reconciler<'_> {
                             body.is_obsolete(spec.template) && !job.has_last_run_in(body.template)
                         },
                     );
-                    delete_records(self.env, self.peers, self.store, expired, now);
+                    delete_records(self.env, self.peers, self.store, obsolete_keys, now);
                 }
             }
             Err(error) => {
@@ -222,16 +229,17 @@ pub(crate) fn jobs_with_pending_completions(
     if !store.busy() {
         return BTreeSet::new();
     }
-    let owned: BTreeSet<ServiceId> = tasks.slots().keys().map(|slot_id| slot_id.service).collect();
-    let ends =
+    let local_services: BTreeSet<ServiceId> =
+        tasks.slots().keys().map(|slot_id| slot_id.service).collect();
+    let records_completions =
         |id: &ServiceId| env.view.services().get(*id).is_some_and(Service::records_completions);
-    let jobs = owned.into_iter().filter(ends);
-    let pending: BTreeSet<ServiceId> =
+    let jobs = local_services.into_iter().filter(records_completions);
+    let pending_jobs: BTreeSet<ServiceId> =
         jobs.filter(|id| store.has_pending(Kind::Completions, &completions::ids(*id))).collect();
-    for id in &pending {
+    for id in &pending_jobs {
         env.agenda.at(*id, now.at + RECHECK_DELAY);
     }
-    pending
+    pending_jobs
 }
 
 /// Returns the completion of a slot according to another node's claim, even if that node is gone.
@@ -240,15 +248,16 @@ pub(crate) fn claimed_completion(
     slot_id: SlotId,
     spec: &ServiceSpec,
 ) -> Option<EndedTask> {
-    let ended = |task: &shoal_model::slot::TaskStatus| {
-        let done = task.state == TaskState::Complete;
-        let is_final = if spec.mode.is_job() { done } else { spec.restart.is_final(task.state) };
+    let has_completed = |task: &shoal_model::slot::TaskStatus| {
+        let is_complete = task.state == TaskState::Complete;
+        let is_final =
+            if spec.mode.is_job() { is_complete } else { spec.restart.is_final(task.state) };
         task.template == spec.template && is_final
     };
     let claims = env.view.claims().on(slot_id).iter();
     claims
         .filter(|(node, _)| *node != env.me)
-        .find(|(_, claim)| claim.phase == Phase::Complete && ended(&claim.task))
+        .find(|(_, claim)| claim.phase == Phase::Complete && has_completed(&claim.task))
         .map(|(node, claim)| EndedTask { node: *node, status: claim.task.clone() })
 }
 
@@ -264,26 +273,27 @@ fn restricted_completions(env: &Env, service: &Service, spec: &ServiceSpec) -> V
         return Vec::new();
     }
     let slots = env.view.claims().slots(service.id).map(|(slot, _)| slot);
-    let ended = slots.filter_map(|slot| {
+    let ended_tasks = slots.filter_map(|slot| {
         let task = claimed_completion(env, SlotId { service: service.id, slot }, spec)?;
-        let exists = match slot {
+        // A restricted host is not trusted, so its claim must name a slot that it could have run.
+        let is_valid_slot = match slot {
             Slot::Node(node) => spec.mode.is_global() && node == task.node,
             Slot::Index(index) => {
                 let is_due = service.job.as_ref().map(|job| job.is_due(slot));
                 u64::from(index) < MAX_JOB_SLOTS && is_due.unwrap_or_else(|| is_desired(spec, slot))
             }
         };
-        (exists && task.status.slot == slot).then_some(task)
+        (is_valid_slot && task.status.slot == slot).then_some(task)
     });
-    ended.collect()
+    ended_tasks.collect()
 }
 
 /// Removes the retained containers of earlier executions in slots that this node no longer owns.
 fn remove_earlier_containers(tasks: &mut Tasks, service: ServiceId, template: TemplateId) {
     for slot_id in tasks.retained_slot_ids(service) {
-        let earlier =
+        let is_outdated =
             tasks.retained().get(&slot_id).is_some_and(|retained| retained.template != template);
-        if earlier && !tasks.slots().contains_key(&slot_id) {
+        if is_outdated && !tasks.slots().contains_key(&slot_id) {
             tasks.remove_retained(slot_id);
         }
     }
@@ -293,26 +303,27 @@ fn remove_earlier_containers(tasks: &mut Tasks, service: ServiceId, template: Te
 /// have the same records, so that no edit that revives the service is still in transit. Only the member with the
 /// lowest id does this, because each deletion makes the records differ again.
 pub(crate) fn drop_old_completions(env: &Env, peers: &Peers, store: &mut Records, now: Now) {
-    let busy = store.busy() || store.is_behind(now.at) && env.view.misses_an_execution();
-    if env.view.is_shared() || peers.in_initial_sync() || busy {
+    let is_busy = store.busy() || store.is_behind(now.at) && env.view.misses_an_execution();
+    if env.view.is_shared() || peers.in_initial_sync() || is_busy {
         return;
     }
     let own_root = env.view.registers().root();
-    for (id, member) in env.view.members().iter().filter(|(_, k)| k.is_member()) {
-        let reached = matches!(member.state, MemberState::Alive | MemberState::Draining);
-        let agrees = reached && member.health.as_ref().is_some_and(|h| h.root == own_root);
-        if id != env.me && (id < env.me || !agrees) {
+    for (id, member) in env.view.members().iter().filter(|(_, member)| member.is_member()) {
+        let is_reachable = matches!(member.state, MemberState::Alive | MemberState::Draining);
+        let has_same_records =
+            is_reachable && member.health.as_ref().is_some_and(|health| health.root == own_root);
+        if id != env.me && (id < env.me || !has_same_records) {
             return;
         }
     }
-    let written = env.view.registers().live(Kind::Completions);
-    let old: Vec<Key> = written
+    let records = env.view.registers().live(Kind::Completions);
+    let obsolete_keys: Vec<Key> = records
         .filter_map(|(_, record)| Some((record.key, Completions::read(record)?)))
         .filter(|(_, body)| is_completion_obsolete(&env.view, body))
         .map(|(key, _)| key)
         .take(MAX_DROP_BATCH)
         .collect();
-    delete_records(env, peers, store, old, now);
+    delete_records(env, peers, store, obsolete_keys, now);
 }
 
 fn delete_records(env: &Env, peers: &Peers, store: &mut Records, keys: Vec<Key>, now: Now) {

@@ -23,8 +23,8 @@ const MAX_LINGER: Millis = Millis(15_000);
 const CHECK_INTERVAL: Millis = Millis(1_000);
 
 /// Converts a released claim to a lingering claim. Returns `None` if no other node could take the slot.
-pub(super) fn linger(claim: Claim, alone: bool, now: Now) -> Option<LingeringClaim> {
-    if alone || !matches!(claim.slot, Slot::Index(_)) {
+pub(super) fn linger(claim: Claim, is_alone: bool, now: Now) -> Option<LingeringClaim> {
+    if is_alone || !matches!(claim.slot, Slot::Index(_)) {
         return None;
     }
     let task = TaskStatus {
@@ -49,10 +49,10 @@ pub(super) fn release_removed_slot(
     reason: &str,
     grace: Millis,
 ) {
-    let claim = tasks.slots().get(&slot_id).and_then(|own| own.claim(slot_id.slot));
+    let claim = tasks.slots().get(&slot_id).and_then(|own_slot| own_slot.claim(slot_id.slot));
     tasks.release(slot_id, now, reason, grace);
-    let alone = env.view.members().other_live(env.me).next().is_none();
-    if let Some(lingering) = claim.and_then(|claim| linger(claim, alone, now)) {
+    let is_alone = env.view.members().other_live(env.me).next().is_none();
+    if let Some(lingering) = claim.and_then(|claim| linger(claim, is_alone, now)) {
         tasks.set_lingering(slot_id, Some(lingering));
         env.agenda.at(slot_id.service, now.at + CHECK_INTERVAL);
     }
@@ -72,14 +72,14 @@ pub(crate) fn expire_lingering_claims(
         return;
     }
     let spec = env.view.services().active_spec(id);
-    let desired: Vec<bool> = slot_ids
+    let desired_flags: Vec<bool> = slot_ids
         .iter()
         .map(|slot_id| spec.is_some_and(|spec| is_desired(spec, slot_id.slot)))
         .collect();
-    let replicated = !store.busy() && all_have_the_same_records(env);
-    for (slot_id, desired) in slot_ids.into_iter().zip(desired) {
-        let expired = |lingering: &LingeringClaim| lingering.until <= now.at;
-        if replicated || desired || tasks.lingering().get(&slot_id).is_some_and(expired) {
+    let is_replicated = !store.busy() && all_have_the_same_records(env);
+    for (slot_id, is_desired) in slot_ids.into_iter().zip(desired_flags) {
+        let has_expired = |lingering: &LingeringClaim| lingering.until <= now.at;
+        if is_replicated || is_desired || tasks.lingering().get(&slot_id).is_some_and(has_expired) {
             tasks.set_lingering(slot_id, None);
         } else {
             env.agenda.at(id, now.at + CHECK_INTERVAL);
@@ -90,6 +90,8 @@ pub(crate) fn expire_lingering_claims(
 /// Whether every live member reports the same root digest as this node.
 fn all_have_the_same_records(env: &Env) -> bool {
     let own_root = env.view.registers().root();
-    let mut others = env.view.live_replicas(env.me).filter(|(_, member)| member.profile.is_some());
-    others.all(|(_, member)| member.health.as_ref().is_some_and(|health| health.root == own_root))
+    let mut other_replicas =
+        env.view.live_replicas(env.me).filter(|(_, member)| member.profile.is_some());
+    other_replicas
+        .all(|(_, member)| member.health.as_ref().is_some_and(|health| health.root == own_root))
 }

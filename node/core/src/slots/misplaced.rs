@@ -38,26 +38,26 @@ pub(crate) fn is_forbidden(view: &View, service: &Service, me: NodeId) -> bool {
 
 /// Stops the task before releasing the slot, because two concurrent tasks would duplicate its work or write the same
 /// data.
-pub(super) fn stop_then_release(own: &OwnSlot, reason: &str) -> Vec<Step> {
-    stop_and_release_with(own, format!("this node {reason}"))
+pub(super) fn stop_then_release(own_slot: &OwnSlot, reason: &str) -> Vec<Step> {
+    stop_and_release_with(own_slot, format!("this node {reason}"))
 }
 
 /// Like [`stop_then_release`], with the complete status message.
-pub(super) fn stop_and_release_with(own: &OwnSlot, message: String) -> Vec<Step> {
-    if own.run.as_ref().is_some_and(|run| !run.is_unstarted()) {
+pub(super) fn stop_and_release_with(own_slot: &OwnSlot, message: String) -> Vec<Step> {
+    if own_slot.run.as_ref().is_some_and(|run| !run.is_unstarted()) {
         return vec![Step::Stop(message)];
     }
-    Vec::from_iter(own.waits_for.is_none().then_some(Step::Release(message)))
+    Vec::from_iter(own_slot.waits_for.is_none().then_some(Step::Release(message)))
 }
 
 /// Releases a misplaced slot of a global service, which no other node takes over. A permanently completed slot stays
 /// claimed.
 pub(super) fn release_misplaced_global(
     cx: &SlotContext,
-    own: &OwnSlot,
+    own_slot: &OwnSlot,
     refusal: Option<Refusal>,
 ) -> Vec<Step> {
-    let is_final = own.outcome.as_ref().is_some_and(|end| cx.spec.restart.is_final(end.state));
+    let is_final = own_slot.outcome.as_ref().is_some_and(|end| cx.spec.restart.is_final(end.state));
     Vec::from_iter(
         refusal.filter(|_| !is_final).map(|refusal| Step::Release(format!("this node {refusal}"))),
     )
@@ -68,11 +68,11 @@ pub(super) fn release_unplaceable(
     cx: &SlotContext,
     refusal: &Refusal,
     due: Instant,
-    exempt: bool,
+    is_exempt: bool,
 ) -> Step {
     if cx.at < due {
         Step::RecheckAt(due)
-    } else if exempt {
+    } else if is_exempt {
         Step::Remark(NO_HOST, true)
     } else {
         Step::Release(format!("this node {refusal}, and no other node can take it"))
@@ -83,11 +83,12 @@ impl Slots {
     /// Whether this node is excluded only by service updates made after its labels were set.
     fn is_exempt_from_constraints(&mut self, env: &Env, service: &Service) -> bool {
         let Some(member) = env.view.members().get(env.me) else { return false };
-        let labelled = member.settings.stamp;
-        if self.exempt.get(&service.id) == Some(&labelled) {
+        let labels_stamp = member.settings.stamp;
+        // The result is kept, because a second update replaces the previous spec from which it was derived.
+        if self.exempt_services.get(&service.id) == Some(&labels_stamp) {
             return true;
         }
-        let allowed = |spec: &ServiceSpec| {
+        let allows_this_node = |spec: &ServiceSpec| {
             // Other services may have moved since. That is the update's doing only if it changed the affinities.
             let request =
                 match service.active().is_some_and(|current| current.affinities == spec.affinities)
@@ -97,12 +98,13 @@ impl Slots {
                 };
             misplaced(env.view.cluster(), &request, env.me).is_none()
         };
-        let before = service.previous().and_then(|spec| ServiceSpec::parse(&spec).ok());
-        let exempt = labelled < service.stamp && before.as_ref().is_some_and(allowed);
-        if exempt {
-            self.exempt.insert(service.id, labelled);
+        let previous_spec = service.previous().and_then(|spec| ServiceSpec::parse(&spec).ok());
+        let is_exempt =
+            labels_stamp < service.stamp && previous_spec.as_ref().is_some_and(allows_this_node);
+        if is_exempt {
+            self.exempt_services.insert(service.id, labels_stamp);
         }
-        exempt
+        is_exempt
     }
 }
 
@@ -121,7 +123,8 @@ impl Reconciler<'_> {
         let Some(occupancy) = self.env.view.occupancy(service.id) else { return };
         let request = occupancy.desired.request.clone();
         let Some(refusal) = misplaced(self.env.view.cluster(), &request, self.env.me) else {
-            if self.slots.exempt.remove(&service.id).is_some() {
+            // This node satisfies the constraints again, so the remark no longer holds.
+            if self.slots.exempt_services.remove(&service.id).is_some() {
                 for slot_id in self.tasks.slot_ids(service.id) {
                     self.apply_step(Step::Remark(NO_HOST, false), pass, slot_id);
                 }
@@ -130,12 +133,13 @@ impl Reconciler<'_> {
         };
         if spec.runs_once() {
             for slot_id in self.tasks.slot_ids(service.id) {
+                // Both calls start a wait, so neither may be skipped because of the other.
                 let has_images = spec.mode.is_job() || self.preload_on_successor(pass, slot_id);
                 if !self.may_stop_for_move(pass, slot_id) || !has_images {
                     continue;
                 }
-                self.decide_own(pass, slot_id, |_, own| match own.outcome {
-                    None => stop_then_release(own, &refusal.to_string()),
+                self.decide_own_slot(pass, slot_id, |_, own_slot| match own_slot.outcome {
+                    None => stop_then_release(own_slot, &refusal.to_string()),
                     Some(_) => Vec::new(),
                 });
             }
@@ -146,20 +150,25 @@ impl Reconciler<'_> {
             return;
         }
         // Wait for all members' claims before concluding that none can take the slots.
-        let unheard = self.env.view.members().unheard(self.env.me, now.at).next().is_some();
-        if matches!(refusal, Refusal::Closed(_)) || self.peers.in_initial_sync() || unheard {
+        let has_unheard_members =
+            self.env.view.members().unheard(self.env.me, now.at).next().is_some();
+        if matches!(refusal, Refusal::Closed(_))
+            || self.peers.in_initial_sync()
+            || has_unheard_members
+        {
             return;
         }
-        let (open, me) = (Vec::from_iter(occupancy.open()), self.env.me);
-        let is_own = |open: &&OpenSlot| open.replaces == Some(me);
+        let open_slots = Vec::from_iter(occupancy.open());
+        let me = self.env.me;
+        let is_held_here = |open_slot: &&OpenSlot| open_slot.replaces == Some(me);
         // A slot that never had a task has no published claim, so it would occupy capacity that every plan takes to be free.
-        let mut unpublished = self.tasks.slot_ids(service.id);
-        unpublished.retain(|slot_id| {
+        let mut unpublished_slots = self.tasks.slot_ids(service.id);
+        unpublished_slots.retain(|slot_id| {
             self.env.view.claims().on(*slot_id).iter().all(|(node, _)| *node != me)
         });
-        for slot_id in unpublished {
-            self.decide_own(pass, slot_id, |_, own| match own.run {
-                None => stop_then_release(own, &refusal.to_string()),
+        for slot_id in unpublished_slots {
+            self.decide_own_slot(pass, slot_id, |_, own_slot| match own_slot.run {
+                None => stop_then_release(own_slot, &refusal.to_string()),
                 Some(_) => Vec::new(),
             });
         }
@@ -167,20 +176,23 @@ impl Reconciler<'_> {
         let Some(occupancy) = occupancy else {
             return;
         };
-        if !open.iter().any(|open| is_own(&open)) {
+        if !open_slots.iter().any(|open_slot| is_held_here(&open_slot)) {
             return;
         }
-        let slots: Vec<u32> = open.iter().map(|open| open.index).collect();
+        let slots: Vec<u32> = open_slots.iter().map(|open_slot| open_slot.index).collect();
         let plan = plan_orphans(self.env.view.cluster(), &request, occupancy.roster(), &slots);
-        let stuck =
-            open.iter().filter(is_own).filter(|open| plan.pending.contains_key(&open.index));
-        let stuck: Vec<OpenSlot> = stuck.copied().collect();
-        for open in stuck {
-            let due = open.since + self.env.settings.takeover_delay * LABEL_GRACE_DELAYS;
-            let slot_id = SlotId { service: service.id, slot: Slot::Index(open.index) };
-            let exempt = now.at >= due && self.slots.is_exempt_from_constraints(self.env, service);
+        // A slot that the plan gives to another host is released when that host's replica is ready.
+        let local_slots = open_slots.iter().filter(is_held_here);
+        let is_unplaceable = |open_slot: &&OpenSlot| plan.pending.contains_key(&open_slot.index);
+        let unplaceable_slots: Vec<OpenSlot> =
+            local_slots.filter(is_unplaceable).copied().collect();
+        for open_slot in unplaceable_slots {
+            let due = open_slot.since + self.env.settings.takeover_delay * LABEL_GRACE_DELAYS;
+            let slot_id = SlotId { service: service.id, slot: Slot::Index(open_slot.index) };
+            let is_exempt =
+                now.at >= due && self.slots.is_exempt_from_constraints(self.env, service);
             self.decide(pass, slot_id, |_, cx| {
-                vec![release_unplaceable(cx, &refusal, due, exempt)]
+                vec![release_unplaceable(cx, &refusal, due, is_exempt)]
             });
         }
     }
@@ -196,21 +208,21 @@ impl Reconciler<'_> {
         let fits = |id| id != self.env.me && misplaced(cluster, &request, id).is_none();
         // A host that is down may come back; a host that has left will not.
         let belongs = |id| self.env.view.members().get(id).is_some_and(|member| member.belongs());
-        let some_fit = cluster.hosts().any(|host| fits(host.id) && belongs(host.id));
-        let copies = spec.replication.as_ref().is_some_and(|replication| replication.copies > 0);
-        let waits = matches!(refusal, Refusal::Closed(_)) || copies && some_fit;
-        let is_exempt = !matches!(refusal, Refusal::Closed(_))
-            && !some_fit
+        let has_other_host = cluster.hosts().any(|host| fits(host.id) && belongs(host.id));
+        let has_standby_copies =
+            spec.replication.as_ref().is_some_and(|replication| replication.copies > 0);
+        let is_closed = matches!(refusal, Refusal::Closed(_));
+        let waits_for_successor = is_closed || has_standby_copies && has_other_host;
+        let is_exempt = !is_closed
+            && !has_other_host
             && self.slots.is_exempt_from_constraints(self.env, service);
         // A dead engine never confirms a stop, and only a volume is worth waiting for it.
-        let is_abandoned = matches!(refusal, Refusal::Closed(_))
-            && !self.tasks.engine_ok()
-            && spec.replication.is_none();
+        let is_abandoned = is_closed && !self.tasks.engine_ok() && spec.replication.is_none();
         for slot_id in self.tasks.slot_ids(service.id) {
             if !is_desired(spec, slot_id.slot) {
                 continue;
             }
-            let run = self.tasks.slots().get(&slot_id).and_then(|own| own.run.as_ref());
+            let run = self.tasks.slots().get(&slot_id).and_then(|own_slot| own_slot.run.as_ref());
             let keeps_running = is_exempt && run.is_some_and(|run| !run.is_unstarted());
             self.apply_step(Step::Remark(NO_HOST, keeps_running), pass, slot_id);
             if keeps_running {
@@ -218,23 +230,24 @@ impl Reconciler<'_> {
             }
             if service.is_companion_slot(slot_id.slot) {
                 // On a drained host it leaves with its owner.
-                if !matches!(refusal, Refusal::Closed(_)) {
+                if !is_closed {
                     let reason = format!("this node {refusal}");
-                    self.decide_own(pass, slot_id, |_, own| depart(own, &reason));
+                    self.decide_own_slot(pass, slot_id, |_, own_slot| depart(own_slot, &reason));
                 }
                 continue;
             }
-            let stays = waits && !others_could_run(self.env, slot_id, spec);
+            let must_stay = waits_for_successor && !others_could_run(self.env, slot_id, spec);
             // The download runs alongside the other waits.
-            let lacks_images = !stays && !self.preload_on_successor(pass, slot_id);
-            let stays = stays || !self.may_stop_for_move(pass, slot_id);
-            let stays = stays || !self.volumes.prepare_move(self.env, self.tasks, slot_id, now);
+            let lacks_images = !must_stay && !self.preload_on_successor(pass, slot_id);
+            let must_stay = must_stay || !self.may_stop_for_move(pass, slot_id);
+            let must_stay =
+                must_stay || !self.volumes.prepare_move(self.env, self.tasks, slot_id, now);
             let is_shared = service.group_of(slot_id.slot).is_some_and(|group| group.is_shared);
-            self.decide_own(pass, slot_id, |_, own| match stays || lacks_images {
+            self.decide_own_slot(pass, slot_id, |_, own_slot| match must_stay || lacks_images {
                 true => vec![Step::RecheckAt(now.at + RECHECK_DELAY * 5)],
                 false if is_abandoned => vec![Step::Release(format!("this node {refusal}"))],
-                false if is_shared => depart(own, &format!("this node {refusal}")),
-                false => stop_then_release(own, &refusal.to_string()),
+                false if is_shared => depart(own_slot, &format!("this node {refusal}")),
+                false => stop_then_release(own_slot, &refusal.to_string()),
             });
         }
     }
@@ -252,7 +265,8 @@ pub(crate) fn unsatisfiable_constraints_warning(
     if !constraints_changed || new.mode != Mode::Replicated || new.runs_once() {
         return None;
     }
-    let (cluster, request) = (view.cluster(), request(id, new));
+    let cluster = view.cluster();
+    let request = request(id, new);
     let fits = |id| {
         let refusal = misplaced(cluster, &request, id);
         view.pool_of(id) == new.submitted.pool()

@@ -59,7 +59,7 @@ use crate::volumes::{VolumeReconciler, Volumes};
 pub(crate) struct Slots {
     takeovers: TakeoverBackoff,
     budget: budget::TakeoverBudget,
-    early: Option<provisional::EarlyFailover>,
+    early_failover: Option<provisional::EarlyFailover>,
     /// Services with open slots for which this node was no candidate, and since when it has been one.
     candidate_since: BTreeMap<ServiceId, Option<Instant>>,
     /// Since when this node has been able to make room for each pending slot.
@@ -70,7 +70,7 @@ pub(crate) struct Slots {
     image_waits: BTreeMap<SlotId, image_wait::ImageWait>,
     rollouts: BTreeMap<ServiceId, rollout::RolloutTimer>,
     /// Services that keep running here although an update excludes this node, with the stamp of the node's labels.
-    exempt: BTreeMap<ServiceId, Stamp>,
+    exempt_services: BTreeMap<ServiceId, Stamp>,
     /// The view version in which this node last found nothing to rebalance.
     balanced_at: Option<u64>,
     /// The replica that this node hands over next for rebalancing, and when it was selected.

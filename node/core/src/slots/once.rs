@@ -22,12 +22,16 @@ use crate::tasks::own_slot::OwnSlot;
 
 /// Handles a slot whose current template is recorded as completed. A local task of an earlier template must not be
 /// replaced by a new one.
-pub(super) fn release_completed(cx: &SlotContext, own: &OwnSlot) -> Vec<Step> {
+pub(super) fn release_completed(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
     let is_outdated = |task: &TaskStatus| task.template != cx.spec.template;
-    if own.outcome.as_ref().is_some_and(|outcome| cx.is(Condition::Leaving) || is_outdated(outcome))
-    {
+    let can_retire = own_slot
+        .outcome
+        .as_ref()
+        .is_some_and(|outcome| cx.is(Condition::Leaving) || is_outdated(outcome));
+    let has_outdated_task = own_slot.run.as_ref().is_some_and(|run| is_outdated(&run.status));
+    if can_retire {
         vec![Step::Retire]
-    } else if !own.is_taken() || own.run.as_ref().is_some_and(|run| is_outdated(&run.status)) {
+    } else if !own_slot.is_taken() || has_outdated_task {
         vec![Step::Release("its slot has completed".into())]
     } else {
         Vec::new()
@@ -44,7 +48,7 @@ impl Reconciler<'_> {
         self.record_completions(service, spec, Vec::new(), now);
         for slot_id in self.tasks.slot_ids(service.id) {
             if service.finished.contains(slot_id.slot) {
-                self.decide_own(pass, slot_id, release_completed);
+                self.decide_own_slot(pass, slot_id, release_completed);
             }
         }
     }
@@ -61,9 +65,10 @@ pub(crate) fn completes_service_slot(
     spec: &ServiceSpec,
     now: Now,
 ) -> bool {
-    let fits = !matches!(slot_id.slot, Slot::Index(index) if u64::from(index) >= MAX_JOB_SLOTS);
+    let is_recordable =
+        !matches!(slot_id.slot, Slot::Index(index) if u64::from(index) >= MAX_JOB_SLOTS);
     spec.restart.is_final(outcome.state)
-        && fits
+        && is_recordable
         && !peers.in_initial_sync()
         && !may_run_elsewhere(env, tasks, slot_id, now)
         && better_claim(env, tasks, slot_id).is_none()

@@ -50,6 +50,7 @@ impl PendingReasons {
     }
 
     fn set(&mut self, index: u32, reason: String) {
+        // An entry holds up to the next one, so the following slot needs its own entry to keep its reason.
         let next = index.saturating_add(1);
         self.numbered.insert(next, self.get(Slot::Index(next)).cloned());
         self.numbered.insert(index, Some(reason));
@@ -74,7 +75,7 @@ pub(crate) fn pending_reasons(
         }
     };
     let Some(occupancy) = env.view.occupancy(service.id) else { return PendingReasons::default() };
-    let mut reasons = if occupancy.open().all(|open| open.replaces.is_some()) {
+    let mut reasons = if occupancy.open().all(|open_slot| open_slot.replaces.is_some()) {
         PendingReasons::default()
     } else if let Err(reason) = may_take_over(env, peers, service, spec, env.handled) {
         PendingReasons::for_all(reason)
@@ -84,11 +85,11 @@ pub(crate) fn pending_reasons(
     } else {
         placement_reasons(env, service, occupancy)
     };
-    if let Some(first) = occupancy.excess().next() {
+    if let Some(first_excess) = occupancy.excess().next() {
         let reason =
             service.describe_hold().unwrap_or_else(|| quota_reason(service.namespace.as_deref()));
-        reasons.numbered.retain(|index, _| *index < first);
-        reasons.numbered.insert(first, Some(reason));
+        reasons.numbered.retain(|index, _| *index < first_excess);
+        reasons.numbered.insert(first_excess, Some(reason));
         reasons.numbered.extend(occupancy.excess().next_back().map(|last| (last + 1, None)));
     }
     reasons
@@ -107,25 +108,32 @@ fn pinned_volume_of(service: &Service, index: u32) -> Option<&String> {
 
 fn placement_reasons(env: &Env, service: &Service, occupancy: &Occupancy) -> PendingReasons {
     let view = &env.view;
-    let planned = Vec::from_iter(occupancy.open().take(MAX_PLANNED).map(|open| open.index));
-    let plan =
-        plan_orphans(view.cluster(), &occupancy.desired.request, occupancy.roster(), &planned);
+    let planned_slots =
+        Vec::from_iter(occupancy.open().take(MAX_PLANNED).map(|open_slot| open_slot.index));
+    let plan = plan_orphans(
+        view.cluster(),
+        &occupancy.desired.request,
+        occupancy.roster(),
+        &planned_slots,
+    );
     let is_unowned = |index: u32| occupancy.best(Slot::Index(index)).is_none();
-    let members = view.members().count();
-    let throttle = view.losses().throttle(members, env.handled);
+    let member_count = view.members().count();
+    let throttle = view.losses().throttle(member_count, env.handled);
     let mut reasons = PendingReasons::default();
-    let mut previous = (None, None);
-    for index in planned.iter().copied() {
+    let mut previous_cause = (None, None);
+    for index in planned_slots.iter().copied() {
         let slot_id = SlotId { service: service.id, slot: Slot::Index(index) };
+        // Only the takeovers of slots that have had an owner are throttled.
         let is_lost = is_unowned(index) && view.claims().highest(slot_id) > Epoch(0);
         let refusal = plan.pending.get(&index);
         let spread = if is_lost { throttle } else { None };
-        if (refusal, spread) != previous {
-            let throttled = spread.map(|spread| throttle_reason(members, spread));
+        if (refusal, spread) != previous_cause {
+            let throttled = spread.map(|spread| throttle_reason(member_count, spread));
             reasons.numbered.insert(index, refusal.map(ToString::to_string).or(throttled));
-            previous = (refusal, spread);
+            previous_cause = (refusal, spread);
         }
     }
+    // The reasons below are more specific, and replace those of the plan.
     for (index, host) in view.hosts_of_job_data(service) {
         if plan.pending.contains_key(&index) && is_unowned(index) {
             let reason = format!(
@@ -146,7 +154,7 @@ fn placement_reasons(env: &Env, service: &Service, occupancy: &Occupancy) -> Pen
     for (index, reason) in view.writer_wait_reasons(service) {
         reasons.set(index, reason);
     }
-    for index in planned {
+    for index in planned_slots {
         if is_unowned(index)
             && service.is_companion_slot(Slot::Index(index))
             && let Some(reason) = companion_pending_reason(view, service, index)

@@ -45,8 +45,8 @@ impl Reconciler<'_> {
                 && self.tasks.run(slot_id).is_some()
                 && self.env.view.claims().on(slot_id).is_empty();
             if self.env.view.ranks().exceeds_quota(slot_id) && !is_unranked {
-                self.decide_own(pass, slot_id, |_, own| match own.outcome {
-                    None => stop_then_release(own, &format!("stops it, because {reason}")),
+                self.decide_own_slot(pass, slot_id, |_, own_slot| match own_slot.outcome {
+                    None => stop_then_release(own_slot, &format!("stops it, because {reason}")),
                     Some(_) => Vec::new(),
                 });
             }
@@ -55,16 +55,16 @@ impl Reconciler<'_> {
 
     /// The pending slots of the service for which this node can make room, with all their candidates.
     pub(super) fn own_preemptions(&mut self, pass: ServicePass) -> BTreeMap<u32, Vec<Preemption>> {
-        let mut all = self.env.view.preemptions(pass.service.id);
-        all.retain(|_, candidates| {
+        let mut preemptions = self.env.view.preemptions(pass.service.id);
+        preemptions.retain(|_, candidates| {
             candidates.iter().any(|candidate| candidate.node == self.env.me)
         });
         let is_current = |slot_id: &SlotId| {
             slot_id.service != pass.service.id
-                || matches!(slot_id.slot, Slot::Index(index) if all.contains_key(&index))
+                || matches!(slot_id.slot, Slot::Index(index) if preemptions.contains_key(&index))
         };
         self.slots.preempting_since.retain(|slot_id, _| is_current(slot_id));
-        all
+        preemptions
     }
 
     pub(super) fn preempt_when_due(
@@ -74,7 +74,8 @@ impl Reconciler<'_> {
         slot: OpenSlot,
         candidates: &[Preemption],
     ) {
-        let (service, at) = (pass.service, pass.now.at);
+        let service = pass.service;
+        let at = pass.now.at;
         let Some(position) = candidates.iter().position(|candidate| candidate.node == self.env.me)
         else {
             return;
@@ -83,6 +84,7 @@ impl Reconciler<'_> {
         let rank = self.env.view.ranks().of(service.id, slot.index);
         // The slot may have been pending for long. All its candidates would then be overdue at once.
         let mut since = *self.slots.preempting_since.entry(slot_id).or_insert(at);
+        // A victim of the same priority only borrows capacity, and gets time to end by itself.
         if victims.iter().any(|(_, victim)| victim.priority == rank.priority) {
             since = since.max(slot.since + RECLAIM_DELAY);
         }
@@ -102,10 +104,10 @@ impl Reconciler<'_> {
             self.slots.preempting_since.remove(&slot_id);
             return self.env.agenda.at(service.id, at + RECHECK_DELAY * 5);
         }
-        for (victim, lower) in victims {
+        for (victim, victim_rank) in victims {
             self.evict(
                 *victim,
-                &describe_preemption(service.name(), slot_id.slot, rank, *lower),
+                &describe_preemption(service.name(), slot_id.slot, rank, *victim_rank),
                 pass.now,
             );
         }
@@ -142,10 +144,17 @@ impl Reconciler<'_> {
     fn fits_without(&self, pass: ServicePass, slot_id: SlotId, preemption: &Preemption) -> bool {
         let stays = |other: &SlotId| {
             preemption.victims.iter().all(|(victim, _)| victim != other)
-                && self.tasks.slots().get(other).is_some_and(|own| !own.handing_over)
+                && self.tasks.slots().get(other).is_some_and(|own_slot| !own_slot.handing_over)
         };
-        let others = self.tasks.occupied(&self.env.view).filter(stays).collect();
-        fits_beside(&self.env.view, self.peers, others, slot_id, pass.spec, pass.spec.reservation)
+        let remaining_slots = self.tasks.occupied(&self.env.view).filter(stays).collect();
+        fits_beside(
+            &self.env.view,
+            self.peers,
+            remaining_slots,
+            slot_id,
+            pass.spec,
+            pass.spec.reservation,
+        )
     }
 
     fn evict(&mut self, victim: SlotId, reason: &str, now: Now) {

@@ -57,25 +57,28 @@ impl Reconciler<'_> {
     /// Starts, confirms or withdraws provisional claims.
     pub(crate) fn advance_early_failover(&mut self, now: Now) {
         let suspect = self.env.view.suspect();
-        if let Some(ended) = self.slots.early.take_if(|early| Some(early.suspect) != suspect) {
-            self.end_early_failover(ended, now);
+        if let Some(ended_failover) =
+            self.slots.early_failover.take_if(|failover| Some(failover.suspect) != suspect)
+        {
+            self.end_early_failover(ended_failover, now);
         }
         let Some(suspect) = suspect else { return };
-        let mut early = self.slots.early.take().unwrap_or_else(|| self.plan_early(suspect, now));
-        early.started.retain(|slot_id| !self.withdraw_if_unsuitable(*slot_id, now));
+        let mut failover =
+            self.slots.early_failover.take().unwrap_or_else(|| self.plan_early(suspect, now));
+        failover.started.retain(|slot_id| !self.withdraw_if_unsuitable(*slot_id, now));
         // A container starts fastest alone, so one starts first, and each that runs makes room for two more.
-        let runs =
+        let is_running =
             |id: &&SlotId| self.tasks.run(**id).is_some_and(|run| run.running_since.is_some());
-        let running = early.started.iter().filter(runs).count();
-        let limit = running + (running + 1).min(self.env.settings.max_starting);
-        while early.started.len() < limit
-            && let Some(slot_id) = early.waiting.pop()
+        let running_count = failover.started.iter().filter(is_running).count();
+        let limit = running_count + (running_count + 1).min(self.env.settings.max_starting);
+        while failover.started.len() < limit
+            && let Some(slot_id) = failover.waiting.pop()
         {
             if self.start_early(slot_id, now) {
-                early.started.push(slot_id);
+                failover.started.push(slot_id);
             }
         }
-        self.slots.early = Some(early);
+        self.slots.early_failover = Some(failover);
     }
 
     fn plan_early(&self, suspect: NodeId, now: Now) -> EarlyFailover {
@@ -111,7 +114,7 @@ impl Reconciler<'_> {
         let service = self.env.view.services().get(slot_id.service);
         let spec = service.and_then(Service::active);
         let is_withdrawn = spec.is_some_and(|spec| !tolerates_duplicates(spec))
-            && self.tasks.slots().get(&slot_id).is_some_and(|own| own.is_provisional);
+            && self.tasks.slots().get(&slot_id).is_some_and(|own_slot| own_slot.is_provisional);
         if is_withdrawn {
             let reason = "started as a precaution, but its service no longer allows that";
             self.tasks.release(slot_id, now, reason, Millis::ZERO);
@@ -119,14 +122,15 @@ impl Reconciler<'_> {
         is_withdrawn
     }
 
-    fn end_early_failover(&mut self, early: EarlyFailover, now: Now) {
-        let is_down = !self.env.view.members().holds_claims(early.suspect);
-        let name = self.env.view.node_name(early.suspect);
-        for slot_id in early.started {
-            if !self.tasks.slots().get(&slot_id).is_some_and(|own| own.is_provisional) {
+    fn end_early_failover(&mut self, failover: EarlyFailover, now: Now) {
+        let is_down = !self.env.view.members().holds_claims(failover.suspect);
+        let name = self.env.view.node_name(failover.suspect);
+        for slot_id in failover.started {
+            if !self.tasks.slots().get(&slot_id).is_some_and(|own_slot| own_slot.is_provisional) {
                 continue;
             }
             if is_down {
+                // The verdict has confirmed the suspicion, so the claim can be published.
                 self.tasks.edit(slot_id, SlotEdit::Provisional(false));
             } else {
                 let reason = format!("started as a precaution, but {name} is responding again");

@@ -36,10 +36,10 @@ const MAX_CONCURRENT_MOVES: usize = 2;
 const MIN_UPTIME_FACTOR: u64 = 4;
 
 /// Stops a slot that is being handed over, and releases it once it has stopped.
-pub(super) fn hand_over(own: &OwnSlot) -> Vec<Step> {
-    if own.handing_over {
+pub(super) fn hand_over(own_slot: &OwnSlot) -> Vec<Step> {
+    if own_slot.handing_over {
         // Other handovers stop the task themselves, with their own reason.
-        stop_and_release_with(own, REBALANCED.to_owned())
+        stop_and_release_with(own_slot, REBALANCED.to_owned())
     } else {
         Vec::new()
     }
@@ -61,15 +61,16 @@ pub(super) fn pull(cx: &SlotContext, from: NodeId) -> Vec<Step> {
 /// Whether a stateful replica may be handed over now. `since` is when it became this node's next move, and `before` is
 /// the number of other nodes' moves that precede it.
 pub(super) fn is_due(
-    own: &OwnSlot,
+    own_slot: &OwnSlot,
     since: Instant,
-    before: u64,
-    quiet: Millis,
+    moves_ahead: u64,
+    rebalance_after: Millis,
     at: Instant,
 ) -> bool {
-    let running = own.run.as_ref().and_then(|run| run.running_since);
-    running.is_some_and(|running| {
-        at >= (running + quiet * MIN_UPTIME_FACTOR).max(since + quiet * before)
+    let running_since = own_slot.run.as_ref().and_then(|run| run.running_since);
+    let turn_at = since + rebalance_after * moves_ahead;
+    running_since.is_some_and(|started_at| {
+        at >= (started_at + rebalance_after * MIN_UPTIME_FACTOR).max(turn_at)
     })
 }
 
@@ -99,7 +100,9 @@ impl Reconciler<'_> {
         for slot_id in self.tasks.slot_ids(pass.service.id) {
             let has_companions =
                 has_companions_here(&self.env.view, self.tasks, pass.service, slot_id);
-            self.decide_own(pass, slot_id, |cx, own| match hand_over(own) {
+            self.decide_own_slot(pass, slot_id, |cx, own_slot| match hand_over(own_slot) {
+                // The owner keeps its claim until its companions have stopped, so that their last writes are
+                // replicated.
                 steps if has_companions && matches!(steps[..], [Step::Release(_)]) => {
                     vec![cx.recheck_soon()]
                 }
@@ -112,11 +115,12 @@ impl Reconciler<'_> {
     /// service would otherwise stay unevenly spread for up to an hour.
     fn end_recovered_backoffs(&mut self, at: Instant) {
         self.slots.takeovers.end_recovered(at, |slot_id, given_up_at| {
-            let own = self.tasks.slot_ids(slot_id.service).into_iter();
-            let ready =
-                own.filter_map(|slot_id| self.tasks.run(slot_id)).filter(|run| run.is_ready());
-            let mut starts = ready.filter_map(|run| run.running_since);
-            starts.any(|since| since > given_up_at && at >= since + self.env.settings.stable_after)
+            let slot_ids = self.tasks.slot_ids(slot_id.service).into_iter();
+            let ready_runs =
+                slot_ids.filter_map(|slot_id| self.tasks.run(slot_id)).filter(|run| run.is_ready());
+            let mut start_times = ready_runs.filter_map(|run| run.running_since);
+            start_times
+                .any(|since| since > given_up_at && at >= since + self.env.settings.stable_after)
         });
     }
 
@@ -129,33 +133,34 @@ impl Reconciler<'_> {
         {
             return;
         }
-        let quiet = now.at.since(self.env.view.member_state_changed_at())
+        let is_quiet = now.at.since(self.env.view.member_state_changed_at())
             >= self.env.settings.rebalance_after;
         // Ignore members that are down: their last report, often "in initial sync", never changes.
-        let all_stable = self
+        let are_all_stable = self
             .env
             .view
             .members()
             .iter()
-            .filter(|(id, k)| k.state.holds_claims() && !self.env.view.is_foreign(*id))
-            .all(|(_, k)| k.state != MemberState::Unstable && !k.in_initial_sync());
-        let below_limit = replacements_in_progress(self.tasks) < MAX_CONCURRENT_MOVES;
-        if !quiet
-            || !all_stable
-            || !below_limit
-            // The view lacks provisional claims, so their slots would be claimed a second time.
-            || self.slots.early.is_some()
+            .filter(|(id, member)| member.state.holds_claims() && !self.env.view.is_foreign(*id))
+            .all(|(_, member)| member.state != MemberState::Unstable && !member.in_initial_sync());
+        let is_below_limit = replacements_in_progress(self.tasks) < MAX_CONCURRENT_MOVES;
+        let is_cluster_settled = is_quiet && are_all_stable;
+        let is_overloaded = self.peers.slowdown(now.at) > 1 || self.tasks.is_engine_slow();
+        // The view lacks provisional claims, so their slots would be claimed a second time.
+        let has_provisional_claims = self.slots.early_failover.is_some();
+        if !is_cluster_settled
+            || !is_below_limit
+            || has_provisional_claims
             || self.peers.in_initial_sync()
             || self.peers.is_leaving()
-            || self.peers.slowdown(now.at) > 1
-            || self.tasks.is_engine_slow()
+            || is_overloaded
         {
             return;
         }
-        let mut pending = self.hand_over_next(now);
+        let mut has_pending_move = self.hand_over_next(now);
         // The target of the next move may need a standby copy first.
-        let spreading = self.env.view.next_spreading_move(self.env.me);
-        self.env.agenda.mark_dirty(spreading.map(|(slot_id, _)| slot_id.service));
+        let spreading_move = self.env.view.next_spreading_move(self.env.me);
+        self.env.agenda.mark_dirty(spreading_move.map(|(slot_id, _)| slot_id.service));
         let ids: Vec<ServiceId> = self.env.view.services().ids().collect();
         for id in ids {
             let occupancy =
@@ -166,28 +171,29 @@ impl Reconciler<'_> {
             for (slot, holder) in &mut holders {
                 holder.settled &= self.scaling.allows_pull(id, *slot);
             }
-            let next =
+            let next_move =
                 placement::pull(self.env.view.cluster(), &desired.request, &holders, self.env.me);
-            let Some(next) = next else {
+            let Some(next_move) = next_move else {
                 continue;
             };
             if !has_dependencies(&self.env.view, self.peers, id) {
                 continue;
             }
-            let slot_id = SlotId { service: id, slot: Slot::Index(next.slot) };
+            let slot_id = SlotId { service: id, slot: Slot::Index(next_move.slot) };
             if let Some(service) = self.env.view.services().snapshot(id)
                 && let Some(spec) = service.active()
                 && self.env.view.exhausted_budget(&service).is_none()
                 && self.decide(ServicePass { service: &service, spec, now }, slot_id, |_, cx| {
-                    pull(cx, next.from)
+                    pull(cx, next_move.from)
                 })
+            // The claim changes the loads, so the next move is planned in a later pass.
             {
                 return;
             }
             // Continue with the other services.
-            pending = true;
+            has_pending_move = true;
         }
-        if !pending {
+        if !has_pending_move {
             self.slots.balanced_at = Some(self.env.view.version());
         }
     }
@@ -201,7 +207,7 @@ impl Reconciler<'_> {
         }
         let changed_at = self.env.view.member_state_changed_at();
         self.slots.handovers.retain(|_, (_, at)| *at >= changed_at);
-        let mut before = 0;
+        let mut moves_ahead = 0;
         for id in Vec::from_iter(self.env.view.services().ids()) {
             let Some(occupancy) = self.env.view.occupancy(id) else { continue };
             let desired = &occupancy.desired;
@@ -209,51 +215,55 @@ impl Reconciler<'_> {
             let is_unique = service.groups.is_empty()
                 && service.active().is_some_and(ServiceSpec::has_unique_replicas);
             // Companions have no volume of their own to place: they move with their owner.
-            if desired.request.volume.is_none() && !is_unique || !desired.movable || desired.rolling
-            {
+            let is_stateful = desired.request.volume.is_some() || is_unique;
+            if !is_stateful || !desired.movable || desired.rolling {
                 continue;
             }
             if !occupancy.is_converged() {
                 // The service may be in the middle of a move.
-                before += 1;
+                moves_ahead += 1;
                 continue;
             }
             if self.env.view.exhausted_budget(service).is_some() {
                 continue;
             }
             let mut holders = self.slots.holders(id, occupancy, now);
-            let next = next_pull(self.env.view.cluster(), &desired.request, &holders);
-            let Some((to, pull)) = next else { continue };
+            let next_move = next_pull(self.env.view.cluster(), &desired.request, &holders);
+            let Some((to, pull)) = next_move else { continue };
             if pull.from != self.env.me {
-                before += 1;
+                moves_ahead += 1;
                 continue;
             }
             let slot_id = SlotId { service: id, slot: Slot::Index(pull.slot) };
             let since = match self.slots.next_handover {
-                Some((same, since)) if same == slot_id => since,
+                Some((selected_slot, since)) if selected_slot == slot_id => since,
                 _ => now.at,
             };
             self.slots.next_handover = Some((slot_id, since));
-            let quiet = self.env.settings.rebalance_after;
-            let own = self.tasks.slots().get(&slot_id);
+            let rebalance_after = self.env.settings.rebalance_after;
+            let own_slot = self.tasks.slots().get(&slot_id);
             // The target has declined this move before, for a reason that only it knows. Every attempt means downtime.
-            let started = own.and_then(|own| own.run.as_ref()?.running_since);
-            let earlier = self.slots.handovers.get(&slot_id).zip(started);
-            if earlier.is_some_and(|((target, at), started)| {
-                *target == to && (*at..*at + quiet * MIN_UPTIME_FACTOR).contains(&started)
-            }) {
+            let running_since = own_slot.and_then(|own_slot| own_slot.run.as_ref()?.running_since);
+            let last_handover = self.slots.handovers.get(&slot_id).zip(running_since);
+            let has_come_back = last_handover.is_some_and(|((target, at), started_at)| {
+                *target == to
+                    && (*at..*at + rebalance_after * MIN_UPTIME_FACTOR).contains(&started_at)
+            });
+            if has_come_back {
                 continue;
             }
-            if !own.is_some_and(|own| is_due(own, since, before, quiet, now.at)) {
+            if !own_slot.is_some_and(|own_slot| {
+                is_due(own_slot, since, moves_ahead, rebalance_after, now.at)
+            }) {
                 return true;
             }
             // Check that the released slot would go to the target rather than come back here.
             let mut cluster = self.env.view.cluster_for_planning(id);
             cluster.remove_load(self.env.me, &desired.request);
             holders.remove(&pull.slot);
-            let planned = plan(&cluster, &desired.request, &holders, &[pull.slot]);
+            let placement = plan(&cluster, &desired.request, &holders, &[pull.slot]);
             let first_candidate =
-                planned.choices.get(&pull.slot).and_then(|candidates| candidates.first());
+                placement.choices.get(&pull.slot).and_then(|candidates| candidates.first());
             if first_candidate != Some(&to) {
                 continue;
             }
@@ -261,6 +271,7 @@ impl Reconciler<'_> {
             let Some(spec) = service.active() else { continue };
             let has_images =
                 self.preload_on(Some(to), ServicePass { service: &service, spec, now }, slot_id);
+            // The volume is prepared even without the images, so that both transfers run at the same time.
             if !self.volumes.prepare_move(self.env, self.tasks, slot_id, now) || !has_images {
                 return true;
             }

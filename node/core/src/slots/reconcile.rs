@@ -30,7 +30,7 @@ impl Slots {
     fn forget(&mut self, env: &mut Env, tasks: &mut Tasks, id: ServiceId) {
         self.takeovers.forget_service(id);
         self.rollouts.remove(&id);
-        self.exempt.remove(&id);
+        self.exempt_services.remove(&id);
         self.candidate_since.remove(&id);
         self.preempting_since.retain(|slot_id, _| slot_id.service != id);
         self.blocked_at.retain(|slot_id, _| slot_id.service != id);
@@ -103,22 +103,27 @@ impl Reconciler<'_> {
 
     fn reconcile_global(&mut self, pass: ServicePass) {
         let id = pass.service.id;
-        let own_id = SlotId { service: id, slot: Slot::Node(self.env.me) };
-        for slot_id in self.tasks.slot_ids(id).into_iter().filter(|slot_id| *slot_id != own_id) {
+        let own_slot_id = SlotId { service: id, slot: Slot::Node(self.env.me) };
+        for slot_id in self.tasks.slot_ids(id).into_iter().filter(|slot_id| *slot_id != own_slot_id)
+        {
             self.apply_step(Step::Release("no longer needed".into()), pass, slot_id);
         }
         self.review_completions(pass);
-        if self.tasks.slots().contains_key(&own_id) {
+        if self.tasks.slots().contains_key(&own_slot_id) {
             let refusal = misplaced(
                 self.env.view.cluster(),
                 &self.env.view.request(id, pass.spec),
                 self.env.me,
             );
             if !self.outlasts_drain(pass, refusal.as_ref()) {
-                self.decide_own(pass, own_id, |cx, own| release_misplaced_global(cx, own, refusal));
+                self.decide_own_slot(pass, own_slot_id, |cx, own_slot| {
+                    release_misplaced_global(cx, own_slot, refusal)
+                });
             }
-        } else if !pass.service.finished.contains(own_id.slot) && pass.service.body.hold.is_none() {
-            self.decide(pass, own_id, |_, cx| take_global(cx));
+        } else if !pass.service.finished.contains(own_slot_id.slot)
+            && pass.service.body.hold.is_none()
+        {
+            self.decide(pass, own_slot_id, |_, cx| take_global(cx));
         }
     }
 
@@ -129,17 +134,17 @@ impl Reconciler<'_> {
             // It is waiting for its turn in a scale-down.
             return;
         }
-        self.decide_own(pass, slot_id, reopen);
-        let awaits_claims = self.tasks.slots().get(&slot_id).and_then(|own| own.await_claims_until);
-        if let Some(until) = awaits_claims.filter(|until| *until > pass.now.at) {
+        self.decide_own_slot(pass, slot_id, reopen);
+        let await_claims_until =
+            self.tasks.slots().get(&slot_id).and_then(|own_slot| own_slot.await_claims_until);
+        if let Some(until) = await_claims_until.filter(|until| *until > pass.now.at) {
             self.env.agenda.at(slot_id.service, until);
         }
-        let next = self.tasks.slots().get(&slot_id).and_then(|own| own.next.as_ref());
-        if pass.spec.controller.is_some()
-            && next.is_some_and(|next| {
-                next.is_ready() && next.task_spec.template == pass.spec.template
-            })
-        {
+        let successor =
+            self.tasks.slots().get(&slot_id).and_then(|own_slot| own_slot.next.as_ref());
+        let has_ready_successor = successor
+            .is_some_and(|run| run.is_ready() && run.task_spec.template == pass.spec.template);
+        if pass.spec.controller.is_some() && has_ready_successor {
             self.tasks.complete_start_first(slot_id, self.env.view.services(), pass.now);
             self.env.agenda.at(slot_id.service, pass.now.at + RECHECK_DELAY);
         }
@@ -147,10 +152,10 @@ impl Reconciler<'_> {
             .tasks
             .run(slot_id)
             .and_then(|run| self.networking.address_conflict(&self.env.view, &run.addresses));
-        self.decide_own(pass, slot_id, |cx, own| match &own.run {
-            _ if own.outcome.is_some() => Vec::new(),
-            Some(run) => replace(cx, own, run, conflict),
-            None => attempt(cx, own),
+        self.decide_own_slot(pass, slot_id, |cx, own_slot| match &own_slot.run {
+            _ if own_slot.outcome.is_some() => Vec::new(),
+            Some(run) => replace(cx, own_slot, run, conflict),
+            None => attempt(cx, own_slot),
         });
     }
 }
@@ -183,16 +188,17 @@ pub(super) fn release_all(view: &View, tasks: &mut Tasks, id: ServiceId, now: No
 fn grace(view: &View, id: ServiceId) -> Millis {
     view.services()
         .get(id)
-        .and_then(|s| s.spec.as_ref().ok())
+        .and_then(|service| service.spec.as_ref().ok())
         .map_or(Millis(10_000), |spec| spec.stop_grace)
 }
 
 /// Whether a slot whose container was exited or stopping when this process found it may have been taken over, by a
 /// node that has not reported its claims yet. Apparent orphans are handled likewise in [`Reconciler::take_open_slots`].
 pub(crate) fn may_run_elsewhere(env: &Env, tasks: &Tasks, slot_id: SlotId, now: Now) -> bool {
-    let recovered = tasks.slots().get(&slot_id).is_some_and(|own| own.recovered);
-    let shared = matches!(slot_id.slot, Slot::Index(_));
-    recovered && shared && env.view.members().unheard(env.me, now.at).next().is_some()
+    let is_recovered = tasks.slots().get(&slot_id).is_some_and(|own_slot| own_slot.recovered);
+    // No other node can take the slot of a global service.
+    let can_move = matches!(slot_id.slot, Slot::Index(_));
+    is_recovered && can_move && env.view.members().unheard(env.me, now.at).next().is_some()
 }
 
 /// Whether a node other than this one could take the slot.
@@ -204,6 +210,6 @@ pub(crate) fn others_could_run(env: &Env, slot_id: SlotId, spec: &ServiceSpec) -
         |occupancy| occupancy.desired.request.clone(),
     );
     request.passed_over.insert((index, env.me));
-    let others = plan(env.view.cluster(), &request, &BTreeMap::new(), &[index]);
-    !others.choices.is_empty()
+    let placement = plan(env.view.cluster(), &request, &BTreeMap::new(), &[index]);
+    !placement.choices.is_empty()
 }

@@ -23,36 +23,33 @@ const CAPACITY_RECHECK: Millis = Millis(5_000);
 /// Decides what happens to `run`, the current task of a slot. `conflict` is a conflict of its addresses, if any.
 pub(super) fn replace(
     cx: &SlotContext,
-    own: &OwnSlot,
+    own_slot: &OwnSlot,
     run: &TaskRun,
     conflict: Option<AddressConflict>,
 ) -> Vec<Step> {
-    let delayed = run.stage == Stage::Queued && cx.at < own.not_before;
-    let mut steps = Vec::from_iter(delayed.then_some(Step::RecheckAt(own.not_before)));
+    let is_delayed = run.stage == Stage::Queued && cx.at < own_slot.not_before;
+    let mut steps = Vec::from_iter(is_delayed.then_some(Step::RecheckAt(own_slot.not_before)));
     // A job's task is not restarted because of an address conflict.
     if let Some(conflict) = conflict
-        && own.next.is_none()
+        && own_slot.next.is_none()
         && !cx.spec.mode.is_job()
     {
-        steps.extend(readdress(cx, own, run, conflict));
+        steps.extend(readdress(cx, own_slot, run, conflict));
         return steps;
     }
-    let outdated = |run: &TaskRun| run.task_spec.template != cx.spec.template;
-    if own.next.as_ref().is_some_and(outdated) {
+    let is_outdated = |run: &TaskRun| run.task_spec.template != cx.spec.template;
+    if own_slot.next.as_ref().is_some_and(is_outdated) {
         steps.push(Step::SupersedeNext);
     }
     // A rollback has ended the attempts that have failed beside this task. They must not delay a later update.
-    let has_failed_other = own.last.as_ref().is_some_and(|last| last.template != cx.spec.template);
-    if own.failures > 0
-        && has_failed_other
-        && own.next.is_none()
-        && run.is_ready()
-        && !outdated(run)
-    {
+    let has_failed_other =
+        own_slot.last.as_ref().is_some_and(|last| last.template != cx.spec.template);
+    let is_serving_alone = own_slot.next.is_none() && run.is_ready() && !is_outdated(run);
+    if own_slot.failures > 0 && has_failed_other && is_serving_alone {
         steps.push(Step::Edit(SlotEdit::ForgetFailures(cx.at)));
     }
-    let next = own.next.as_ref().filter(|next| !outdated(next));
-    if outdated(run) && must_stop_for_recreate(cx, next) {
+    let next = own_slot.next.as_ref().filter(|next| !is_outdated(next));
+    if is_outdated(run) && must_stop_for_recreate(cx, next) {
         let reason = "replaced by a newer task";
         steps.extend([Step::StopNext(reason.into()), Step::Stop(reason.into()), Step::Requeue]);
         return steps;
@@ -61,9 +58,9 @@ pub(super) fn replace(
     // serves no traffic, so a paused rollout gains nothing by keeping it.
     let is_waiting =
         run.stage == Stage::Queued && (run.status.error.is_some() || run.awaits_dependencies);
-    let stuck = is_waiting && !(cx.is(IsFallback(run.task_spec.template)) && cx.is(Held));
+    let is_stuck = is_waiting && !(cx.is(IsFallback(run.task_spec.template)) && cx.is(Held));
     // The new task would only wait, so the old one keeps serving. A rollback must work while a dependency is broken.
-    let is_replaceable = outdated(run) && next.is_none() && !run.is_unstarted();
+    let is_replaceable = is_outdated(run) && next.is_none() && !run.is_unstarted();
     if is_replaceable
         && cx.is(UnmetStartOrder)
         && cx.is(Permitted)
@@ -75,12 +72,13 @@ pub(super) fn replace(
     if run.remark.as_deref() == Some(NO_DEPENDENCY) {
         steps.push(Step::Remark(NO_DEPENDENCY, false));
     }
-    if !outdated(run) || !stuck && !cx.is(Permitted) {
+    let should_update = is_outdated(run) && (is_stuck || cx.is(Permitted));
+    if !should_update {
         steps.push(Step::Remark(NO_CAPACITY, false));
     } else if !cx.is(InMinority) && (run.is_unstarted() || !cx.is(Forbidden)) {
         // If no new task may start, the old task is not stopped either.
-        let capacity_steps = next.is_none().then(|| check_capacity(cx, own, run)).flatten();
-        steps.extend(capacity_steps.unwrap_or_else(|| update(cx, own, run, next)));
+        let capacity_steps = next.is_none().then(|| check_capacity(cx, own_slot, run)).flatten();
+        steps.extend(capacity_steps.unwrap_or_else(|| update(cx, own_slot, run, next)));
     }
     steps
 }
@@ -94,14 +92,14 @@ pub(crate) fn can_overlap(spec: &ServiceSpec) -> bool {
 /// no host port conflicts, and the two tasks are not fenced and write no common files, or the service updates start-first anyway.
 fn readdress(
     cx: &SlotContext,
-    own: &OwnSlot,
+    own_slot: &OwnSlot,
     run: &TaskRun,
     conflict: AddressConflict,
 ) -> Vec<Step> {
     let is_exclusive = cx.spec.partition == Partition::Fenced
         || cx.spec.submitted.task_template.has_writable_mounts();
     let may_overlap = can_overlap(cx.spec) && (cx.spec.update.start_first || !is_exclusive);
-    if cx.at < own.not_before {
+    if cx.at < own_slot.not_before {
         Vec::new()
     } else if conflict == AddressConflict::BlockLost
         && may_overlap
@@ -116,28 +114,31 @@ fn readdress(
 
 /// Handles an update whose reservations exceed the remaining capacity. Another node then takes the slot; if none can,
 /// the old task keeps running and reports why. Returns `None` if there is enough capacity.
-fn check_capacity(cx: &SlotContext, own: &OwnSlot, run: &TaskRun) -> Option<Vec<Step>> {
+fn check_capacity(cx: &SlotContext, own_slot: &OwnSlot, run: &TaskRun) -> Option<Vec<Step>> {
     // If the node is already overcommitted, an update that reserves no more than before is not blocked.
-    let before = run.task_spec.task_template.reservation().unwrap_or_default();
-    let now = cx.spec.reservation;
-    let grows = now.cpu_milli > before.cpu_milli || now.memory_bytes > before.memory_bytes;
-    let reservation = if grows { now } else { Resources::default() };
+    let old_reservation = run.task_spec.task_template.reservation().unwrap_or_default();
+    let new_reservation = cx.spec.reservation;
+    let grows = new_reservation.cpu_milli > old_reservation.cpu_milli
+        || new_reservation.memory_bytes > old_reservation.memory_bytes;
+    let reservation = if grows { new_reservation } else { Resources::default() };
     if !cx.is(NoCapacity(reservation)) {
         return None;
     }
-    let started = !run.is_unstarted();
-    if started && !cx.is(NoCapacityAfterStops(reservation)) {
+    let has_started = !run.is_unstarted();
+    // The capacity will be there once the stopping tasks are gone.
+    if has_started && !cx.is(NoCapacityAfterStops(reservation)) {
         return Some(vec![cx.recheck_soon()]);
     }
-    if started && !cx.is(OthersCouldRun) {
+    if has_started && !cx.is(OthersCouldRun) {
         return Some(vec![
             Step::Remark(NO_CAPACITY, true),
             Step::RecheckAt(cx.at + CAPACITY_RECHECK),
         ]);
     }
     let reason = "has insufficient capacity for the updated reservations";
+    // The successor must not run beside this task, so the claim stays until the task has stopped.
     let mut steps = if cx.spec.replication.is_some() || cx.spec.partition == Partition::Fenced {
-        stop_then_release(own, reason)
+        stop_then_release(own_slot, reason)
     } else {
         vec![Step::Release(format!("this node {reason}"))]
     };
@@ -146,15 +147,20 @@ fn check_capacity(cx: &SlotContext, own: &OwnSlot, run: &TaskRun) -> Option<Vec<
 }
 
 /// Rolling update of one slot.
-fn update(cx: &SlotContext, own: &OwnSlot, run: &TaskRun, next: Option<&TaskRun>) -> Vec<Step> {
+fn update(
+    cx: &SlotContext,
+    own_slot: &OwnSlot,
+    run: &TaskRun,
+    next: Option<&TaskRun>,
+) -> Vec<Step> {
     let spec = cx.spec;
     let config = if cx.is(RollingBack) { spec.rollback } else { spec.update };
     let start_first = config.start_first && can_overlap(spec);
     let is_kept = || cx.is(IsFallback(run.task_spec.template)) && cx.is(Held);
     // Stop-first waits until the new task is prepared. A task that never started is replaced immediately.
-    if run.is_unstarted() && !is_kept()
-        || !start_first && next.is_some_and(|next| next.stage == Stage::Prepared)
-    {
+    let is_successor_prepared =
+        !start_first && next.is_some_and(|next| next.stage == Stage::Prepared);
+    if run.is_unstarted() && !is_kept() || is_successor_prepared {
         return vec![
             Step::Stop("replaced by a newer task".into()),
             Step::Edit(SlotEdit::Failures(0)),
@@ -167,9 +173,11 @@ fn update(cx: &SlotContext, own: &OwnSlot, run: &TaskRun, next: Option<&TaskRun>
         return Vec::from_iter(start_first.then_some(Step::Edit(SlotEdit::QueueNext)));
     }
     // Failures of the old template neither delay the first attempt of the new one nor count against it.
-    let first = own.last.as_ref().is_none_or(|last| last.template != spec.template);
-    let mut steps = Vec::from_iter(first.then_some(Step::Edit(SlotEdit::ForgetFailures(cx.at))));
-    if (first || cx.at >= own.not_before) && (start_first || !cx.is(EngineUnavailable)) {
+    let is_first_attempt = own_slot.last.as_ref().is_none_or(|last| last.template != spec.template);
+    let mut steps =
+        Vec::from_iter(is_first_attempt.then_some(Step::Edit(SlotEdit::ForgetFailures(cx.at))));
+    let is_due = is_first_attempt || cx.at >= own_slot.not_before;
+    if is_due && (start_first || !cx.is(EngineUnavailable)) {
         steps.push(Step::AttemptNext);
         if !start_first {
             steps.push(Step::Prepare);

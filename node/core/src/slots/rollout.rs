@@ -46,25 +46,25 @@ pub(crate) enum RolloutAction {
     RollBack(String),
 }
 
-/// Decides the next step of a rollout. `best` has the best claim on each desired slot that is claimed. `ended` returns
-/// the latest failed task of this rollout in a slot, as reported by the slot's owner. `vacant` are the unclaimed slots that
-/// count as unavailable.
+/// Decides the next step of a rollout. `best_claims` has the best claim on each desired slot that is claimed.
+/// `latest_failure` returns the latest failed task of this rollout in a slot, as reported by the slot's owner.
+/// `vacant_slots` are the unclaimed slots that count as unavailable.
 pub(crate) fn next_action(
     spec: &ServiceSpec,
     rollout: Option<&Rollout>,
-    best: &BTreeMap<Slot, (NodeId, &Claim)>,
-    vacant: &BTreeSet<Slot>,
-    ended: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
+    best_claims: &BTreeMap<Slot, (NodeId, &Claim)>,
+    vacant_slots: &BTreeSet<Slot>,
+    latest_failure: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
     timer: &mut RolloutTimer,
     now: Now,
 ) -> RolloutAction {
-    let outdated: Vec<Slot> = best
+    let outdated_slots: Vec<Slot> = best_claims
         .iter()
         .filter(|(_, (_, claim))| claim.task.template != spec.template)
         .map(|(slot, _)| *slot)
         .collect();
-    let Some(rollout) = rollout.filter(|r| r.template == spec.template.0) else {
-        if outdated.is_empty() {
+    let Some(rollout) = rollout.filter(|rollout| rollout.template == spec.template.0) else {
+        if outdated_slots.is_empty() {
             return RolloutAction::Wait(None);
         }
         // The winning spec was written without its own rollout, most likely by a concurrent edit.
@@ -72,68 +72,76 @@ pub(crate) fn next_action(
         // A replica that runs the template shows that it was promoted, and that a later update has cleared that record.
         let has_run =
             |claim: &Claim| claim.task.template == spec.template && claim.task.has_started();
-        let is_promoted = spec.canary().is_some() && best.values().any(|(_, claim)| has_run(claim));
+        let is_promoted =
+            spec.canary().is_some() && best_claims.values().any(|(_, claim)| has_run(claim));
         return RolloutAction::Write(Rollout {
             is_promoted,
             ..Rollout::begin(spec.template, false, UPDATING, now.wall)
         });
     };
-    let awaits_deletions =
-        spec.strategy() == Strategy::OnDelete && !(outdated.is_empty() && vacant.is_empty());
+    let awaits_deletions = spec.strategy() == Strategy::OnDelete
+        && !(outdated_slots.is_empty() && vacant_slots.is_empty());
     if !rollout.state.is_running() || awaits_deletions {
         return RolloutAction::Wait(None);
     }
     let config = if rollout.state.is_rollback() { spec.rollback } else { spec.update };
     let is_new = |claim: &Claim| claim.task.template == spec.template;
-    let waits = config.action == FailureAction::Wait;
-    let mut failed = BTreeMap::new();
-    if !waits {
-        let tasks = best.iter().map(|(slot, (_, claim))| (*slot, &claim.task));
-        let broken = tasks.filter(|(slot, task)| {
+    let waits_on_failure = config.action == FailureAction::Wait;
+    let mut failed_tasks = BTreeMap::new();
+    if !waits_on_failure {
+        let tasks = best_claims.iter().map(|(slot, (_, claim))| (*slot, &claim.task));
+        let broken_tasks = tasks.filter(|(slot, task)| {
             rollout.has_created(task)
                 && is_broken(task, spec, config.monitor)
                 && rollout.permitted.contains(slot)
         });
-        failed.extend(broken.map(|(slot, task)| (slot, task.clone())));
-        failed.extend(failed_slots(rollout, best, ended));
+        failed_tasks.extend(broken_tasks.map(|(slot, task)| (slot, task.clone())));
+        failed_tasks.extend(failed_slots(rollout, best_claims, latest_failure));
     }
-    if let Some(step) = on_failures(rollout, config, best.len(), &failed) {
-        return step;
+    if let Some(action) = on_failures(rollout, config, best_claims.len(), &failed_tasks) {
+        return action;
     }
-    let sleeps = spec.scale.is_some_and(|scale| scale.scales_to_zero);
-    let is_untested =
-        outdated.is_empty() && !rollout.permitted.iter().any(|slot| best.contains_key(slot));
-    if sleeps && is_untested && !rollout.state.is_rollback() {
+    let scales_to_zero = spec.scale.is_some_and(|scale| scale.scales_to_zero);
+    let is_untested = outdated_slots.is_empty()
+        && !rollout.permitted.iter().any(|slot| best_claims.contains_key(slot));
+    if scales_to_zero && is_untested && !rollout.state.is_rollback() {
         timer.idle_since = None;
-        return await_first_replica(rollout, best.keys().next().copied());
+        return await_first_replica(rollout, best_claims.keys().next().copied());
     }
     // Do not wait for a slot whose failure is tolerated: it may never become ready.
-    let updating: Vec<Slot> = rollout
+    let updating_slots: Vec<Slot> = rollout
         .permitted
         .iter()
-        .filter(|slot| match best.get(slot) {
+        .filter(|slot| match best_claims.get(slot) {
             Some((_, claim)) => !(is_new(claim) && is_available(claim, spec, now.wall)),
-            None => vacant.contains(slot),
+            None => vacant_slots.contains(slot),
         })
-        .filter(|slot| !failed.contains_key(slot))
+        .filter(|slot| !failed_tasks.contains_key(slot))
         .copied()
         .collect();
-    if updating.is_empty() {
+    if updating_slots.is_empty() {
         timer.idle_since.get_or_insert(now.at);
     } else {
         timer.idle_since = None;
     }
     let idle_since = timer.idle_since;
-    let mut waiting: Vec<Slot> =
-        outdated.into_iter().filter(|slot| !rollout.permitted.contains(slot)).collect();
-    if waits {
-        waiting.reverse();
+    let mut waiting_slots: Vec<Slot> =
+        outdated_slots.into_iter().filter(|slot| !rollout.permitted.contains(slot)).collect();
+    // As in Kubernetes, the highest slot is updated first.
+    if waits_on_failure {
+        waiting_slots.reverse();
     }
-    if waiting.is_empty() {
-        return finish(rollout, config, updating.is_empty().then_some(idle_since).flatten(), now);
+    if waiting_slots.is_empty() {
+        return finish(
+            rollout,
+            config,
+            updating_slots.is_empty().then_some(idle_since).flatten(),
+            now,
+        );
     }
-    let started = !rollout.permitted.is_empty();
-    if started && config.delay > Millis::ZERO {
+    let has_started = !rollout.permitted.is_empty();
+    // The delay separates two batches, so it does not precede the first.
+    if has_started && config.delay > Millis::ZERO {
         match idle_since {
             None => return RolloutAction::Wait(None),
             Some(since) if now.at < since + config.delay => {
@@ -143,50 +151,59 @@ pub(crate) fn next_action(
         }
     }
     let parallelism = usize::try_from(config.parallelism).unwrap_or(usize::MAX);
-    let available =
-        if parallelism == 0 { usize::MAX } else { parallelism.saturating_sub(updating.len()) };
+    // As in Swarm, a parallelism of 0 updates all slots at once.
+    let free_count = if parallelism == 0 {
+        usize::MAX
+    } else {
+        parallelism.saturating_sub(updating_slots.len())
+    };
+    // A Kubernetes workload also counts the replicas that are unavailable for other reasons than the update.
     if spec.controller.is_some() && !config.start_first && parallelism > 0 {
         let unavailable =
-            best.iter().filter(|(_, (_, claim))| !is_available(claim, spec, now.wall));
-        let unavailable = unavailable.map(|(slot, _)| slot).chain(vacant).chain(&updating);
-        waiting = limit_unavailability(waiting, &unavailable.copied().collect(), parallelism);
+            best_claims.iter().filter(|(_, (_, claim))| !is_available(claim, spec, now.wall));
+        let unavailable =
+            unavailable.map(|(slot, _)| slot).chain(vacant_slots).chain(&updating_slots);
+        waiting_slots =
+            limit_unavailability(waiting_slots, &unavailable.copied().collect(), parallelism);
     }
-    if available == 0 || waiting.is_empty() {
+    if free_count == 0 || waiting_slots.is_empty() {
         return RolloutAction::Wait(None);
     }
-    let mut next = rollout.clone();
-    next.permitted.extend(waiting.into_iter().take(available));
+    let mut next_rollout = rollout.clone();
+    next_rollout.permitted.extend(waiting_slots.into_iter().take(free_count));
     timer.idle_since = None;
-    RolloutAction::Write(next)
+    RolloutAction::Write(next_rollout)
 }
 
 /// Returns the waiting slots that can be stopped without exceeding the limit. Those that are unavailable already come first,
 /// because the update may be their fix, and the lowest of them first, because the others may wait for it.
 fn limit_unavailability(
-    waiting: Vec<Slot>,
+    waiting_slots: Vec<Slot>,
     unavailable: &BTreeSet<Slot>,
     limit: usize,
 ) -> Vec<Slot> {
-    let (mut down, up): (Vec<Slot>, Vec<Slot>) =
-        waiting.into_iter().partition(|slot| unavailable.contains(slot));
-    down.sort_unstable();
-    down.extend(up.into_iter().take(limit.saturating_sub(unavailable.len())));
-    down
+    let (mut stoppable_slots, available_slots): (Vec<Slot>, Vec<Slot>) =
+        waiting_slots.into_iter().partition(|slot| unavailable.contains(slot));
+    stoppable_slots.sort_unstable();
+    stoppable_slots
+        .extend(available_slots.into_iter().take(limit.saturating_sub(unavailable.len())));
+    stoppable_slots
 }
 
 /// An update wakes a sleeping service. Its first replica replaces no task, but is monitored as if it did.
-fn await_first_replica(rollout: &Rollout, claimed: Option<Slot>) -> RolloutAction {
-    let slot = claimed.unwrap_or(Slot::Index(1));
+fn await_first_replica(rollout: &Rollout, claimed_slot: Option<Slot>) -> RolloutAction {
+    let slot = claimed_slot.unwrap_or(Slot::Index(1));
     if rollout.permitted.contains(&slot) {
         return RolloutAction::Wait(None);
     }
-    let mut next = rollout.clone();
-    next.permitted.push(slot);
-    RolloutAction::Write(next)
+    let mut next_rollout = rollout.clone();
+    next_rollout.permitted.push(slot);
+    RolloutAction::Write(next_rollout)
 }
 
 /// Whether a task shows that its version is broken, although its exit code or its state is not that of a failure.
 pub(super) fn is_broken(task: &TaskStatus, spec: &ServiceSpec, monitor: Millis) -> bool {
+    // A task whose restart delay exceeds the monitoring period is meant to exit, like a periodic job.
     let is_periodic = spec.restart.delay.is_some_and(|delay| delay > monitor);
     let must_keep_running = spec.restart.condition == RestartCondition::Any && !is_periodic;
     match task.state {
@@ -199,18 +216,18 @@ pub(super) fn is_broken(task: &TaskStatus, spec: &ServiceSpec, monitor: Millis) 
 /// refer to the old template, and while an old task is ready the claim describes that task.
 fn failed_slots(
     rollout: &Rollout,
-    best: &BTreeMap<Slot, (NodeId, &Claim)>,
-    ended: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
+    best_claims: &BTreeMap<Slot, (NodeId, &Claim)>,
+    latest_failure: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
 ) -> BTreeMap<Slot, TaskStatus> {
     rollout
         .permitted
         .iter()
-        .filter_map(|slot| best.get(slot).map(|(node, claim)| (slot, node, claim)))
+        .filter_map(|slot| best_claims.get(slot).map(|(node, claim)| (slot, node, claim)))
         .filter(|(_, _, claim)| claim.failures > 0)
         .filter_map(|(slot, node, claim)| {
-            let reported = (rollout.has_created(&claim.task) && claim.task.error.is_some())
+            let claimed_failure = (rollout.has_created(&claim.task) && claim.task.error.is_some())
                 .then(|| claim.task.clone());
-            reported.or_else(|| ended(*slot, *node)).map(|task| (*slot, task))
+            claimed_failure.or_else(|| latest_failure(*slot, *node)).map(|task| (*slot, task))
         })
         .collect()
 }
@@ -219,34 +236,36 @@ fn failed_slots(
 fn on_failures(
     rollout: &Rollout,
     config: UpdateConfig,
-    slots: usize,
-    failed: &BTreeMap<Slot, TaskStatus>,
+    slot_count: usize,
+    failed_tasks: &BTreeMap<Slot, TaskStatus>,
 ) -> Option<RolloutAction> {
-    let first = rollout.permitted.iter().find_map(|slot| failed.get(slot))?;
-    let total = slots.max(1) as u64;
-    if failed.len() as u64 * 1000 <= config.max_failures_per_mille * total {
+    let first_failure = rollout.permitted.iter().find_map(|slot| failed_tasks.get(slot))?;
+    let total = slot_count.max(1) as u64;
+    let is_tolerated = failed_tasks.len() as u64 * 1000 <= config.max_failures_per_mille * total;
+    if is_tolerated {
         return None;
     }
     let is_rollback = rollout.state.is_rollback();
-    let reason = first.error.as_deref().unwrap_or("it exited");
+    let reason = first_failure.error.as_deref().unwrap_or("it exited");
     let text = format!(
         "{} paused due to failure or early termination of task {}: {reason}",
         if is_rollback { "rollback" } else { "update" },
-        first.id,
+        first_failure.id,
     );
     match config.action {
         FailureAction::Continue | FailureAction::Wait => None,
         FailureAction::Rollback if !is_rollback => Some(RolloutAction::RollBack(format!(
             " due to failure or early termination of task {}: {reason}",
-            first.id
+            first_failure.id
         ))),
+        // A rollback that fails is paused, because there is no earlier version to return to.
         FailureAction::Pause | FailureAction::Rollback => {
-            let mut paused = rollout.clone();
-            paused.state =
+            let mut paused_rollout = rollout.clone();
+            paused_rollout.state =
                 if is_rollback { RolloutState::RollbackPaused } else { RolloutState::Paused };
-            paused.message = text;
-            paused.completed_ms = None;
-            Some(RolloutAction::Write(paused))
+            paused_rollout.message = text;
+            paused_rollout.completed_ms = None;
+            Some(RolloutAction::Write(paused_rollout))
         }
     }
 }
@@ -255,21 +274,23 @@ fn on_failures(
 fn finish(
     rollout: &Rollout,
     config: UpdateConfig,
-    idle: Option<Instant>,
+    idle_since: Option<Instant>,
     now: Now,
 ) -> RolloutAction {
-    let Some(since) = idle else { return RolloutAction::Wait(None) };
+    let Some(since) = idle_since else { return RolloutAction::Wait(None) };
+    // If no slot was replaced, there is nothing to monitor.
     let done_at = since + if rollout.permitted.is_empty() { Millis::ZERO } else { config.monitor };
     if now.at < done_at {
         return RolloutAction::Wait(Some(done_at));
     }
-    let mut done = rollout.clone();
+    let mut completed_rollout = rollout.clone();
     let is_rollback = rollout.state.is_rollback();
-    done.state =
+    completed_rollout.state =
         if is_rollback { RolloutState::RollbackCompleted } else { RolloutState::Completed };
-    done.message = if is_rollback { "rollback completed" } else { "update completed" }.to_owned();
-    done.completed_ms = Some(now.wall.0);
-    RolloutAction::Write(done)
+    completed_rollout.message =
+        if is_rollback { "rollback completed" } else { "update completed" }.to_owned();
+    completed_rollout.completed_ms = Some(now.wall.0);
+    RolloutAction::Write(completed_rollout)
 }
 
 impl Reconciler<'_> {
@@ -282,8 +303,9 @@ impl Reconciler<'_> {
     ) -> Option<String> {
         // Choosing the coordinator iterates over all members, so first check that there is something to decide.
         let occupancy = self.env.view.occupancy(service.id)?;
-        let current = service.rollout.as_ref().filter(|r| r.template == spec.template.0);
-        if !current.map_or(occupancy.has_outdated(), Rollout::is_running) {
+        let current_rollout =
+            service.rollout.as_ref().filter(|rollout| rollout.template == spec.template.0);
+        if !current_rollout.map_or(occupancy.has_outdated(), Rollout::is_running) {
             return None;
         }
         if self.env.view.members().coordinator(service.id, None) != Some(self.env.me)
@@ -293,10 +315,11 @@ impl Reconciler<'_> {
         }
         let mut timer = self.slots.rollouts.remove(&service.id).unwrap_or_default();
         let pass = ServicePass { service, spec, now };
-        let held = current.and_then(|rollout| self.review_gates(pass, rollout, &mut timer.gates));
-        let step = held.unwrap_or_else(|| self.advance_rollout(pass, &mut timer));
+        let gate_action =
+            current_rollout.and_then(|rollout| self.review_gates(pass, rollout, &mut timer.gates));
+        let action = gate_action.unwrap_or_else(|| self.advance_rollout(pass, &mut timer));
         self.slots.rollouts.insert(service.id, timer);
-        match step {
+        match action {
             // No event marks the moment at which a replica becomes available.
             RolloutAction::Wait(None) if spec.min_ready() > Millis::ZERO => {
                 self.env.agenda.at(service.id, now.at + RECHECK_DELAY * 5)
@@ -328,7 +351,7 @@ impl Reconciler<'_> {
             .occupancy(service.id)
             .into_iter()
             .flat_map(|occupancy| occupancy.best_holders());
-        let best: BTreeMap<Slot, (NodeId, &Claim)> = holders
+        let best_claims: BTreeMap<Slot, (NodeId, &Claim)> = holders
             .filter_map(|(slot, node)| {
                 let holders = self.env.view.claims().on(SlotId { service: service.id, slot });
                 let (_, claim) = holders.iter().find(|(holder, _)| *holder == node)?;
@@ -336,10 +359,18 @@ impl Reconciler<'_> {
             })
             .collect();
         let rollout = service.rollout.as_ref();
-        let ended = |slot, node| {
+        let latest_failure = |slot, node| {
             latest_failed_task(self.env, self.tasks, rollout?, service.id, slot, node).cloned()
         };
-        next_action(spec, rollout, &best, &self.vacant_slots(pass), ended, timer, now)
+        next_action(
+            spec,
+            rollout,
+            &best_claims,
+            &self.vacant_slots(pass),
+            latest_failure,
+            timer,
+            now,
+        )
     }
 
     /// The slots of a Kubernetes workload that have no host. If a broken replica stopped counting when its host failed, the
@@ -350,11 +381,11 @@ impl Reconciler<'_> {
             return BTreeSet::new();
         };
         if !spec.mode.is_global() {
-            let unclaimed = occupancy.open().filter(|open| open.replaces.is_none());
-            return unclaimed.map(|open| Slot::Index(open.index)).collect();
+            let unclaimed_slots = occupancy.open().filter(|open_slot| open_slot.replaces.is_none());
+            return unclaimed_slots.map(|open_slot| Slot::Index(open_slot.index)).collect();
         }
         let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
-        let lost = claims.filter(|(node, claim)| {
+        let lost_claims = claims.filter(|(node, claim)| {
             let is_unfinished = match claim.task.template == spec.template {
                 true => !is_available(claim, spec, now.wall),
                 // It returns with its old template, which a completed rollout would drop.
@@ -362,7 +393,7 @@ impl Reconciler<'_> {
             };
             view.members().state(*node) == Some(MemberState::Down) && is_unfinished
         });
-        lost.map(|(_, claim)| claim.slot).collect()
+        lost_claims.map(|(_, claim)| claim.slot).collect()
     }
 }
 
@@ -375,13 +406,14 @@ fn latest_failed_task<'a>(
     slot: Slot,
     node: NodeId,
 ) -> Option<&'a TaskStatus> {
-    let reported = if node == env.me {
+    let history = if node == env.me {
         tasks.history().get(&service)
     } else {
         env.view.histories().get(&(service, node))
     };
-    let failed = |t: &TaskStatus| matches!(t.state, TaskState::Failed | TaskState::Rejected);
-    reported?.iter().find(|t| t.slot == slot && failed(t) && rollout.has_created(t))
+    let has_failed =
+        |task: &TaskStatus| matches!(task.state, TaskState::Failed | TaskState::Rejected);
+    history?.iter().find(|task| task.slot == slot && has_failed(task) && rollout.has_created(task))
 }
 
 #[cfg(test)]

@@ -33,7 +33,9 @@ impl Reconciler<'_> {
                 continue;
             }
             let is_ordered = spec.is_stateful_set() && spec.is_ordered();
-            if is_ordered || spec.has_unique_replicas() && spec.replication.is_none() {
+            let must_stop_first =
+                is_ordered || spec.has_unique_replicas() && spec.replication.is_none();
+            if must_stop_first {
                 self.tasks.stop_next(slot_id, now, REASON, spec.stop_grace);
                 if is_ordered
                     && self.is_sole_instance(pass, slot_id)
@@ -43,7 +45,13 @@ impl Reconciler<'_> {
                     continue;
                 }
                 self.tasks.stop(slot_id, now, REASON, spec.stop_grace);
-                if self.tasks.slots().get(&slot_id).is_some_and(|own| own.waits_for.is_some()) {
+                // The claim stays until the containers are gone, so that a scale-up does not start the slot twice.
+                if self
+                    .tasks
+                    .slots()
+                    .get(&slot_id)
+                    .is_some_and(|own_slot| own_slot.waits_for.is_some())
+                {
                     continue;
                 }
             }
@@ -63,7 +71,9 @@ impl Reconciler<'_> {
     }
 
     fn awaits_turn_to_stop(&self, pass: ServicePass, slot_id: SlotId) -> bool {
-        let (view, at) = (&self.env.view, pass.now.at);
+        let view = &self.env.view;
+        let at = pass.now.at;
+        // Until all members have reported their claims, a higher slot may be running without this node knowing.
         if self.peers.in_initial_sync() || view.members().unheard(self.env.me, at).next().is_some()
         {
             return true;
@@ -74,8 +84,9 @@ impl Reconciler<'_> {
                 state => state.holds_claims(),
             })
         };
-        let higher = view.claims().slots(slot_id.service).filter(|(slot, _)| *slot > slot_id.slot);
-        let mut claims = higher.flat_map(|(_, holders)| holders);
+        let higher_slots =
+            view.claims().slots(slot_id.service).filter(|(slot, _)| *slot > slot_id.slot);
+        let mut claims = higher_slots.flat_map(|(_, holders)| holders);
         if claims.any(|(node, claim)| !claim.is_lingering() && may_run(*node)) {
             return true;
         }

@@ -36,17 +36,19 @@ impl Slots {
 
 impl Reconciler<'_> {
     pub(crate) fn advance_schedules(&mut self, now: Now) {
-        let (view, due) = (&self.env.view, &mut self.slots.schedules_due);
-        let scheduled = &view.services().index().scheduled;
-        if scheduled.is_empty() || view.is_shared() || view.own_pool().is_some() {
+        let view = &self.env.view;
+        let due = &mut self.slots.schedules_due;
+        let scheduled_jobs = &view.services().index().scheduled;
+        if scheduled_jobs.is_empty() || view.is_shared() || view.own_pool().is_some() {
             *due = None;
             return;
         }
         if due.is_some_and(|due| now.at < due) {
             return;
         }
-        let ids: Vec<ServiceId> = scheduled.iter().copied().collect();
-        let (wall, mut sleep) = (self.peers.schedule_time(self.env, now), MAX_SLEEP);
+        let ids: Vec<ServiceId> = scheduled_jobs.iter().copied().collect();
+        let wall = self.peers.schedule_time(self.env, now);
+        let mut sleep = MAX_SLEEP;
         for id in ids {
             let Some(service) = self.env.view.services().snapshot(id) else { continue };
             let Some(state) = service.active().and(service.schedule()) else { continue };
@@ -56,7 +58,8 @@ impl Reconciler<'_> {
             let rules = service.active().and_then(ServiceSpec::cron_rules);
             let is_postponed =
                 rules.is_some_and(|rules| state.postponed_tick(rules, wall).is_some());
-            if state.is_due(wall) || is_postponed && !self.has_active_run(&service) {
+            let is_tick_due = state.is_due(wall) || is_postponed && !self.has_active_run(&service);
+            if is_tick_due {
                 self.record_tick(&service, state, wall, now);
                 sleep = sleep.min(RETRY);
             } else {
@@ -69,6 +72,7 @@ impl Reconciler<'_> {
     fn record_tick(&mut self, service: &Service, state: &ScheduleState, wall: Wall, now: Now) {
         let Some(spec) = service.active() else { return };
         let key = TickRecord::key(service.id);
+        // A tick record that is still waiting for the disk would otherwise be written twice.
         if self.env.view.members().coordinator(service.id, None) != Some(self.env.me)
             || self.store.has_pending(key.kind, &(key.id..=key.id))
         {

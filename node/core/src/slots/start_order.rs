@@ -32,14 +32,15 @@ const RESTART_WAIT: Millis = Millis(60_000);
 /// Returns the reason to wait, if a dependency of the service is not available.
 pub(crate) fn unmet_dependency(view: &View, service: &Service) -> Option<String> {
     let service = service.origin.and_then(|(id, _)| view.services().get(id)).unwrap_or(service);
-    let (spec, dependencies) = (service.active()?, Dependencies::of(view.services()));
+    let spec = service.active()?;
+    let dependencies = Dependencies::of(view.services());
     let is_rolled_back =
         service.rollout.as_ref().is_some_and(|rollout| rollout.state.is_rollback());
     spec.after.iter().find_map(|name| {
-        let found = dependencies
+        let resolved_service = dependencies
             .resolve(spec, name)
             .and_then(|dependency| view.services().named(&dependency.name));
-        let Some(dependency) = found else {
+        let Some(dependency) = resolved_service else {
             let scope = match (spec.submitted.pool(), &service.namespace) {
                 (Some(_), _) => " in this pool",
                 (None, Some(_)) => " in this namespace",
@@ -53,20 +54,22 @@ pub(crate) fn unmet_dependency(view: &View, service: &Service) -> Option<String>
         }
         let problem = unavailability(view, dependency)?;
         let reason = format!("waiting for service {}, which {problem}", dependency.name());
+        // Services in a cycle would wait for each other for ever.
         dependencies.ignored_cycle(service, name).is_none().then_some(reason)
     })
 }
 
 /// A job is available when it has completed, and any other service when a replica is ready or has completed.
 fn unavailability(view: &View, service: &Service) -> Option<&'static str> {
-    let (spec, ended) = (service.active()?, service.ended());
+    let spec = service.active()?;
+    let ended = service.ended();
     let has_completions = ended.done.slots().next().is_some();
     if service.job.is_none() {
         let slots = view.claims().slots(service.id).filter(|(slot, _)| is_desired(spec, *slot));
         let is_ready = slots.flat_map(|(_, holders)| holders).any(|(node, claim)| {
-            let serves = claim.phase == Phase::Ready
+            let is_serving = claim.phase == Phase::Ready
                 || claim.task.state == TaskState::Complete && claim.phase == Phase::Complete;
-            serves && view.members().holds_claims(*node)
+            is_serving && view.members().holds_claims(*node)
         });
         return (!is_ready && !has_completions).then_some("has no ready replica");
     }
@@ -87,7 +90,7 @@ pub(super) fn is_blocked(view: &View, service: &Service) -> bool {
 }
 
 fn is_making_room(tasks: &Tasks) -> bool {
-    !tasks.stopping().is_empty() || tasks.slots().values().any(|own| own.handing_over)
+    !tasks.stopping().is_empty() || tasks.slots().values().any(|own_slot| own_slot.handing_over)
 }
 
 /// The lowest slot that is not available, if the service starts in order.
@@ -122,40 +125,46 @@ impl Reconciler<'_> {
     /// Whether any node is known to have started a task of this template.
     pub(super) fn has_started(&self, id: ServiceId, template: TemplateId) -> bool {
         let view = &self.env.view;
-        let claimed = view.claims().slots(id).flat_map(|(_, holders)| holders);
+        let claims = view.claims().slots(id).flat_map(|(_, holders)| holders);
         let histories = view.histories_of(id);
-        let ended = histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id));
+        let ended_tasks = histories.map(|(_, tasks)| tasks).chain(self.tasks.history().get(&id));
         let is_started = |task: &TaskStatus| task.template == template && task.has_started();
-        claimed.map(|(_, claim)| &claim.task).chain(ended.flatten()).any(is_started)
+        claims.map(|(_, claim)| &claim.task).chain(ended_tasks.flatten()).any(is_started)
     }
 
     /// Lets the service's waiting tasks start, or tells them why they cannot.
     pub(super) fn apply_start_order(&mut self, pass: ServicePass) {
-        let (id, now) = (pass.service.id, pass.now);
-        let mut waiting = self.tasks.slot_ids(id);
-        waiting
+        let id = pass.service.id;
+        let now = pass.now;
+        let mut waiting_slots = self.tasks.slot_ids(id);
+        waiting_slots
             .retain(|slot_id| self.tasks.run(*slot_id).is_some_and(|run| run.awaits_dependencies));
-        if waiting.is_empty() {
+        if waiting_slots.is_empty() {
             return;
         }
         let dependency = unmet_dependency(&self.env.view, pass.service);
-        let unready = first_unready_slot(&self.env.view, pass);
+        let first_unready = first_unready_slot(&self.env.view, pass);
         let old_pod = self.remaining_old_pod(pass);
-        let mut has_started = BTreeMap::new();
-        for slot_id in waiting {
-            let Some(own) = self.tasks.slots().get(&slot_id) else { continue };
-            let Some(run) = &own.run else { continue };
-            let (task, template) = (run.id(), run.task_spec.template);
+        let mut started_templates = BTreeMap::new();
+        for slot_id in waiting_slots {
+            let Some(own_slot) = self.tasks.slots().get(&slot_id) else { continue };
+            let Some(run) = &own_slot.run else { continue };
+            let task = run.id();
+            let template = run.task_spec.template;
             let is_overdue = now.at >= run.since + RESTART_WAIT;
             let mut dependency = dependency.clone();
+            // A template that has run before waits only for a while, so that a broken dependency cannot block failover.
             if dependency.is_some()
                 && is_overdue
-                && *has_started.entry(template).or_insert_with(|| self.has_started(id, template))
+                && *started_templates
+                    .entry(template)
+                    .or_insert_with(|| self.has_started(id, template))
             {
                 dependency = None;
             }
             let slot_has_started = || self.known_tasks(slot_id).any(|task| task.has_started());
-            let mut predecessor = unready.filter(|index| Slot::Index(*index) < slot_id.slot);
+            let mut predecessor = first_unready.filter(|index| Slot::Index(*index) < slot_id.slot);
+            // Likewise, a broken lower slot must not block the restart of a slot that has run before.
             if predecessor.is_some() && is_overdue && slot_has_started() {
                 predecessor = None;
             }
@@ -185,14 +194,15 @@ impl Reconciler<'_> {
                 self.env.agenda.at(id, now.at + RECHECK_DELAY);
                 continue;
             }
-            let for_room = lacks_room.then(|| "waiting for preempted tasks to stop".to_owned());
-            let Some(reason) = reason.or(for_room) else {
+            let preemption_wait =
+                lacks_room.then(|| "waiting for preempted tasks to stop".to_owned());
+            let Some(reason) = reason.or(preemption_wait) else {
                 self.tasks.edit(slot_id, SlotEdit::EndDependencyWait);
                 self.volumes.repeat_promotion(task);
                 continue;
             };
             // A task shows one reason at a time.
-            if !own.awaits_volume {
+            if !own_slot.awaits_volume {
                 self.tasks.wait_for(slot_id, task, "waiting for another service", &reason, now);
             }
             self.env.agenda.at(id, now.at + RECHECK_DELAY);

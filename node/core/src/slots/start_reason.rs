@@ -20,8 +20,11 @@ pub(super) fn start_reason(
     slot_id: SlotId,
     now: Wall,
 ) -> String {
-    let own = tasks.slots().get(&slot_id);
-    own.and_then(|own| replacement(service, own).or_else(|| takeover(env, service, own, slot_id)))
+    let own_slot = tasks.slots().get(&slot_id);
+    own_slot
+        .and_then(|own_slot| {
+            replacement(service, own_slot).or_else(|| takeover(env, service, own_slot, slot_id))
+        })
         .or_else(|| handover(env, tasks, service, slot_id))
         .unwrap_or_else(|| first_start(env, service, now))
 }
@@ -36,14 +39,14 @@ fn is_predecessor(service: &Service, task: &TaskStatus) -> bool {
 }
 
 /// The slot has had a task on this node.
-fn replacement(service: &Service, own: &OwnSlot) -> Option<String> {
-    let previous = own.run.as_ref().map(|run| &run.status).or(own.last.as_ref());
+fn replacement(service: &Service, own_slot: &OwnSlot) -> Option<String> {
+    let previous = own_slot.run.as_ref().map(|run| &run.status).or(own_slot.last.as_ref());
     let previous = previous.filter(|task| is_predecessor(service, task))?;
     let is_rollback = service.rollout.as_ref().is_some_and(|rollout| rollout.state.is_rollback());
     let reason = match previous.state {
         _ if !is_current(service, previous) && is_rollback => "the service was rolled back",
         _ if !is_current(service, previous) => "the service was updated",
-        _ if own.run.is_some() => "the previous task's address is also used by another node",
+        _ if own_slot.run.is_some() => "the previous task's address is also used by another node",
         TaskState::Failed | TaskState::Rejected => "the previous task failed",
         TaskState::Complete => "the previous task exited",
         _ => "the previous task was stopped",
@@ -52,21 +55,22 @@ fn replacement(service: &Service, own: &OwnSlot) -> Option<String> {
 }
 
 /// Another node still has a claim on the slot.
-fn takeover(env: &Env, service: &Service, own: &OwnSlot, slot_id: SlotId) -> Option<String> {
-    let others = env.view.claims().on(slot_id).iter().filter(|(node, claim)| {
+fn takeover(env: &Env, service: &Service, own_slot: &OwnSlot, slot_id: SlotId) -> Option<String> {
+    let other_claims = env.view.claims().on(slot_id).iter().filter(|(node, claim)| {
         *node != env.me && !claim.is_lingering() && is_predecessor(service, &claim.task)
     });
-    let node =
-        own.replaces.or(others.max_by_key(|(_, claim)| claim.epoch).map(|(node, _)| *node))?;
+    let node = own_slot
+        .replaces
+        .or(other_claims.max_by_key(|(_, claim)| claim.epoch).map(|(node, _)| *node))?;
     let host = env.view.node_name(node);
     Some(match env.view.members().get(node)?.state {
-        _ if own.rebalances => format!("moved from {host} to rebalance the load"),
-        _ if own.is_provisional => format!("failover from {host}, which does not respond"),
+        _ if own_slot.rebalances => format!("moved from {host} to rebalance the load"),
+        _ if own_slot.is_provisional => format!("failover from {host}, which does not respond"),
         MemberState::Down => format!("failover from {host}, which is down"),
         MemberState::Left => format!("failover from {host}, which has left"),
         MemberState::Unstable => format!("moved from {host}, which is unstable"),
         MemberState::Draining => format!("moved from {host}, which is draining"),
-        MemberState::Alive if own.evacuates => {
+        MemberState::Alive if own_slot.evacuates => {
             format!("moved from {host}, which may no longer run it")
         }
         MemberState::Alive => format!("taken over from {host}"),
@@ -75,11 +79,11 @@ fn takeover(env: &Env, service: &Service, own: &OwnSlot, slot_id: SlotId) -> Opt
 
 /// A node has released the slot since the service was last scaled.
 fn handover(env: &Env, tasks: &Tasks, service: &Service, slot_id: SlotId) -> Option<String> {
-    let scaled = scaled_at(env, service);
-    let ended = tasks.ended(&env.view, service.id).filter(|(_, task)| {
-        task.slot == slot_id.slot && task.since > scaled && is_predecessor(service, task)
+    let scale_time = scaled_at(env, service);
+    let ended_tasks = tasks.ended(&env.view, service.id).filter(|(_, task)| {
+        task.slot == slot_id.slot && task.since > scale_time && is_predecessor(service, task)
     });
-    let Some((node, task)) = ended.max_by_key(|(_, task)| task.since) else {
+    let Some((node, task)) = ended_tasks.max_by_key(|(_, task)| task.since) else {
         // The history may arrive after the release.
         let writer = service.group_of(slot_id.slot)?.term()?.writer;
         let has_moved = writer != env.me && service.job.is_none();
@@ -94,13 +98,14 @@ fn handover(env: &Env, tasks: &Tasks, service: &Service, slot_id: SlotId) -> Opt
 }
 
 fn first_start(env: &Env, service: &Service, now: Wall) -> String {
-    let (created, scaled) = (Wall(service.created.ms), scaled_at(env, service));
+    let creation_time = Wall(service.created.ms);
+    let scale_time = scaled_at(env, service);
     match (&service.job, service.active()) {
         (Some(job), _) => format!("run {} of the job", job.iteration),
-        (_, Some(spec)) if scaled > created && now.since(scaled) < RECENT => {
+        (_, Some(spec)) if scale_time > creation_time && now.since(scale_time) < RECENT => {
             format!("the service was scaled to {}", spec.replicas)
         }
-        _ if now.since(created) < RECENT => "the service was created".to_owned(),
+        _ if now.since(creation_time) < RECENT => "the service was created".to_owned(),
         (_, Some(spec)) if spec.mode.is_global() => "this host has become eligible".to_owned(),
         _ => "no host was running this replica".to_owned(),
     }

@@ -60,7 +60,9 @@ pub(super) enum Step {
 
 impl Reconciler<'_> {
     pub(super) fn apply_step(&mut self, step: Step, pass: ServicePass, slot_id: SlotId) {
-        let (service, grace, now) = (pass.service, pass.spec.stop_grace, pass.now);
+        let service = pass.service;
+        let grace = pass.spec.stop_grace;
+        let now = pass.now;
         match step {
             Step::Claim { replaces } => self.claim(slot_id, replaces, now),
             Step::AwaitCompetingClaims => {
@@ -110,15 +112,16 @@ impl Reconciler<'_> {
         let service = self.env.view.services().get(slot_id.service);
         // The last writer term of a replication group may have been another slot's.
         let group = service.and_then(|service| service.group_of(slot_id.slot));
-        let term = group.and_then(|group| group.term()).map_or(0, |term| term.epoch);
-        let seen =
+        let term_epoch = group.and_then(|group| group.term()).map_or(0, |term| term.epoch);
+        let highest_epoch =
             self.env.view.claims().highest(slot_id).0.max(self.tasks.inherited_epoch(slot_id));
-        let epoch =
-            Epoch(if service.is_some_and(|service| !service.volumes_of(slot_id.slot).is_empty()) {
-                self.store.next_term_epoch(self.env, self.peers, seen.max(term), now)
-            } else {
-                self.store.next_epoch(self.env, self.peers, seen, now)
-            });
+        let has_volumes =
+            service.is_some_and(|service| !service.volumes_of(slot_id.slot).is_empty());
+        let epoch = Epoch(if has_volumes {
+            self.store.next_term_epoch(self.env, self.peers, highest_epoch.max(term_epoch), now)
+        } else {
+            self.store.next_epoch(self.env, self.peers, highest_epoch, now)
+        });
         let evacuates =
             replaces.is_some_and(|node| must_release(&self.env.view, slot_id.service, node));
         self.tasks.claim(slot_id, epoch, now.at, replaces);

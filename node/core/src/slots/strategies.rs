@@ -32,13 +32,13 @@ pub(super) fn must_stop_for_recreate(cx: &SlotContext, next: Option<&TaskRun>) -
 }
 
 /// The steps that must precede the next attempt of a slot without a task.
-pub(super) fn prepare_to_recreate(cx: &SlotContext, own: &OwnSlot) -> Option<Vec<Step>> {
+pub(super) fn prepare_to_recreate(cx: &SlotContext, own_slot: &OwnSlot) -> Option<Vec<Step>> {
     if cx.spec.strategy() != Strategy::Recreate {
         return None;
     }
-    let is_gone = own.waits_for.is_none()
-        && own.last.as_ref().is_some_and(|last| is_old_and_live(cx.spec, last));
-    let step = match own.next {
+    let is_gone = own_slot.waits_for.is_none()
+        && own_slot.last.as_ref().is_some_and(|last| is_old_and_live(cx.spec, last));
+    let step = match own_slot.next {
         // A replacement would start without waiting for the other slots.
         Some(_) => Step::StopNext("its predecessor has ended".into()),
         // This host may be unable to start a task that takes its place in the claim.
@@ -73,7 +73,8 @@ fn can_confirm_stops(view: &View, node: NodeId) -> bool {
 impl Reconciler<'_> {
     /// Returns the reason why the new tasks of a service with `Recreate` cannot start yet.
     pub(super) fn remaining_old_pod(&self, pass: ServicePass) -> Option<String> {
-        let (ServicePass { service, spec, .. }, view) = (pass, &self.env.view);
+        let ServicePass { service, spec, .. } = pass;
+        let view = &self.env.view;
         if spec.strategy() != Strategy::Recreate {
             return None;
         }
@@ -82,12 +83,13 @@ impl Reconciler<'_> {
             task.slot_id.service == service.id && task.status.template != spec.template
         });
         let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
-        let claimed = claims.filter(|(_, claim)| is_old_and_live(spec, &claim.task));
+        let old_claims = claims.filter(|(_, claim)| is_old_and_live(spec, &claim.task));
         // A pod whose slot was released has only its address left, which does not tell its template.
         let is_updating = service.is_rolling_out() || !self.has_started(service.id, spec.template);
-        let released = live_endpoints(self.env, service.id)
+        let draining_endpoints = live_endpoints(self.env, service.id)
             .filter(|(_, endpoint)| is_updating && endpoint.phase == EndpointPhase::Draining);
-        let mut hosts = claimed.map(|(node, _)| *node).chain(released.map(|(node, _)| node));
+        let mut hosts =
+            old_claims.map(|(node, _)| *node).chain(draining_endpoints.map(|(node, _)| node));
         let host = if is_here {
             self.env.me
         } else {
@@ -100,20 +102,23 @@ impl Reconciler<'_> {
     /// had that template, so that no pod returns to an older version than it has run.
     pub(super) fn awaits_deletion(&self, pass: ServicePass, slot_id: SlotId) -> bool {
         let Some(fallback) = pass.service.fallback.as_deref() else { return false };
-        let own = self.tasks.slots().get(&slot_id);
-        if own.is_some_and(|own| own.deletion.is_some())
+        let own_slot = self.tasks.slots().get(&slot_id);
+        if own_slot.is_some_and(|own_slot| own_slot.deletion.is_some())
             || !can_start(&self.env.view, self.peers, fallback)
         {
             return false;
         }
-        let local =
-            own.and_then(|own| own.run.as_ref().map(|run| &run.status).or(own.last.as_ref()));
+        let local_task = own_slot.and_then(|own_slot| {
+            own_slot.run.as_ref().map(|run| &run.status).or(own_slot.last.as_ref())
+        });
         // A pod that was lost with its host has not ended. One that a drain or a scale-down has stopped counts as deleted.
-        let lost = || {
-            let latest = self.known_tasks(slot_id).max_by_key(|task| task.created);
-            latest.filter(|task| !task.state.is_terminal())
+        let lost_task = || {
+            let latest_task = self.known_tasks(slot_id).max_by_key(|task| task.created);
+            latest_task.filter(|task| !task.state.is_terminal())
         };
-        let latest = local.or_else(lost);
-        latest.zip(fallback.active()).is_some_and(|(task, old)| task.template == old.template)
+        let latest_task = local_task.or_else(lost_task);
+        latest_task
+            .zip(fallback.active())
+            .is_some_and(|(task, old_spec)| task.template == old_spec.template)
     }
 }

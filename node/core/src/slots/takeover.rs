@@ -39,10 +39,10 @@ pub(super) fn take(cx: &SlotContext, replaces: Option<NodeId>, due: Instant) -> 
     if cx.at < due {
         return vec![Step::RecheckAt(due)];
     }
-    if replaces.is_some() && cx.any(&[AtReplacementLimit, MissingDependencies])
-        || cx.is(StopUndecided)
-        || cx.lacks_capacity()
-    {
+    // The old owner is still serving, so a replacement can wait until it is able to start.
+    let must_delay_replacement =
+        replaces.is_some() && cx.any(&[AtReplacementLimit, MissingDependencies]);
+    if must_delay_replacement || cx.is(StopUndecided) || cx.lacks_capacity() {
         return vec![cx.recheck_soon()];
     }
     let mut steps = vec![Step::Claim { replaces }];
@@ -77,24 +77,30 @@ impl Reconciler<'_> {
         (rank, candidates): (usize, usize),
         slot: OpenSlot,
     ) -> Instant {
-        let (spec, at, env) = (pass.spec, pass.now.at, &self.env);
-        let given_up = self.slots.takeovers.failures_before(slot_id, at).is_some();
-        let rank = if given_up { rank + candidates } else { rank };
-        let opens = env.view.opens_at(slot_id, spec, slot, at);
-        let caught_up = self
+        let spec = pass.spec;
+        let at = pass.now.at;
+        let env = &self.env;
+        let was_given_up = self.slots.takeovers.failures_before(slot_id, at).is_some();
+        // A node on which the slot has failed comes after all other candidates.
+        let rank = if was_given_up { rank + candidates } else { rank };
+        let opens_at = env.view.opens_at(slot_id, spec, slot, at);
+        let caught_up_at = self
             .store
             .caught_up_at()
             .filter(|_| spec.runs_once() || may_have_unknown_term(env, pass, slot_id.slot));
         // A slot may have been pending for long. All its candidates would then be overdue at once. Capacity is also
         // freed on several hosts at a time, and each hears of its own first.
-        let placeable = self.slots.candidate_since.get(&slot_id.service).copied().flatten();
-        let placeable = placeable.map(|since| since + Millis(env.settings.takeover_delay.0 / 5));
-        let first = [caught_up, placeable, self.slots.blocked_at.get(&slot_id).copied()]
-            .into_iter()
-            .flatten()
-            .fold(opens, Instant::max);
+        let placeable_at = self.slots.candidate_since.get(&slot_id.service).copied().flatten();
+        let placeable_at =
+            placeable_at.map(|since| since + Millis(env.settings.takeover_delay.0 / 5));
+        let first_turn_at =
+            [caught_up_at, placeable_at, self.slots.blocked_at.get(&slot_id).copied()]
+                .into_iter()
+                .flatten()
+                .fold(opens_at, Instant::max);
         // An overloaded node hears of a better claim late.
-        let due = first + env.settings.takeover_delay * (rank as u64 * self.peers.slowdown(at));
+        let due =
+            first_turn_at + env.settings.takeover_delay * (rank as u64 * self.peers.slowdown(at));
         let backoff = slot.replaces.and_then(|_| self.slots.takeovers.may_replace_at(slot_id));
         backoff.map_or(due, |until| due.max(until))
     }
@@ -102,10 +108,10 @@ impl Reconciler<'_> {
     /// Claims an open slot if it is due, within the budget for takeovers that are in doubt.
     fn take_when_due(&mut self, pass: ServicePass, slot_id: SlotId, slot: OpenSlot, due: Instant) {
         let at = pass.now.at;
-        if slot
+        let is_blocked_by_budget = slot
             .replaces
-            .is_some_and(|host| self.env.view.budget_blocking_drain(slot_id, host).is_some())
-        {
+            .is_some_and(|host| self.env.view.budget_blocking_drain(slot_id, host).is_some());
+        if is_blocked_by_budget {
             self.slots.blocked_at.insert(slot_id, at);
             return self.env.agenda.at(slot_id.service, at + RECHECK_DELAY);
         }
@@ -117,10 +123,11 @@ impl Reconciler<'_> {
             // The doubt may end sooner than the budget grows.
             return self.env.agenda.at(slot_id.service, at + self.env.settings.takeover_delay);
         }
-        let owned = self.tasks.slots().len();
+        let owned_count = self.tasks.slots().len();
         self.decide(pass, slot_id, |_, cx| take(cx, slot.replaces, due));
-        if is_limited && self.tasks.slots().len() > owned {
-            self.slots.budget.spend(owned, at);
+        // The decision may only have scheduled a recheck, which costs no budget.
+        if is_limited && self.tasks.slots().len() > owned_count {
+            self.slots.budget.spend(owned_count, at);
         }
     }
 
@@ -129,13 +136,15 @@ impl Reconciler<'_> {
         let ServicePass { service, spec, now } = pass;
         let id = service.id;
         let Some(occupancy) = self.env.view.occupancy(id) else { return };
-        let open: Vec<OpenSlot> = occupancy.open().collect();
-        if open.is_empty() {
+        let open_slots: Vec<OpenSlot> = occupancy.open().collect();
+        if open_slots.is_empty() {
             self.slots.candidate_since.remove(&id);
             return;
         }
-        let unknown = spec.runs_once() && !self.store.ensure_caught_up(self.env, self.peers, now);
-        if unknown
+        // Work that runs once must not start before this node knows which slots have completed.
+        let may_miss_completions =
+            spec.runs_once() && !self.store.ensure_caught_up(self.env, self.peers, now);
+        if may_miss_completions
             || has_pending_service_write(self.store, id)
             || may_take_over(self.env, self.peers, service, spec, now.at).is_err()
         {
@@ -150,8 +159,8 @@ impl Reconciler<'_> {
             since.get_or_insert(now.at);
         }
         let preemptions = self.own_preemptions(pass);
-        let mut ended = Vec::new();
-        for slot in open {
+        let mut ended_tasks = Vec::new();
+        for slot in open_slots {
             let slot_id = SlotId { service: id, slot: Slot::Index(slot.index) };
             // Most slots of a long queue have no host yet.
             let has_host =
@@ -162,17 +171,21 @@ impl Reconciler<'_> {
             {
                 continue;
             }
-            if let Some(end) = service
+            // A completed claim counts even if its node is gone, so the slot is recorded instead of being run again.
+            if let Some(ended_task) = service
                 .records_completions()
                 .then(|| claimed_completion(self.env, slot_id, spec))
                 .flatten()
             {
-                ended.push(end);
+                ended_tasks.push(ended_task);
                 continue;
             }
-            if self.store.has_rejected_completion(slot_id, spec.template, now.at)
-                || self.store.has_unstored_removal(slot_id, self.env.view.registers(), now.at)
-                || has_pending_term(self.store, service, slot_id.slot)
+            // A record that is not applied yet may end the slot, or name another writer of its volumes.
+            let has_unapplied_record =
+                self.store.has_rejected_completion(slot_id, spec.template, now.at)
+                    || self.store.has_unstored_removal(slot_id, self.env.view.registers(), now.at)
+                    || has_pending_term(self.store, service, slot_id.slot);
+            if has_unapplied_record
                 || may_have_unknown_term(self.env, pass, slot_id.slot)
                     && !self.store.ensure_caught_up(self.env, self.peers, now)
             {
@@ -194,25 +207,25 @@ impl Reconciler<'_> {
             let due = self.takeover_time(pass, slot_id, (rank, choices.len()), slot);
             self.take_when_due(pass, slot_id, slot, due);
         }
-        if !ended.is_empty() {
-            self.record_completions(service, spec, ended, now);
+        if !ended_tasks.is_empty() {
+            self.record_completions(service, spec, ended_tasks, now);
         }
     }
 }
 
-/// The candidates of an open slot in rank order, if this node is among them. `planned` is this node's share of the plan.
+/// The candidates of an open slot in rank order, if this node is among them. `own_share` is its part of the plan.
 fn candidates(
     env: &Env,
     tasks: &Tasks,
     service: &Service,
     index: u32,
-    planned: &SlotCandidates,
+    own_share: &SlotCandidates,
 ) -> Option<Vec<NodeId>> {
     let slot = Slot::Index(index);
     if service.is_companion_slot(slot) {
         return may_claim_companion(env, tasks, service, index).then(|| vec![env.me]);
     }
-    let mut choices = planned.get(&index)?.clone();
+    let mut choices = own_share.get(&index)?.clone();
     // A new owner goes to its running companions, so that they need not restart.
     let group = service.group_of(slot).filter(|group| group.is_shared);
     if let Some(host) = group.and_then(|group| env.view.host_of_companions(group)) {
@@ -255,23 +268,28 @@ pub(crate) fn has_dependencies(view: &View, peers: &Peers, id: ServiceId) -> boo
 pub(super) fn can_start(view: &View, peers: &Peers, service: &Service) -> bool {
     let Some(spec) = service.active() else { return false };
     let files = service.task_template.files().unwrap_or_default();
-    let on_networks = !spec.networks.is_empty() || spec.uses_routing_mesh();
+    let needs_networks = !spec.networks.is_empty() || spec.uses_routing_mesh();
     let networks = view.networks();
-    let usable = |id| {
-        networks.get(id).is_some_and(|found| found.unusable.is_none())
+    let is_usable = |id| {
+        networks.get(id).is_some_and(|network| network.unusable.is_none())
             || networks.engine_local().contains_key(&id)
     };
     files.iter().all(|file| view.assets().get(file.kind, file.id).is_some())
-        && spec.networks.iter().all(|attachment| usable(attachment.network))
-        && (!on_networks || peers.profile().has_networks())
+        && spec.networks.iter().all(|attachment| is_usable(attachment.network))
+        && (!needs_networks || peers.profile().has_networks())
 }
 
 pub(crate) fn replacements_in_progress(tasks: &Tasks) -> usize {
     // A task can wait for its probes indefinitely, and must not block the replacements of other services.
-    let is_starting = |own: &&OwnSlot| {
-        !own.is_ready() && own.run.as_ref().is_none_or(|run| run.unready.is_none())
+    let is_starting = |own_slot: &&OwnSlot| {
+        !own_slot.is_ready() && own_slot.run.as_ref().is_none_or(|run| run.unready.is_none())
     };
-    tasks.slots().values().filter(|own| own.replaces.is_some()).filter(is_starting).count()
+    tasks
+        .slots()
+        .values()
+        .filter(|own_slot| own_slot.replaces.is_some())
+        .filter(is_starting)
+        .count()
 }
 
 /// Whether `node` may no longer run its replicas of the service.
@@ -301,11 +319,12 @@ pub(super) fn may_take_over(
             "most peers are unreachable; failover is briefly suspended in case this node is isolated".to_owned()
         );
     }
-    let older = service.created.ms <= env.started.wall.0;
-    if let Some(unheard) = env.view.members().unheard(env.me, at).next()
-        && older
+    // A service that predates this process may have claims that have not arrived yet.
+    let predates_this_process = service.created.ms <= env.started.wall.0;
+    if let Some(unheard_member) = env.view.members().unheard(env.me, at).next()
+        && predates_this_process
     {
-        let name = env.view.node_name(unheard);
+        let name = env.view.node_name(unheard_member);
         return Err(format!("waiting for {name} to report its tasks"));
     }
     if spec.partition != Partition::Available && !env.view.members().has_majority() {
@@ -324,6 +343,7 @@ pub(super) fn may_take_over(
 /// arrive one by one, and old reports can revive members that this node cannot reach.
 pub(super) fn has_confirmed_majority(env: &Env, peers: &Peers, at: Instant) -> bool {
     let members = env.view.members();
-    let counts = |id: &NodeId| members.holds_claims(*id) && peers.stale_until(*id, at).is_none();
-    members.is_majority(peers.confirmed(at).filter(counts).chain([env.me]))
+    let is_counted =
+        |id: &NodeId| members.holds_claims(*id) && peers.stale_until(*id, at).is_none();
+    members.is_majority(peers.confirmed(at).filter(is_counted).chain([env.me]))
 }
