@@ -34,9 +34,10 @@ pub(crate) fn is_dedicated(host: &Host) -> bool {
 /// Keeps a service off dedicated hosts, unless it asks for them.
 pub(crate) fn avoid_dedicated_hosts(request: &mut Request) {
     let undedicated = Constraint::undedicated();
-    if !request.constraints.iter().any(|constraint| {
+    let asks_for_them = request.constraints.iter().any(|constraint| {
         constraint.is_equality() && constraint.key().eq_ignore_ascii_case(undedicated.key())
-    }) {
+    });
+    if !asks_for_them {
         request.constraints.push(undedicated);
     }
 }
@@ -50,34 +51,39 @@ fn resolve(services: &Services) -> BTreeMap<ServiceId, Relations> {
             .get(*id)
             .map(|service| (service.priority(), Reverse((service.created, service.id))))
     };
-    let mut all: BTreeMap<ServiceId, Relations> = BTreeMap::new();
-    let mut definers =
+    let mut relations: BTreeMap<ServiceId, Relations> = BTreeMap::new();
+    let mut defining_services =
         Vec::from_iter(services.index().with_affinity.iter().filter_map(|id| services.get(*id)));
-    definers.sort_indirect_by_key(|service| (service.created, service.id));
-    for service in definers {
-        let (Some(spec), Some(own)) = (service.active(), original(service)) else { continue };
+    // The oldest service is resolved first, so that a cycle is broken at its youngest member.
+    defining_services.sort_indirect_by_key(|service| (service.created, service.id));
+    for service in defining_services {
+        let (Some(spec), Some(definer)) = (service.active(), original(service)) else { continue };
         for affinity in &spec.affinities {
             let is_meant = |other: &Service| {
-                other.namespace == own.namespace
-                    && other.pool() == own.pool()
-                    && refers_to(affinity, &own.submitted, &other.submitted)
+                other.namespace == definer.namespace
+                    && other.pool() == definer.pool()
+                    && refers_to(affinity, &definer.submitted, &other.submitted)
             };
-            let others = services
-                .iter()
-                .filter(|other| origin(other) != own.id && original(other).is_some_and(is_meant));
+            let named_services = services.iter().filter(|other| {
+                origin(other) != definer.id && original(other).is_some_and(is_meant)
+            });
             let mut add = |id, constraint: &Constraint, neighbors| {
-                all.entry(id)
+                relations
+                    .entry(id)
                     .or_default()
                     .constraints
                     .push(constraint.clone().with_neighbors(neighbors))
             };
             if affinity.is_equality() {
-                let anchors: BTreeSet<ServiceId> =
-                    others.filter(|other| other.origin.is_none()).map(|other| other.id).collect();
+                let anchors: BTreeSet<ServiceId> = named_services
+                    .filter(|other| other.origin.is_none())
+                    .map(|other| other.id)
+                    .collect();
                 // In a cycle the services would chase each other, so the youngest follows nobody.
-                if !follows(&all, &anchors, service.id) {
+                if !follows(&relations, &anchors, service.id) {
                     let mut add = |id, neighbors| {
-                        all.entry(id)
+                        relations
+                            .entry(id)
                             .or_default()
                             .constraints
                             .push(affinity.clone().with_neighbors(neighbors))
@@ -87,31 +93,34 @@ fn resolve(services: &Services) -> BTreeMap<ServiceId, Relations> {
                 }
                 continue;
             }
-            let (seniors, juniors): (BTreeSet<_>, BTreeSet<_>) =
-                others.map(|other| other.id).partition(|id| seniority(id) > seniority(&service.id));
-            let reverse = Constraint::parse(&format!("service.name!={}", service.name()))
-                .unwrap_or_else(|_| affinity.clone());
-            seniors
-                .iter()
-                .for_each(|id| add(*id, &reverse, Neighbors::Avoids([service.id].into())));
-            juniors
-                .iter()
-                .for_each(|id| add(*id, &reverse, Neighbors::YieldsTo([service.id].into())));
+            // Anti-affinity is symmetric. The service with the lower priority yields, or else the younger one.
+            let (seniors, juniors): (BTreeSet<_>, BTreeSet<_>) = named_services
+                .map(|other| other.id)
+                .partition(|id| seniority(id) > seniority(&service.id));
+            let reverse_constraint =
+                Constraint::parse(&format!("service.name!={}", service.name()))
+                    .unwrap_or_else(|_| affinity.clone());
+            seniors.iter().for_each(|id| {
+                add(*id, &reverse_constraint, Neighbors::Avoids([service.id].into()))
+            });
+            juniors.iter().for_each(|id| {
+                add(*id, &reverse_constraint, Neighbors::YieldsTo([service.id].into()))
+            });
             add(service.id, affinity, Neighbors::YieldsTo(seniors));
             add(service.id, affinity, Neighbors::Avoids(juniors));
-            all.entry(service.id).or_default().avoids_itself |= is_meant(own);
+            relations.entry(service.id).or_default().avoids_itself |= is_meant(definer);
         }
     }
-    all
+    relations
 }
 
 /// The services that a request must run near.
 pub(crate) fn anchors(constraints: &[Constraint]) -> impl Iterator<Item = ServiceId> + '_ {
-    let near = constraints.iter().filter_map(|constraint| match constraint.neighbors() {
-        Some(Neighbors::Near(all)) => Some(all),
+    let anchor_sets = constraints.iter().filter_map(|constraint| match constraint.neighbors() {
+        Some(Neighbors::Near(ids)) => Some(ids),
         _ => None,
     });
-    near.flatten().copied()
+    anchor_sets.flatten().copied()
 }
 
 /// Whether other services follow this one. Rebalancing would make them move too.
@@ -121,14 +130,18 @@ pub(crate) fn is_anchor(request: &Request) -> bool {
 
 /// Whether one of `followers` runs near `anchor`, directly or not.
 fn follows(
-    all: &BTreeMap<ServiceId, Relations>,
+    relations_by_service: &BTreeMap<ServiceId, Relations>,
     followers: &BTreeSet<ServiceId>,
     anchor: ServiceId,
 ) -> bool {
-    let (mut pending, mut visited) = (Vec::from_iter(followers.iter().copied()), followers.clone());
+    let mut pending = Vec::from_iter(followers.iter().copied());
+    let mut visited = followers.clone();
     while let Some(id) = pending.pop() {
-        let next = all.get(&id).into_iter().flat_map(|relations| anchors(&relations.constraints));
-        pending.extend(next.filter(|id| visited.insert(*id)));
+        let next_anchors = relations_by_service
+            .get(&id)
+            .into_iter()
+            .flat_map(|relations| anchors(&relations.constraints));
+        pending.extend(next_anchors.filter(|id| visited.insert(*id)));
     }
     visited.contains(&anchor)
 }
@@ -154,8 +167,8 @@ impl View {
     pub(crate) fn request_for_data(&self, id: ServiceId, spec: &ServiceSpec) -> Request {
         let mut request = self.request(id, spec);
         for constraint in &mut request.constraints {
-            if let Some(Neighbors::Avoids(all)) = constraint.neighbors() {
-                *constraint = constraint.clone().with_neighbors(Neighbors::YieldsTo(all.clone()));
+            if let Some(Neighbors::Avoids(ids)) = constraint.neighbors() {
+                *constraint = constraint.clone().with_neighbors(Neighbors::YieldsTo(ids.clone()));
             }
         }
         request
@@ -165,7 +178,7 @@ impl View {
     pub(crate) fn avoids(&self, id: ServiceId, other: ServiceId) -> bool {
         self.relations.get(&id).is_some_and(|relations| {
             relations.avoids_itself && id == other || relations.constraints.iter().any(|constraint| {
-                matches!(constraint.neighbors(), Some(Neighbors::Avoids(all) | Neighbors::YieldsTo(all)) if all.contains(&other))
+                matches!(constraint.neighbors(), Some(Neighbors::Avoids(ids) | Neighbors::YieldsTo(ids)) if ids.contains(&other))
             })
         })
     }
@@ -177,13 +190,13 @@ impl View {
     ) -> impl Iterator<Item = &'a Constraint> {
         let relations = self.relations.get(&service.id);
         let restricts = |constraint: &&Constraint| match constraint.neighbors() {
-            Some(Neighbors::Avoids(all) | Neighbors::YieldsTo(all)) => !all.is_empty(),
+            Some(Neighbors::Avoids(ids) | Neighbors::YieldsTo(ids)) => !ids.is_empty(),
             other => matches!(other, Some(Neighbors::Near(_))),
         };
         let has_effect = move |affinity: &Constraint| {
-            relations.is_some_and(|all| {
-                all.avoids_itself
-                    || all
+            relations.is_some_and(|relations| {
+                relations.avoids_itself
+                    || relations
                         .constraints
                         .iter()
                         .filter(restricts)
@@ -197,11 +210,14 @@ impl View {
             .filter(move |affinity| !has_effect(affinity))
     }
 
-    /// Call after hosts have changed. `labelled`: one of those is dedicated.
-    pub(super) fn refresh_dedicated_hosts(&mut self, labelled: bool) {
-        let has_any =
-            labelled || self.has_dedicated_hosts && self.cluster.hosts().any(is_dedicated);
-        if std::mem::replace(&mut self.has_dedicated_hosts, has_any) != has_any {
+    /// Call after hosts have changed. `is_any_dedicated` tells whether one of those is dedicated.
+    pub(super) fn refresh_dedicated_hosts(&mut self, is_any_dedicated: bool) {
+        // All hosts are searched only if the last dedicated one may have lost its label.
+        let has_dedicated_hosts =
+            is_any_dedicated || self.has_dedicated_hosts && self.cluster.hosts().any(is_dedicated);
+        if std::mem::replace(&mut self.has_dedicated_hosts, has_dedicated_hosts)
+            != has_dedicated_hosts
+        {
             self.changed_services.extend(self.services.ids());
             self.updated_services.extend(self.services.ids());
         }
@@ -209,11 +225,11 @@ impl View {
 
     /// Call after services have changed.
     pub(super) fn refresh_relations(&mut self) {
-        let before = std::mem::replace(&mut self.relations, resolve(&self.services));
-        for id in before
+        let old_relations = std::mem::replace(&mut self.relations, resolve(&self.services));
+        for id in old_relations
             .keys()
             .chain(self.relations.keys())
-            .filter(|id| before.get(id) != self.relations.get(id))
+            .filter(|id| old_relations.get(id) != self.relations.get(id))
         {
             self.changed_services.insert(*id);
             self.updated_services.insert(*id);
@@ -222,16 +238,19 @@ impl View {
 
     /// Call after slots of related services have changed. Marks the slots dirty whose neighbors have come or gone.
     pub(super) fn refresh_neighbors(&mut self) {
-        let now: BTreeSet<(NodeId, ServiceId)> = self.cluster.neighbors().collect();
-        let hosts: BTreeSet<NodeId> =
-            now.symmetric_difference(&self.neighbors).map(|(node, _)| *node).collect();
-        self.neighbors = now;
-        if !hosts.is_empty() {
+        let neighbors: BTreeSet<(NodeId, ServiceId)> = self.cluster.neighbors().collect();
+        let changed_hosts: BTreeSet<NodeId> =
+            neighbors.symmetric_difference(&self.neighbors).map(|(node, _)| *node).collect();
+        self.neighbors = neighbors;
+        if !changed_hosts.is_empty() {
             self.plans.clear();
         }
         let is_related = |slot_id: &SlotId| self.relations.contains_key(&slot_id.service);
         self.dirty_slots.extend(
-            hosts.into_iter().flat_map(|node| self.claims.slots_of(node)).filter(is_related),
+            changed_hosts
+                .into_iter()
+                .flat_map(|node| self.claims.slots_of(node))
+                .filter(is_related),
         );
         self.updated_services
             .extend(self.relations.keys().filter(|id| self.unconverged.contains(id)));

@@ -75,12 +75,16 @@ impl ClaimTable {
         // A peer may list a slot twice. The last entry wins and is counted once.
         let mut slot_ids: BTreeSet<SlotId> =
             claims.iter().map(|claim| SlotId { service, slot: claim.slot }).collect();
-        let new: Vec<Slot> = slot_ids.iter().map(|slot_id| slot_id.slot).collect();
+        let new_slots: Vec<Slot> = slot_ids.iter().map(|slot_id| slot_id.slot).collect();
         let key = (owner, service, part);
-        let old =
-            if new.is_empty() { self.parts.remove(&key) } else { self.parts.insert(key, new) };
-        for slot in old.unwrap_or_default() {
+        let old_slots = if new_slots.is_empty() {
+            self.parts.remove(&key)
+        } else {
+            self.parts.insert(key, new_slots)
+        };
+        for slot in old_slots.unwrap_or_default() {
             let slot_id = SlotId { service, slot };
+            // A slot that is not in the set yet is missing from the new part, so its claim was released.
             if slot_ids.insert(slot_id) {
                 self.remove(owner, slot_id);
             }
@@ -94,24 +98,24 @@ impl ClaimTable {
     fn insert(&mut self, owner: NodeId, service: ServiceId, claim: Claim) {
         let slot_id = SlotId { service, slot: claim.slot };
         self.note_epoch(slot_id, claim.epoch);
-        self.uncount(owner, slot_id);
+        self.decrement_replicas(owner, slot_id);
         if is_replica(&claim) {
             *self.replicas.entry(owner).or_default() += 1;
         }
         let slots = self.by_service.entry(service).or_default();
         let holders = slots.entry(claim.slot).or_default();
         match holders.binary_search_by_key(&owner, |(node, _)| *node) {
-            Ok(at) => holders[at].1 = Arc::new(claim),
-            Err(at) => {
+            Ok(position) => holders[position].1 = Arc::new(claim),
+            Err(position) => {
                 // One claim is the usual case, so do not over-allocate.
                 holders.reserve_exact(1);
-                holders.insert(at, (owner, Arc::new(claim)));
+                holders.insert(position, (owner, Arc::new(claim)));
             }
         }
     }
 
     /// Decrements the owner's replica count before its claim is replaced or removed.
-    fn uncount(&mut self, owner: NodeId, slot_id: SlotId) {
+    fn decrement_replicas(&mut self, owner: NodeId, slot_id: SlotId) {
         if self.on(slot_id).iter().any(|(node, claim)| *node == owner && is_replica(claim)) {
             match self.replicas_of(owner) {
                 0 | 1 => self.replicas.remove(&owner),
@@ -125,7 +129,7 @@ impl ClaimTable {
     }
 
     fn remove(&mut self, owner: NodeId, slot_id: SlotId) {
-        self.uncount(owner, slot_id);
+        self.decrement_replicas(owner, slot_id);
         let Some(slots) = self.by_service.get_mut(&slot_id.service) else { return };
         if let Some(holders) = slots.get_mut(&slot_id.slot) {
             holders.retain(|(node, _)| *node != owner);
@@ -201,7 +205,8 @@ impl ClaimTable {
         if !self.by_service.contains_key(&service) {
             let first = SlotId { service, slot: Slot::Index(0) };
             let last = SlotId { service, slot: Slot::Node(NodeId(u128::MAX)) };
-            let slot_ids: Vec<SlotId> = self.highest.range(first..=last).map(|(p, _)| *p).collect();
+            let slot_ids: Vec<SlotId> =
+                self.highest.range(first..=last).map(|(slot_id, _)| *slot_id).collect();
             slot_ids.iter().for_each(|slot_id| _ = self.highest.remove(slot_id));
         }
     }

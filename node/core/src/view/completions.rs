@@ -15,10 +15,10 @@ impl View {
     pub(crate) fn completions_changed(&mut self, key: &Key) -> bool {
         let body = self.registers.get(key).and_then(Completions::read);
         // A tombstone does not name its service.
-        let affected = body
+        let affected_services = body
             .as_ref()
             .map_or_else(|| self.services_for_completion_id(key.id), |body| vec![body.service]);
-        for id in affected {
+        for id in affected_services {
             self.services_changed(&[id]);
         }
         body.is_some_and(|body| self.is_ahead(&body))
@@ -27,14 +27,14 @@ impl View {
     /// The services whose completions are stored under this id.
     fn services_for_completion_id(&self, id: u128) -> Vec<ServiceId> {
         let candidates = self.services.iter().filter(|service| service.records_completions());
-        let written = |service: &&Service| completions::ids(service.id).contains(&id);
-        candidates.filter(written).map(|service| service.id).collect()
+        let stores_under_id = |service: &&Service| completions::ids(service.id).contains(&id);
+        candidates.filter(stores_under_id).map(|service| service.id).collect()
     }
 
     fn is_ahead(&self, body: &Completions) -> bool {
         let job = self.services.get(body.service).filter(|service| service.job.is_some());
-        let current = job.and_then(Service::active);
-        current.is_some_and(|spec| body.template.executions_after(spec.template) > 0)
+        let current_spec = job.and_then(Service::active);
+        current_spec.is_some_and(|spec| body.template.executions_after(spec.template) > 0)
     }
 
     /// Whether any completion record belongs to a later job execution than its service record.

@@ -35,13 +35,14 @@ impl View {
             return Vec::new();
         };
         unreached.retain(|id| *id != origin);
+        // A search from this node: whichever members it does not reach depend on the removed one.
         let mut pending = vec![origin];
         while let Some(from) = pending.pop() {
-            let reached = unreached.extract_if(.., |to| {
+            let reached_members = unreached.extract_if(.., |to| {
                 let is_direct = self.obstacle(from, *to) == Some(Obstacle::Translated);
                 self.can_reconnect(from, *to, at) || (is_direct && !is_public)
             });
-            pending.extend(reached.filter(connects_others));
+            pending.extend(reached_members.filter(connects_others));
         }
         let mut names = Vec::from_iter(unreached.into_iter().map(|id| self.node_name(id)));
         names.sort_indirect();
@@ -80,8 +81,8 @@ impl View {
         self.is_behind_nat(id) || (has_private_address && !self.path_reports.contains_key(&id))
     }
 
-    fn share_router(&self, one: NodeId, other: NodeId) -> bool {
+    fn share_router(&self, first: NodeId, second: NodeId) -> bool {
         let router = |id: NodeId| self.members.get(id)?.recorded_fingerprint()?.router;
-        router(one).is_some() && router(one) == router(other)
+        router(first).is_some() && router(first) == router(second)
     }
 }

@@ -41,8 +41,8 @@ impl View {
                 self.claims.slots(service.id).count() as u64
             }
             (Some(spec), None) => {
-                let finished = service.finished.done.len() + service.finished.failed.len();
-                u64::from(spec.replicas).saturating_sub(finished as u64)
+                let finished_count = service.finished.done.len() + service.finished.failed.len();
+                u64::from(spec.replicas).saturating_sub(finished_count as u64)
             }
         }
     }
@@ -54,19 +54,20 @@ impl View {
     ) -> Option<(BudgetStatus, Vec<(SlotId, NodeId)>)> {
         let budget = budget_in(document)?;
         let (namespace, _, name) = document.object_path()?;
-        let (mut expected, mut ready) = (0, Vec::new());
+        let mut expected = 0;
+        let mut ready_slots = Vec::new();
         for service in self.services.iter().filter(|service| selects(budget, service)) {
             expected += self.count_expected(service);
-            ready.extend(self.ready_slots(service));
+            ready_slots.extend(self.ready_slots(service));
         }
         let status = BudgetStatus {
             name: format!("{namespace}/{name}"),
             expected,
-            healthy: ready.len() as u64,
+            healthy: ready_slots.len() as u64,
             required: budget.limit.required(expected),
             always_evicts_unready: budget.always_evicts_unready,
         };
-        Some((status, ready))
+        Some((status, ready_slots))
     }
 
     /// Like [`Self::budget`], for each budget that selects a service.
@@ -110,10 +111,10 @@ impl View {
         if self.budgets_of(service).is_empty() {
             return None;
         }
-        let older = self.members.lacking(Feature::Controllers).join(", ");
-        if !older.is_empty() {
+        let older_members = self.members.lacking(Feature::Controllers).join(", ");
+        if !older_members.is_empty() {
             return Some(format!(
-                "members that run an older shoal ignore its disruption budget: upgrade {older}"
+                "members that run an older shoal ignore its disruption budget: upgrade {older_members}"
             ));
         }
         self.ready_slots(service).into_iter().find_map(|(slot_id, host)| {

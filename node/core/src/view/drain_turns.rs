@@ -59,7 +59,8 @@ impl Window {
     pub fn parse(text: &str) -> Result<Self, String> {
         let minute = |text: &str| {
             let (hours, minutes) = text.split_once(':')?;
-            let (hours, minutes) = (hours.parse::<u8>().ok()?, minutes.parse::<u8>().ok()?);
+            let hours = hours.parse::<u8>().ok()?;
+            let minutes = minutes.parse::<u8>().ok()?;
             Some(u64::from(hours) * 60 + u64::from(minutes))
                 .filter(|minute| minutes < 60 && *minute <= MINUTES_PER_DAY)
         };
@@ -80,8 +81,10 @@ impl Window {
     }
 
     fn is_open(&self, wall: Wall) -> bool {
+        // Time is counted from the opening, so that a window past midnight belongs to the day on which it opens.
         let since_opening =
             (wall.0 / 60_000 + FIRST_WEEKDAY * MINUTES_PER_DAY).saturating_sub(self.opens);
+        // A window that closes before it opens spans midnight.
         let length = if self.closes > self.opens {
             self.closes - self.opens
         } else {
@@ -103,47 +106,56 @@ fn is_window_open(settings: &NodeSettings, wall: Wall) -> bool {
 impl View {
     /// Why a queued member may not begin its turn, apart from its replicas and its place in the queue.
     pub(crate) fn drain_obstacle(&self, id: NodeId, wall: Wall) -> Option<String> {
-        let own = &self.members.get(id)?.settings;
-        if !is_window_open(own, wall) {
+        let settings = &self.members.get(id)?.settings;
+        if !is_window_open(settings, wall) {
             return Some(format!(
                 "its window is {} UTC",
-                own.labels.get(WINDOW_LABEL)?.escape_debug()
+                settings.labels.get(WINDOW_LABEL)?.escape_debug()
             ));
         }
-        if wall.since(Wall(own.stamp.ms)) < SETTLE && wall.0 >= own.stamp.ms {
+        // A stamp from a clock that is ahead must not postpone the turn.
+        let is_just_queued =
+            wall.since(Wall(settings.stamp.ms)) < SETTLE && wall.0 >= settings.stamp.ms;
+        if is_just_queued {
             return Some("it has just been queued".to_owned());
         }
         let mut members = self.members.iter().filter(|(_, member)| member.is_member());
-        let (_, away) = members
+        let (_, absent_member) = members
             .find(|(_, member)| member.state != MemberState::Alive || member.in_initial_sync())?;
-        let is_drained = away.settings.availability == Availability::Drain;
-        Some(format!("{} {}", away.name(), if is_drained { "is drained" } else { "is not up" }))
+        let is_drained = absent_member.settings.availability == Availability::Drain;
+        Some(format!(
+            "{} {}",
+            absent_member.name(),
+            if is_drained { "is drained" } else { "is not up" }
+        ))
     }
 
     /// The queued members whose window is open, in the order of their turns.
     pub(crate) fn drain_queue(&self, wall: Wall) -> impl Iterator<Item = NodeId> {
-        let due = self.members.iter().filter(move |(_, member)| {
+        let queued_members = self.members.iter().filter(move |(_, member)| {
             member.is_member()
                 && DrainTurn::of(&member.settings) == Some(DrainTurn::Queued)
                 && is_window_open(&member.settings, wall)
         });
-        due.map(|(id, _)| id)
+        queued_members.map(|(id, _)| id)
     }
 
     /// Whether a member with a lower id began its turn at the same time as this one.
     pub(crate) fn must_yield_turn(&self, id: NodeId) -> bool {
-        let began = |settings: &NodeSettings| {
+        let turn_start = |settings: &NodeSettings| {
             (DrainTurn::of(settings) == Some(DrainTurn::Begun)
                 && settings.availability == Availability::Drain)
                 .then_some(settings.stamp.ms)
         };
-        let Some(own) = self.members.get(id).and_then(|member| began(&member.settings)) else {
+        let Some(own_start) = self.members.get(id).and_then(|member| turn_start(&member.settings))
+        else {
             return false;
         };
-        let mut lower =
+        let mut lower_members =
             self.members.iter().filter(|(other, member)| *other < id && member.is_member());
-        lower.any(|(_, member)| {
-            began(&member.settings).is_some_and(|other| other.abs_diff(own) < CONCURRENT.0)
+        lower_members.any(|(_, member)| {
+            turn_start(&member.settings)
+                .is_some_and(|other_start| other_start.abs_diff(own_start) < CONCURRENT.0)
         })
     }
 }

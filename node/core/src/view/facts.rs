@@ -69,9 +69,10 @@ impl PublishedFacts {
 
     /// Creates and signs a fact. Returns `None` if the same value is already published.
     pub(crate) fn publish(&mut self, key: FactKey, value: Option<Vec<u8>>) -> Option<SignedFact> {
-        let known = self.facts.get(&key);
-        if known.map_or(value.is_none(), |k| k.value == value && k.incarnation == self.incarnation)
-        {
+        let is_published = self.facts.get(&key).map_or(value.is_none(), |fact| {
+            fact.value == value && fact.incarnation == self.incarnation
+        });
+        if is_published {
             return None;
         }
         self.seq += 1;
@@ -93,18 +94,19 @@ impl PublishedFacts {
     /// has a different incarnation. If it has the same, it is detected by a fact that was never created here.
     pub(crate) fn may_have_published(&self, fact: &SignedFact) -> bool {
         let last = self.facts.get(&fact.key);
-        let is_own = fact.seq <= self.seq
+        let was_created_here = fact.seq <= self.seq
             // Retracted facts are dropped by `republish`.
             && last.map_or(fact.value.is_none(), |last| {
                 last.seq > fact.seq || (last.seq == fact.seq && last.value == fact.value)
             });
-        fact.incarnation < self.incarnation || (fact.incarnation == self.incarnation && is_own)
+        fact.incarnation < self.incarnation
+            || (fact.incarnation == self.incarnation && was_created_here)
     }
 
     /// Republishes all facts under the current incarnation.
     pub(crate) fn republish(&mut self) -> Vec<SignedFact> {
-        let own = std::mem::take(&mut self.facts);
-        own.into_iter().filter_map(|(key, fact)| self.publish(key, fact.value)).collect()
+        let old_facts = std::mem::take(&mut self.facts);
+        old_facts.into_iter().filter_map(|(key, fact)| self.publish(key, fact.value)).collect()
     }
 
     /// Drops the retractions for a removed service or network, once all members have received them.
@@ -133,32 +135,31 @@ impl Facts {
 
     /// Stores the fact if it is newer than the known one. Returns `true` if it must be applied and forwarded.
     pub(crate) fn keep_if_newer(&mut self, fact: &SignedFact) -> bool {
-        if fact.cell != self.cell
-            || self.floor.get(&fact.owner).is_some_and(|floor| fact.incarnation < *floor)
-        {
+        let is_expired = self.floor.get(&fact.owner).is_some_and(|floor| fact.incarnation < *floor);
+        if fact.cell != self.cell || is_expired {
             return false;
         }
-        let owned = self.by_owner.entry(fact.owner).or_default();
-        if owned.get(&fact.key).is_some_and(|known| !fact.supersedes(known)) {
+        let owner_facts = self.by_owner.entry(fact.owner).or_default();
+        if owner_facts.get(&fact.key).is_some_and(|stored_fact| !fact.supersedes(stored_fact)) {
             return false;
         }
-        owned.insert(fact.key, fact.clone());
+        owner_facts.insert(fact.key, fact.clone());
         true
     }
 
     /// Drops all facts about a service or network, and returns their owners and keys.
     pub(crate) fn forget(&mut self, removed: Key) -> Vec<(NodeId, FactKey)> {
-        let mut dropped = Vec::new();
-        for (owner, owned) in &mut self.by_owner {
-            owned.retain(|key, _| {
-                let matches = key.about() == Some(removed);
-                if matches {
-                    dropped.push((*owner, *key));
+        let mut dropped_keys = Vec::new();
+        for (owner, owner_facts) in &mut self.by_owner {
+            owner_facts.retain(|key, _| {
+                let is_about_removed = key.about() == Some(removed);
+                if is_about_removed {
+                    dropped_keys.push((*owner, *key));
                 }
-                !matches
+                !is_about_removed
             });
         }
-        dropped
+        dropped_keys
     }
 
     /// Drops all facts of a node, and returns their keys.
@@ -184,16 +185,16 @@ impl Facts {
             return Vec::new();
         }
         *floor = incarnation;
-        let Some(owned) = self.by_owner.get_mut(&owner) else { return Vec::new() };
-        let stale: Vec<FactKey> = owned
+        let Some(owner_facts) = self.by_owner.get_mut(&owner) else { return Vec::new() };
+        let stale_keys: Vec<FactKey> = owner_facts
             .iter()
-            .filter(|(_, f)| f.incarnation < incarnation)
+            .filter(|(_, fact)| fact.incarnation < incarnation)
             .map(|(key, _)| *key)
             .collect();
-        for key in &stale {
-            owned.remove(key);
+        for key in &stale_keys {
+            owner_facts.remove(key);
         }
-        stale
+        stale_keys
     }
 
     pub(crate) fn all(&self) -> impl Iterator<Item = &SignedFact> {
@@ -273,7 +274,8 @@ mod tests {
         let process =
             || PublishedFacts::new(NodeId(7), CellId(0), Incarnation(3), Box::new(Unsigned));
         let claims = FactKey::Claims { service: ServiceId(1), part: 0 };
-        let (mut original, mut copy) = (process(), process());
+        let mut original = process();
+        let mut copy = process();
         let first = original.publish(FactKey::Health, Some(vec![1])).unwrap();
         let later = original.publish(FactKey::Health, Some(vec![2])).unwrap();
         assert!(original.may_have_published(&first) && original.may_have_published(&later));

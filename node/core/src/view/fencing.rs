@@ -40,10 +40,10 @@ impl View {
     /// Whether this node has yet to receive the records of the cluster that it was told to join. Until then it appears to be
     /// a majority by itself.
     pub(crate) fn is_joining(&self) -> bool {
-        let mut others = self.members.iter().filter(|(id, _)| Some(*id) != self.owner);
+        let mut other_members = self.members.iter().filter(|(id, _)| Some(*id) != self.owner);
         self.has_seeds
             && self.members.tally().voters == 0
-            && others.all(|(_, member)| member.admission.is_none())
+            && other_members.all(|(_, member)| member.admission.is_none())
     }
 
     pub(crate) fn minority_since(&self) -> Option<Instant> {
@@ -61,19 +61,19 @@ impl View {
     /// period counts towards the fencing timeout.
     pub(super) fn track_majority(&mut self, at: Instant) {
         let verdicts = self.aggregator.verdicts();
-        let running = self.members.iter().filter(|(id, member)| {
+        let running_members = self.members.iter().filter(|(id, member)| {
             let is_me = Some(*id) == self.owner;
             let is_gone = !is_me && matches!(verdicts.get(id), Some(Verdict::ProcessGone { .. }));
             member.counts_as_alive(is_me) && !is_gone
         });
-        let is_certain = self.members.is_majority(running.map(|(id, _)| id));
+        let is_certain = self.members.is_majority(running_members.map(|(id, _)| id));
         // The timeout never ends in the past, so that tasks have time to stop before they are killed.
-        let earliest = Instant(at.0.saturating_sub(self.shortest_timeouts().fence_after.0));
+        let earliest_start = Instant(at.0.saturating_sub(self.shortest_timeouts().fence_after.0));
         let times = &mut self.majority;
         let in_doubt_since = times.in_doubt_since.unwrap_or(at);
         times.in_doubt_since = if is_certain { None } else { Some(in_doubt_since) };
         if !self.members.has_majority() {
-            times.lost_at.get_or_insert(in_doubt_since.max(earliest));
+            times.lost_at.get_or_insert(in_doubt_since.max(earliest_start));
         } else if times.lost_at.is_some() || times.gained_at.is_none() {
             times.lost_at = None;
             times.gained_at = Some(at);
@@ -104,7 +104,7 @@ impl View {
     fn may_run_partitioned(&self, slot_id: SlotId) -> bool {
         let terms = self.services.get(slot_id.service).map(|service| &service.writer_terms);
         let writer = match slot_id.slot {
-            Slot::Index(index) => terms.and_then(|all| Some(all.get(&index)?.writer)),
+            Slot::Index(index) => terms.and_then(|terms| Some(terms.get(&index)?.writer)),
             Slot::Node(_) => None,
         };
         // Only the recorded writer of a volume can be running the slot.

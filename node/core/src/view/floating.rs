@@ -24,6 +24,7 @@ impl View {
             Some(bytes) => self.candidacies.insert(owner, wire::decode(bytes)?),
             None => self.candidacies.remove(&owner),
         };
+        // The confinement of namespaces depends on the floating addresses.
         self.network_changed |= self.access.namespaces.confined().next().is_some();
         Ok(())
     }
@@ -33,7 +34,9 @@ impl View {
         &'a self,
         address: &'a Address,
     ) -> impl Iterator<Item = (NodeId, &'a Candidacy)> {
-        self.candidacies.iter().filter_map(move |(id, all)| Some((*id, all.0.get(address)?)))
+        self.candidacies
+            .iter()
+            .filter_map(move |(id, candidacies)| Some((*id, candidacies.0.get(address)?)))
     }
 
     /// Unlike a container, an address does not outlive its shoal process, so there is no grace period.
@@ -51,13 +54,13 @@ impl View {
 
 /// The addresses of the best candidates for a DNS name.
 pub(crate) fn dns_records<'a>(hosts: impl Iterator<Item = &'a Candidacy>) -> BTreeSet<Ipv4Addr> {
-    let mut ranked = Vec::new();
+    let mut ranked_ips = Vec::new();
     for host in hosts.filter(|host| host.is_eligible()) {
         // The clients of a public address could not reach a private one.
         let is_public = host.ip.is_some_and(|ip| !is_private(ip.into()));
         let can_serve = host.readiness == Readiness::Ready || !host.is_failing;
-        ranked.extend(host.ip.map(|ip| ((is_public, host.readiness, can_serve), ip)));
+        ranked_ips.extend(host.ip.map(|ip| ((is_public, host.readiness, can_serve), ip)));
     }
-    let best = ranked.iter().map(|(rank, _)| *rank).max();
-    ranked.into_iter().filter(|(rank, _)| Some(*rank) == best).map(|(_, ip)| ip).collect()
+    let best_rank = ranked_ips.iter().map(|(rank, _)| *rank).max();
+    ranked_ips.into_iter().filter(|(rank, _)| Some(*rank) == best_rank).map(|(_, ip)| ip).collect()
 }

@@ -36,7 +36,7 @@ impl View {
     pub(crate) fn canary_replicas(&self, service: &Service) -> Option<(u32, u32)> {
         let canary = self.canary_of(service)?;
         let spec = canary.spec.as_ref().ok()?;
-        let ready = self.claims.slots(canary.id).filter(|(slot, holders)| {
+        let ready_slots = self.claims.slots(canary.id).filter(|(slot, holders)| {
             is_desired(spec, *slot)
                 && holders.iter().any(|(node, claim)| {
                     claim.phase == Phase::Ready
@@ -44,6 +44,6 @@ impl View {
                         && self.members.holds_claims(*node)
                 })
         });
-        Some((u32::try_from(ready.count()).unwrap_or(u32::MAX), spec.replicas))
+        Some((u32::try_from(ready_slots.count()).unwrap_or(u32::MAX), spec.replicas))
     }
 }

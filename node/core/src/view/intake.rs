@@ -90,24 +90,29 @@ impl View {
     }
 
     fn apply_health(&mut self, owner: NodeId, incarnation: Incarnation, health: Health, now: Now) {
-        let synced = !health.settling;
+        let is_synced = !health.settling;
         let member = self.members.entry(owner, now);
-        let relevant_fields = |h: &Health| (h.engine.clone(), h.leaving, h.settling);
-        let changed = member.health.as_ref().map(relevant_fields) != Some(relevant_fields(&health));
+        let relevant_fields =
+            |health: &Health| (health.engine.clone(), health.leaving, health.settling);
+        let has_changed =
+            member.health.as_ref().map(relevant_fields) != Some(relevant_fields(&health));
         member.health = Some(health);
-        if changed {
+        if has_changed {
             self.members_dirty = true;
             self.host_changed(owner);
             self.all_dirty = true;
+            // The failures of a host in another pool must delay nothing here.
             if !self.is_foreign(owner) {
                 self.member_health_changed_at = now.at;
             }
         }
-        if synced && self.facts.accepts_earlier(owner, incarnation) {
+        if is_synced && self.facts.accepts_earlier(owner, incarnation) {
             let at = now.at + self.takeover_delay * FACT_EXPIRY_DELAYS;
-            let due = self.fact_expiries.entry(owner).or_insert((incarnation, at));
-            if due.0 < incarnation {
-                *due = (incarnation, at);
+            let expiry = self.fact_expiries.entry(owner).or_insert((incarnation, at));
+            // Further reports of the same incarnation must not postpone the expiry.
+            let (scheduled_incarnation, _) = *expiry;
+            if scheduled_incarnation < incarnation {
+                *expiry = (incarnation, at);
             }
         }
     }
@@ -147,13 +152,13 @@ impl View {
     /// missing appears to have lost all its tasks.
     pub(crate) fn expire_earlier_facts(&mut self, at: Instant) {
         self.settle_returns(at);
-        let due: Vec<NodeId> = self
+        let due_owners: Vec<NodeId> = self
             .fact_expiries
             .iter()
             .filter(|(_, (_, due))| *due <= at)
             .map(|(id, _)| *id)
             .collect();
-        for owner in due {
+        for owner in due_owners {
             let Some((incarnation, _)) = self.fact_expiries.remove(&owner) else { continue };
             for key in self.facts.expire_earlier(owner, incarnation) {
                 self.withdraw_fact(owner, key);
@@ -187,20 +192,24 @@ impl View {
         let incarnations: BTreeMap<NodeId, Incarnation> = self
             .members
             .iter()
-            .filter(|(_, k)| k.belongs())
-            .map(|(id, k)| (id, k.incarnation))
+            .filter(|(_, member)| member.belongs())
+            .map(|(id, member)| (id, member.incarnation))
             .collect_map();
         self.aggregator.set_members(&incarnations);
-        let restricted = self.members.iter().filter(|(_, member)| member.pool.is_some());
-        self.aggregator.set_passive(restricted.map(|(id, _)| id));
+        // A restricted host is probed, but observes no member.
+        let restricted_hosts = self.members.iter().filter(|(_, member)| member.pool.is_some());
+        self.aggregator.set_passive(restricted_hosts.map(|(id, _)| id));
     }
 
     /// Derives member states from verdicts, facts and records. Returns `None` if there is no new verdict and no state
     /// changed.
     pub(crate) fn update_member_states(&mut self, now: Now) -> Option<Vec<StateChange>> {
         self.aggregator.judge(now.at);
-        let new_verdicts = self.aggregator.version() != self.verdicts_version;
-        if !new_verdicts && !self.members_dirty && !self.members.engine_grace_running() {
+        let has_new_verdicts = self.aggregator.version() != self.verdicts_version;
+        // The grace period of an engine ends by time alone, without any input.
+        let may_have_changed =
+            has_new_verdicts || self.members_dirty || self.members.engine_grace_running();
+        if !may_have_changed {
             return None;
         }
         self.verdicts_version = self.aggregator.version();
@@ -210,6 +219,7 @@ impl View {
         for change in &changes {
             self.host_changed(change.id);
             self.track_return(change, now.at);
+            // The loss of a host in another pool must neither postpone rebalancing nor throttle takeovers.
             if self.is_foreign(change.id) {
                 continue;
             }
@@ -218,14 +228,14 @@ impl View {
                 self.losses.note(now.at);
             }
         }
-        (new_verdicts || !changes.is_empty()).then_some(changes)
+        (has_new_verdicts || !changes.is_empty()).then_some(changes)
     }
 
     /// Sets the member that is suspected ahead of a verdict. Returns whether it changed.
     pub(crate) fn set_suspect(&mut self, suspect: Option<NodeId>) -> bool {
-        let changed = std::mem::replace(&mut self.suspect, suspect) != suspect;
-        self.network_changed |= changed;
-        changed
+        let has_changed = std::mem::replace(&mut self.suspect, suspect) != suspect;
+        self.network_changed |= has_changed;
+        has_changed
     }
 
     /// Marks slots whose claims changed as dirty.
@@ -259,15 +269,15 @@ impl View {
     /// Records the address that a peer is connected from. Returns whether the address changed.
     pub(crate) fn set_peer_addr(&mut self, peer: NodeId, addr: SocketAddr, now: Now) -> bool {
         let member = self.members.entry(peer, now);
-        let moved = member.addr() != Some(addr);
+        let has_moved = member.addr() != Some(addr);
         member.seen_at = Some(addr);
-        if moved {
+        if has_moved {
             if let Some(profile) = &mut member.profile {
                 profile.addr = addr;
             }
             self.host_changed(peer);
         }
-        moved
+        has_moved
     }
 
     /// Forgets the peers that were lost before they had sent their admission or profile. Members that have never heard
@@ -287,7 +297,8 @@ impl View {
             }
             self.aggregator.forget(id);
             self.members.remove(id);
-            (self.member_list_changed, self.all_dirty) = (true, true);
+            self.member_list_changed = true;
+            self.all_dirty = true;
             self.host_changed(id);
         }
     }
@@ -309,9 +320,10 @@ impl View {
     pub(crate) fn apply_own_health(&mut self, health: &Health, now: Now) {
         let Some(me) = self.owner else { return };
         let member = self.members.entry(me, now);
-        let before = member.health.replace(health.clone());
+        let old_health = member.health.replace(health.clone());
         // Every record changes the root, and nothing in the view is derived from it.
-        if before.is_none_or(|before| *health != Health { root: health.root, ..before }) {
+        if old_health.is_none_or(|old_health| *health != Health { root: health.root, ..old_health })
+        {
             self.members_dirty = true;
             self.host_changed(me);
         }
@@ -338,12 +350,12 @@ impl View {
         self.network_changed |= access.namespaces != self.access.namespaces;
         self.network_changed |= access.addresses != self.access.addresses;
         self.access = Arc::new(access);
-        let affected = self.services.set_namespaces(self.access.namespaces.clone());
+        let affected_services = self.services.set_namespaces(self.access.namespaces.clone());
         self.network_changed |=
-            !affected.is_empty() || self.documents().defining().next().is_some();
+            !affected_services.is_empty() || self.documents().defining().next().is_some();
         // A weight concerns the other namespaces too, and may belong to one without services.
         self.changed_services.extend(self.services.ids().next());
-        self.services_changed(&affected);
+        self.services_changed(&affected_services);
     }
 
     /// Updates the members after the records of `nodes`, the conflicts or the token rotations have changed.
@@ -374,8 +386,9 @@ impl View {
         let versions = self.assets.refresh_document(key, &self.registers);
         if versions.iter().flatten().any(|document| document.definition.is_some()) {
             self.attached_changed = true;
-            let affected = self.services.set_autoscalers(self.assets.documents().autoscalers());
-            self.services_changed(&affected);
+            let affected_services =
+                self.services.set_autoscalers(self.assets.documents().autoscalers());
+            self.services_changed(&affected_services);
         }
         let mut paths = versions.iter().flatten().filter_map(|document| document.object_path());
         self.network_changed |=

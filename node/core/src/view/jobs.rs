@@ -23,13 +23,13 @@ impl View {
             return Vec::new();
         }
         let request = self.request(service.id, spec);
-        let stays = |node| {
+        let can_stay_on = |node| {
             self.members.holds_claims(node)
                 && placement::misplaced(&self.cluster, &request, node).is_none()
         };
         job.last_runs
             .iter()
-            .filter(|(_, run)| stays(run.node))
+            .filter(|(_, run)| can_stay_on(run.node))
             .map(|(slot, run)| (*slot, run.node))
             .collect()
     }
@@ -47,7 +47,7 @@ impl View {
         let spec = service.active().filter(|spec| spec.mode == Mode::GlobalJob);
         let Some(spec) = spec else { return Vec::new() };
         let request = self.request(service.id, spec);
-        let pending = self.members.iter().filter(|(node, member)| {
+        let unclaimed_members = self.members.iter().filter(|(node, member)| {
             let slot_id = SlotId { service: service.id, slot: Slot::Node(*node) };
             member.state == MemberState::Alive
                 && member.settings.availability == Availability::Active
@@ -55,7 +55,7 @@ impl View {
                 && self.claims.on(slot_id).is_empty()
                 && suits(&self.cluster, &request, *node)
         });
-        pending.map(|(node, _)| node).collect()
+        unclaimed_members.map(|(node, _)| node).collect()
     }
 
     /// The nodes that should run a task of a global service, but have no claim yet.
@@ -64,7 +64,7 @@ impl View {
             return Vec::new();
         };
         let request = self.request(service.id, spec);
-        let pending = self.members.iter().filter(|(node, member)| {
+        let unclaimed_members = self.members.iter().filter(|(node, member)| {
             member.state == MemberState::Alive
                 && member.settings.availability == Availability::Active
                 && self
@@ -73,7 +73,7 @@ impl View {
                     .is_empty()
                 && suits(&self.cluster, &request, *node)
         });
-        pending.map(|(node, _)| node).collect()
+        unclaimed_members.map(|(node, _)| node).collect()
     }
 
     /// Whether every slot of the job's current execution has completed.
@@ -102,10 +102,10 @@ impl View {
     /// Whether a numbered slot of the job is unfinished, or a live node is working on its own slot.
     pub(crate) fn is_executing(&self, service: &Service) -> bool {
         let Some((spec, job)) = service.active().zip(service.job.as_ref()) else { return false };
-        let mut due = self.claims.slots(service.id).filter(|(slot, _)| job.is_due(*slot));
+        let mut due_slots = self.claims.slots(service.id).filter(|(slot, _)| job.is_due(*slot));
         !job.due.is_empty()
             || job.is_suspended
-            || due.any(|(_, holders)| {
+            || due_slots.any(|(_, holders)| {
                 holders.iter().any(|(node, claim)| {
                     let is_done =
                         claim.phase == Phase::Complete && claim.task.template == spec.template;

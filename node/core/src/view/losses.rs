@@ -29,7 +29,7 @@ pub(crate) struct RecentLosses {
 impl RecentLosses {
     pub(crate) fn note(&mut self, at: Instant) {
         self.lost.push_back(at);
-        while self.lost.front().is_some_and(|lost| at.since(*lost) > THROTTLE_WINDOW) {
+        while self.lost.front().is_some_and(|lost_at| at.since(*lost_at) > THROTTLE_WINDOW) {
             self.lost.pop_front();
         }
     }
@@ -40,7 +40,7 @@ impl RecentLosses {
 
     /// Whether a member was lost within the window.
     pub(crate) fn any(&self, at: Instant) -> bool {
-        self.lost.back().is_some_and(|lost| at.since(*lost) <= THROTTLE_WINDOW)
+        self.lost.back().is_some_and(|lost_at| at.since(*lost_at) <= THROTTLE_WINDOW)
     }
 
     /// The period over which takeovers are currently spread, or `None` if they are not throttled.
@@ -50,12 +50,13 @@ impl RecentLosses {
 
     /// The number of members lost within the window.
     pub(crate) fn recent_count(&self, at: Instant) -> usize {
-        self.lost.len() - self.lost.partition_point(|lost| at.since(*lost) > THROTTLE_WINDOW)
+        self.lost.len() - self.lost.partition_point(|lost_at| at.since(*lost_at) > THROTTLE_WINDOW)
     }
 }
 
-/// The period over which takeovers are spread when `lost` of `members` were lost at about the same time.
-pub(crate) fn throttle_spread(members: usize, lost: usize) -> Option<Millis> {
-    let throttled = members > THROTTLE_MIN_MEMBERS && lost * THROTTLE_SHARE > members;
-    throttled.then_some(THROTTLE_SPREAD)
+/// The period over which takeovers are spread when `lost_count` of `member_count` were lost at about the same time.
+pub(crate) fn throttle_spread(member_count: usize, lost_count: usize) -> Option<Millis> {
+    let is_throttled =
+        member_count > THROTTLE_MIN_MEMBERS && lost_count * THROTTLE_SHARE > member_count;
+    is_throttled.then_some(THROTTLE_SPREAD)
 }

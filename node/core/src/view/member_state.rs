@@ -21,13 +21,14 @@ pub(super) fn member_state(
     now: Now,
 ) -> (MemberState, String) {
     use MemberState::{Alive, Down, Draining, Left, Unstable};
-    match member.admission.as_ref().map(|a| a.state) {
+    match member.admission.as_ref().map(|admission| admission.state) {
         Some(Admission::Left) if !is_me => return (Left, "it left the cluster".to_owned()),
         Some(Admission::Removed) => return (Left, "an operator removed it".to_owned()),
         _ if member.is_pending => return (Left, PENDING.to_owned()),
         _ => {}
     }
     match verdict {
+        // The verdict does not say that the host was still responding, but the previous reason does.
         Some(Verdict::Down) if [PROCESS_GONE, PROCESS_LOST].contains(&member.reason.as_str()) => {
             return (Down, PROCESS_LOST.to_owned());
         }

@@ -185,8 +185,10 @@ impl MemberEntry {
     }
 
     pub(crate) fn name(&self) -> String {
-        let own = self.profile.as_ref().map(|p| p.name.clone());
-        own.or_else(|| self.admission.as_ref().map(|a| a.name.clone())).unwrap_or_default()
+        let profile_name = self.profile.as_ref().map(|profile| profile.name.clone());
+        profile_name
+            .or_else(|| self.admission.as_ref().map(|admission| admission.name.clone()))
+            .unwrap_or_default()
     }
 
     /// Docker's role. A restricted host is always a worker.
@@ -195,13 +197,18 @@ impl MemberEntry {
     }
 
     pub(crate) fn addr(&self) -> Option<SocketAddr> {
-        let admitted = self.admission.as_ref().map(|a| a.moved_to.unwrap_or(a.addr));
-        self.profile.as_ref().map(|p| p.addr).or(self.seen_at).or(admitted)
+        let admitted_addr =
+            self.admission.as_ref().map(|admission| admission.moved_to.unwrap_or(admission.addr));
+        self.profile.as_ref().map(|profile| profile.addr).or(self.seen_at).or(admitted_addr)
     }
 
     /// Whether it belongs to the cluster, that is, is not pending and has neither left nor been removed.
     pub(crate) fn belongs(&self) -> bool {
-        !self.is_pending && self.admission.as_ref().is_none_or(|a| a.state == Admission::Admitted)
+        !self.is_pending
+            && self
+                .admission
+                .as_ref()
+                .is_none_or(|admission| admission.state == Admission::Admitted)
     }
 
     /// Whether it belongs to the cluster and is not a restricted host. Only such a member stores all records.
@@ -210,7 +217,9 @@ impl MemberEntry {
     }
 
     pub(crate) fn is_voter(&self) -> bool {
-        let votes = |a: &AdmissionBody| a.state == Admission::Admitted && !a.learner;
+        let votes = |admission: &AdmissionBody| {
+            admission.state == Admission::Admitted && !admission.learner
+        };
         self.pool.is_none() && self.admission.as_ref().is_some_and(votes)
     }
 
@@ -230,12 +239,14 @@ impl MemberEntry {
     }
 
     pub(crate) fn is_learner(&self) -> bool {
-        self.admission.as_ref().is_some_and(|a| a.learner)
+        self.admission.as_ref().is_some_and(|admission| admission.learner)
     }
 
     /// Whether `addr` is the address in its admission record.
     pub(crate) fn is_admitted_at(&self, addr: SocketAddr) -> bool {
-        self.admission.as_ref().is_none_or(|a| a.addr == addr || a.addr.ip().is_unspecified())
+        self.admission
+            .as_ref()
+            .is_none_or(|admission| admission.addr == addr || admission.addr.ip().is_unspecified())
     }
 
     /// Whether it last connected from the address in its admission record.
@@ -244,11 +255,13 @@ impl MemberEntry {
     }
 
     pub(crate) fn is_removed(&self) -> bool {
-        self.admission.as_ref().is_some_and(|a| a.state == Admission::Removed)
+        self.admission.as_ref().is_some_and(|admission| admission.state == Admission::Removed)
     }
 
     pub(crate) fn has_full_disk(&self) -> bool {
-        self.profile.as_ref().is_some_and(|p| p.labels.contains_key(placement::host::DISK_FULL))
+        self.profile
+            .as_ref()
+            .is_some_and(|profile| profile.labels.contains_key(placement::host::DISK_FULL))
     }
 
     pub(crate) fn has_slow_engine(&self) -> bool {
@@ -258,7 +271,7 @@ impl MemberEntry {
 
     /// Whether it reports being in its initial sync.
     pub(crate) fn in_initial_sync(&self) -> bool {
-        self.health.as_ref().is_some_and(|h| h.settling)
+        self.health.as_ref().is_some_and(|health| health.settling)
     }
 }
 
@@ -277,7 +290,7 @@ pub(crate) struct StateChange {
 pub(crate) struct Members {
     /// The node that owns this view. A node never considers itself down.
     owner: Option<NodeId>,
-    all: BTreeMap<NodeId, MemberEntry>,
+    entries: BTreeMap<NodeId, MemberEntry>,
     /// The entries that are new since [`Self::read_records`]. Their settings may have arrived before them.
     unread: BTreeSet<NodeId>,
     engine_grace: Millis,
@@ -301,7 +314,7 @@ impl Members {
     pub(crate) fn new(owner: Option<NodeId>, engine_grace: Millis, claims_delay: Millis) -> Self {
         Self {
             owner,
-            all: BTreeMap::new(),
+            entries: BTreeMap::new(),
             unread: BTreeSet::new(),
             engine_grace,
             claims_delay,
@@ -310,7 +323,7 @@ impl Members {
     }
 
     pub(crate) fn get(&self, id: NodeId) -> Option<&MemberEntry> {
-        self.all.get(&id)
+        self.entries.get(&id)
     }
 
     pub(crate) fn profile(&self, id: NodeId) -> Option<&Profile> {
@@ -319,8 +332,9 @@ impl Members {
 
     pub(crate) fn entry(&mut self, id: NodeId, now: Now) -> &mut MemberEntry {
         let totals = &mut self.totals;
-        self.all.entry(id).or_insert_with(|| {
+        self.entries.entry(id).or_insert_with(|| {
             self.unread.insert(id);
+            // A new entry counts as a member with unknown claims until the totals are next computed.
             totals.quorum.total += 1;
             totals.unsynced.insert(id);
             MemberEntry::new(now)
@@ -328,16 +342,16 @@ impl Members {
     }
 
     pub(super) fn remove(&mut self, id: NodeId) {
-        self.all.remove(&id);
+        self.entries.remove(&id);
         self.update_totals();
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &MemberEntry)> {
-        self.all.iter().map(|(id, member)| (*id, member))
+        self.entries.iter().map(|(id, member)| (*id, member))
     }
 
     pub(crate) fn state(&self, id: NodeId) -> Option<MemberState> {
-        self.all.get(&id).map(|k| k.state)
+        self.entries.get(&id).map(|member| member.state)
     }
 
     /// Whether the member's claims count.
@@ -348,8 +362,8 @@ impl Members {
     /// Members other than `me` that could confirm a write now.
     pub(crate) fn other_live(&self, me: NodeId) -> impl Iterator<Item = NodeId> + '_ {
         self.iter()
-            .filter(move |(id, k)| *id != me && k.is_member() && k.profile.is_some())
-            .filter(|(_, k)| k.state.holds_claims())
+            .filter(move |(id, member)| *id != me && member.is_member() && member.profile.is_some())
+            .filter(|(_, member)| member.state.holds_claims())
             .map(|(id, _)| id)
     }
 
@@ -359,23 +373,24 @@ impl Members {
         service: ServiceId,
         required: Option<Feature>,
     ) -> Option<NodeId> {
-        let eligible = self.iter().filter(|(_, k)| {
-            let supports = |p: &Profile| required.is_none_or(|feature| p.supports(feature));
-            k.is_member()
-                && k.profile.as_ref().is_some_and(supports)
-                && !k.in_initial_sync()
-                && matches!(k.state, MemberState::Alive | MemberState::Draining)
+        let eligible_members = self.iter().filter(|(_, member)| {
+            let supports =
+                |profile: &Profile| required.is_none_or(|feature| profile.supports(feature));
+            member.is_member()
+                && member.profile.as_ref().is_some_and(supports)
+                && !member.in_initial_sync()
+                && matches!(member.state, MemberState::Alive | MemberState::Draining)
         });
-        placement::coordinator_for(service, eligible.map(|(id, _)| id))
+        placement::coordinator_for(service, eligible_members.map(|(id, _)| id))
     }
 
     /// The names of the members whose protocol version lacks a feature.
     pub(crate) fn lacking(&self, feature: Feature) -> Vec<String> {
-        let old = self.all.values().filter(|member| {
+        let older_members = self.entries.values().filter(|member| {
             let profile = member.profile.as_ref();
-            member.is_member() && profile.is_some_and(|p| !p.supports(feature))
+            member.is_member() && profile.is_some_and(|profile| !profile.supports(feature))
         });
-        old.map(MemberEntry::name).collect()
+        older_members.map(MemberEntry::name).collect()
     }
 
     /// The number of members that have neither left nor been removed.
@@ -394,7 +409,8 @@ impl Members {
 
     /// Whether these distinct nodes are a [majority](crate::view::quorum).
     pub(crate) fn is_majority(&self, nodes: impl Iterator<Item = NodeId>) -> bool {
-        let (mut members, mut voters) = (0, 0);
+        let mut members = 0;
+        let mut voters = 0;
         for id in nodes {
             let member = self.get(id);
             members +=
@@ -406,12 +422,14 @@ impl Members {
 
     /// Whether the learner `me` has completed a handshake with a majority, and may therefore become a voter.
     pub(crate) fn may_become_voter(&self, me: NodeId) -> bool {
-        let others = || self.iter().filter(|(id, member)| *id != me && member.is_member());
+        let other_members = || self.iter().filter(|(id, member)| *id != me && member.is_member());
         // A new cluster has no voters. Neither has a cluster whose records have not arrived here yet.
         let is_founding =
-            || self.count() > 1 && others().all(|(_, member)| member.admission.is_some());
-        let met = others().filter(|(_, member)| member.seen_at.is_some()).map(|(id, _)| id);
-        (self.totals.quorum.voters > 0 || is_founding()) && self.is_majority(met.chain([me]))
+            || self.count() > 1 && other_members().all(|(_, member)| member.admission.is_some());
+        let met_members =
+            other_members().filter(|(_, member)| member.seen_at.is_some()).map(|(id, _)| id);
+        (self.totals.quorum.voters > 0 || is_founding())
+            && self.is_majority(met_members.chain([me]))
     }
 
     /// Whether these connected peers are enough for `me` to record a new address.
@@ -425,16 +443,17 @@ impl Members {
         connected: &BTreeSet<NodeId>,
         is_other_host: impl Fn(NodeId) -> bool,
     ) -> bool {
-        let others = || self.iter().filter(|(id, member)| *id != me && member.is_member());
+        let other_members = || self.iter().filter(|(id, member)| *id != me && member.is_member());
         // A connection outlives the start of a partition.
         let is_reached = |(id, member): &(NodeId, &MemberEntry)| {
             connected.contains(id)
                 && matches!(member.state, MemberState::Alive | MemberState::Draining)
         };
-        let witnesses = others()
+        let witnesses = other_members()
             .filter(is_reached)
             .filter(|(id, member)| member.is_at_admitted_addr() && !is_other_host(*id));
-        others().all(|other| is_reached(&other)) || self.is_majority(witnesses.map(|(id, _)| id))
+        other_members().all(|other| is_reached(&other))
+            || self.is_majority(witnesses.map(|(id, _)| id))
     }
 
     pub(crate) fn is_owner_removed(&self) -> bool {
@@ -451,17 +470,17 @@ impl Members {
     /// The end of a member's initial sync is reported quickly, while its claims may have been pushed before there was a
     /// connection. The claims therefore get some extra time.
     pub(crate) fn unheard(&self, me: NodeId, at: Instant) -> impl Iterator<Item = NodeId> + '_ {
-        let within = move |since: Option<Instant>, timeout: Millis| {
+        let is_within = move |since: Option<Instant>, timeout: Millis| {
             since.is_some_and(|since| at.since(since) < timeout)
         };
-        let waits = move |id: &NodeId| {
+        let is_awaited = move |id: &NodeId| {
             *id != me
-                && self.all.get(id).is_some_and(|member| {
-                    within(member.unsynced_since, UNHEARD_TIMEOUT)
-                        || within(member.synced_since, self.claims_delay)
+                && self.entries.get(id).is_some_and(|member| {
+                    is_within(member.unsynced_since, UNHEARD_TIMEOUT)
+                        || is_within(member.synced_since, self.claims_delay)
                 })
         };
-        self.totals.unsynced.iter().copied().filter(waits)
+        self.totals.unsynced.iter().copied().filter(is_awaited)
     }
 
     /// Whether a member's engine is unavailable and within its grace period, so that states may change by time alone.
@@ -476,13 +495,14 @@ impl Members {
 
     fn update_totals(&mut self) {
         let mut totals = MemberTotals::default();
-        let own_pool = self.owner.and_then(|me| self.all.get(&me)?.pool.as_ref());
-        for (id, member) in &self.all {
+        let own_pool = self.owner.and_then(|me| self.entries.get(&me)?.pool.as_ref());
+        for (id, member) in &self.entries {
             totals.engine_grace_runs |=
                 member.engine_down_since.is_some() && member.state != MemberState::Draining;
-            let uncertain = member.unsynced_since.is_some() || member.synced_since.is_some();
+            let has_uncertain_claims =
+                member.unsynced_since.is_some() || member.synced_since.is_some();
             let shares_slots = member.belongs() && member.pool.as_ref() == own_pool;
-            if uncertain && member.state != MemberState::Down && shares_slots {
+            if has_uncertain_claims && member.state != MemberState::Down && shares_slots {
                 totals.unsynced.insert(*id);
             }
             totals.quorum.add(member.suffrage(), member.counts_as_alive(Some(*id) == self.owner));
@@ -510,22 +530,24 @@ impl Members {
         now: Now,
     ) -> Vec<StateChange> {
         let mut changes = Vec::new();
-        let (owner, grace) = (self.owner, self.engine_grace);
-        for (id, member) in &mut self.all {
-            let engine_down = matches!(
-                member.health.as_ref().map(|h| &h.engine),
+        let owner = self.owner;
+        let grace = self.engine_grace;
+        for (id, member) in &mut self.entries {
+            let is_engine_down = matches!(
+                member.health.as_ref().map(|health| &health.engine),
                 Some(EngineState::Unavailable { .. })
             );
-            let unsynced =
-                member.profile.is_none() || member.health.as_ref().is_none_or(|h| h.settling);
+            let is_unsynced = member.profile.is_none()
+                || member.health.as_ref().is_none_or(|health| health.settling);
+            // The claims may arrive after the end of the initial sync, so that time is kept for `claims_delay`.
             member.synced_since = match member.synced_since {
-                _ if unsynced => None,
+                _ if is_unsynced => None,
                 None if member.unsynced_since.is_some() => Some(now.at),
                 since => since.filter(|since| now.at.since(*since) < self.claims_delay),
             };
-            member.unsynced_since = unsynced.then(|| member.unsynced_since.unwrap_or(now.at));
+            member.unsynced_since = is_unsynced.then(|| member.unsynced_since.unwrap_or(now.at));
             member.engine_down_since =
-                engine_down.then(|| member.engine_down_since.unwrap_or(now.at));
+                is_engine_down.then(|| member.engine_down_since.unwrap_or(now.at));
             let is_me = Some(*id) == owner;
             let verdict = if is_me { Some(&Verdict::Up) } else { verdicts.get(id) };
             let (state, reason) = member_state(member, is_me, verdict, grace, now);

@@ -195,8 +195,9 @@ impl View {
         if let Some(me) = owner {
             members.entry(me, now).pool.clone_from(&settings.restricted_to);
         }
-        let recorded = Vec::from_iter(registers.live(Kind::Admission).map(|(id, _)| NodeId(id)));
-        members.read_records(&recorded, &registers, &read_trust(&registers), now);
+        let recorded_members =
+            Vec::from_iter(registers.live(Kind::Admission).map(|(id, _)| NodeId(id)));
+        members.read_records(&recorded_members, &registers, &read_trust(&registers), now);
         let aggregator = ReportAggregator::new(owner, &settings.timing);
         let mut view =
             Self::from_parts(owner, cell, registers, members, aggregator, settings.takeover_delay);
@@ -215,9 +216,10 @@ impl View {
         aggregator: ReportAggregator,
         takeover_delay: Millis,
     ) -> Self {
-        let (mut services, assets) = (Services::read(&registers), Assets::read(&registers));
-        let autoscaled = services.set_autoscalers(assets.documents().autoscalers());
-        services.refresh(&autoscaled, &registers);
+        let mut services = Services::read(&registers);
+        let assets = Assets::read(&registers);
+        let autoscaled_services = services.set_autoscalers(assets.documents().autoscalers());
+        services.refresh(&autoscaled_services, &registers);
         let ids: BTreeSet<ServiceId> = services.ids().collect();
         Self {
             owner,
@@ -290,10 +292,12 @@ impl View {
     /// Reloads services whose registers changed.
     pub(crate) fn services_changed(&mut self, ids: &[ServiceId]) {
         ids.iter().for_each(|id| self.note_removal(Key { kind: Kind::Service, id: id.0 }));
+        // This is checked before and after the refresh, because either version may affect the confinement.
         self.service_entries.needs_config |= ids.iter().any(|id| self.affects_confinement(*id));
         // This includes the services that gain or lose a name, and with it their attachments.
-        let mut changed = self.services.refresh(ids, &self.registers);
-        for id in &changed {
+        let mut changed_ids = self.services.refresh(ids, &self.registers);
+        for id in &changed_ids {
+            // The whole index will be rebuilt, so updates of single services would be wasted.
             if self.attached_changed {
                 break;
             }
@@ -303,23 +307,28 @@ impl View {
                 IndexUpdate::NeedsRebuild => self.attached_changed = true,
             }
         }
-        changed.iter().for_each(|id| self.service_entries.invalidate(*id));
-        self.service_entries.needs_config |= changed.iter().any(|id| self.affects_confinement(*id));
+        changed_ids.iter().for_each(|id| self.service_entries.invalidate(*id));
+        self.service_entries.needs_config |=
+            changed_ids.iter().any(|id| self.affects_confinement(*id));
         // An owner is placed by the constraints of its companions.
         let groups =
             ids.iter().filter_map(|id| self.services.get(*id)).map(|service| &service.groups);
-        changed.extend(groups.flat_map(|all| all.values()).flat_map(|group| &group.services));
-        self.updated_services.extend(changed.iter().copied());
-        self.changed_services.extend(changed);
+        changed_ids
+            .extend(groups.flat_map(|groups| groups.values()).flat_map(|group| &group.services));
+        self.updated_services.extend(changed_ids.iter().copied());
+        self.changed_services.extend(changed_ids);
     }
 
     /// Reloads the services that depend on a volume's register.
     pub(crate) fn volume_changed(&mut self, key: &Key) {
         let Some(volumes) = self.writer_terms.dependents(key.id) else {
             // It may be a definition, after which a mount refers to a different volume.
-            let mounts = |service: &&Service| service.task_template.volume_names().next().is_some();
-            let all = Vec::from_iter(self.services.iter().filter(mounts).map(|service| service.id));
-            self.services_changed(&all);
+            let mounts_volumes =
+                |service: &&Service| service.task_template.volume_names().next().is_some();
+            let users = Vec::from_iter(
+                self.services.iter().filter(mounts_volumes).map(|service| service.id),
+            );
+            self.services_changed(&users);
             return;
         };
         let index = &self.services.index().volumes;
@@ -368,15 +377,15 @@ impl View {
 
     /// Updates the derived state.
     pub(crate) fn refresh(&mut self, at: Instant) {
-        let unchanged = self.changed_hosts.is_empty()
-            && self.changed_services.is_empty()
-            && !self.has_changed_kept_slots();
-        if unchanged && self.dirty_slots.is_empty() {
+        let has_changed_inputs = !self.changed_hosts.is_empty()
+            || !self.changed_services.is_empty()
+            || self.has_changed_ranking_claims();
+        if !has_changed_inputs && self.dirty_slots.is_empty() {
             return;
         }
         self.version += 1;
         self.refresh_hosts();
-        if !unchanged {
+        if has_changed_inputs {
             self.refresh_relations();
             self.refresh_ranks();
         }
@@ -384,11 +393,13 @@ impl View {
         for id in std::mem::take(&mut self.changed_services) {
             has_freed |= self.refresh_service(id, at);
         }
+        // This must be decided first, because refreshing the slots empties the set of dirty ones.
         let is_related = |slot_id: &SlotId| self.relations.contains_key(&slot_id.service);
-        let concerns_neighbors =
-            !self.relations.is_empty() && (!unchanged || self.dirty_slots.iter().any(is_related));
+        let concerns_neighbors = !self.relations.is_empty()
+            && (has_changed_inputs || self.dirty_slots.iter().any(is_related));
         has_freed |= self.refresh_slots(at);
         if concerns_neighbors {
+            // A neighbor that has come or gone can make other slots misplaced, which needs a second pass.
             self.refresh_neighbors();
             has_freed |= self.refresh_slots(at);
         }
@@ -411,32 +422,34 @@ impl View {
             if self.owner.is_none() && occupancy.is_contested(slot_id.slot) {
                 self.contested_slots.insert(slot_id);
             }
-            include(&mut self.unconverged, slot_id.service, occupancy.is_unconverged());
-            include(&mut self.moving, slot_id.service, occupancy.is_moving());
+            set_included(&mut self.unconverged, slot_id.service, occupancy.is_unconverged());
+            set_included(&mut self.moving, slot_id.service, occupancy.is_moving());
         }
         has_freed
     }
 
     fn refresh_hosts(&mut self) {
-        let moved = std::mem::take(&mut self.changed_hosts);
+        let changed_ids = std::mem::take(&mut self.changed_hosts);
         let hosts: Vec<Host> =
-            moved.iter().filter_map(|id| host(*id, self.members.get(*id)?)).collect();
+            changed_ids.iter().filter_map(|id| host(*id, self.members.get(*id)?)).collect();
         if hosts.iter().any(|host| self.cluster.host(host.id) != Some(host)) {
             // The hosts that a replication group may use depend on which hosts exist and are available.
-            let grouped = self.services.volume_users().filter(|service| !service.groups.is_empty());
-            self.changed_services.extend(grouped.map(|service| service.id));
+            let grouped_services =
+                self.services.volume_users().filter(|service| !service.groups.is_empty());
+            self.changed_services.extend(grouped_services.map(|service| service.id));
         }
-        if !moved.is_empty() {
+        if !changed_ids.is_empty() {
             // A job is released from the host of its local volumes when that host is lost or drained.
             let jobs = self.services.volume_users().filter(|service| service.job.is_some());
             self.changed_services.extend(jobs.map(|service| service.id));
         }
         for host in &hosts {
-            let known = self.cluster.host(host.id);
-            if known != Some(host) {
+            let old_host = self.cluster.host(host.id);
+            if old_host != Some(host) {
                 self.hosts_version += 1;
             }
-            if known.is_none_or(|known| known.zone == host.zone) {
+            // The roster counts slots by zone, so only a change of zone requires counting them again.
+            if old_host.is_none_or(|old_host| old_host.zone == host.zone) {
                 continue;
             }
             // Include slots that the host has just released, because they are still counted.
@@ -446,12 +459,12 @@ impl View {
                 }
             }
         }
-        let labelled = hosts.iter().any(is_dedicated);
+        let is_any_dedicated = hosts.iter().any(is_dedicated);
         self.cluster.put(hosts);
-        if !moved.is_empty() {
-            self.refresh_dedicated_hosts(labelled);
+        if !changed_ids.is_empty() {
+            self.refresh_dedicated_hosts(is_any_dedicated);
         }
-        for node in moved {
+        for node in changed_ids {
             self.dirty_slots.extend(self.claims.slots_of(node));
         }
     }
@@ -459,27 +472,33 @@ impl View {
     /// Returns whether the service may now reserve less than before.
     fn refresh_service(&mut self, id: ServiceId, at: Instant) -> bool {
         let desired = self.services.get(id).and_then(|service| self.desired_slots(service));
-        let before = self.occupancies.get(&id);
-        match (before, &desired) {
+        let old_occupancy = self.occupancies.get(&id);
+        match (old_occupancy, &desired) {
             (None, None) => return false,
-            (Some(before), Some(desired)) if before.desired == *desired => return false,
+            (Some(old_occupancy), Some(desired)) if old_occupancy.desired == *desired => {
+                return false;
+            }
             _ => {}
         }
-        let before = self.occupancies.remove(&id);
+        let old_occupancy = self.occupancies.remove(&id);
         self.unconverged.remove(&id);
         self.moving.remove(&id);
-        if let Some(before) = &before {
-            before.unload(&mut self.cluster);
+        if let Some(old_occupancy) = &old_occupancy {
+            old_occupancy.unload(&mut self.cluster);
         }
-        let has_freed = before.as_ref().is_some_and(|before| before.desired.reserves_anything());
+        let has_freed = old_occupancy
+            .as_ref()
+            .is_some_and(|old_occupancy| old_occupancy.desired.reserves_anything());
         let Some(desired) = desired else { return has_freed };
         let mut occupancy = Occupancy::new(desired, at);
-        if let Some(before) = &before {
-            occupancy.inherit_open_times(before);
+        // A change of the service must not restart the takeover delays of its open slots.
+        if let Some(old_occupancy) = &old_occupancy {
+            occupancy.inherit_open_times(old_occupancy);
         }
-        include(&mut self.unconverged, id, occupancy.is_unconverged());
-        include(&mut self.moving, id, occupancy.is_moving());
+        set_included(&mut self.unconverged, id, occupancy.is_unconverged());
+        set_included(&mut self.moving, id, occupancy.is_moving());
         self.occupancies.insert(id, occupancy);
+        // The new occupancy has no claims, so all of them are applied again.
         self.dirty_slots
             .extend(self.claims.slots(id).map(|(slot, _)| SlotId { service: id, slot }));
         has_freed
@@ -506,8 +525,8 @@ impl View {
     }
 }
 
-fn include(set: &mut BTreeSet<ServiceId>, id: ServiceId, include: bool) {
-    if include {
+fn set_included(set: &mut BTreeSet<ServiceId>, id: ServiceId, is_included: bool) {
+    if is_included {
         set.insert(id);
     } else {
         set.remove(&id);

@@ -90,7 +90,8 @@ mod tests {
         let mut view = View::new(Some(NodeId(1)), CellId(0), Vec::new(), &Settings::lan(), now);
         (1..20).for_each(|id| deploy(&mut view, id));
         assert_eq!(take_outdated(&mut view), None);
-        let (service, canary) = (ServiceId(20), Derived::Canary.id(ServiceId(20)));
+        let service = ServiceId(20);
+        let canary = Derived::Canary.id(ServiceId(20));
         deploy(&mut view, 20);
         assert_eq!(take_outdated(&mut view), Some([service, canary].into()));
         view.set_endpoints(NodeId(2), canary, 0, Vec::new());

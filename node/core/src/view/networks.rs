@@ -97,12 +97,12 @@ impl View {
         value: Option<&[u8]>,
     ) -> Result<(), WireError> {
         let blocks = value.map(wire::decode::<Blocks>).transpose()?;
-        let all = self.blocks.entry(network).or_default();
+        let blocks_by_owner = self.blocks.entry(network).or_default();
         match blocks {
-            Some(blocks) => drop(all.insert(owner, blocks.blocks)),
-            None => drop(all.remove(&owner)),
+            Some(blocks) => drop(blocks_by_owner.insert(owner, blocks.blocks)),
+            None => drop(blocks_by_owner.remove(&owner)),
         }
-        if all.is_empty() {
+        if blocks_by_owner.is_empty() {
             self.blocks.remove(&network);
         }
         self.network_changed = true;

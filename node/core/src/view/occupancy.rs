@@ -95,8 +95,8 @@ impl DesiredSlots {
 
     /// Whether the claim's task has completed permanently.
     fn is_final(&self, claim: &Claim) -> bool {
-        let complete = claim.phase == Phase::Complete;
-        complete && (self.mode.is_job() || self.restart.is_final(claim.task.state))
+        let is_complete = claim.phase == Phase::Complete;
+        is_complete && (self.mode.is_job() || self.restart.is_final(claim.task.state))
     }
 
     /// The index that placement hashes for a desired slot; `None` if the slot is not desired.
@@ -190,14 +190,14 @@ impl Occupancy {
     /// Creates an occupancy without any claims.
     pub(crate) fn new(desired: DesiredSlots, at: Instant) -> Self {
         let numbered = desired.numbered().into_iter();
-        let (finished, slots): (BTreeSet<u32>, BTreeSet<u32>) =
+        let (finished, open_slots): (BTreeSet<u32>, BTreeSet<u32>) =
             numbered.partition(|index| desired.is_finished(Slot::Index(*index), None));
         Self {
             desired,
             finished,
             claims: BTreeMap::new(),
-            open: slots.iter().map(|index| (*index, None)).collect(),
-            open_since: slots.iter().map(|index| (*index, at)).collect(),
+            open: open_slots.iter().map(|index| (*index, None)).collect(),
+            open_since: open_slots.iter().map(|index| (*index, at)).collect(),
             contested: BTreeSet::new(),
             outdated: BTreeSet::new(),
             starting: BTreeMap::new(),
@@ -206,10 +206,10 @@ impl Occupancy {
     }
 
     /// Carries over the times at which slots became open from before the service changed.
-    pub(crate) fn inherit_open_times(&mut self, before: &Self) {
+    pub(crate) fn inherit_open_times(&mut self, old_occupancy: &Self) {
         for (index, since) in &mut self.open_since {
-            if let Some(earlier) = before.open_since.get(index) {
-                *since = *earlier;
+            if let Some(old_since) = old_occupancy.open_since.get(index) {
+                *since = *old_since;
             }
         }
     }
@@ -224,42 +224,45 @@ impl Occupancy {
         at: Instant,
     ) -> bool {
         let slot = slot_id.slot;
-        let old = self.claims.remove(&slot).unwrap_or_default();
-        let live: Vec<(NodeId, &Claim)> = holders
+        let old_entry = self.claims.remove(&slot).unwrap_or_default();
+        let live_claims: Vec<(NodeId, &Claim)> = holders
             .iter()
             .filter(|(node, _)| members.holds_claims(*node))
             .map(|(node, claim)| (*node, claim.as_ref()))
             .collect();
         let mut entry = SlotClaims {
-            live: live.iter().map(|(node, _)| *node).collect(),
+            live: live_claims.iter().map(|(node, _)| *node).collect(),
             ..SlotClaims::default()
         };
-        let loading = live.iter().filter(|(_, claim)| self.desired.uses_capacity(claim));
-        entry.loaded = loading.map(|(node, _)| *node).collect();
+        let loading_claims =
+            live_claims.iter().filter(|(_, claim)| self.desired.uses_capacity(claim));
+        entry.loaded = loading_claims.map(|(node, _)| *node).collect();
         let mut has_freed = false;
-        for gone in old.loaded.iter().filter(|node| !entry.loaded.contains(node)) {
-            cluster.remove_load(*gone, &self.desired.request);
+        for former_host in old_entry.loaded.iter().filter(|node| !entry.loaded.contains(node)) {
+            cluster.remove_load(*former_host, &self.desired.request);
             has_freed = self.desired.reserves_anything();
         }
+        // A host that placement does not know yet takes no load, so none must be removed from it later.
         entry.loaded.retain(|node| {
-            old.loaded.contains(node) || cluster.add_load(*node, &self.desired.request)
+            old_entry.loaded.contains(node) || cluster.add_load(*node, &self.desired.request)
         });
         let best = self.desired.index(slot).and_then(|index| {
             let writer = self.desired.writers.get(&index).copied();
             let strongest =
-                strongest(slot_id.service, index, live.iter().copied(), cluster, writer);
+                strongest(slot_id.service, index, live_claims.iter().copied(), cluster, writer);
             entry.best = strongest.map(|(node, _)| node);
             strongest
         });
         set_included(&mut self.contested, slot, entry.live.len() > 1);
-        let outdated = best.is_some_and(|(_, c)| c.task.template != self.desired.template);
-        set_included(&mut self.outdated, slot, outdated);
+        let is_outdated =
+            best.is_some_and(|(_, claim)| claim.task.template != self.desired.template);
+        set_included(&mut self.outdated, slot, is_outdated);
         if let (Slot::Index(index), false) = (slot, self.desired.mode.is_global()) {
-            self.note_starting(index, &live, &entry.loaded);
+            self.note_starting(index, &live_claims, &entry.loaded);
             // An owner whose profile has not arrived yet cannot be counted.
             let holder = self.update_open(index, best, &entry.live, cluster, at);
             entry.counted = holder.filter(|holder| cluster.host(holder.node).is_some());
-            self.recount(index, old.counted, entry.counted, cluster);
+            self.recount(index, old_entry.counted, entry.counted, cluster);
         }
         if !entry.live.is_empty() {
             self.claims.insert(slot, entry);
@@ -287,14 +290,14 @@ impl Occupancy {
         at: Instant,
     ) -> Option<Holder> {
         self.open.remove(&index);
-        let desired = self.desired.index(Slot::Index(index)).is_some();
-        let finished = desired && self.desired.is_finished(Slot::Index(index), best);
-        if finished {
+        let is_desired = self.desired.index(Slot::Index(index)).is_some();
+        let is_finished = is_desired && self.desired.is_finished(Slot::Index(index), best);
+        if is_finished {
             self.finished.insert(index);
         } else {
             self.finished.remove(&index);
         }
-        if finished || !desired {
+        if is_finished || !is_desired {
             self.open_since.remove(&index);
             return None;
         }
@@ -306,15 +309,16 @@ impl Occupancy {
         // A run-once task is never replaced start-first: its node stops it and then releases the slot. If the records
         // mark the slot as completed, the claim is due to a change that has not arrived here yet, and the old work must
         // not be rerun. A lingering claim, whose record has not arrived here yet, needs no takeover either.
-        let stays = self.desired.stop_first
+        let stays_with_owner = self.desired.stop_first
             || claim.is_lingering()
             || self.desired.finished.contains(Slot::Index(index))
             || misplaced(cluster, &self.desired.request, node).is_none();
-        if stays {
+        if stays_with_owner {
             self.open_since.remove(&index);
             return Some(Holder { node, settled: serves(claim) });
         }
         self.open_since.entry(index).or_insert(at);
+        // Another live claim means that the replacement is already starting, so the slot is not open.
         if let Some(replacement) = live.iter().find(|other| **other != node) {
             return Some(Holder { node: *replacement, settled: false });
         }
@@ -354,7 +358,8 @@ impl Occupancy {
     /// Equality that ignores timestamps.
     #[cfg(test)]
     pub(crate) fn is_equivalent(&self, other: &Self) -> bool {
-        let open_slots = |s: &Self| s.open_since.keys().copied().collect::<Vec<_>>();
+        let open_slots =
+            |occupancy: &Self| occupancy.open_since.keys().copied().collect::<Vec<_>>();
         self.desired == other.desired
             && self.claims == other.claims
             && self.open == other.open
@@ -373,14 +378,14 @@ impl Occupancy {
     /// The roster and the open slots as they would be if `lost` were down.
     pub(crate) fn without(&self, lost: NodeId) -> (Roster, Vec<u32>) {
         let mut roster = self.roster.clone();
-        let mut open: BTreeSet<u32> = self.open.keys().copied().collect();
+        let mut open_slots: BTreeSet<u32> = self.open.keys().copied().collect();
         for (slot, entry) in self.claims.iter().filter(|(_, entry)| entry.live == [lost]) {
             if let (Slot::Index(index), Some(holder)) = (slot, entry.counted) {
                 roster.release(*index, holder.node, holder.settled);
-                open.insert(*index);
+                open_slots.insert(*index);
             }
         }
-        (roster, open.into_iter().collect())
+        (roster, open_slots.into_iter().collect())
     }
 
     /// The host of each claim that counts as load but is not ready yet.
@@ -469,8 +474,8 @@ impl Occupancy {
     }
 }
 
-fn set_included(set: &mut BTreeSet<Slot>, slot: Slot, included: bool) {
-    if included {
+fn set_included(set: &mut BTreeSet<Slot>, slot: Slot, is_included: bool) {
+    if is_included {
         set.insert(slot);
     } else {
         set.remove(&slot);
@@ -487,6 +492,7 @@ pub(crate) fn strongest<'c>(
     writer: Option<NodeId>,
 ) -> Option<(NodeId, &'c Claim)> {
     let mut best = claims.next()?;
+    // The hash is computed only if there is a second claim, which is rare.
     let strength_of = |(node, claim): (NodeId, &'c Claim)| {
         let weight = crate::view::to_placement::weight_of(cluster, node);
         (Some(node) == writer, strength(claim, node, race(service, index, node, weight)))

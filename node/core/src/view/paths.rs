@@ -76,8 +76,9 @@ impl View {
 
     /// Whether a member says that it is behind NAT, or this node has seen that it is.
     pub(crate) fn is_behind_nat(&self, id: NodeId) -> bool {
-        let seen = self.owner.and_then(|me| self.obstacle(me, id));
-        let is_seen_translated = seen == Some(Obstacle::Translated) && !self.lacks_relays(id);
+        let seen_obstacle = self.owner.and_then(|me| self.obstacle(me, id));
+        let is_seen_translated =
+            seen_obstacle == Some(Obstacle::Translated) && !self.lacks_relays(id);
         self.reports_nat(id) || is_seen_translated
     }
 
@@ -151,10 +152,13 @@ impl View {
     }
 
     pub(crate) fn path_warnings(&self) -> Vec<String> {
-        let (mut warnings, mut pairs) = (Vec::new(), BTreeSet::new());
+        let mut warnings = Vec::new();
+        let mut pairs = BTreeSet::new();
         for (id, report) in self.path_reports.iter().filter(|(id, _)| self.is_responding(**id)) {
             if self.reports_other_host(*id) {
-                let cause = if report.fingerprint.is_some_and(|own| self.has_lost_router(*id, own))
+                let cause = if report
+                    .fingerprint
+                    .is_some_and(|fingerprint| self.has_lost_router(*id, fingerprint))
                 {
                     "its default gateway does not respond, so it cannot be told from a clone at another site. Restore the router"
                 } else {
@@ -167,6 +171,7 @@ impl View {
             }
             for (peer, obstacle) in &report.obstacles {
                 if *obstacle == Obstacle::Unreachable && self.is_responding(*peer) {
+                    // Both members may report the same pair, so its ids are sorted.
                     pairs.insert([*id.min(peer), *id.max(peer)]);
                 }
             }

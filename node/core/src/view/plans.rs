@@ -42,10 +42,11 @@ pub(crate) struct CachedPlan {
     /// Slots that no node can take.
     pending: BTreeSet<u32>,
     computed_at: Instant,
-    hosts: u64,
+    /// `View::hosts_version` when the plan was computed.
+    hosts_version: u64,
     /// [`View::version`] when the plan was computed.
     version: u64,
-    deviated: bool,
+    has_deviated: bool,
 }
 
 impl CachedPlan {
@@ -59,9 +60,9 @@ impl CachedPlan {
             by_node,
             pending: plan.pending.into_keys().collect(),
             computed_at,
-            hosts: view.hosts_version,
+            hosts_version: view.hosts_version,
             version: view.version,
-            deviated: false,
+            has_deviated: false,
         }
     }
 
@@ -88,31 +89,31 @@ impl View {
 
     fn plan_own_share(&self, id: ServiceId, me: NodeId) -> SlotCandidates {
         let Some(occupancy) = self.occupancy(id) else { return SlotCandidates::new() };
-        let open: Vec<u32> = occupancy.open().map(|open| open.index).collect();
+        let open_slots: Vec<u32> = occupancy.open().map(|slot| slot.index).collect();
         let request = &occupancy.desired.request;
-        plan_my_orphans(&self.cluster, request, occupancy.roster(), &open, me)
+        plan_my_orphans(&self.cluster, request, occupancy.roster(), &open_slots, me)
     }
 
     /// Whether the service has a cached plan that is still valid.
     fn has_valid_plan(&self, id: ServiceId, at: Instant) -> bool {
         self.plans.get(&id).is_some_and(|cached| {
             let expires_at = cached.computed_at + self.takeover_delay * PLAN_LIFETIME_DELAYS;
-            !cached.deviated && cached.hosts == self.hosts_version && at < expires_at
+            !cached.has_deviated && cached.hosts_version == self.hosts_version && at < expires_at
         })
     }
 
     /// Whether pending slots may now find a host. This is not checked while planned claims are outstanding, because a
     /// plan computed in between would differ.
     fn may_place_pending(&self, id: ServiceId) -> bool {
-        let waits =
+        let has_stale_pending_slots =
             |cached: &CachedPlan| !cached.pending.is_empty() && cached.version != self.version;
-        self.plans.get(&id).is_some_and(waits)
+        self.plans.get(&id).is_some_and(has_stale_pending_slots)
             && self.plans.values().all(|cached| cached.choices.is_empty())
     }
 
     /// Plans all services with open slots, taking the starting replicas of the other services into account.
     fn cache_joint_plans(&mut self, at: Instant) {
-        let majority = self.members.has_majority();
+        let has_majority = self.members.has_majority();
         let (ids, parts): (Vec<ServiceId>, Vec<Part<'_>>) = self
             .planning_order(self.moving.iter().copied())
             .iter()
@@ -124,7 +125,7 @@ impl View {
                     roster: occupancy.roster(),
                     orphans: occupancy.open().map(|open| open.index).collect(),
                     starting: occupancy.starting().collect(),
-                    may_start: majority || spec.partition == Partition::Available,
+                    may_start: has_majority || spec.partition == Partition::Available,
                 };
                 Some((*id, part))
             })
@@ -160,10 +161,14 @@ impl View {
         let parts: Vec<Part<'_>> = parts.collect();
         let mut inherited = Vec::new();
         for (part, plan) in parts.iter().zip(plan_together(&mut cluster, &parts)) {
-            let own = plan.choices.iter().filter(|(_, nodes)| nodes.first() == Some(&heir));
+            let heir_choices =
+                plan.choices.iter().filter(|(_, nodes)| nodes.first() == Some(&heir));
             let service = part.request.service;
-            inherited.extend(own.map(|(index, _)| SlotId { service, slot: Slot::Index(*index) }));
+            inherited.extend(
+                heir_choices.map(|(index, _)| SlotId { service, slot: Slot::Index(*index) }),
+            );
         }
+        // The plans also cover slots that were already open, which are not inherited.
         inherited.retain(|slot_id| slots.contains(slot_id));
         inherited
     }
@@ -175,9 +180,9 @@ impl View {
         let order = self.planning_order(
             BTreeSet::from_iter(self.moving.iter().copied().chain([id])).into_iter(),
         );
-        let later = order.iter().skip_while(|other| **other != id).skip(1);
+        let later_services = order.iter().skip_while(|other| **other != id).skip(1);
         if self.cluster.hosts().len() <= MAX_JOINT_PLAN_HOSTS {
-            for occupancy in later.filter_map(|other| self.occupancies.get(other)) {
+            for occupancy in later_services.filter_map(|other| self.occupancies.get(other)) {
                 occupancy
                     .starting()
                     .for_each(|node| _ = cluster.remove_load(node, &occupancy.desired.request));
@@ -190,17 +195,19 @@ impl View {
     pub(crate) fn review_plan(&mut self, id: ServiceId) {
         let Some(mut cached) = self.plans.remove(&id) else { return };
         let Some(occupancy) = self.occupancy(id) else { return };
-        let open: BTreeSet<u32> = occupancy.open().map(|open| open.index).collect();
-        if open.is_empty() {
+        let open_slots: BTreeSet<u32> = occupancy.open().map(|slot| slot.index).collect();
+        if open_slots.is_empty() {
             return;
         }
-        let taken: Vec<u32> =
-            cached.choices.keys().copied().filter(|slot| !open.contains(slot)).collect();
-        for slot in taken {
-            let first = cached.choices.remove(&slot).and_then(|c| c.first().copied());
-            cached.deviated |= occupancy.planned_owner(slot) != first;
+        let taken_slots: Vec<u32> =
+            cached.choices.keys().copied().filter(|slot| !open_slots.contains(slot)).collect();
+        for slot in taken_slots {
+            let first_candidate =
+                cached.choices.remove(&slot).and_then(|candidates| candidates.first().copied());
+            // The plan for the other slots assumes that each slot goes to its first candidate.
+            cached.has_deviated |= occupancy.planned_owner(slot) != first_candidate;
         }
-        cached.deviated |= open
+        cached.has_deviated |= open_slots
             .iter()
             .any(|slot| !cached.choices.contains_key(slot) && !cached.pending.contains(slot));
         self.plans.insert(id, cached);
@@ -223,9 +230,9 @@ impl View {
     fn cache_plan(&mut self, id: ServiceId, at: Instant) {
         self.plans.remove(&id);
         let Some(occupancy) = self.occupancy(id) else { return };
-        let open: Vec<u32> = occupancy.open().map(|open| open.index).collect();
+        let open_slots: Vec<u32> = occupancy.open().map(|slot| slot.index).collect();
         let request = &occupancy.desired.request;
-        let plan = plan_orphans(&self.cluster, request, occupancy.roster(), &open);
+        let plan = plan_orphans(&self.cluster, request, occupancy.roster(), &open_slots);
         let cached = CachedPlan::new(plan, self, at);
         self.plans.insert(id, cached);
     }
@@ -235,21 +242,23 @@ impl View {
         &self,
         slot_id: SlotId,
         spec: &ServiceSpec,
-        open: OpenSlot,
+        open_slot: OpenSlot,
         at: Instant,
     ) -> Instant {
-        let mut due = open.since;
-        if open.replaces.is_some() {
+        let mut due = open_slot.since;
+        // The old owner is reachable and releases the slot itself, so neither fencing nor throttling applies.
+        if open_slot.replaces.is_some() {
             return due;
         }
         // A slot with a replicated volume is protected by its lease, which takes less time.
         if spec.partition == Partition::Fenced && spec.replication.is_none() {
-            due = self.fenced_until(slot_id, open.since);
+            due = self.fenced_until(slot_id, open_slot.since);
         }
         if self.claims.highest(slot_id) > Epoch(0)
             && let Slot::Index(index) = slot_id.slot
             && let Some(spread) = self.losses.throttle(self.members.count(), at)
         {
+            // The delay depends only on the slot, so that all its candidates add the same one.
             let jitter = (slot_id.service.0 as u64) ^ (u64::from(index) * 0x9e37_79b9);
             due += Millis(jitter % spread.0.max(1));
         }

@@ -75,9 +75,11 @@ impl View {
     pub(crate) fn filter_received(&self, from: NodeId, mut message: Message) -> Option<Message> {
         let Some(pool) = self.pool_of(from) else { return Some(message) };
         match &mut message {
-            Message::Load(all) => all.retain(|report| self.runs_in(report.service, pool)),
+            Message::Load(reports) => reports.retain(|report| self.runs_in(report.service, pool)),
             Message::OpenRequests(_) if self.is_foreign(from) => return None,
-            Message::Activity(all) => all.retain(|report| self.runs_in(report.service, pool)),
+            Message::Activity(reports) => {
+                reports.retain(|report| self.runs_in(report.service, pool))
+            }
             _ => {}
         }
         is_open_to_restricted(&message).then_some(message)
@@ -121,12 +123,12 @@ impl View {
 
     /// The facts of other nodes that a restricted host may receive.
     pub(crate) fn facts_for(&self, host: NodeId) -> impl Iterator<Item = &SignedFact> {
-        let all = self.members.iter().flat_map(move |(id, member)| {
+        let facts = self.members.iter().flat_map(move |(id, member)| {
             // The public facts are the first in key order.
             let limit = if member.pool.is_some() { usize::MAX } else { PUBLIC_FACTS.len() };
             self.facts.of(id).take(limit)
         });
-        all.filter(move |fact| self.may_send_fact(host, fact))
+        facts.filter(move |fact| self.may_send_fact(host, fact))
     }
 
     /// Whether a fact may come from this sender. `from` is `None` for gossip, in which only members take part.
@@ -199,10 +201,11 @@ impl View {
     }
 
     fn add_keys_of(&self, service: &Service, keys: &mut BTreeSet<Key>) {
-        let own = [Kind::Service, Kind::Scale, Kind::Rollout];
-        keys.extend(own.map(|kind| Key { kind, id: service.id.0 }));
-        let ended = self.registers.live_within(Kind::Completions, completions::ids(service.id));
-        keys.extend(ended.map(|record| record.key));
+        let service_kinds = [Kind::Service, Kind::Scale, Kind::Rollout];
+        keys.extend(service_kinds.map(|kind| Key { kind, id: service.id.0 }));
+        let completion_records =
+            self.registers.live_within(Kind::Completions, completions::ids(service.id));
+        keys.extend(completion_records.map(|record| record.key));
         let files = service.task_template.files().unwrap_or_default();
         keys.extend(files.iter().map(|file| Key { kind: file.kind.record(), id: file.id.0 }));
         keys.extend(service.task_template.volume_names().map(volumes::key));
@@ -211,12 +214,12 @@ impl View {
 
     /// On a restricted host, drops and returns the records that its pool no longer needs.
     pub(crate) fn drop_unneeded_records(&mut self) -> Vec<Record> {
-        let Some(needed) = self.own_pool().map(|pool| self.keys_for_pool(pool)) else {
+        let Some(needed_keys) = self.own_pool().map(|pool| self.keys_for_pool(pool)) else {
             return Vec::new();
         };
-        let stored: Vec<Key> = self.registers.iter().map(|record| record.key).collect();
-        let unneeded = stored.iter().filter(|key| !needed.contains(key));
-        unneeded.filter_map(|key| self.registers.remove(key)).collect()
+        let stored_keys: Vec<Key> = self.registers.iter().map(|record| record.key).collect();
+        let unneeded_keys = stored_keys.iter().filter(|key| !needed_keys.contains(key));
+        unneeded_keys.filter_map(|key| self.registers.remove(key)).collect()
     }
 }
 

@@ -42,35 +42,39 @@ pub(crate) struct Preemption {
 
 /// The preemptible replicas of each host.
 #[derive(Debug, Default)]
-pub(crate) struct Residents<'a>(BTreeMap<NodeId, Vec<Contender<'a>>>);
+pub(crate) struct Residents<'a> {
+    by_host: BTreeMap<NodeId, Vec<Contender<'a>>>,
+}
 
 impl<'a> Residents<'a> {
-    pub(crate) fn new(all: impl Iterator<Item = (NodeId, Contender<'a>)>) -> Self {
+    pub(crate) fn new(replicas: impl Iterator<Item = (NodeId, Contender<'a>)>) -> Self {
         let mut hosts: BTreeMap<NodeId, Vec<Contender<'a>>> = BTreeMap::new();
-        all.for_each(|(node, resident)| hosts.entry(node).or_default().push(resident));
+        replicas.for_each(|(node, resident)| hosts.entry(node).or_default().push(resident));
         for residents in hosts.values_mut() {
+            // Victims are put back in this order, so the highest rank and the lowest slot are spared first.
             residents.sort_by_key(|resident| {
                 (Reverse(resident.rank), resident.slot, resident.request.service)
             });
         }
-        Self(hosts)
+        Self { by_host: hosts }
     }
 
-    /// Makes room for up to `limit` pending slots of one service, in ascending order. `holds` counts its replicas on each host.
+    /// Makes room for up to `limit` pending slots of one service, in ascending order. `replica_counts` has the number
+    /// of its replicas on each host.
     pub(crate) fn make_room_for_all<'b>(
         &mut self,
         cluster: &mut Cluster,
         pending: impl Iterator<Item = Contender<'b>>,
-        mut holds: BTreeMap<NodeId, u32>,
+        mut replica_counts: BTreeMap<NodeId, u32>,
         limit: usize,
     ) -> Vec<(SlotId, Vec<Preemption>)> {
         let mut planned = Vec::new();
-        for mut waiting in pending {
-            let is_covered = self.transfer_share(&mut waiting);
-            let candidates = self.make_room(cluster, waiting, &mut holds);
+        for mut pending_slot in pending {
+            let is_covered = self.transfer_share(&mut pending_slot);
+            let candidates = self.make_room(cluster, pending_slot, &mut replica_counts);
             if !candidates.is_empty() {
-                planned.push((waiting.slot_id(), candidates));
-            } else if !is_covered && waiting.request.passed_over.is_empty() {
+                planned.push((pending_slot.slot_id(), candidates));
+            } else if !is_covered && pending_slot.request.passed_over.is_empty() {
                 // Higher slots rank no higher, and differ only in the hosts that have their data.
                 break;
             }
@@ -83,26 +87,28 @@ impl<'a> Residents<'a> {
 
     /// Swaps the ranks of an owed slot and a borrowing replica of its own service, which already uses that part of the share.
     /// Returns whether there is one.
-    fn transfer_share(&mut self, waiting: &mut Contender<'_>) -> bool {
-        let borrowing = self.0.values_mut().flatten();
+    fn transfer_share(&mut self, pending_slot: &mut Contender<'_>) -> bool {
+        let borrowing = self.by_host.values_mut().flatten();
         let borrowing = borrowing.filter(|resident| {
-            resident.request.service == waiting.request.service && resident.rank < waiting.rank
+            resident.request.service == pending_slot.request.service
+                && resident.rank < pending_slot.rank
         });
         let lowest = borrowing.min_by_key(|resident| resident.slot);
-        lowest.map(|resident| std::mem::swap(&mut resident.rank, &mut waiting.rank)).is_some()
+        lowest.map(|resident| std::mem::swap(&mut resident.rank, &mut pending_slot.rank)).is_some()
     }
 
     /// Returns the candidates for a slot, best first, and applies the first to `cluster`.
     fn make_room(
         &mut self,
         cluster: &mut Cluster,
-        waiting: Contender<'_>,
-        holds: &mut BTreeMap<NodeId, u32>,
+        pending_slot: Contender<'_>,
+        replica_counts: &mut BTreeMap<NodeId, u32>,
     ) -> Vec<Preemption> {
         let mut candidates = Vec::new();
-        for (node, residents) in &self.0 {
-            let count = holds.get(node).copied().unwrap_or(0);
-            let Some(victims) = choose_victims(cluster, waiting, *node, count, residents) else {
+        for (node, residents) in &self.by_host {
+            let count = replica_counts.get(node).copied().unwrap_or(0);
+            let Some(victims) = choose_victims(cluster, pending_slot, *node, count, residents)
+            else {
                 continue;
             };
             let weight = cluster.host(*node).map_or(1, placement::Host::weight);
@@ -110,17 +116,18 @@ impl<'a> Residents<'a> {
                 victims.first().map(|victim| victim.rank),
                 victims.len(),
                 count,
-                race(waiting.request.service, waiting.slot, *node, weight),
+                race(pending_slot.request.service, pending_slot.slot, *node, weight),
             );
             candidates.push((cost, *node, victims));
         }
         candidates.sort_by_key(|(cost, node, _)| (*cost, *node));
         candidates.truncate(CHOICES);
+        // The later slots of this plan must not count on the same victims or the same room.
         if let Some((_, node, victims)) = candidates.first() {
             victims.iter().for_each(|victim| _ = cluster.remove_load(*node, victim.request));
-            cluster.add_load(*node, waiting.request);
-            *holds.entry(*node).or_default() += 1;
-            self.0.entry(*node).or_default().retain(|resident| {
+            cluster.add_load(*node, pending_slot.request);
+            *replica_counts.entry(*node).or_default() += 1;
+            self.by_host.entry(*node).or_default().retain(|resident| {
                 victims.iter().all(|victim| victim.slot_id() != resident.slot_id())
             });
         }
@@ -136,30 +143,31 @@ impl<'a> Residents<'a> {
 /// `cluster` as it was.
 fn choose_victims<'a>(
     cluster: &mut Cluster,
-    waiting: Contender<'_>,
+    pending_slot: Contender<'_>,
     node: NodeId,
-    holds: u32,
+    replica_count: u32,
     residents: &[Contender<'a>],
 ) -> Option<Vec<Contender<'a>>> {
-    let Contender { request, slot, rank } = waiting;
+    let Contender { request, slot, rank } = pending_slot;
     let is_needed = |resident: &Contender<'_>| {
         resident.request.service == request.service
             || anchors(&request.constraints).any(|id| id == resident.request.service)
     };
-    let lower = Vec::from_iter(
+    let lower_residents = Vec::from_iter(
         residents.iter().copied().filter(|resident| resident.rank < rank && !is_needed(resident)),
     );
-    lower.iter().for_each(|resident| _ = cluster.remove_load(node, resident.request));
-    let fits = |cluster: &Cluster| admits(cluster, request, node, slot, holds).is_ok();
+    lower_residents.iter().for_each(|resident| _ = cluster.remove_load(node, resident.request));
+    let fits = |cluster: &Cluster| admits(cluster, request, node, slot, replica_count).is_ok();
     let is_possible = fits(cluster);
     let mut victims = Vec::new();
-    for resident in lower {
+    for resident in lower_residents {
         cluster.add_load(node, resident.request);
         if is_possible && !fits(cluster) {
             cluster.remove_load(node, resident.request);
             victims.push(resident);
         }
     }
+    // Only the caller knows which candidate is chosen, so the loads are restored.
     victims.iter().for_each(|victim| _ = cluster.add_load(node, victim.request));
     is_possible.then_some(victims)
 }

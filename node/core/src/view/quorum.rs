@@ -51,7 +51,9 @@ impl Quorum {
 
     /// The numbers of live members and of all members. Counts only voters if a majority would depend on learners.
     pub(crate) fn counts(self) -> (usize, usize) {
-        if self.alive * 2 > self.total && self.voters > 0 && self.alive_voters * 2 <= self.voters {
+        let has_member_majority = self.alive * 2 > self.total;
+        let lacks_voter_majority = self.voters > 0 && self.alive_voters * 2 <= self.voters;
+        if has_member_majority && lacks_voter_majority {
             (self.alive_voters, self.voters)
         } else {
             (self.alive, self.total)

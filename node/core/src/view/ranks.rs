@@ -108,8 +108,8 @@ pub(crate) fn global_slots(
             keeps_tasks(host) && is_due(host.id) && suits(cluster, request, host.id)
         }));
     hosts.sort_by_cached_key(|host| {
-        let is_open = !is_claimed(host.id);
-        (is_open, is_open && host.accepts != Accepts::Yes, host.id)
+        let is_unclaimed = !is_claimed(host.id);
+        (is_unclaimed, is_unclaimed && host.accepts != Accepts::Yes, host.id)
     });
     hosts
         .into_iter()
@@ -123,13 +123,13 @@ impl Demand<'_> {
     }
 
     /// The slots whose capacity cannot be reclaimed.
-    fn kept_slots(&self, cluster: &Cluster) -> BTreeSet<u32> {
+    fn unreclaimable_slots(&self, cluster: &Cluster) -> BTreeSet<u32> {
         if self.tenancy.is_preemptible {
             return BTreeSet::new();
         }
-        let kept =
+        let shared_holders =
             self.holders.iter().filter(|(_, node)| cluster.host(*node).is_some_and(is_shared));
-        kept.map(|(slot, _)| *slot).collect()
+        shared_holders.map(|(slot, _)| *slot).collect()
     }
 }
 
@@ -142,6 +142,7 @@ fn is_shared(host: &Host) -> bool {
     keeps_tasks(host) && !host.engine_labels.contains_key(RESTRICTED_LABEL)
 }
 
+/// A service's place in the competition for capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Standing {
     priority: i32,
@@ -149,23 +150,24 @@ struct Standing {
     queued_ms: u64,
     /// The dominant share of the largest replica in its namespace. Large replicas are the hardest to fit, so their owed slots go
     /// first.
-    largest: u128,
+    largest_share: u128,
     /// The lowest slot beyond the fair share, and the lowest beyond the quota.
     first_borrowed: u32,
     first_excess: u32,
 }
 
-const DEFAULT: Standing = Standing {
+const DEFAULT_STANDING: Standing = Standing {
     priority: 0,
     queued_ms: 0,
-    largest: u128::MAX,
+    largest_share: u128::MAX,
     first_borrowed: u32::MAX,
     first_excess: u32::MAX,
 };
 
-pub(crate) fn add_to(sum: &mut Resources, each: Resources, count: u64) {
-    sum.cpu_milli = sum.cpu_milli.saturating_add(each.cpu_milli.saturating_mul(count));
-    sum.memory_bytes = sum.memory_bytes.saturating_add(each.memory_bytes.saturating_mul(count));
+pub(crate) fn add_to(sum: &mut Resources, reservation: Resources, count: u64) {
+    sum.cpu_milli = sum.cpu_milli.saturating_add(reservation.cpu_milli.saturating_mul(count));
+    sum.memory_bytes =
+        sum.memory_bytes.saturating_add(reservation.memory_bytes.saturating_mul(count));
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -185,31 +187,34 @@ type Replica = (usize, u32);
 impl Ranks {
     pub(crate) fn compute(demands: &[Demand<'_>], cluster: &Cluster) -> Self {
         let mut ranks = Self::default();
-        let mut members: BTreeMap<&str, (Share, Vec<usize>)> = BTreeMap::new();
+        let mut namespaces: BTreeMap<&str, (Share, Vec<usize>)> = BTreeMap::new();
         for (index, Demand { request, tenancy, .. }) in demands.iter().enumerate() {
             let share =
                 tenancy.namespace.as_ref().map(|namespace| namespace.share).unwrap_or_default();
             let queued_ms =
                 if tenancy.has_priority || !share.is_unset() { tenancy.since_ms } else { 0 };
-            let standing = Standing { priority: tenancy.priority, queued_ms, ..DEFAULT };
-            if standing != DEFAULT {
+            let standing = Standing { priority: tenancy.priority, queued_ms, ..DEFAULT_STANDING };
+            // The default is not stored, so that `is_empty` holds in a cluster without priorities or shares.
+            if standing != DEFAULT_STANDING {
                 ranks.services.insert(request.service, standing);
             }
             if let Some(namespace) = &tenancy.namespace {
-                members.entry(&namespace.name).or_insert((share, Vec::new())).1.push(index);
+                let (_, indexes) = namespaces.entry(&namespace.name).or_insert((share, Vec::new()));
+                indexes.push(index);
             }
         }
-        if members.values().all(|(share, _)| share.is_unset()) {
+        if namespaces.values().all(|(share, _)| share.is_unset()) {
             return ranks;
         }
         let pool = Pool::new(demands, cluster);
         let admit = |(name, (share, indexes)): (&str, (Share, Vec<usize>))| {
             ranks.admit(demands, &pool, name, share, indexes)
         };
-        let mut teams: Vec<Team> = members.into_iter().map(admit).collect();
+        let mut teams: Vec<Team> = namespaces.into_iter().map(admit).collect();
         if teams.iter().any(|team| team.usage.share.weight > 0) {
             ranks.divide(demands, &pool, &mut teams);
         }
+        // Replicas are still queued only if no namespace has a weight. All that fit the quota are then owed.
         for mut team in teams {
             team.queue.iter().for_each(|(index, _)| {
                 add_to(&mut team.usage.owed, demands[*index].request.resources, 1)
@@ -220,7 +225,7 @@ impl Ranks {
     }
 
     fn standing_mut(&mut self, demand: &Demand<'_>) -> &mut Standing {
-        self.services.entry(demand.request.service).or_insert(DEFAULT)
+        self.services.entry(demand.request.service).or_insert(DEFAULT_STANDING)
     }
 
     /// Applies a namespace's quota. Global services come first. Within a priority, services take turns, so that scaling
@@ -239,15 +244,17 @@ impl Ranks {
         for index in indexes {
             let Demand { request, tenancy, slots, hosts, .. } = &demands[index];
             add_to(&mut team.usage.desired, request.resources, demands[index].count());
-            if pool.each[index].iter().all(|amount| *amount == 0) {
+            // A replica that reserves nothing counts towards no quota or share.
+            if pool.reservations[index].iter().all(|amount| *amount == 0) {
                 continue;
             }
             for (turn, slot) in
                 slots.iter().flatten().copied().chain((0..).take(hosts.len())).enumerate()
             {
-                let (global, turn) =
+                let (global_slot, turn) =
                     if tenancy.is_job { (None, usize::MAX) } else { (hosts.get(turn), turn) };
-                let precedence = (global.map(|host| host.is_claimed), tenancy.priority);
+                // The claimed slots of global services sort first, then their unclaimed ones, then all other replicas.
+                let precedence = (global_slot.map(|host| host.is_claimed), tenancy.priority);
                 replicas.push((
                     (Reverse(precedence), turn, tenancy.since_ms, request.service),
                     (index, slot),
@@ -258,11 +265,14 @@ impl Ranks {
         let mut admitted = Resources::default();
         for (_, (index, slot)) in replicas {
             let Demand { request, hosts, .. } = &demands[index];
-            let (each, mut sum) = (request.resources, admitted);
-            add_to(&mut sum, each, 1);
-            let exceeds = |each: u64, sum: u64, max: u64| each > 0 && max > 0 && sum > max;
-            let is_excess = exceeds(each.cpu_milli, sum.cpu_milli, share.max_cpu_milli)
-                || exceeds(each.memory_bytes, sum.memory_bytes, share.max_memory_bytes);
+            let reservation = request.resources;
+            let mut sum = admitted;
+            add_to(&mut sum, reservation, 1);
+            // A maximum of 0 is no limit.
+            let exceeds = |amount: u64, sum: u64, max: u64| amount > 0 && max > 0 && sum > max;
+            let is_excess = exceeds(reservation.cpu_milli, sum.cpu_milli, share.max_cpu_milli)
+                || exceeds(reservation.memory_bytes, sum.memory_bytes, share.max_memory_bytes);
+            // Only a global service has hosts, and its slot is an index into them.
             match hosts.get(slot as usize) {
                 None if is_excess => {
                     let standing = self.standing_mut(&demands[index]);
@@ -277,7 +287,7 @@ impl Ranks {
                 }
                 Some(_) => {
                     admitted = sum;
-                    team.take(&pool.each[index], each, 1);
+                    team.take(&pool.reservations[index], reservation, 1);
                     self.tolerated.extend(is_excess.then_some(request.service));
                 }
             }
@@ -289,14 +299,15 @@ impl Ranks {
     /// dominant share for its weight. Replicas that cannot be preempted keep their capacity, and within a priority,
     /// services without a namespace come first.
     fn divide(&mut self, demands: &[Demand<'_>], pool: &Pool, teams: &mut [Team]) {
-        let mut free = pool.total.clone();
-        for (each, kept) in pool.each.iter().zip(&pool.kept) {
-            subtract(&mut free, each, kept.len() as u64);
+        let mut free_capacity = pool.total.clone();
+        // Replicas that cannot be preempted keep their capacity, whatever their priority.
+        for (reservation, slots) in pool.reservations.iter().zip(&pool.unreclaimable_slots) {
+            subtract(&mut free_capacity, reservation, slots.len() as u64);
         }
         for team in teams.iter_mut() {
             for (index, slot) in std::mem::take(&mut team.queue) {
-                if pool.kept[index].contains(&slot) {
-                    team.take(&pool.each[index], demands[index].request.resources, 1);
+                if pool.unreclaimable_slots[index].contains(&slot) {
+                    team.take(&pool.reservations[index], demands[index].request.resources, 1);
                 } else {
                     team.queue.push_back((index, slot));
                 }
@@ -305,47 +316,60 @@ impl Ranks {
         let priority = |demand: &Demand<'_>| {
             if demand.slots.is_some() { demand.tenancy.priority } else { i32::MAX }
         };
-        let mut fixed =
+        // Global services and those outside a namespace take no turns. Their capacity is set aside before the
+        // namespaces of the same or a lower priority get theirs.
+        let mut fixed_demands =
             Vec::from_iter(demands.iter().enumerate().filter(|(_, demand)| {
                 demand.tenancy.namespace.is_none() || demand.slots.is_none()
             }));
-        fixed.sort_by_key(|(_, demand)| priority(demand));
-        let next = |team: &Team| {
-            Some((Reverse(priority(&demands[team.queue.front()?.0])), team.weighted_share(pool)))
+        fixed_demands.sort_by_key(|(_, demand)| priority(demand));
+        let turn_key = |team: &Team| {
+            let (index, _) = team.queue.front()?;
+            Some((Reverse(priority(&demands[*index])), team.weighted_share(pool)))
         };
-        let mut order = BTreeSet::from_iter(
-            teams.iter().enumerate().filter_map(|(number, team)| Some((next(team)?, number))),
+        let mut turns = BTreeSet::from_iter(
+            teams
+                .iter()
+                .enumerate()
+                .filter_map(|(team_index, team)| Some((turn_key(team)?, team_index))),
         );
         for team in teams.iter() {
             let indexes = BTreeSet::from_iter(team.queue.iter().map(|(index, _)| *index));
-            let largest = indexes.iter().map(|index| pool.dominant_share(&pool.each[*index])).max();
+            let largest_share =
+                indexes.iter().map(|index| pool.dominant_share(&pool.reservations[*index])).max();
             for index in indexes {
-                self.standing_mut(&demands[index]).largest = largest.unwrap_or(0);
+                self.standing_mut(&demands[index]).largest_share = largest_share.unwrap_or(0);
             }
         }
-        while let Some(((Reverse(level), _), number)) = order.pop_first() {
-            while let Some((index, demand)) = fixed.pop_if(|(_, demand)| priority(demand) >= level)
+        while let Some(((Reverse(team_priority), _), team_index)) = turns.pop_first() {
+            while let Some((index, demand)) =
+                fixed_demands.pop_if(|(_, demand)| priority(demand) >= team_priority)
             {
-                let excess = self.excess_hosts(demand.request.service).count();
-                let remaining = demand.count() - (pool.kept[index].len() + excess) as u64;
-                subtract(&mut free, &pool.each[index], remaining);
+                let excess_count = self.excess_hosts(demand.request.service).count();
+                let remaining_count =
+                    demand.count() - (pool.unreclaimable_slots[index].len() + excess_count) as u64;
+                subtract(&mut free_capacity, &pool.reservations[index], remaining_count);
             }
-            let team = &mut teams[number];
+            let team = &mut teams[team_index];
             let Some((index, slot)) = team.queue.pop_front() else { continue };
-            let each = &pool.each[index];
-            if each.iter().zip(&free).all(|(each, free)| each <= free) {
-                subtract(&mut free, each, 1);
-                team.take(each, demands[index].request.resources, 1);
+            let reservation = &pool.reservations[index];
+            let fits = reservation.iter().zip(&free_capacity).all(|(needed, free)| needed <= free);
+            if fits {
+                subtract(&mut free_capacity, reservation, 1);
+                team.take(reservation, demands[index].request.resources, 1);
             } else {
+                // The replica is beyond its namespace's fair share. It may still run on idle capacity, but an owed
+                // replica can preempt it.
                 let standing = self.standing_mut(&demands[index]);
                 standing.first_borrowed = standing.first_borrowed.min(slot);
             }
-            order.extend(next(team).map(|key| (key, number)));
+            // The team's share may have grown, so its next turn is sorted in again.
+            turns.extend(turn_key(team).map(|key| (key, team_index)));
         }
     }
 
     fn standing(&self, id: ServiceId) -> Standing {
-        self.services.get(&id).copied().unwrap_or(DEFAULT)
+        self.services.get(&id).copied().unwrap_or(DEFAULT_STANDING)
     }
 
     /// Whether all slots have the same rank and no place in a queue.
@@ -360,8 +384,9 @@ impl Ranks {
 
     /// The key by which a service is planned and queued, given its lowest open slot.
     pub(crate) fn order(&self, id: ServiceId, slot: u32) -> impl Ord + Copy + use<> {
-        let (rank, standing) = (self.of(id, slot), self.standing(id));
-        (Reverse((rank, rank.is_owed.then_some(standing.largest))), standing.queued_ms, id)
+        let rank = self.of(id, slot);
+        let standing = self.standing(id);
+        (Reverse((rank, rank.is_owed.then_some(standing.largest_share))), standing.queued_ms, id)
     }
 
     /// The lowest slot of the service that exceeds its namespace's quota, or `u32::MAX`.
@@ -400,27 +425,28 @@ pub(crate) fn quota_reason(namespace: Option<&Namespace>) -> String {
     )
 }
 
-fn subtract(free: &mut [u64], each: &[u64], count: u64) {
-    free.iter_mut()
-        .zip(each)
-        .for_each(|(free, each)| *free = free.saturating_sub(each.saturating_mul(count)));
+fn subtract(free_capacity: &mut [u64], reservation: &[u64], count: u64) {
+    for (free, amount) in free_capacity.iter_mut().zip(reservation) {
+        *free = free.saturating_sub(amount.saturating_mul(count));
+    }
 }
 
 /// The capacity to divide. Its dimensions are CPU, memory and each generic resource that a service reserves.
 struct Pool {
     total: Vec<u64>,
     /// The reservation of one replica of each demand.
-    each: Vec<Vec<u64>>,
+    reservations: Vec<Vec<u64>>,
     /// The slots of each demand whose capacity cannot be reclaimed.
-    kept: Vec<BTreeSet<u32>>,
+    unreclaimable_slots: Vec<BTreeSet<u32>>,
 }
 
 impl Pool {
     fn new(demands: &[Demand<'_>], cluster: &Cluster) -> Self {
-        let shared = || cluster.hosts().filter(|host| is_shared(host));
+        let shared_hosts = || cluster.hosts().filter(|host| is_shared(host));
         let kinds =
             BTreeSet::from_iter(demands.iter().flat_map(|demand| demand.request.generic.keys()));
-        let sum = |amount: &dyn Fn(&Host) -> u64| shared().map(amount).fold(0, u64::saturating_add);
+        let sum =
+            |amount: &dyn Fn(&Host) -> u64| shared_hosts().map(amount).fold(0, u64::saturating_add);
         // Hosts that report no capacity set no limit.
         let mut total =
             [sum(&|host| host.capacity.cpu_milli), sum(&|host| host.capacity.memory_bytes)]
@@ -431,7 +457,7 @@ impl Pool {
                 .iter()
                 .map(|kind| sum(&|host| Stock::of(declared(&host.engine_labels), kind).count())),
         );
-        let each = |Demand { request, .. }: &Demand<'_>| {
+        let reservation_of = |Demand { request, .. }: &Demand<'_>| {
             let generic = kinds.iter().map(|kind| request.generic.get(*kind).copied().unwrap_or(0));
             [request.resources.cpu_milli, request.resources.memory_bytes]
                 .into_iter()
@@ -440,8 +466,11 @@ impl Pool {
         };
         Self {
             total,
-            each: demands.iter().map(each).collect(),
-            kept: demands.iter().map(|demand| demand.kept_slots(cluster)).collect(),
+            reservations: demands.iter().map(reservation_of).collect(),
+            unreclaimable_slots: demands
+                .iter()
+                .map(|demand| demand.unreclaimable_slots(cluster))
+                .collect(),
         }
     }
 
@@ -453,19 +482,20 @@ impl Pool {
     }
 }
 
+/// A namespace while the capacity is being divided.
 struct Team {
     usage: NamespaceUsage,
     /// The replicas within its quota that have not been considered yet, in order.
     queue: VecDeque<Replica>,
+    /// The capacity that it has been given, in the dimensions of the [`Pool`].
     used: Vec<u64>,
 }
 
 impl Team {
-    fn take(&mut self, each: &[u64], resources: Resources, count: u64) {
-        self.used
-            .iter_mut()
-            .zip(each)
-            .for_each(|(used, each)| *used = used.saturating_add(each.saturating_mul(count)));
+    fn take(&mut self, reservation: &[u64], resources: Resources, count: u64) {
+        for (used, amount) in self.used.iter_mut().zip(reservation) {
+            *used = used.saturating_add(amount.saturating_mul(count));
+        }
         add_to(&mut self.usage.owed, resources, count);
     }
 

@@ -19,6 +19,7 @@ impl RelayMap {
     pub(crate) fn of(view: &View) -> Self {
         let mut map = Self::default();
         for (id, report) in view.path_reports() {
+            // A translated address is still a direct connection.
             let indirect =
                 report.obstacles.iter().filter(|(_, obstacle)| **obstacle != Obstacle::Translated);
             map.indirect.extend(indirect.map(|(peer, _)| (*id.min(peer), *id.max(peer))));
@@ -31,26 +32,27 @@ impl RelayMap {
         map
     }
 
-    fn is_direct(&self, one: NodeId, other: NodeId) -> bool {
-        !self.indirect.contains(&(one.min(other), one.max(other)))
+    fn is_direct(&self, first: NodeId, second: NodeId) -> bool {
+        !self.indirect.contains(&(first.min(second), first.max(second)))
     }
 
-    pub(crate) fn can_relay(&self, relay: NodeId, one: NodeId, other: NodeId) -> bool {
+    pub(crate) fn can_relay(&self, relay: NodeId, first: NodeId, second: NodeId) -> bool {
         !self.not_relaying.contains(&relay)
-            && self.is_direct(relay, one)
-            && self.is_direct(relay, other)
+            && self.is_direct(relay, first)
+            && self.is_direct(relay, second)
     }
 
     /// Splits members into the connected components of their direct connections.
     pub(crate) fn components(&self, mut members: BTreeSet<NodeId>) -> Vec<Vec<NodeId>> {
         let mut components = Vec::new();
         while let Some(first) = members.pop_first() {
-            let (mut component, mut pending) = (Vec::new(), vec![first]);
+            let mut component = Vec::new();
+            let mut pending = vec![first];
             while let Some(member) = pending.pop() {
-                let (near, far): (BTreeSet<_>, _) =
+                let (neighbors, remaining_members): (BTreeSet<_>, _) =
                     members.into_iter().partition(|other| self.is_direct(member, *other));
-                members = far;
-                pending.extend(near);
+                members = remaining_members;
+                pending.extend(neighbors);
                 component.push(member);
             }
             components.push(component);

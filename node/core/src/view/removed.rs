@@ -27,22 +27,22 @@ impl View {
     /// Whether the fact is about a removed object whose facts were already dropped. Its sender has not learned of the
     /// removal yet.
     pub(crate) fn is_forgotten(&self, key: &FactKey) -> bool {
-        let forgotten = |key: Key| !self.removed.contains_key(&key) && self.is_removed(&key);
-        key.about().is_some_and(forgotten)
+        let is_dropped = |key: Key| !self.removed.contains_key(&key) && self.is_removed(&key);
+        key.about().is_some_and(is_dropped)
     }
 
     /// Runs one housekeeping round: drops the facts about objects that were removed long enough ago, and returns those
     /// objects' keys.
     pub(crate) fn forget_removed(&mut self) -> Vec<Key> {
-        let mut expired = Vec::new();
+        let mut expired_keys = Vec::new();
         self.removed.retain(|removed, rounds| {
             *rounds = rounds.saturating_sub(1);
             if *rounds == 0 {
-                expired.push(*removed);
+                expired_keys.push(*removed);
             }
             *rounds > 0
         });
-        for removed in expired.iter().copied().flat_map(with_derived) {
+        for removed in expired_keys.iter().copied().flat_map(with_derived) {
             for (owner, key) in self.facts.forget(removed) {
                 // Cannot fail, because there is no value to decode.
                 let _ = match key {
@@ -60,7 +60,7 @@ impl View {
                 };
             }
         }
-        expired
+        expired_keys
     }
 }
 

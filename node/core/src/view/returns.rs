@@ -45,8 +45,8 @@ impl View {
 
     pub(super) fn track_return(&mut self, change: &StateChange, at: Instant) {
         if change.to == MemberState::Down {
-            let next = Incarnation(self.incarnation_of(change.id).0.saturating_add(1));
-            self.returns.floors.insert(change.id, next);
+            let next_incarnation = Incarnation(self.incarnation_of(change.id).0.saturating_add(1));
+            self.returns.floors.insert(change.id, next_incarnation);
             self.returns.settling.remove(&change.id);
         } else if change.from == MemberState::Down {
             self.returns.settling.insert(change.id, at + self.takeover_delay * SETTLE_DELAYS);
@@ -54,9 +54,10 @@ impl View {
     }
 
     pub(super) fn settle_returns(&mut self, at: Instant) {
-        let due = self.returns.settling.iter().filter(|(_, until)| **until <= at);
-        for member in Vec::from_iter(due.map(|(member, _)| *member)) {
+        let settled_members = self.returns.settling.iter().filter(|(_, until)| **until <= at);
+        for member in Vec::from_iter(settled_members.map(|(member, _)| *member)) {
             self.returns.settling.remove(&member);
+            // If the member has returned without a restart, this lowers the floor, and its facts count again.
             self.returns.floors.insert(member, self.incarnation_of(member));
             self.network_changed = true;
         }

@@ -16,8 +16,13 @@ use crate::view::to_placement::request;
 /// Bounds the cost of one plan. The remaining slots follow as these are claimed.
 const MAX_PREEMPTIONS: usize = 256;
 
-/// The candidates of each pending slot, and the version of the view that they were planned from.
-pub(super) type PreemptionPlan = (u64, BTreeMap<SlotId, Vec<Preemption>>);
+/// The candidates of each pending slot.
+#[derive(Debug, Default)]
+pub(super) struct PreemptionPlan {
+    /// The version of the view that they were planned from.
+    version: u64,
+    candidates: BTreeMap<SlotId, Vec<Preemption>>,
+}
 
 impl View {
     pub(crate) fn ranks(&self) -> &Ranks {
@@ -25,7 +30,7 @@ impl View {
     }
 
     /// Whether a claim has changed on which the quotas or the fair shares depend.
-    pub(super) fn has_changed_kept_slots(&self) -> bool {
+    pub(super) fn has_changed_ranking_claims(&self) -> bool {
         let keeps_capacity = |slot_id: &SlotId| {
             let occupancy = self.occupancies.get(&slot_id.service);
             matches!(slot_id.slot, Slot::Index(_))
@@ -39,25 +44,28 @@ impl View {
                     .namespace
                     .is_some_and(|namespace| namespace.share.has_quota())
         };
+        let has_fair_shares = || self.ranks.usage.values().any(|usage| usage.share.weight > 0);
         self.dirty_slots.iter().any(keeps_quota)
-            || self.ranks.usage.values().any(|usage| usage.share.weight > 0)
-                && self.dirty_slots.iter().any(keeps_capacity)
+            || has_fair_shares() && self.dirty_slots.iter().any(keeps_capacity)
     }
 
     /// Call after hosts, services or such claims have changed.
     pub(super) fn refresh_ranks(&mut self) {
         let has_shares = self.access.namespaces.iter().any(|namespace| !namespace.share.is_unset());
-        let ranked = &self.services.index().with_priority;
-        if !has_shares && ranked.is_empty() && self.ranks == Ranks::default() {
+        let prioritised_ids = &self.services.index().with_priority;
+        if !has_shares && prioritised_ids.is_empty() && self.ranks == Ranks::default() {
             return;
         }
-        let services =
-            self.services.iter().filter(|service| has_shares || ranked.contains(&service.id));
+        let services = self
+            .services
+            .iter()
+            .filter(|service| has_shares || prioritised_ids.contains(&service.id));
         let services = Vec::from_iter(services.filter_map(|service| {
             Some((service, service.active()?, request(service.id, service.active()?)))
         }));
         let demands = Vec::from_iter(services.iter().map(|(service, spec, request)| {
             let slots = (!spec.mode.is_global()).then(|| match &service.job {
+                // Without shares, only the priority counts, which is the same for all slots.
                 _ if !has_shares => Vec::new(),
                 Some(job) => job.due.iter().copied().collect(),
                 None => spec
@@ -68,6 +76,7 @@ impl View {
             });
             let tenancy = Tenancy::of(service, spec);
             let mut holders = Vec::new();
+            // A running replica that cannot be preempted keeps its capacity, so its host affects the shares.
             if !tenancy.is_preemptible {
                 for index in slots.iter().flatten() {
                     let claims =
@@ -93,12 +102,12 @@ impl View {
             Demand { request, tenancy, slots, hosts, holders }
         }));
         let ranks = Ranks::compute(&demands, &self.cluster);
-        let changed = Vec::from_iter(ranks.changes(&self.ranks));
+        let changed_ids = Vec::from_iter(ranks.changes(&self.ranks));
         self.ranks = ranks;
-        if !changed.is_empty() {
+        if !changed_ids.is_empty() {
             self.plans.clear();
-            self.updated_services.extend(changed.iter().chain(&self.unconverged));
-            self.changed_services.extend(changed);
+            self.updated_services.extend(changed_ids.iter().chain(&self.unconverged));
+            self.changed_services.extend(changed_ids);
         }
     }
 
@@ -122,12 +131,15 @@ impl View {
         if self.ranks.is_empty() {
             return BTreeMap::new();
         }
-        if self.preemptions.0 != self.version {
-            self.preemptions = (self.version, self.plan_preemptions());
+        if self.preemptions.version != self.version {
+            self.preemptions =
+                PreemptionPlan { version: self.version, candidates: self.plan_preemptions() };
         }
-        let slots = self.preemptions.1.iter().filter_map(|(slot_id, all)| match slot_id.slot {
-            Slot::Index(index) if slot_id.service == id => Some((index, all.clone())),
-            _ => None,
+        let slots = self.preemptions.candidates.iter().filter_map(|(slot_id, candidates)| {
+            match slot_id.slot {
+                Slot::Index(index) if slot_id.service == id => Some((index, candidates.clone())),
+                _ => None,
+            }
         });
         slots.collect()
     }
@@ -140,7 +152,7 @@ impl View {
     }
 
     /// The claims that load their hosts.
-    fn loading<'a>(
+    fn loading_claims<'a>(
         &'a self,
         id: ServiceId,
         occupancy: &'a Occupancy,
@@ -156,27 +168,29 @@ impl View {
         let preemptible = Vec::from_iter(
             self.occupancies.iter().filter(|(id, _)| self.tenancy(**id).is_preemptible),
         );
-        let lowest = preemptible.iter().filter_map(|(id, occupancy)| {
+        // A service's highest slot has its lowest rank.
+        let lowest_rank = preemptible.iter().filter_map(|(id, occupancy)| {
             match occupancy.loaded().next_back()? {
                 (Slot::Index(index), _) => Some(self.ranks.of(**id, index)),
                 (Slot::Node(_), _) => None,
             }
         });
-        let Some(lowest) = lowest.min() else { return planned };
+        let Some(lowest_rank) = lowest_rank.min() else { return planned };
         let outranks = |id: &ServiceId| {
             self.occupancies
                 .get(id)
                 .and_then(|occupancy| occupancy.open().next())
-                .is_some_and(|open| self.ranks.of(*id, open.index) > lowest)
+                .is_some_and(|open| self.ranks.of(*id, open.index) > lowest_rank)
         };
-        let waiting = self.planning_order(self.moving.iter().copied().filter(outranks));
-        if waiting.is_empty() {
+        let waiting_services = self.planning_order(self.moving.iter().copied().filter(outranks));
+        if waiting_services.is_empty() {
             return planned;
         }
-        let (mut cluster, mut residents) = (self.cluster.clone(), Vec::new());
+        let mut cluster = self.cluster.clone();
+        let mut residents = Vec::new();
         for (id, occupancy) in preemptible {
             let request = &occupancy.desired.request;
-            for (slot, node, claim) in self.loading(*id, occupancy) {
+            for (slot, node, claim) in self.loading_claims(*id, occupancy) {
                 match slot {
                     // It is already making room for a claim that the loads include.
                     _ if preemption_reason(&claim.task).is_some() => {
@@ -189,24 +203,32 @@ impl View {
             }
         }
         let mut residents = Residents::new(residents.into_iter());
-        for (id, occupancy) in waiting.iter().filter_map(|id| self.occupancies.get_key_value(id)) {
+        for (id, occupancy) in
+            waiting_services.iter().filter_map(|id| self.occupancies.get_key_value(id))
+        {
             let request = &occupancy.desired.request;
             let open = Vec::from_iter(
                 occupancy.open().filter(|open| open.replaces.is_none()).map(|open| open.index),
             );
+            // Slots that fit without preemption are placed first, and take their room from the others.
             let plan = plan_orphans(&cluster, request, occupancy.roster(), &open);
             plan.owners().for_each(|node| _ = cluster.add_load(node, request));
-            let mut holds = BTreeMap::new();
+            let mut replica_counts = BTreeMap::new();
             occupancy
                 .loaded()
                 .map(|(_, node)| node)
                 .chain(plan.owners())
-                .for_each(|node| *holds.entry(node).or_default() += 1);
+                .for_each(|node| *replica_counts.entry(node).or_default() += 1);
             let pending = plan.pending.into_keys().filter(|_| self.tenancy(*id).may_preempt);
             let pending =
                 pending.map(|slot| Contender { request, slot, rank: self.ranks.of(*id, slot) });
             let limit = MAX_PREEMPTIONS - planned.len();
-            planned.extend(residents.make_room_for_all(&mut cluster, pending, holds, limit));
+            planned.extend(residents.make_room_for_all(
+                &mut cluster,
+                pending,
+                replica_counts,
+                limit,
+            ));
             if planned.len() >= MAX_PREEMPTIONS {
                 break;
             }
@@ -225,7 +247,7 @@ impl View {
             share,
             ..NamespaceUsage::default()
         };
-        let mut all = BTreeMap::from_iter(namespaces.iter().map(|namespace| {
+        let mut usages = BTreeMap::from_iter(namespaces.iter().map(|namespace| {
             (
                 &namespace.name,
                 self.ranks
@@ -237,7 +259,7 @@ impl View {
         }));
         for (id, occupancy) in &self.occupancies {
             let namespace = self.services.get(*id).and_then(|service| service.namespace.as_ref());
-            if let Some(usage) = namespace.and_then(|namespace| all.get_mut(&namespace.name)) {
+            if let Some(usage) = namespace.and_then(|namespace| usages.get_mut(&namespace.name)) {
                 add_to(
                     &mut usage.running,
                     occupancy.desired.request.resources,
@@ -245,6 +267,6 @@ impl View {
                 );
             }
         }
-        all.into_values().collect()
+        usages.into_values().collect()
     }
 }

@@ -25,7 +25,9 @@ pub(crate) fn host(id: NodeId, member: &MemberEntry) -> Option<Host> {
     }
     // A host's own labels cannot move it into or out of a pool.
     engine_labels.retain(|name, _| {
-        ![POOL_LABEL, RESTRICTED_LABEL].iter().any(|own| own.eq_ignore_ascii_case(name))
+        ![POOL_LABEL, RESTRICTED_LABEL]
+            .iter()
+            .any(|reserved_name| reserved_name.eq_ignore_ascii_case(name))
     });
     if let Some(pool) = &member.pool {
         engine_labels.insert(POOL_LABEL.to_owned(), pool.clone());
@@ -40,7 +42,7 @@ pub(crate) fn host(id: NodeId, member: &MemberEntry) -> Option<Host> {
         role: member.role().to_owned(),
         os: profile.os.clone(),
         arch: profile.arch.clone(),
-        ip: member.addr().map_or(IpAddr::from([0, 0, 0, 0]), |a| a.ip()),
+        ip: member.addr().map_or(IpAddr::from([0, 0, 0, 0]), |addr| addr.ip()),
         capacity: profile.capacity,
         accepts: accepts(member),
     })
@@ -51,14 +53,14 @@ fn accepts(member: &MemberEntry) -> Accepts {
         MemberState::Down => Closed::Down,
         MemberState::Left => Closed::Left,
         MemberState::Draining => Closed::Draining,
-        MemberState::Unstable => match member.health.as_ref().map(|h| &h.engine) {
+        MemberState::Unstable => match member.health.as_ref().map(|health| &health.engine) {
             Some(EngineState::Unavailable { reason, .. }) => {
                 Closed::EngineUnavailable { reason: reason.clone() }
             }
             _ => Closed::Unstable,
         },
         MemberState::Alive => {
-            let knows = member.profile.as_ref().map_or(0, |p| p.placement_version);
+            let knows = member.profile.as_ref().map_or(0, |profile| profile.placement_version);
             if member.settings.availability == Availability::Pause {
                 Closed::Paused
             } else if member.in_initial_sync() {
@@ -80,15 +82,15 @@ pub(crate) fn request(service: membership::id::ServiceId, spec: &ServiceSpec) ->
     let host_ports: BTreeSet<HostPort> = spec
         .host_ports
         .iter()
-        .filter(|p| p.published != 0)
-        .map(|p| HostPort { protocol: protocol(p.protocol), port: p.published })
+        .filter(|port| port.published != 0)
+        .map(|port| HostPort { protocol: protocol(port.protocol), port: port.published })
         .collect();
     Request {
         service,
         resources: spec.reservation,
         generic: spec.generic.clone(),
         constraints: spec.constraints.clone(),
-        preferences: spec.spread.iter().filter_map(|s| Preference::parse(s).ok()).collect(),
+        preferences: spec.spread.iter().filter_map(|text| Preference::parse(text).ok()).collect(),
         max_per_node: match u32::try_from(spec.max_per_node) {
             Ok(0) | Err(_) => None,
             Ok(max) => Some(MaxPerNode::Hard(max)),

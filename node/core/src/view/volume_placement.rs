@@ -31,38 +31,39 @@ pub(crate) fn suits(cluster: &Cluster, request: &Request, node: NodeId) -> bool 
 }
 
 /// The hosts that accept new replicas and could be given `slot`, ignoring load.
-fn usable<'c>(
+fn usable_hosts<'c>(
     cluster: &'c Cluster,
     request: &'c Request,
     slot: u32,
 ) -> impl Iterator<Item = NodeId> + 'c {
-    let open = cluster.hosts().filter(|host| host.accepts == Accepts::Yes).map(|host| host.id);
-    open.filter(move |id| {
+    let accepting_hosts =
+        cluster.hosts().filter(|host| host.accepts == Accepts::Yes).map(|host| host.id);
+    accepting_hosts.filter(move |id| {
         !request.passed_over.contains(&(slot, *id)) && suits(cluster, request, *id)
     })
 }
 
-/// Excludes the hosts that `allowed` rejects for `slot`, unless no usable host would remain.
+/// Excludes the hosts that `is_allowed` rejects for `slot`, unless no usable host would remain.
 pub(crate) fn prefer(
     cluster: &Cluster,
     request: &mut Request,
     slot: u32,
-    allowed: impl Fn(NodeId) -> bool,
+    is_allowed: impl Fn(NodeId) -> bool,
 ) {
-    if usable(cluster, request, slot).any(&allowed) {
-        require(cluster, request, slot, allowed);
+    if usable_hosts(cluster, request, slot).any(&is_allowed) {
+        require(cluster, request, slot, is_allowed);
     }
 }
 
-/// Excludes the hosts that `allowed` rejects for `slot`.
+/// Excludes the hosts that `is_allowed` rejects for `slot`.
 pub(crate) fn require(
     cluster: &Cluster,
     request: &mut Request,
     slot: u32,
-    allowed: impl Fn(NodeId) -> bool,
+    is_allowed: impl Fn(NodeId) -> bool,
 ) {
-    let others = cluster.hosts().map(|host| host.id).filter(|id| !allowed(*id));
-    request.passed_over.extend(others.map(|id| (slot, id)));
+    let rejected_hosts = cluster.hosts().map(|host| host.id).filter(|id| !is_allowed(*id));
+    request.passed_over.extend(rejected_hosts.map(|id| (slot, id)));
 }
 
 /// Keeps a slot on its volume's writer, unless an operator has closed that host to it. While the writer is away the slot
@@ -98,13 +99,15 @@ pub(crate) fn companion_wait_reason(
             ),
         };
     };
-    let (name, with) =
-        (&host.name, owner.map(|owner| format!(" with {owner}")).unwrap_or_default());
+    let name = &host.name;
+    let with_owner = owner.map(|owner| format!(" with {owner}")).unwrap_or_default();
     match eligible(cluster, request, host.id) {
         Err(refusal) => {
-            format!("it must run{with} on {name}, where volume {volume} is, but {name} {refusal}")
+            format!(
+                "it must run{with_owner} on {name}, where volume {volume} is, but {name} {refusal}"
+            )
         }
-        Ok(()) => format!("it runs{with} on {name}, and waits for volume {volume} there"),
+        Ok(()) => format!("it runs{with_owner} on {name}, and waits for volume {volume} there"),
     }
 }
 
@@ -114,6 +117,7 @@ impl View {
         let mut desired = DesiredSlots::of(service)?;
         desired.request = self.request_near_data(service, service.active()?);
         desired.movable &= !is_anchor(&desired.request);
+        // A service that a restore holds must start nothing, so none of its slots is open.
         desired.first_excess =
             if service.body.hold.is_some() { 0 } else { self.ranks.first_excess(service.id) };
         for (slot, host) in self.hosts_of_job_data(service) {
@@ -124,8 +128,8 @@ impl View {
                 continue;
             }
             for companion in self.companion_requests(group) {
-                let suited = |id| suits(&self.cluster, &companion, id);
-                prefer(&self.cluster, &mut desired.request, slot, suited);
+                let suits_companion = |id| suits(&self.cluster, &companion, id);
+                prefer(&self.cluster, &mut desired.request, slot, suits_companion);
             }
             // Rebalancing counts a single replica. Its companions would move too and make the target the fullest host
             // in turn.
@@ -142,8 +146,9 @@ impl View {
         &self,
         service: &Service,
     ) -> impl Iterator<Item = (u32, String)> {
-        let away = service.awaited_writers().filter(|(_, writer)| is_away(&self.cluster, *writer));
-        away.filter_map(|(slot, writer)| {
+        let absent_writers =
+            service.awaited_writers().filter(|(_, writer)| is_away(&self.cluster, *writer));
+        absent_writers.filter_map(|(slot, writer)| {
             let volume = service.group_of(Slot::Index(slot))?.volumes.first()?;
             Some((slot, format!(
                 "volume {volume} waits for {}, because it has {FAILOVER}=wait. To use a standby copy, which lacks the latest writes, run shoal volume force-promote {volume} on its host",
@@ -154,7 +159,8 @@ impl View {
 
     /// The placement request of a service, restricted to the hosts that have the data of each slot.
     pub(crate) fn request_near_data(&self, service: &Service, spec: &ServiceSpec) -> Request {
-        let (cluster, mut request) = (&self.cluster, self.request(service.id, spec));
+        let cluster = &self.cluster;
+        let mut request = self.request(service.id, spec);
         for (slot, group) in service.grouped_slots() {
             if service.is_companion_slot(Slot::Index(slot)) {
                 require(cluster, &mut request, slot, |id| group.is_written_by(id));
@@ -183,8 +189,8 @@ impl View {
         group: &'v ReplicationGroup,
     ) -> impl Iterator<Item = (&'v Service, &'v ServiceSpec)> {
         let owner = group.owner.map(|slot_id| slot_id.service);
-        let others = group.services.iter().filter(move |id| Some(**id) != owner);
-        let services = others.filter_map(|id| self.services.get(*id));
+        let companion_ids = group.services.iter().filter(move |id| Some(**id) != owner);
+        let services = companion_ids.filter_map(|id| self.services.get(*id));
         let has_work = |service: &&Service| {
             service.grouped_slots().any(|(slot, _)| !service.finished.contains(Slot::Index(slot)))
         };
@@ -206,12 +212,14 @@ impl View {
             let slots = self.claims.slots(service.id).filter(move |(slot, _)| is_member(*slot));
             slots.flat_map(|(_, holders)| holders)
         });
-        let running = claims.filter(|(node, claim)| {
+        let running_claims = claims.filter(|(node, claim)| {
             self.members.holds_claims(*node)
                 && claim.phase != Phase::Complete
                 && !claim.is_lingering()
         });
-        running.map(|(node, _)| *node).min_by_key(|node| (!group.is_written_by(*node), *node))
+        running_claims
+            .map(|(node, _)| *node)
+            .min_by_key(|node| (!group.is_written_by(*node), *node))
     }
 
     /// The slot that `from` should hand over next to spread the replicated volumes, and its target. The target may have no
@@ -220,11 +228,12 @@ impl View {
         if self.cluster.stateful(from) < 2 {
             return None;
         }
-        let next = |needs_data: bool| {
+        let find_move = |needs_data: bool| {
             self.occupancies.iter().find_map(|(id, occupancy)| {
                 let desired = &occupancy.desired;
-                let moves = desired.request.volume.is_some() && desired.movable && !desired.rolling;
-                if !moves || !occupancy.is_converged() || occupancy.roster().on(from) == 0 {
+                let is_movable =
+                    desired.request.volume.is_some() && desired.movable && !desired.rolling;
+                if !is_movable || !occupancy.is_converged() || occupancy.roster().on(from) == 0 {
                     return None;
                 }
                 let service = self.services.get(*id)?;
@@ -242,7 +251,7 @@ impl View {
                 Some((SlotId { service: *id, slot: Slot::Index(pull.slot) }, to))
             })
         };
-        next(true).or_else(|| next(false))
+        find_move(true).or_else(|| find_move(false))
     }
 
     /// Admits the hosts that an owner's slot could use if they had a standby copy.

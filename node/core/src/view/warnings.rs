@@ -30,9 +30,10 @@ impl View {
         warnings.extend(self.quorum_warning(self.members().tally()));
         warnings.extend(self.lost_majority_warning(at));
         warnings.extend(self.unfenced_warning());
-        warnings.extend(self.replicating().filter_map(|(_, spec)| plain_volume_warning(spec)));
-        let global = self.services().global_mounts().into_iter();
-        warnings.extend(global.map(|(service, volume)| {
+        warnings
+            .extend(self.replicating_services().filter_map(|(_, spec)| plain_volume_warning(spec)));
+        let global_mounts = self.services().global_mounts().into_iter();
+        warnings.extend(global_mounts.map(|(service, volume)| {
             format!(
                 "global service {service} mounts replicated volume {volume}: on all hosts but the writer's it finds an empty directory or a standby copy. Create it again with mode replicated"
             )
@@ -46,14 +47,15 @@ impl View {
         let owners = self.blocks().get(&network.id)?.iter();
         let owners =
             owners.filter(|(id, _)| self.members().get(**id).is_some_and(MemberEntry::is_member));
-        let taken: BTreeSet<u32> =
+        let taken_blocks: BTreeSet<u32> =
             owners.clone().flat_map(|(_, blocks)| blocks).map(|block| block.index).collect();
-        let capable = self.members().iter().filter(|(_, member)| {
+        let capable_members = self.members().iter().filter(|(_, member)| {
             member.is_member() && member.profile.as_ref().is_none_or(Profile::has_networks)
         });
-        let (all, blocks) = (capable.count(), network.layout.host_blocks());
-        let without = all.saturating_sub(owners.count());
-        if taken.len() < blocks as usize || without == 0 {
+        let member_count = capable_members.count();
+        let blocks = network.layout.host_blocks();
+        let lacking_count = member_count.saturating_sub(owners.count());
+        if taken_blocks.len() < blocks as usize || lacking_count == 0 {
             return None;
         }
         let (effect, remedy) = if network.is_ingress() {
@@ -65,13 +67,13 @@ impl View {
             ("run its tasks", "Create it again with a larger --subnet")
         };
         Some(format!(
-            "network {} has no free address block: all {blocks} of {} are taken, so {without} of {all} members cannot {effect}. {remedy}. A /14 has 1,008 blocks",
+            "network {} has no free address block: all {blocks} of {} are taken, so {lacking_count} of {member_count} members cannot {effect}. {remedy}. A /14 has 1,008 blocks",
             network.name, network.subnet
         ))
     }
 
     /// The services with a volume that has standby copies.
-    fn replicating(&self) -> impl Iterator<Item = (&Service, &ServiceSpec)> {
+    fn replicating_services(&self) -> impl Iterator<Item = (&Service, &ServiceSpec)> {
         let services = self.services().iter();
         let active = services.filter_map(|service| Some((service, service.active()?)));
         active.filter(|(_, spec)| {
@@ -87,8 +89,9 @@ impl View {
         if all < 2 || !quorum.has_majority() || quorum.without(Suffrage::Voter).has_majority() {
             return None;
         }
-        let fenced = self.replicating().filter(|(_, spec)| spec.partition == Partition::Fenced);
-        let services = names(fenced)?;
+        let fenced_services =
+            self.replicating_services().filter(|(_, spec)| spec.partition == Partition::Fenced);
+        let services = names(fenced_services)?;
         let remedy = if alive < all {
             "Bring the members that are down back, or replace them".to_owned()
         } else {
@@ -107,16 +110,16 @@ impl View {
         let active =
             self.services().iter().filter_map(|service| Some((service, service.active()?)));
         let services = names(active.filter(|(_, spec)| spec.partition != Partition::Available))?;
-        let down = self
+        let down_members = self
             .members()
             .iter()
             .filter(|(_, member)| member.is_member() && member.state == MemberState::Down);
-        let down = Vec::from_iter(down.map(|(id, _)| id));
-        if down.is_empty() {
+        let down_members = Vec::from_iter(down_members.map(|(id, _)| id));
+        if down_members.is_empty() {
             return None;
         }
-        let last_resort = if down.iter().all(|id| self.members().is_long_down(*id, at)) {
-            let mut names = Vec::from_iter(down.iter().map(|id| self.node_reference(*id)));
+        let last_resort = if down_members.iter().all(|id| self.members().is_long_down(*id, at)) {
+            let mut names = Vec::from_iter(down_members.iter().map(|id| self.node_reference(*id)));
             names.sort_indirect();
             format!("run `shoal node rm {}`", names.join(" "))
         } else {
@@ -132,9 +135,9 @@ impl View {
     pub(crate) fn node_reference(&self, id: NodeId) -> String {
         let name = self.node_name(id);
         let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
-        let mut others =
+        let mut other_members =
             self.members().iter().filter(|(other, member)| *other != id && !member.is_removed());
-        if is_plain && others.all(|(_, member)| member.name() != name) {
+        if is_plain && other_members.all(|(_, member)| member.name() != name) {
             name
         } else {
             id.to_string()
@@ -144,17 +147,17 @@ impl View {
     /// Warns of services that became `available` by default in a small cluster, which has grown since.
     fn unfenced_warning(&self) -> Option<String> {
         let is_chosen = |service: &Service| service.submitted.label(PARTITION_LABEL).is_some();
-        let by_default = |service: &Service| {
+        let has_default_policy = |service: &Service| {
             let members = service.groups.values().flat_map(|group| &group.services);
             !members.filter_map(|id| self.services().get(*id)).any(is_chosen)
         };
-        let unfenced = self.replicating().filter(|(service, spec)| {
-            spec.partition == Partition::Available && by_default(service)
+        let unfenced_services = self.replicating_services().filter(|(service, spec)| {
+            spec.partition == Partition::Available && has_default_policy(service)
         });
         if self.members().count() < 3 {
             return None;
         }
-        let services = names(unfenced)?;
+        let services = names(unfenced_services)?;
         Some(format!(
             "services {services} were created with fewer than three hosts, so both sides of a network partition would write their volumes. Set the label {PARTITION_LABEL}=fenced on each to allow one writer, or {PARTITION_LABEL}=available to keep this"
         ))
@@ -165,21 +168,23 @@ impl View {
         let members = || self.members().iter().filter(|(_, member)| member.is_member());
         let has_nat = self.has_nat();
         // A rebuilt virtual machine has new hardware, so only the site is compared.
-        let place = |member: &MemberEntry| {
+        let identity = |member: &MemberEntry| {
             let (addr, fingerprint) = member.location(has_nat);
             (member.name(), addr, fingerprint.and_then(|fingerprint| fingerprint.router))
         };
-        let up = members().filter(|(_, member)| member.state.holds_claims());
-        let up: BTreeSet<_> = up.map(|(_, member)| place(member)).collect();
-        let down = members().filter(|(_, member)| member.state == MemberState::Down);
-        let replaced = down.filter(|(_, member)| up.contains(&place(member)));
+        let live_members = members().filter(|(_, member)| member.state.holds_claims());
+        let live_identities: BTreeSet<_> =
+            live_members.map(|(_, member)| identity(member)).collect();
+        let down_members = members().filter(|(_, member)| member.state == MemberState::Down);
+        let replaced_members =
+            down_members.filter(|(_, member)| live_identities.contains(&identity(member)));
         let warning = |(id, member): (_, &MemberEntry)| {
             format!(
                 "member {id} is down, and a new member has its name {} and its address. It still counts for the majority: remove it with `shoal node rm {id}`",
                 member.name()
             )
         };
-        replaced.map(warning).collect()
+        replaced_members.map(warning).collect()
     }
 
     fn pending_members(&self) -> impl Iterator<Item = String> {
@@ -220,10 +225,10 @@ fn names<'s>(services: impl Iterator<Item = (&'s Service, &'s ServiceSpec)>) -> 
 /// Warns of a service that would move with its replicated volumes and leave other named volumes behind.
 fn plain_volume_warning(spec: &ServiceSpec) -> Option<String> {
     let is_pinned = spec.constraints.iter().any(Constraint::names_one_host);
-    let plain = spec.plain_volumes().join(", ");
-    (spec.mode == Mode::Replicated && !is_pinned && !plain.is_empty()).then(|| {
+    let plain_volumes = spec.plain_volumes().join(", ");
+    (spec.mode == Mode::Replicated && !is_pinned && !plain_volumes.is_empty()).then(|| {
         format!(
-            "service {} moves with its replicated volumes, but volume {plain} is not replicated and is empty on another host. Give it the label {COPIES}=1, or make it an anonymous volume if its data is disposable",
+            "service {} moves with its replicated volumes, but volume {plain_volumes} is not replicated and is empty on another host. Give it the label {COPIES}=1, or make it an anonymous volume if its data is disposable",
             spec.name
         )
     })

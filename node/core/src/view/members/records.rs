@@ -12,9 +12,11 @@ use crate::view::removals;
 impl Members {
     /// Keeps a member's settings in memory, until [`Self::read_records`] finds them stored. Returns whether they are new.
     pub(in crate::view) fn keep_unstored_settings(&mut self, record: &Record) -> bool {
-        let Some(member) = self.all.get_mut(&NodeId(record.key.id)) else { return false };
-        let is_new =
-            member.unstored_settings.as_ref().is_none_or(|known| known.order() < record.order());
+        let Some(member) = self.entries.get_mut(&NodeId(record.key.id)) else { return false };
+        let is_new = member
+            .unstored_settings
+            .as_ref()
+            .is_none_or(|kept_record| kept_record.order() < record.order());
         if is_new {
             member.unstored_settings = Some(Box::new(record.clone()));
         }
@@ -30,13 +32,14 @@ impl Members {
         trust: &Trust,
         now: Now,
     ) -> Vec<NodeId> {
-        let mut changed = Vec::new();
+        let mut changed_members = Vec::new();
         for &id in nodes {
             let Some(admission) = read_admission(id, registers) else { continue };
             if self.entry(id, now).set_admission(admission) {
-                changed.push(id);
+                changed_members.push(id);
             }
         }
+        // A removal is final, even if a later admission has overwritten it.
         for (id, removal) in removals::overwritten(registers) {
             self.entry(id, now).admission = Some(removal);
         }
@@ -44,20 +47,22 @@ impl Members {
             let member = self.entry(*id, now);
             member.admission = Some(removals::of_revoked(member));
         }
-        for (id, member) in &mut self.all {
-            let has_joined =
-                member.admission.as_ref().is_none_or(|a| a.state == Admission::Admitted);
+        for (id, member) in &mut self.entries {
+            let has_joined = member
+                .admission
+                .as_ref()
+                .is_none_or(|admission| admission.state == Admission::Admitted);
             member.is_pending = has_joined && Some(*id) != self.owner && !trust.is_approved(*id);
             member.voter_since = member.is_voter().then(|| member.voter_since.unwrap_or(now.at));
         }
         self.unread.extend(nodes);
         for id in std::mem::take(&mut self.unread) {
             let stored = registers.get(&Key { kind: Kind::NodeSettings, id: id.0 });
-            if self.all.get_mut(&id).is_some_and(|member| member.read_settings(stored)) {
-                changed.push(id);
+            if self.entries.get_mut(&id).is_some_and(|member| member.read_settings(stored)) {
+                changed_members.push(id);
             }
         }
-        changed
+        changed_members
     }
 }
 
@@ -68,9 +73,9 @@ impl MemberEntry {
         if joins_pool {
             self.pool.clone_from(&admission.pool);
         }
-        let before = self.addr();
+        let old_addr = self.addr();
         self.admission = Some(admission);
-        joins_pool || self.addr() != before
+        joins_pool || self.addr() != old_addr
     }
 
     /// Returns whether the settings have changed.
