@@ -81,6 +81,7 @@ pub struct Rollout {
     /// A rollback would hide it.
     failed_task: Option<TaskFailure>,
     is_failure_recorded: bool,
+    /// The first step that a rollback cannot undo: a job, an update that writes data, or a removal.
     no_return: Option<String>,
     is_interrupted: bool,
 }
@@ -361,16 +362,20 @@ impl Rollout {
         let progress = self.progress.get(&step.name);
         let has_failed = matches!(watch.health, Health::Failed(_));
         let is_stalled = has_failed || self.is_interrupted && watch.health == Health::Starting;
-        let can_cancel = progress.is_some_and(|one| one.outdated > 0 && !one.is_migrating);
+        // Cancelling only keeps the old tasks, which are serving anyway. It must not interrupt a running migration.
+        let can_cancel =
+            progress.is_some_and(|progress| progress.outdated > 0 && !progress.is_migrating);
         // The changes are not to blame for a service that did not work before them.
         let was_broken = self.entries.iter().any(|other| {
             Some(&other.step.name) == failure.service.as_ref()
                 && other.step.change == Change::Keep
                 && !other.before.as_ref().is_some_and(ServiceProgress::is_converged)
         });
-        let is_safe = self.no_return.is_none() && !was_broken;
-        // Cancelling only keeps the old tasks, which are serving anyway.
-        is_safe || is_stalled && can_cancel
+        // Past the point of no return, the old version may not work with the data or without a removed service.
+        let should_roll_back = self.no_return.is_none() && !was_broken;
+        // An update that will not finish is cancelled even if the other services stay.
+        let should_cancel = is_stalled && can_cancel;
+        should_roll_back || should_cancel
     }
 
     /// `None` while there is an action, or something to wait for.
