@@ -26,6 +26,7 @@ use crate::slots::context::Condition::{
 };
 use crate::slots::context::{RECHECK_DELAY, ServicePass, SlotContext};
 use crate::slots::jobs::claimed_completion;
+use crate::slots::misplaced::is_forbidden;
 use crate::slots::step::Step;
 use crate::tasks::Tasks;
 use crate::tasks::own_slot::OwnSlot;
@@ -159,6 +160,9 @@ impl Reconciler<'_> {
             since.get_or_insert(now.at);
         }
         let preemptions = self.own_preemptions(pass);
+        // The plan counts on pending services of a higher rank. One that this service must run beside may never come here.
+        let awaits_neighbor = (!own_share.is_empty() || !preemptions.is_empty())
+            && is_forbidden(&self.env.view, service, self.env.me);
         let mut ended_tasks = Vec::new();
         for slot in open_slots {
             let slot_id = SlotId { service: id, slot: Slot::Index(slot.index) };
@@ -185,7 +189,8 @@ impl Reconciler<'_> {
                 self.store.has_rejected_completion(slot_id, spec.template, now.at)
                     || self.store.has_unstored_removal(slot_id, self.env.view.registers(), now.at)
                     || has_pending_term(self.store, service, slot_id.slot);
-            if has_unapplied_record
+            if awaits_neighbor
+                || has_unapplied_record
                 || may_have_unknown_term(self.env, pass, slot_id.slot)
                     && !self.store.ensure_caught_up(self.env, self.peers, now)
             {
