@@ -5,7 +5,7 @@ use crate::slots::context::Condition::{
     InMinority, Leaving, MayMissCompletions, MayRunElsewhere, NoCapacityAfterStops, OthersCouldRun,
     Permitted, RejectedCompletion,
 };
-use crate::slots::context::{RECHECK_DELAY, SlotContext};
+use crate::slots::context::{SlotContext, next_recheck};
 use crate::slots::step::Step;
 use crate::slots::strategies::prepare_to_recreate;
 use crate::tasks::edit::SlotEdit;
@@ -28,7 +28,7 @@ pub(super) fn attempt(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
     let spec = cx.spec;
     if own_slot.handing_over {
         // An owner keeps its claim until its companions have stopped.
-        return vec![Step::Edit(SlotEdit::WaitUntil(cx.at + RECHECK_DELAY))];
+        return vec![Step::Edit(SlotEdit::WaitUntil(next_recheck(cx.at)))];
     }
     if let Some(steps) = prepare_to_recreate(cx, own_slot) {
         return steps;
@@ -57,7 +57,7 @@ pub(super) fn attempt(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
     if spec.runs_once() {
         steps.push(Step::SyncCompletions);
     }
-    let wait = Step::Edit(SlotEdit::WaitUntil(cx.at + RECHECK_DELAY));
+    let wait = Step::Edit(SlotEdit::WaitUntil(next_recheck(cx.at)));
     let failures = if is_updated { 0 } else { own_slot.failures };
     let may_repeat_finished_work =
         spec.runs_once() && cx.is(MayMissCompletions) || is_held && cx.is(FallbackFinished);

@@ -12,7 +12,7 @@ use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::slots::Reconciler;
-use crate::slots::context::{RECHECK_DELAY, ServicePass};
+use crate::slots::context::{RECHECK_DELAY, ServicePass, next_recheck};
 use crate::slots::reconcile::others_could_run;
 use crate::slots::step::Step;
 use crate::tasks::Tasks;
@@ -81,7 +81,7 @@ impl Reconciler<'_> {
         if !must_stop(owner, is_superseded) {
             // This node is not woken by claims on a service in which it owns no slot.
             if owner == Owner::Nowhere && group.owner.is_some() {
-                self.env.agenda.at(service.id, now.at + RECHECK_DELAY);
+                self.env.agenda.at(service.id, next_recheck(now.at));
             }
             return;
         }
@@ -253,7 +253,7 @@ pub(super) fn gate_companions(
             let reason = format!("until volume {} is ready on this host", group.name());
             tasks.wait_for(slot_id, task, "waiting for its data", &reason, now);
         }
-        env.agenda.at(service.id, now.at + RECHECK_DELAY);
+        env.agenda.at(service.id, next_recheck(now.at));
     }
 }
 

@@ -27,6 +27,12 @@ use crate::tasks::own_slot::OwnSlot;
 /// Polling interval for a decision that waits for something without a known deadline.
 pub(super) const RECHECK_DELAY: Millis = Millis(200);
 
+/// When to poll again: after about [`RECHECK_DELAY`], at a time that all waiting decisions share, so that the node wakes once.
+pub(super) fn next_recheck(at: Instant) -> Instant {
+    let interval = RECHECK_DELAY.0;
+    Instant((at.0 + interval / 2).next_multiple_of(interval))
+}
+
 /// A predicate about this node, the slot or its service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Condition {
@@ -105,7 +111,7 @@ impl SlotContext<'_> {
     }
 
     pub(super) fn recheck_soon(&self) -> Step {
-        Step::RecheckAt(self.at + RECHECK_DELAY)
+        Step::RecheckAt(next_recheck(self.at))
     }
 }
 

@@ -32,7 +32,7 @@ use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::Records;
 use crate::slots::Reconciler;
-use crate::slots::context::{Condition, RECHECK_DELAY, ServicePass, SlotContext};
+use crate::slots::context::{Condition, RECHECK_DELAY, ServicePass, SlotContext, next_recheck};
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::once::completes_service_slot;
 use crate::slots::step::Step;
@@ -237,7 +237,7 @@ pub(crate) fn jobs_with_pending_completions(
     let pending_jobs: BTreeSet<ServiceId> =
         jobs.filter(|id| store.has_pending(Kind::Completions, &completions::ids(*id))).collect();
     for id in &pending_jobs {
-        env.agenda.at(*id, now.at + RECHECK_DELAY);
+        env.agenda.at(*id, next_recheck(now.at));
     }
     pending_jobs
 }

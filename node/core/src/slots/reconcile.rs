@@ -15,7 +15,7 @@ use shoal_model::spec::{Mode, ServiceSpec};
 use crate::env::Env;
 use crate::slots::attempt::{attempt, reopen};
 use crate::slots::companions::gate_companions;
-use crate::slots::context::{RECHECK_DELAY, ServicePass};
+use crate::slots::context::{ServicePass, next_recheck};
 use crate::slots::lingering::{expire_lingering_claims, release_removed_slot};
 use crate::slots::misplaced::release_misplaced_global;
 use crate::slots::replace::replace;
@@ -146,7 +146,7 @@ impl Reconciler<'_> {
             .is_some_and(|run| run.is_ready() && run.task_spec.template == pass.spec.template);
         if pass.spec.controller.is_some() && has_ready_successor {
             self.tasks.complete_start_first(slot_id, self.env.view.services(), pass.now);
-            self.env.agenda.at(slot_id.service, pass.now.at + RECHECK_DELAY);
+            self.env.agenda.at(slot_id.service, next_recheck(pass.now.at));
         }
         let conflict = self
             .tasks

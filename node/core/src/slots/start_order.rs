@@ -18,7 +18,7 @@ use crate::desired::services::Service;
 use crate::desired::start_order::Dependencies;
 use crate::slots::Reconciler;
 use crate::slots::capacity::has_capacity;
-use crate::slots::context::{RECHECK_DELAY, ServicePass};
+use crate::slots::context::{ServicePass, next_recheck};
 use crate::slots::gates::describe_predeploy;
 use crate::slots::step::Step;
 use crate::tasks::Tasks;
@@ -191,7 +191,7 @@ impl Reconciler<'_> {
                 // The victims survived an outage of the engine, and were adopted again.
                 let reason = "this node has insufficient capacity for it".to_owned();
                 self.apply_step(Step::Stop(reason), pass, slot_id);
-                self.env.agenda.at(id, now.at + RECHECK_DELAY);
+                self.env.agenda.at(id, next_recheck(now.at));
                 continue;
             }
             let preemption_wait =
@@ -205,7 +205,7 @@ impl Reconciler<'_> {
             if !own_slot.awaits_volume {
                 self.tasks.wait_for(slot_id, task, "waiting for another service", &reason, now);
             }
-            self.env.agenda.at(id, now.at + RECHECK_DELAY);
+            self.env.agenda.at(id, next_recheck(now.at));
         }
     }
 }

@@ -24,7 +24,7 @@ use crate::slots::context::Condition::{
     AtReplacementLimit, ExceedsQuota, InInitialSync, InMinority, Ineligible, Leaving,
     MayMissCompletions, MissingDependencies, StopUndecided,
 };
-use crate::slots::context::{RECHECK_DELAY, ServicePass, SlotContext};
+use crate::slots::context::{ServicePass, SlotContext, next_recheck};
 use crate::slots::jobs::claimed_completion;
 use crate::slots::misplaced::is_forbidden;
 use crate::slots::step::Step;
@@ -114,7 +114,7 @@ impl Reconciler<'_> {
             .is_some_and(|host| self.env.view.budget_blocking_drain(slot_id, host).is_some());
         if is_blocked_by_budget {
             self.slots.blocked_at.insert(slot_id, at);
-            return self.env.agenda.at(slot_id.service, at + RECHECK_DELAY);
+            return self.env.agenda.at(slot_id.service, next_recheck(at));
         }
         // A replicated volume has one writer, so its replicas cannot multiply.
         let is_limited = slot.replaces.is_none()
@@ -150,7 +150,7 @@ impl Reconciler<'_> {
             || may_take_over(self.env, self.peers, service, spec, now.at).is_err()
         {
             self.slots.awaits_majority |= spec.partition != Partition::Available;
-            self.env.agenda.at(id, now.at + RECHECK_DELAY);
+            self.env.agenda.at(id, next_recheck(now.at));
             return;
         }
         let own_share = self.env.view.plan_share(id, self.env.me, now.at);
@@ -194,7 +194,7 @@ impl Reconciler<'_> {
                 || may_have_unknown_term(self.env, pass, slot_id.slot)
                     && !self.store.ensure_caught_up(self.env, self.peers, now)
             {
-                self.env.agenda.at(id, now.at + RECHECK_DELAY);
+                self.env.agenda.at(id, next_recheck(now.at));
                 continue;
             }
             // Already claimed by this node, but not in the view yet.

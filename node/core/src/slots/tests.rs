@@ -11,7 +11,7 @@ use shoal_model::spec::{Partition, ServiceSpec};
 use super::attempt::attempt;
 use super::conflicts::{Rival, resolve_conflict};
 use super::context::Condition::{self, *};
-use super::context::{RECHECK_DELAY, SlotContext};
+use super::context::{SlotContext, next_recheck};
 use super::fence::{Minority, fence};
 use super::lingering::linger;
 use super::misplaced::stop_then_release;
@@ -118,7 +118,7 @@ fn any_blocking_condition_delays_the_attempt() {
     ] {
         assert_eq!(
             attempted(&[blocker]),
-            [Step::Edit(SlotEdit::WaitUntil(NOW + RECHECK_DELAY))],
+            [Step::Edit(SlotEdit::WaitUntil(next_recheck(NOW)))],
             "{blocker:?}"
         );
     }
@@ -175,7 +175,7 @@ fn node_at_its_replacement_limit_still_takes_orphans() {
         decide(&spec("stop-first"), &[AtReplacementLimit], |cx| take(cx, replaces, due))
     };
     assert_eq!(taken(None, NOW), [Step::Claim { replaces: None }]);
-    assert_eq!(taken(Some(OTHER), NOW), [Step::RecheckAt(NOW + RECHECK_DELAY)]);
+    assert_eq!(taken(Some(OTHER), NOW), [Step::RecheckAt(next_recheck(NOW))]);
     assert_eq!(taken(None, Instant(9_000)), [Step::RecheckAt(Instant(9_000))]);
     assert_eq!(decide(&spec("stop-first"), &[Ineligible], take_global), []);
 }
