@@ -12,7 +12,6 @@ pub mod backup_repository;
 pub mod event_history;
 pub mod journal;
 pub mod listen;
-pub mod v1;
 
 mod caller;
 mod connection;
@@ -50,3 +49,4 @@ mod webhook;
 pub use guard::Need;
 pub use requests::service_spec;
 pub use routes::declared as declared_routes;
+pub use shoal_wire::v1;

@@ -7,10 +7,11 @@ use shoal_model::access::namespace::check_name;
 use shoal_model::access::role::{Permissions, Role};
 use shoal_system::lock::locked;
 
-use crate::audit::{AuditEntry, AuditLog, MAX_FIELDS};
+use crate::audit::{AuditEntry, AuditLog};
 use crate::caller::{Caller, Identity};
 use crate::error::ApiError;
 use crate::journal::Receipt;
+use crate::v1::MAX_AUDIT_FIELDS;
 
 /// Per user and minute. All anonymous clients count as one user.
 const MAX_REFUSALS: u32 = 120;
@@ -115,7 +116,7 @@ impl RequestLog {
     pub(crate) fn add_reads(&self, collection: &str, names: &[String]) {
         let mut state = locked(&self.state);
         state.is_itemised = true;
-        for names in names.chunks(MAX_FIELDS) {
+        for names in names.chunks(MAX_AUDIT_FIELDS) {
             let AuditEntry { id, time, .. } = self.log.new_entry("");
             self.append_repeatable(AuditEntry {
                 id,

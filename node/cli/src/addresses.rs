@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use shoal_api::v1::{AddressInfo, AddressSettings};
 use shoal_model::spec::floating::Address;
+use shoal_wire::v1::{AddressInfo, AddressSettings};
 use tokio::time::{Instant, sleep};
 
 use crate::client::{Client, url_encode};

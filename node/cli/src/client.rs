@@ -15,7 +15,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use shoal_api::v1::{CHUNKED_SESSION, ERROR_TRAILER};
+use shoal_wire::v1::{CHUNKED_SESSION, ERROR_TRAILER};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
@@ -301,7 +301,7 @@ impl Client {
         let bytes = body.map(|value| Bytes::from(value.to_string())).unwrap_or_default();
         let response = self.send_bytes(method, path, bytes).await?;
         let mut body = Self::json(check(response, StatusCode::is_success).await?).await?;
-        shoal_api::v1::add_aliases(path, &mut body);
+        shoal_wire::v1::add_aliases(path, &mut body);
         Ok(body)
     }
 
@@ -413,7 +413,7 @@ pub(crate) async fn next_chunk(body: &mut Incoming) -> Result<Option<Bytes>, Str
     Ok(None)
 }
 
-/// Converts a response body to its type in [`shoal_api::v1`].
+/// Converts a response body to its type in [`shoal_wire::v1`].
 pub(crate) fn decode<T: DeserializeOwned>(body: Value) -> Result<T, ClientError> {
     serde_json::from_value(body).map_err(|error| ClientError::Malformed(error.to_string()))
 }

@@ -1,7 +1,7 @@
 //! `shoal conflicts`: edits that lost to a concurrent edit, kept until they are dismissed.
 
 use clap::Subcommand;
-use shoal_api::v1::Conflict;
+use shoal_wire::v1::Conflict;
 
 use crate::age;
 use crate::client::{Client, url_encode};

@@ -16,7 +16,7 @@ use hyper::header::{HOST, HeaderMap};
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
-use shoal_api::v1::{DASHBOARD_PATH, DashboardRequest, SessionToken};
+use shoal_wire::v1::{DASHBOARD_PATH, DashboardRequest, SessionToken};
 use tokio::net::TcpListener;
 
 use crate::client::{Client, decode, filters};

@@ -3,8 +3,8 @@
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
-use shoal_api::v1::Check;
 use shoal_settings::PartialSettings;
+use shoal_wire::v1::Check;
 
 use crate::client::{Client, ClientError};
 use crate::exit::{Code, Failure, Outcome};

@@ -6,10 +6,10 @@ use std::time::Duration;
 use clap::Args;
 use membership::time::{Millis, Wall};
 use serde_json::json;
-use shoal_api::v1::Events;
 use shoal_model::io::event::{Event, EventKind, Level};
 use shoal_model::rfc3339;
 use shoal_model::units::parse_duration;
+use shoal_wire::v1::Events;
 
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};

@@ -1,7 +1,7 @@
 //! `shoal explain`: explains the placement of a replica, or why it is pending.
 
 use clap::Args;
-use shoal_api::v1::{Candidate, Claim, ReplicaExplanation, ServiceExplanation, SlotSummary};
+use shoal_wire::v1::{Candidate, Claim, ReplicaExplanation, ServiceExplanation, SlotSummary};
 
 use crate::age;
 use crate::client::{Client, url_encode};

@@ -1,6 +1,6 @@
 //! `shoal jobs`: the latest run, the last success and the next run of each job.
 
-use shoal_api::v1::Job;
+use shoal_wire::v1::Job;
 
 use crate::age;
 use crate::client::Client;

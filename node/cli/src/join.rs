@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use gossip::{Ticket, Token};
 use serde_json::json;
-use shoal_api::v1::Status;
+use shoal_wire::v1::Status;
 use tokio::time::Instant;
 
 use crate::client::{Client, ClientError};

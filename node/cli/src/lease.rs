@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
 use serde_json::Value;
-use shoal_api::v1::RECONNECT_TIMEOUT;
 use shoal_model::io::operations::LEASE;
+use shoal_wire::v1::RECONNECT_TIMEOUT;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 

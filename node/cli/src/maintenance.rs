@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use shoal_api::v1::{Member, PendingSteps, Status};
 use shoal_model::spec::objects::NodeSpec;
+use shoal_wire::v1::{Member, PendingSteps, Status};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};

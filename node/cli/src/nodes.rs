@@ -8,10 +8,10 @@ use std::time::Duration;
 use clap::{Args, Subcommand, ValueEnum};
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use shoal_api::v1::{Member, MemberPath};
 use shoal_core::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL, Window};
 use shoal_model::collections::IndirectSort;
 use shoal_model::units::format_size;
+use shoal_wire::v1::{Member, MemberPath};
 
 use crate::client::{Client, ClientError, filters, url_encode};
 use crate::exit::{Failure, Outcome};

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use membership::time::Millis;
 use serde_json::json;
-use shoal_api::v1::{NewNotificationTarget, NewSilence, NotificationTest, Notifications};
 use shoal_model::io::notifications::{MessageFormat, NotificationSettings};
 use shoal_model::units::parse_duration;
+use shoal_wire::v1::{NewNotificationTarget, NewSilence, NotificationTest, Notifications};
 
 use crate::age::ago;
 use crate::backup::TargetName;

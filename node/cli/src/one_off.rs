@@ -13,8 +13,8 @@ use http_body_util::StreamBody;
 use hyper::Method;
 use hyper::body::Frame;
 use serde_json::{Value, json};
-use shoal_api::v1::StartedOneOff;
 use shoal_model::spec::one_off::OneOff;
+use shoal_wire::v1::StartedOneOff;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
 use serde_json::json;
-use shoal_api::v1::{NewOperation, OperationEnd, OperationRenewal, StartedOperation};
 use shoal_model::io::operations::LEASE;
 pub(crate) use shoal_model::io::operations::{Ending, Operation};
 use shoal_system::clock::wall_now;
+use shoal_wire::v1::{NewOperation, OperationEnd, OperationRenewal, StartedOperation};
 use tokio::time::sleep;
 
 use crate::client::{Client, ClientError, decode, url_encode};

@@ -2,7 +2,7 @@
 
 use clap::Args;
 use serde_json::json;
-use shoal_api::v1::{AddedHosts, NodeLabel, Plan, PlanRequest};
+use shoal_wire::v1::{AddedHosts, NodeLabel, Plan, PlanRequest};
 
 use crate::client::{Client, decode};
 use crate::exit::{Failure, Outcome};

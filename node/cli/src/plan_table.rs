@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use membership::member::Resources;
 use serde_json::Value;
-use shoal_api::v1::{HostPlan, Move, Plan, ServicePlan, Spread};
 use shoal_model::units::format_size;
+use shoal_wire::v1::{HostPlan, Move, Plan, ServicePlan, Spread};
 
 use crate::exit::Outcome;
 use crate::output::{self, Colour, Palette, cores, print_wrapped};

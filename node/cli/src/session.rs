@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 use rustix::process::getpgrp;
 use rustix::termios::{self, OptionalActions, Termios};
 use serde_json::json;
-use shoal_api::v1::MAX_SESSION_CHUNK_BYTES;
+use shoal_wire::v1::MAX_SESSION_CHUNK_BYTES;
 use tokio::fs::File;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::{SignalKind, signal};
@@ -149,7 +149,7 @@ impl Session {
     }
 }
 
-/// Decodes [chunked output](shoal_api::v1::CHUNKED_SESSION), and fails if it lacks its end.
+/// Decodes [chunked output](shoal_wire::v1::CHUNKED_SESSION), and fails if it lacks its end.
 fn read_chunks(stream: impl AsyncRead + Unpin) -> impl AsyncRead {
     let chunks = stream::try_unfold(stream, async |mut stream| {
         let length = stream.read_u32().await? as usize;

@@ -3,9 +3,9 @@
 use clap::Args;
 use membership::member::Resources;
 use serde_json::json;
-use shoal_api::v1::{NamespaceShare, QueueEntry};
 use shoal_model::access::namespace::ShareChange;
 use shoal_model::units::format_size;
+use shoal_wire::v1::{NamespaceShare, QueueEntry};
 
 use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};

@@ -1,6 +1,6 @@
 //! `shoal status`: an overview of this node and of the cluster as it sees it.
 
-use shoal_api::v1::{Outage, Status};
+use shoal_wire::v1::{Outage, Status};
 
 use crate::client::{Client, decode};
 use crate::exit::{Code, Failure, Outcome};
@@ -167,7 +167,7 @@ mod tests {
     /// Returns the warnings for a response with the released keys, as an older daemon sends it.
     fn warnings(status: &Value) -> Vec<String> {
         let mut status = status.clone();
-        shoal_api::v1::add_aliases("/shoal/v1/status", &mut status);
+        shoal_wire::v1::add_aliases("/shoal/v1/status", &mut status);
         super::warnings(&decode(status).unwrap())
     }
 

@@ -2,7 +2,7 @@
 
 use clap::{Args, ValueEnum};
 use serde_json::json;
-use shoal_api::v1::JoinToken;
+use shoal_wire::v1::JoinToken;
 
 use crate::client::Client;
 use crate::exit::Outcome;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use shoal_api::v1::{Host, Trust, WhoAmI};
+use shoal_wire::v1::{Host, Trust, WhoAmI};
 
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};

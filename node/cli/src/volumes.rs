@@ -12,8 +12,8 @@ use clap::Subcommand;
 use http_body_util::Empty;
 use hyper::Method;
 use membership::time::Millis;
-use shoal_api::v1::{StandbyCopy, Volume};
 use shoal_model::units::{format_size, parse_duration};
+use shoal_wire::v1::{StandbyCopy, Volume};
 
 use self::archive::restore_failure;
 use crate::age;

@@ -105,7 +105,7 @@ impl LocalNode {
     /// This host's resource usage.
     pub(super) async fn own_load(&self, hour: bool) -> HostLoad {
         let tasks = self.core.read(|node| node.tasks_on(node.me())).await.unwrap_or_default();
-        HostLoad::read(self.gauges.clone(), tasks, wall_now(), hour).await
+        shoal_metrics::read_host_load(self.gauges.clone(), tasks, wall_now(), hour).await
     }
 
     /// Checks that the node may switch clusters, and switches if a destination is given. Retries while the node is

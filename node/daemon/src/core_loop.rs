@@ -15,7 +15,7 @@ use shoal_core::Node;
 use shoal_core::query::Revision;
 use shoal_handle::{ReplySender, Request};
 use shoal_images::Images;
-use shoal_metrics::{Gauges, HostLoad, QueueLengths};
+use shoal_metrics::{Gauges, QueueLengths};
 use shoal_model::access::Access;
 use shoal_model::io::backups::BackupJob;
 use shoal_model::io::certificates::Certificates;
@@ -242,7 +242,7 @@ impl CoreLoop {
                 let load = |hour| {
                     let (me, now) = (self.node.me(), self.clocks.now().wall);
                     let tasks = self.node.tasks_on(me);
-                    HostLoad::read(self.gauges.clone(), tasks, now, hour)
+                    shoal_metrics::read_host_load(self.gauges.clone(), tasks, now, hour)
                 };
                 let report = || self.reporter.clone().report(self.node.frozen_tasks());
                 let hour = &self.gauges.hour;

@@ -8,17 +8,10 @@ use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};
 use shoal_system::lock::locked;
 
-use super::HostLoad;
+use super::{HostLoad, HostSample};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_SAMPLES: usize = 61;
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HostSample {
-    pub at_ms: u64,
-    pub cpu_us: u64,
-    pub memory_bytes: u64,
-}
 
 /// One service's CPU usage and request count in one minute.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

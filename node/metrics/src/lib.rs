@@ -35,9 +35,10 @@ use shoal_model::io::volume_status::HostVolumes;
 
 pub use gauges::Gauges;
 pub use history::UsageHistory;
-pub use history::{HostSample, ServiceHour, ServiceMinute};
-pub use load::{HostLoad, RequestLoad, TaskLoad};
+pub use history::{ServiceHour, ServiceMinute};
+pub use load::read_host_load;
 pub use requests::{RequestStats, Requests};
+pub use shoal_wire::v1::{HostLoad, HostSample, RequestLoad, TaskLoad};
 use text::{Kind, Page};
 pub use timings::LoopTimings;
 pub use timings::QueueLengths;

@@ -6,101 +6,62 @@ use std::collections::BTreeMap;
 use futures_util::StreamExt;
 use membership::time::{Millis, Wall};
 use membership::wire::Versioned;
-use serde::{Deserialize, Serialize};
 use shoal_engine::DockerClient;
 use shoal_model::io::answers::TaskInfo;
 use shoal_model::slot::TaskState;
 
 use super::usage::{self, TICKS_PER_SECOND, Usage};
-use super::{Gauges, HostSample, MAX_CONCURRENT_QUERIES};
+use super::{Gauges, HostLoad, MAX_CONCURRENT_QUERIES, TaskLoad};
 
 /// Tasks that failed within this time are counted.
 const FAILURE_WINDOW: Millis = Millis::from_secs(600);
 /// Maximum number of tasks in one response.
 const MAX_TASKS: usize = 2_000;
+const _: () = assert!(HostLoad::LIMIT == gossip::calls::MAX_FRAME_BYTES);
 
-/// One host's usage.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct HostLoad {
-    /// The time of the sample, in milliseconds since the host booted.
-    pub at_ms: u64,
-    pub cores: u32,
-    /// Busy CPU time summed over all cores, in microseconds.
-    pub cpu_us: u64,
-    pub memory_bytes: u64,
-    pub memory_total: u64,
-    pub tasks: Vec<TaskLoad>,
-    /// HTTP requests received by this host, per service.
-    pub requests: Vec<RequestLoad>,
-    /// The number of recently failed tasks, per service.
-    pub failed: BTreeMap<String, u32>,
-    /// Per-minute samples of the last hour; empty unless requested.
-    pub hour: Vec<HostSample>,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct TaskLoad {
-    pub service: String,
-    pub slot: String,
-    pub cpu_us: u64,
-    pub memory_bytes: u64,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct RequestLoad {
-    pub service: String,
-    pub received: u64,
-    /// Responses with a status of 500 or higher.
-    pub errors: u64,
-}
-
-impl Versioned for HostLoad {
-    const TAG: u8 = b'u';
-    const VERSION: u8 = 1;
-    const LIMIT: usize = gossip::calls::MAX_FRAME_BYTES;
-}
-
-impl HostLoad {
-    /// Samples this host. `tasks` are this host's tasks, including recently finished ones.
-    pub async fn read(gauges: Gauges, tasks: Vec<TaskInfo>, now: Wall, hour: bool) -> Self {
-        let mut failed: BTreeMap<String, u32> = BTreeMap::new();
-        for task in &tasks {
-            let has_failed = matches!(task.state(), TaskState::Failed | TaskState::Rejected);
-            if has_failed && now.since(task.status.since) <= FAILURE_WINDOW {
-                *failed.entry(task.service_name.clone()).or_default() += 1;
-            }
+/// Samples this host. `tasks` are this host's tasks, including recently finished ones.
+pub async fn read_host_load(
+    gauges: Gauges,
+    tasks: Vec<TaskInfo>,
+    now: Wall,
+    hour: bool,
+) -> HostLoad {
+    let mut failed: BTreeMap<String, u32> = BTreeMap::new();
+    for task in &tasks {
+        let has_failed = matches!(task.state(), TaskState::Failed | TaskState::Rejected);
+        if has_failed && now.since(task.status.since) <= FAILURE_WINDOW {
+            *failed.entry(task.service_name.clone()).or_default() += 1;
         }
-        let running = tasks.into_iter().filter(|task| !task.state().is_terminal()).take(MAX_TASKS);
-        let engine = gauges.engine.clone();
-        let tasks = futures_util::stream::iter(running)
-            .map(|task| {
-                let engine = engine.clone();
-                async move {
-                    let used = of_task(engine.as_ref(), &task).await.unwrap_or_default();
-                    TaskLoad {
-                        service: task.service_name.clone(),
-                        slot: task.slot().to_string(),
-                        cpu_us: (used.cpu_seconds * 1e6) as u64,
-                        memory_bytes: used.memory_bytes,
-                    }
+    }
+    let running = tasks.into_iter().filter(|task| !task.state().is_terminal()).take(MAX_TASKS);
+    let engine = gauges.engine.clone();
+    let tasks = futures_util::stream::iter(running)
+        .map(|task| {
+            let engine = engine.clone();
+            async move {
+                let used = of_task(engine.as_ref(), &task).await.unwrap_or_default();
+                TaskLoad {
+                    service: task.service_name.clone(),
+                    slot: task.slot().to_string(),
+                    cpu_us: (used.cpu_seconds * 1e6) as u64,
+                    memory_bytes: used.memory_bytes,
                 }
-            })
-            .buffered(MAX_CONCURRENT_QUERIES)
-            .collect()
-            .await;
-        let (memory_bytes, memory_total) = memory().unwrap_or_default();
-        Self {
-            at_ms: uptime_ms().unwrap_or_default(),
-            cores: std::thread::available_parallelism().map_or(1, |n| n.get() as u32),
-            cpu_us: busy_cpu_us().unwrap_or_default(),
-            memory_bytes,
-            memory_total,
-            tasks,
-            requests: gauges.requests.loads(),
-            failed,
-            hour: if hour { gauges.hour.minutes() } else { Vec::new() },
-        }
+            }
+        })
+        .buffered(MAX_CONCURRENT_QUERIES)
+        .collect()
+        .await;
+    let (memory_bytes, memory_total) = memory().unwrap_or_default();
+    HostLoad {
+        at_ms: uptime_ms().unwrap_or_default(),
+        cores: std::thread::available_parallelism().map_or(1, |n| n.get() as u32),
+        cpu_us: busy_cpu_us().unwrap_or_default(),
+        memory_bytes,
+        memory_total,
+        tasks,
+        requests: gauges.requests.loads(),
+        failed,
+        hour: if hour { gauges.hour.minutes() } else { Vec::new() },
     }
 }
 

@@ -6,7 +6,6 @@
 //! Results, reads and refusals are copied asynchronously, and the entries of a locked node are not copied. Days without
 //! entries do not count towards the retention, so a clock that jumps ahead does not expire the log.
 
-mod entry;
 mod limiter;
 
 use std::io;
@@ -21,8 +20,8 @@ use shoal_system::lock::locked;
 use tokio::sync::{mpsc, oneshot};
 use tracing::info;
 
-pub(crate) use entry::MAX_FIELDS;
-pub use entry::{AuditEntry, AuditQuery, MAX_ENTRIES};
+use shoal_wire::v1::MAX_AUDIT_ENTRIES;
+pub use shoal_wire::v1::{AuditEntry, AuditQuery};
 
 use crate::journal::{Journal, Outgoing, Policy, Receipt, Segment};
 use limiter::Limiter;
@@ -111,7 +110,7 @@ impl AuditLog {
 fn search(segments: &[Segment], query: &AuditQuery) -> io::Result<Vec<AuditEntry>> {
     let mut found: Vec<AuditEntry> = Vec::new();
     for segment in segments {
-        let oldest = if found.len() < MAX_ENTRIES {
+        let oldest = if found.len() < MAX_AUDIT_ENTRIES {
             query.since
         } else {
             found.first().map(AuditQuery::millis)

@@ -204,7 +204,7 @@ pub(crate) async fn add(
     Query(options): Query<TakeoverOptions>,
     body: Bytes,
 ) -> ChangeResult {
-    let v1::NewBackupTarget { settings, repository } = read_typed(&body)?;
+    let v1::NewBackupTarget::<Target> { settings, repository } = read_typed(&body)?;
     settings.check().map_err(ApiError::bad_request)?;
     api.log.iter().for_each(|log| log.set_subject(&settings.name));
     // A refused target must not leave a repository behind.
@@ -258,7 +258,7 @@ pub(crate) async fn add(
 }
 
 pub(crate) async fn update(api: Api, Path(name): Path<String>, body: Bytes) -> ChangeResult {
-    let v1::BackupTargetUpdate { settings, s3 } = read_typed(&body)?;
+    let v1::BackupTargetUpdate::<S3Update> { settings, s3 } = read_typed(&body)?;
     let credentials = match s3 {
         Some(s3) => Some(Box::pin(test_access(&api, &name, s3)).await?),
         None => None,

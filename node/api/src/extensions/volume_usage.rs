@@ -6,14 +6,14 @@ use axum::http::StatusCode;
 use axum::response::Response;
 use shoal_model::access::role::Role;
 use shoal_model::collections::IndirectSort;
-use shoal_volumes::admin::{VolumeUsage, check_name};
+use shoal_volumes::admin::check_name;
 
 use super::peers;
 use crate::docker_api::volumes;
 use crate::error::ApiError;
 use crate::requests::filters::Params;
 use crate::state::Api;
-use crate::v1::HostVolumeUsage;
+use crate::v1::{HostVolumeUsage, VolumeUsage};
 
 pub(crate) const LOCAL_PATH: &str = "/shoal/v1/volume-usage/local";
 const MAX_VOLUMES: usize = 500;

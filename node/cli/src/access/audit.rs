@@ -6,10 +6,9 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use membership::time::Millis;
 use serde_json::json;
-use shoal_api::audit::{AuditEntry, AuditQuery, MAX_ENTRIES};
-use shoal_api::v1::Audit;
 use shoal_model::collections::IndirectSort;
 use shoal_model::units::parse_duration;
+use shoal_wire::v1::{Audit, AuditEntry, AuditQuery, MAX_AUDIT_ENTRIES};
 
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
@@ -85,7 +84,7 @@ async fn fetch(
     let (mut entries, mut unresponsive, mut until) = (BTreeMap::new(), BTreeSet::new(), u64::MAX);
     loop {
         let page: Audit = client.get_as(&format!("{path}&until={until}")).await?;
-        let is_full = page.entries.len() >= MAX_ENTRIES;
+        let is_full = page.entries.len() >= MAX_AUDIT_ENTRIES;
         let oldest = page.entries.first().map(AuditQuery::millis);
         unresponsive.extend(page.unresponsive);
         entries.extend(page.entries.into_iter().map(|entry| (entry.id.clone(), entry)));

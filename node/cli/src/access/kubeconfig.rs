@@ -8,9 +8,9 @@ use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use membership::time::Millis;
 use serde_json::json;
-use shoal_api::v1::{KUBERNETES_PATH, User, WhoAmI};
 use shoal_files::AtomicFile;
 use shoal_model::units::parse_duration;
+use shoal_wire::v1::{KUBERNETES_PATH, User, WhoAmI};
 use zeroize::Zeroizing;
 
 use super::login::{DEFAULT_CONTEXT, WHOAMI};

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
-use shoal_api::v1::WhoAmI;
 use shoal_secrets::credentials::{Invitation, KeyWithCertificate, to_pem};
 use shoal_settings::DEFAULT_DATA_DIR;
+use shoal_wire::v1::WhoAmI;
 
 use super::kubeconfig::{self, Destination};
 use crate::client::{Client, ClientError, decode};

@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use shoal_api::v1::{Namespace, NamespaceUpdate, NewNamespace, Warnings};
+use shoal_wire::v1::{Namespace, NamespaceUpdate, NewNamespace, Warnings};
 
 use crate::client::{Client, decode, url_encode};
 use crate::exit::{Failure, Outcome};

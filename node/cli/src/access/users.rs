@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use membership::time::Millis;
 use serde_json::json;
-use shoal_api::v1::{IssuedCredential, NewCredential, NewGrant, NewUser, Revocation, User};
 use shoal_files::AtomicFile;
 use shoal_model::access::role::Grant;
 use shoal_model::access::users::CredentialKind;
 use shoal_model::units::parse_duration;
 use shoal_secrets::credentials::{self, KeyWithCertificate};
+use shoal_wire::v1::{IssuedCredential, NewCredential, NewGrant, NewUser, Revocation, User};
 
 use crate::client::{Client, decode, url_encode};
 use crate::exit::{Failure, Outcome};

@@ -1,6 +1,6 @@
 //! The part of `shoal backup status` that lists the volumes without backups.
 
-use shoal_api::v1::UncoveredVolume;
+use shoal_wire::v1::UncoveredVolume;
 
 use crate::client::Client;
 use crate::exit::Outcome;

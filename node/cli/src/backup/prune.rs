@@ -2,8 +2,8 @@
 
 use clap::Args;
 use serde_json::json;
-use shoal_api::v1::{BackupPruning, PrunedBackup};
 use shoal_model::units::format_size;
+use shoal_wire::v1::{BackupPruning, PrunedBackup};
 
 use super::schedule::target_path;
 use crate::client::{Client, decode};

@@ -12,7 +12,6 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use membership::time::Wall;
 use serde_json::Value;
-use shoal_api::v1::{CLUSTER_RESTORE, Volume};
 use shoal_backups::{Listing, Manifest, Repository, StreamKind, Target};
 use shoal_compose::data::pinned_host;
 use shoal_core::{RestorePlan, RestoreProgress, hold_for_restore};
@@ -20,6 +19,7 @@ use shoal_model::rfc3339;
 use shoal_model::spec::backup::is_directory;
 use shoal_store::backup::ClusterState;
 use shoal_system::clock::wall_now;
+use shoal_wire::v1::{CLUSTER_RESTORE, Volume};
 
 use super::location::read_key;
 use super::source::{self, describe_backup};

@@ -8,7 +8,6 @@ use futures_util::TryStreamExt;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use serde_json::Value;
-use shoal_api::v1::Volume;
 use shoal_backups::{Listing, Manifest, Repository, StreamKind};
 use shoal_compose::data::pinned_host;
 use shoal_core::RestoreProgress;
@@ -17,6 +16,7 @@ use shoal_model::spec::backup::{BackupPolicy, is_directory};
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::units::format_size;
 use shoal_system::clock::wall_now;
+use shoal_wire::v1::Volume;
 
 use super::source::{self, AtFlag, SourceFlags, describe_backup};
 use super::{file, inspect};

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use shoal_api::v1::{BackupSeries, BackupTarget, BackupTargetUpdate, NewBackupTarget, Warnings};
 use shoal_backups::{Location, Target};
 use shoal_model::io::backups::{SeriesState, SettingsUpdate, TargetSettings};
 use shoal_model::units::format_size;
 use shoal_secrets::secret_key::{BACKUP_PREFIX, SecretKey};
+use shoal_wire::v1::{BackupSeries, BackupTarget, BackupTargetUpdate, NewBackupTarget, Warnings};
 
 use super::location::{S3Flags, read_key};
 use super::source::fetch_targets;

@@ -6,13 +6,13 @@ use std::path::PathBuf;
 use clap::Args;
 use membership::time::Wall;
 use serde_json::Value;
-use shoal_api::v1::BackupTarget;
 use shoal_backups::{Listing, Manifest, Repository, Stream, StreamKind, Target};
 use shoal_model::io::retention::MIN_COMPARED_BYTES;
 use shoal_model::rfc3339;
 use shoal_model::spec::backup::is_directory;
 use shoal_model::units::parse_duration;
 use shoal_system::clock::wall_now;
+use shoal_wire::v1::BackupTarget;
 
 use super::history::History;
 use super::location::{S3Flags, read_key};

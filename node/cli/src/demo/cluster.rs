@@ -5,7 +5,7 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::time::{Duration, Instant};
 
-use shoal_api::v1::{self, JoinToken, Status};
+use shoal_wire::v1::{self, JoinToken, Status};
 use tempfile::TempDir;
 
 use super::crash::Blackhole;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use shoal_api::v1::Status;
+use shoal_wire::v1::Status;
 use tokio::process::{Child, Command};
 
 use crate::client::Client;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use shoal_api::v1;
 use shoal_model::collections::IndirectSort;
+use shoal_wire::v1;
 
 use super::cluster::DemoCluster;
 use super::{Member, Replica, desired_tasks_path};

@@ -7,13 +7,13 @@ use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt;
 use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
-use shoal_api::v1::{ReleaseUpdate, VERSION_OF_LABEL};
 use shoal_compose::Stack;
 use shoal_model::spec::objects::AssetSpec;
 use shoal_model::spec::routes::CLOSED_ROUTE;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{is_equivalent, scale, with_replicas};
 use shoal_release::{Action, Timeout, Verdict};
+use shoal_wire::v1::{ReleaseUpdate, VERSION_OF_LABEL};
 
 use super::driver::{self, Driver, Finished, Written};
 use super::plan::{Plan, Purpose, stack_filter};

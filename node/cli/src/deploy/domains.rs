@@ -1,10 +1,10 @@
 //! Checks that the cluster can serve the domains that a deploy adds with `x-shoal.domain`.
 
-use shoal_api::v1::Member;
 use shoal_model::io::certificates;
 use shoal_model::spec::routes::domains::is_wildcard;
 use shoal_model::spec::routes::{self, PORTS_LABEL};
 use shoal_model::spec::schema::SubmittedSpec;
+use shoal_wire::v1::Member;
 
 use super::plan::Plan;
 use super::refuse;

@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use shoal_api::v1::NewRelease;
 use shoal_model::spec::json::name_of;
 use shoal_model::spec::objects::AssetSpec;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::spec::volumes::VolumeReplication;
 use shoal_secrets::credentials;
+use shoal_wire::v1::NewRelease;
 
 use super::attempts::{self, LastAttempt};
 use super::compose::{self, Compose};

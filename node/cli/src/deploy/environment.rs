@@ -7,11 +7,11 @@ use std::{fs, io};
 
 use hyper::StatusCode;
 use serde_json::Value;
-use shoal_api::v1;
 use shoal_compose::{Environment, ProjectFile, VolumeScope, data};
 use shoal_engine::containers::ListedContainer;
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 use shoal_model::units::format_size;
+use shoal_wire::v1;
 
 use super::compose::Compose;
 use crate::client::{Client, ClientError};

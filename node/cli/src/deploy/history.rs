@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use hyper::StatusCode;
-use shoal_api::v1::{Release, ReleaseHistory, ServingService};
+use shoal_wire::v1::{Release, ReleaseHistory, ServingService};
 
 use super::release::stack_path;
 use super::report::shorten_digest;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
-use shoal_api::v1::ImageCopyRequest;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_release::Timeout;
+use shoal_wire::v1::ImageCopyRequest;
 use tokio::time::timeout;
 
 use super::plan::Plan;

@@ -46,8 +46,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde_json::{Value, json};
-use shoal_api::v1::{MAX_PLANNED_SERVICES, NewRelease, ReleaseHistory};
 use shoal_compose::Stack;
+use shoal_wire::v1::{MAX_PLANNED_SERVICES, NewRelease, ReleaseHistory};
 
 use self::access::WiderAccess;
 use self::attempts::LastAttempt;

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use shoal_api::v1::{AssetRequest, ServiceChange, StackPlan, StackPlanRequest};
 use shoal_compose::{Network, REPLICATION_NOTE, Service, Stack, data};
 use shoal_model::io::progress::{ProgressState, ServiceProgress};
 use shoal_model::spec::PARTITION_LABEL;
 use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::spec::schema::{STACK_LABEL, SubmittedSpec};
 use shoal_secrets::credentials;
+use shoal_wire::v1::{AssetRequest, ServiceChange, StackPlan, StackPlanRequest};
 
 use super::compose::Compose;
 use super::release::stack_path;

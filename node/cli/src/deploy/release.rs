@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use hyper::StatusCode;
 use serde_json::json;
-use shoal_api::v1::{
-    self, NewRelease, ReleaseHistory, ReleaseUpdate, ReleaseWarnings, StartedRelease,
-};
 use shoal_model::io::operations::LEASE;
 use shoal_model::io::releases::ReleaseOutcome;
 use shoal_release::Verdict;
+use shoal_wire::v1::{
+    self, NewRelease, ReleaseHistory, ReleaseUpdate, ReleaseWarnings, StartedRelease,
+};
 use tokio::time::sleep;
 
 use super::driver::{Finished, Written};

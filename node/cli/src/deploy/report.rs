@@ -1,7 +1,7 @@
 //! Prints the plan of a deploy.
 
-use shoal_api::v1::{FieldChange, ServiceChange};
 use shoal_compose::Service;
+use shoal_wire::v1::{FieldChange, ServiceChange};
 
 use super::plan::Plan;
 use super::steps::steps_of;

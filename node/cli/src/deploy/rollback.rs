@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::Value;
-use shoal_api::v1::{self, NewRelease, ReleaseHistory, ReleaseSpecs};
 use shoal_compose::{Service, Stack};
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
@@ -13,6 +12,7 @@ use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{Mode, start_order, with_replicas};
 use shoal_release::ReplicaCounts;
+use shoal_wire::v1::{self, NewRelease, ReleaseHistory, ReleaseSpecs};
 
 use super::access::WiderAccess;
 use super::history;

@@ -4,13 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hyper::StatusCode;
 use serde::Serialize;
-use shoal_api::v1::{self, HostVolumeUsage};
 use shoal_compose::data::{is_replicated, pinned_host, written_mounts};
 use shoal_compose::writers::{contested_volumes, describe_contested};
 use shoal_compose::{Service, Stack};
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::volumes::check_name;
-use shoal_volumes::admin::LocalVolume;
+use shoal_wire::v1::{self, HostVolumeUsage, LocalVolume};
 
 use super::old_project::OldProject;
 use super::plan::Plan;
@@ -250,7 +249,7 @@ impl Survey {
 
 #[cfg(test)]
 mod tests {
-    use shoal_volumes::admin::VolumeUsage;
+    use shoal_wire::v1::VolumeUsage;
 
     use super::*;
 

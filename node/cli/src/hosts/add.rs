@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use shoal_api::v1::{JoinToken, Member, Status};
 use shoal_settings::{DEFAULT_CONFIG, DEFAULT_DATA_DIR, SettingsFile, SharedSettings};
+use shoal_wire::v1::{JoinToken, Member, Status};
 use tokio::time::{Instant, sleep};
 
 use super::probe::{HostProbe, LocalInfo, SetupStep};

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use shoal_api::v1::{AddressInfo, Member, StandbyCopy, Status, Volume};
+use shoal_wire::v1::{AddressInfo, Member, StandbyCopy, Status, Volume};
 
 /// Identifies a problem while its description changes.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

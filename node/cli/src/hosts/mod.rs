@@ -13,7 +13,7 @@ mod upgrade;
 use std::path::Path;
 
 use clap::Subcommand;
-use shoal_api::v1::{ProvisionedHost, Provisioning};
+use shoal_wire::v1::{ProvisionedHost, Provisioning};
 
 use crate::age;
 use crate::client::Client;

@@ -8,10 +8,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use serde_json::json;
-use shoal_api::v1::{Member, TLS_API_LABEL};
 use shoal_model::io::certificates;
 use shoal_model::spec::routes::PORTS_LABEL;
 use shoal_settings::{DEFAULT_CONFIG, SettingsFile, SharedSettings};
+use shoal_wire::v1::{Member, TLS_API_LABEL};
 
 use super::health;
 

@@ -6,8 +6,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use shoal_api::v1::Status;
 use shoal_settings::{DEFAULT_API, DEFAULT_CONFIG};
+use shoal_wire::v1::Status;
 use tokio::time::{Instant, sleep};
 
 use super::probe::SetupStep;

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use shoal_api::v1::{AddressInfo, Member, Status, Volume};
 use shoal_model::collections::IndirectSort;
+use shoal_wire::v1::{AddressInfo, Member, Status, Volume};
 use tokio::time::{Instant, sleep};
 
 use super::health::{self, Problems, Subject};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use http_body_util::BodyExt;
-use shoal_api::v1::{Load, Member};
+use shoal_wire::v1::{Load, Member};
 use tokio::sync::mpsc::Sender;
 
 use super::state::LogLine;

@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal, Read, Write};
 
-use shoal_api::v1::Load;
+use shoal_wire::v1::Load;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 

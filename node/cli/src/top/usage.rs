@@ -6,10 +6,9 @@ use std::collections::BTreeMap;
 
 use clap::ValueEnum;
 use serde_json::Value;
-use shoal_api::v1::Load;
-use shoal_metrics::HostLoad;
 use shoal_model::collections::IndirectSort;
 use shoal_model::units::format_size;
+use shoal_wire::v1::{HostLoad, Load};
 
 use crate::json::{items, service_spec};
 use crate::output::{self, cores};
@@ -253,7 +252,7 @@ mod tests {
             "requests": [{ "service": "web", "taken": taken, "errors": taken / 10 }],
             "failed": {},
         } }], "silent": [{ "name": "b", "why": "timed out" }] });
-        shoal_api::v1::add_aliases("/shoal/v1/load", &mut load);
+        shoal_wire::v1::add_aliases("/shoal/v1/load", &mut load);
         crate::client::decode(load).unwrap()
     }
 

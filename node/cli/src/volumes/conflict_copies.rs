@@ -6,8 +6,8 @@ use std::time::Duration;
 use http_body_util::Empty;
 use hyper::Method;
 use membership::time::Millis;
-use shoal_api::v1::{ConflictCopy, Volume};
 use shoal_model::units::format_size;
+use shoal_wire::v1::{ConflictCopy, Volume};
 use tokio::time::{Instant, sleep};
 
 use super::archive::restore_failure;

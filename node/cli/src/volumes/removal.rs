@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use hyper::StatusCode;
 use serde_json::Value;
-use shoal_api::v1::{ConflictCopy, HostLeftovers, Volume};
 use shoal_model::units::format_size;
+use shoal_wire::v1::{ConflictCopy, HostLeftovers, Volume};
 use tokio::time::Instant;
 
 use crate::client::{Client, ClientError, url_encode};
@@ -277,7 +277,7 @@ pub(super) async fn remove(client: &Client, names: &[String], is_confirmed: bool
 
 #[cfg(test)]
 mod tests {
-    use shoal_api::v1::Leftovers;
+    use shoal_wire::v1::Leftovers;
 
     use super::*;
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use shoal_api::v1::ConflictCopy;
+use shoal_wire::v1::ConflictCopy;
 
 use crate::client::{Client, ClientError};
 use crate::output::short_id;

@@ -43,7 +43,6 @@ pub use self::messages::{Failure, FailureKind, Operation, TAG};
 pub use self::pinned::PinnedFiles;
 pub use self::transfers::Incoming;
 use self::transfers::Transfers;
-pub use self::usage::{LocalVolume, SecondWriter, VolumeUsage};
 use crate::disk::Disks;
 use crate::engine::Engine;
 pub use crate::engine::check_name;

@@ -9,13 +9,13 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use hyper::Method;
-use serde::{Deserialize, Serialize};
 use shoal_compose::data::is_system_path;
 use shoal_core::query::volumes::VolumeHost;
 use shoal_engine::containers::ListedContainer;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
+use shoal_wire::v1::{LocalVolume, SecondWriter, VolumeUsage};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 use tracing::debug;
@@ -28,34 +28,6 @@ const SHARES_VOLUMES: &str = "shoal.shares-volumes";
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The member that asks for the usage does not wait for long, so the lookups must not add up on a slow engine.
 const CONCURRENT_LOOKUPS: usize = 8;
-
-/// The state of one host, as its API sends it to other members.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct VolumeUsage {
-    /// Those of the requested volumes whose data is on this host's disk.
-    pub volumes: BTreeMap<String, LocalVolume>,
-    pub second_writers: Vec<SecondWriter>,
-}
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct LocalVolume {
-    /// Also true if the directory cannot be read.
-    pub has_files: bool,
-    /// Replication has marked it as the writer's data or a copy.
-    pub is_marked: bool,
-    /// A stack or a Compose project has created it.
-    pub is_of_project: bool,
-    /// The running containers outside the cluster that may write it, unless they declare that.
-    pub containers: Vec<String>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SecondWriter {
-    /// The name of a volume, or a path on the host.
-    pub source: String,
-    /// Names the container, but not the host.
-    pub warning: String,
-}
 
 impl VolumeAdmin {
     /// # Errors

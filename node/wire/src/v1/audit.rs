@@ -8,11 +8,11 @@ use shoal_model::rfc3339;
 use shoal_model::slot::truncate_middle;
 
 /// Maximum number of entries in one response.
-pub const MAX_ENTRIES: usize = 1000;
-/// With these limits a line fits into a peer request, and [`MAX_ENTRIES`] lines into a response.
+pub const MAX_AUDIT_ENTRIES: usize = 1000;
+/// With these limits a line fits into a peer request, and [`MAX_AUDIT_ENTRIES`] lines into a response.
 const MAX_OBJECT_BYTES: usize = 200;
 const MAX_REASON_BYTES: usize = 500;
-pub(crate) const MAX_FIELDS: usize = 16;
+pub const MAX_AUDIT_FIELDS: usize = 16;
 const MAX_FIELD_BYTES: usize = 64;
 
 /// One audited request. It holds names, but no value of a field and no header.
@@ -52,7 +52,7 @@ impl AuditEntry {
         !self.reason.is_empty()
     }
 
-    pub(crate) fn to_line(&self) -> String {
+    pub fn to_line(&self) -> String {
         // JSON would expand each of these characters.
         let shorten = |text: &str, limit| {
             truncate_middle(
@@ -60,7 +60,7 @@ impl AuditEntry {
                 limit,
             )
         };
-        let fields = self.fields.iter().take(MAX_FIELDS);
+        let fields = self.fields.iter().take(MAX_AUDIT_FIELDS);
         let bounded = Self {
             action: shorten(&self.action, MAX_FIELD_BYTES),
             object: shorten(&self.object, MAX_OBJECT_BYTES),
@@ -85,7 +85,7 @@ pub struct AuditQuery {
 }
 
 impl AuditQuery {
-    pub(super) fn matches(&self, entry: &AuditEntry) -> bool {
+    pub fn matches(&self, entry: &AuditEntry) -> bool {
         let time = Self::millis(entry);
         self.since.is_none_or(|since| time >= since)
             && self.until.is_none_or(|until| time <= until)
@@ -98,7 +98,7 @@ impl AuditQuery {
     }
 
     /// A quick test that every matching line passes.
-    pub(super) fn may_match(&self, line: &str) -> bool {
+    pub fn may_match(&self, line: &str) -> bool {
         let mut texts = self.user.iter().chain(&self.namespace);
         texts.all(|text| line.to_ascii_lowercase().contains(&text.to_ascii_lowercase()))
             && (!self.denied || line.contains("\"reason\""))
@@ -112,7 +112,7 @@ impl AuditQuery {
     }
 
     /// Keeps one line of each entry, preferably the one with the result. Returns the latest entries, oldest first.
-    pub(crate) fn merge(lines: impl IntoIterator<Item = AuditEntry>) -> Vec<AuditEntry> {
+    pub fn merge(lines: impl IntoIterator<Item = AuditEntry>) -> Vec<AuditEntry> {
         let mut by_id = BTreeMap::<String, AuditEntry>::new();
         for line in lines {
             let rank = |entry: &AuditEntry| {
@@ -124,6 +124,6 @@ impl AuditQuery {
         }
         let mut entries: Vec<AuditEntry> = by_id.into_values().collect();
         entries.sort_indirect_by(|a, b| a.time.cmp(&b.time));
-        entries.split_off(entries.len().saturating_sub(MAX_ENTRIES))
+        entries.split_off(entries.len().saturating_sub(MAX_AUDIT_ENTRIES))
     }
 }

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_model::spec::files::AssetKind;
-use shoal_volumes::admin::VolumeUsage;
+
+use super::VolumeUsage;
 
 /// Secret and config label: Set by `shoal deploy`: the name of which this is a [version](docs/reference/compose.md).
 pub const VERSION_OF_LABEL: &str = "shoal.version-of";

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use membership::member::Resources;
 use serde_json::Value;
-use shoal_metrics::HostLoad;
+
+use super::HostLoad;
 
 /// The steps that remain before a reboot or restart is safe. The key is required, because an empty list means "safe".
 #[derive(Debug, serde::Serialize, serde::Deserialize)]

@@ -6,7 +6,7 @@ use shoal_model::access::role::Grant;
 use shoal_model::access::users::CredentialKind;
 pub use shoal_model::io::floating::TLS_API_LABEL;
 
-use crate::audit::AuditEntry;
+use super::AuditEntry;
 
 /// The path below which every listener serves the Kubernetes API.
 pub const KUBERNETES_PATH: &str = "/kubernetes";

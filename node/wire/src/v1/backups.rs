@@ -3,19 +3,20 @@
 use serde::{Deserialize, Serialize};
 use shoal_model::io::backups::{SettingsUpdate, TargetSettings};
 
+/// `R` is `shoal_backups::Target`, which holds a key and so depends on cryptography.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct NewBackupTarget {
+pub struct NewBackupTarget<R> {
     pub settings: TargetSettings,
-    pub repository: shoal_backups::Target,
+    pub repository: R,
 }
 
-/// Whatever is absent stays as it is.
+/// Whatever is absent stays as it is. `U` is `shoal_backups::S3Update`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct BackupTargetUpdate {
+pub struct BackupTargetUpdate<U> {
     pub settings: SettingsUpdate,
-    pub s3: Option<shoal_backups::S3Update>,
+    pub s3: Option<U>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
