@@ -12,7 +12,7 @@ use shoal_settings::DEFAULT_DATA_DIR;
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
-use crate::remote::{Context, Remote, TlsFiles, create_parent};
+use crate::remote::{Context, TlsFiles, connect_tls, create_parent};
 use crate::tunnel::DEFAULT_SOCKET;
 
 pub(crate) const DEFAULT_HOST: &str = "unix:///run/shoal/docker.sock";
@@ -61,9 +61,8 @@ impl Selection {
 
     /// Like [`Self::connect`], with another ssh program or options.
     pub(crate) fn connect_with(&self, ssh: &[String]) -> Result<Client, Failure> {
-        let remote = |address: &str, files| {
-            Remote::new(address, &files, variable("SHOAL_API_TOKEN")).map(Client::Remote)
-        };
+        let remote =
+            |address: &str, files| connect_tls(address, &files, variable("SHOAL_API_TOKEN"));
         if let Some(name) = self.context() {
             if self.host().is_some_and(|host| !host.starts_with("tcp://")) {
                 return Err(Failure::usage(

@@ -7,6 +7,8 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use shoal_client::{self as client, children, tunnel};
+
 mod access;
 mod addresses;
 mod age;
@@ -14,10 +16,8 @@ mod age;
 mod allocator;
 mod assets;
 mod backup;
-mod children;
 #[cfg(test)]
 mod cli_reference;
-mod client;
 mod command_line;
 mod conflicts;
 mod dashboard;
@@ -65,7 +65,6 @@ mod status;
 mod token;
 mod top;
 mod trust;
-mod tunnel;
 mod up;
 mod volumes;
 

@@ -1,26 +1,20 @@
-//! Connections to a node's TLS API, with the same files as the docker CLI: a context, or a directory of PEM files.
+//! The credentials for a node's TLS API, in the same files as the docker CLI: a context, or a directory of PEM files.
 
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use serde_json::{Value, json};
 use shoal_secrets::credentials::{self, KeyWithCertificate, to_pem};
-use socket2::{SockRef, TcpKeepalive};
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 use zeroize::Zeroizing;
 
+use crate::client::{Client, Remote};
 use crate::exit::Failure;
 
-/// The same as for ssh.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// Docker's port for TLS.
 const DEFAULT_PORT: u16 = 2376;
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
@@ -61,48 +55,18 @@ fn read(path: &Path) -> Result<String, Failure> {
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))
 }
 
-/// A node's TLS API, with the client's credentials.
-#[derive(Clone)]
-pub(crate) struct Remote {
-    /// `HOST:PORT`.
-    pub(crate) address: String,
-    name: ServerName<'static>,
-    config: Arc<ClientConfig>,
-    pub(crate) token: Option<Zeroizing<String>>,
-}
-
-impl std::fmt::Debug for Remote {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "tcp://{}", self.address)
-    }
-}
-
-impl Remote {
-    /// `address` is `[tcp://]HOST[:PORT]`.
-    pub(crate) fn new(
-        address: &str,
-        files: &TlsFiles,
-        token: Option<String>,
-    ) -> Result<Self, Failure> {
-        let (address, name) = parse_address(address)?;
-        let config = client_config(files).map_err(|error| {
-            Failure::usage(format!("cannot use the TLS files for {address}: {error}"))
-        })?;
-        let token = token.map(|token| clean_token(&Zeroizing::new(token))).transpose()?;
-        Ok(Self { address, name, config: Arc::new(config), token })
-    }
-
-    pub(crate) async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
-        let stream = TcpStream::connect(&self.address).await?;
-        stream.set_nodelay(true)?;
-        // After a change of network, a stream that only receives would otherwise wait forever.
-        let keepalive = TcpKeepalive::new()
-            .with_time(KEEPALIVE_INTERVAL)
-            .with_interval(KEEPALIVE_INTERVAL)
-            .with_retries(3);
-        SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
-        TlsConnector::from(Arc::clone(&self.config)).connect(self.name.clone(), stream).await
-    }
+/// Returns a client for the TLS API at `address`, which is `[tcp://]HOST[:PORT]`.
+pub(crate) fn connect_tls(
+    address: &str,
+    files: &TlsFiles,
+    token: Option<String>,
+) -> Result<Client, Failure> {
+    let (address, name) = parse_address(address)?;
+    let config = client_config(files).map_err(|error| {
+        Failure::usage(format!("cannot use the TLS files for {address}: {error}"))
+    })?;
+    let token = token.map(|token| clean_token(&Zeroizing::new(token))).transpose()?;
+    Ok(Client::Remote(Remote::new(address, name, config, token)))
 }
 
 /// A token that was read from a file may have a byte order mark and a carriage return.

@@ -9,8 +9,7 @@ use bytes::Bytes;
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use nix::sys::signal::Signal;
-use rustix::process::getpgrp;
-use rustix::termios::{self, OptionalActions, Termios};
+use rustix::termios::{self, OptionalActions};
 use serde_json::json;
 use shoal_wire::v1::MAX_SESSION_CHUNK_BYTES;
 use tokio::fs::File;
@@ -19,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_util::io::StreamReader;
 
-use crate::client::{Attachment, Client};
+use crate::client::{Attachment, Client, TerminalMode};
 use crate::exit::{Code, Failure};
 use crate::interrupt;
 use crate::output::note;
@@ -272,24 +271,6 @@ pub(crate) fn interrupted(code: Code, consequence: &str) -> Failure {
         note(format!("shoal: {message}"));
     }
     Failure::new(code, message)
-}
-
-/// The settings of the terminal on standard input, if there is one.
-pub(crate) struct TerminalMode(Option<Termios>);
-
-impl TerminalMode {
-    pub(crate) fn read() -> Self {
-        Self(termios::tcgetattr(io::stdin()).ok())
-    }
-
-    pub(crate) fn restore(&self) {
-        // A job in the background would be stopped for the attempt.
-        if let Some(mode) = &self.0
-            && termios::tcgetpgrp(io::stdin()).ok().is_none_or(|group| group == getpgrp())
-        {
-            let _ = termios::tcsetattr(io::stdin(), OptionalActions::Now, mode);
-        }
-    }
 }
 
 /// While this exists, keys such as Ctrl-C are read as input and are not echoed.

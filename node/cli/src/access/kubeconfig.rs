@@ -18,7 +18,7 @@ use super::users;
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::{note, print_secret};
-use crate::remote::{Context, Remote, create_parent, parse_address};
+use crate::remote::{Context, connect_tls, create_parent, parse_address};
 
 #[derive(Args, Clone, Debug)]
 #[command(after_help = "\
@@ -151,9 +151,8 @@ pub(crate) async fn run(
         }
         let mut context = Context::load(name)?;
         context.address = address.unwrap_or(context.address);
-        let user: WhoAmI = Client::Remote(Remote::new(&context.address, &context.files, None)?)
-            .get_as(WHOAMI)
-            .await?;
+        let user: WhoAmI =
+            connect_tls(&context.address, &context.files, None)?.get_as(WHOAMI).await?;
         destination.iter().try_for_each(|file| file.link_to(&context))?;
         deliver(destination, &render(&context, &user.user, &user.grants))
     }

@@ -12,7 +12,7 @@ use super::kubeconfig::{self, Destination};
 use crate::client::{Client, ClientError, decode};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, note, print_line};
-use crate::remote::{Context, Remote, TlsFiles, create_parent, parse_address};
+use crate::remote::{Context, TlsFiles, connect_tls, create_parent, parse_address};
 use crate::{host, secret_input};
 
 pub(super) const DEFAULT_CONTEXT: &str = "shoal";
@@ -67,7 +67,7 @@ pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
         address => {
             let mut context = Context::load(name)?;
             context.address = address.unwrap_or(context.address);
-            let client = Client::Remote(Remote::new(&context.address, &context.files, None)?);
+            let client = connect_tls(&context.address, &context.files, None)?;
             let user = client.get_as(WHOAMI).await?;
             (context, user)
         }
@@ -126,7 +126,7 @@ async fn redeem(
         |error: shoal_secrets::credentials::CredentialError| Failure::failed(error.to_string());
     let anchor = to_pem("CERTIFICATE", &invitation.trust_anchor().map_err(failed)?);
     let files = TlsFiles::new(anchor, &KeyWithCertificate::for_client().map_err(failed)?);
-    let client = Client::Remote(Remote::new(&address, &files, Some(invitation.reveal()))?);
+    let client = connect_tls(&address, &files, Some(invitation.reveal()))?;
     let user = match client.post("/shoal/v1/login", &json!({})).await {
         Err(error @ (ClientError::Interrupted(_) | ClientError::Timeout(_))) => {
             return Err(Failure::from(error).with_state(format!(

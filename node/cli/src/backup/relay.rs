@@ -13,11 +13,14 @@ use crate::exit::Failure;
 /// For one object of up to 8 MiB, including the node's own retries.
 const TIMEOUT: Duration = Duration::from_secs(900);
 
-impl Relay for Client {
+#[derive(Debug)]
+struct NodeRelay(Client);
+
+impl Relay for NodeRelay {
     fn send(&self, request: ReadRequest) -> BoxFuture<'_, Result<Option<Vec<u8>>, String>> {
         Box::pin(async move {
             let body = json!(request);
-            let download = self.download("/shoal/v1/backup-objects", &body);
+            let download = self.0.download("/shoal/v1/backup-objects", &body);
             let response = tokio::time::timeout(TIMEOUT, download).await;
             let response = response.map_err(|_| "the node did not respond".to_owned())?;
             Ok(response.map_err(|error| error.to_string())?.map(Vec::from))
@@ -29,7 +32,7 @@ impl Relay for Client {
 pub(super) async fn open(client: &Client, target: &Target) -> Result<Repository, Failure> {
     Ok(match client {
         Client::Ssh(_) if !target.location.is_restic() => {
-            Repository::open_through(target, Box::new(client.clone())).await?
+            Repository::open_through(target, Box::new(NodeRelay(client.clone()))).await?
         }
         _ => Repository::open(target).await?,
     })

@@ -5,22 +5,19 @@
 
 use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
-use nix::sys::prctl::set_pdeathsig;
-use nix::sys::signal::Signal;
 use tempfile::TempDir;
 use tokio::sync::{Mutex, oneshot};
 
-use crate::session::TerminalMode;
+use crate::terminal::TerminalMode;
 use crate::{children, interrupt};
 
-pub(crate) const DEFAULT_SOCKET: &str = "/run/shoal/docker.sock";
+pub const DEFAULT_SOCKET: &str = "/run/shoal/docker.sock";
 /// Precedes the state of the socket, because a login script may print other lines.
 const MARKER: &str = "shoal-socket:";
 /// Ctrl-C and `timeout` signal ssh too, but an interrupted command still needs the node to clean up. ssh keeps an ignored signal ignored.
@@ -38,7 +35,7 @@ const OPTIONS: [&str; 6] = [
 ];
 
 #[derive(Debug)]
-pub(crate) struct Tunnel {
+pub struct Tunnel {
     /// `[USER@]HOST[:PORT][/SOCKET]`.
     pub(crate) address: String,
     /// The program and its options.
@@ -71,7 +68,7 @@ impl Tunnel {
     }
 
     /// The local end.
-    pub(crate) fn socket(&self) -> &Path {
+    pub fn socket(&self) -> &Path {
         &self.socket
     }
 
@@ -181,11 +178,19 @@ fn remote_command(socket: &str) -> String {
 
 /// Starts a process that the kernel kills when this process ends, or when the returned sender is dropped.
 ///
-/// The kernel watches the thread that has started the process, so that thread has to stay.
-#[allow(unsafe_code, reason = "the signal must be set between fork and exec")]
+/// The kernel watches the thread that has started the process, so that thread has to stay. Only Linux can do this.
+/// Elsewhere, ssh exits at the end of its input.
 fn spawn_dependent(mut command: Command) -> std::io::Result<(Child, mpsc::Sender<()>)> {
-    // SAFETY: the hook only makes a system call. It neither allocates nor takes a lock.
-    unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
+    #[cfg(target_os = "linux")]
+    #[allow(unsafe_code, reason = "the signal must be set between fork and exec")]
+    {
+        use std::os::unix::process::CommandExt;
+
+        use nix::sys::prctl::set_pdeathsig;
+        use nix::sys::signal::Signal;
+        // SAFETY: the hook only makes a system call. It neither allocates nor takes a lock.
+        unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
+    }
     let ((spawned, child), (owner, dropped)) = (mpsc::channel(), mpsc::channel());
     thread::Builder::new().spawn(move || {
         let _ = spawned.send(command.spawn());

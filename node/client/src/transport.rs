@@ -19,7 +19,8 @@ use shoal_wire::v1::{CHUNKED_SESSION, ERROR_TRAILER};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
-use crate::interrupt::{self, Interrupted};
+use crate::error::{ClientError, error_from_response};
+use crate::interrupt;
 use crate::remote::Remote;
 use crate::tunnel::Tunnel;
 
@@ -34,113 +35,34 @@ const ABANDON_TIMEOUT: Duration = Duration::from_millis(900);
 /// Maximum response size, enough for tens of thousands of tasks.
 const MAX_RESPONSE_BYTES: usize = 256 * 1024 * 1024;
 
-/// A failed or rejected API request.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum ClientError {
-    #[error(
-        "cannot reach a shoal node at unix://{}: {reason}. Start one with `shoal up`, or name another with --host", socket.display()
-    )]
-    Unreachable { socket: PathBuf, reason: String },
-    #[error("cannot reach a shoal node at tcp://{address}: {reason}")]
-    UnreachableTls { address: String, reason: String },
-    #[error("cannot reach a shoal node at ssh://{address}: {reason}")]
-    UnreachableSsh { address: String, reason: String },
-    #[error(
-        "cannot use unix://{}: permission denied. Use sudo, or add this user to the group docker", .0.display()
-    )]
-    Denied(PathBuf),
-    #[error("{message}")]
-    Refused { status: StatusCode, message: String },
-    #[error(
-        "the node's response was interrupted: {0}. A change that it was asked for may or may not have been made; check before you retry"
-    )]
-    Interrupted(String),
-    #[error("the node did not respond within {} s. A change that it was asked for may or may not have been made; check before you retry", .0.as_secs())]
-    Timeout(Duration),
-    #[error("cannot read the node's response: {0}. Check that this is the socket of a shoal node")]
-    Malformed(String),
-    /// The request has changed nothing.
-    #[error("interrupted; no further change was sent")]
-    Cancelled,
-    #[error(
-        "interrupted while the node was working on a request, which it may still complete; check before you retry"
-    )]
-    Abandoned,
-}
-
-impl From<Interrupted> for ClientError {
-    fn from(_: Interrupted) -> Self {
-        Self::Cancelled
-    }
-}
-
-impl ClientError {
-    pub(crate) fn is_not_found(&self) -> bool {
-        matches!(self, Self::Refused { status, .. } if *status == StatusCode::NOT_FOUND)
-    }
-
-    /// Whether the node has refused the request itself, and has not failed.
-    pub(crate) fn is_client_error(&self) -> bool {
-        matches!(self, Self::Refused { status, .. } if status.is_client_error())
-    }
-
-    /// Whether the same request may succeed later.
-    pub(crate) fn is_temporary(&self) -> bool {
-        match self {
-            Self::Refused { status, .. } => *status == StatusCode::SERVICE_UNAVAILABLE,
-            Self::Cancelled => false,
-            _ => true,
-        }
-    }
-
-    /// Whether the node has certainly not received a change.
-    pub(crate) fn is_unsent(&self) -> bool {
-        matches!(
-            self,
-            Self::Unreachable { .. }
-                | Self::UnreachableTls { .. }
-                | Self::UnreachableSsh { .. }
-                | Self::Denied(_)
-                | Self::Cancelled
-        )
-    }
-
-    /// Whether the update was rejected because the object was modified concurrently.
-    pub(crate) fn is_out_of_sequence(&self) -> bool {
-        matches!(self, Self::Refused { message, .. } if message.ends_with("update out of sequence"))
-    }
-}
-
 /// A body that hyper can send.
-pub(crate) trait RequestBody:
-    Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static
-{
-}
+pub trait RequestBody: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static {}
 impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> RequestBody for B {}
-pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A connection to the input and output of a process in a container.
-pub(crate) struct Attachment {
-    pub(crate) stream: TokioIo<Upgraded>,
+#[derive(Debug)]
+pub struct Attachment {
+    pub stream: TokioIo<Upgraded>,
     /// Whether the output has [an explicit end](CHUNKED_SESSION).
-    pub(crate) is_chunked: bool,
+    pub is_chunked: bool,
 }
 
 /// A client for one node's API.
 #[derive(Clone, Debug)]
-pub(crate) enum Client {
+pub enum Client {
     Local(PathBuf),
     Ssh(Arc<Tunnel>),
     Remote(Remote),
 }
 
 impl Client {
-    pub(crate) fn new(socket: PathBuf) -> Self {
+    pub fn new(socket: PathBuf) -> Self {
         Self::Local(socket)
     }
 
     /// `ssh` is the program and its options, and `address` is `[USER@]HOST[:PORT][/SOCKET]`.
-    pub(crate) fn over_ssh(ssh: &[String], address: &str) -> Result<Self, ClientError> {
+    pub fn over_ssh(ssh: &[String], address: &str) -> Result<Self, ClientError> {
         match Tunnel::open(ssh, address) {
             Ok(tunnel) => Ok(Self::Ssh(Arc::new(tunnel))),
             Err(reason) => {
@@ -151,12 +73,12 @@ impl Client {
     }
 
     /// Whether this machine is the node's host.
-    pub(crate) fn is_local(&self) -> bool {
+    pub fn is_local(&self) -> bool {
         matches!(self, Self::Local(_))
     }
 
     /// The node's address, in the form of `--host`.
-    pub(crate) fn address(&self) -> String {
+    pub fn address(&self) -> String {
         match self {
             Self::Local(socket) => format!("unix://{}", socket.display()),
             Self::Ssh(tunnel) => format!("ssh://{}", tunnel.address),
@@ -164,33 +86,29 @@ impl Client {
         }
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Result<Value, ClientError> {
+    pub async fn get(&self, path: &str) -> Result<Value, ClientError> {
         with_timeout(self.exchange(Method::GET, path, None)).await
     }
 
-    pub(crate) async fn get_as<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+    pub async fn get_as<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
         decode(self.get(path).await?)
     }
 
-    pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Value, ClientError> {
+    pub async fn post(&self, path: &str, body: &Value) -> Result<Value, ClientError> {
         with_timeout(self.exchange(Method::POST, path, Some(body))).await
     }
 
     /// Like [`Client::post`], but without a timeout, for a request that the node responds to only when its work is done.
-    pub(crate) async fn post_and_wait(
-        &self,
-        path: &str,
-        body: &Value,
-    ) -> Result<Value, ClientError> {
+    pub async fn post_and_wait(&self, path: &str, body: &Value) -> Result<Value, ClientError> {
         abandon_after_signal(Box::pin(self.exchange(Method::POST, path, Some(body)))).await
     }
 
-    pub(crate) async fn delete(&self, path: &str) -> Result<Value, ClientError> {
+    pub async fn delete(&self, path: &str) -> Result<Value, ClientError> {
         with_timeout(self.exchange(Method::DELETE, path, None)).await
     }
 
     /// Starts a streaming GET. Only the response head has a timeout. Dropping the body cancels the request.
-    pub(crate) async fn stream(&self, path: &str) -> Result<Incoming, ClientError> {
+    pub async fn stream(&self, path: &str) -> Result<Incoming, ClientError> {
         let request = Request::get(path).header("TE", "trailers");
         let response = with_timeout(self.send_request(request, Full::default())).await?;
         Ok(check(response, StatusCode::is_success).await?.into_body())
@@ -198,7 +116,7 @@ impl Client {
 
     /// Sends a request with no timeout and no size limit on its body or response. Dropping the response cancels the
     /// request.
-    pub(crate) async fn transfer(
+    pub async fn transfer(
         &self,
         method: Method,
         path: &str,
@@ -211,7 +129,7 @@ impl Client {
     }
 
     /// Posts a request whose connection then carries raw bytes both ways.
-    pub(crate) async fn upgrade(
+    pub async fn upgrade(
         &self,
         path: &str,
         body: &Value,
@@ -220,7 +138,7 @@ impl Client {
     }
 
     /// Like [`Client::upgrade`], for the streams of a process.
-    pub(crate) async fn attach(&self, path: &str, body: &Value) -> Result<Attachment, ClientError> {
+    pub async fn attach(&self, path: &str, body: &Value) -> Result<Attachment, ClientError> {
         self.request_upgrade(Request::post(path).header(CHUNKED_SESSION, "1"), body).await
     }
 
@@ -241,18 +159,14 @@ impl Client {
     }
 
     /// Reads a response's JSON body. An empty body is null.
-    pub(crate) async fn json(response: Response<Incoming>) -> Result<Value, ClientError> {
+    pub async fn json(response: Response<Incoming>) -> Result<Value, ClientError> {
         let body = with_timeout(read(response.into_body())).await?;
         serde_json::from_slice(if body.is_empty() { b"null" } else { &body[..] })
             .map_err(|error| ClientError::Interrupted(format!("the body is not JSON ({error})")))
     }
 
     /// Posts JSON, and returns the bytes of the response unless its status is 204.
-    pub(crate) async fn download(
-        &self,
-        path: &str,
-        body: &Value,
-    ) -> Result<Option<Bytes>, ClientError> {
+    pub async fn download(&self, path: &str, body: &Value) -> Result<Option<Bytes>, ClientError> {
         let response = self.send_bytes(Method::POST, path, body.to_string().into()).await?;
         let response = check(response, StatusCode::is_success).await?;
         if response.status() == StatusCode::NO_CONTENT {
@@ -262,7 +176,7 @@ impl Client {
     }
 
     /// Proxies a request to the node and returns the response as a stream.
-    pub(crate) async fn forward(
+    pub async fn forward(
         &self,
         method: Method,
         path: &str,
@@ -272,7 +186,7 @@ impl Client {
     }
 
     /// Sends a request with the credentials for an image's registry, if there are any.
-    pub(crate) async fn send_with_registry_auth(
+    pub async fn send_with_registry_auth(
         &self,
         method: Method,
         path: &str,
@@ -292,7 +206,7 @@ impl Client {
     }
 
     /// Sends a request without a timeout.
-    pub(crate) async fn exchange(
+    pub async fn exchange(
         &self,
         method: Method,
         path: &str,
@@ -400,7 +314,7 @@ async fn send_over(
 }
 
 /// Returns the next part of a streamed response, or `None` at its end. The error is the reason why the stream is incomplete.
-pub(crate) async fn next_chunk(body: &mut Incoming) -> Result<Option<Bytes>, String> {
+pub async fn next_chunk(body: &mut Incoming) -> Result<Option<Bytes>, String> {
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|_| "lost the connection to the node".to_owned())?;
         if let Some(error) = frame.trailers_ref().and_then(|trailers| trailers.get(ERROR_TRAILER)) {
@@ -414,7 +328,7 @@ pub(crate) async fn next_chunk(body: &mut Incoming) -> Result<Option<Bytes>, Str
 }
 
 /// Converts a response body to its type in [`shoal_wire::v1`].
-pub(crate) fn decode<T: DeserializeOwned>(body: Value) -> Result<T, ClientError> {
+pub fn decode<T: DeserializeOwned>(body: Value) -> Result<T, ClientError> {
     serde_json::from_value(body).map_err(|error| ClientError::Malformed(error.to_string()))
 }
 
@@ -487,24 +401,8 @@ fn reason(error: &io::Error) -> String {
     }
 }
 
-fn error_from_response(status: StatusCode, body: &[u8]) -> ClientError {
-    let message = serde_json::from_slice::<Value>(body)
-        .ok()
-        .and_then(|value| value["message"].as_str().map(str::to_owned))
-        .unwrap_or_else(|| format!("the node responded with {status}"));
-    // A dockerd that is not in a swarm returns this for every swarm endpoint.
-    let message = if message.starts_with("This node is not a swarm manager") {
-        "this is the socket of a Docker engine, not of a shoal node: pass the node's socket with --host (the default is unix:///run/shoal/docker.sock)".to_owned()
-    } else if message == "page not found" {
-        "page not found: is this the socket of a shoal node, and does its version support this command?".to_owned()
-    } else {
-        message
-    };
-    ClientError::Refused { status, message }
-}
-
 /// Percent-encodes a path segment or query value.
-pub(crate) fn url_encode(text: &str) -> String {
+pub fn url_encode(text: &str) -> String {
     text.bytes()
         .map(|byte| match byte {
             b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'.' => {
@@ -516,7 +414,7 @@ pub(crate) fn url_encode(text: &str) -> String {
 }
 
 /// Builds the `filters=…` query parameter.
-pub(crate) fn filters(filters: &Value) -> String {
+pub fn filters(filters: &Value) -> String {
     format!("filters={}", url_encode(&filters.to_string()))
 }
 

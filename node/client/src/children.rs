@@ -4,12 +4,11 @@
 //! every program that a command starts, and the programs that these start.
 
 use std::fs;
-use std::sync::Mutex;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use shoal_system::lock::locked;
 
 /// The time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -17,20 +16,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 static SPARED: Mutex<Vec<Pid>> = Mutex::new(Vec::new());
 
+fn lock_spared() -> MutexGuard<'static, Vec<Pid>> {
+    SPARED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// Spares the children that the process was started with. In `shoal volume export db > >(gzip)`, bash makes `gzip` one.
 pub(crate) fn spare_existing() {
-    locked(&SPARED).extend(children_of(Pid::this()));
+    lock_spared().extend(children_of(Pid::this()));
 }
 
 /// Spares a child that an interrupted command still needs, and that its owner ends.
 pub(crate) fn spare(child: &std::process::Child) {
-    locked(&SPARED).push(Pid::from_raw(child.id() as i32));
+    lock_spared().push(Pid::from_raw(child.id() as i32));
 }
 
 /// Returns when the descendants have exited or were killed.
-pub(crate) fn stop_all() {
+pub fn stop_all() {
     // The lock also keeps the process from exiting while another thread is between the two signals.
-    let spared = locked(&SPARED);
+    let spared = lock_spared();
     let (mut unvisited, mut running) = (children_of(Pid::this()), Vec::new());
     unvisited.retain(|child| !spared.contains(child));
     while let Some(process) = unvisited.pop() {
