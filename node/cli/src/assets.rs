@@ -10,12 +10,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shoal_model::collections::IndirectSort;
 use shoal_model::spec::files::AssetKind;
-use shoal_model::spec::json::name_of;
 use zeroize::Zeroizing;
 
-use crate::client::{Client, url_encode};
+use crate::client::docker::{Asset, Service, parse};
+use crate::client::{Client, ConfigUpdate, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_spec, text};
 use crate::output::{self, Format, print_line};
 use crate::service::{FormatFlag, try_each};
 use crate::{age, secret_input};
@@ -85,7 +84,7 @@ pub(crate) async fn run(client: &Client, kind: AssetKind, command: AssetCommand)
             client.post(&format!("{collection}/create"), &body).await?;
             print_line(name)
         }
-        AssetCommand::Ls(flags) => list(client, &collection, flags.format).await,
+        AssetCommand::Ls(flags) => list(client, kind, flags.format).await,
         AssetCommand::Rm { names } => {
             try_each(&names, async |name| {
                 client.delete(&format!("{collection}/{}", url_encode(name))).await?;
@@ -96,11 +95,11 @@ pub(crate) async fn run(client: &Client, kind: AssetKind, command: AssetCommand)
     }
 }
 
-async fn list(client: &Client, collection: &str, format: Format) -> Outcome {
-    let (assets, services) = tokio::try_join!(client.get(collection), client.get("/services"))?;
-    let specs = Vec::from_iter(items(&services).map(service_spec));
-    let describe = |asset: &Value| {
-        let id = text(&asset["ID"]);
+async fn list(client: &Client, kind: AssetKind, format: Format) -> Outcome {
+    let (assets, services) = tokio::try_join!(client.assets(kind, None), client.services())?;
+    let specs = Vec::from_iter(services.iter().map(Service::fields));
+    let describe = |asset: &Asset| {
+        let id = asset.id.as_str();
         let users = specs.iter().filter(|spec| {
             spec.task_template
                 .files()
@@ -110,12 +109,12 @@ async fn list(client: &Client, collection: &str, format: Format) -> Outcome {
         });
         Row {
             id: id.to_owned(),
-            name: name_of(&asset["Spec"]).unwrap_or_default().to_owned(),
-            created: text(&asset["CreatedAt"]).to_owned(),
+            name: asset.name().to_owned(),
+            created: asset.created_at.clone(),
             services: users.map(|spec| spec.name.clone()).collect(),
         }
     };
-    let mut rows = Vec::from_iter(items(&assets).map(describe));
+    let mut rows = Vec::from_iter(assets.iter().map(describe));
     rows.sort_indirect_by(|one, other| one.name.cmp(&other.name));
     output::show(format, json!(rows), |rows: Vec<Row>| {
         let cells = |row: Row| vec![row.name, age::ago(&row.created), row.services.join(",")];
@@ -137,8 +136,7 @@ pub(crate) async fn run_for_configs(client: &Client, command: ConfigCommand) -> 
         path = format!("{path}?signal={}", url_encode(signal));
     }
     let response = client.post(&path, &json!({ "Data": STANDARD.encode(&*content) })).await?;
-    let names: Vec<&str> = items(&response["services"]).map(text).collect();
-    match names.as_slice() {
+    match parse::<ConfigUpdate>(&response).services.as_slice() {
         [] => print_line(format!("{config}: no service uses it")),
         names => print_line(format!("{config}: updating the tasks of {}", names.join(", "))),
     }

@@ -19,7 +19,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use shoal_wire::v1::{DASHBOARD_PATH, DashboardRequest, SessionToken};
 use tokio::net::TcpListener;
 
-use crate::client::{Client, decode, filters};
+use crate::client::{Client, Filters};
 use crate::exit::{Failure, Outcome};
 use crate::output::{note, print_wrapped, stream_line};
 
@@ -97,7 +97,7 @@ async fn print_login_link(client: &Client) -> Outcome {
         ));
     };
     let link: SessionToken =
-        decode(client.post("/shoal/v1/session/link", &serde_json::Value::Null).await?)?;
+        client.post_as("/shoal/v1/session/link", &serde_json::Value::Null).await?;
     stream_line(format!("https://{}{DASHBOARD_PATH}#login={}", remote.address, link.token))?;
     note("Open this link within 5 minutes. It works once.");
     Ok(())
@@ -189,7 +189,7 @@ fn restrict_events(path: String) -> String {
     if endpoint != "/events" {
         return path;
     }
-    let scope = filters(&serde_json::json!({ "scope": ["swarm"] }));
+    let scope = Filters::by("scope", ["swarm"]).to_string();
     let times =
         query.split('&').filter(|pair| pair.starts_with("since=") || pair.starts_with("until="));
     format!("/events?{}", [scope.as_str()].into_iter().chain(times).collect::<Vec<_>>().join("&"))

@@ -5,11 +5,11 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 
+use crate::client::docker::Exec;
 use crate::client::{Client, url_encode};
 use crate::deploy::{StackFlag, Target};
 use crate::exit::{Code, Failure, Outcome};
 use crate::interrupt;
-use crate::json::text;
 use crate::session::{self, Session, SessionError, SessionFlags};
 
 /// Attempts and interval for polling the exit code, which the engine records shortly after the output ends.
@@ -37,18 +37,18 @@ pub(crate) async fn run(target: &Target, flags: &ExecFlags) -> Outcome {
     let (client, replica) = (&target.client, flags.stack.find_service(target, replica).await?);
     let command = if command.is_empty() { json!(["sh"]) } else { json!(command) };
     let (options, tty) = (&flags.session, flags.session.has_tty());
-    let container = client.get(&format!("/shoal/v1/containers/{}", url_encode(&replica))).await?;
+    let container = client.replica_container(&replica).await?;
     let exec = json!({
         "Cmd": command, "Tty": tty, "User": options.user, "WorkingDir": options.workdir,
         "Env": options.variables(), "ConsoleSize": if tty { session::terminal_size() } else { None },
         "AttachStdin": true, "AttachStdout": true, "AttachStderr": true,
     });
-    let id = url_encode(text(&container["id"]));
-    let created = client.post(&format!("/containers/{id}/exec"), &exec).await?;
-    let path = format!("/exec/{}", url_encode(text(&created["Id"])));
+    let id = url_encode(&container.id);
+    let created = client.submit(&format!("/containers/{id}/exec"), &exec).await?;
+    let path = format!("/exec/{}", url_encode(created.id().unwrap_or_default()));
     let mut session = Session::open(tty)?;
     let attachment = client.attach(&format!("{path}/start"), &json!({ "Tty": tty })).await?;
-    let host = text(&container["host"]);
+    let host = &container.host;
     let copied = interrupt::cancellable(session.attach(client, attachment, &path)).await;
     let copied = copied.map_err(|_| {
         session::interrupted(
@@ -74,9 +74,10 @@ pub(crate) async fn run(target: &Target, flags: &ExecFlags) -> Outcome {
 
 async fn exit_code(client: &Client, path: &str) -> Result<u8, String> {
     for _ in 0..EXIT_POLLS.0 {
-        let exec = client.get(&format!("{path}/json")).await.map_err(|error| error.to_string())?;
-        if exec["Running"] != true
-            && let Some(code) = exec["ExitCode"].as_i64()
+        let exec: Exec =
+            client.read(&format!("{path}/json")).await.map_err(|error| error.to_string())?;
+        if !exec.running
+            && let Some(code) = exec.exit_code
         {
             return Ok(u8::try_from(code).unwrap_or(u8::MAX));
         }

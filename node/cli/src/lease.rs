@@ -6,14 +6,13 @@
 
 use std::time::{Duration, Instant};
 
-use hyper::StatusCode;
 use serde_json::Value;
 use shoal_model::io::operations::LEASE;
 use shoal_wire::v1::RECONNECT_TIMEOUT;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::{Client, ClientError};
+use crate::client::{Client, ClientError, Refusal};
 use crate::interrupt;
 use crate::output::note;
 
@@ -33,7 +32,7 @@ impl Lease {
         let renewal = interrupt::exempt(async move {
             loop {
                 sleep(RENEWAL_INTERVAL).await;
-                if let Ok(Err(ClientError::Refused { status: StatusCode::CONFLICT, message })) =
+                if let Ok(Err(ClientError::Refused { reason: Refusal::Conflict, message })) =
                     timeout(RENEWAL_INTERVAL, client.post(&path, &body)).await
                 {
                     return on_loss(&message);
@@ -45,12 +44,15 @@ impl Lease {
 }
 
 /// Repeats a read for as long as the holder of a lease may take to get its node back.
-pub(crate) async fn read_patiently(client: &Client, path: &str) -> Result<Value, ClientError> {
+pub(crate) async fn read_patiently<T, F: Future<Output = Result<T, ClientError>>>(
+    client: &Client,
+    read: impl Fn() -> F,
+) -> Result<T, ClientError> {
     // A local node can only be restarting.
     let patience = if client.is_local() { DURATION } else { RECONNECT_TIMEOUT };
     let (started, mut has_warned) = (Instant::now(), false);
     loop {
-        match client.get(path).await {
+        match read().await {
             Err(error) if error.is_temporary() && started.elapsed() < patience => {
                 if !has_warned && started.elapsed() >= RENEWAL_INTERVAL {
                     let rest = patience.saturating_sub(started.elapsed()).as_secs();

@@ -4,7 +4,8 @@ use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
+use shoal_wire::v1::{Member, Status};
 
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
@@ -74,8 +75,8 @@ async fn request_leave(client: &Client) -> Outcome {
 async fn wait_until_leaving(client: &Client) {
     loop {
         tokio::time::sleep(FIRST_POLL_DELAY).await;
-        let Ok(members) = client.get("/shoal/v1/members").await else { continue };
-        if this_member(&members).is_some_and(|me| me["leaving"] == true) {
+        let Ok(members) = client.get_as::<Vec<Member>>("/shoal/v1/members").await else { continue };
+        if members.iter().any(|member| member.is_me && member.leaving) {
             return;
         }
     }
@@ -86,8 +87,8 @@ async fn report_progress(client: &Client) -> Outcome {
     tokio::time::sleep(FIRST_POLL_DELAY).await;
     let mut last_reported = None;
     loop {
-        let remaining = match client.get("/shoal/v1/status").await {
-            Ok(status) => local_replicas(&status),
+        let remaining = match client.get_as::<Status>("/shoal/v1/status").await {
+            Ok(status) => status.members.iter().find(|member| member.is_me).map(|me| me.replicas),
             // The node continues to leave after any error, and only its response to that request tells the outcome.
             Err(_) => return Ok(()),
         };
@@ -99,12 +100,4 @@ async fn report_progress(client: &Client) -> Outcome {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-fn local_replicas(status: &Value) -> Option<u64> {
-    this_member(&status["members"])?["replicas"].as_u64()
-}
-
-fn this_member(members: &Value) -> Option<&Value> {
-    members.as_array()?.iter().find(|member| member["is_me"] == true)
 }

@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use shoal_model::spec::objects::NodeSpec;
 use shoal_wire::v1::{Member, PendingSteps, Status};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
@@ -14,7 +13,6 @@ use tracing::{info, warn};
 use crate::client::{Client, ClientError, decode};
 use crate::exit::{Failure, Outcome};
 use crate::hosts::{is_current, is_up};
-use crate::json::{items, text};
 use crate::output::{note, print_line};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -69,10 +67,9 @@ pub(crate) async fn wait_for_turn(
     let (started, mut last_waited) = (Instant::now(), Instant::now());
     print_pending(&format!("the turn of {name}. `shoal status` gives the reason"));
     while last_waited.elapsed() < TURN_CONFIRMATION {
-        let nodes = client.get("/nodes").await?;
-        let drained =
-            items(&nodes).filter(|node| NodeSpec::from(&node["Spec"]).availability == "drain");
-        if !drained.map(|node| text(&node["ID"])).eq([id]) {
+        let nodes = client.nodes().await?;
+        let drained = nodes.iter().filter(|node| node.fields().availability == "drain");
+        if !drained.map(|node| node.id.as_str()).eq([id]) {
             last_waited = Instant::now();
             if started.elapsed() >= limit {
                 return Err(Failure::not_converged(format!(
@@ -150,7 +147,7 @@ async fn hand_over(
     let poll = async || client.post("/shoal/v1/shutdown", &json!({})).await;
     let mut pending = wait(limit, poll, report).await?;
     // Without an engine the node has nothing to wait for, although it could not stop its writers.
-    let status: Status = decode(client.get("/shoal/v1/status").await?)?;
+    let status: Status = client.get_as("/shoal/v1/status").await?;
     if status.node.engine.reason.is_some() {
         pending.push("the engine is not responding, so the last changes of any replicated volumes may be only on this host".to_owned());
     }

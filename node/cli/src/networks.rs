@@ -2,10 +2,11 @@
 
 use clap::{Args, Subcommand};
 use serde_json::{Map, Value, json};
+use shoal_model::spec::objects::NetworkSpec;
 
-use crate::client::{Client, filters, url_encode};
+use crate::client::docker::{Document, Network};
+use crate::client::{Client, Filters, url_encode};
 use crate::exit::Outcome;
-use crate::json::{items, text};
 use crate::output::{self, Format, print_line, short_id};
 use crate::service::{FormatFlag, label, try_each};
 
@@ -59,25 +60,22 @@ pub(crate) struct CreateFlags {
 pub(crate) async fn run(client: &Client, command: NetworkCommand) -> Outcome {
     match command {
         NetworkCommand::Create(flags) => {
-            let created = client.post("/networks/create", &spec(&flags)).await?;
-            print_line(text(&created["Id"]))
+            let created = client.submit("/networks/create", &spec(&flags)).await?;
+            print_line(created.id().unwrap_or_default())
         }
         NetworkCommand::Ls(flags) => list(client, flags.format).await,
         NetworkCommand::Inspect { networks } => {
             let mut all = Vec::with_capacity(networks.len());
             for network in &networks {
-                let path = format!("/networks/{}?scope=swarm", url_encode(network));
-                all.push(client.get(&path).await?);
+                all.push(client.network(network).await?);
             }
-            output::json(&Value::Array(all))
+            output::json(&json!(all))
         }
         NetworkCommand::Rm { networks } => {
             try_each(&networks, async |network: &String| {
                 // Delete by id: the local engine may have its own network with the same name.
-                let path = format!("/networks/{}?scope=swarm", url_encode(network));
-                let found = client.get(&path).await?;
-                let id = found["Id"].as_str().unwrap_or(network);
-                client.delete(&format!("/networks/{}", url_encode(id))).await?;
+                let found = client.network(network).await?;
+                client.delete(&format!("/networks/{}", url_encode(&found.id))).await?;
                 print_line(network)
             })
             .await
@@ -107,28 +105,29 @@ fn spec(flags: &CreateFlags) -> Value {
 }
 
 async fn list(client: &Client, format: Format) -> Outcome {
-    let filter = json!({ "scope": ["swarm"], "driver": ["overlay"] });
-    let networks = client.get(&format!("/networks?{}", filters(&filter))).await?;
+    let filters = Filters::by("scope", ["swarm"]).and("driver", ["overlay"]);
+    let networks = client.networks(Some(&filters)).await?;
     if format == Format::Json {
-        return output::json(&networks);
+        return output::json(&json!(networks));
     }
-    let rows: Vec<Vec<String>> = items(&networks).map(row).collect();
+    let rows = Vec::from_iter(networks.iter().map(row));
     output::table(&["ID", "NAME", "SUBNET", "USED FOR", "TRANSPORT"], &rows)
 }
 
-fn row(network: &Value) -> Vec<String> {
-    let usage = match (&network["Ingress"], &network["Attachable"], &network["Internal"]) {
-        (Value::Bool(true), _, _) => "published ports",
-        (_, Value::Bool(true), Value::Bool(true)) => "services, containers; internal",
-        (_, Value::Bool(true), _) => "services, containers",
-        (_, _, Value::Bool(true)) => "services; internal",
-        _ => "services",
+fn row(network: &Document<Network>) -> Vec<String> {
+    let NetworkSpec { ingress, attachable, internal, options, ipam, .. } = network.settings();
+    let usage = match (ingress, attachable, internal) {
+        (true, _, _) => "published ports",
+        (_, true, true) => "services, containers; internal",
+        (_, true, false) => "services, containers",
+        (_, false, true) => "services; internal",
+        (_, false, false) => "services",
     };
-    let (options, subnet) = (&network["Options"], &network["IPAM"]["Config"][0]["Subnet"]);
+    let subnet = ipam.config.first().map_or("", |range| &range.subnet);
     // Older nodes report only the option's released name.
-    let transport = options.get("shoal.network.transport").unwrap_or(&options["shoal.network.way"]);
-    let id = short_id(text(&network["Id"]));
-    [id.as_str(), text(&network["Name"]), text(subnet), usage, text(transport)]
+    let transport = options.get("shoal.network.transport").or(options.get("shoal.network.way"));
+    let transport = transport.map_or("", String::as_str);
+    [short_id(&network.id).as_str(), &network.name, subnet, usage, transport]
         .map(str::to_owned)
         .into()
 }

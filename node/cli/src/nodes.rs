@@ -6,17 +6,16 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
-use hyper::StatusCode;
 use serde_json::{Value, json};
 use shoal_core::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL, Window};
 use shoal_model::collections::IndirectSort;
 use shoal_model::units::format_size;
 use shoal_wire::v1::{Member, MemberPath};
 
-use crate::client::{Client, ClientError, filters, url_encode};
+use crate::client::docker::{Receipt, parse};
+use crate::client::{Client, ClientError, Filters, Refusal, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::host::Selection;
-use crate::json::{items, text};
 use crate::output::{self, Colour, Palette, cores, print_line, short_id};
 use crate::service::{FormatFlag, label, print_tasks, timeout, try_each, value_name};
 use crate::{age, escape, hosts, maintenance, prompt, trust};
@@ -223,8 +222,7 @@ async fn run_for_members(client: &Client, command: MemberCommand) -> Outcome {
             .await
         }
         MemberCommand::Ps(flags) => {
-            let filter = json!({ "node": flags.nodes });
-            let tasks = client.get(&format!("/tasks?{}", filters(&filter))).await?;
+            let tasks = client.tasks(&Filters::by("node", &flags.nodes)).await?;
             print_tasks(client, tasks, flags.format.format, flags.no_trunc, false).await
         }
     }
@@ -232,9 +230,9 @@ async fn run_for_members(client: &Client, command: MemberCommand) -> Outcome {
 
 /// Asks before the cluster gives up data that only these nodes have.
 async fn confirm_losses(client: &Client, nodes: &[String]) -> Outcome {
-    let path = format!("/shoal/v1/removal-losses?{}", filters(&json!({ "node": nodes })));
+    let path = format!("/shoal/v1/removal-losses?{}", Filters::by("node", nodes));
     let losses: Vec<String> = match client.get_as(&path).await {
-        Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => {
+        Err(ClientError::Refused { reason: Refusal::NotFound, .. }) => {
             vec![
                 "this node runs an older shoal, which cannot tell whether data would be lost"
                     .to_owned(),
@@ -270,12 +268,12 @@ async fn remove(client: &Client, flags: &RemoveFlags) -> Outcome {
             "/nodes/{}?force={force}&revoke={revoke}&allow_partition={allow_partition}",
             url_encode(node)
         );
-        let response = client.delete(&path).await?;
-        for warning in items(&response["Warnings"]).map(text) {
+        let receipt: Receipt = parse(&client.delete(&path).await?);
+        for warning in &receipt.warnings {
             output::note(format!("warning: {warning}"));
         }
         has_removed.set(true);
-        rotated.set(response["Revoked"] == true || rotated.get());
+        rotated.set(receipt.revoked || rotated.get());
         print_line(node)
     })
     .await;
@@ -381,7 +379,7 @@ fn row(member: &Member) -> Vec<String> {
 /// The members whose packets do not come from their advertised IP address. An older node reports none.
 pub(crate) async fn list_behind_nat(client: &Client) -> Result<Vec<MemberPath>, Failure> {
     let mut members: Vec<MemberPath> = match client.get_as("/shoal/v1/paths").await {
-        Err(ClientError::Refused { status: StatusCode::NOT_FOUND, .. }) => Vec::new(),
+        Err(ClientError::Refused { reason: Refusal::NotFound, .. }) => Vec::new(),
         response => response?,
     };
     let ip = |address: &str| address.parse::<SocketAddr>().ok().map(|address| address.ip());
@@ -417,11 +415,11 @@ fn path_table(mut members: Vec<MemberPath>) -> Outcome {
 async fn inspect(client: &Client, nodes: &[String]) -> Outcome {
     let mut all = Vec::new();
     for node in nodes {
-        let docker = client.get(&format!("/nodes/{}", url_encode(node))).await?;
-        let id = text(&docker["ID"]);
+        let docker = client.node(node).await?;
+        let id = &docker.id;
         let mut member = client.get(&format!("/shoal/v1/members/{id}")).await?;
         // Include Docker's node object alongside shoal's own fields.
-        member["docker"] = docker;
+        member["docker"] = json!(docker);
         all.push(member);
     }
     output::json(&Value::Array(all))
@@ -491,10 +489,10 @@ async fn wait_until_drained(client: &Client, node: &str, id: &str, flags: &Drain
 async fn edit(client: &Client, name: &str, change: impl Fn(&mut Value)) -> Result<String, Failure> {
     let mut tries = MAX_ATTEMPTS;
     loop {
-        let node = client.get(&format!("/nodes/{}", url_encode(name))).await?;
-        let mut spec = node["Spec"].clone();
+        let node = client.node(name).await?;
+        let mut spec = node.spec.clone();
         change(&mut spec);
-        let (id, version) = (text(&node["ID"]).to_owned(), &node["Version"]["Index"]);
+        let (id, version) = (node.id.clone(), node.version.index);
         match client.post(&format!("/nodes/{id}/update?version={version}"), &spec).await {
             Ok(_) => return Ok(id),
             Err(error) if error.is_out_of_sequence() && tries > 1 => tries -= 1,

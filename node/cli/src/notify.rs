@@ -11,7 +11,7 @@ use shoal_wire::v1::{NewNotificationTarget, NewSilence, NotificationTest, Notifi
 
 use crate::age::ago;
 use crate::backup::TargetName;
-use crate::client::{Client, decode, url_encode};
+use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Colour, note, print_line};
 use crate::secret_input;
@@ -143,7 +143,7 @@ async fn silence(client: &Client, subject: &str, duration: Millis) -> Outcome {
 
 async fn test(client: &Client, name: &str) -> Outcome {
     let NotificationTest { sender, error } =
-        decode(client.post(&target_path(name, "/test"), &json!({})).await?)?;
+        client.post_as(&target_path(name, "/test"), &json!({})).await?;
     match error {
         None => print_line(format!("{name} accepted a test from {sender}")),
         Some(error) => Err(Failure::failed(format!("{sender} cannot send to {name}: {error}"))),

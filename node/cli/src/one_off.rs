@@ -12,17 +12,17 @@ use futures_util::stream;
 use http_body_util::StreamBody;
 use hyper::Method;
 use hyper::body::Frame;
-use serde_json::{Value, json};
+use serde_json::Value;
 use shoal_model::spec::one_off::OneOff;
 use shoal_wire::v1::StartedOneOff;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::{Attachment, Client, decode, filters, url_encode};
+use crate::client::docker::TaskStatus;
+use crate::client::{Attachment, Client, Filters, url_encode};
 use crate::deploy::{StackFlag, Target};
 use crate::exit::{Code, Failure, Outcome};
 use crate::interrupt;
-use crate::json::{items, text};
 use crate::lease::{self, Lease};
 use crate::output::note;
 use crate::session::{self, Session, SessionError, SessionFlags};
@@ -79,7 +79,7 @@ pub(crate) async fn run(target: &Target, flags: &RunFlags) -> Outcome {
         tty: flags.session.has_tty(),
     };
     let path = format!("/shoal/v1/services/{}/run", url_encode(&service));
-    let StartedOneOff { name } = decode(client.post(&path, &json!(request)).await?)?;
+    let StartedOneOff { name } = client.post_as(&path, &request).await?;
     let job = Job { client, path: format!("/shoal/v1/one-offs/{name}"), name: &name };
     let _lease = Lease::keep(client, format!("{}/renew", job.path), Value::Null, |_| {});
     let _hold = AbortOnDropHandle::new(tokio::spawn(interrupt::exempt(hold(
@@ -90,7 +90,7 @@ pub(crate) async fn run(target: &Target, flags: &RunFlags) -> Outcome {
     let outcome = outcome.unwrap_or_else(|_| {
         Err(session::interrupted(Code::Command(INTERRUPTED), "the command is stopped"))
     });
-    if let Err(error) = interrupt::shield(client.delete(&format!("/services/{name}"))).await
+    if let Err(error) = interrupt::shield(client.remove_service(&name)).await
         && !error.is_not_found()
     {
         note(format!("warning: cannot remove {name}, so the cluster will: {error}"));
@@ -184,7 +184,7 @@ impl Job<'_> {
             if let Some(Err(failure)) = outcome_of(&status) {
                 return Err(failure);
             }
-            let reason = text(status.get("Err").unwrap_or(&status["Message"]));
+            let reason = status.error.as_deref().or(status.message.as_deref()).unwrap_or_default();
             if started.elapsed() >= timeout {
                 return Err(Failure::failed(format!("the command was not started: {reason}")));
             }
@@ -197,33 +197,36 @@ impl Job<'_> {
     }
 
     /// The status of the first task. A later one replaces a task that was lost, and never gets a client.
-    async fn read_status(&self) -> Result<Value, Failure> {
-        let filter = filters(&json!({"service": [self.name]}));
-        let tasks = match lease::read_patiently(self.client, &format!("/tasks?{filter}")).await {
+    async fn read_status(&self) -> Result<TaskStatus, Failure> {
+        let filters = Filters::by("service", [self.name]);
+        let tasks = match lease::read_patiently(self.client, || self.client.tasks(&filters)).await {
             Err(error) if error.is_not_found() => {
                 return Err(Failure::failed(format!("{} was removed before it ended", self.name)));
             }
             tasks => tasks?,
         };
-        let first =
-            items(&tasks).min_by_key(|task| (task["NodeID"].is_null(), text(&task["CreatedAt"])));
-        Ok(first.map(|task| task["Status"].clone()).unwrap_or_default())
+        let first = tasks.iter().min_by_key(|task| (task.node_id.is_none(), &task.created_at));
+        Ok(first.map(|task| task.status.clone()).unwrap_or_default())
     }
 }
 
 /// `None` while the task has not ended.
-fn outcome_of(status: &Value) -> Option<Outcome> {
-    let (error, code) = (text(&status["Err"]), status["ContainerStatus"]["ExitCode"].as_u64());
-    match (text(&status["State"]), code.and_then(|code| u8::try_from(code).ok())) {
+fn outcome_of(status: &TaskStatus) -> Option<Outcome> {
+    let error = status.error.as_deref().unwrap_or_default();
+    match (status.state.as_str(), u8::try_from(status.container.exit_code).ok()) {
         ("complete", _) => Some(Ok(())),
         ("failed", Some(code @ 1..)) => {
-            if !error.ends_with(&format!("non-zero exit ({code})")) {
+            if !status.is_plain_exit() {
                 note(format!("shoal: {error}"));
             }
             Some(Err(Failure::new(Code::Command(code), "")))
         }
         ("failed" | "rejected" | "shutdown" | "orphaned" | "remove", _) => {
-            let reason = if error.is_empty() { text(&status["Message"]) } else { error };
+            let reason = if error.is_empty() {
+                status.message.as_deref().unwrap_or_default()
+            } else {
+                error
+            };
             Some(Err(Failure::failed(format!("the command did not complete: {reason}"))))
         }
         _ => None,
@@ -232,13 +235,16 @@ fn outcome_of(status: &Value) -> Option<Outcome> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
     fn only_a_command_that_has_completed_succeeds() {
         let code = |state, code| {
             let status = json!({"State": state, "ContainerStatus": {"ExitCode": code}});
-            outcome_of(&status).map(|outcome| outcome.map_err(|failure| failure.code))
+            outcome_of(&shoal_client::docker::parse(&status))
+                .map(|outcome| outcome.map_err(|failure| failure.code))
         };
         assert_eq!(code("running", 0), None);
         assert_eq!(code("complete", 0), Some(Ok(())));

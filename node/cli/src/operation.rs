@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use hyper::StatusCode;
 use serde_json::json;
 use shoal_model::io::operations::LEASE;
 pub(crate) use shoal_model::io::operations::{Ending, Operation};
@@ -11,7 +10,7 @@ use shoal_system::clock::wall_now;
 use shoal_wire::v1::{NewOperation, OperationEnd, OperationRenewal, StartedOperation};
 use tokio::time::sleep;
 
-use crate::client::{Client, ClientError, decode, url_encode};
+use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::Failure;
 use crate::interrupt;
 use crate::lease::Lease;
@@ -58,7 +57,7 @@ impl Tracker {
                 Ok(Self { started, record: Some(record) })
             }
             Err(ClientError::Refused {
-                status: StatusCode::NOT_FOUND | StatusCode::FORBIDDEN,
+                reason: Refusal::NotFound | Refusal::Forbidden { .. },
                 ..
             }) => {
                 note(
@@ -112,10 +111,10 @@ async fn request_lease(
     client: &Client,
     request: &NewOperation,
 ) -> Result<StartedOperation, ClientError> {
-    let (body, deadline, mut has_waited) = (json!(request), Instant::now() + MAX_WAIT, false);
+    let (deadline, mut has_waited) = (Instant::now() + MAX_WAIT, false);
     loop {
-        match client.post(ROOT, &body).await {
-            Err(ClientError::Refused { status: StatusCode::CONFLICT, message })
+        match client.post_as(ROOT, request).await {
+            Err(ClientError::Refused { reason: Refusal::Conflict, message })
                 if Instant::now() < deadline =>
             {
                 if !has_waited {
@@ -126,7 +125,7 @@ async fn request_lease(
                 has_waited = true;
                 interrupt::cancellable(sleep(RETRY_INTERVAL)).await?;
             }
-            response => return decode(response?),
+            response => return response,
         }
     }
 }

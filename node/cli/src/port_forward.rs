@@ -12,7 +12,6 @@ use crate::client::{Client, ClientError, url_encode};
 use crate::deploy::{StackFlag, Target};
 use crate::exit::{Failure, Outcome};
 use crate::interrupt;
-use crate::json::text;
 use crate::output::{note, print_line};
 
 /// The pause after a failed `accept`, as when file descriptors have run out.
@@ -49,7 +48,7 @@ pub(crate) async fn run(target: &Target, flags: &PortForwardFlags) -> Outcome {
     let (client, replica) =
         (&target.client, flags.stack.find_service(target, &flags.replica).await?);
     let path = format!("/shoal/v1/containers/{}", url_encode(&replica));
-    let container = client.get(&path).await?;
+    let container = client.replica_container(&replica).await?;
     let (mut listeners, mut lines) = (Vec::new(), Vec::new());
     for (local, remote) in &flags.ports {
         let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, *local)).await;
@@ -62,7 +61,7 @@ pub(crate) async fn run(target: &Target, flags: &PortForwardFlags) -> Outcome {
         listeners.push((listener, format!("{path}/connect?port={remote}")));
     }
     lines.iter().try_for_each(print_line)?;
-    note(format!("The replica runs on {}. Press Ctrl-C to stop.", text(&container["host"])));
+    note(format!("The replica runs on {}. Press Ctrl-C to stop.", container.host));
     let accepting = listeners.iter().map(|(listener, path)| accept(client, listener, path));
     interrupt::run_until_stopped(async {
         tokio::select! {

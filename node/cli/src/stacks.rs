@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use clap::{Args, Subcommand};
 use futures_util::future::try_join_all;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use shoal_model::spec::schema::STACK_LABEL;
 
-use crate::client::{Client, filters, url_encode};
+use crate::client::docker::{Service, Task};
+use crate::client::{Client, Filters};
 use crate::deploy::down::{self, RemovalFlags};
 use crate::deploy::{StackFlag, Target};
 use crate::exit::{Code, Failure, Outcome};
-use crate::json::{items, service_name, service_spec, text};
 use crate::output::{self, Format};
 use crate::service::logs::{self, LogFlags};
 use crate::service::{FormatFlag, print_tasks, try_each};
@@ -101,11 +101,11 @@ pub(crate) async fn run(target: &Target, command: StackCommand) -> Outcome {
 }
 
 /// Returns the services of a stack with their one-off containers, and the other services.
-pub(crate) fn split_off(services: &Value, stack: &str) -> (Vec<Value>, Vec<Value>) {
-    let own = items(services).filter(|service| service_spec(service).stack() == Some(stack));
-    let names = BTreeSet::from_iter(own.map(service_name));
-    items(services).cloned().partition(|service| {
-        let spec = service_spec(service);
+pub(crate) fn split_off(services: &[Service], stack: &str) -> (Vec<Service>, Vec<Service>) {
+    let own = services.iter().filter(|service| service.fields().stack() == Some(stack));
+    let names = BTreeSet::from_iter(own.map(Service::name));
+    services.iter().cloned().partition(|service| {
+        let spec = service.fields();
         names.contains(spec.one_off_origin().unwrap_or(&spec.name))
     })
 }
@@ -115,15 +115,15 @@ pub(crate) async fn select(
     target: &Target,
     stack: &StackFlag,
     names: &[String],
-) -> Result<Vec<Value>, Failure> {
+) -> Result<Vec<Service>, Failure> {
     let (client, mut services) = (&target.client, Vec::new());
     for name in names {
         let name = stack.find_service(target, name).await?;
-        services.push(client.get(&format!("/services/{}", url_encode(&name))).await?);
+        services.push(client.service(&name).await?);
     }
     if names.is_empty() {
         let stack = stack.resolve(target).await?;
-        services = split_off(&client.get("/services?status=true").await?, &stack).0;
+        services = split_off(&client.services_with_counts().await?, &stack).0;
         if services.is_empty() {
             return Err(Failure::failed(format!(
                 "stack {stack} has no services at {}: see `shoal stack ls`",
@@ -140,41 +140,41 @@ pub(crate) async fn list_tasks(target: &Target, flags: &PsFlags) -> Outcome {
     if flags.services.is_empty() {
         stack.project_name = stack.find(target).await?;
     }
-    let mut filter = json!({});
+    let mut filters = Filters::default();
     if stack.project_name.is_some() || !flags.services.is_empty() {
         let mut services = select(target, &stack, &flags.services).await?;
         services.extend(find_derived(client, &services).await?);
-        filter["service"] = services.iter().map(|service| service["ID"].clone()).collect();
+        filters = Filters::by("service", services.iter().map(|service| &service.id));
     }
-    let tasks = client.get(&format!("/tasks?{}", filters(&filter))).await?;
+    let tasks = client.tasks(&filters).await?;
     let tasks = if list.all { tasks } else { current_tasks(&tasks).collect() };
     print_tasks(client, tasks, list.format.format, list.no_trunc, list.quiet).await
 }
 
 /// The predeploy jobs and canaries of services, which have no stack's label.
-async fn find_derived(client: &Client, services: &[Value]) -> Result<Vec<Value>, Failure> {
-    let names = BTreeSet::from_iter(services.iter().map(service_name));
-    let is_derived = |service: &&Value| {
-        service_name(service).rsplit_once('.').is_some_and(|(origin, _)| names.contains(origin))
+async fn find_derived(client: &Client, services: &[Service]) -> Result<Vec<Service>, Failure> {
+    let names = BTreeSet::from_iter(services.iter().map(Service::name));
+    let is_derived = |service: &Service| {
+        service.name().rsplit_once('.').is_some_and(|(origin, _)| names.contains(origin))
     };
-    Ok(items(&client.get("/services").await?).filter(is_derived).cloned().collect())
+    Ok(client.services().await?.into_iter().filter(is_derived).collect())
 }
 
 /// The tasks that should run. A slot without a running task also has its last one that has ended, which says why.
-fn current_tasks(tasks: &Value) -> impl Iterator<Item = Value> {
-    let mut slots = BTreeMap::<_, Vec<&Value>>::new();
-    for task in items(tasks) {
-        let slot = task["Slot"].as_u64().ok_or(text(&task["NodeID"]));
-        slots.entry((text(&task["ServiceID"]), slot)).or_default().push(task);
+fn current_tasks(tasks: &[Task]) -> impl Iterator<Item = Task> {
+    let mut slots = BTreeMap::<_, Vec<&Task>>::new();
+    for task in tasks {
+        let slot = task.slot.ok_or(task.node());
+        slots.entry((&task.service_id, slot)).or_default().push(task);
     }
     slots.into_values().flat_map(|tasks| {
         let (mut current, ended): (Vec<_>, Vec<_>) = tasks
             .into_iter()
-            .partition(|task| !matches!(text(&task["DesiredState"]), "shutdown" | "remove"));
-        let latest = ended.into_iter().max_by_key(|task| text(&task["CreatedAt"]));
-        let is_running = current.iter().any(|task| task["Status"]["State"] == "running");
+            .partition(|task| !matches!(task.desired_state.as_str(), "shutdown" | "remove"));
+        let latest = ended.into_iter().max_by_key(|task| &task.created_at);
+        let is_running = current.iter().any(|task| task.is_running());
         current.extend(latest.filter(|task| {
-            !is_running && (!current.is_empty() || task["Status"]["State"] != "shutdown")
+            !is_running && (!current.is_empty() || task.status.state != "shutdown")
         }));
         current.into_iter().cloned()
     })
@@ -187,8 +187,8 @@ pub(crate) async fn show_logs(target: &Target, flags: &StackLogFlags) -> Outcome
     }
     if names.is_empty() {
         let mut services = select(target, &flags.stack.read_only(), &[]).await?;
-        services.retain(|service| service_spec(service).one_off_origin().is_none());
-        names.extend(services.iter().map(|service| service_name(service).to_owned()));
+        services.retain(|service| service.fields().one_off_origin().is_none());
+        names.extend(services.iter().map(|service| service.name().to_owned()));
     }
     let show = async |name: &String| logs::run(&target.client, &flags.log.of(name)).await;
     if !flags.log.follow || names.len() == 1 {
@@ -210,15 +210,15 @@ pub(crate) async fn show_logs(target: &Target, flags: &StackLogFlags) -> Outcome
 
 async fn list(client: &Client, format: Format) -> Outcome {
     let mut stacks = BTreeMap::<String, Stack>::new();
-    for service in items(&client.get("/services?status=true").await?) {
-        let spec = service_spec(service);
+    for service in &client.services_with_counts().await? {
+        let spec = service.fields();
         let Some(name) = spec.label(STACK_LABEL) else { continue };
         let stack = stacks.entry(name.to_owned()).or_default();
         name.clone_into(&mut stack.name);
         stack.services += 1;
         if !spec.mode.kind().is_job() {
-            stack.running += service["ServiceStatus"]["RunningTasks"].as_u64().unwrap_or(0);
-            stack.desired += service["ServiceStatus"]["DesiredTasks"].as_u64().unwrap_or(0);
+            stack.running += service.counts.running_tasks;
+            stack.desired += service.counts.desired_tasks;
         }
     }
     if format == Format::Json {
@@ -247,7 +247,8 @@ mod tests {
             task("g", 4, "shutdown", "complete"),
         ]);
         let shown = String::from_iter(
-            current_tasks(&tasks).map(|task| text(&task["CreatedAt"]).to_owned()),
+            current_tasks(&shoal_client::docker::parse::<Vec<_>>(&tasks))
+                .map(|task| task.created_at),
         );
         assert_eq!(shown, "bedg");
     }

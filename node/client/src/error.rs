@@ -1,4 +1,6 @@
 //! Why a request has failed.
+//!
+//! A node responds with only a status and a text, as Docker does. This module is the one place that interprets them.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,7 +26,7 @@ pub enum ClientError {
     )]
     Denied(PathBuf),
     #[error("{message}")]
-    Refused { status: StatusCode, message: String },
+    Refused { reason: Refusal, message: String },
     #[error(
         "the node's response was interrupted: {0}. A change that it was asked for may or may not have been made; check before you retry"
     )]
@@ -42,6 +44,50 @@ pub enum ClientError {
     Abandoned,
 }
 
+/// Why a node has not done what it was asked to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// A container is already in the requested state.
+    NotModified,
+    /// An older node takes a route that it lacks for one of its engine, and so says that it `needs_admin`.
+    Forbidden { needs_admin: bool },
+    /// The object or the route does not exist.
+    NotFound,
+    /// The name is taken, the object is in use, or another command holds its lease.
+    Conflict,
+    /// Any other fault of the request.
+    Invalid,
+    /// The object has changed since the version that the update names.
+    OutOfSequence,
+    /// The node lacks the feature, for example because it runs plain processes.
+    NotImplemented,
+    /// The same request may succeed later.
+    Unavailable,
+    /// The node has stopped waiting for the work, which may still complete.
+    TimedOut,
+    /// Any other failure of the node.
+    Failed,
+}
+
+impl Refusal {
+    fn of(status: StatusCode, message: &str) -> Self {
+        match status {
+            _ if message.ends_with("update out of sequence") => Self::OutOfSequence,
+            StatusCode::NOT_MODIFIED => Self::NotModified,
+            StatusCode::FORBIDDEN => {
+                Self::Forbidden { needs_admin: message.contains("needs the role admin") }
+            }
+            StatusCode::NOT_FOUND => Self::NotFound,
+            StatusCode::CONFLICT => Self::Conflict,
+            StatusCode::NOT_IMPLEMENTED => Self::NotImplemented,
+            StatusCode::SERVICE_UNAVAILABLE => Self::Unavailable,
+            StatusCode::GATEWAY_TIMEOUT => Self::TimedOut,
+            _ if status.is_client_error() => Self::Invalid,
+            _ => Self::Failed,
+        }
+    }
+}
+
 impl From<Interrupted> for ClientError {
     fn from(_: Interrupted) -> Self {
         Self::Cancelled
@@ -50,18 +96,22 @@ impl From<Interrupted> for ClientError {
 
 impl ClientError {
     pub fn is_not_found(&self) -> bool {
-        matches!(self, Self::Refused { status, .. } if *status == StatusCode::NOT_FOUND)
+        matches!(self, Self::Refused { reason: Refusal::NotFound, .. })
     }
 
     /// Whether the node has refused the request itself, and has not failed.
     pub fn is_client_error(&self) -> bool {
-        matches!(self, Self::Refused { status, .. } if status.is_client_error())
+        use Refusal::{Conflict, Forbidden, Invalid, NotFound};
+        matches!(
+            self,
+            Self::Refused { reason: Forbidden { .. } | NotFound | Conflict | Invalid, .. }
+        )
     }
 
     /// Whether the same request may succeed later.
     pub fn is_temporary(&self) -> bool {
         match self {
-            Self::Refused { status, .. } => *status == StatusCode::SERVICE_UNAVAILABLE,
+            Self::Refused { reason, .. } => *reason == Refusal::Unavailable,
             Self::Cancelled => false,
             _ => true,
         }
@@ -81,7 +131,12 @@ impl ClientError {
 
     /// Whether the update was rejected because the object was modified concurrently.
     pub fn is_out_of_sequence(&self) -> bool {
-        matches!(self, Self::Refused { message, .. } if message.ends_with("update out of sequence"))
+        matches!(self, Self::Refused { reason: Refusal::OutOfSequence, .. })
+    }
+
+    /// Whether the node names this object as a reason for its refusal.
+    pub fn is_about(&self, name: &str) -> bool {
+        matches!(self, Self::Refused { message, .. } if message.contains(&format!("'{name}'")))
     }
 }
 
@@ -98,5 +153,28 @@ pub(crate) fn error_from_response(status: StatusCode, body: &[u8]) -> ClientErro
     } else {
         message
     };
-    ClientError::Refused { status, message }
+    ClientError::Refused { reason: Refusal::of(status, &message), message }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_status_and_the_text_determine_the_refusal() {
+        for (status, message, reason) in [
+            (500, "rpc error: update out of sequence", Refusal::OutOfSequence),
+            (500, "the disk is full", Refusal::Failed),
+            (403, "this needs the role admin", Refusal::Forbidden { needs_admin: true }),
+            (403, "this needs the role viewer", Refusal::Forbidden { needs_admin: false }),
+            (404, "service web not found", Refusal::NotFound),
+            (418, "unknown", Refusal::Invalid),
+        ] {
+            let body = json!({ "message": message }).to_string();
+            let error = error_from_response(StatusCode::from_u16(status).unwrap(), body.as_bytes());
+            assert_eq!(error, ClientError::Refused { reason, message: message.to_owned() });
+        }
+    }
 }

@@ -1,18 +1,20 @@
 //! A client for a node's API, over its Unix socket, an ssh [`tunnel`] or TLS. It builds on Linux and macOS.
 //!
-//! A process that calls [`interrupt::install`] sends no further request after a signal.
+//! [`Client`] has a method for each common request, [`docker`] has the types of the responses, and [`Refusal`] says why a node has
+//! refused a request. A process that calls [`interrupt::install`] sends no further request after a signal.
 
 pub mod children;
+pub mod docker;
 mod error;
 pub mod interrupt;
 mod remote;
+mod requests;
 mod terminal;
 mod transport;
 pub mod tunnel;
 
-pub use error::ClientError;
+pub use error::{ClientError, Refusal};
 pub use remote::Remote;
+pub use requests::{ConfigUpdate, Filters, ReplicaContainer, Rollback, VolumeImport};
 pub use terminal::TerminalMode;
-pub use transport::{
-    Attachment, BoxError, Client, RequestBody, decode, filters, next_chunk, url_encode,
-};
+pub use transport::{Attachment, BoxError, Client, RequestBody, decode, next_chunk, url_encode};

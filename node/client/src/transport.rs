@@ -13,8 +13,9 @@ use hyper::body::{Body, Incoming};
 use hyper::upgrade::Upgraded;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde_json::{Value, json};
 use shoal_wire::v1::{CHUNKED_SESSION, ERROR_TRAILER};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
@@ -96,6 +97,15 @@ impl Client {
 
     pub async fn post(&self, path: &str, body: &Value) -> Result<Value, ClientError> {
         with_timeout(self.exchange(Method::POST, path, Some(body))).await
+    }
+
+    /// Posts a request of [`shoal_wire::v1`], and decodes its response.
+    pub async fn post_as<T: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<T, ClientError> {
+        decode(self.post(path, &json!(body)).await?)
     }
 
     /// Like [`Client::post`], but without a timeout, for a request that the node responds to only when its work is done.
@@ -411,11 +421,6 @@ pub fn url_encode(text: &str) -> String {
             _ => format!("%{byte:02X}"),
         })
         .collect()
-}
-
-/// Builds the `filters=…` query parameter.
-pub fn filters(filters: &Value) -> String {
-    format!("filters={}", url_encode(&filters.to_string()))
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ use serde_json::json;
 use shoal_secrets::secret_key::{SecretKey, UNLOCK_PREFIX};
 
 use crate::client::Client;
+use crate::client::docker::Info;
 use crate::exit::{Failure, Outcome};
 use crate::interrupt;
 use crate::output::{note, print_line, print_secret};
@@ -37,7 +38,7 @@ pub(crate) struct UnlockFlags {
 }
 
 pub(crate) async fn unlock(client: &Client, flags: &UnlockFlags) -> Outcome {
-    if client.get("/info").await?["Swarm"]["LocalNodeState"] != "locked" {
+    if client.read::<Info>("/info").await?.swarm.local_node_state != "locked" {
         return print_line("this node is not locked");
     }
     let key = secret_input::read(&flags.key_file, "unlock key")?;

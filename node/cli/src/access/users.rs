@@ -13,7 +13,7 @@ use shoal_model::units::parse_duration;
 use shoal_secrets::credentials::{self, KeyWithCertificate};
 use shoal_wire::v1::{IssuedCredential, NewCredential, NewGrant, NewUser, Revocation, User};
 
-use crate::client::{Client, decode, url_encode};
+use crate::client::{Client, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::interrupt;
 use crate::output::{self, note, print_line, print_secret, short_id};
@@ -148,7 +148,7 @@ async fn issue(
 ) -> Result<IssuedCredential, Failure> {
     let request =
         NewCredential { kind, certificate_sha256, ttl_seconds: flags.ttl.map(|ttl| ttl.0 / 1000) };
-    Ok(decode(client.post(&path(&flags.name, "/credentials"), &json!(request)).await?)?)
+    Ok(client.post_as(&path(&flags.name, "/credentials"), &request).await?)
 }
 
 /// A new credential that has not reached its destination must not stay valid: a part of the output may be left somewhere.

@@ -25,8 +25,8 @@ use super::location::read_key;
 use super::source::{self, describe_backup};
 use super::{RestoreFlags, file, restore_volume};
 use crate::client::Client;
+use crate::client::docker::Service;
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_spec};
 use crate::operation::{Ending, Operation, Tracker};
 use crate::output::{note, print_line};
 use crate::volumes::way_back::Attempt;
@@ -89,7 +89,7 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
 /// All volumes are restored on this node, and nothing moves one that has no standby copy.
 async fn print_misplaced_volumes(client: &Client) -> Outcome {
     let volumes: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
-    for spec in items(&client.get("/services").await?).map(service_spec) {
+    for spec in client.services().await?.iter().map(Service::fields) {
         let Some(host) = pinned_host(&spec) else { continue };
         let names = restore_volume::pinned_volumes(&spec);
         let misplaced = volumes.iter().filter(|one| names.contains(&one.name) && one.host != host);

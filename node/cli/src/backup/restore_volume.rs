@@ -7,7 +7,6 @@ use clap::Args;
 use futures_util::TryStreamExt;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
-use serde_json::Value;
 use shoal_backups::{Listing, Manifest, Repository, StreamKind};
 use shoal_compose::data::pinned_host;
 use shoal_core::RestoreProgress;
@@ -20,9 +19,9 @@ use shoal_wire::v1::Volume;
 
 use super::source::{self, AtFlag, SourceFlags, describe_backup};
 use super::{file, inspect};
+use crate::client::docker::Service;
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_spec};
 use crate::operation::{Operation, Tracker};
 use crate::output::note;
 use crate::service::downtime::{OperationError, count_replicas, run_while_stopped};
@@ -83,7 +82,7 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
         checked.map_err(|failure| Failure::failed(format!("{failure}. Nothing was changed")))?;
     }
     let volumes: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
-    let specs = Vec::from_iter(items(&client.get("/services").await?).map(service_spec));
+    let specs = Vec::from_iter(client.services().await?.iter().map(Service::fields));
     let services_of = |name: &str| -> BTreeSet<String> {
         match volumes.iter().find(|listed| listed.name == name) {
             Some(listed) => listed.services.iter().cloned().collect(),
@@ -170,11 +169,8 @@ async fn check_writer_responds(
 ) -> Outcome {
     let mut listed = volumes.iter().filter(|listed| names.contains(&listed.name));
     let Some(Volume { host, .. }) = listed.nth(1) else { return Ok(()) };
-    let nodes = client.get("/nodes").await?;
-    let is_down = |node: &Value| {
-        node["Description"]["Hostname"] == *host && node["Status"]["State"] == "down"
-    };
-    if !items(&nodes).any(is_down) {
+    let nodes = client.nodes().await?;
+    if !nodes.iter().any(|node| node.description.hostname == *host && node.is_down()) {
         return Ok(());
     }
     Err(Failure::failed(format!(

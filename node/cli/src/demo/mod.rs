@@ -10,11 +10,11 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use futures_util::FutureExt;
-use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use self::cluster::DemoCluster;
 use self::runtime::DemoRuntime;
+use crate::client::Filters;
 use crate::exit::{Failure, Outcome};
 use crate::output::{note, stream_line};
 
@@ -177,8 +177,7 @@ struct Member {
     alive: bool,
 }
 
-/// Returns the request path that lists the tasks whose desired state is `running`.
-fn desired_tasks_path() -> String {
-    let filter = json!({ "service": [SERVICE], "desired-state": ["running"] });
-    format!("/tasks?{}", crate::client::filters(&filter))
+/// Selects the tasks whose desired state is `running`.
+fn desired_tasks() -> Filters {
+    Filters::by("service", [SERVICE]).and("desired-state", ["running"])
 }

@@ -7,10 +7,9 @@ use shoal_model::collections::IndirectSort;
 use shoal_wire::v1;
 
 use super::cluster::DemoCluster;
-use super::{Member, Replica, desired_tasks_path};
+use super::{Member, Replica, desired_tasks};
 use crate::client::Client;
 use crate::exit::Failure;
-use crate::json::{items, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -110,16 +109,16 @@ async fn is_down(client: &Client, id: &str) -> Result<bool, Failure> {
 
 /// Returns the running replicas, and the error of a task that is not running, if any.
 async fn running(client: &Client) -> Result<(Vec<Replica>, Option<String>), Failure> {
-    let tasks = client.get(&desired_tasks_path()).await?;
+    let tasks = client.tasks(&desired_tasks()).await?;
     let (mut replicas, mut task_error) = (Vec::new(), None);
-    for task in items(&tasks) {
-        if task["Status"]["State"] == "running" {
+    for task in &tasks {
+        if task.is_running() {
             replicas.push(Replica {
-                slot: task["Slot"].as_u64().unwrap_or_default(),
-                task: text(&task["ID"]).to_owned(),
-                node: text(&task["NodeID"]).to_owned(),
+                slot: task.slot.unwrap_or_default(),
+                task: task.id.clone(),
+                node: task.node().to_owned(),
             });
-        } else if let Some(error) = task["Status"]["Err"].as_str() {
+        } else if let Some(error) = &task.status.error {
             task_error = Some(error.to_owned());
         }
     }

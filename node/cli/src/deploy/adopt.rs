@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use hyper::{Method, StatusCode};
+use hyper::Method;
 use serde_json::{Value, json};
 use shoal_compose::Stack;
 use shoal_engine::containers::{InspectedContainer, ListedContainer, RestartPolicy};
@@ -17,13 +17,12 @@ use super::driver::Finished;
 use super::environment::list_containers;
 use super::old_project::{OldProject, describe_own_files, is_pinned};
 use super::original_states::OriginalStates;
-use super::plan::{Cluster, Fencing, Plan, Purpose, stack_filter};
+use super::plan::{Cluster, Fencing, Plan, Purpose};
 use super::release::{Release, describe_failure};
-use crate::client::{Client, ClientError, url_encode};
+use crate::client::{Client, ClientError, Filters, Refusal, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::interrupt;
-use crate::json::{items, service_name};
 use crate::operation::{self, Ending, Operation, Tracker};
 use crate::output::note;
 
@@ -237,13 +236,13 @@ async fn stop(client: &Client, old: &OldProject) -> Outcome {
 
 /// `created` has the paths of the objects that the adoption has added for the services.
 async fn undo(client: &Client, old: &OldProject, stack: &str, created: &[String]) -> Outcome {
-    let services = client.get(&format!("/services?{}", stack_filter(stack))).await?;
-    for service in items(&services) {
-        note(format!("removing {}", service_name(service)));
-        apply::remove(client, service).await?;
+    let services = client.services_of(stack).await?;
+    for service in &services {
+        note(format!("removing {}", service.name()));
+        client.remove_service(&service.id).await?;
     }
     // The cluster forgets a removed service's tasks at once, so only the engine knows when they have stopped.
-    let (query, started) = (format!("all=true&{}", stack_filter(stack)), Instant::now());
+    let (query, started) = (format!("all=true&{}", Filters::by_stack(stack)), Instant::now());
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         if list_containers(client, &query).await?.iter().all(ListedContainer::has_exited) {
@@ -298,7 +297,7 @@ async fn post(
     let path = format!("/containers/{}/{action}", container.id);
     // A stop takes up to the container's grace period.
     match client.exchange(Method::POST, &path, body.as_ref()).await {
-        Err(ClientError::Refused { status: StatusCode::NOT_MODIFIED, .. }) => Ok(()),
+        Err(ClientError::Refused { reason: Refusal::NotModified, .. }) => Ok(()),
         response => response.map(drop),
     }
 }

@@ -6,19 +6,18 @@ use std::path::Path;
 use std::time::Duration;
 
 use hyper::Method;
-use serde_json::{Value, json};
 use shoal_compose::Service;
 use shoal_engine::containers::InspectedContainer;
 use shoal_model::spec::schema::SubmittedSpec;
 
-use super::environment::ask_engine;
+use super::environment::list_volumes;
 use super::images::look_up_each;
 use super::plan::Plan;
 use super::{refuse, refuse_all, registry};
-use crate::client::{Client, decode, filters, url_encode};
+use crate::client::docker;
+use crate::client::{Client, Filters, decode, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_spec, text};
 use crate::output::note;
 
 /// A longer wait for an image is explained to the user.
@@ -123,7 +122,8 @@ pub(super) async fn warn_of_unchanged(client: &Client, plan: &Plan) {
         if change.is_changed || service.discards_anonymous_volumes {
             continue;
         }
-        match find_paths(client, plan.cluster.service(&service.name)).await {
+        let Some(stored) = plan.cluster.services.get(&service.name) else { continue };
+        match find_paths(client, stored).await {
             Ok(paths) if paths.is_empty() => {}
             Ok(paths) => note(format!(
                 "warning: the next restart of {} deletes its data in {}. Save it and mount a named volume there, or set `x-shoal: {{anonymous_volumes: {{{}: discard}}}}`",
@@ -137,16 +137,19 @@ pub(super) async fn warn_of_unchanged(client: &Client, plan: &Plan) {
 }
 
 /// Returns the paths of the anonymous volumes of one of the service's running containers.
-pub(super) async fn find_paths(client: &Client, service: &Value) -> Result<Vec<String>, Failure> {
-    let spec = service_spec(service);
-    if spec.mode.kind().is_job() || ask_engine(client, "/volumes").await?.is_null() {
+pub(super) async fn find_paths(
+    client: &Client,
+    service: &docker::Service,
+) -> Result<Vec<String>, Failure> {
+    let spec = service.fields();
+    if spec.mode.kind().is_job() || list_volumes(client).await?.is_none() {
         return Ok(Vec::new());
     }
-    let filter = filters(&json!({"service": [service["ID"]], "desired-state": ["running"]}));
-    let tasks = client.get(&format!("/tasks?{filter}")).await?;
+    let filters = Filters::by("service", [&service.id]).and("desired-state", ["running"]);
+    let tasks = client.tasks(&filters).await?;
     let mut unreachable = None;
-    for task in items(&tasks).filter(|task| task["Status"]["State"] == "running") {
-        let id = text(&task["Status"]["ContainerStatus"]["ContainerID"]);
+    for task in tasks.iter().filter(|task| task.is_running()) {
+        let id = task.status.container.id.as_deref().unwrap_or_default();
         match client.get_as::<InspectedContainer>(&format!("/containers/{id}/json")).await {
             Ok(container) => {
                 let anonymous = container
@@ -166,7 +169,7 @@ pub(super) async fn find_paths(client: &Client, service: &Value) -> Result<Vec<S
     let route =
         format!("/shoal/v1/stacks/{}/image-volumes", url_encode(spec.stack().unwrap_or_default()));
     let declared =
-        client.post_and_wait(&route, &service["Spec"]).await.and_then(decode::<Vec<String>>);
+        client.post_and_wait(&route, &service.spec).await.and_then(decode::<Vec<String>>);
     let mut paths = declared.map_err(|_| {
         Failure::failed(format!(
             "cannot check {} for anonymous volumes: {error}. Try again",

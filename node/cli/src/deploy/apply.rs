@@ -5,10 +5,9 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::FutureExt;
-use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use shoal_compose::Stack;
-use shoal_model::spec::objects::AssetSpec;
+use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::routes::CLOSED_ROUTE;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{is_equivalent, scale, with_replicas};
@@ -16,13 +15,13 @@ use shoal_release::{Action, Timeout, Verdict};
 use shoal_wire::v1::{ReleaseUpdate, VERSION_OF_LABEL};
 
 use super::driver::{self, Driver, Finished, Written};
-use super::plan::{Plan, Purpose, stack_filter};
+use super::plan::{Plan, Purpose};
 use super::release::{self, Release, stack_path};
 use super::steps::steps_of;
 use super::{history, registry};
-use crate::client::{Client, ClientError};
+use crate::client::docker::{Document, Receipt, Service, Task};
+use crate::client::{Client, ClientError, Filters, Refusal, Rollback};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_spec, text};
 use crate::output::note;
 use crate::service::flags::WaitFlags;
 
@@ -65,10 +64,10 @@ pub(super) async fn prepare(client: &Client, mut plan: Plan) -> Result<Plan, Fai
 /// Describes each object that it creates in `added`.
 async fn create_and_check(client: &Client, plan: &mut Plan, added: &mut Vec<String>) -> Outcome {
     for (name, network) in std::mem::take(&mut plan.new_networks) {
-        let created = client.post("/networks/create", &network).await?;
+        let created = client.submit("/networks/create", &network).await?;
         added.push(format!("network {name}"));
-        if !text(&created["Warning"]).is_empty() {
-            note(format!("warning: network {name}: {}", text(&created["Warning"])));
+        if !created.warning.is_empty() {
+            note(format!("warning: network {name}: {}", created.warning));
         }
     }
     for (asset, version) in plan.stack.assets.iter().zip(&plan.changes.assets) {
@@ -77,7 +76,7 @@ async fn create_and_check(client: &Client, plan: &mut Plan, added: &mut Vec<Stri
         body["Name"] = json!(version.name);
         body["Labels"][VERSION_OF_LABEL] = json!(asset.name);
         body["Data"] = json!(STANDARD.encode(content.bytes()));
-        let created = client.post(&format!("/{}s/create", asset.kind.name()), &body).await;
+        let created = client.submit(&format!("/{}s/create", asset.kind.name()), &body).await;
         let created = created.map_err(|error| {
             Failure::failed(format!(
                 "{} {}: {error}. No service was changed",
@@ -87,13 +86,13 @@ async fn create_and_check(client: &Client, plan: &mut Plan, added: &mut Vec<Stri
         })?;
         added.push(format!("{} {}", asset.kind.name(), version.name));
         for service in &mut plan.stack.services {
-            service.bind_asset(asset.kind, &version.name, &version.name, created["ID"].as_str());
+            service.bind_asset(asset.kind, &version.name, &version.name, created.id());
         }
     }
     plan.check_services(client).await?;
     for (service, change) in plan.changed() {
         if change.version.is_some() {
-            read_unchanged(client, &service.name, plan.cluster.service(&service.name)).await?;
+            read_unchanged(client, &service.name, plan.cluster.spec_of(&service.name)).await?;
         }
     }
     Ok(())
@@ -155,7 +154,7 @@ async fn write(
                 return Ok(Vec::new());
             };
             let (before, is_rollback) =
-                (plan.cluster.service(&name), plan.purpose == Purpose::Rollback);
+                (plan.cluster.services.get(&name), plan.purpose == Purpose::Rollback);
             let mut warnings =
                 submit(client, &service.spec, before, options.with_registry_auth, is_rollback)
                     .await?;
@@ -164,7 +163,8 @@ async fn write(
             Ok(warnings)
         }
         Action::Remove(name) => {
-            remove(client, plan.cluster.service(&name)).await.map(|()| Vec::new())
+            let Some(service) = plan.cluster.services.get(&name) else { return Ok(Vec::new()) };
+            client.remove_service(&service.id).await.map(|()| Vec::new())
         }
         Action::Restore(name) => roll_back(client, &name, Some(plan.cluster.spec_of(&name))).await,
         Action::Revert(name) => roll_back(client, &name, None).await,
@@ -175,23 +175,24 @@ async fn write(
     }
 }
 
-pub(super) async fn remove(client: &Client, service: &Value) -> Result<(), ClientError> {
-    client.delete(&format!("/services/{}", text(&service["ID"]))).await.map(drop)
-}
-
 /// An error of this command that, like a node's refusal, has left the service as it was.
 fn refusal(message: String) -> ClientError {
-    ClientError::Refused { status: StatusCode::CONFLICT, message }
+    ClientError::Refused { reason: Refusal::Conflict, message }
 }
 
 /// Reads a service again. Its version also advances with rollouts and autoscaling, so the specs are compared instead.
-async fn read_unchanged(client: &Client, name: &str, before: &Value) -> Result<Value, ClientError> {
-    let current = client.get(&format!("/services/{name}")).await?;
-    let [old, new] =
-        [before, &current].map(|service| match service_spec(service).label(scale::SCALE_LABEL) {
-            Some(_) => with_replicas(&service["Spec"], 0),
-            None => service["Spec"].clone(),
-        });
+async fn read_unchanged(
+    client: &Client,
+    name: &str,
+    before: &Value,
+) -> Result<Service, ClientError> {
+    let current = client.service(name).await?;
+    let [old, new] = [before, &current.spec].map(|spec| {
+        match SubmittedSpec::of(spec).label(scale::SCALE_LABEL) {
+            Some(_) => with_replicas(spec, 0),
+            None => spec.clone(),
+        }
+    });
     if !is_equivalent(&old, &new) {
         return Err(refusal(format!(
             "{name} has changed since the plan was made: run the command again"
@@ -200,20 +201,13 @@ async fn read_unchanged(client: &Client, name: &str, before: &Value) -> Result<V
     Ok(current)
 }
 
-fn update_path(service: &Value, rollback: &str) -> String {
-    let (id, version) = (text(&service["ID"]), &service["Version"]["Index"]);
-    format!("/services/{id}/update?version={version}&rollback={rollback}")
-}
-
 /// Repeats a write whose service has got another version in between, as it does when it is autoscaled.
-async fn write_in_sequence(send: impl AsyncFn() -> Result<Value, ClientError>) -> Written {
+async fn write_in_sequence(send: impl AsyncFn() -> Result<Receipt, ClientError>) -> Written {
     let mut retries = 3;
     loop {
         match send().await {
             Err(error) if error.is_out_of_sequence() && retries > 0 => retries -= 1,
-            response => {
-                return Ok(items(&response?["Warnings"]).map(|one| text(one).to_owned()).collect());
-            }
+            response => return Ok(response?.warnings),
         }
     }
 }
@@ -222,7 +216,7 @@ async fn write_in_sequence(send: impl AsyncFn() -> Result<Value, ClientError>) -
 pub(super) async fn submit(
     client: &Client,
     spec: &Value,
-    before: &Value,
+    before: Option<&Service>,
     with_registry_auth: bool,
     is_rollback: bool,
 ) -> Written {
@@ -234,13 +228,13 @@ pub(super) async fn submit(
     };
     let auth = auth.map_err(|failure| refusal(failure.message))?;
     write_in_sequence(async || {
-        let path = if before.is_null() {
-            "/services/create".to_owned()
+        let path = if let Some(before) = before {
+            let current = read_unchanged(client, &fields.name, &before.spec).await?;
+            current.update_path(Some(if is_rollback { Rollback::ToSpec } else { Rollback::No }))
         } else {
-            let current = read_unchanged(client, &fields.name, before).await?;
-            update_path(&current, if is_rollback { "spec" } else { "none" })
+            "/services/create".to_owned()
         };
-        client.send_with_registry_auth(Method::POST, &path, Some(spec), auth.as_deref()).await
+        client.submit_service(&path, spec, auth.as_deref()).await
     })
     .await
 }
@@ -248,9 +242,9 @@ pub(super) async fn submit(
 /// Without a spec, the service returns to its own rollback target.
 async fn roll_back(client: &Client, name: &str, spec: Option<&Value>) -> Written {
     write_in_sequence(async || {
-        let current = client.get(&format!("/services/{name}")).await?;
-        let path = update_path(&current, if spec.is_some() { "spec" } else { "previous" });
-        client.post(&path, spec.unwrap_or(&current["Spec"])).await
+        let current = client.service(name).await?;
+        let rollback = if spec.is_some() { Rollback::ToSpec } else { Rollback::ToPrevious };
+        client.submit(&current.update_path(Some(rollback)), spec.unwrap_or(&current.spec)).await
     })
     .await
 }
@@ -266,23 +260,24 @@ async fn remove_old_versions(
     }
     // An id is random, so it occurs only where it is used. Running tasks may be older than the previous spec.
     let mut users = client.get("/services").await?.to_string();
-    let tasks = client.get(&format!("/tasks?{}", stack_filter(stack))).await?;
-    let is_live = |task: &&Value| {
-        let state = text(&task["Status"]["State"]);
+    let filters = Filters::by_stack(stack);
+    let tasks: Vec<Document<Task>> = client.read(&format!("/tasks?{filters}")).await?;
+    let is_live = |task: &&Document<Task>| {
+        let state = task.status.state.as_str();
         !matches!(state, "complete" | "failed" | "rejected" | "shutdown" | "remove" | "orphaned")
     };
-    users.extend(items(&tasks).filter(is_live).map(Value::to_string));
+    users.extend(tasks.iter().filter(is_live).map(|task| task.json().to_string()));
     let releases = history::read(client, stack).await?.releases.into_iter();
     let good = releases.filter(|release| release.state == "succeeded");
     users.extend(good.flat_map(|release| release.assets));
-    for kind in ["secrets", "configs"] {
-        for asset in items(&client.get(&format!("/{kind}?{}", stack_filter(stack))).await?) {
-            let (id, fields) = (text(&asset["ID"]), AssetSpec::from(&asset["Spec"]));
+    for kind in [AssetKind::Secret, AssetKind::Config] {
+        for asset in client.assets(kind, Some(&filters)).await? {
+            let (id, fields) = (&asset.id, asset.fields());
             let original = fields.labels.get(VERSION_OF_LABEL);
             if users.contains(id) || !assets.iter().any(|asset| Some(&asset.name) == original) {
                 continue;
             }
-            note(match client.delete(&format!("/{kind}/{id}")).await {
+            note(match client.delete(&format!("/{}s/{id}", kind.name())).await {
                 Ok(_) => format!("removed the old version {}", fields.name),
                 Err(error) => format!("warning: the old version {} was kept: {error}", fields.name),
             });

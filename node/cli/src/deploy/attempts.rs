@@ -3,14 +3,13 @@
 //!
 //! The value is a label of a config. It cannot be in the service's spec, which a rollback replaces.
 
-use serde_json::{Value, json};
-use shoal_model::spec::json::name_of;
-use shoal_model::spec::objects::AssetSpec;
+use serde_json::json;
+use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::STACK_LABEL;
 
-use crate::client::{Client, filters};
+use crate::client::docker::Asset;
+use crate::client::{Client, Filters};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, text};
 
 /// Secret and config label: Set by `shoal deploy --if-new` and `shoal service pull`: the commit or image of their last
 /// rollout.
@@ -19,7 +18,7 @@ pub(super) const LABEL: &str = "shoal.last-attempt";
 pub(super) struct LastAttempt {
     name: String,
     stack: Option<String>,
-    config: Option<Value>,
+    config: Option<Asset>,
 }
 
 impl LastAttempt {
@@ -32,9 +31,8 @@ impl LastAttempt {
     ) -> Result<Self, Failure> {
         let name = format!("{owner:.50}_{suffix}");
         let configs =
-            client.get(&format!("/configs?{}", filters(&json!({"names": [name]})))).await?;
-        let config =
-            items(&configs).find(|config| name_of(&config["Spec"]) == Some(name.as_str())).cloned();
+            client.assets(AssetKind::Config, Some(&Filters::by("names", [&name]))).await?;
+        let config = configs.into_iter().find(|config| config.name() == name);
         Ok(Self { name, stack: stack.map(str::to_owned), config })
     }
 
@@ -43,12 +41,12 @@ impl LastAttempt {
     }
 
     pub(super) fn value(&self) -> Option<String> {
-        AssetSpec::from(&self.config.as_ref()?["Spec"]).labels.remove(LABEL)
+        self.config.as_ref()?.fields().labels.remove(LABEL)
     }
 
     pub(super) async fn remove(self, client: &Client) -> Outcome {
         if let Some(config) = &self.config {
-            client.delete(&format!("/configs/{}", text(&config["ID"]))).await?;
+            client.delete(&format!("/configs/{}", config.id)).await?;
         }
         Ok(())
     }
@@ -59,11 +57,9 @@ impl LastAttempt {
             labels[STACK_LABEL] = json!(stack);
         }
         let path = match &self.config {
-            Some(config) => format!(
-                "/configs/{}/update?version={}",
-                text(&config["ID"]),
-                config["Version"]["Index"]
-            ),
+            Some(config) => {
+                format!("/configs/{}/update?version={}", config.id, config.version.index)
+            }
             None => "/configs/create".to_owned(),
         };
         // A config cannot be empty, so it has a line break.

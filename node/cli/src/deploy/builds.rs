@@ -8,14 +8,14 @@ use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
-use hyper::StatusCode;
 use serde_json::{Value, json};
 use shoal_core::images::ImageDigest;
 use shoal_core::images::tags::{BUILD_REPOSITORY, local_tag};
 
 use super::Project;
-use super::images::{encode, familiar_image};
-use crate::client::{Client, ClientError, url_encode};
+use super::images::{encode, familiar_image, inspect};
+use crate::client::docker::Image;
+use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::json::{items, text};
 use crate::output::note;
@@ -149,7 +149,7 @@ impl Builds {
             let tag = &build.temporary_tag;
             match replace_temporary_tag(client, name, tag).await {
                 // A user who may not inspect images has built none.
-                Err(ClientError::Refused { status: StatusCode::FORBIDDEN, .. }) => {}
+                Err(ClientError::Refused { reason: Refusal::Forbidden { .. }, .. }) => {}
                 Err(error) if !error.is_not_found() => note(format!(
                     "warning: cannot remove the tag {tag}, which expires in a day: {error}"
                 )),
@@ -161,7 +161,7 @@ impl Builds {
 
 /// Removing an image's last tag would delete it, although an identical build may be running.
 async fn replace_temporary_tag(client: &Client, name: &str, tag: &str) -> Result<(), ClientError> {
-    let found = client.get(&format!("/images/{}/json", encode(tag))).await?;
+    let found = inspect(client, tag).await?;
     let id =
         id_of(&found).ok_or_else(|| ClientError::Malformed("the image has no id".to_owned()))?;
     add_tag(client, id, &local_tag(name, id)).await?;
@@ -169,8 +169,8 @@ async fn replace_temporary_tag(client: &Client, name: &str, tag: &str) -> Result
 }
 
 /// Returns the id of an inspected image.
-pub(super) fn id_of(image: &Value) -> Option<ImageDigest> {
-    text(&image["Id"]).parse().ok()
+pub(super) fn id_of(image: &Image) -> Option<ImageDigest> {
+    image.id.parse().ok()
 }
 
 async fn add_tag(client: &Client, id: ImageDigest, name: &str) -> Result<(), ClientError> {

@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
-use shoal_model::spec::json::name_of;
-use shoal_model::spec::objects::AssetSpec;
+use serde_json::json;
+use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::spec::volumes::VolumeReplication;
 use shoal_secrets::credentials;
@@ -19,12 +18,11 @@ use shoal_wire::v1::NewRelease;
 
 use super::attempts::{self, LastAttempt};
 use super::compose::{self, Compose};
-use super::plan::stack_filter;
 use super::release::{self, Release};
-use super::{ProjectFlags, StackFlag, Target, apply, history, origin};
-use crate::client::Client;
+use super::{ProjectFlags, StackFlag, Target, history, origin};
+use crate::client::docker::{Asset, Document, Network, Service};
+use crate::client::{Client, Filters};
 use crate::exit::{Code, Failure, Outcome};
-use crate::json::{items, service_name, service_spec, text};
 use crate::output::{note, print_line};
 use crate::volumes::removal::{self, FoundVolumes};
 use crate::{prompt, stacks};
@@ -66,12 +64,12 @@ struct Ownership {
 }
 
 impl Ownership {
-    fn add(&mut self, stack: &str, services: &[Value]) {
+    fn add(&mut self, stack: &str, services: &[Service]) {
         let (mut own, mut external) = (BTreeSet::new(), BTreeSet::new());
         for service in services {
-            let spec = service_spec(service);
+            let spec = service.fields();
             let names = VolumeReplication::new(&spec, Vec::new(), 0);
-            let replicas = service["ServiceStatus"]["DesiredTasks"].as_u64().unwrap_or(0);
+            let replicas = service.counts.desired_tasks;
             for mount in spec
                 .container()
                 .mounts
@@ -95,10 +93,10 @@ impl Ownership {
 /// The existing objects of a stack.
 struct Inventory {
     /// Includes the one-off containers.
-    services: Vec<Value>,
-    networks: Vec<Value>,
-    /// The secrets and configs, each with the path of its collection.
-    assets: Vec<(&'static str, Value)>,
+    services: Vec<Service>,
+    networks: Vec<Document<Network>>,
+    /// The secrets and configs.
+    assets: Vec<(AssetKind, Asset)>,
     volumes: FoundVolumes,
     ownership: Ownership,
 }
@@ -117,22 +115,21 @@ async fn read_other_records(
     client: &Client,
     stack: &str,
 ) -> Result<Vec<(String, Ownership)>, Failure> {
-    let read = |config: &Value| {
-        let labels = AssetSpec::from(&config["Spec"]).labels;
+    let read = |config: &Asset| {
+        let labels = config.fields().labels;
         let other = labels.get(STACK_LABEL).filter(|other| *other != stack)?;
         Some((other.clone(), serde_json::from_str(labels.get(attempts::LABEL)?).ok()?))
     };
-    let configs = client.get("/configs").await?;
-    let is_record =
-        |config: &&Value| name_of(&config["Spec"]).is_some_and(|name| name.ends_with(RECORD));
-    Ok(items(&configs).filter(is_record).filter_map(read).collect())
+    let configs = client.assets(AssetKind::Config, None).await?;
+    let is_record = |config: &&Asset| config.name().ends_with(RECORD);
+    Ok(configs.iter().filter(is_record).filter_map(read).collect())
 }
 
-async fn list_assets(client: &Client, stack: &str) -> Result<Vec<(&'static str, Value)>, Failure> {
+async fn list_assets(client: &Client, stack: &str) -> Result<Vec<(AssetKind, Asset)>, Failure> {
     let mut assets = Vec::new();
-    for kind in ["secrets", "configs"] {
-        let listed = client.get(&format!("/{kind}?{}", stack_filter(stack))).await?;
-        assets.extend(items(&listed).map(|asset| (kind, asset.clone())));
+    for kind in [AssetKind::Secret, AssetKind::Config] {
+        let listed = client.assets(kind, Some(&Filters::by_stack(stack))).await?;
+        assets.extend(listed.into_iter().map(|asset| (kind, asset)));
     }
     Ok(assets)
 }
@@ -143,7 +140,7 @@ impl Inventory {
         stack: &str,
         external: BTreeSet<String>,
     ) -> Result<Self, Failure> {
-        let all = client.get("/services?status=true").await?;
+        let all = client.services_with_counts().await?;
         let (services, others) = stacks::split_off(&all, stack);
         let stored = read_record(client, stack).await?.value();
         let mut ownership: Ownership =
@@ -157,9 +154,8 @@ impl Inventory {
             volumes.protect(&(&kept.own | &kept.external), &format!("stack {other} keeps it"));
         }
         ownership.own.extend(volumes.list.iter().map(|volume| volume.name.clone()));
-        let networks = client.get(&format!("/networks?{}", stack_filter(stack))).await?;
-        let networks =
-            items(&networks).filter(|network| network["Scope"] == "swarm").cloned().collect();
+        let mut networks = client.networks(Some(&Filters::by_stack(stack))).await?;
+        networks.retain(|network| network.scope == "swarm");
         Ok(Self {
             services,
             networks,
@@ -179,14 +175,14 @@ impl Inventory {
 
     fn print(&self, with_volumes: bool) -> Outcome {
         for service in &self.services {
-            print_line(format!("remove service {}", service_name(service)))?;
+            print_line(format!("remove service {}", service.name()))?;
         }
         for network in &self.networks {
-            print_line(format!("remove network {}", text(&network["Name"])))?;
+            print_line(format!("remove network {}", network.name))?;
         }
         let verb = if with_volumes || self.volumes.is_empty() { "remove" } else { "keep" };
-        for (_, secret) in self.assets.iter().filter(|(kind, _)| *kind == "secrets") {
-            print_line(format!("{verb} secret {}", name_of(&secret["Spec"]).unwrap_or_default()))?;
+        for (_, secret) in self.assets.iter().filter(|(kind, _)| *kind == AssetKind::Secret) {
+            print_line(format!("{verb} secret {}", secret.name()))?;
         }
         self.volumes.print(with_volumes)
     }
@@ -259,10 +255,10 @@ async fn remove_services(client: &Client, stack: &str, found: &Inventory, after:
             record.replace(client, &json!(found.ownership).to_string()).await?;
         }
         for (index, service) in found.services.iter().enumerate() {
-            match apply::remove(client, service).await {
+            match client.remove_service(&service.id).await {
                 Err(error) if !error.is_not_found() => {
-                    let left =
-                        Vec::from_iter(found.services[index..].iter().map(service_name)).join(", ");
+                    let left = Vec::from_iter(found.services[index..].iter().map(Service::name))
+                        .join(", ");
                     return Err(Failure::from(error).after_change(format!("Services that are left: {left}. Run the command again to remove them, or `shoal deploy` to restore any others")));
                 }
                 _ => {}
@@ -283,8 +279,7 @@ async fn remove_rest(
     let stopped = async {
         wait_until_stopped(client, stack, deadline).await?;
         for network in &found.networks {
-            remove_unless_used(client, "networks", text(&network["Id"]), text(&network["Name"]))
-                .await?;
+            remove_unless_used(client, "network", &network.id, &network.name).await?;
         }
         Ok(())
     };
@@ -299,9 +294,9 @@ async fn remove_rest(
         let mut volumes = found.volumes.list.iter();
         let needs_record = volumes.any(|volume| found.ownership.external.contains(&volume.name));
         for (kind, asset) in list_assets(client, stack).await? {
-            let name = name_of(&asset["Spec"]).unwrap_or_default();
+            let name = asset.name();
             if !(needs_record && name.ends_with(RECORD)) {
-                remove_unless_used(client, kind, text(&asset["ID"]), name).await?;
+                remove_unless_used(client, kind.name(), &asset.id, name).await?;
             }
         }
     }
@@ -345,7 +340,7 @@ async fn wait_until_stopped(client: &Client, stack: &str, deadline: Instant) -> 
 
 /// Another stack may use the object as an external one.
 async fn remove_unless_used(client: &Client, kind: &str, id: &str, name: &str) -> Outcome {
-    match client.delete(&format!("/{kind}/{id}")).await {
+    match client.delete(&format!("/{kind}s/{id}")).await {
         Err(error) if error.is_not_found() => {}
         Err(error) if error.is_client_error() => note(format!("warning: {name} was kept: {error}")),
         response => drop(response?),
@@ -355,6 +350,8 @@ async fn remove_unless_used(client: &Client, kind: &str, id: &str, name: &str) -
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     #[test]
@@ -365,7 +362,9 @@ mod tests {
                 json!({"Type": "volume", "Source": source, "VolumeOptions": {"Labels": labels}})
             };
             let mounts = Value::from_iter(mounts.iter().map(mount));
-            json!({"Spec": {"TaskTemplate": {"ContainerSpec": {"Mounts": mounts}}}, "ServiceStatus": {"DesiredTasks": 2}})
+            shoal_client::docker::parse(
+                &json!({"Spec": {"TaskTemplate": {"ContainerSpec": {"Mounts": mounts}}}, "ServiceStatus": {"DesiredTasks": 2}}),
+            )
         };
         let mut ownership = Ownership::default();
         ownership.add(

@@ -4,17 +4,15 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
 use membership::time::{self, Millis};
-use serde_json::json;
 use shoal_model::io::progress::{ServiceProgress, TaskFailure};
 use shoal_release::{Action, Options, Rollout, Step, Timeout, Verdict, WriteError};
 use tokio::time::sleep;
 
 use super::progress::Display;
-use crate::client::{Client, ClientError, decode, filters};
+use crate::client::{Client, ClientError, Filters, decode};
 use crate::escape;
 use crate::exit::{Code, Failure};
 use crate::interrupt;
-use crate::json::{items, text};
 use crate::lease;
 use crate::output::note;
 use crate::service::flags::WaitFlags;
@@ -144,17 +142,16 @@ impl Driver<'_> {
     }
 
     async fn read_progress(&self) -> Result<Vec<ServiceProgress>, ClientError> {
-        decode(lease::read_patiently(self.client, &self.path).await?)
+        decode(lease::read_patiently(self.client, || self.client.get(&self.path)).await?)
     }
 
     /// The latest task of a service, if it has started without becoming ready. It is only advice, so an error is ignored.
     async fn find_unready_task(&self, service: &str) -> Option<TaskFailure> {
-        let path = format!("/tasks?{}", filters(&json!({"service": [service]})));
-        let tasks = self.client.get(&path).await.ok()?;
-        let latest = items(&tasks).max_by_key(|task| text(&task["CreatedAt"]))?;
-        let (task, status) = (text(&latest["ID"]).to_owned(), &latest["Status"]);
-        let reason = status["Err"].as_str().unwrap_or("it has not become ready").to_owned();
-        matches!(text(&status["State"]), "starting" | "shutdown").then_some(TaskFailure {
+        let tasks = self.client.tasks(&Filters::by("service", [service])).await.ok()?;
+        let latest = tasks.iter().max_by_key(|task| &task.created_at)?;
+        let (task, status) = (latest.id.clone(), &latest.status);
+        let reason = status.error.as_deref().unwrap_or("it has not become ready").to_owned();
+        matches!(status.state.as_str(), "starting" | "shutdown").then_some(TaskFailure {
             task,
             reason,
             has_started: true,

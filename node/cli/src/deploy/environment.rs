@@ -5,8 +5,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::{fs, io};
 
-use hyper::StatusCode;
-use serde_json::Value;
 use shoal_compose::{Environment, ProjectFile, VolumeScope, data};
 use shoal_engine::containers::ListedContainer;
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
@@ -14,9 +12,9 @@ use shoal_model::units::format_size;
 use shoal_wire::v1;
 
 use super::compose::Compose;
-use crate::client::{Client, ClientError};
+use crate::client::docker::VolumeList;
+use crate::client::{Client, ClientError, Refusal};
 use crate::exit::Failure;
-use crate::json::{items, text};
 
 /// Each file becomes a record on every host, and a mount in the container.
 const MAX_FILES: usize = 64;
@@ -27,10 +25,10 @@ pub(super) struct LocalEnvironment<'a> {
     volumes: BTreeMap<String, VolumeScope>,
 }
 
-/// Sends a request to the node's engine. The response is null if the node runs plain processes.
-pub(super) async fn ask_engine(client: &Client, path: &str) -> Result<Value, ClientError> {
-    match client.get(path).await {
-        Err(ClientError::Refused { status: StatusCode::NOT_IMPLEMENTED, .. }) => Ok(Value::Null),
+/// Lists the volumes of the node's engine. It has no engine if it runs plain processes.
+pub(super) async fn list_volumes(client: &Client) -> Result<Option<VolumeList>, ClientError> {
+    match client.read("/volumes").await {
+        Err(ClientError::Refused { reason: Refusal::NotImplemented, .. }) => Ok(None),
         response => response,
     }
 }
@@ -41,7 +39,7 @@ pub(super) async fn list_containers(
     query: &str,
 ) -> Result<Vec<ListedContainer>, ClientError> {
     match client.get_as(&format!("/containers/json?{query}")).await {
-        Err(ClientError::Refused { status: StatusCode::NOT_IMPLEMENTED, .. }) => Ok(Vec::new()),
+        Err(ClientError::Refused { reason: Refusal::NotImplemented, .. }) => Ok(Vec::new()),
         response => response,
     }
 }
@@ -63,13 +61,14 @@ impl<'a> LocalEnvironment<'a> {
     ) -> Result<Self, Failure> {
         let node = find_node(client).await?.name;
         let mut volumes = BTreeMap::new();
-        for volume in items(&ask_engine(client, "/volumes").await?["Volumes"]) {
-            let is_remote = data::is_remote_device(text(&volume["Options"]["device"]));
-            let is_shared = volume["Driver"] != "local"
+        for volume in list_volumes(client).await?.unwrap_or_default().volumes {
+            let is_remote =
+                data::is_remote_device(volume.options.get("device").map_or("", String::as_str));
+            let is_shared = volume.driver != "local"
                 || is_remote
-                || volume["Labels"]["shoal.shared"] == "true";
+                || volume.labels.get("shoal.shared").is_some_and(|value| value == "true");
             volumes.insert(
-                text(&volume["Name"]).to_owned(),
+                volume.name,
                 if is_shared { VolumeScope::Shared } else { VolumeScope::Local(node.clone()) },
             );
         }

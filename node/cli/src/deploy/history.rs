@@ -3,14 +3,13 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use hyper::StatusCode;
 use shoal_wire::v1::{Release, ReleaseHistory, ServingService};
 
 use super::release::stack_path;
 use super::report::shorten_digest;
 use super::{StackFlag, Target};
 use crate::age;
-use crate::client::{Client, ClientError};
+use crate::client::{Client, ClientError, Refusal};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, print_line};
 
@@ -31,10 +30,7 @@ pub(super) async fn get<T: serde::de::DeserializeOwned>(
 ) -> Result<T, Failure> {
     client.get_as(path).await.map_err(|error| match &error {
         // A node takes an unknown path for one of its engine, which only an admin may use.
-        ClientError::Refused { status, message }
-            if matches!(*status, StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED)
-                || message.contains("needs the role admin") =>
-        {
+        ClientError::Refused { reason: Refusal::NotFound | Refusal::NotImplemented | Refusal::Forbidden { needs_admin: true }, .. } => {
             Failure::failed(
                 "this is an older shoal or a plain Docker engine, which has no releases: use an upgraded member, or `docker stack deploy`. Nothing was changed",
             )

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hyper::StatusCode;
 use serde_json::{Value, json};
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_release::Timeout;
@@ -12,7 +11,7 @@ use tokio::time::timeout;
 
 use super::plan::Plan;
 use super::release::stack_path;
-use crate::client::{Client, ClientError};
+use crate::client::{Client, ClientError, Refusal};
 use crate::output::note;
 use crate::{escape, interrupt};
 
@@ -71,7 +70,7 @@ async fn request_copy(
         Ok(_) | Err(ClientError::Cancelled) => Ok(()),
         // An older node takes the path for one of its engine, which only an admin may use.
         Err(ClientError::Refused {
-            status: StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED | StatusCode::FORBIDDEN,
+            reason: Refusal::NotFound | Refusal::NotImplemented | Refusal::Forbidden { .. },
             ..
         }) => Ok(()),
         Err(error) => Err(error.to_string()),

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
-use hyper::{Method, StatusCode};
+use hyper::Method;
 use serde_json::{Value, json};
 use shoal_compose::{Service, set_image};
 use shoal_core::images::tags::local_tag;
@@ -16,9 +16,9 @@ use tokio::sync::Semaphore;
 
 use super::builds::{Build, Builds, id_of};
 use super::{Project, ProjectFlags, refuse, registry};
-use crate::client::{Client, ClientError, url_encode};
+use crate::client::docker::{Distribution, Image, parse};
+use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, text};
 use crate::output::note;
 
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
@@ -44,12 +44,14 @@ impl PinnedImage {
         Ok(Self::from_inspected(tag, &inspect(client, image).await?))
     }
 
-    fn from_inspected(tag: &str, found: &Value) -> Self {
+    fn from_inspected(tag: &str, found: &Image) -> Self {
         let repository = tag.rsplit_once(':').map_or(tag, |(repository, _)| repository);
-        let pulled = items(&found["RepoDigests"])
-            .find_map(|name| text(name).strip_prefix(repository)?.strip_prefix('@'));
-        let reference = format!("{tag}@{}", pulled.unwrap_or(text(&found["Id"])));
-        Self { reference, platforms: json!([platform(&found["Os"], &found["Architecture"])]) }
+        let pulled = found
+            .repo_digests
+            .iter()
+            .find_map(|name| name.strip_prefix(repository)?.strip_prefix('@'));
+        let reference = format!("{tag}@{}", pulled.unwrap_or(&found.id));
+        Self { reference, platforms: json!([platform(found.os.as_deref(), &found.architecture)]) }
     }
 
     /// Asks the registry, and then the hosts.
@@ -72,16 +74,18 @@ impl PinnedImage {
         let path = format!("/distribution/{}/json", encode(tag));
         match client.send_with_registry_auth(Method::GET, &path, None, auth.as_deref()).await {
             Ok(found) => {
-                let known = items(&found["Platforms"]).filter(|listed| listed["os"] != "unknown");
+                let Distribution { descriptor, platforms } = parse(&found);
+                let known =
+                    platforms.iter().filter(|listed| listed.os.as_deref() != Some("unknown"));
                 Ok(Self {
-                    reference: format!("{tag}@{}", text(&found["Descriptor"]["digest"])),
+                    reference: format!("{tag}@{}", descriptor.digest),
                     platforms: known
-                        .map(|listed| platform(&listed["os"], &listed["architecture"]))
+                        .map(|listed| platform(listed.os.as_deref(), &listed.architecture))
                         .collect(),
                 })
             }
             // The node runs plain processes.
-            Err(ClientError::Refused { status: StatusCode::NOT_IMPLEMENTED, .. }) => {
+            Err(ClientError::Refused { reason: Refusal::NotImplemented, .. }) => {
                 Ok(Self { reference: tag.to_owned(), platforms: Value::Null })
             }
             Err(error) => Err(error.to_string()),
@@ -102,9 +106,9 @@ pub(super) fn encode(image: &str) -> String {
     url_encode(image).replace("%2F", "/").replace("%3A", ":")
 }
 
-fn platform(os: &Value, architecture: &Value) -> Value {
+fn platform(os: Option<&str>, architecture: &str) -> Value {
     // Hosts report variants such as armv7l, which would not match.
-    json!({"Architecture": if architecture == "arm" { "" } else { text(architecture) }, "OS": os})
+    json!({"Architecture": if architecture == "arm" { "" } else { architecture }, "OS": os})
 }
 
 /// Runs a lookup once for each distinct image, several at a time.
@@ -126,8 +130,8 @@ fn image_of(service: &Service) -> String {
     service.fields().container().image.clone()
 }
 
-async fn inspect(client: &Client, image: &str) -> Result<Value, ClientError> {
-    client.get(&format!("/images/{}/json", encode(image))).await
+pub(super) async fn inspect(client: &Client, image: &str) -> Result<Image, ClientError> {
+    client.read(&format!("/images/{}/json", encode(image))).await
 }
 
 /// Builds the project's images, and pins the image of every service. The file's tags do not move.
@@ -245,7 +249,7 @@ async fn pin_build(
 }
 
 /// Inspects a pinned image, which has another id if it came from a host with another image store.
-async fn inspect_pinned(client: &Client, reference: &str) -> Option<Value> {
+async fn inspect_pinned(client: &Client, reference: &str) -> Option<Image> {
     let digest = ImageDigest::pinned(reference)?;
     match inspect(client, &digest.to_string()).await {
         Ok(found) => Some(found),
@@ -254,23 +258,21 @@ async fn inspect_pinned(client: &Client, reference: &str) -> Option<Value> {
 }
 
 /// An inspected image without its date and without Compose's labels, which include its version.
-fn content_of(image: &Value) -> (&Value, Value) {
-    let mut config = image["Config"].clone();
+fn content_of(image: &Image) -> (&Value, Value) {
+    let mut config = image.config.clone();
     // The classic builder records the parent image.
     config["Image"] = Value::Null;
     if let Value::Object(labels) = &mut config["Labels"] {
         labels.retain(|name, _| !name.starts_with("com.docker.compose."));
     }
-    (&image["RootFS"], config)
+    (&image.root_fs, config)
 }
 
-fn compare_with_local_image(service: &Service, tag: &str, local: &Value) {
+fn compare_with_local_image(service: &Service, tag: &str, local: &Image) {
     let fields = service.fields();
     let (name, container) = (&fields.name, fields.container());
     if let Some((_, digest)) = container.image.split_once('@')
-        && !items(&local["RepoDigests"])
-            .chain([&local["Id"]])
-            .any(|known| text(known).ends_with(digest))
+        && !local.repo_digests.iter().chain([&local.id]).any(|known| known.ends_with(digest))
     {
         note(format!(
             "{name} uses another version of {tag} than the node's host has; `shoal service pull {name}` looks for the latest"

@@ -7,28 +7,24 @@ use shoal_compose::{Network, REPLICATION_NOTE, Service, Stack, data};
 use shoal_model::io::progress::{ProgressState, ServiceProgress};
 use shoal_model::spec::PARTITION_LABEL;
 use shoal_model::spec::objects::NetworkSpec;
-use shoal_model::spec::schema::{STACK_LABEL, SubmittedSpec};
+use shoal_model::spec::schema::SubmittedSpec;
 use shoal_secrets::credentials;
 use shoal_wire::v1::{AssetRequest, ServiceChange, StackPlan, StackPlanRequest};
 
 use super::compose::Compose;
 use super::release::stack_path;
 use super::{anonymous, refuse_all};
-use crate::client::{Client, decode, filters};
+use crate::client::docker::{self, Document};
+use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_name, service_spec, text};
 
 /// The stored services of a stack.
 #[derive(Clone)]
 pub(super) struct Cluster {
-    pub(super) services: BTreeMap<String, Value>,
+    pub(super) services: BTreeMap<String, docker::Service>,
     /// The services that no profile of the project has.
     pub(super) orphans: Vec<String>,
     progress: Vec<ServiceProgress>,
-}
-
-pub(super) fn stack_filter(stack: &str) -> String {
-    filters(&json!({"label": [format!("{STACK_LABEL}={stack}")]}))
 }
 
 impl Cluster {
@@ -52,11 +48,9 @@ impl Cluster {
 
     /// Like [`Self::read`], without orphans.
     pub(super) async fn read_stored(client: &Client, stack: &str) -> Result<Self, Failure> {
-        let listed = client.get(&format!("/services?{}", stack_filter(stack))).await?;
+        let listed = client.services_of(stack).await?;
         let mut services = BTreeMap::new();
-        services.extend(
-            items(&listed).map(|service| (service_name(service).to_owned(), service.clone())),
-        );
+        services.extend(listed.into_iter().map(|service| (service.name().to_owned(), service)));
         let progress = client.get_as(&format!("{}/progress", stack_path(stack))).await?;
         Ok(Self { services, orphans: Vec::new(), progress })
     }
@@ -74,21 +68,20 @@ impl Cluster {
 
     /// Whether it is a job or a one-shot service that has failed, which a deploy runs again.
     fn has_given_up(&self, name: &str) -> bool {
-        let (service, mut progress) = (self.service(name), self.progress.iter());
-        let spec = service_spec(service);
+        let Some(service) = self.services.get(name) else { return false };
+        let spec = service.fields();
         let condition = spec.task_template.restart_policy.condition.as_str();
         (spec.mode.kind().is_job() || matches!(condition, "none" | "on-failure"))
-            && service["UpdateStatus"]["State"] != "paused"
-            && progress.any(|one| one.name == name && one.state == ProgressState::Failed)
+            && service.update_state() != "paused"
+            && self
+                .progress
+                .iter()
+                .any(|one| one.name == name && one.state == ProgressState::Failed)
     }
 
     /// Null if the service does not exist.
-    pub(super) fn service(&self, name: &str) -> &Value {
-        self.services.get(name).unwrap_or(&Value::Null)
-    }
-
     pub(super) fn spec_of(&self, name: &str) -> &Value {
-        &self.service(name)["Spec"]
+        self.services.get(name).map_or(&Value::Null, |service| &service.spec)
     }
 }
 
@@ -126,9 +119,8 @@ async fn request(
     client: &Client,
     stack: &str,
     request: &StackPlanRequest,
-) -> Result<StackPlan, Failure> {
-    let path = format!("{}/plan", stack_path(stack));
-    Ok(decode(client.post(&path, &json!(request)).await?)?)
+) -> Result<StackPlan, ClientError> {
+    client.post_as(&format!("{}/plan", stack_path(stack)), request).await
 }
 
 impl Plan {
@@ -150,7 +142,7 @@ impl Plan {
             anonymous: BTreeMap::new(),
         };
         let mut checks = vec![plan.check_orphans()];
-        let networks = client.get("/networks").await?;
+        let networks = client.networks(None).await?;
         for network in plan.stack.networks.clone() {
             checks.push(plan.bind_network(network, &networks));
         }
@@ -175,9 +167,10 @@ impl Plan {
         refuse_all(checks)?;
         plan.check_services(client).await?;
         for change in &plan.changes.services {
-            if !change.restarts.is_empty() || !change.stops.is_empty() {
-                let paths =
-                    anonymous::find_paths(client, plan.cluster.service(&change.name)).await?;
+            if (!change.restarts.is_empty() || !change.stops.is_empty())
+                && let Some(stored) = plan.cluster.services.get(&change.name)
+            {
+                let paths = anonymous::find_paths(client, stored).await?;
                 plan.anonymous.insert(change.name.clone(), paths);
             }
         }
@@ -193,14 +186,10 @@ impl Plan {
             remove: self.removals.clone(),
             is_rollback: self.purpose == Purpose::Rollback,
         };
-        let planned = request(client, &self.stack.name, &body).await.map_err(|mut failure| {
-            if self.removals.is_empty()
-                && self
-                    .cluster
-                    .orphans
-                    .iter()
-                    .any(|orphan| failure.message.contains(&format!("'{orphan}'")))
-            {
+        let planned = request(client, &self.stack.name, &body).await.map_err(|error| {
+            let is_about_orphan = self.cluster.orphans.iter().any(|orphan| error.is_about(orphan));
+            let mut failure = Failure::from(error);
+            if self.removals.is_empty() && is_about_orphan {
                 failure.message +=
                     ". That service is no longer in the file: --prune removes it first";
             }
@@ -284,19 +273,23 @@ impl Plan {
         Ok(())
     }
 
-    fn bind_network(&mut self, Network { name, spec }: Network, existing: &Value) -> Outcome {
+    fn bind_network(
+        &mut self,
+        Network { name, spec }: Network,
+        existing: &[Document<docker::Network>],
+    ) -> Outcome {
         let find = |name: &str, scope: &str| {
-            items(existing).find(|network| network["Name"] == name && network["Scope"] == scope)
+            existing.iter().find(|network| network.name == name && network.scope == scope)
         };
         // Compose's own network has the name on its host, and must stay for as long as its containers may be needed.
         let substitute = format!("{name}-overlay");
         let target = match (find(&name, "swarm").or(find(&substitute, "swarm")), spec) {
-            (Some(found), Some(wanted)) if !satisfies(&found.into(), &(&wanted).into()) => {
+            (Some(found), Some(wanted)) if !satisfies(&found.settings(), &(&wanted).into()) => {
                 return Err(Failure::failed(format!(
                     "network {name} exists with other settings, which cannot be changed: give the network another `name`. Nothing was changed"
                 )));
             }
-            (Some(found), _) => text(&found["Id"]).to_owned(),
+            (Some(found), _) => found.id.clone(),
             (None, wanted) => {
                 let free = if find(&name, "local").is_some() { substitute } else { name.clone() };
                 let Some(mut wanted) = wanted else {

@@ -9,9 +9,8 @@ use super::attempts::LastAttempt;
 use super::driver::{self, Driver, Finished};
 use super::images::PinnedImage;
 use super::{apply, release};
-use crate::client::{Client, url_encode};
+use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::json::{service_spec, text};
 use crate::output::print_line;
 use crate::service::flags::WaitFlags;
 use crate::service::try_each;
@@ -33,8 +32,8 @@ pub(crate) async fn run(client: &Client, flags: &PullFlags) -> Outcome {
 }
 
 async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
-    let service = client.get(&format!("/services/{}", url_encode(reference))).await?;
-    let fields = service_spec(&service);
+    let service = client.service(reference).await?;
+    let fields = service.fields();
     let (name, running) = (&fields.name, &fields.container().image);
     let tag = running.split('@').next().unwrap_or_default();
     if !tag.rsplit('/').next().is_some_and(|last| last.contains(':')) {
@@ -53,7 +52,7 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
             "{name} was not changed, because it has been rolled back from this image. To try it again, run\n  shoal service update --image {image} {name}"
         )));
     }
-    let mut spec = service["Spec"].clone();
+    let mut spec = service.spec.clone();
     latest.write_to(&mut spec);
     print_line(format!("updating {name} to {image}"))?;
     let (spec, service, last) = (&spec, &service, &last);
@@ -61,7 +60,7 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
         let written = async move {
             let Action::Submit(_) = action else { return Ok(Vec::new()) };
             let mut warnings =
-                apply::submit(client, spec, service, flags.with_registry_auth, false).await?;
+                apply::submit(client, spec, Some(service), flags.with_registry_auth, false).await?;
             if let Err(error) = crate::interrupt::shield(last.replace(client, image)).await {
                 warnings.push(format!("this image may be tried again after a rollback: {error}"));
             }
@@ -69,7 +68,7 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
         };
         written.boxed_local()
     };
-    let path = format!("/shoal/v1/services/{}/progress", text(&service["ID"]));
+    let path = format!("/shoal/v1/services/{}/progress", service.id);
     let driver = Driver { client, path, is_quiet: flags.wait.quiet, write: &write };
     let step = Step::new(&SubmittedSpec::of(spec), Change::Update, true, false);
     let options = driver::options_of(&flags.wait);

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use hyper::StatusCode;
 use serde_json::json;
 use shoal_model::io::operations::LEASE;
 use shoal_model::io::releases::ReleaseOutcome;
@@ -14,7 +13,7 @@ use tokio::time::sleep;
 
 use super::driver::{Finished, Written};
 use super::history;
-use crate::client::{Client, ClientError, decode, url_encode};
+use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::interrupt;
@@ -76,11 +75,11 @@ impl Release {
     ) -> Result<Result<Self, String>, Failure> {
         let path = format!("{}/releases", stack_path(stack));
         let StartedRelease { release: record, warnings } =
-            match client.post(&path, &json!(request)).await {
-                Err(ClientError::Refused { status: StatusCode::CONFLICT, message }) => {
+            match client.post_as(&path, request).await {
+                Err(ClientError::Refused { reason: Refusal::Conflict, message }) => {
                     return Ok(Err(escape::line(&message)));
                 }
-                response => decode(response?)?,
+                response => response?,
             };
         warnings.iter().for_each(|text| note(format!("warning: {text}")));
         // The next query of the progress fails if the lease is lost.
@@ -99,7 +98,7 @@ impl Release {
     pub(super) async fn update(&self, update: &ReleaseUpdate) -> Written {
         let path = format!("{}/releases/{}", stack_path(&self.stack), self.record.id);
         let response: ReleaseWarnings =
-            decode(interrupt::shield(self.client.post(&path, &json!(update))).await?)?;
+            interrupt::shield(self.client.post_as(&path, update)).await?;
         Ok(response.warnings)
     }
 

@@ -2,11 +2,12 @@
 
 use clap::Args;
 use serde_json::Value;
+use shoal_wire::v1::Warnings;
 
 use super::{StackFlag, Target, anonymous};
 use crate::client::Client;
+use crate::client::docker::{Service, parse};
 use crate::exit::Outcome;
-use crate::json::{items, service_name, service_spec, text};
 use crate::output::{note, print_line};
 use crate::service::converge;
 use crate::service::flags::WaitFlags;
@@ -26,12 +27,11 @@ pub(crate) struct RestartFlags {
     services: Vec<String>,
 }
 
-fn keeps_running(service: &Value) -> bool {
-    let spec = service_spec(service);
-    let has_tasks = |count: &str| service["ServiceStatus"][count].as_u64().unwrap_or(0) > 0;
+fn keeps_running(service: &Service) -> bool {
+    let spec = service.fields();
     let restarts = matches!(spec.task_template.restart_policy.condition.as_str(), "" | "any");
     !spec.mode.kind().is_job()
-        && (has_tasks("RunningTasks") || restarts && has_tasks("DesiredTasks"))
+        && (service.counts.running_tasks > 0 || restarts && service.counts.desired_tasks > 0)
 }
 
 pub(crate) async fn run(target: &Target, flags: &RestartFlags) -> Outcome {
@@ -44,10 +44,7 @@ pub(crate) async fn run(target: &Target, flags: &RestartFlags) -> Outcome {
     for service in &services {
         let paths = anonymous::find_paths(client, service).await?.join(", ");
         if !paths.is_empty() {
-            note(format!(
-                "a restart of {} deletes its anonymous volumes: {paths}",
-                service_name(service)
-            ));
+            note(format!("a restart of {} deletes its anonymous volumes: {paths}", service.name()));
             loses_data = true;
         }
     }
@@ -55,7 +52,7 @@ pub(crate) async fn run(target: &Target, flags: &RestartFlags) -> Outcome {
         prompt::confirm("Restart?", "nothing was changed", "--yes")?;
     }
     for (index, service) in services.iter().enumerate() {
-        let rest = Vec::from_iter(services[index + 1..].iter().map(service_name)).join(", ");
+        let rest = Vec::from_iter(services[index + 1..].iter().map(Service::name)).join(", ");
         restart(client, service, &flags.wait).await.map_err(|failure| match rest.as_str() {
             "" => failure,
             rest => failure.with_state(format!("Not restarted: {rest}")),
@@ -64,12 +61,12 @@ pub(crate) async fn run(target: &Target, flags: &RestartFlags) -> Outcome {
     Ok(())
 }
 
-async fn restart(client: &Client, service: &Value, wait: &WaitFlags) -> Outcome {
-    let (id, name) = (text(&service["ID"]), service_name(service));
-    let before = client.get(&format!("/services/{id}")).await?;
-    let path = format!("/shoal/v1/services/{id}/restart?version={}", before["Version"]["Index"]);
-    let response = client.post(&path, &Value::Null).await?;
-    items(&response["warnings"]).for_each(|warning| note(format!("warning: {}", text(warning))));
+async fn restart(client: &Client, service: &Service, wait: &WaitFlags) -> Outcome {
+    let (id, name) = (&service.id, service.name());
+    let before = client.service(id).await?;
+    let path = format!("/shoal/v1/services/{id}/restart?version={}", before.version.index);
+    let Warnings { warnings } = parse(&client.post(&path, &Value::Null).await?);
+    warnings.iter().for_each(|warning| note(format!("warning: {warning}")));
     print_line(name)?;
-    converge::wait(client, id, name, &before, wait).await
+    converge::wait(client, id, name, Some(&before), wait).await
 }

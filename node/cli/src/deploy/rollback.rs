@@ -209,7 +209,7 @@ fn restore_service(
     let after = start_order::parse(&fields).unwrap_or_default();
     let is_gone = |key: &&String| {
         let name = shoal_compose::service_name(stack, key);
-        jobs.contains(&name) && cluster.service(&name).is_null()
+        jobs.contains(&name) && !cluster.services.contains_key(&name)
     };
     let (gone, kept): (Vec<&String>, Vec<&String>) = after.iter().partition(is_gone);
     service.dependencies = kept.into_iter().cloned().collect();

@@ -3,14 +3,13 @@
 //! Every command that takes its stack from the directory does so here, and so passes the guard against another project's stack.
 
 use clap::Args;
-use serde_json::Value;
 use shoal_compose::service_name;
 
 use super::compose::{self, Compose};
 use super::{ProjectFlags, Target, history, origin};
-use crate::client::{Client, url_encode};
+use crate::client::Client;
+use crate::client::docker::Service;
 use crate::exit::{Failure, Outcome};
-use crate::json::{self, items, text};
 use crate::output::note;
 
 #[derive(Args, Clone, Debug, Default)]
@@ -94,8 +93,8 @@ impl StackFlag {
         if self.project_name.is_none() && exists(client, key).await? {
             return Ok(name.to_owned());
         }
-        let services = client.get("/services").await?;
-        let names = Vec::from_iter(items(&services).map(json::service_name));
+        let services = client.services().await?;
+        let names = Vec::from_iter(services.iter().map(Service::name));
         // Compose is needed only if some stack has such a service.
         let similar = find_similar(name, &names);
         if similar.is_empty() && self.project_name.is_none() {
@@ -124,8 +123,8 @@ impl StackFlag {
         if arguments.is_empty() || !compose::is_in_project() {
             return Ok(());
         }
-        let services = target.client.get("/services").await?;
-        let names = Vec::from_iter(items(&services).map(json::service_name));
+        let services = target.client.services().await?;
+        let names = Vec::from_iter(services.iter().map(Service::name));
         let is_short = |name: &&mut String| {
             !names.contains(&split_suffix(name).0) && !find_similar(name, &names).is_empty()
         };
@@ -144,8 +143,8 @@ impl StackFlag {
         let mut expansions = Vec::new();
         for name in short {
             let Some(full) = expand(&stack, name, &names) else { continue };
-            let has_id = |service: &&Value| text(&service["ID"]).starts_with(split_suffix(name).0);
-            if let Some(other) = items(&services).find(has_id).map(json::service_name) {
+            let has_id = |service: &&Service| service.id.starts_with(split_suffix(name).0);
+            if let Some(other) = services.iter().find(has_id).map(Service::name) {
                 return Err(Failure::failed(format!(
                     "{name} is short for {full}, and also begins the id of {other}: use the full name. Nothing was changed"
                 )));
@@ -182,8 +181,8 @@ fn split_suffix(name: &str) -> (&str, &str) {
 }
 
 async fn exists(client: &Client, name: &str) -> Result<bool, Failure> {
-    match client.get(&format!("/services/{}", url_encode(name))).await {
-        Ok(service) => Ok(json::service_name(&service) == name),
+    match client.service(name).await {
+        Ok(service) => Ok(service.name() == name),
         // An ambiguous prefix of ids is refused too.
         Err(error) if error.is_client_error() => Ok(false),
         Err(error) => Err(error.into()),

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hyper::StatusCode;
 use serde::Serialize;
 use shoal_compose::data::{is_replicated, pinned_host, written_mounts};
 use shoal_compose::writers::{contested_volumes, describe_contested};
@@ -14,9 +13,9 @@ use shoal_wire::v1::{self, HostVolumeUsage, LocalVolume};
 use super::old_project::OldProject;
 use super::plan::Plan;
 use super::refuse;
-use crate::client::{Client, ClientError};
+use crate::client::docker;
+use crate::client::{Client, ClientError, Refusal};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_spec};
 
 pub(super) struct Survey {
     /// The current or last writer of each replicated volume.
@@ -60,7 +59,7 @@ impl Survey {
             hosts = match client.get_as(&format!("/shoal/v1/volume-usage?names={names}")).await {
                 // The node runs an older version, which takes the path for one of its engine.
                 Err(ClientError::Refused {
-                    status: StatusCode::NOT_FOUND | StatusCode::FORBIDDEN,
+                    reason: Refusal::NotFound | Refusal::Forbidden { .. },
                     ..
                 }) => {
                     let members: Vec<v1::Member> = client.get_as("/shoal/v1/members").await?;
@@ -74,9 +73,10 @@ impl Survey {
         }
         let replicated: Vec<v1::Volume> = client.get_as("/shoal/v1/volumes").await?;
         let writers = replicated.into_iter().map(|volume| (volume.name, volume.host)).collect();
-        let services = client.get("/services").await?;
-        let (stored, others) = items(&services)
-            .map(service_spec)
+        let services = client.services().await?;
+        let (stored, others) = services
+            .iter()
+            .map(docker::Service::fields)
             .partition(|spec| spec.stack() == Some(stack.name.as_str()));
         Ok(Self { writers, hosts, others, stored })
     }

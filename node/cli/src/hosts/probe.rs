@@ -2,13 +2,37 @@
 
 use std::collections::BTreeMap;
 
-use crate::json::{items, text};
+use crate::client::docker::parse;
 use crate::status::find_removal;
-use serde_json::Value;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use shoal_model::collections::CollectMap;
 
 const NEEDS_ROOT: &str =
     "root access is required: log in as root, or as a user who can run sudo without a password";
+
+/// The parts of a node's status that the setup depends on. The others must not keep a node of any version from being recognised.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct NodeStatus {
+    cluster: Identified,
+    node: Identified,
+    members: Vec<IgnoredAny>,
+    services: ServiceCount,
+    warnings: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Identified {
+    id: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct ServiceCount {
+    count: u64,
+}
 
 /// A running node and its binary.
 #[derive(Clone, Debug, Default)]
@@ -53,11 +77,11 @@ pub(crate) enum SetupStep {
 }
 
 /// The facts that `probe.sh` prints about a host.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct HostProbe {
     facts: BTreeMap<String, String>,
     /// The status of the host's node, if one is running.
-    node: Value,
+    node: Option<NodeStatus>,
 }
 
 impl HostProbe {
@@ -68,7 +92,7 @@ impl HostProbe {
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .collect_map();
         let node = facts.remove("node").and_then(|text| serde_json::from_str(&text).ok());
-        Self { facts, node: node.unwrap_or_default() }
+        Self { facts, node: node.and_then(|json| parse(&json)) }
     }
 
     fn fact(&self, name: &str) -> &str {
@@ -89,7 +113,7 @@ impl HostProbe {
             return Err(NEEDS_ROOT.into());
         }
         // The unit may run a wrapper, such as `docker run`, which must not be replaced.
-        if !self.fact("running").starts_with("shoal ") || self.node.is_null() {
+        if !self.fact("running").starts_with("shoal ") || self.node.is_none() {
             return Err(
                 "shoal.service does not run a node on /run/shoal/docker.sock there: start it, or upgrade this host by hand"
                     .into(),
@@ -117,34 +141,34 @@ impl HostProbe {
     }
 
     pub(crate) fn is_member_of(&self, cluster: &str) -> bool {
-        self.node["cluster"]["id"] == cluster
+        self.node.as_ref().is_some_and(|status| status.cluster.id == cluster)
     }
 
     pub(crate) fn node_id(&self) -> &str {
-        text(&self.node["node"]["id"])
+        self.node.as_ref().map_or("", |status| &status.node.id)
     }
 
     /// Fails if its node knows that it was removed from its cluster.
     pub(crate) fn check_not_removed(&self) -> Result<(), String> {
-        let warnings =
-            Vec::from_iter(items(&self.node["warnings"]).map(|one| text(one).to_owned()));
-        find_removal(&warnings).cloned().map_or(Ok(()), Err)
+        let removal = self.node.as_ref().and_then(|status| find_removal(&status.warnings));
+        removal.cloned().map_or(Ok(()), Err)
     }
 
     /// Whether its node has peers or services, and so cannot join another cluster.
     pub(crate) fn is_in_use(&self) -> bool {
-        items(&self.node["members"]).count() > 1
-            || self.node["services"]["count"].as_u64().is_some_and(|count| count > 0)
+        self.node
+            .as_ref()
+            .is_some_and(|status| status.members.len() > 1 || status.services.count > 0)
     }
 
     /// Whether it has the data of a node that does not respond, and whose cluster is therefore unknown.
     pub(crate) fn has_stopped_node(&self) -> bool {
-        self.node.is_null() && self.fact("data") == "yes"
+        self.node.is_none() && self.fact("data") == "yes"
     }
 
     /// Whether a new configuration file takes effect.
     pub(crate) fn can_be_configured(&self) -> bool {
-        self.node.is_null() || !self.fact("unit").is_empty()
+        self.node.is_none() || !self.fact("unit").is_empty()
     }
 
     /// Returns the remaining setup steps. A member needs none, unless it gets a new configuration.
@@ -162,7 +186,7 @@ impl HostProbe {
         if local.cluster.as_deref().is_some_and(|cluster| self.is_member_of(cluster)) {
             return Ok(Vec::from_iter(local.configures.then_some(SetupStep::Config)));
         }
-        let members = self.node["members"].as_array().map_or(0, Vec::len);
+        let members = self.node.as_ref().map_or(0, |status| status.members.len());
         if members > 1 {
             return Err(format!(
                 "it belongs to another cluster of {members} members: run `shoal leave` there first"
@@ -213,7 +237,7 @@ impl HostProbe {
             }
             steps.push(SetupStep::Config);
         }
-        if self.node.is_null() {
+        if self.node.is_none() {
             if self.fact("systemd").is_empty() {
                 return Err(
                     "it has no systemd to start the node: start `shoal up` with its init system, then run `shoal join`"

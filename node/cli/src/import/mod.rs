@@ -10,15 +10,15 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::{Args, Subcommand};
-use hyper::StatusCode;
 use serde_json::{Value, json};
 use shoal_model::collections::CollectMap;
+use shoal_model::spec::files::AssetKind;
 use zeroize::Zeroizing;
 
-use crate::client::{Client, ClientError};
+use crate::client::docker::{Asset, Document, Network, parse};
+use crate::client::{Client, ClientError, Refusal};
 use crate::exit::{Failure, Outcome};
 use crate::host;
-use crate::json::items;
 use crate::operation::{Ending, Operation, Tracker};
 use crate::output::{self, Format, note};
 
@@ -71,10 +71,15 @@ pub(crate) async fn run(client: &Client, command: ImportCommand) -> Outcome {
     let manager = Client::new(host::socket(Some(&flags.from), None)?);
     let swarm = read(&manager, &flags.from).await?;
     let mut existing = ExistingObjects {
-        networks: network_ids(&client.get("/networks").await?),
-        services: ids(&client.get("/services").await?),
-        configs: ids(&client.get("/configs").await?),
-        secrets: ids(&client.get("/secrets").await?),
+        networks: network_ids(&client.networks(None).await?),
+        services: client
+            .services()
+            .await?
+            .iter()
+            .map(|service| (service.name().to_owned(), service.id.clone()))
+            .collect_map(),
+        configs: asset_ids(&client.assets(AssetKind::Config, None).await?),
+        secrets: asset_ids(&client.assets(AssetKind::Secret, None).await?),
     };
     let items = translate::plan(&swarm, &existing, &import_options(&flags, &swarm)?);
     let mut rows = Vec::with_capacity(items.len());
@@ -119,48 +124,38 @@ fn describe_operation(flags: &SwarmFlags) -> Operation {
 
 /// Reads all objects to import from a Swarm manager.
 async fn read(manager: &Client, from: &str) -> Result<Swarm, Failure> {
+    let unreachable = |reason: &str| {
+        Failure::failed(format!("{reason}. Pass its socket with --from. Nothing was changed"))
+    };
     let list = async |path: &str| match manager.get(path).await {
-        Ok(Value::Array(list)) => Ok(list),
-        Ok(_) => Ok(Vec::new()),
-        Err(ClientError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, .. }) => {
+        Ok(list) => Ok(list),
+        Err(ClientError::Refused { reason: Refusal::Unavailable, .. }) => {
             Err(Failure::failed(format!(
                 "the engine at {from} is not a manager of a Swarm: run this on a manager, or pass a manager's socket with --from. Nothing was changed"
             )))
         }
-        Err(error @ (ClientError::Unreachable { .. } | ClientError::Denied(_))) => {
-            let reason = error.to_string();
-            let reason = reason.split(". Start one").next().unwrap_or_default();
-            let reason = reason.replace("a shoal node", "the Swarm's manager");
-            Err(Failure::failed(format!(
-                "{reason}. Pass its socket with --from. Nothing was changed"
-            )))
-        }
+        Err(ClientError::Unreachable { socket, reason }) => Err(unreachable(&format!(
+            "cannot reach the Swarm's manager at unix://{}: {reason}",
+            socket.display()
+        ))),
+        Err(error @ ClientError::Denied(_)) => Err(unreachable(&error.to_string())),
         Err(error) => Err(error.into()),
     };
     Ok(Swarm {
-        services: list("/services").await?,
-        networks: list("/networks").await?,
-        configs: list("/configs").await?,
-        secrets: list("/secrets").await?,
+        services: parse(&list("/services").await?),
+        networks: parse(&list("/networks").await?),
+        configs: parse(&list("/configs").await?),
+        secrets: parse(&list("/secrets").await?),
     })
 }
 
-fn ids(list: &Value) -> BTreeMap<String, String> {
-    let objects = items(list);
-    objects
-        .filter_map(|object| {
-            Some((translate::name_of(object).to_owned(), object["ID"].as_str()?.to_owned()))
-        })
-        .collect_map()
+fn asset_ids(assets: &[Asset]) -> BTreeMap<String, String> {
+    assets.iter().map(|asset| (asset.name().to_owned(), asset.id.clone())).collect_map()
 }
 
-fn network_ids(list: &Value) -> BTreeMap<String, String> {
-    let all = items(list);
-    all.filter(|network| network["Scope"] == "swarm")
-        .filter_map(|object| {
-            Some((object["Name"].as_str()?.to_owned(), object["Id"].as_str()?.to_owned()))
-        })
-        .collect_map()
+fn network_ids(networks: &[Document<Network>]) -> BTreeMap<String, String> {
+    let shared = networks.iter().filter(|network| network.scope == "swarm");
+    shared.map(|network| (network.name.clone(), network.id.clone())).collect_map()
 }
 
 fn import_options(flags: &SwarmFlags, swarm: &Swarm) -> Result<ImportOptions, Failure> {
@@ -177,7 +172,7 @@ fn import_options(flags: &SwarmFlags, swarm: &Swarm) -> Result<ImportOptions, Fa
                 format!("--secrets {}: no such directory; nothing was changed", dir.display());
             return Err(Failure::usage(text));
         }
-        let names = swarm.secrets.iter().map(translate::name_of);
+        let names = swarm.secrets.iter().map(Asset::name);
         let known = names
             .filter(|name| translate::secret_file(dir, name).is_some_and(|file| file.is_file()));
         import_options.known_secrets = known.map(str::to_owned).collect();
@@ -219,21 +214,20 @@ async fn import_item(
     };
     let created = match body {
         Ok(body) => client
-            .post(&format!("/{}s/create", item.kind.as_str()), &body)
+            .submit(&format!("/{}s/create", item.kind.as_str()), &body)
             .await
             .map_err(|error| error.to_string()),
         Err(reason) => Err(reason),
     };
     match created {
-        Ok(response) => {
+        Ok(receipt) => {
             let known = match item.kind {
                 ObjectKind::Secret => &mut existing.secrets,
                 ObjectKind::Config => &mut existing.configs,
                 ObjectKind::Network => &mut existing.networks,
                 ObjectKind::Service => &mut existing.services,
             };
-            let id =
-                response["ID"].as_str().or(response["Id"].as_str()).unwrap_or_default().to_owned();
+            let id = receipt.id().unwrap_or_default().to_owned();
             known.insert(item.name.clone(), id);
             ImportResult::Created
         }

@@ -7,17 +7,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use crate::json::{items, text};
 use serde_json::{Value, json};
 use shoal_model::collections::{CollectMap, IndirectSort};
+
+use crate::client::docker::{Asset, Document, Network, Service};
+use crate::json::{items, text};
 
 /// The objects read from a Swarm manager.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Swarm {
-    pub(super) services: Vec<Value>,
-    pub(super) networks: Vec<Value>,
-    pub(super) configs: Vec<Value>,
-    pub(super) secrets: Vec<Value>,
+    pub(super) services: Vec<Service>,
+    pub(super) networks: Vec<Document<Network>>,
+    pub(super) configs: Vec<Asset>,
+    pub(super) secrets: Vec<Asset>,
 }
 
 /// The ids of the objects that already exist in this cluster, by name.
@@ -87,12 +89,12 @@ pub(super) fn plan(
     existing: &ExistingObjects,
     options: &ImportOptions,
 ) -> Vec<ImportItem> {
-    let is_selected = |service: &&Value| {
-        options.only.is_empty() || options.only.iter().any(|name| name == name_of(service))
+    let is_selected = |service: &&Service| {
+        options.only.is_empty() || options.only.iter().any(|name| name == service.name())
     };
-    let services: Vec<&Value> = swarm.services.iter().filter(is_selected).collect();
+    let services: Vec<&Service> = swarm.services.iter().filter(is_selected).collect();
     let used = |list: &str, key: &str| -> BTreeSet<&str> {
-        let all = services.iter().flat_map(|service| references(&service["Spec"], list));
+        let all = services.iter().flat_map(|service| references(&service.spec, list));
         all.filter_map(|reference| reference[key].as_str()).collect()
     };
     let (secrets, configs) = (used("Secrets", "SecretName"), used("Configs", "ConfigName"));
@@ -100,14 +102,14 @@ pub(super) fn plan(
 
     let mut items: Vec<ImportItem> = Vec::new();
     let used_networks: BTreeSet<&str> =
-        services.iter().flat_map(|service| attachments(&service["Spec"])).collect();
+        services.iter().flat_map(|service| attachments(&service.spec)).collect();
     items.extend(swarm.networks.iter().filter_map(|network| {
-        let id = text(&network["Id"]);
+        let id = network.id.as_str();
         let known =
-            all || used_networks.contains(id) || used_networks.contains(network_name(network));
+            all || used_networks.contains(id) || used_networks.contains(network.name.as_str());
         known.then(|| overlay(network, existing, options)).flatten()
     }));
-    let chosen = |asset: &&Value, used: &BTreeSet<&str>| all || used.contains(name_of(asset));
+    let chosen = |asset: &&Asset, used: &BTreeSet<&str>| all || used.contains(asset.name());
     items.extend(
         swarm.secrets.iter().filter(|s| chosen(s, &secrets)).map(|s| secret(s, existing, options)),
     );
@@ -121,7 +123,7 @@ pub(super) fn plan(
         .collect();
     items.extend(services.iter().map(|item| service(item, swarm, existing, options, &missing)));
     for name in &options.only {
-        if !services.iter().any(|service| name_of(service) == name) {
+        if !services.iter().any(|service| service.name() == name) {
             let reason = "the Swarm has no service of this name".to_owned();
             let action = ImportAction::Skip(reason);
             items.push(ImportItem {
@@ -175,16 +177,6 @@ fn is_builtin_network(name: &str) -> bool {
     matches!(name, "host" | "bridge" | "none")
 }
 
-/// The name of a service, a secret or a config.
-pub(super) fn name_of(object: &Value) -> &str {
-    text(&object["Spec"]["Name"])
-}
-
-/// The name of a network, which has no spec.
-fn network_name(network: &Value) -> &str {
-    text(&network["Name"])
-}
-
 fn references<'a>(spec: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
     items(&spec["TaskTemplate"]["ContainerSpec"][list])
 }
@@ -205,13 +197,13 @@ const DEFAULT_POOL_PREFIX: &str = "10.0.";
 
 /// Plans a user-defined, swarm-scoped network. Returns `None` for others: built-in networks exist on every engine.
 fn overlay(
-    network: &Value,
+    network: &Document<Network>,
     existing: &ExistingObjects,
     options: &ImportOptions,
 ) -> Option<ImportItem> {
-    let name = network_name(network).to_owned();
-    let is_imported = network["Scope"] == "swarm"
-        && network["Ingress"] != json!(true)
+    let name = network.name.clone();
+    let is_imported = network.scope == "swarm"
+        && !network.settings().ingress
         && !is_builtin_network(&name)
         && !options.without_networks;
     if !is_imported {
@@ -220,10 +212,10 @@ fn overlay(
     let mut notes = Vec::new();
     let action = if existing.networks.contains_key(&name) {
         ImportAction::Exists
-    } else if network["Driver"] != "overlay" {
+    } else if network.settings().driver != "overlay" {
         ImportAction::Skip(format!(
             "networks of the driver {} are not supported; import the services on it with --without-networks",
-            network["Driver"]
+            network.json()["Driver"]
         ))
     } else {
         ImportAction::Create(create_request(network, &mut notes))
@@ -232,13 +224,14 @@ fn overlay(
 }
 
 /// Builds the request that creates an equivalent network.
-fn create_request(network: &Value, notes: &mut Vec<String>) -> Value {
-    let mut options = network["Options"].clone();
+fn create_request(network: &Document<Network>, notes: &mut Vec<String>) -> Value {
+    let original = network.json();
+    let mut options = original["Options"].clone();
     if let Some(options) = options.as_object_mut() {
         options.shift_remove(VXLAN_IDS_OPTION);
     }
-    let subnets = network.pointer("/IPAM/Config").and_then(Value::as_array);
-    let subnets = subnets.into_iter().flatten().filter_map(|item| item["Subnet"].as_str());
+    let ranges = network.settings().ipam.config;
+    let subnets = ranges.iter().map(|range| &range.subnet).filter(|subnet| !subnet.is_empty());
     // Drop subnets from Swarm's default pool: they were chosen arbitrarily, and are smaller than shoal's.
     let ipam_config: Vec<Value> = subnets
         .filter(|subnet| {
@@ -253,16 +246,16 @@ fn create_request(network: &Value, notes: &mut Vec<String>) -> Value {
         .map(|subnet| json!({ "Subnet": subnet }))
         .collect();
     json!({
-        "Name": network_name(network), "Driver": "overlay", "CheckDuplicate": true,
-        "Internal": network["Internal"], "Attachable": network["Attachable"],
-        "Labels": network["Labels"], "Options": options,
+        "Name": network.name, "Driver": "overlay", "CheckDuplicate": true,
+        "Internal": original["Internal"], "Attachable": original["Attachable"],
+        "Labels": original["Labels"], "Options": options,
         "IPAM": { "Driver": "default", "Config": ipam_config },
     })
 }
 
-fn secret(secret: &Value, existing: &ExistingObjects, options: &ImportOptions) -> ImportItem {
-    let name = name_of(secret).to_owned();
-    let driver = &secret["Spec"]["Driver"];
+fn secret(secret: &Asset, existing: &ExistingObjects, options: &ImportOptions) -> ImportItem {
+    let name = secret.name().to_owned();
+    let driver = &secret.spec["Driver"];
     let action = if existing.secrets.contains_key(&name) {
         ImportAction::Exists
     } else if !driver.is_null() && driver["Name"] != "" {
@@ -284,23 +277,23 @@ fn secret(secret: &Value, existing: &ExistingObjects, options: &ImportOptions) -
     ImportItem { kind: ObjectKind::Secret, name, action, notes: Vec::new() }
 }
 
-fn labels(asset: &Value) -> &Value {
-    &asset["Spec"]["Labels"]
+fn labels(asset: &Asset) -> &Value {
+    &asset.spec["Labels"]
 }
 
-fn templating(asset: &Value) -> &Value {
-    &asset["Spec"]["Templating"]
+fn templating(asset: &Asset) -> &Value {
+    &asset.spec["Templating"]
 }
 
-fn config(config: &Value, existing: &ExistingObjects) -> ImportItem {
-    let name = name_of(config).to_owned();
+fn config(config: &Asset, existing: &ExistingObjects) -> ImportItem {
+    let name = config.name().to_owned();
     let action = if existing.configs.contains_key(&name) {
         ImportAction::Exists
     } else {
         ImportAction::Create(json!({
             "Name": name,
             "Labels": labels(config),
-            "Data": config["Spec"]["Data"],
+            "Data": config.spec["Data"],
             "Templating": templating(config),
         }))
     };
@@ -308,18 +301,18 @@ fn config(config: &Value, existing: &ExistingObjects) -> ImportItem {
 }
 
 fn service(
-    service: &Value,
+    service: &Service,
     swarm: &Swarm,
     existing: &ExistingObjects,
     options: &ImportOptions,
     missing: &BTreeSet<String>,
 ) -> ImportItem {
-    let name = name_of(service).to_owned();
+    let name = service.name().to_owned();
     let mut notes = Vec::new();
     let action = if existing.services.contains_key(&name) {
         ImportAction::Exists
     } else {
-        let spec = service["Spec"].clone();
+        let spec = service.spec.clone();
         translate_spec(spec, swarm, options, missing, &mut notes)
             .map_or_else(ImportAction::Skip, ImportAction::Create)
     };
@@ -367,7 +360,7 @@ fn networks(spec: &mut Value, swarm: &Swarm, options: &ImportOptions, notes: &mu
     let names: BTreeMap<&str, &str> = swarm
         .networks
         .iter()
-        .filter_map(|n| Some((n["Id"].as_str()?, n["Name"].as_str()?)))
+        .map(|network| (network.id.as_str(), network.name.as_str()))
         .collect_map();
     let mut all = take_list(spec, "Networks");
     all.extend(take_list(&mut spec["TaskTemplate"], "Networks"));

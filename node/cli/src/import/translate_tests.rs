@@ -1,6 +1,7 @@
 use super::*;
+use crate::client::docker::parse;
 
-fn service(name: &str, extra: Value) -> Value {
+fn service(name: &str, extra: Value) -> Service {
     let mut spec = json!({
         "Name": name,
         "TaskTemplate": { "ContainerSpec": { "Image": "busybox:1" } },
@@ -9,7 +10,7 @@ fn service(name: &str, extra: Value) -> Value {
     for (key, value) in extra.as_object().into_iter().flatten() {
         spec[key] = value.clone();
     }
-    json!({ "ID": format!("id-of-{name}"), "Spec": spec })
+    parse(&json!({ "ID": format!("id-of-{name}"), "Spec": spec }))
 }
 
 fn swarm() -> Swarm {
@@ -35,20 +36,20 @@ fn swarm() -> Swarm {
             service("hosted", on("n2")),
             service("published", port),
         ],
-        networks: vec![
-            json!({
+        networks: parse(&json!([
+            {
                 "Id": "n1", "Name": "back", "Scope": "swarm", "Driver": "overlay", "Internal": true,
                 "IPAM": { "Config": [{ "Subnet": "10.7.0.0/16", "Gateway": "10.7.0.1" }] },
                 "Options": { "com.docker.network.driver.overlay.vxlanid_list": "4097", "encrypted": "" },
-            }),
-            json!({ "Id": "n2", "Name": "host", "Scope": "swarm", "Driver": "host" }),
-            json!({ "Id": "n3", "Name": "ingress", "Scope": "swarm", "Ingress": true }),
-            json!({ "Id": "n4", "Name": "docker0", "Scope": "local" }),
-        ],
-        configs: vec![
-            json!({ "ID": "c1", "Spec": { "Name": "site", "Labels": {}, "Data": "eA==" } }),
-        ],
-        secrets: vec![json!({ "ID": "s1", "Spec": { "Name": "key", "Labels": {} } })],
+            },
+            { "Id": "n2", "Name": "host", "Scope": "swarm", "Driver": "host" },
+            { "Id": "n3", "Name": "ingress", "Scope": "swarm", "Ingress": true },
+            { "Id": "n4", "Name": "docker0", "Scope": "local" },
+        ])),
+        configs: parse(&json!([
+            { "ID": "c1", "Spec": { "Name": "site", "Labels": {}, "Data": "eA==" } },
+        ])),
+        secrets: parse(&json!([{ "ID": "s1", "Spec": { "Name": "key", "Labels": {} } }])),
     }
 }
 
@@ -98,12 +99,9 @@ fn unimportable_objects_and_their_dependents_are_skipped() {
     );
     let networked = with_ids(networked, &existing).unwrap();
     assert_eq!(networked["TaskTemplate"]["Networks"], json!([{ "Target": "new" }]));
-    assert_eq!(
-        body(&items, "published")["EndpointSpec"],
-        swarm().services[4]["Spec"]["EndpointSpec"]
-    );
+    assert_eq!(body(&items, "published")["EndpointSpec"], swarm().services[4].spec["EndpointSpec"]);
     assert_eq!(body(&items, "hosted")["TaskTemplate"]["Networks"], json!([{ "Target": "host" }]));
-    assert_eq!(*body(&items, "plain"), swarm().services[0]["Spec"], "nothing else is changed");
+    assert_eq!(*body(&items, "plain"), swarm().services[0].spec, "nothing else is changed");
     assert_eq!(body(&items, "site")["Data"], "eA==");
 }
 
@@ -163,11 +161,11 @@ fn a_second_import_creates_nothing() {
     };
     let items = plan(&swarm(), &existing, &ImportOptions::default());
     assert!(actions(&items).iter().all(|(_, _, action)| *action != "create"), "{items:?}");
-    let spec = with_ids(swarm().services[1]["Spec"].clone(), &existing).unwrap();
+    let spec = with_ids(swarm().services[1].spec.clone(), &existing).unwrap();
     let container = &spec["TaskTemplate"]["ContainerSpec"];
     assert_eq!(container["Secrets"][0]["SecretID"], "new-key");
     assert_eq!(container["Configs"][0]["ConfigID"], "new-site");
-    let lost = with_ids(swarm().services[1]["Spec"].clone(), &ExistingObjects::default());
+    let lost = with_ids(swarm().services[1].spec.clone(), &ExistingObjects::default());
     assert_eq!(lost, Err("key".to_owned()));
 }
 

@@ -2,8 +2,10 @@
 //! secret with an old name is not mistaken for the old secret.
 
 use serde_json::{Value, json};
+use shoal_model::spec::json::name_of;
 
 use super::values::AssetMount;
+use crate::client::docker::Asset;
 use crate::client::{Client, url_encode};
 use crate::exit::Failure;
 
@@ -32,10 +34,10 @@ pub(super) async fn references(
 ) -> Result<Vec<Value>, Failure> {
     let mut references = Vec::with_capacity(mounts.len());
     for mount in mounts {
-        let asset =
-            client.get(&format!("/{}/{}", kind.endpoint, url_encode(&mount.source))).await?;
-        let name = asset["Spec"]["Name"].as_str().unwrap_or(&mount.source);
-        references.push(json!({ "File": mount.file, kind.id: asset["ID"], kind.name: name }));
+        let asset: Asset =
+            client.read(&format!("/{}/{}", kind.endpoint, url_encode(&mount.source))).await?;
+        let name = name_of(&asset.spec).unwrap_or(&mount.source);
+        references.push(json!({ "File": mount.file, kind.id: asset.id, kind.name: name }));
     }
     Ok(references)
 }

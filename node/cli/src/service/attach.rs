@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use shoal_model::collections::IndirectSort;
 
 use super::values::NetworkAttachment;
-use crate::client::{Client, url_encode};
+use crate::client::Client;
 use crate::exit::Failure;
 use crate::json::text;
 
@@ -38,8 +38,7 @@ pub(super) async fn ids(client: &Client, names: &[String]) -> Result<Vec<String>
 
 /// Resolves a name in swarm scope, because a local network may have the same name.
 async fn id(client: &Client, name: &str) -> Result<String, Failure> {
-    let network = client.get(&format!("/networks/{}?scope=swarm", url_encode(name))).await?;
-    Ok(network["Id"].as_str().unwrap_or(name).to_owned())
+    Ok(client.network(name).await?.id.clone())
 }
 
 /// Removes networks by id, then adds. Adding an attached network replaces its aliases.

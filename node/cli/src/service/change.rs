@@ -8,10 +8,10 @@ use shoal_model::spec::scale::{KEEP_LABEL, SCALE_LABEL};
 use shoal_model::spec::schema::SubmittedSpec;
 
 use super::flags::{ChangeFlags, CreateFlags, WaitFlags};
-use super::{assets, attach, converge, find, spec};
-use crate::client::Client;
+use super::{assets, attach, converge, spec};
+use crate::client::docker::{Receipt, Service};
+use crate::client::{Client, Rollback};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_name, text};
 use crate::output::{note, print_line};
 
 /// Maximum attempts of an update that conflicts with concurrent updates.
@@ -28,25 +28,26 @@ pub(super) async fn create(client: &Client, flags: &CreateFlags) -> Outcome {
     for (kind, files) in [(assets::SECRETS, &flags.secret), (assets::CONFIGS, &flags.config)] {
         assets::change(container, kind, &assets::references(client, kind, files).await?, &[]);
     }
-    let created = client.post("/services/create", &new_spec).await?;
+    let created = client.submit("/services/create", &new_spec).await?;
     print_warnings(&created);
-    let id = text(&created["ID"]).to_owned();
+    let id = created.id().unwrap_or_default().to_owned();
     print_line(&id)?;
     let name = match &flags.name {
         Some(name) => name.clone(),
-        None => find(client, &id)
+        None => client
+            .service(&id)
             .await
-            .map_or_else(|_| id.clone(), |service| service_name(&service).to_owned()),
+            .map_or_else(|_| id.clone(), |service| service.name().to_owned()),
     };
-    let converged = converge::wait(client, &id, &name, &Value::Null, &flags.shared.wait).await;
+    let converged = converge::wait(client, &id, &name, None, &flags.shared.wait).await;
     converged.map_err(|failure| {
         failure.with_state(format!("The service stays until `shoal service rm {name}`"))
     })
 }
 
-fn print_warnings(response: &Value) {
-    for warning in items(&response["Warnings"]) {
-        note(format!("warning: {}", text(warning)));
+fn print_warnings(receipt: &Receipt) {
+    for warning in &receipt.warnings {
+        note(format!("warning: {warning}"));
     }
 }
 
@@ -54,15 +55,15 @@ fn print_warnings(response: &Value) {
 async fn edit(
     client: &Client,
     name_or_id: &str,
+    rollback: Option<Rollback>,
     change: impl Fn(&mut Value) -> Result<(), Failure>,
-) -> Result<Value, Failure> {
+) -> Result<Service, Failure> {
     let mut tries = MAX_ATTEMPTS;
     loop {
-        let service = find(client, name_or_id).await?;
-        let mut spec = service["Spec"].clone();
+        let service = client.service(name_or_id).await?;
+        let mut spec = service.spec.clone();
         change(&mut spec)?;
-        let (id, version) = (text(&service["ID"]), &service["Version"]["Index"]);
-        match client.post(&format!("/services/{id}/update?version={version}"), &spec).await {
+        match client.submit(&service.update_path(rollback), &spec).await {
             Ok(response) => {
                 print_warnings(&response);
                 return Ok(service);
@@ -78,8 +79,8 @@ pub(super) async fn set_replicas(
     client: &Client,
     service: &str,
     count: u64,
-) -> Result<Value, Failure> {
-    edit(client, service, |spec| {
+) -> Result<Service, Failure> {
+    edit(client, service, None, |spec| {
         spec["Mode"]["Replicated"]["Replicas"] = json!(count);
         Ok(())
     })
@@ -96,7 +97,7 @@ pub(super) async fn update(client: &Client, flags: &ChangeFlags) -> Outcome {
     let detached = attach::ids(client, &flags.network_rm).await?;
     let secrets = assets::references(client, assets::SECRETS, &flags.secret_add).await?;
     let configs = assets::references(client, assets::CONFIGS, &flags.config_add).await?;
-    let before = edit(client, &flags.service, |spec| {
+    let before = edit(client, &flags.service, None, |spec| {
         spec::change(spec, flags)?;
         attach::change(&mut spec["TaskTemplate"], &networks, &detached);
         let container = &mut spec["TaskTemplate"]["ContainerSpec"];
@@ -106,8 +107,7 @@ pub(super) async fn update(client: &Client, flags: &ChangeFlags) -> Outcome {
     })
     .await?;
     print_line(&flags.service)?;
-    converge::wait(client, text(&before["ID"]), service_name(&before), &before, &flags.shared.wait)
-        .await
+    converge::wait(client, &before.id, before.name(), Some(&before), &flags.shared.wait).await
 }
 
 #[derive(Args, Clone, Debug)]
@@ -120,23 +120,9 @@ pub(crate) struct RollbackFlags {
 }
 
 pub(super) async fn rollback(client: &Client, flags: &RollbackFlags) -> Outcome {
-    let mut tries = MAX_ATTEMPTS;
-    let service = loop {
-        let service = find(client, &flags.service).await?;
-        let (id, version) = (text(&service["ID"]), &service["Version"]["Index"]);
-        let path = format!("/services/{id}/update?version={version}&rollback=previous");
-        match client.post(&path, &service["Spec"]).await {
-            Ok(response) => {
-                print_warnings(&response);
-                break service;
-            }
-            Err(error) if error.is_out_of_sequence() && tries > 1 => tries -= 1,
-            Err(error) => return Err(error.into()),
-        }
-    };
+    let service = edit(client, &flags.service, Some(Rollback::ToPrevious), |_| Ok(())).await?;
     print_line(&flags.service)?;
-    converge::wait_for_rollback(client, text(&service["ID"]), service_name(&service), &flags.wait)
-        .await
+    converge::wait_for_rollback(client, &service.id, service.name(), &flags.wait).await
 }
 
 #[derive(Args, Clone, Debug)]
@@ -152,13 +138,13 @@ pub(crate) struct PromoteFlags {
 }
 
 pub(super) async fn promote(client: &Client, flags: &PromoteFlags) -> Outcome {
-    let service = find(client, &flags.service).await?;
-    let id = text(&service["ID"]);
+    let service = client.service(&flags.service).await?;
+    let id = &service.id;
     client
         .post(&format!("/shoal/v1/services/{id}/promote?force={}", flags.force), &Value::Null)
         .await?;
     print_line(&flags.service)?;
-    converge::wait(client, id, service_name(&service), &service, &flags.wait).await
+    converge::wait(client, id, service.name(), Some(&service), &flags.wait).await
 }
 
 #[derive(Args, Clone, Debug)]
@@ -210,9 +196,13 @@ fn count_keys(service: &str, spec: &Value) -> Result<(&'static str, &'static str
 }
 
 /// Adds the services that a failed `scale` has changed, which are given as they were before, and those that it has not tried.
-fn describe_partial_scale(mut failure: Failure, changed: &[Value], flags: &ScaleFlags) -> Failure {
-    let describe = |before: &Value| {
-        let (name, spec) = (service_name(before), &before["Spec"]);
+fn describe_partial_scale(
+    mut failure: Failure,
+    changed: &[Service],
+    flags: &ScaleFlags,
+) -> Failure {
+    let describe = |before: &Service| {
+        let (name, spec) = (before.name(), &before.spec);
         let count =
             count_keys(name, spec).map(|(mode, count)| spec["Mode"][mode][count].to_string());
         let range = SubmittedSpec::of(spec).labels.remove(SCALE_LABEL);
@@ -232,12 +222,12 @@ fn describe_partial_scale(mut failure: Failure, changed: &[Value], flags: &Scale
 pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
     // A mistake in a later name must not leave the earlier services scaled.
     for (service, _) in flags.services.iter().skip(1) {
-        count_keys(service, &find(client, service).await?["Spec"])?;
+        count_keys(service, &client.service(service).await?.spec)?;
     }
     let mut changed = Vec::new();
     // Store all changes before waiting, so that the services scale concurrently.
     for (service, replicas) in &flags.services {
-        let before = edit(client, service, |spec| {
+        let before = edit(client, service, None, |spec| {
             let (mode, count) = count_keys(service, spec)?;
             match replicas {
                 ReplicaCount::Fixed(replicas) => spec["Mode"][mode][count] = json!(replicas),
@@ -270,8 +260,7 @@ pub(super) async fn scale(client: &Client, flags: &ScaleFlags) -> Outcome {
         changed.push(before);
     }
     for service in &changed {
-        converge::wait(client, text(&service["ID"]), service_name(service), service, &flags.wait)
-            .await?;
+        converge::wait(client, &service.id, service.name(), Some(service), &flags.wait).await?;
     }
     Ok(())
 }

@@ -10,7 +10,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use membership::time::Millis;
-use serde_json::{Value, json};
 use shoal_model::io::progress::ServiceProgress;
 use shoal_model::spec::{Mode, scale, schedule};
 use shoal_release::{CRASH_LOOP_LIMIT, StartPeriod};
@@ -18,10 +17,10 @@ use shoal_release::{CRASH_LOOP_LIMIT, StartPeriod};
 use super::display::ProgressDisplay;
 use super::flags::WaitFlags;
 use crate::age;
-use crate::client::{Client, filters};
+use crate::client::docker::{Node, Service, Task};
+use crate::client::{Client, Filters};
 use crate::exit::{Code, Failure, Outcome};
 use crate::interrupt;
-use crate::json::{items, service_name, service_spec, text};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const DEFAULT_STABLE_TIME: Duration = Duration::from_secs(1);
@@ -52,10 +51,10 @@ impl Progress {
 }
 
 /// The requested operation, which determines whether a rollback is a failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug)]
 enum Operation<'a> {
     /// A create, scale or update. Holds the service before the change, so that an earlier rollback is ignored.
-    Change(&'a Value),
+    Change(Option<&'a Service>),
     Rollback,
     /// A start of services that were stopped for work on their data.
     Resume,
@@ -64,33 +63,32 @@ enum Operation<'a> {
 impl Operation<'_> {
     /// Whether the status shows that this operation failed and is being, or has been, rolled back. A fast rollback can
     /// complete between two polls.
-    fn failed(self, status: &Value) -> bool {
+    fn failed(self, service: &Service) -> bool {
+        let started = |service: &Service| Some(service.update_status.as_ref()?.started_at.clone());
         let is_rollback = matches!(
-            status["State"].as_str(),
-            Some("rollback_started" | "rollback_paused" | "rollback_completed")
+            service.update_state(),
+            "rollback_started" | "rollback_paused" | "rollback_completed"
         );
         match self {
-            Self::Change(before) => {
-                is_rollback && before["UpdateStatus"]["StartedAt"] != status["StartedAt"]
-            }
+            Self::Change(before) => is_rollback && before.and_then(started) != started(service),
             Self::Rollback | Self::Resume => false,
         }
     }
 
     /// Whether the operation runs a job now. A scheduled job runs only if it is forced to.
-    fn runs_job(self, service: &Value) -> bool {
-        let forced = |service: &Value| service_spec(service).task_template.force_update;
-        service_spec(service).label(schedule::LABEL).unwrap_or_default().trim().is_empty()
-            || matches!(self, Self::Change(before) if !before.is_null() && forced(service) > forced(before))
+    fn runs_job(self, service: &Service) -> bool {
+        let forced = |service: &Service| service.fields().task_template.force_update;
+        service.fields().label(schedule::LABEL).unwrap_or_default().trim().is_empty()
+            || matches!(self, Self::Change(Some(before)) if forced(service) > forced(before))
     }
 }
 
-/// Waits for convergence according to `flags`. `before` is the service before the change, or null for a new service.
+/// Waits for convergence according to `flags`. `before` is the service before the change, or `None` for a new service.
 pub(crate) async fn wait(
     client: &Client,
     id: &str,
     name: &str,
-    before: &Value,
+    before: Option<&Service>,
     flags: &WaitFlags,
 ) -> Outcome {
     wait_for(client, id, name, flags, Operation::Change(before)).await
@@ -154,16 +152,12 @@ async fn watch(
     let mut replacement = HiddenReplacement::default();
     let (started, mut crashes) = (Instant::now(), CrashCounter::default());
     loop {
-        let service = client.get(&format!("/services/{id}")).await?;
-        let tasks = client
-            .get(&format!(
-                "/tasks?{}",
-                filters(&json!({ "service": [id], "_up-to-date": ["true"] }))
-            ))
-            .await?;
-        let nodes = client.get("/nodes").await?;
-        let global = service_spec(&service).mode.kind() == Mode::Global;
-        if !service["JobStatus"].is_null() {
+        let service = client.service(id).await?;
+        let tasks =
+            client.tasks(&Filters::by("service", [id]).and("_up-to-date", ["true"])).await?;
+        let nodes = client.nodes().await?;
+        let global = service.fields().mode.kind() == Mode::Global;
+        if service.job_status.is_some() {
             if !operation.runs_job(&service) {
                 return Ok(());
             }
@@ -181,12 +175,12 @@ async fn watch(
             continue;
         }
         let mut progress = progress(&service, &tasks, &nodes);
-        let update = text(&service["UpdateStatus"]["State"]);
+        let update = service.update_state();
         // An update is about to wake a sleeping service.
-        let is_autoscaled = service_spec(&service).label(scale::SCALE_LABEL).is_some();
+        let is_autoscaled = service.fields().label(scale::SCALE_LABEL).is_some();
         let is_waking = is_autoscaled && update == "updating" && progress.desired == 0;
         let converged = progress.has_converged(global) && !is_waking;
-        let message = text(&service["UpdateStatus"]["Message"]);
+        let message = service.update_status.as_ref().map_or("", |status| &status.message);
         if update == "updating"
             && !converged
             && progress.reasons.is_empty()
@@ -198,13 +192,13 @@ async fn watch(
         }
         match update {
             "paused" => {
-                let name = service_name(&service);
+                let name = service.name();
                 return Err(Failure::not_converged(format!("service update paused: {message}")).with_state(format!("The new spec stays. Correct it with another update, or undo it with `shoal service rollback {name}`")));
             }
             "rollback_paused" => {
                 return Err(Failure::not_converged(format!("service update paused: {message}")));
             }
-            _ if failed.is_none() && operation.failed(&service["UpdateStatus"]) => {
+            _ if failed.is_none() && operation.failed(&service) => {
                 display.print_line(&format!("rolling back: {message}"));
                 failed = Some(message.to_owned());
             }
@@ -228,7 +222,7 @@ async fn watch(
                     )));
                 }
                 Operation::Resume => {
-                    let name = service_name(&service);
+                    let name = service.name();
                     return Err(Failure::not_converged(format!(
                         "the tasks of {name} keep failing ({reason})"
                     )));
@@ -276,7 +270,7 @@ struct HiddenReplacement(Option<(u64, Instant)>);
 
 impl HiddenReplacement {
     /// Says what the replacement is waiting for, if that is its image or its first check.
-    fn describe(&mut self, service: &Value, reported: &ServiceProgress) -> Option<String> {
+    fn describe(&mut self, service: &Service, reported: &ServiceProgress) -> Option<String> {
         if !reported.is_starting || !reported.detail.is_empty() {
             self.0 = None;
             return (!reported.downloads.is_empty()).then(|| reported.detail.clone());
@@ -284,7 +278,7 @@ impl HiddenReplacement {
         self.0.take_if(|(ready, _)| *ready != reported.ready);
         let (_, since) = self.0.get_or_insert((reported.ready, Instant::now()));
         let elapsed = Millis(since.elapsed().as_millis() as u64);
-        let period = StartPeriod::of(&service_spec(service)).describe(elapsed)?;
+        let period = StartPeriod::of(&service.fields()).describe(elapsed)?;
         Some(format!("starting, {period}"))
     }
 }
@@ -301,11 +295,11 @@ struct CrashCounter(BTreeSet<String>);
 
 impl CrashCounter {
     /// Returns a task that has just failed, if tasks have kept failing for too long.
-    fn observe<'t>(&mut self, tasks: &'t Value, elapsed: Duration) -> Option<&'t Value> {
+    fn observe<'t>(&mut self, tasks: &'t [Task], elapsed: Duration) -> Option<&'t Task> {
         let mut latest = None;
-        for task in items(tasks) {
-            if matches!(text(&task["Status"]["State"]), "failed" | "rejected")
-                && self.0.insert(text(&task["ID"]).to_owned())
+        for task in tasks {
+            if matches!(task.status.state.as_str(), "failed" | "rejected")
+                && self.0.insert(task.id.clone())
             {
                 latest = Some(task);
             }
@@ -315,8 +309,9 @@ impl CrashCounter {
     }
 }
 
-fn stable_time(service: &Value) -> Duration {
-    service_spec(service)
+fn stable_time(service: &Service) -> Duration {
+    service
+        .fields()
         .update_config
         .and_then(|config| u64::try_from(config.monitor).ok())
         .filter(|nanos| *nanos > 0)
@@ -346,22 +341,21 @@ fn rank(state: &str) -> u8 {
     u8::try_from(at).unwrap_or(u8::MAX)
 }
 
-fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
-    let down: BTreeSet<&str> = items(nodes)
-        .filter(|node| node["Status"]["State"] == "down")
-        .map(|node| text(&node["ID"]))
-        .collect();
-    let spec = service_spec(service);
+fn progress(service: &Service, tasks: &[Task], nodes: &[Node]) -> Progress {
+    let down = BTreeSet::from_iter(
+        nodes.iter().filter(|node| node.is_down()).map(|node| node.id.as_str()),
+    );
+    let spec = service.fields();
     let (mode, start_period) = (&spec.mode, StartPeriod::of(&spec));
     let global = mode.kind() == Mode::Global;
     // Pick each slot's current task: lowest desired state first, then lowest observed state.
-    let mut slots: BTreeMap<String, ((u8, u8), &Value)> = BTreeMap::new();
-    for task in items(tasks) {
-        if down.contains(text(&task["NodeID"])) {
+    let mut slots: BTreeMap<Slot<'_>, ((u8, u8), &Task)> = BTreeMap::new();
+    for task in tasks {
+        if down.contains(task.node()) {
             continue;
         }
-        let slot = if global { text(&task["NodeID"]).to_owned() } else { task["Slot"].to_string() };
-        let order = (rank(text(&task["DesiredState"])), rank(text(&task["Status"]["State"])));
+        let slot = slot_of(task, global);
+        let order = (rank(&task.desired_state), rank(&task.status.state));
         match slots.get(&slot) {
             Some((kept, _)) if *kept <= order => {}
             _ => {
@@ -386,7 +380,7 @@ fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
         } else {
             let mut reason = task_reason(task);
             if *state == rank("starting") {
-                let seconds = age::seconds_since(text(&task["Status"]["Timestamp"]));
+                let seconds = age::seconds_since(&task.status.timestamp);
                 let elapsed = Millis::from_secs(seconds.unwrap_or(0).max(0).unsigned_abs());
                 reason.extend(start_period.describe(elapsed).map(|period| format!(", {period}")));
             }
@@ -397,20 +391,20 @@ fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
 }
 
 /// Returns the progress of a job's current iteration. A global job's total is the number of nodes that have a task.
-fn job_progress(service: &Value, tasks: &Value) -> Progress {
-    let iteration = &service["JobStatus"]["JobIteration"]["Index"];
-    let mode = service_spec(service).mode;
+fn job_progress(service: &Service, tasks: &[Task]) -> Progress {
+    let iteration = service.job_status.as_ref().map(|job| job.job_iteration.index);
+    let mode = service.fields().mode;
     let global = mode.kind() == Mode::GlobalJob;
     let complete = rank("complete");
     // Per slot, a completed task takes precedence over an active one, and that over a failed one.
-    let mut slots: BTreeMap<String, (u8, &Value)> = BTreeMap::new();
-    for task in items(tasks) {
-        if task["JobIteration"]["Index"] != *iteration {
+    let mut slots: BTreeMap<Slot<'_>, (u8, &Task)> = BTreeMap::new();
+    for task in tasks {
+        if task.job_iteration.as_ref().map(|version| version.index) != iteration {
             continue;
         }
-        let slot = if global { &task["NodeID"] } else { &task["Slot"] };
-        let state = rank(text(&task["Status"]["State"]));
-        let is_active = task["DesiredState"] == "complete" || task["DesiredState"] == "ready";
+        let slot = slot_of(task, global);
+        let state = rank(&task.status.state);
+        let is_active = matches!(task.desired_state.as_str(), "complete" | "ready");
         let order = if state == complete {
             0
         } else if is_active {
@@ -418,9 +412,9 @@ fn job_progress(service: &Value, tasks: &Value) -> Progress {
         } else {
             2
         };
-        match slots.get(&slot.to_string()) {
+        match slots.get(&slot) {
             Some((kept, _)) if *kept <= order => {}
-            _ => _ = slots.insert(slot.to_string(), (order, task)),
+            _ => _ = slots.insert(slot, (order, task)),
         }
     }
     let count = |expected: u8| slots.values().filter(|(order, _)| *order == expected).count();
@@ -442,9 +436,16 @@ fn job_progress(service: &Value, tasks: &Value) -> Progress {
     out
 }
 
-fn task_reason(task: &Value) -> String {
-    let state = task["Status"]["State"].as_str().unwrap_or("unknown");
-    match task["Status"]["Err"].as_str() {
+/// A replicated service has one slot for each number, and a global one for each node.
+type Slot<'a> = (Option<u64>, &'a str);
+
+fn slot_of(task: &Task, is_global: bool) -> Slot<'_> {
+    if is_global { (None, task.node()) } else { (task.slot, "") }
+}
+
+fn task_reason(task: &Task) -> String {
+    let state = if task.status.state.is_empty() { "unknown" } else { &task.status.state };
+    match &task.status.error {
         Some(error) if !error.is_empty() => format!("{state}: {error}"),
         _ => state.to_owned(),
     }

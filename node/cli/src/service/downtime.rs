@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::change::set_replicas;
-use super::{converge, find};
+use super::converge;
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::interrupt;
-use crate::json::{service_spec, text};
 use crate::operation::{Ending, Tracker};
 use crate::output::note;
 
@@ -30,7 +29,7 @@ pub(crate) async fn count_replicas(
 ) -> Result<BTreeMap<String, u64>, Failure> {
     let mut counts = BTreeMap::new();
     for name in services {
-        let mode = service_spec(&find(client, name).await?).mode;
+        let mode = client.service(name).await?.fields().mode;
         // A job is left to finish. The node refuses to replace a volume that is in use.
         if let Some(count @ 1..) = mode.replicated.and_then(|counts| counts.replicas.as_u64()) {
             counts.insert(name.clone(), count);
@@ -73,8 +72,7 @@ pub(crate) async fn run_while_stopped(
         Ok((Ok(()), started)) => {
             tracker.end(Ending::Finished).await;
             for (name, before) in started {
-                let id = text(&before["ID"]);
-                converge::wait_for_resume(client, id, name).await.map_err(|failure| {
+                converge::wait_for_resume(client, &before.id, name).await.map_err(|failure| {
                     failure.with_state(
                         "The data is in place, and the cluster keeps starting the services",
                     )

@@ -6,9 +6,9 @@ use shoal_model::spec::schema::{Mount, RawUpdate, ResourceRequirements, StringMa
 use shoal_model::units::format_size;
 
 use crate::age;
+use crate::client::docker::{Service, parse};
 use crate::client::{Client, url_encode};
 use crate::exit::Outcome;
-use crate::json::{service_spec, text};
 use crate::output::{self, Colour, Format, Palette, cores};
 
 #[derive(Args, Clone, Debug)]
@@ -31,14 +31,14 @@ pub(super) async fn run(client: &Client, flags: &InspectFlags) -> Outcome {
         all.push(client.get(&path).await?);
     }
     if flags.pretty || flags.format == Some(Format::Table) {
-        return all.iter().try_for_each(pretty);
+        return all.iter().try_for_each(|service| pretty(&parse(service)));
     }
     output::json(&Value::Array(all))
 }
 
-fn pretty(service: &Value) -> Outcome {
+fn pretty(service: &Service) -> Outcome {
     let palette = Palette::stdout();
-    let spec = service_spec(service);
+    let spec = service.fields();
     let template = &spec.task_template;
     let container = spec.container();
     let ResourceRequirements { limits, reservations, .. } = &template.resources;
@@ -50,7 +50,7 @@ fn pretty(service: &Value) -> Outcome {
         }
     };
     line("Name", spec.name.clone());
-    line("ID", text(&service["ID"]).to_owned());
+    line("ID", service.id.clone());
     line("Labels", pairs(&spec.labels));
     let counts = match (spec.mode.count(), &spec.mode.replicated_job) {
         (Some(total), Some(job)) => format!(", {total} slots, {} at once", job.max_concurrent),
@@ -58,15 +58,13 @@ fn pretty(service: &Value) -> Outcome {
         (None, _) => String::new(),
     };
     line("Mode", format!("{}{counts}", spec.mode.kind().name()));
-    line("Created", age::ago(text(&service["CreatedAt"])));
-    line("Updated", age::ago(text(&service["UpdatedAt"])));
-    let status = &service["UpdateStatus"];
-    if !status.is_null() {
-        line("Update", format!("{}: {}", text(&status["State"]), text(&status["Message"])));
+    line("Created", age::ago(&service.created_at));
+    line("Updated", age::ago(&service.updated_at));
+    if let Some(status) = &service.update_status {
+        line("Update", format!("{}: {}", status.state, status.message));
     }
-    let job = &service["JobStatus"];
-    if !job.is_null() {
-        let (number, at) = (&job["JobIteration"]["Index"], age::ago(text(&job["LastExecution"])));
+    if let Some(job) = &service.job_status {
+        let (number, at) = (job.job_iteration.index, age::ago(&job.last_execution));
         line("Execution", format!("{number}, requested {at}"));
     }
     line("Image", container.image.clone());
@@ -81,11 +79,11 @@ fn pretty(service: &Value) -> Outcome {
     line("Reserved", amounts(reservations.nano_cpus, reservations.memory_bytes));
     line("Limits", amounts(limits.nano_cpus, limits.memory_bytes));
     line("Restart", template.restart_policy.condition.clone());
-    if job.is_null() {
+    if service.job_status.is_none() {
         line("Update policy", rollout(&spec.update_config.clone().unwrap_or_default()));
         line("Rollback policy", rollout(&spec.rollback_config));
     }
-    line("Ports", super::ls::ports(&super::ls::published_ports(service)));
+    line("Ports", super::ls::ports(&service.ports()));
     output::print_line(lines.join("\n"))
 }
 

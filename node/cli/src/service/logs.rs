@@ -12,7 +12,6 @@ use crate::client::{Client, next_chunk, url_encode};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::interrupt;
-use crate::json::{service_name, service_spec, task_template, text};
 use crate::output::{Colour, Palette, short_id};
 
 /// Maximum frame size. A node sends lines of at most 64 KiB, including their tags.
@@ -85,17 +84,14 @@ async fn show(client: &Client, flags: &LogFlags) -> Outcome {
             "this node runs an older shoal, which saves no logs: use an upgraded member",
         ));
     }
-    let (scope, tty) = match client.get(&format!("/services/{}", url_encode(&flags.service))).await
-    {
+    let (scope, tty) = match client.service(&flags.service).await {
         _ if flags.reads_saved_logs() => ("services", false),
-        Ok(service) => ("services", service_spec(&service).container().tty),
-        Err(error) if error.is_not_found() => {
-            match client.get(&format!("/tasks/{}", url_encode(&flags.service))).await {
-                Ok(task) => ("tasks", task_template(&task).container().tty),
-                Err(other) if other.is_not_found() => return Err(error.into()),
-                Err(other) => return Err(other.into()),
-            }
-        }
+        Ok(service) => ("services", service.fields().container().tty),
+        Err(error) if error.is_not_found() => match client.task(&flags.service).await {
+            Ok(task) => ("tasks", task.template().container().tty),
+            Err(other) if other.is_not_found() => return Err(error.into()),
+            Err(other) => return Err(other.into()),
+        },
         Err(error) => return Err(error.into()),
     };
     if tty && !flags.raw {
@@ -245,8 +241,8 @@ impl<'a> LinePrefixer<'a> {
         if let Some(name) = self.nodes.get(id) {
             return name.clone();
         }
-        let name = match self.client.get(&format!("/nodes/{}", url_encode(id))).await {
-            Ok(node) => text(&node["Description"]["Hostname"]).to_owned(),
+        let name = match self.client.node(id).await {
+            Ok(node) => node.description.hostname.clone(),
             // The node may have been removed, so fall back to its id.
             Err(_) => short_id(id),
         };
@@ -264,11 +260,10 @@ impl<'a> LinePrefixer<'a> {
     }
 
     async fn fetch_task(&self, id: &str) -> Option<(String, usize)> {
-        let task = self.client.get(&format!("/tasks/{}", url_encode(id))).await.ok()?;
-        let service = text(&task["ServiceID"]).to_owned();
-        let service = self.client.get(&format!("/services/{service}")).await.ok()?;
-        let name = service_name(&service).to_owned();
-        Some(match task["Slot"].as_u64() {
+        let task = self.client.task(id).await.ok()?;
+        let service = self.client.service(&task.service_id).await.ok()?;
+        let name = service.name().to_owned();
+        Some(match task.slot {
             Some(slot) => (format!("{name}.{slot}"), usize::try_from(slot).unwrap_or_default()),
             None => (name, 0),
         })

@@ -6,8 +6,8 @@ use shoal_model::collections::IndirectSort;
 
 use super::FormatFlag;
 use crate::client::Client;
+use crate::client::docker::{Document, Port, Service, TaskCounts};
 use crate::exit::Outcome;
-use crate::json::{items, service_name, service_spec, text};
 use crate::output::{self, Colour, Format, Palette, short_id};
 
 #[derive(Args, Clone, Debug)]
@@ -20,13 +20,10 @@ pub(crate) struct LsFlags {
 }
 
 pub(super) async fn run(client: &Client, flags: &LsFlags) -> Outcome {
-    let mut services =
-        client.get("/services?status=true").await?.as_array().cloned().unwrap_or_default();
-    services.sort_indirect_by(|a, b| service_name(a).cmp(service_name(b)));
+    let mut services = client.services_with_counts().await?;
+    services.sort_indirect_by(|a, b| a.name().cmp(b.name()));
     if flags.quiet {
-        return services
-            .iter()
-            .try_for_each(|service| output::print_line(short_id(text(&service["ID"]))));
+        return services.iter().try_for_each(|service| output::print_line(short_id(&service.id)));
     }
     if flags.format.format == Format::Json {
         return output::json(&services.iter().map(as_json).collect());
@@ -36,28 +33,15 @@ pub(super) async fn run(client: &Client, flags: &LsFlags) -> Outcome {
     output::table(&["ID", "NAME", "MODE", "REPLICAS", "IMAGE", "PORTS"], &rows)
 }
 
-fn counts(service: &Value) -> (u64, u64) {
-    let status = &service["ServiceStatus"];
-    (
-        status["RunningTasks"].as_u64().unwrap_or_default(),
-        status["DesiredTasks"].as_u64().unwrap_or_default(),
-    )
-}
-
-fn is_job(service: &Value) -> bool {
-    !service["JobStatus"].is_null()
-}
-
 /// Returns a job's completed and total slot counts.
-fn job_counts(service: &Value) -> (u64, u64) {
-    let status = &service["ServiceStatus"];
-    let done = status["CompletedTasks"].as_u64().unwrap_or_default();
-    (done, service_spec(service).mode.count().unwrap_or(done + counts(service).1))
+fn job_counts(service: &Service) -> (u64, u64) {
+    let done = service.counts.completed_tasks;
+    (done, service.fields().mode.count().unwrap_or(done + service.counts.desired_tasks))
 }
 
-fn completed(service: &Value) -> String {
+fn completed(service: &Service) -> String {
     let (done, all) = job_counts(service);
-    if is_job(service) { format!(" ({done}/{all} completed)") } else { String::new() }
+    if service.job_status.is_some() { format!(" ({done}/{all} completed)") } else { String::new() }
 }
 
 /// An image's name for a table. The digest stays if there is no tag to identify the image.
@@ -66,58 +50,49 @@ pub(super) fn without_digest(image: &str) -> &str {
     image.split('@').next().filter(has_tag).unwrap_or(image)
 }
 
-fn row(service: &Value, palette: Palette) -> Vec<String> {
-    let spec = service_spec(service);
-    let (running, desired) = counts(service);
-    let is_complete = match (is_job(service), job_counts(service)) {
+fn row(service: &Service, palette: Palette) -> Vec<String> {
+    let spec = service.fields();
+    let TaskCounts { running_tasks: running, desired_tasks: desired, .. } = service.counts;
+    let is_complete = match (service.job_status.is_some(), job_counts(service)) {
         (true, (done, all)) => done == all,
         (false, _) => running == desired,
     };
     let colour = if is_complete { Colour::Green } else { Colour::Yellow };
     vec![
-        short_id(text(&service["ID"])),
-        service_name(service).to_owned(),
+        short_id(&service.id),
+        service.name().to_owned(),
         spec.mode.kind().name().to_owned(),
         palette.paint(colour, &format!("{running}/{desired}{}", completed(service))),
         without_digest(&spec.container().image).to_owned(),
-        ports(&published_ports(service)),
+        ports(&service.ports()),
     ]
 }
 
-/// The ports on all addresses, and then the private ones.
-pub(super) fn published_ports(service: &Value) -> Value {
-    let endpoint = &service["Endpoint"];
-    items(&endpoint["Ports"]).chain(items(&endpoint["PrivatePorts"])).cloned().collect()
-}
-
-pub(super) fn ports(ports: &Value) -> String {
-    let format_port = |port: &Value| {
-        let published = port["PublishedPort"].as_u64().unwrap_or_default();
-        let (target, protocol) = (&port["TargetPort"], text(&port["Protocol"]));
-        let address = port["HostIP"].as_str().unwrap_or("*");
-        if published == 0 {
-            format!("{address}:any->{target}/{protocol}")
-        } else {
-            format!("{address}:{published}->{target}/{protocol}")
+pub(super) fn ports(ports: &[Document<Port>]) -> String {
+    let format_port = |port: &Document<Port>| {
+        let Port { host_ip, protocol, target_port: target, published_port } = &**port;
+        let address = host_ip.as_deref().unwrap_or("*");
+        match published_port {
+            0 => format!("{address}:any->{target}/{protocol}"),
+            published => format!("{address}:{published}->{target}/{protocol}"),
         }
     };
-    let all: Vec<String> = items(ports).map(format_port).collect();
-    all.join(", ")
+    Vec::from_iter(ports.iter().map(format_port)).join(", ")
 }
 
-fn as_json(service: &Value) -> Value {
-    let spec = service_spec(service);
-    let (running, desired) = counts(service);
+fn as_json(service: &Service) -> Value {
+    let spec = service.fields();
+    let TaskCounts { running_tasks: running, desired_tasks: desired, .. } = service.counts;
     json!({
-        "id": service["ID"],
+        "id": service.id,
         "name": spec.name,
         "mode": spec.mode.kind().name(),
         "running": running,
         "desired": desired,
-        "completed": is_job(service).then(|| job_counts(service).0),
+        "completed": service.job_status.is_some().then(|| job_counts(service).0),
         "image": spec.container().image,
-        "ports": published_ports(service),
-        "update": service["UpdateStatus"],
+        "ports": service.ports(),
+        "update": service.update_status,
     })
 }
 

@@ -119,11 +119,6 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> Outcome {
     }
 }
 
-/// Fetches a service by name, id or id prefix.
-async fn find(client: &Client, name_or_id: &str) -> Result<Value, Failure> {
-    Ok(client.get(&format!("/services/{}", url_encode(name_or_id))).await?)
-}
-
 async fn resume(client: &Client, services: &[String]) -> Outcome {
     try_each(services, async |service: &String| {
         client
@@ -136,7 +131,7 @@ async fn resume(client: &Client, services: &[String]) -> Outcome {
 
 async fn remove(client: &Client, services: &[String]) -> Outcome {
     try_each(services, async |service: &String| {
-        client.delete(&format!("/services/{}", url_encode(service))).await?;
+        client.remove_service(service).await?;
         crate::output::print_line(service)
     })
     .await

@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use shoal_model::collections::{CollectMap, IndirectSort};
 
-use super::{FormatFlag, find};
+use super::FormatFlag;
 use crate::age;
-use crate::client::{Client, filters};
+use crate::client::docker::Task;
+use crate::client::{Client, Filters};
 use crate::exit::{Failure, Outcome};
-use crate::json::{items, service_name, task_template, text};
 use crate::output::{self, Colour, Format, Palette, short_id};
 
 /// Longer errors are truncated in the table, unless `--no-trunc` is given.
@@ -35,41 +35,41 @@ pub(crate) struct PsFlags {
 }
 
 pub(super) async fn run(client: &Client, flags: &PsFlags) -> Outcome {
-    let mut task_filters = Map::new();
     let mut ids = Vec::new();
     for service in &flags.services {
-        ids.push(find(client, service).await?["ID"].clone());
+        ids.push(client.service(service).await?.id);
     }
-    task_filters.insert("service".to_owned(), Value::Array(ids));
+    let mut filters = Filters::by("service", ids);
     for filter in &flags.filter {
         let (key, value) = filter.split_once('=').ok_or_else(|| {
             Failure::usage(format!("'{filter}' is not KEY=VALUE, such as desired-state=running"))
         })?;
-        let list = task_filters.entry(key).or_insert_with(|| json!([]));
-        if let Some(list) = list.as_array_mut() {
-            list.push(json!(value));
-        }
+        filters = filters.and(key, [value]);
     }
-    let tasks = client.get(&format!("/tasks?{}", filters(&Value::Object(task_filters)))).await?;
+    let tasks = client.tasks(&filters).await?;
     print_tasks(client, tasks, flags.format.format, flags.no_trunc, flags.quiet).await
 }
 
 /// Prints tasks of any services; the same for `service ps` and `node ps`.
 pub(crate) async fn print_tasks(
     client: &Client,
-    tasks: Value,
+    tasks: Vec<Task>,
     format: Format,
     no_trunc: bool,
     quiet: bool,
 ) -> Outcome {
-    let (services, nodes) = tokio::try_join!(client.get("/services"), client.get("/nodes"))?;
-    let services = names(&services, service_name);
-    let nodes = names(&nodes, |node| text(&node["Description"]["Hostname"]));
-    let mut rows: Vec<TaskRow> =
-        items(&tasks).map(|task| TaskRow::new(task, &services, &nodes)).collect();
+    let (services, nodes) = tokio::try_join!(client.services(), client.nodes())?;
+    let services = services
+        .iter()
+        .map(|service| (service.id.clone(), service.name().to_owned()))
+        .collect_map();
+    let nodes = nodes.into_iter().map(|node| (node.id, node.description.hostname)).collect_map();
+    let mut rows =
+        Vec::from_iter(tasks.into_iter().map(|task| TaskRow::new(task, &services, &nodes)));
     rows.sort_indirect_by(|a, b| a.order().cmp(&b.order()));
     if quiet {
-        let id = |row: &TaskRow| if no_trunc { row.id.clone() } else { short_id(&row.id) };
+        let id =
+            |row: &TaskRow| if no_trunc { row.task.id.clone() } else { short_id(&row.task.id) };
         return rows.iter().try_for_each(|row| output::print_line(id(row)));
     }
     if format == Format::Json {
@@ -86,44 +86,36 @@ pub(crate) async fn print_tasks(
     output::table(&headers, &lines)
 }
 
-fn names(list: &Value, name: impl Fn(&Value) -> &str) -> BTreeMap<String, String> {
-    items(list).map(|item| (text(&item["ID"]).to_owned(), name(item).to_owned())).collect_map()
-}
-
 struct TaskRow {
-    id: String,
     service: String,
     slot: u64,
     name: String,
     node: Option<String>,
-    created: String,
-    task: Value,
+    task: Task,
 }
 
 impl TaskRow {
     fn new(
-        task: &Value,
+        task: Task,
         services: &BTreeMap<String, String>,
         nodes: &BTreeMap<String, String>,
     ) -> Self {
-        let service_id = text(&task["ServiceID"]);
+        let service_id = &task.service_id;
         let service = services.get(service_id).cloned().unwrap_or_else(|| short_id(service_id));
-        let node_id = text(&task["NodeID"]);
+        let node_id = task.node();
         let node = (!node_id.is_empty())
             .then(|| nodes.get(node_id).cloned().unwrap_or_else(|| short_id(node_id)));
-        let slot = task["Slot"].as_u64();
+        let slot = task.slot;
         let suffix = slot.map_or_else(
             || node.clone().unwrap_or_else(|| "?".to_owned()),
             |slot| slot.to_string(),
         );
         Self {
-            id: text(&task["ID"]).to_owned(),
             name: format!("{service}.{suffix}"),
             service,
             slot: slot.unwrap_or_default(),
             node,
-            created: text(&task["CreatedAt"]).to_owned(),
-            task: task.clone(),
+            task,
         }
     }
 
@@ -133,63 +125,58 @@ impl TaskRow {
             self.service.as_str(),
             self.slot,
             self.name.as_str(),
-            std::cmp::Reverse(self.created.as_str()),
-            self.id.as_str(),
+            std::cmp::Reverse(self.task.created_at.as_str()),
+            self.task.id.as_str(),
         )
     }
 
-    fn state(&self) -> &str {
-        text(&self.task["Status"]["State"])
-    }
-
     fn as_line(&self, repeated: bool, no_trunc: bool, palette: Palette) -> Vec<String> {
-        let status = &self.task["Status"];
-        let error = text(&status["Err"]);
+        let status = &self.task.status;
+        let error = status.error.as_deref().unwrap_or_default();
         let error = if no_trunc || error.chars().count() <= ERROR_CHARS {
             error.to_owned()
         } else {
             format!("{}…", error.chars().take(ERROR_CHARS).collect::<String>())
         };
-        let colour = match self.state() {
+        let colour = match status.state.as_str() {
             "running" | "complete" => Colour::Green,
             "failed" | "rejected" | "orphaned" => Colour::Red,
             "shutdown" | "remove" => Colour::Blue,
             _ => Colour::Yellow,
         };
-        let template = task_template(&self.task);
+        let template = self.task.template();
         let image = &template.container().image;
-        let current =
-            format!("{} {}", capitalize(self.state()), age::ago(text(&status["Timestamp"])));
+        let current = format!("{} {}", capitalize(&status.state), age::ago(&status.timestamp));
         vec![
-            if no_trunc { self.id.clone() } else { short_id(&self.id) },
+            if no_trunc { self.task.id.clone() } else { short_id(&self.task.id) },
             if repeated { format!(" \\_ {}", self.name) } else { self.name.clone() },
             if no_trunc { image } else { super::ls::without_digest(image) }.to_owned(),
             self.node.clone().unwrap_or_default(),
-            capitalize(text(&self.task["DesiredState"])),
+            capitalize(&self.task.desired_state),
             palette.paint(colour, &current),
             error,
-            super::ls::ports(&status["PortStatus"]["Ports"]),
+            super::ls::ports(&status.port_status.ports),
         ]
     }
 
     fn as_json(&self) -> Value {
-        let status = &self.task["Status"];
+        let status = &self.task.status;
         json!({
-            "id": self.id,
+            "id": self.task.id,
             "service": self.service,
             "name": self.name,
-            "slot": self.task["Slot"],
-            "image": task_template(&self.task).container().image,
+            "slot": self.task.slot,
+            "image": self.task.template().container().image,
             "node": self.node,
-            "node_id": self.task["NodeID"],
-            "desired_state": self.task["DesiredState"],
-            "state": status["State"],
-            "since": status["Timestamp"],
-            "created": self.created,
-            "message": status["Message"],
-            "error": status["Err"],
-            "container": status["ContainerStatus"]["ContainerID"],
-            "ports": status["PortStatus"]["Ports"].as_array().cloned().unwrap_or_default(),
+            "node_id": self.task.node_id,
+            "desired_state": self.task.desired_state,
+            "state": status.state,
+            "since": status.timestamp,
+            "created": self.task.created_at,
+            "message": status.message,
+            "error": status.error,
+            "container": status.container.id,
+            "ports": status.port_status.ports,
         })
     }
 }

@@ -12,12 +12,10 @@ use super::state::LogLine;
 use super::usage::Usage;
 use crate::client::{Client, url_encode};
 use crate::exit::Failure;
-use crate::json::service_spec;
 use crate::output::short_id;
 use crate::service::logs::next_frame;
 
 pub(super) const LOAD: &str = "/shoal/v1/load";
-pub(super) const SERVICES: &str = "/services?status=true";
 /// Interval between the first two samples. It is short, trading accuracy for a quick start.
 pub(super) const FIRST_INTERVAL: Duration = Duration::from_millis(700);
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -35,7 +33,7 @@ pub(super) async fn sample(client: Client, mut before: Load, samples: Sender<Sam
     loop {
         let responses = tokio::try_join!(
             client.get_as::<Load>(LOAD),
-            client.get(SERVICES),
+            client.services_with_counts(),
             client.get_as::<Vec<Member>>("/shoal/v1/members")
         );
         let sample = responses.map(|(now, services, members)| {
@@ -64,7 +62,7 @@ pub(super) async fn follow_logs(client: Client, service: String, lines: Sender<L
 
 async fn read_logs(client: &Client, service: &str, lines: &Sender<LogLine>) -> Result<(), Failure> {
     let path = format!("/services/{}", url_encode(service));
-    let tty = service_spec(&client.get(&path).await?).container().tty;
+    let tty = client.service(service).await?.fields().container().tty;
     let query = format!("stdout=1&stderr=1&follow=1&timestamps=1&details=1&tail={TAIL}");
     let mut stream = client.stream(&format!("{path}/logs?{query}")).await?;
     let mut replicas: BTreeMap<String, String> = BTreeMap::new();
@@ -110,7 +108,7 @@ fn split_prefix(line: &str) -> Option<(&str, &str, &str)> {
 }
 
 async fn replica_name(client: &Client, service: &str, task: &str) -> String {
-    let found = client.get(&format!("/tasks/{}", url_encode(task))).await.unwrap_or_default();
-    let slot = found["Slot"].as_u64().map_or_else(|| short_id(task), |slot| slot.to_string());
+    let found = client.task(task).await.unwrap_or_default();
+    let slot = found.slot.map_or_else(|| short_id(task), |slot| slot.to_string());
     format!("{service}.{slot}")
 }

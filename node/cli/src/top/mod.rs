@@ -47,6 +47,6 @@ pub(crate) async fn run(client: &Client, flags: &TopFlags) -> Outcome {
     }
     tokio::time::sleep(feeds::FIRST_INTERVAL).await;
     let now = client.get_as(feeds::LOAD).await?;
-    let services = client.get(feeds::SERVICES).await?;
+    let services = client.services_with_counts().await?;
     Usage::from_samples(&before, &now, &services).lines(flags.sort).iter().try_for_each(print_line)
 }

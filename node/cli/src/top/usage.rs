@@ -5,12 +5,11 @@
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
-use serde_json::Value;
 use shoal_model::collections::IndirectSort;
 use shoal_model::units::format_size;
 use shoal_wire::v1::{HostLoad, Load};
 
-use crate::json::{items, service_spec};
+use crate::client::docker::Service;
 use crate::output::{self, cores};
 
 /// Usage, in percent of the limit, at which a replica counts as being at its limit.
@@ -76,15 +75,15 @@ fn rate(before: u64, now: u64, ms: u64) -> u64 {
 }
 
 impl Usage {
-    pub(super) fn from_samples(before: &Load, now: &Load, services: &Value) -> Self {
+    pub(super) fn from_samples(before: &Load, now: &Load, services: &[Service]) -> Self {
         let mut usage = Self::default();
-        for service in items(services) {
-            let spec = service_spec(service);
+        for service in services {
+            let spec = service.fields();
             let limits = &spec.task_template.resources.limits;
             let positive = |limit: i64| u64::try_from(limit).ok().filter(|limit| *limit > 0);
             let known = ServiceUsage {
-                running: service["ServiceStatus"]["RunningTasks"].as_u64().unwrap_or(0),
-                desired: service["ServiceStatus"]["DesiredTasks"].as_u64().unwrap_or(0),
+                running: service.counts.running_tasks,
+                desired: service.counts.desired_tasks,
                 is_job: spec.mode.kind().is_job(),
                 limit: positive(limits.nano_cpus / 1_000_000),
                 memory_limit: positive(limits.memory_bytes),
@@ -258,10 +257,10 @@ mod tests {
 
     #[test]
     fn rates_are_computed_from_two_samples() {
-        let services = json!([{
+        let services: Vec<Service> = shoal_client::docker::parse(&json!([{
             "Spec": { "Name": "web", "TaskTemplate": { "Resources": { "Limits": { "NanoCPUs": 500_000_000 } } } },
             "ServiceStatus": { "RunningTasks": 2, "DesiredTasks": 2 },
-        }]);
+        }]));
         let usage = Usage::from_samples(&load(1_000, 0, 0), &load(3_000, 1_000_000, 50), &services);
         let web = &usage.services["web"];
         assert_eq!((web.used, web.max_used, web.memory), (500, 500, 2048));

@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use http_body_util::{BodyStream, Empty, StreamBody};
+use hyper::Method;
 use hyper::body::Frame;
 use hyper::header::HeaderValue;
-use hyper::{Method, StatusCode};
 use shoal_model::units::format_size;
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
@@ -21,10 +21,12 @@ use tokio::sync::mpsc;
 use super::action_path;
 use super::progress::Progress;
 use super::way_back::{self, Attempt};
-use crate::client::{BoxError, Client, ClientError, RequestBody, next_chunk};
+use crate::client::docker::parse;
+use crate::client::{
+    BoxError, Client, ClientError, Refusal, RequestBody, VolumeImport, next_chunk,
+};
 use crate::exit::{Code, Failure, Outcome};
 use crate::interrupt;
-use crate::json::text;
 use crate::operation::{Ending, Operation, Tracker};
 use crate::output::{note, print_line};
 
@@ -171,7 +173,7 @@ pub(super) async fn import(
         Err(
             ClientError::Interrupted(_)
             | ClientError::Abandoned
-            | ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, .. },
+            | ClientError::Refused { reason: Refusal::TimedOut, .. },
         ) if read_error.is_err() => Ending::Unfinished,
         Err(_) => Ending::Unchanged,
     };
@@ -215,16 +217,15 @@ pub(crate) async fn upload(
     let response = client.transfer(Method::POST, &url, archive).await.map_err(|error| {
         if is_aborted.load(Ordering::SeqCst) { ClientError::Cancelled } else { error }
     });
-    let response = Client::json(response?).await?;
-    let warnings = response["warnings"].as_array().into_iter().flatten();
-    let mut notes = Vec::from_iter(warnings.map(|warning| format!("warning: {}", text(warning))));
+    let VolumeImport { host, warnings } = parse(&Client::json(response?).await?);
+    let mut notes = Vec::from_iter(warnings.iter().map(|warning| format!("warning: {warning}")));
     // The import has succeeded even if this hint cannot be given. A user who has pressed Ctrl-C too late needs it most.
     let after = interrupt::shield(way_back::list_copies(client)).await;
     if let (Ok(before), Ok(mut after)) = (before, after) {
         after.retain(|copy| copy.volume == volume);
         notes.push(way_back::describe(&attempt, &before, &after));
     }
-    Ok(Import { host: text(&response["host"]).to_owned(), notes })
+    Ok(Import { host, notes })
 }
 
 /// An error in the body aborts the request, so the node discards what it has received. Ctrl-C also ends the program that writes
@@ -258,7 +259,7 @@ fn read_chunks(
 /// Maps the error of an import or a promotion to an exit code.
 pub(crate) fn restore_failure(error: ClientError) -> Failure {
     match error {
-        ClientError::Refused { status: StatusCode::GATEWAY_TIMEOUT, message } => {
+        ClientError::Refused { reason: Refusal::TimedOut, message } => {
             Failure::not_converged(message)
         }
         ClientError::Interrupted(reason) => Failure::failed(format!(

@@ -4,15 +4,13 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use hyper::StatusCode;
-use serde_json::Value;
 use shoal_model::units::format_size;
 use shoal_wire::v1::{ConflictCopy, HostLeftovers, Volume};
 use tokio::time::Instant;
 
-use crate::client::{Client, ClientError, url_encode};
+use crate::client::docker::Service;
+use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::{Code, Failure, Outcome};
-use crate::json::{items, service_spec};
 use crate::output::{note, print_line};
 use crate::prompt;
 use crate::service::try_each;
@@ -92,8 +90,8 @@ impl FoundVolumes {
     }
 
     /// Protects the volumes that these services mount.
-    pub(crate) fn mark_users(&mut self, services: &[Value]) {
-        for spec in services.iter().map(service_spec) {
+    pub(crate) fn mark_users(&mut self, services: &[Service]) {
+        for spec in services.iter().map(Service::fields) {
             for volume in &mut self.list {
                 let is_in_group = volume
                     .replicated
@@ -229,7 +227,7 @@ impl FoundVolume {
         for (deleted, path) in paths.into_iter().enumerate() {
             loop {
                 match client.exchange(hyper::Method::DELETE, &path, None).await {
-                    Err(ClientError::Refused { status: StatusCode::CONFLICT, .. })
+                    Err(ClientError::Refused { reason: Refusal::Conflict, .. })
                         if Instant::now() < deadline =>
                     {
                         tokio::time::sleep(RETRY_INTERVAL).await;
@@ -259,7 +257,7 @@ impl FoundVolume {
 /// `shoal volume rm --data`.
 pub(super) async fn remove(client: &Client, names: &[String], is_confirmed: bool) -> Outcome {
     let mut found = FoundVolumes::read(client, "", &names.iter().cloned().collect()).await?;
-    found.mark_users(items(&client.get("/services").await?).as_slice());
+    found.mark_users(&client.services().await?);
     for name in names {
         let problem = match found.list.iter().find(|volume| volume.name == *name) {
             Some(volume) if volume.claims.is_empty() => continue,

@@ -1,6 +1,17 @@
 //! The progress and the failures that follow from lists of tasks.
 
+use serde_json::{Value, json};
+use shoal_client::docker::parse;
+
 use super::*;
+
+fn progress(service: &Value, tasks: &Value, nodes: &Value) -> Progress {
+    super::progress(&parse(service), &parse::<Vec<_>>(tasks), &parse::<Vec<_>>(nodes))
+}
+
+fn job_progress(service: &Value, tasks: &Value) -> Progress {
+    super::job_progress(&parse(service), &parse::<Vec<_>>(tasks))
+}
 
 fn task(slot: u32, node: &str, desired: &str, state: &str) -> Value {
     json!({"Slot": slot, "NodeID": node, "DesiredState": desired, "Status": {"State": state}})
@@ -16,24 +27,30 @@ fn nodes() -> Value {
 
 #[test]
 fn only_a_new_rollback_fails_the_update() {
-    let status = |state: &str, at: &str| json!({"State": state, "StartedAt": at});
+    let status = |state: &str, at: &str| {
+        parse::<Service>(&json!({"UpdateStatus": {"State": state, "StartedAt": at}}))
+    };
     let (old, new) = (status("rollback_completed", "1"), status("rollback_completed", "2"));
-    let before = json!({ "UpdateStatus": old });
-    assert!(Operation::Change(&before).failed(&new));
-    assert!(Operation::Change(&Value::Null).failed(&status("rollback_started", "2")));
-    assert!(!Operation::Change(&before).failed(&old));
-    assert!(!Operation::Change(&before).failed(&status("completed", "2")));
+    let before = old.clone();
+    assert!(Operation::Change(Some(&before)).failed(&new));
+    assert!(Operation::Change(None).failed(&status("rollback_started", "2")));
+    assert!(!Operation::Change(Some(&before)).failed(&old));
+    assert!(!Operation::Change(Some(&before)).failed(&status("completed", "2")));
     assert!(!Operation::Rollback.failed(&new));
 }
 
 #[test]
 fn only_a_forced_update_runs_a_scheduled_job() {
-    let job = |schedule: &str, forced: u64| json!({ "Spec": { "Labels": { "shoal.schedule": schedule }, "TaskTemplate": { "ForceUpdate": forced } } });
+    let job = |schedule: &str, forced: u64| {
+        parse::<Service>(
+            &json!({ "Spec": { "Labels": { "shoal.schedule": schedule }, "TaskTemplate": { "ForceUpdate": forced } } }),
+        )
+    };
     let (before, forced) = (job("@daily", 1), job("@daily", 2));
-    assert!(Operation::Change(&before).runs_job(&forced));
-    assert!(Operation::Change(&before).runs_job(&job("", 1)));
-    assert!(!Operation::Change(&before).runs_job(&before));
-    assert!(!Operation::Change(&Value::Null).runs_job(&before));
+    assert!(Operation::Change(Some(&before)).runs_job(&forced));
+    assert!(Operation::Change(Some(&before)).runs_job(&job("", 1)));
+    assert!(!Operation::Change(Some(&before)).runs_job(&before));
+    assert!(!Operation::Change(None).runs_job(&before));
     assert!(!Operation::Rollback.runs_job(&forced));
 }
 
@@ -111,16 +128,16 @@ fn the_start_period_is_shown_until_it_is_over() {
         assert_eq!(reasons(progress(&service, &json!([starting]), &nodes())), expected);
     }
     let reported = ServiceProgress { is_starting: true, ..ServiceProgress::default() };
-    let hidden = HiddenReplacement::default().describe(&service, &reported);
+    let hidden = HiddenReplacement::default().describe(&parse(&service), &reported);
     assert_eq!(hidden.unwrap(), "starting, in its start period of 600 s");
 }
 
 #[test]
 fn tasks_that_lack_their_image_are_a_crash_loop_after_a_minute() {
     let rejected = |count: u32| {
-        Value::from_iter(
+        parse::<Vec<Task>>(&Value::from_iter(
             (0..count).map(|id| json!({"ID": id.to_string(), "Status": {"State": "rejected"}})),
-        )
+        ))
     };
     let (mut crashes, late) = (CrashCounter::default(), Duration::from_secs(61));
     assert!(crashes.observe(&rejected(3), Duration::ZERO).is_none());
@@ -130,8 +147,9 @@ fn tasks_that_lack_their_image_are_a_crash_loop_after_a_minute() {
 
 #[test]
 fn update_monitor_sets_the_stable_time() {
-    assert_eq!(stable_time(&json!({})), Duration::from_secs(1));
-    let service = |nanos: u64| json!({"Spec": {"UpdateConfig": {"Monitor": nanos}}});
+    assert_eq!(stable_time(&Service::default()), Duration::from_secs(1));
+    let service =
+        |nanos: u64| parse::<Service>(&json!({"Spec": {"UpdateConfig": {"Monitor": nanos}}}));
     assert_eq!(stable_time(&service(0)), Duration::from_secs(1));
     assert_eq!(stable_time(&service(3_000_000_000)), Duration::from_secs(3));
 }
