@@ -4,6 +4,7 @@
 //! asks for, and reports their results, until there is a [`Verdict`]. The cluster replaces the tasks of each service. This crate
 //! decides when each spec is stored, when a service has failed, and whether the others go back.
 
+mod convergence;
 mod migrations;
 mod replicas;
 mod rollout;
@@ -14,10 +15,11 @@ mod timeout;
 mod verdict;
 mod watch;
 
+pub use convergence::{CRASH_LOOP_LIMIT, Convergence};
 pub use migrations::wait_for_migrations;
 pub use replicas::ReplicaCounts;
 pub use rollout::{Action, Options, Rollout, WriteError};
 pub use step::{Change, Step, Work};
 pub use timeout::{StartPeriod, Timeout};
 pub use verdict::{Failure, Verdict};
-pub use watch::{CRASH_LOOP_LIMIT, STABLE_TIME};
+pub use watch::STABLE_TIME;

@@ -13,10 +13,11 @@ use membership::time::{Instant, Millis};
 use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
 use shoal_model::slot::TaskState;
 
+use crate::convergence::CRASH_LOOP_LIMIT;
 use crate::step::{Change, Step, Work};
 use crate::timeout::Timeout;
 use crate::verdict::{Failure, Verdict};
-use crate::watch::{CRASH_LOOP_LIMIT, Health, Watch};
+use crate::watch::{Health, Watch};
 
 /// The changes that store a spec.
 const WRITES: [Change; 2] = [Change::Create, Change::Update];

@@ -2,15 +2,14 @@
 //!
 //! An update pauses when a task fails. A new service has no update, and its tasks would be restarted until the timeout.
 
-use membership::time::{Instant, Millis, Wall};
+use membership::time::{Instant, Millis};
 use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
 use shoal_model::slot::TemplateId;
 
+use crate::convergence::Convergence;
 use crate::step::Step;
 use crate::timeout::{StallTimer, StartPeriod, Timeout};
 
-/// How long tasks may keep failing. Many applications exit until their database has initialised itself.
-pub const CRASH_LOOP_LIMIT: Millis = Millis::from_secs(60);
 /// How long a task without a check must keep running. This is also the default monitor period of an update.
 pub const STABLE_TIME: Millis = Millis::from_secs(5);
 
@@ -42,10 +41,8 @@ pub(crate) struct Watch {
     template: Option<TemplateId>,
     /// When the wait began, or when the service stopped working.
     since: Instant,
-    /// The time at which its tasks became ready by their own report, and when that was first seen.
-    ready: Option<(Wall, Instant)>,
+    convergence: Convergence,
     last_failure: Option<TaskFailure>,
-    failures: u32,
 }
 
 impl Watch {
@@ -61,9 +58,8 @@ impl Watch {
             before,
             template: None,
             since: now,
-            ready: None,
+            convergence: Convergence::default(),
             last_failure: None,
-            failures: 0,
         }
     }
 
@@ -102,7 +98,8 @@ impl Watch {
             return;
         }
         if self.health == Health::Works {
-            (self.since, self.failures, self.stall) = (now, 0, StallTimer::new(now));
+            (self.since, self.stall) = (now, StallTimer::new(now));
+            self.convergence.forget_failures();
         }
         self.health = match progress {
             Some(progress) => self.judge(now, progress, timeout, is_rollback),
@@ -134,7 +131,8 @@ impl Watch {
         if has_just_failed {
             self.last_failure.clone_from(&progress.last_failure);
         }
-        self.failures += u32::from(has_just_failed);
+        let is_crash_loop =
+            self.convergence.observe_failures(u32::from(has_just_failed), now.since(self.since));
         self.has_migrated |= progress.has_migrated;
         self.stall.observe(now, progress);
         if !progress.is_starting || !progress.downloads.is_empty() {
@@ -143,7 +141,6 @@ impl Watch {
         {
             self.starting = Some((progress.ready, now));
         }
-        let waited = now.since(self.since);
         let health = match progress.state {
             ProgressState::Failed => return Health::Failed(describe_failure(progress)),
             ProgressState::Completed | ProgressState::AwaitsPromotion => Health::Works,
@@ -152,9 +149,7 @@ impl Watch {
         };
         match health {
             Health::Works => Health::Works,
-            _ if waited > CRASH_LOOP_LIMIT && self.failures > 2 && has_just_failed => {
-                Health::Failed("its tasks keep exiting".to_owned())
-            }
+            _ if is_crash_loop => Health::Failed("its tasks keep exiting".to_owned()),
             pending => self.check_timeout(now, progress, timeout).map_or(pending, Health::Failed),
         }
     }
@@ -195,9 +190,8 @@ impl Watch {
         if has_same_tasks || progress.ready == 0 || self.health == Health::Works {
             return Health::Works;
         }
-        let seen = self.ready.filter(|(since, _)| *since == progress.ready_since);
-        let (_, seen) = *self.ready.insert(seen.unwrap_or((progress.ready_since, now)));
-        if now < seen + self.period { Health::Watched } else { Health::Works }
+        let remaining = self.convergence.observe_ready(now, progress.ready_since, self.period);
+        if remaining > Millis::ZERO { Health::Watched } else { Health::Works }
     }
 }
 

@@ -1,7 +1,7 @@
-//! Waits for a service to converge, using the docker CLI's rule and polling five times per second.
+//! Waits for a service to converge by the rule of [`Convergence`], polling five times per second.
 //!
-//! A service has converged when every desired slot has a running task with the current template, and this has held for
-//! `--update-monitor` (or one second if that is unset). Tasks on nodes that are down do not count.
+//! As for the docker CLI, the replicas are ready when every desired slot has a running task with the current template, and tasks on
+//! nodes that are down do not count. They must stay so for `--update-monitor`, or for one second if that is unset.
 
 #[cfg(test)]
 mod tests;
@@ -9,10 +9,10 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use membership::time::Millis;
+use membership::time::{self, Millis, Wall};
 use shoal_model::io::progress::ServiceProgress;
 use shoal_model::spec::{Mode, scale, schedule};
-use shoal_release::{CRASH_LOOP_LIMIT, StartPeriod};
+use shoal_release::{Convergence, StartPeriod};
 
 use super::display::ProgressDisplay;
 use super::flags::WaitFlags;
@@ -23,7 +23,7 @@ use crate::exit::{Code, Failure, Outcome};
 use crate::interrupt;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const DEFAULT_STABLE_TIME: Duration = Duration::from_secs(1);
+const DEFAULT_STABLE_TIME: Millis = Millis::from_secs(1);
 
 /// A service's progress towards its desired state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -44,7 +44,7 @@ impl Progress {
         if self.job { "done" } else { "running" }
     }
 
-    fn has_converged(&self, global: bool) -> bool {
+    fn is_ready(&self, global: bool) -> bool {
         // A global service without tasks has not been scheduled yet.
         self.running == self.desired && !(global && self.desired == 0)
     }
@@ -146,11 +146,11 @@ async fn watch(
     display: &ProgressDisplay,
     operation: Operation<'_>,
 ) -> Outcome {
-    let mut since: Option<Instant> = None;
+    let mut convergence = Convergence::default();
     // The reason for the failure, if the update is rolled back while we wait.
     let mut failed: Option<String> = None;
     let mut replacement = HiddenReplacement::default();
-    let (started, mut crashes) = (Instant::now(), CrashCounter::default());
+    let (started, mut failed_tasks) = (Instant::now(), BTreeSet::new());
     loop {
         let service = client.service(id).await?;
         let tasks =
@@ -179,10 +179,10 @@ async fn watch(
         // An update is about to wake a sleeping service.
         let is_autoscaled = service.fields().label(scale::SCALE_LABEL).is_some();
         let is_waking = is_autoscaled && update == "updating" && progress.desired == 0;
-        let converged = progress.has_converged(global) && !is_waking;
+        let is_ready = progress.is_ready(global) && !is_waking;
         let message = service.update_status.as_ref().map_or("", |status| &status.message);
         if update == "updating"
-            && !converged
+            && !is_ready
             && progress.reasons.is_empty()
             && let Some(reported) = read_reported_progress(client, id).await
         {
@@ -211,8 +211,12 @@ async fn watch(
             }
             _ => {}
         }
+        let now = time::Instant(started.elapsed().as_millis() as u64);
+        let failures = find_new_failures(&tasks, &mut failed_tasks);
         // A rollback that has completed does not pause if its tasks fail later.
-        if let Some(task) = crashes.observe(&tasks, started.elapsed()) {
+        if convergence.observe_failures(failures.len() as u32, Millis(now.0))
+            && let Some(task) = failures.last()
+        {
             let reason = task_reason(task);
             match operation {
                 Operation::Change(_) => {}
@@ -235,17 +239,12 @@ async fn watch(
         {
             return Err(Failure::not_converged(reason.clone()));
         }
-        let stable = stable_time(&service);
-        let remaining = match (converged, since) {
-            (false, _) => {
-                since = None;
-                None
-            }
-            (true, None) => {
-                since = Some(Instant::now());
-                Some(stable)
-            }
-            (true, Some(then)) => Some(stable.saturating_sub(then.elapsed())),
+        let remaining = if is_ready {
+            let remaining = convergence.observe_ready(now, Wall(0), stable_time(&service));
+            Some(Duration::from_millis(remaining.0))
+        } else {
+            convergence.restart_period();
+            None
         };
         display.show(&progress, remaining);
         if remaining == Some(Duration::ZERO) {
@@ -289,33 +288,19 @@ async fn read_reported_progress(client: &Client, id: &str) -> Option<ServiceProg
     client.get_as::<Vec<ServiceProgress>>(&path).await.ok()?.pop()
 }
 
-/// The ids of the failed tasks that have been seen.
-#[derive(Default)]
-struct CrashCounter(BTreeSet<String>);
-
-impl CrashCounter {
-    /// Returns a task that has just failed, if tasks have kept failing for too long.
-    fn observe<'t>(&mut self, tasks: &'t [Task], elapsed: Duration) -> Option<&'t Task> {
-        let mut latest = None;
-        for task in tasks {
-            if matches!(task.status.state.as_str(), "failed" | "rejected")
-                && self.0.insert(task.id.clone())
-            {
-                latest = Some(task);
-            }
-        }
-        let is_loop = self.0.len() > 2 && elapsed > Duration::from_millis(CRASH_LOOP_LIMIT.0);
-        if is_loop { latest } else { None }
-    }
+/// Returns the failed tasks whose ids are not in `seen`, and adds them to it.
+fn find_new_failures<'t>(tasks: &'t [Task], seen: &mut BTreeSet<String>) -> Vec<&'t Task> {
+    let failed =
+        tasks.iter().filter(|task| matches!(task.status.state.as_str(), "failed" | "rejected"));
+    failed.filter(|task| seen.insert(task.id.clone())).collect()
 }
 
-fn stable_time(service: &Service) -> Duration {
-    service
-        .fields()
-        .update_config
-        .and_then(|config| u64::try_from(config.monitor).ok())
+fn stable_time(service: &Service) -> Millis {
+    let nanos =
+        service.fields().update_config.and_then(|config| u64::try_from(config.monitor).ok());
+    nanos
         .filter(|nanos| *nanos > 0)
-        .map_or(DEFAULT_STABLE_TIME, Duration::from_nanos)
+        .map_or(DEFAULT_STABLE_TIME, |nanos| Millis(nanos.div_ceil(1_000_000)))
 }
 
 /// Returns the position of a task state in Swarm's state order.

@@ -66,24 +66,24 @@ fn each_slot_counts_once_and_down_nodes_do_not() {
     let actual = progress(&replicated(3), &tasks, &nodes());
     assert_eq!((actual.desired, actual.running), (3, 1));
     assert_eq!(actual.reasons, BTreeMap::from([("starting".to_owned(), 1)]));
-    assert!(!actual.has_converged(false));
+    assert!(!actual.is_ready(false));
 }
 
 #[test]
 fn scale_down_converges_once_surplus_tasks_are_marked_for_removal() {
     let mut tasks = json!([task(1, "a", "running", "running"), task(2, "a", "running", "running")]);
-    assert!(!progress(&replicated(1), &tasks, &nodes()).has_converged(false));
+    assert!(!progress(&replicated(1), &tasks, &nodes()).is_ready(false));
     tasks[1]["DesiredState"] = json!("remove");
-    assert!(progress(&replicated(1), &tasks, &nodes()).has_converged(false));
-    assert!(progress(&replicated(0), &json!([]), &nodes()).has_converged(false));
+    assert!(progress(&replicated(1), &tasks, &nodes()).is_ready(false));
+    assert!(progress(&replicated(0), &json!([]), &nodes()).is_ready(false));
 }
 
 #[test]
 fn a_global_service_needs_at_least_one_task() {
     let global = json!({"Spec": {"Mode": {"Global": {}}}});
-    assert!(!progress(&global, &json!([]), &nodes()).has_converged(true));
+    assert!(!progress(&global, &json!([]), &nodes()).is_ready(true));
     let tasks = json!([{"NodeID": "a", "DesiredState": "running", "Status": {"State": "running"}}]);
-    assert!(progress(&global, &tasks, &nodes()).has_converged(true));
+    assert!(progress(&global, &tasks, &nodes()).is_ready(true));
 }
 
 #[test]
@@ -133,23 +133,22 @@ fn the_start_period_is_shown_until_it_is_over() {
 }
 
 #[test]
-fn tasks_that_lack_their_image_are_a_crash_loop_after_a_minute() {
+fn a_task_that_lacks_its_image_counts_as_one_failure() {
     let rejected = |count: u32| {
         parse::<Vec<Task>>(&Value::from_iter(
             (0..count).map(|id| json!({"ID": id.to_string(), "Status": {"State": "rejected"}})),
         ))
     };
-    let (mut crashes, late) = (CrashCounter::default(), Duration::from_secs(61));
-    assert!(crashes.observe(&rejected(3), Duration::ZERO).is_none());
-    assert!(crashes.observe(&rejected(3), late).is_none(), "the latest attempt may succeed");
-    assert!(crashes.observe(&rejected(4), late).is_some());
+    let mut seen = BTreeSet::new();
+    let counts = [3, 3, 4].map(|count| find_new_failures(&rejected(count), &mut seen).len());
+    assert_eq!(counts, [3, 0, 1]);
 }
 
 #[test]
 fn update_monitor_sets_the_stable_time() {
-    assert_eq!(stable_time(&Service::default()), Duration::from_secs(1));
+    assert_eq!(stable_time(&Service::default()), Millis::from_secs(1));
     let service =
         |nanos: u64| parse::<Service>(&json!({"Spec": {"UpdateConfig": {"Monitor": nanos}}}));
-    assert_eq!(stable_time(&service(0)), Duration::from_secs(1));
-    assert_eq!(stable_time(&service(3_000_000_000)), Duration::from_secs(3));
+    assert_eq!(stable_time(&service(0)), Millis::from_secs(1));
+    assert_eq!(stable_time(&service(3_000_000_000)), Millis::from_secs(3));
 }
