@@ -2,6 +2,7 @@
 
 pub(crate) mod archive;
 mod conflict_copies;
+pub(crate) mod found;
 pub(crate) mod progress;
 pub(crate) mod removal;
 pub(crate) mod way_back;

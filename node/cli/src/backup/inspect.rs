@@ -171,7 +171,7 @@ pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
         source::select(&listing, kind, flags.name.trim_end_matches('/'), flags.time.at)?;
     // A directory has no other way to be restored.
     if is_directory(&flags.name) && flags.time.at.is_none() {
-        super::restore_volume::check_not_shrunk(&listing, backup)?;
+        super::restore_volume::plan::check_not_shrunk(&listing, backup)?;
     }
     let mut subject = describe_stream(kind, &flags.name);
     let (bytes, mut chunks) = match &flags.file {

@@ -1,34 +1,32 @@
-//! `shoal down`: removes a stack, and its volumes only on request.
+//! `shoal down`: removes a stack, and its volumes only on request. [`plan`] decides what is removed.
 //!
 //! Only the services' specs say which volumes a stack owns. That is therefore stored in a config before they are removed, so
 //! that a later or repeated `down --volumes` deletes the same volumes. The stack's secrets and configs stay for as long as
 //! volumes do, because one may be their key.
 
+mod plan;
+
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde::{Deserialize, Serialize};
-use serde_json::json;
 use shoal_model::spec::files::AssetKind;
-use shoal_model::spec::schema::STACK_LABEL;
-use shoal_model::spec::volumes::VolumeReplication;
 use shoal_secrets::credentials;
 use shoal_wire::v1::NewRelease;
 
-use super::attempts::{self, LastAttempt};
+use self::plan::{Inventory, Ownership, Plan, RECORD};
+use super::attempts::LastAttempt;
 use super::compose::{self, Compose};
 use super::release::{self, Release};
 use super::{ProjectFlags, StackFlag, Target, history, origin};
-use crate::client::docker::{Asset, Document, Network, Service};
+use crate::client::docker::{Asset, Service};
 use crate::client::{Client, Filters};
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::{note, print_line};
-use crate::volumes::removal::{self, FoundVolumes};
+use crate::volumes::found::FoundVolumes;
+use crate::volumes::removal;
 use crate::{prompt, stacks};
 
-/// The suffix of the config with a stack's [`Ownership`].
-const RECORD: &str = "kept-volumes";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Args, Clone, Debug)]
@@ -55,52 +53,6 @@ pub(crate) struct RemovalFlags {
     _remove_orphans: bool,
 }
 
-/// The volumes that a stack's services have mounted.
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-struct Ownership {
-    own: BTreeSet<String>,
-    /// These are never deleted, even if the stack has once created them.
-    external: BTreeSet<String>,
-}
-
-impl Ownership {
-    fn add(&mut self, stack: &str, services: &[Service]) {
-        let (mut own, mut external) = (BTreeSet::new(), BTreeSet::new());
-        for service in services {
-            let spec = service.fields();
-            let names = VolumeReplication::new(&spec, Vec::new(), 0);
-            let replicas = service.counts.desired_tasks;
-            for mount in spec
-                .container()
-                .mounts
-                .iter()
-                .filter(|mount| mount.kind == "volume" && !mount.source.is_empty())
-            {
-                let is_own =
-                    mount.volume_options.labels.get(STACK_LABEL).is_some_and(|its| its == stack);
-                let slots = 1..=u32::try_from(replicas).unwrap_or(0).max(1);
-                let expanded = slots.filter_map(|slot| names.expand(&mount.source, slot).ok());
-                if is_own { own.extend(expanded) } else { external.extend(expanded) }
-            }
-        }
-        self.external.retain(|name| !own.contains(name));
-        self.external.extend(external);
-        self.own.extend(own);
-        self.own.retain(|name| !self.external.contains(name));
-    }
-}
-
-/// The existing objects of a stack.
-struct Inventory {
-    /// Includes the one-off containers.
-    services: Vec<Service>,
-    networks: Vec<Document<Network>>,
-    /// The secrets and configs.
-    assets: Vec<(AssetKind, Asset)>,
-    volumes: FoundVolumes,
-    ownership: Ownership,
-}
-
 async fn read_record(client: &Client, stack: &str) -> Result<LastAttempt, Failure> {
     // A long name is cut off, and those of previews may differ only at their ends.
     let owner = match stack.len() {
@@ -108,21 +60,6 @@ async fn read_record(client: &Client, stack: &str) -> Result<LastAttempt, Failur
         _ => format!("{stack:.41}-{:.8}", credentials::hash(stack.as_bytes()).0),
     };
     LastAttempt::read(client, &owner, RECORD, Some(stack)).await
-}
-
-/// The records of the other stacks that were removed without their volumes.
-async fn read_other_records(
-    client: &Client,
-    stack: &str,
-) -> Result<Vec<(String, Ownership)>, Failure> {
-    let read = |config: &Asset| {
-        let labels = config.fields().labels;
-        let other = labels.get(STACK_LABEL).filter(|other| *other != stack)?;
-        Some((other.clone(), serde_json::from_str(labels.get(attempts::LABEL)?).ok()?))
-    };
-    let configs = client.assets(AssetKind::Config, None).await?;
-    let is_record = |config: &&Asset| config.name().ends_with(RECORD);
-    Ok(configs.iter().filter(is_record).filter_map(read).collect())
 }
 
 async fn list_assets(client: &Client, stack: &str) -> Result<Vec<(AssetKind, Asset)>, Failure> {
@@ -134,58 +71,25 @@ async fn list_assets(client: &Client, stack: &str) -> Result<Vec<(AssetKind, Ass
     Ok(assets)
 }
 
-impl Inventory {
-    async fn read(
-        client: &Client,
-        stack: &str,
-        external: BTreeSet<String>,
-    ) -> Result<Self, Failure> {
-        let all = client.services_with_counts().await?;
-        let (services, others) = stacks::split_off(&all, stack);
-        let stored = read_record(client, stack).await?.value();
-        let mut ownership: Ownership =
-            stored.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
-        ownership.add(stack, &services);
-        ownership.external.extend(external);
-        let mut volumes = FoundVolumes::read(client, stack, &ownership.own).await?;
-        volumes.protect(&ownership.external, "it is external");
-        volumes.mark_users(&others);
-        for (other, kept) in read_other_records(client, stack).await? {
-            volumes.protect(&(&kept.own | &kept.external), &format!("stack {other} keeps it"));
-        }
-        ownership.own.extend(volumes.list.iter().map(|volume| volume.name.clone()));
-        let mut networks = client.networks(Some(&Filters::by_stack(stack))).await?;
-        networks.retain(|network| network.scope == "swarm");
-        Ok(Self {
-            services,
-            networks,
-            assets: list_assets(client, stack).await?,
-            volumes,
-            ownership,
-        })
-    }
-
-    /// Whether the command would change nothing.
-    fn is_done(&self, with_volumes: bool) -> bool {
-        let has_rest = !self.assets.is_empty() || !self.volumes.is_empty();
-        self.services.is_empty()
-            && self.networks.is_empty()
-            && !(has_rest && (with_volumes || self.volumes.is_empty()))
-    }
-
-    fn print(&self, with_volumes: bool) -> Outcome {
-        for service in &self.services {
-            print_line(format!("remove service {}", service.name()))?;
-        }
-        for network in &self.networks {
-            print_line(format!("remove network {}", network.name))?;
-        }
-        let verb = if with_volumes || self.volumes.is_empty() { "remove" } else { "keep" };
-        for (_, secret) in self.assets.iter().filter(|(kind, _)| *kind == AssetKind::Secret) {
-            print_line(format!("{verb} secret {}", secret.name()))?;
-        }
-        self.volumes.print(with_volumes)
-    }
+async fn make_plan(
+    client: &Client,
+    stack: &str,
+    external: BTreeSet<String>,
+    with_volumes: bool,
+) -> Result<Plan, Failure> {
+    let (services, others) = stacks::split_off(&client.services_with_counts().await?, stack);
+    let record = read_record(client, stack).await?.value();
+    let ownership = Ownership::new(stack, record.as_deref(), &services, external);
+    let inventory = Inventory {
+        volumes: FoundVolumes::read(client, stack, &ownership.own).await?,
+        all_configs: client.assets(AssetKind::Config, None).await?,
+        networks: client.networks(Some(&Filters::by_stack(stack))).await?,
+        assets: list_assets(client, stack).await?,
+        services,
+        others,
+        ownership,
+    };
+    Ok(Plan::new(stack, inventory, with_volumes))
 }
 
 pub(crate) async fn run(target: &Target, flags: &DownFlags) -> Outcome {
@@ -216,22 +120,23 @@ pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -
     let after = history::latest_number(&history::read(client, stack).await?);
     let external =
         if flags.volumes { read_external_volumes(target, stack)? } else { BTreeSet::new() };
-    let found = Inventory::read(client, stack, external).await?;
-    if found.is_done(flags.volumes) {
+    let plan = make_plan(client, stack, external, flags.volumes).await?;
+    if plan.is_empty() {
         note(format!("stack {stack} has no services at {}", client.address()));
-        report_kept(stack, &found.volumes, flags.volumes);
+        report_kept(stack, &plan);
         return Ok(());
     }
-    found.print(flags.volumes)?;
+    plan.describe().iter().try_for_each(print_line)?;
+    plan.volumes.print(flags.volumes)?;
     if !flags.yes {
         let data =
-            if flags.volumes && !found.volumes.is_empty() { " and delete its data" } else { "" };
+            if flags.volumes && !plan.volumes.is_empty() { " and delete its data" } else { "" };
         let question = format!("\nRemove stack {stack} from {}{data}?", client.address());
         prompt::confirm(&question, "nothing was changed", "--yes")?;
     }
     let deadline = Instant::now() + flags.timeout;
-    remove_services(client, stack, &found, after).await?;
-    remove_rest(client, stack, &found, flags.volumes, deadline).await.map_err(|failure| {
+    remove_services(client, stack, &plan, after).await?;
+    remove_rest(client, stack, &plan, deadline).await.map_err(|failure| {
         let state = format!(
             "The services of stack {stack} are removed. Run the command again to remove the rest"
         );
@@ -244,21 +149,21 @@ pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -
 }
 
 /// Holds the stack's lock, and fails if there has been a release since number `after`.
-async fn remove_services(client: &Client, stack: &str, found: &Inventory, after: u64) -> Outcome {
+async fn remove_services(client: &Client, stack: &str, plan: &Plan, after: u64) -> Outcome {
     let request = NewRelease { after, origin: origin::describe_user(), returns_to: None };
     let release = Release::begin(client, stack, &request).await?;
     let release =
         release.map_err(|reason| Failure::failed(format!("{reason}. Nothing was changed")))?;
     let removed = async {
-        if found.ownership != Ownership::default() {
+        if let Some(value) = plan.record() {
             let record = read_record(client, stack).await?;
-            record.replace(client, &json!(found.ownership).to_string()).await?;
+            record.replace(client, &value).await?;
         }
-        for (index, service) in found.services.iter().enumerate() {
+        for (index, service) in plan.services.iter().enumerate() {
             match client.remove_service(&service.id).await {
                 Err(error) if !error.is_not_found() => {
-                    let left = Vec::from_iter(found.services[index..].iter().map(Service::name))
-                        .join(", ");
+                    let left =
+                        Vec::from_iter(plan.services[index..].iter().map(Service::name)).join(", ");
                     return Err(Failure::from(error).after_change(format!("Services that are left: {left}. Run the command again to remove them, or `shoal deploy` to restore any others")));
                 }
                 _ => {}
@@ -269,44 +174,36 @@ async fn remove_services(client: &Client, stack: &str, found: &Inventory, after:
     release.end_with(removed.await).await
 }
 
-async fn remove_rest(
-    client: &Client,
-    stack: &str,
-    found: &Inventory,
-    with_volumes: bool,
-    deadline: Instant,
-) -> Outcome {
+async fn remove_rest(client: &Client, stack: &str, plan: &Plan, deadline: Instant) -> Outcome {
     let stopped = async {
         wait_until_stopped(client, stack, deadline).await?;
-        for network in &found.networks {
+        for network in &plan.networks {
             remove_unless_used(client, "network", &network.id, &network.name).await?;
         }
         Ok(())
     };
     stopped.await.map_err(|failure: Failure| {
-        if with_volumes { failure.with_state("No volume was deleted") } else { failure }
+        if plan.deletes_volumes { failure.with_state("No volume was deleted") } else { failure }
     })?;
-    if with_volumes {
-        found.volumes.delete(client).await?;
+    if plan.deletes_volumes {
+        plan.volumes.delete(client).await?;
     }
-    if found.volumes.is_empty() || with_volumes {
-        // An external volume may still have the stack's label, and only the record protects it from a repeated command.
-        let mut volumes = found.volumes.list.iter();
-        let needs_record = volumes.any(|volume| found.ownership.external.contains(&volume.name));
+    if plan.removes_assets() {
+        // The record may have been created after the plan.
         for (kind, asset) in list_assets(client, stack).await? {
             let name = asset.name();
-            if !(needs_record && name.ends_with(RECORD)) {
+            if !plan.keeps_record(name) {
                 remove_unless_used(client, kind.name(), &asset.id, name).await?;
             }
         }
     }
     note(format!("removed stack {stack}"));
-    report_kept(stack, &found.volumes, with_volumes);
+    report_kept(stack, plan);
     Ok(())
 }
 
-fn report_kept(stack: &str, volumes: &FoundVolumes, with_volumes: bool) {
-    if !with_volumes && !volumes.is_empty() {
+fn report_kept(stack: &str, plan: &Plan) {
+    if !plan.deletes_volumes && !plan.volumes.is_empty() {
         note(format!(
             "Its volumes are kept for the next deploy. `shoal down -p {stack} --volumes` deletes them."
         ));
@@ -346,34 +243,4 @@ async fn remove_unless_used(client: &Client, kind: &str, id: &str, name: &str) -
         response => drop(response?),
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::Value;
-
-    use super::*;
-
-    #[test]
-    fn a_volume_that_has_become_external_is_no_longer_owned() {
-        let service = |mounts: &[(&str, bool)]| {
-            let mount = |(source, is_own): &(&str, bool)| {
-                let labels = if *is_own { json!({STACK_LABEL: "shop"}) } else { json!({}) };
-                json!({"Type": "volume", "Source": source, "VolumeOptions": {"Labels": labels}})
-            };
-            let mounts = Value::from_iter(mounts.iter().map(mount));
-            shoal_client::docker::parse(
-                &json!({"Spec": {"TaskTemplate": {"ContainerSpec": {"Mounts": mounts}}}, "ServiceStatus": {"DesiredTasks": 2}}),
-            )
-        };
-        let mut ownership = Ownership::default();
-        ownership.add(
-            "shop",
-            &[service(&[("a", true), ("b", false), ("c{{.Task.Slot}}", true), ("", true)])],
-        );
-        assert_eq!(json!(ownership), json!({"own": ["a", "c1", "c2"], "external": ["b"]}));
-        ownership.add("shop", &[service(&[("a", false), ("b", true)])]);
-        ownership.add("shop", &[]);
-        assert_eq!(json!(ownership), json!({"own": ["b", "c1", "c2"], "external": ["a"]}));
-    }
 }

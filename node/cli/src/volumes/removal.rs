@@ -1,14 +1,12 @@
 //! Finds volumes on all hosts and deletes them, for `shoal down --volumes` and `shoal volume rm --data`.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::time::Duration;
 
-use shoal_model::units::format_size;
-use shoal_wire::v1::{ConflictCopy, HostLeftovers, Volume};
+use shoal_wire::v1::{HostLeftovers, Volume};
 use tokio::time::Instant;
 
-use crate::client::docker::Service;
+use super::found::{FoundVolume, FoundVolumes};
 use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::{note, print_line};
@@ -20,23 +18,6 @@ const IN_USE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the next deletion of a copy.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-
-pub(crate) struct FoundVolume {
-    pub(crate) name: String,
-    replicated: Option<Volume>,
-    /// The id and the name of each host that has it.
-    hosts: Vec<(String, String)>,
-    /// Why it must stay, such as `service web uses it`.
-    claims: Vec<String>,
-}
-
-pub(crate) struct FoundVolumes {
-    pub(crate) list: Vec<FoundVolume>,
-    /// The hosts that did not respond, if they may have a volume that is not replicated.
-    silent: Vec<String>,
-    /// They outlast their volumes.
-    conflict_copies: Vec<ConflictCopy>,
-}
 
 pub(crate) async fn ask_hosts(
     client: &Client,
@@ -56,76 +37,12 @@ impl FoundVolumes {
     ) -> Result<Self, Failure> {
         let hosts = ask_hosts(client, stack, names).await?;
         let replicated: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
-        let mut all = names.clone();
-        all.extend(
-            hosts.iter().flat_map(|host| &host.found).flat_map(|found| found.volumes.clone()),
-        );
-        let describe = |name: String| {
-            let holders = hosts.iter().filter(|host| {
-                host.found.as_ref().is_some_and(|found| found.volumes.contains(&name))
-            });
-            let found = hosts.iter().flat_map(|host| &host.found);
-            let creators = BTreeSet::from_iter(found.filter_map(|found| found.creators.get(&name)));
-            let is_foreign = |creator: &&String| !stack.is_empty() && *creator != stack;
-            let others = creators.into_iter().filter(is_foreign);
-            FoundVolume {
-                replicated: replicated.iter().find(|volume| volume.name == name).cloned(),
-                hosts: holders.map(|host| (host.id.clone(), host.host.clone())).collect(),
-                claims: others.map(|other| format!("stack {other} has created it")).collect(),
-                name,
-            }
-        };
-        let mut list = Vec::from_iter(all.into_iter().map(describe));
-        let mut conflict_copies: Vec<ConflictCopy> =
-            client.get_as("/shoal/v1/conflict-copies").await?;
-        conflict_copies.retain(|copy| list.iter().any(|volume| volume.name == copy.volume));
-        let mut silent = Vec::new();
-        if list.iter().any(|volume| volume.replicated.is_none()) {
-            silent.extend(
-                hosts.iter().filter(|host| host.found.is_none()).map(|host| host.host.clone()),
-            );
-        }
-        list.retain(|volume| volume.replicated.is_some() || !volume.hosts.is_empty());
-        Ok(Self { list, silent, conflict_copies })
-    }
-
-    /// Protects the volumes that these services mount.
-    pub(crate) fn mark_users(&mut self, services: &[Service]) {
-        for spec in services.iter().map(Service::fields) {
-            for volume in &mut self.list {
-                let is_in_group = volume
-                    .replicated
-                    .as_ref()
-                    .is_some_and(|replicated| replicated.services.contains(&spec.name));
-                if is_in_group || spec.task_template.volume_names().any(|name| name == volume.name)
-                {
-                    volume.claims.push(format!("service {} uses it", spec.name));
-                }
-            }
-        }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.list.is_empty() && self.silent.is_empty()
-    }
-
-    /// Keeps these volumes from being deleted.
-    pub(crate) fn protect(&mut self, names: &BTreeSet<String>, reason: &str) {
-        for volume in self.list.iter_mut().filter(|volume| names.contains(&volume.name)) {
-            volume.claims.push(reason.to_owned());
-        }
+        let conflict_copies = client.get_as("/shoal/v1/conflict-copies").await?;
+        Ok(Self::new(stack, names, &hosts, &replicated, conflict_copies))
     }
 
     pub(crate) fn print(&self, are_deleted: bool) -> Outcome {
-        for volume in &self.list {
-            let verb = if are_deleted && volume.claims.is_empty() { "DELETE" } else { "keep" };
-            print_line(format!("{verb} volume {}", volume.describe()))?;
-        }
-        for ConflictCopy { name, host, .. } in &self.conflict_copies {
-            print_line(format!(
-                "keep conflict copy {name} (on {host}), which `shoal volume rm` deletes"
-            ))?;
-        }
+        self.describe(are_deleted).iter().try_for_each(print_line)?;
         if !self.silent.is_empty() {
             note(format!("warning: cannot look for volumes on {}", self.silent.join(", ")));
         }
@@ -134,7 +51,7 @@ impl FoundVolumes {
 
     /// Deletes the volumes that nothing else claims.
     pub(crate) async fn delete(&self, client: &Client) -> Outcome {
-        let unused = Vec::from_iter(self.list.iter().filter(|volume| volume.claims.is_empty()));
+        let unused = Vec::from_iter(self.unclaimed());
         try_each(&unused, async |volume| volume.delete(client).await).await?;
         let names = unused.iter().map(|volume| volume.name.clone()).collect();
         let holders = unused.iter().flat_map(|volume| &volume.hosts).map(|(id, _)| id.as_str());
@@ -179,39 +96,7 @@ async fn wait_until_gone(
     }
 }
 
-impl fmt::Display for FoundVolume {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "volume {}", self.name)
-    }
-}
-
 impl FoundVolume {
-    fn describe(&self) -> String {
-        let place = match &self.replicated {
-            Some(volume) => {
-                let size =
-                    volume.bytes.map(|bytes| format!("{} at the last round, ", format_size(bytes)));
-                let copies = volume.copies.iter().map(|copy| format!(", copy on {}", copy.host));
-                format!(
-                    "{}on {}{}",
-                    size.unwrap_or_default(),
-                    volume.host,
-                    String::from_iter(copies)
-                )
-            }
-            None => {
-                format!(
-                    "on {}",
-                    Vec::from_iter(self.hosts.iter().map(|(_, name)| name.as_str())).join(", ")
-                )
-            }
-        };
-        match self.claims.join(", ").as_str() {
-            "" => format!("{} ({place})", self.name),
-            claims => format!("{} ({place}): {claims}", self.name),
-        }
-    }
-
     async fn delete(&self, client: &Client) -> Outcome {
         let name = url_encode(&self.name);
         // The cluster deletes all copies of a replicated volume, also on a host that returns later.

@@ -1,0 +1,267 @@
+//! Decides what the removal of a stack removes and what it keeps. This module does no IO.
+
+use std::collections::BTreeSet;
+
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::schema::STACK_LABEL;
+use shoal_model::spec::volumes::VolumeReplication;
+
+use crate::client::docker::{Asset, Document, Network, Service};
+use crate::deploy::attempts;
+use crate::volumes::found::FoundVolumes;
+
+/// The suffix of the config with a stack's [`Ownership`].
+pub(super) const RECORD: &str = "kept-volumes";
+
+/// The volumes that a stack's services have mounted.
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct Ownership {
+    pub(super) own: BTreeSet<String>,
+    /// These are never deleted, even if the stack has once created them.
+    external: BTreeSet<String>,
+}
+
+impl Ownership {
+    /// `record` is what an earlier command has stored, and `external` has the volumes that the Compose file declares so.
+    pub(super) fn new(
+        stack: &str,
+        record: Option<&str>,
+        services: &[Service],
+        external: BTreeSet<String>,
+    ) -> Self {
+        let mut ownership: Self =
+            record.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+        ownership.add(stack, services);
+        ownership.external.extend(external);
+        ownership
+    }
+
+    fn add(&mut self, stack: &str, services: &[Service]) {
+        let (mut own, mut external) = (BTreeSet::new(), BTreeSet::new());
+        for service in services {
+            let spec = service.fields();
+            let names = VolumeReplication::new(&spec, Vec::new(), 0);
+            let replicas = service.counts.desired_tasks;
+            for mount in spec
+                .container()
+                .mounts
+                .iter()
+                .filter(|mount| mount.kind == "volume" && !mount.source.is_empty())
+            {
+                let is_own =
+                    mount.volume_options.labels.get(STACK_LABEL).is_some_and(|its| its == stack);
+                let slots = 1..=u32::try_from(replicas).unwrap_or(0).max(1);
+                let expanded = slots.filter_map(|slot| names.expand(&mount.source, slot).ok());
+                if is_own { own.extend(expanded) } else { external.extend(expanded) }
+            }
+        }
+        self.external.retain(|name| !own.contains(name));
+        self.external.extend(external);
+        self.own.extend(own);
+        self.own.retain(|name| !self.external.contains(name));
+    }
+}
+
+/// What the cluster has of a stack, and what else may need its volumes.
+pub(super) struct Inventory {
+    /// Includes the one-off containers.
+    pub(super) services: Vec<Service>,
+    /// The services outside the stack.
+    pub(super) others: Vec<Service>,
+    pub(super) networks: Vec<Document<Network>>,
+    pub(super) assets: Vec<(AssetKind, Asset)>,
+    /// Includes the records of the other stacks that were removed without their volumes.
+    pub(super) all_configs: Vec<Asset>,
+    pub(super) volumes: FoundVolumes,
+    pub(super) ownership: Ownership,
+}
+
+/// The objects to remove, in the order of the fields.
+pub(super) struct Plan {
+    pub(super) services: Vec<Service>,
+    pub(super) networks: Vec<Document<Network>>,
+    /// Those that must stay have a claim.
+    pub(super) volumes: FoundVolumes,
+    pub(super) deletes_volumes: bool,
+    assets: Vec<(AssetKind, Asset)>,
+    ownership: Ownership,
+}
+
+impl Plan {
+    pub(super) fn new(stack: &str, inventory: Inventory, deletes_volumes: bool) -> Self {
+        let Inventory {
+            services,
+            others,
+            mut networks,
+            assets,
+            all_configs,
+            mut volumes,
+            mut ownership,
+        } = inventory;
+        volumes.protect(&ownership.external, "it is external");
+        volumes.mark_users(&others);
+        for (other, kept) in all_configs.iter().filter_map(parse_record) {
+            if other != stack {
+                volumes.protect(&(&kept.own | &kept.external), &format!("stack {other} keeps it"));
+            }
+        }
+        ownership.own.extend(volumes.list.iter().map(|volume| volume.name.clone()));
+        networks.retain(|network| network.scope == "swarm");
+        Self { services, networks, volumes, deletes_volumes, assets, ownership }
+    }
+
+    /// Whether the command would change nothing.
+    pub(super) fn is_empty(&self) -> bool {
+        let has_rest = !self.assets.is_empty() || !self.volumes.is_empty();
+        self.services.is_empty() && self.networks.is_empty() && !(has_rest && self.removes_assets())
+    }
+
+    /// The value of the [`RECORD`] to store before the services are removed, if there are any volumes.
+    pub(super) fn record(&self) -> Option<String> {
+        (self.ownership != Ownership::default()).then(|| json!(self.ownership).to_string())
+    }
+
+    /// Secrets and configs stay for as long as volumes do, because one may be their key.
+    pub(super) fn removes_assets(&self) -> bool {
+        self.deletes_volumes || self.volumes.is_empty()
+    }
+
+    /// Whether the config `name` is a record that outlasts the other configs. An external volume may still have the stack's
+    /// label, and only the record protects it from a repeated command.
+    pub(super) fn keeps_record(&self, name: &str) -> bool {
+        let mut volumes = self.volumes.list.iter();
+        name.ends_with(RECORD)
+            && volumes.any(|volume| self.ownership.external.contains(&volume.name))
+    }
+
+    /// Returns a line for each service, network and secret.
+    pub(super) fn describe(&self) -> Vec<String> {
+        let services =
+            self.services.iter().map(|service| format!("remove service {}", service.name()));
+        let networks =
+            self.networks.iter().map(|network| format!("remove network {}", network.name));
+        let verb = if self.removes_assets() { "remove" } else { "keep" };
+        let secrets = self.assets.iter().filter(|(kind, _)| *kind == AssetKind::Secret);
+        let secrets = secrets.map(|(_, secret)| format!("{verb} secret {}", secret.name()));
+        services.chain(networks).chain(secrets).collect()
+    }
+}
+
+/// Returns the stack and the content of a config that is a [`RECORD`].
+fn parse_record(config: &Asset) -> Option<(String, Ownership)> {
+    if !config.name().ends_with(RECORD) {
+        return None;
+    }
+    let labels = config.fields().labels;
+    let ownership = serde_json::from_str(labels.get(attempts::LABEL)?).ok()?;
+    Some((labels.get(STACK_LABEL)?.clone(), ownership))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+    use shoal_wire::v1::{HostLeftovers, Leftovers};
+
+    use super::*;
+    use crate::client::docker::parse;
+
+    #[test]
+    fn a_volume_that_has_become_external_is_no_longer_owned() {
+        let service = |mounts: &[(&str, bool)]| {
+            let mount = |(source, is_own): &(&str, bool)| {
+                let labels = if *is_own { json!({STACK_LABEL: "shop"}) } else { json!({}) };
+                json!({"Type": "volume", "Source": source, "VolumeOptions": {"Labels": labels}})
+            };
+            let mounts = Value::from_iter(mounts.iter().map(mount));
+            parse(
+                &json!({"Spec": {"TaskTemplate": {"ContainerSpec": {"Mounts": mounts}}}, "ServiceStatus": {"DesiredTasks": 2}}),
+            )
+        };
+        let mut ownership = Ownership::default();
+        ownership.add(
+            "shop",
+            &[service(&[("a", true), ("b", false), ("c{{.Task.Slot}}", true), ("", true)])],
+        );
+        assert_eq!(json!(ownership), json!({"own": ["a", "c1", "c2"], "external": ["b"]}));
+        ownership.add("shop", &[service(&[("a", false), ("b", true)])]);
+        ownership.add("shop", &[]);
+        assert_eq!(json!(ownership), json!({"own": ["b", "c1", "c2"], "external": ["a"]}));
+    }
+
+    fn named<T: serde::de::DeserializeOwned + Default>(name: &str, labels: Value) -> T {
+        parse(&json!({"Spec": {"Name": name, "Labels": labels}}))
+    }
+
+    /// Stack shop has no services left, but a secret and the volumes `names`, which are on one host.
+    fn inventory(names: &[&str]) -> Inventory {
+        let volumes = names.iter().map(ToString::to_string).collect();
+        let found = Some(Leftovers { volumes, ..Leftovers::default() });
+        let hosts = [HostLeftovers { id: "h1".into(), host: "h1".into(), found }];
+        Inventory {
+            services: Vec::new(),
+            others: Vec::new(),
+            networks: Vec::new(),
+            assets: vec![(AssetKind::Secret, named("key", json!({})))],
+            all_configs: Vec::new(),
+            volumes: FoundVolumes::new("shop", &BTreeSet::new(), &hosts, &[], Vec::new()),
+            ownership: Ownership::default(),
+        }
+    }
+
+    #[test]
+    fn secrets_stay_for_as_long_as_volumes_do() {
+        for (volumes, with_volumes, line, is_empty) in [
+            (&["data"][..], false, "keep secret key", true),
+            (&["data"], true, "remove secret key", false),
+            (&[], false, "remove secret key", false),
+        ] {
+            let plan = Plan::new("shop", inventory(volumes), with_volumes);
+            assert_eq!((plan.describe(), plan.is_empty()), (vec![line.to_owned()], is_empty));
+        }
+    }
+
+    #[test]
+    fn a_volume_stays_if_it_is_external_or_another_service_or_stack_needs_it() {
+        let mut inventory = inventory(&["external", "kept", "own", "used"]);
+        inventory.ownership.external.insert("external".to_owned());
+        let container = json!({"Mounts": [{"Type": "volume", "Source": "used"}]});
+        inventory.others = vec![parse(
+            &json!({"Spec": {"Name": "web", "TaskTemplate": {"ContainerSpec": container}}}),
+        )];
+        let record = |stack: &str, volume: &str| {
+            let value = json!({"own": [volume], "external": []}).to_string();
+            named(&format!("{stack}_{RECORD}"), json!({STACK_LABEL: stack, attempts::LABEL: value}))
+        };
+        inventory.all_configs = vec![record("blog", "kept"), record("shop", "own")];
+        let plan = Plan::new("shop", inventory, true);
+        assert_eq!(
+            plan.volumes.describe(true),
+            [
+                "keep volume external (on h1): it is external",
+                "keep volume kept (on h1): stack blog keeps it",
+                "DELETE volume own (on h1)",
+                "keep volume used (on h1): service web uses it",
+            ]
+        );
+        assert!(plan.keeps_record("shop_kept-volumes") && !plan.keeps_record("shop_settings"));
+    }
+
+    #[test]
+    fn the_record_lists_the_volumes_that_only_have_the_label_of_the_stack() {
+        assert_eq!(Plan::new("shop", inventory(&[]), false).record(), None);
+        let record = Plan::new("shop", inventory(&["data"]), false).record();
+        let ownership = Ownership::new("shop", record.as_deref(), &[], BTreeSet::new());
+        assert_eq!(json!(ownership), json!({"own": ["data"], "external": []}));
+    }
+
+    #[test]
+    fn a_network_of_the_engine_stays() {
+        let networks =
+            parse(&json!([{"Name": "a", "Scope": "local"}, {"Name": "b", "Scope": "swarm"}]));
+        let plan =
+            Plan::new("shop", Inventory { networks, assets: Vec::new(), ..inventory(&[]) }, false);
+        assert_eq!(plan.describe(), ["remove network b"]);
+    }
+}
