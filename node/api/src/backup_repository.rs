@@ -1,13 +1,13 @@
 //! What the API and the daemon's backup jobs share: a target's stored credentials, the cluster's identity, and the events
 //! of deletions.
 
+use shoal_backups::state::ClusterState;
 use shoal_backups::{CLUSTER_SERIES, Identity, Manifest, Target};
 use shoal_core::backups::Lineage;
 use shoal_model::io::event::{Event, EventKind};
 use shoal_model::rfc3339::with_seconds;
 use shoal_model::spec::files::RedactedBytes;
 use shoal_secrets::vault::{Vault, backup_target_name};
-use shoal_store::backup::ClusterState;
 use shoal_system::clock::wall_now;
 
 use crate::backend::{Backend, Handles};

@@ -20,6 +20,7 @@ mod relay;
 mod repository;
 mod restic;
 mod s3;
+pub mod state;
 mod storage;
 mod target;
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Stores a repository's objects as the snapshots of a restic repository, by running restic 0.14 or later.
 //!
-//! A volume is one snapshot of its files, and one of its [outline](shoal_volume_sync::outline). A dump and the cluster state
+//! A volume is one snapshot of its files, and one of its [outline](shoal_archive::outline). A dump and the cluster state
 //! are snapshots of one file. As in the built-in format, only a manifest makes them a backup. restic also stores a snapshot
 //! when it could not read some files, so a snapshot alone proves nothing.
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use gossip::{Ticket, Token};
+use join_token::{Token, ticket_prefix};
 use serde_json::json;
 use shoal_wire::v1::Status;
 use tokio::time::Instant;
@@ -68,7 +68,7 @@ pub(crate) async fn run(client: &Client, flags: &JoinFlags) -> Outcome {
 /// Returns the id of a token's cluster. Single-use and rotated tokens do not reveal it to non-members, and yield
 /// `None`.
 fn cluster_of(text: &str) -> Result<Option<String>, Failure> {
-    if Ticket::has_ticket_prefix(text) {
+    if ticket_prefix::prefix_of(text).is_some() {
         return Ok(None);
     }
     let token = text.parse::<Token>().map_err(|error| {

@@ -16,6 +16,7 @@ use shoal_api::backend::{
 };
 use shoal_api::event_history::EventHistory;
 use shoal_api::v1::Check;
+use shoal_backups::state::ClusterState;
 use shoal_core::Node;
 use shoal_engine::DockerClient;
 use shoal_handle::peer_request::ArchiveRequest;
@@ -32,7 +33,6 @@ use shoal_network::DriverStatus;
 use shoal_runtime::Runtime;
 use shoal_runtime::archive::{EndedTask, SavedLog};
 use shoal_secrets::vault::Vault;
-use shoal_store::backup::ClusterState;
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
 use shoal_system::problems::Problems;

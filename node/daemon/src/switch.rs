@@ -21,11 +21,11 @@ use gossip::{
 use membership::id::{CellId, NodeId};
 use membership::record::Record;
 use serde::{Deserialize, Serialize};
+use shoal_backups::state::ClusterState;
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{CommandError, CommandErrorKind};
 use shoal_secrets::vault::{ENTRY, Vault};
 use shoal_settings::Settings;
-use shoal_store::backup::ClusterState;
 use shoal_store::{Store, WriteError};
 use shoal_system::clock::Clocks;
 use tracing::{info, warn};

@@ -5,7 +5,6 @@
 //! stream has a limit, which [`Calls`] adapts to the engine's speed.
 
 mod calls;
-pub mod containers;
 mod error;
 pub mod features;
 pub mod generic;

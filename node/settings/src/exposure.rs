@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use gossip::Ticket;
+use join_token::ticket_prefix::is_single_use;
 
 use super::Source;
 use super::layers::Layers;
@@ -12,7 +12,7 @@ const HARM: &str = "and with it join and control the cluster";
 
 /// Returns a warning for each such place. A single-use token is worthless once the node has joined.
 pub(super) fn warnings(layers: &Layers) -> Vec<String> {
-    let token = layers.token().filter(|(text, _)| !Ticket::is_single_use(text));
+    let token = layers.token().filter(|(text, _)| !is_single_use(text));
     let inline = token.and_then(|(_, source)| match source {
         Source::Flag(_) => Some(format!(
             "every user of this host can read the value of --token in the process list, {HARM}. Restart shoal without it: a member keeps the token in its data directory"

@@ -22,8 +22,6 @@
 //! writer.rs   the writer thread and group commit
 //! ```
 
-pub mod backup;
-
 use std::path::{Path, PathBuf};
 
 use membership::id::Incarnation;

@@ -54,6 +54,16 @@ pub enum Error {
     Unapplied { position: Position, cause: Box<Error> },
 }
 
+impl From<shoal_archive::Error> for Error {
+    fn from(error: shoal_archive::Error) -> Self {
+        match error {
+            shoal_archive::Error::Stream(cause) => Self::Stream(cause),
+            shoal_archive::Error::Damaged(detail) => Self::Damaged(detail),
+            shoal_archive::Error::Archive(reason) => Self::Archive(reason),
+        }
+    }
+}
+
 impl Error {
     /// Returns a `map_err` adapter that records the action and the path.
     pub(crate) fn file(

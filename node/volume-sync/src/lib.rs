@@ -90,10 +90,7 @@ mod tree;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub use archive::{
-    Outline, OutlinedFile, Survey, export, export_live, fill_outline, find_in_outline, import,
-    outline,
-};
+pub use archive::{Survey, export, export_live, import, outline};
 pub use cgroups::{can_freeze, cgroup_of, container_group, has_freezer, is_frozen};
 pub use confined::ends_with_container;
 pub use conflict_copy::ConflictCopyDir;

@@ -13,6 +13,8 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
+use shoal_archive::SELINUX_XATTR;
+use shoal_archive::reader::EntryMeta;
 
 use crate::tree::{FileKind, TreeEntry};
 
@@ -29,8 +31,11 @@ pub(crate) struct FileMeta {
     pub(crate) attributes: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// The SELinux label, which is host-specific and therefore not replicated.
-pub(crate) const SELINUX_XATTR: &[u8] = b"security.selinux";
+impl From<EntryMeta> for FileMeta {
+    fn from(EntryMeta { mode, owner, group, time, attributes }: EntryMeta) -> Self {
+        Self { mode, owner, group, time, attributes }
+    }
+}
 
 impl FileMeta {
     /// Returns an entry's metadata without extended attributes.

@@ -32,7 +32,7 @@ use super::engine::{Container, Engine};
 
 /// The anchor's label, whose value is the node ID. The anchor lacks [`label::NODE`], so the runtime does not take it
 /// for a task.
-pub const LABEL: &str = shoal_engine::containers::ANCHOR_LABEL;
+pub const LABEL: &str = shoal_wire::containers::ANCHOR_LABEL;
 /// Internal label: On a volume that the engine had to create for an anchor's mount: the anchor's name.
 const CREATED_FOR: &str = "shoal.anchor.created";
 /// Internal label: Marks an anchor whose mounts a tmpfs covers.

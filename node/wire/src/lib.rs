@@ -2,4 +2,5 @@
 //!
 //! Every client compiles this crate, so its dependencies must be small and portable.
 
+pub mod containers;
 pub mod v1;

@@ -6,8 +6,9 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, fs, io};
+use std::{fmt, io};
 
+use join_token::read_limited;
 use membership::id::NodeId;
 use ring::hkdf;
 use ring::rand::SystemRandom;
@@ -19,9 +20,6 @@ pub const PUBLIC_KEY_BYTES: usize = 32;
 
 /// The name of the key file in the data directory.
 pub const KEY_FILE: &str = "node.key";
-
-/// Maximum key file size. An Ed25519 key in PKCS#8 v2 takes 83 to 85 bytes.
-const MAX_KEY_FILE_BYTES: u64 = 4096;
 
 /// Derives the node id from a public key.
 pub fn node_id_of(public_key: &[u8; PUBLIC_KEY_BYTES]) -> NodeId {
@@ -155,17 +153,10 @@ impl fmt::Debug for NodeKey {
     }
 }
 
-pub(crate) fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
-    let length = fs::metadata(path)?.len();
-    if length > MAX_KEY_FILE_BYTES {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{length} bytes long")));
-    }
-    fs::read(path)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     #[test]

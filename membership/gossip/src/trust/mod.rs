@@ -9,4 +9,5 @@ pub mod rotation;
 pub mod signature;
 pub mod ticket;
 pub(crate) mod tls;
-pub mod token;
+
+pub use join_token as token;

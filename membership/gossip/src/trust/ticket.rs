@@ -24,6 +24,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 use std::{fmt, io};
 
+use join_token::ticket_prefix::{POOL_PREFIX, PREFIX, ROTATED_PREFIX, prefix_of};
 use membership::id::NodeId;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use ring::agreement::{EphemeralPrivateKey, UnparsedPublicKey, X25519, agree_ephemeral};
@@ -42,9 +43,6 @@ use crate::trust::token::{
     SECRET_BYTES, Token, TokenError, decode_secret, encode_secret, trim_token,
 };
 
-const PREFIX: &str = "SHOAL-TICKET-";
-const POOL_PREFIX: &str = "SHOAL-POOL-";
-const ROTATED_PREFIX: &str = "SHOAL-2-";
 /// The magic bytes that start an exchange: the legacy version, then the current one.
 const MAGIC_V1: &[u8; 16] = b"shoal ticket 1\r\n";
 const MAGIC_V2: &[u8; 16] = b"shoal ticket 2\r\n";
@@ -121,11 +119,6 @@ impl Ticket {
     /// Returns whether `text` has the prefix of a ticket or a rotated token. Does not validate the rest.
     pub fn has_ticket_prefix(text: &str) -> bool {
         prefix_of(text).is_some()
-    }
-
-    /// Returns whether `text` has the prefix of a single-use ticket, as opposed to a rotated token.
-    pub fn is_single_use(text: &str) -> bool {
-        prefix_of(text).is_some_and(|prefix| prefix != ROTATED_PREFIX)
     }
 
     /// Whether it admits a restricted host, which must call [`Self::enrol`] instead of [`Self::exchange`].
@@ -218,12 +211,6 @@ impl FromStr for Ticket {
         let prefix = prefix_of(text).unwrap_or(PREFIX);
         decode_secret(prefix, trim_token(text)).map(|secret| Self { secret, prefix })
     }
-}
-
-fn prefix_of(text: &str) -> Option<&'static str> {
-    [PREFIX, ROTATED_PREFIX, POOL_PREFIX]
-        .into_iter()
-        .find(|prefix| trim_token(text).starts_with(prefix))
 }
 
 fn derive(secret: &[u8], info: &[&[u8]]) -> [u8; KEY_BYTES] {

@@ -6,8 +6,8 @@
 use serde::Deserialize;
 use serde_json::Value;
 use shoal_compose::data::written_mounts;
-use shoal_engine::containers::{InspectedContainer, Labels, Mount};
 use shoal_model::spec::scale::SCALE_LABEL;
+use shoal_wire::containers::{InspectedContainer, Labels, Mount};
 
 use crate::docker_api::passthrough::to_api_error;
 use crate::error::ApiError;

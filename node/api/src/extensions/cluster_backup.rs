@@ -1,8 +1,8 @@
-//! `/shoal/v1/backup` and `/restore`: the cluster state in the format of [`shoal_store::backup`].
+//! `/shoal/v1/backup` and `/restore`: the cluster state in the format of [`shoal_backups::state`].
 
 use axum::body::Body;
 use axum::http::StatusCode;
-use shoal_store::backup::{ClusterState, MAX_BYTES};
+use shoal_backups::state::{ClusterState, MAX_BYTES};
 
 use crate::error::ApiError;
 use crate::state::Api;

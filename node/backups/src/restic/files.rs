@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use shoal_archive::outline::Outline;
 use shoal_system::task::spawn_blocking;
-use shoal_volume_sync::{Outline, Survey};
+use shoal_volume_sync::Survey;
 
 use super::catalog::content_tag;
 use super::process::Input;

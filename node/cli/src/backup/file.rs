@@ -11,12 +11,12 @@ use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::Method;
 use membership::record::{Kind, Record};
+use shoal_backups::state::{self as backup, BackupError, ClusterState};
 use shoal_core::desired::documents::Document;
 use shoal_core::query::outages::OutageKind;
 use shoal_files::AtomicFile;
 use shoal_model::spec::floating::AddressSpec;
 use shoal_secrets::secret_key::{BACKUP_PREFIX, SecretKey};
-use shoal_store::backup::{self, BackupError, ClusterState};
 use shoal_wire::v1::Status;
 use tokio::time::{sleep, timeout};
 

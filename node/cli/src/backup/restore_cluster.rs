@@ -13,11 +13,11 @@ use bytes::Bytes;
 use futures_util::TryStreamExt;
 use membership::time::Wall;
 use serde_json::Value;
+use shoal_backups::state::ClusterState;
 use shoal_backups::{Listing, Manifest, Repository, Target};
 use shoal_compose::data::pinned_host;
 use shoal_core::{RestorePlan, RestoreProgress, hold_for_restore};
 use shoal_model::rfc3339;
-use shoal_store::backup::ClusterState;
 use shoal_system::clock::wall_now;
 use shoal_wire::v1::{CLUSTER_RESTORE, Volume};
 

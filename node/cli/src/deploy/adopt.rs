@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use hyper::Method;
 use serde_json::{Value, json};
 use shoal_compose::Stack;
-use shoal_engine::containers::{InspectedContainer, ListedContainer, RestartPolicy};
 use shoal_release::Verdict;
+use shoal_wire::containers::{InspectedContainer, ListedContainer, RestartPolicy};
 
 use super::Project;
 use super::apply::{self, Options};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use hyper::Method;
 use shoal_compose::Service;
-use shoal_engine::containers::InspectedContainer;
 use shoal_model::spec::schema::SubmittedSpec;
+use shoal_wire::containers::InspectedContainer;
 
 use super::environment::list_volumes;
 use super::images::look_up_each;

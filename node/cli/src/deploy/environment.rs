@@ -6,9 +6,9 @@ use std::path::Path;
 use std::{fs, io};
 
 use shoal_compose::{Environment, ProjectFile, VolumeScope, data};
-use shoal_engine::containers::ListedContainer;
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 use shoal_model::units::format_size;
+use shoal_wire::containers::ListedContainer;
 use shoal_wire::v1;
 
 use super::compose::Compose;

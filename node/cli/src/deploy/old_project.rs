@@ -5,8 +5,8 @@ use std::path::Path;
 use serde::Deserialize;
 use shoal_compose::data::{is_system_path, pinned_host, written_mounts};
 use shoal_compose::{Service, Stack};
-use shoal_engine::containers::{InspectedContainer, ListedContainer};
 use shoal_model::spec::schema::SubmittedSpec;
+use shoal_wire::containers::{InspectedContainer, ListedContainer};
 use shoal_wire::v1::Member;
 
 use super::environment::{find_node, list_containers};

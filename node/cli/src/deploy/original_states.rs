@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use shoal_engine::containers::{InspectedContainer, RestartPolicy};
+use shoal_wire::containers::{InspectedContainer, RestartPolicy};
 
 use super::attempts::LastAttempt;
 use crate::client::Client;

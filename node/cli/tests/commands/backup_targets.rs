@@ -4,9 +4,9 @@ use std::fs;
 
 use membership::time::Wall;
 use shoal_api::backup_repository::identity_of;
+use shoal_backups::state::{self as backup, ClusterState};
 use shoal_backups::{CLUSTER_SERIES, Identity, Location, Repository, StreamKind, Target};
 use shoal_secrets::secret_key::SecretKey;
-use shoal_store::backup::{self, ClusterState};
 
 use crate::real_node::{RealNode, wait_for};
 

@@ -19,10 +19,10 @@ use shoal_api::backend::Backend;
 use shoal_api::backup_repository::{
     decrypt_target, deletion_recorder, identity_of, stored_series_name,
 };
+use shoal_backups::state::ClusterState;
 use shoal_backups::{Repository, StreamKind, restic_version};
 use shoal_model::io::backups::{BackupJob, BackupSource, MAX_DURATION, StoredBackup};
 use shoal_model::io::command::Command;
-use shoal_store::backup::ClusterState;
 use shoal_system::clock::wall_now;
 use shoal_volumes::admin::{ArchivePart, GroupArchives, PinnedFiles, VolumeForm};
 use tokio::sync::{Mutex, watch};

@@ -8,12 +8,12 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use rustix::fs::{OFlags, readlinkat};
+use shoal_archive::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, NAME, SIZE, UID, XATTR};
+use shoal_archive::outline::{MAGIC, Outline, Record};
+use shoal_archive::{ALLOCATED, CHUNK, acl};
 
-use super::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, NAME, SIZE, UID, XATTR};
 use super::live::Survey;
-use super::outline::{MAGIC, Outline, Record};
 use super::sparse::SparseMap;
-use super::{ALLOCATED, CHUNK, acl};
 use crate::Error;
 use crate::metadata::FileMeta;
 use crate::tree::{FileKind, FileStamp, Tree, TreeEntry, is_gone};

@@ -11,10 +11,10 @@ use rustix::fs::{
     AtFlags, FileType, Mode, OFlags, fchmod, linkat, mkdirat, mknodat, openat, symlinkat, syncfs,
     unlinkat,
 };
+use shoal_archive::header::{BLOCK, Header};
+use shoal_archive::reader::{Body, Entry, Reader, not_a_tar};
+use shoal_archive::{CHUNK, quoted};
 
-use super::header::{BLOCK, Header};
-use super::reader::{Body, Entry, Reader, not_a_tar};
-use super::{CHUNK, invalid, quoted};
 use crate::metadata::FileMeta;
 use crate::pages::{self, PAGE};
 use crate::steps::RelPath;
@@ -59,7 +59,7 @@ fn decompressed(from: &mut dyn Read) -> Result<Box<dyn Read + '_>, Error> {
             Box::new(BufReader::new(zstd::Decoder::with_buffer(input).map_err(Error::Stream)?))
         }
         _ if block.is_some() => Box::new(input),
-        _ => return Err(not_a_tar(&start)),
+        _ => return Err(not_a_tar(&start).into()),
     })
 }
 
@@ -104,7 +104,7 @@ struct Unpacker<'a> {
 
 impl Unpacker<'_> {
     fn run(mut self) -> Result<u64, Error> {
-        while let Some(entry) = self.reader.next()? {
+        while let Some(entry) = self.reader.next_entry()? {
             self.entry(entry)?;
         }
         for (name, meta) in self.directories.iter().rev() {
@@ -121,7 +121,8 @@ impl Unpacker<'_> {
         &mut self,
         Entry { name: path, meta, body, is_allocated }: Entry,
     ) -> Result<(), Error> {
-        let refused = |reason: &str| invalid(format!("{} {reason}", quoted(&path)));
+        let meta = FileMeta::from(meta);
+        let refused = |reason: &str| Error::Archive(format!("{} {reason}", quoted(&path)));
         let name = contained(&path)
             .ok_or_else(|| refused("is outside the volume, or is not a valid path"))?;
         if name.is_root() && !matches!(body, Body::Directory) {

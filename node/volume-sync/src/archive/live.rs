@@ -10,8 +10,9 @@ use std::collections::HashMap;
 use std::io::Write;
 use std::path::Path;
 
+use shoal_archive::outline::Outline;
+
 use super::export::{Form, write_archive, write_outline};
-use super::outline::Outline;
 use crate::Error;
 use crate::seal::{fingerprint, settled_walk};
 use crate::tree::{FileStamp, Tree, TreeEntry};
@@ -76,8 +77,10 @@ pub fn export_live(data: &Path, out: &mut dyn Write) -> Result<u64, Error> {
 mod tests {
     use std::{fs, io};
 
+    use shoal_archive::outline::{OutlinedFile, fill_outline, find_in_outline};
+
     use super::*;
-    use crate::{OutlinedFile, export, fill_outline, find_in_outline};
+    use crate::export;
 
     fn archive_of(data: &Path) -> Vec<u8> {
         let mut archive = Vec::new();
@@ -135,7 +138,7 @@ mod tests {
     fn a_live_archive_is_valid_although_files_shrink_grow_move_and_disappear() {
         let (root, restored) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let data = root.path();
-        fs::write(data.join("a"), vec![1; 3 * super::super::CHUNK]).unwrap();
+        fs::write(data.join("a"), vec![1; 3 * shoal_archive::CHUNK]).unwrap();
         for directory in ["b", "d"] {
             fs::create_dir(data.join(directory)).unwrap();
             fs::write(data.join(directory).join("file"), "old").unwrap();

@@ -6,8 +6,7 @@ use std::ops::Range;
 
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
-
-use super::header::{self, BLOCK};
+use shoal_archive::header::{self, BLOCK};
 
 /// Files with fewer bytes in holes are stored in full, because busybox reads no sparse format.
 const MIN_SAVED_BYTES: u64 = 1024 * 1024;

@@ -20,6 +20,7 @@ use shoal_api::backend::{
     LogsUnavailable, ProcessStatus, SavedLog,
 };
 use shoal_api::event_history::EventHistory;
+use shoal_backups::state::ClusterState;
 use shoal_core::images::ImageDigest;
 use shoal_core::images::resolve::HostImage;
 use shoal_engine::DockerClient;
@@ -30,7 +31,6 @@ use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{Command, CommandError, CommandErrorKind};
 use shoal_model::io::network::encryption::OverlayTransport;
 use shoal_secrets::vault::Vault;
-use shoal_store::backup::ClusterState;
 use shoal_volumes::HostVolumes;
 use tokio::sync::mpsc;
 

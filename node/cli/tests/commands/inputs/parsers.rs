@@ -18,6 +18,7 @@ use membership::record::Record;
 use membership::wire::{self, Versioned};
 use placement::{Constraint, Preference};
 use serde_json::{Value, json};
+use shoal_backups::state::{self as backup, ClusterState};
 use shoal_core::images::ImageDigest;
 use shoal_core::view::networks::{Blocks, Containers, Endpoints};
 use shoal_kubernetes::admit::{Change, Current, Validation, admit};
@@ -41,7 +42,6 @@ use shoal_model::spec::{ServiceSpec, scale, template};
 use shoal_secrets::credentials::Invitation;
 use shoal_secrets::secret_key::SecretKey;
 use shoal_settings::{PartialSettings, Settings, SettingsFile};
-use shoal_store::backup::{self, ClusterState};
 
 use super::samples;
 

@@ -3,7 +3,7 @@
 use nix::unistd::{Group, User};
 
 /// The pax key of the text, and the name of the attribute.
-pub(super) const KINDS: [(&[u8], &[u8]); 2] = [
+pub const KINDS: [(&[u8], &[u8]); 2] = [
     (b"SCHILY.acl.access", b"system.posix_acl_access"),
     (b"SCHILY.acl.default", b"system.posix_acl_default"),
 ];
@@ -21,7 +21,7 @@ const TAGS: [(u16, &str, bool); 6] = [
 ];
 const PERMISSIONS: [(u16, char); 3] = [(4, 'r'), (2, 'w'), (1, 'x')];
 
-pub(super) fn to_text(attribute: &[u8]) -> Option<String> {
+pub fn to_text(attribute: &[u8]) -> Option<String> {
     let (entries, _) = attribute.strip_prefix(&VERSION)?.as_chunks::<8>();
     let lines = entries.iter().map(|&[tag, tag_high, bits, _, id @ ..]| {
         let tag = u16::from_le_bytes([tag, tag_high]);
@@ -34,7 +34,7 @@ pub(super) fn to_text(attribute: &[u8]) -> Option<String> {
 }
 
 /// None if the text is malformed, or names a user or group without an id that this host does not know.
-pub(super) fn from_text(text: &[u8]) -> Option<Vec<u8>> {
+pub fn from_text(text: &[u8]) -> Option<Vec<u8>> {
     let lines = str::from_utf8(text).ok()?.split([',', '\n']);
     let lines = lines.filter_map(|line| line.split('#').next()).map(str::trim);
     let mut entries: Vec<_> =

@@ -8,7 +8,7 @@
 //! The API sends and receives the state. The CLI encrypts it, so no node sees the key of a backup. A file of version 1
 //! lacks the origin.
 
-use gossip::Token;
+use join_token::Token;
 use membership::id::NodeId;
 use membership::record::{Kind, Record};
 use membership::wire;

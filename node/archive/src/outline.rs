@@ -1,18 +1,18 @@
 //! An outline is a tar archive without the contents of its files, for backups that store those contents elsewhere.
 //!
 //! `restic dump` writes an archive too, but it loses hard links, pipes and the root's owner. If a directory cannot be loaded,
-//! it also ends early and reports success. Filling an outline gives exactly the archive of [`crate::export`], or an error.
+//! it also ends early and reports success. Filling an outline gives exactly the exported archive, or an error.
 //!
 //! The format is [`MAGIC`], followed by a zstd frame of records. Each has a kind and two big-endian numbers of 64 bits.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::ops::Range;
 
-use super::reader::{Body, Reader};
-use super::{CHUNK, quoted};
 use crate::Error;
+use crate::reader::{Body, Reader};
+use crate::{CHUNK, quoted};
 
-pub(super) const MAGIC: &[u8; 16] = b"shoal outline 1\n";
+pub const MAGIC: &[u8; 16] = b"shoal outline 1\n";
 /// Limits the memory for a name.
 const MAX_NAME_BYTES: u64 = 1 << 20;
 
@@ -32,7 +32,8 @@ pub struct OutlinedFile {
     pub has_changed: bool,
 }
 
-pub(super) enum Record {
+#[derive(Debug)]
+pub enum Record {
     /// This many bytes follow, and belong to the archive.
     Literal(u64),
     /// Selects a regular file. Its name follows.
@@ -44,7 +45,7 @@ pub(super) enum Record {
 }
 
 impl Record {
-    pub(super) fn write(&self, out: &mut dyn Write) -> io::Result<()> {
+    pub fn write(&self, out: &mut dyn Write) -> io::Result<()> {
         let (kind, first, second) = match self {
             Self::Literal(len) => (b'L', *len, 0),
             Self::File { name_bytes, len } => (b'F', *name_bytes, *len),
@@ -126,7 +127,7 @@ impl Contents<'_> {
     /// Returns the name of the next regular file.
     fn next_file(&mut self) -> Result<Option<Vec<u8>>, Error> {
         self.advance(self.unread.end, &mut io::sink())?;
-        while let Some(entry) = self.reader.next()? {
+        while let Some(entry) = self.reader.next_entry()? {
             if let Body::File { len, extents } = entry.body {
                 if extents != [(0, len)] {
                     return Err(Error::Damaged("a file is stored with holes".to_owned()));
@@ -198,55 +199,4 @@ pub fn find_in_outline(encoded: &[u8], path: &[u8]) -> Result<Option<OutlinedFil
         }
     }
     Ok(None)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::header::{BLOCK, Header, padding};
-    use super::*;
-
-    fn tar(files: &[(&str, &str)]) -> Vec<u8> {
-        let mut archive = Vec::new();
-        for (name, text) in files {
-            archive.extend(Header::new(b'0', name.as_bytes(), text.len() as u64).finish());
-            archive.extend(text.as_bytes());
-            archive.resize(archive.len() + padding(text.len() as u64), 0);
-        }
-        [archive, vec![0; 2 * BLOCK]].concat()
-    }
-
-    fn fill(encoded: &[u8], files: &[(&str, &str)]) -> Result<Vec<u8>, Error> {
-        let mut out = Vec::new();
-        fill_outline(encoded, "root", &mut tar(files).as_slice(), &mut out).map(|()| out)
-    }
-
-    #[test]
-    fn the_stored_format_stays_readable() {
-        let records = b"F\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x04a\
-            C\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x02b\
-            L\0\0\0\0\0\0\0\x02\0\0\0\0\0\0\0\0<>\
-            E\0\0\0\0\0\0\0\x01\0\0\0\0\0\0\0\x03";
-        let frame = zstd::encode_all(&records[..], 1).unwrap();
-        let encoded = [&b"shoal outline 1\n"[..], &frame].concat();
-        assert_eq!(fill(&encoded, &[("root/a", "0123")]).unwrap(), b"<>12");
-        assert!(fill(&encoded[..encoded.len() - 1], &[("root/a", "0123")]).is_err());
-    }
-
-    #[test]
-    fn a_filled_outline_is_the_exported_archive_or_an_error() {
-        let root = tempfile::tempdir().unwrap();
-        let (one, two) = (("root/a", "one"), ("root/b", "two"));
-        std::fs::write(root.path().join("a"), one.1).unwrap();
-        std::fs::write(root.path().join("b"), two.1).unwrap();
-        let mut exported = Vec::new();
-        crate::export(root.path(), &mut exported, &mut |_| {}).unwrap();
-        let Outline { encoded, archive_bytes, files } = crate::outline(root.path()).unwrap();
-        assert_eq!((archive_bytes, files), (exported.len() as u64, 2));
-        assert_eq!(fill(&encoded, &[one, ("root/a-device", "x"), two]).unwrap(), exported);
-        for files in [&[one][..], &[two], &[one, ("root/b", "tw")], &[two, one]] {
-            assert!(fill(&encoded, files).is_err(), "{files:?}");
-        }
-        assert_eq!(find_in_outline(&encoded, b"b").unwrap().map(|file| file.len), Some(3));
-        assert_eq!(find_in_outline(&encoded, b"").unwrap(), None);
-    }
 }

@@ -4,24 +4,39 @@ use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::ops::Range;
 
-use super::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, SIZE, UID, XATTR, decimal};
-use super::{acl, invalid, quoted};
 use crate::Error;
-use crate::metadata::{FileMeta, SELINUX_XATTR};
+use crate::SELINUX_XATTR;
+use crate::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, SIZE, UID, XATTR, decimal};
+use crate::{acl, invalid, quoted};
 
 /// Bounds the memory for the extended headers of one entry.
 const MAX_EXTENSIONS: u64 = 32 * 1024 * 1024;
 /// Bounds the memory for the map of one sparse file.
 const MAX_EXTENTS: usize = 4 * 1024 * 1024;
 
-pub(super) struct Entry {
-    pub(super) name: Vec<u8>,
-    pub(super) meta: FileMeta,
-    pub(super) body: Body,
-    pub(super) is_allocated: bool,
+#[derive(Debug)]
+pub struct Entry {
+    pub name: Vec<u8>,
+    pub meta: EntryMeta,
+    pub body: Body,
+    pub is_allocated: bool,
 }
 
-pub(super) enum Body {
+/// The metadata in an entry's headers.
+#[derive(Debug)]
+pub struct EntryMeta {
+    /// Permissions with setuid, setgid and sticky.
+    pub mode: u16,
+    pub owner: u32,
+    pub group: u32,
+    /// Modification time, in seconds and nanoseconds.
+    pub time: (i64, u32),
+    /// Extended attributes, including ACLs, sorted by name.
+    pub attributes: Vec<(Vec<u8>, Vec<u8>)>,
+}
+
+#[derive(Debug)]
+pub enum Body {
     Directory,
     /// The data of the extents (offset, length) follows; [`Reader::read`] must consume all of it.
     File {
@@ -51,12 +66,12 @@ impl Records {
         }
     }
 
-    fn meta(&self, header: &Header) -> Option<FileMeta> {
+    fn meta(&self, header: &Header) -> Option<EntryMeta> {
         // The highest id means "no change" to the kernel.
         let id = |key, field| {
             u32::try_from(self.number(key, header, field)?).ok().filter(|id| *id != u32::MAX)
         };
-        Some(FileMeta {
+        Some(EntryMeta {
             mode: (header::number(&header.0[MODE])? & 0o7777) as u16,
             owner: id("uid", UID)?,
             group: id("gid", GID)?,
@@ -87,24 +102,30 @@ impl Records {
     }
 }
 
-pub(super) struct Reader<'a> {
+pub struct Reader<'a> {
     from: Box<dyn Read + 'a>,
     /// Bytes read so far.
-    pub(super) offset: u64,
+    pub offset: u64,
     reads_attributes: bool,
 }
 
+impl std::fmt::Debug for Reader<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Reader at byte {}", self.offset)
+    }
+}
+
 impl<'a> Reader<'a> {
-    pub(super) fn new(from: Box<dyn Read + 'a>) -> Self {
+    pub fn new(from: Box<dyn Read + 'a>) -> Self {
         Self { from, offset: 0, reads_attributes: true }
     }
 
     /// Ignores extended attributes and ACLs, including malformed ones.
-    pub(super) fn without_attributes(self) -> Self {
+    pub fn without_attributes(self) -> Self {
         Self { reads_attributes: false, ..self }
     }
 
-    pub(super) fn read(&mut self, into: &mut [u8]) -> Result<(), Error> {
+    pub fn read(&mut self, into: &mut [u8]) -> Result<(), Error> {
         self.from.read_exact(into).map_err(|error| self.failed(error))?;
         self.offset += into.len() as u64;
         Ok(())
@@ -135,7 +156,7 @@ impl<'a> Reader<'a> {
     }
 
     /// None at the end marker.
-    pub(super) fn next(&mut self) -> Result<Option<Entry>, Error> {
+    pub fn next_entry(&mut self) -> Result<Option<Entry>, Error> {
         let (mut records, mut extended) = (Records::default(), 0u64);
         loop {
             let header = self.block()?;
@@ -213,7 +234,7 @@ impl<'a> Reader<'a> {
                 )));
             }
         };
-        let is_allocated = records.get("comment") == Some(super::ALLOCATED);
+        let is_allocated = records.get("comment") == Some(crate::ALLOCATED);
         Ok(Entry { name, meta, body, is_allocated })
     }
 
@@ -288,7 +309,7 @@ fn checked_file(len: Option<u64>, map: Option<Vec<u64>>, stored: Option<u64>) ->
 }
 
 /// Returns the error for non-tar input that begins with these bytes.
-pub(super) fn not_a_tar(start: &[u8]) -> Error {
+pub fn not_a_tar(start: &[u8]) -> Error {
     let formats = [(&b"\xfd7zXZ"[..], "xz"), (b"BZh", "bzip2"), (b"PK\x03\x04", "zip")];
     invalid(match formats.iter().find(|(magic, _)| start.starts_with(magic)) {
         Some((_, format)) => {

@@ -2,37 +2,38 @@
 
 use std::ops::Range;
 
-pub(super) const BLOCK: usize = 512;
+pub const BLOCK: usize = 512;
 
-pub(super) const NAME: Range<usize> = 0..100;
-pub(super) const MODE: Range<usize> = 100..108;
-pub(super) const UID: Range<usize> = 108..116;
-pub(super) const GID: Range<usize> = 116..124;
-pub(super) const SIZE: Range<usize> = 124..136;
-pub(super) const MTIME: Range<usize> = 136..148;
+pub const NAME: Range<usize> = 0..100;
+pub const MODE: Range<usize> = 100..108;
+pub const UID: Range<usize> = 108..116;
+pub const GID: Range<usize> = 116..124;
+pub const SIZE: Range<usize> = 124..136;
+pub const MTIME: Range<usize> = 136..148;
 const CHECKSUM: Range<usize> = 148..156;
 const TYPE: usize = 156;
-pub(super) const LINK: Range<usize> = 157..257;
+pub const LINK: Range<usize> = 157..257;
 const MAGIC: Range<usize> = 257..265;
 const PREFIX: Range<usize> = 345..500;
 const USTAR: &[u8; 8] = b"ustar\x0000";
 
 /// The key prefix of extended attributes.
-pub(super) const XATTR: &[u8] = b"SCHILY.xattr.";
+pub const XATTR: &[u8] = b"SCHILY.xattr.";
 
 /// Returns the number of padding bytes after `len` bytes of data.
-pub(super) fn padding(len: u64) -> usize {
+pub fn padding(len: u64) -> usize {
     (BLOCK - (len % BLOCK as u64) as usize) % BLOCK
 }
 
-pub(super) fn until_nul(bytes: &[u8]) -> &[u8] {
+pub fn until_nul(bytes: &[u8]) -> &[u8] {
     bytes.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
-pub(super) struct Header(pub(super) [u8; BLOCK]);
+#[derive(Debug)]
+pub struct Header(pub [u8; BLOCK]);
 
 impl Header {
-    pub(super) fn new(kind: u8, name: &[u8], size: u64) -> Self {
+    pub fn new(kind: u8, name: &[u8], size: u64) -> Self {
         let mut header = Self([0; BLOCK]);
         header.0[TYPE] = kind;
         header.0[MAGIC].copy_from_slice(USTAR);
@@ -45,13 +46,13 @@ impl Header {
     }
 
     /// Truncates text that is too long.
-    pub(super) fn set_text(&mut self, field: Range<usize>, text: &[u8]) {
+    pub fn set_text(&mut self, field: Range<usize>, text: &[u8]) {
         let len = text.len().min(field.len());
         self.0[field][..len].copy_from_slice(&text[..len]);
     }
 
     /// Returns whether the number fits in octal. If not it is stored in base 256, for readers that ignore the pax record.
-    pub(super) fn set_number(&mut self, field: Range<usize>, number: u64) -> bool {
+    pub fn set_number(&mut self, field: Range<usize>, number: u64) -> bool {
         let field = &mut self.0[field];
         let octal = format!("{number:0width$o}\0", width = field.len() - 1);
         let fits = octal.len() == field.len();
@@ -64,7 +65,7 @@ impl Header {
         fits
     }
 
-    pub(super) fn finish(mut self) -> [u8; BLOCK] {
+    pub fn finish(mut self) -> [u8; BLOCK] {
         let checksum = format!("{:06o}\0 ", self.sum(i64::from));
         self.0[CHECKSUM].copy_from_slice(checksum.as_bytes());
         self.0
@@ -76,20 +77,20 @@ impl Header {
     }
 
     /// Also accepts a sum of signed bytes, which some old tar implementations write.
-    pub(super) fn has_valid_checksum(&self) -> bool {
+    pub fn has_valid_checksum(&self) -> bool {
         let sums = [self.sum(i64::from), self.sum(|byte| byte.cast_signed().into())];
         number(&self.0[CHECKSUM]).is_some_and(|stored| sums.contains(&stored))
     }
 
-    pub(super) fn is_zeros(&self) -> bool {
+    pub fn is_zeros(&self) -> bool {
         self.0 == [0; BLOCK]
     }
 
-    pub(super) fn kind(&self) -> u8 {
+    pub fn kind(&self) -> u8 {
         self.0[TYPE]
     }
 
-    pub(super) fn name(&self) -> Vec<u8> {
+    pub fn name(&self) -> Vec<u8> {
         let (prefix, name) = (until_nul(&self.0[PREFIX]), until_nul(&self.0[NAME]));
         // GNU's format keeps other fields in place of the prefix.
         if self.0[MAGIC][..6] == USTAR[..6] && !prefix.is_empty() {
@@ -100,7 +101,7 @@ impl Header {
 }
 
 /// A numeric field: octal, or base 256 in two's complement if the first bit is set.
-pub(super) fn number(field: &[u8]) -> Option<i64> {
+pub fn number(field: &[u8]) -> Option<i64> {
     let (first, rest) = field.split_first()?;
     if first & 0x80 != 0 {
         let top = i128::from((first << 1).cast_signed() >> 1);
@@ -112,12 +113,12 @@ pub(super) fn number(field: &[u8]) -> Option<i64> {
     }
 }
 
-pub(super) fn decimal<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
+pub fn decimal<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
     str::from_utf8(text).ok()?.parse().ok()
 }
 
 /// Appends `LENGTH KEY=VALUE\n`, where the length counts its own digits.
-pub(super) fn push_record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
+pub fn push_record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     let rest = key.len() + value.len() + 3;
     let digits = |number: usize| number.ilog10() as usize + 1;
     let len = rest + digits(rest + digits(rest));
@@ -125,7 +126,7 @@ pub(super) fn push_record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
 }
 
 /// Keys and values in their order; None if malformed. Values may contain any bytes.
-pub(super) fn parse_records(mut bytes: &[u8]) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
+pub fn parse_records(mut bytes: &[u8]) -> Option<Vec<(Vec<u8>, Vec<u8>)>> {
     let mut records = Vec::new();
     while bytes.first().is_some_and(|byte| *byte != 0) {
         let space = bytes.iter().position(|byte| *byte == b' ')?;
@@ -138,13 +139,13 @@ pub(super) fn parse_records(mut bytes: &[u8]) -> Option<Vec<(Vec<u8>, Vec<u8>)>>
     Some(records)
 }
 
-pub(super) fn format_time((seconds, nanoseconds): (i64, u32)) -> String {
+pub fn format_time((seconds, nanoseconds): (i64, u32)) -> String {
     let total = i128::from(seconds) * 1_000_000_000 + i128::from(nanoseconds);
     let sign = if total < 0 { "-" } else { "" };
     format!("{sign}{}.{:09}", total.abs() / 1_000_000_000, total.abs() % 1_000_000_000)
 }
 
-pub(super) fn parse_time(text: &[u8]) -> Option<(i64, u32)> {
+pub fn parse_time(text: &[u8]) -> Option<(i64, u32)> {
     let text = str::from_utf8(text).ok()?;
     let (whole, fraction) = text.split_once('.').unwrap_or((text, ""));
     let total: i128 = format!("{whole}{fraction:0<9.9}").parse().ok()?;
@@ -152,7 +153,7 @@ pub(super) fn parse_time(text: &[u8]) -> Option<(i64, u32)> {
 }
 
 /// Escapes the two characters that a key cannot contain, as GNU tar does.
-pub(super) fn escape_key(name: &[u8]) -> Vec<u8> {
+pub fn escape_key(name: &[u8]) -> Vec<u8> {
     let escaped = name.iter().flat_map(|byte| match byte {
         b'%' => b"%25",
         b'=' => b"%3D",
@@ -161,7 +162,7 @@ pub(super) fn escape_key(name: &[u8]) -> Vec<u8> {
     escaped.copied().collect()
 }
 
-pub(super) fn unescape_key(mut key: &[u8]) -> Vec<u8> {
+pub fn unescape_key(mut key: &[u8]) -> Vec<u8> {
     let mut name = Vec::new();
     loop {
         let (byte, rest) = match key {

@@ -5,18 +5,18 @@
 //! with HKDF-SHA-256 and a per-use label: the cluster id, the CA key with which each member signs its own certificate,
 //! and the ALPN protocol name. Any member can therefore admit a node without consulting the others.
 
+pub mod ticket_prefix;
+
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::{fmt, io};
+use std::{fmt, fs, io};
 
 use membership::id::ClusterId;
 use ring::hkdf;
 use ring::rand::{SecureRandom, SystemRandom};
 use sha2::{Digest, Sha256};
 
-use crate::trust::identity::read_limited;
-
-pub(crate) const SECRET_BYTES: usize = 32;
+pub const SECRET_BYTES: usize = 32;
 const PREFIX: &str = "SHOAL-1-";
 /// An optional, ignored token suffix. Docker clients expect different tokens for workers and managers.
 pub const MANAGER_SUFFIX: &str = "-manager";
@@ -24,6 +24,8 @@ pub const MANAGER_SUFFIX: &str = "-manager";
 const SECRET_CHARS: usize = 50;
 /// 36^8 > 2^40: eight digits hold a checksum of 40 bits.
 const CHECK_CHARS: usize = 8;
+/// Maximum size of the file of a token or a key. An Ed25519 key in PKCS#8 v2 takes 83 to 85 bytes.
+const MAX_KEY_FILE_BYTES: u64 = 4096;
 
 /// The name of the token file in the data directory.
 pub const TOKEN_FILE: &str = "cluster.token";
@@ -81,11 +83,11 @@ impl Token {
         Ok(Self { secret })
     }
 
-    pub(crate) fn from_secret(secret: [u8; SECRET_BYTES]) -> Self {
+    pub fn from_secret(secret: [u8; SECRET_BYTES]) -> Self {
         Self { secret }
     }
 
-    pub(crate) fn secret(&self) -> &[u8; SECRET_BYTES] {
+    pub fn secret(&self) -> &[u8; SECRET_BYTES] {
         &self.secret
     }
 
@@ -130,12 +132,12 @@ impl Token {
     }
 
     /// Returns the seed of the Ed25519 CA key that signs member certificates.
-    pub(crate) fn ca_seed(&self) -> [u8; 32] {
+    pub fn ca_seed(&self) -> [u8; 32] {
         self.derive("certificate authority")
     }
 
     /// Like [`Self::ca_seed`], for the certificates of restricted hosts. Older members do not know this CA.
-    pub(crate) fn pool_ca_seed(&self) -> [u8; 32] {
+    pub fn pool_ca_seed(&self) -> [u8; 32] {
         self.derive("certificate authority of pools")
     }
 
@@ -147,7 +149,7 @@ impl Token {
 
     /// Returns the cluster-specific part of the ALPN protocol name. A client without it gets only an alert and never
     /// sees a certificate.
-    pub(crate) fn protocol_tag(&self) -> [u8; 8] {
+    pub fn protocol_tag(&self) -> [u8; 8] {
         let mut tag = [0u8; 8];
         tag.copy_from_slice(&self.derive("protocol name")[..8]);
         tag
@@ -205,21 +207,33 @@ impl FromStr for Token {
     }
 }
 
+/// Reads the file of a token or a key.
+///
+/// # Errors
+/// The file cannot be read, or is too long to be one.
+pub fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+    let length = fs::metadata(path)?.len();
+    if length > MAX_KEY_FILE_BYTES {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{length} bytes long")));
+    }
+    fs::read(path)
+}
+
 /// Strips surrounding whitespace, quotes, byte-order marks and the manager suffix.
-pub(crate) fn trim_token(text: &str) -> &str {
+pub fn trim_token(text: &str) -> &str {
     let is_wrapper = |c: char| c.is_whitespace() || matches!(c, '"' | '\'' | '`' | '\u{feff}');
     let text = text.trim_matches(is_wrapper);
     text.strip_suffix(MANAGER_SUFFIX).unwrap_or(text)
 }
 
 /// Encodes a secret with a checksum that detects truncation and typos.
-pub(crate) fn encode_secret(prefix: &str, secret: &[u8; SECRET_BYTES]) -> String {
+pub fn encode_secret(prefix: &str, secret: &[u8; SECRET_BYTES]) -> String {
     let digits = to_base36(secret, SECRET_CHARS);
     format!("{prefix}{digits}-{}", to_base36(&checksum(secret), CHECK_CHARS))
 }
 
 /// Decodes the output of `encode_secret`.
-pub(crate) fn decode_secret(prefix: &str, text: &str) -> Result<[u8; SECRET_BYTES], TokenError> {
+pub fn decode_secret(prefix: &str, text: &str) -> Result<[u8; SECRET_BYTES], TokenError> {
     let rest = text.strip_prefix(prefix).ok_or(TokenError::NotAToken)?;
     let is_valid = |c: &char| c.is_ascii_digit() || c.is_ascii_lowercase() || *c == '-';
     if let Some(found) = rest.chars().find(|c| !is_valid(c)) {
@@ -354,8 +368,8 @@ mod tests {
         fixed().store(dir.path()).unwrap();
         assert_eq!(Token::load(dir.path()).unwrap(), Some(fixed()));
         let path = dir.path().join(TOKEN_FILE);
-        assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
-        std::fs::write(&path, "SHOAL-1-abc").unwrap();
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        fs::write(&path, "SHOAL-1-abc").unwrap();
         let error = Token::load(dir.path()).unwrap_err().to_string();
         assert!(error.contains("truncated") && error.contains(TOKEN_FILE), "{error}");
     }
