@@ -1,14 +1,20 @@
 //! Ends the child processes of an interrupted command, such as a build.
 //!
-//! A signal from `kill` or from a CI runner reaches only the command itself. The children are found in `/proc`, so that this covers
+//! A signal from `kill` or from a CI runner reaches only the command itself. The kernel lists the children, so that this covers
 //! every program that a command starts, and the programs that these start.
 
-use std::fs;
+#[cfg_attr(target_os = "linux", path = "children/linux.rs")]
+#[cfg_attr(target_os = "macos", path = "children/macos.rs")]
+mod processes;
+
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+
+pub(crate) use self::processes::ignores;
+use self::processes::{children_of, is_running};
 
 /// The time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,28 +59,4 @@ pub fn stop_all() {
     for process in running {
         let _ = kill(process, Signal::SIGKILL);
     }
-}
-
-pub(crate) fn ignores(process: Pid, signal: Signal) -> bool {
-    let mask = read_status(process, "SigIgn:").and_then(|mask| u64::from_str_radix(&mask, 16).ok());
-    mask.is_some_and(|mask| mask & (1 << (signal as i32 - 1)) != 0)
-}
-
-fn is_running(process: Pid) -> bool {
-    read_status(process, "State:").is_some_and(|state| !state.starts_with(['Z', 'X']))
-}
-
-fn read_status(process: Pid, key: &str) -> Option<String> {
-    let status = fs::read_to_string(format!("/proc/{process}/status")).ok()?;
-    status.lines().find_map(|line| Some(line.strip_prefix(key)?.trim().to_owned()))
-}
-
-fn children_of(process: Pid) -> Vec<Pid> {
-    let mut children = Vec::new();
-    for thread in fs::read_dir(format!("/proc/{process}/task")).into_iter().flatten().flatten() {
-        let list = fs::read_to_string(thread.path().join("children")).unwrap_or_default();
-        let ids = list.split_whitespace().filter_map(|id| id.parse().ok());
-        children.extend(ids.map(Pid::from_raw));
-    }
-    children
 }

@@ -23,6 +23,8 @@ const MARKER: &str = "shoal-socket:";
 /// Ctrl-C and `timeout` signal ssh too, but an interrupted command still needs the node to clean up. ssh keeps an ignored signal ignored.
 /// It cannot have its own process group, because it may ask for a passphrase.
 const IGNORE_SIGNALS: &str = r#"trap '' INT TERM HUP; exec "$@""#;
+/// The limit of macOS, where the default temporary directory already takes half of it. Linux allows 107 bytes.
+const MAX_SOCKET_PATH_BYTES: usize = 103;
 const PING_TIMEOUT: Duration = Duration::from_secs(60);
 const OPTIONS: [&str; 6] = [
     "-T",
@@ -49,8 +51,8 @@ impl Tunnel {
     /// `ssh` is the program and its options. The error is the reason why the node cannot be reached.
     pub(crate) fn open(ssh: &[String], address: &str) -> Result<Self, String> {
         let address = address.trim_end_matches('/');
-        let directory = tempfile::tempdir().map_err(|error| error.to_string())?;
-        let socket = directory.path().join("shoal.sock");
+        let (directory, socket) =
+            create_socket_directory(&std::env::temp_dir()).map_err(|error| error.to_string())?;
         let terminal = TerminalMode::read();
         let connection = Connection::open(ssh, address, &socket, Stdio::inherit());
         // ssh may have been killed while it was asking for a passphrase.
@@ -199,6 +201,21 @@ fn spawn_dependent(mut command: Command) -> std::io::Result<(Child, mpsc::Sender
     Ok((child.recv().map_err(std::io::Error::other)??, owner))
 }
 
+/// Returns a temporary directory, and a path in it that is short enough for a socket.
+fn create_socket_directory(parent: &Path) -> std::io::Result<(TempDir, PathBuf)> {
+    let create = |parent: &Path| {
+        let directory = tempfile::tempdir_in(parent)?;
+        let socket = directory.path().join("shoal.sock");
+        Ok((directory, socket))
+    };
+    match create(parent) {
+        Ok((_, socket)) if socket.as_os_str().len() > MAX_SOCKET_PATH_BYTES => {
+            create(Path::new("/tmp"))
+        }
+        created => created,
+    }
+}
+
 impl Drop for Connection {
     fn drop(&mut self) {
         // This fails only if ssh has already exited.
@@ -250,6 +267,13 @@ mod tests {
             let reason = open(ssh, address).unwrap_err();
             assert!(reason.contains(cause), "{reason}");
         }
+    }
+
+    #[test]
+    fn a_long_temporary_directory_is_not_used_for_the_socket() {
+        let parent = tempfile::Builder::new().prefix(&"a".repeat(100)).tempdir().unwrap();
+        let (_directory, socket) = create_socket_directory(parent.path()).unwrap();
+        std::os::unix::net::UnixListener::bind(socket).unwrap();
     }
 
     #[test]

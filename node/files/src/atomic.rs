@@ -10,8 +10,6 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-
 /// A temporary file that atomically replaces its target on [`AtomicFile::commit`]. It is removed if dropped before
 /// that.
 #[derive(Debug)]
@@ -115,7 +113,10 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Evicts a file from the page cache, so that the next read comes from the disk.
+#[cfg(target_os = "linux")]
 pub fn drop_page_cache(file: &File) {
+    use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+
     // Sync first, because dirty pages cannot be evicted. Both errors are ignored: the caller reads next, and only the
     // data on disk matters.
     let _ = file.sync_all();

@@ -7,6 +7,8 @@ mod atomic;
 mod clock;
 mod text;
 
-pub use atomic::{AtomicFile, drop_page_cache, write_atomic};
+#[cfg(target_os = "linux")]
+pub use atomic::drop_page_cache;
+pub use atomic::{AtomicFile, write_atomic};
 pub use clock::since_boot;
 pub use text::{TextError, decode, read_bytes, read_text, unindent, with_hidden_char_hint};

@@ -34,7 +34,7 @@ pub fn client_config(roots: Roots) -> Result<ClientConfig, String> {
     let builder = match roots {
         Roots::Empty => builder.with_root_certificates(RootCertStore::empty()),
         Roots::System => builder.with_root_certificates(
-            parse(rustls_native_certs::load_native_certs().certs)
+            parse(load_system_roots())
                 .ok_or("this host has no trusted root certificates: install ca-certificates")?,
         ),
         Roots::Custom { certificates, source } => {
@@ -44,6 +44,20 @@ pub fn client_config(roots: Roots) -> Result<ClientConfig, String> {
         }
     };
     Ok(builder.with_no_client_auth())
+}
+
+#[cfg(not(target_os = "macos"))]
+fn load_system_roots() -> Vec<CertificateDer<'static>> {
+    rustls_native_certs::load_native_certs().certs
+}
+
+/// Reads the bundle that macOS ships. A program that reads the keychain cannot be linked without Apple's SDK.
+#[cfg(target_os = "macos")]
+fn load_system_roots() -> Vec<CertificateDer<'static>> {
+    use rustls::pki_types::pem::PemObject;
+
+    let path = std::env::var_os("SSL_CERT_FILE").unwrap_or_else(|| "/etc/ssl/cert.pem".into());
+    CertificateDer::pem_file_iter(path).into_iter().flatten().flatten().collect()
 }
 
 fn parse(certificates: Vec<CertificateDer<'static>>) -> Option<RootCertStore> {

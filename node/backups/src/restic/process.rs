@@ -9,13 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
 
-use nix::sched::{CloneFlags, unshare};
-use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{Pid, sethostname};
+use nix::unistd::Pid;
 use serde_json::Value;
 use shoal_secrets::secret_key::SecretKey;
-use shoal_system::child::drop_privileges;
 use shoal_system::task::spawn_task;
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -165,7 +162,8 @@ impl Launcher {
         // restic shares its host with services. Its buffers grow with the number of threads.
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         command.env("GOGC", "50").env("GOMAXPROCS", (cores / 2).clamp(2, 8).to_string());
-        drop_privileges(&mut command, None);
+        #[cfg(target_os = "linux")]
+        shoal_system::child::drop_privileges(&mut command, None);
         if let Some(name) = &self.host_name {
             set_host_name(&mut command, name.clone());
         }
@@ -220,15 +218,28 @@ fn write_temporary(text: &str) -> io::Result<NamedTempFile> {
 }
 
 /// The systemd unit stops only shoal's own process.
+#[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "the signal must be set between fork and exec")]
 fn signal_on_parent_exit(command: &mut Command, signal: Signal) {
     // SAFETY: the hook only makes a system call. It neither allocates nor takes a lock.
-    unsafe { command.pre_exec(move || Ok(set_pdeathsig(signal)?)) };
+    unsafe { command.pre_exec(move || Ok(nix::sys::prctl::set_pdeathsig(signal)?)) };
 }
 
+/// Other systems have no such signal. They run only the client, whose restic reads, and ends when its output is closed.
+#[cfg(not(target_os = "linux"))]
+fn signal_on_parent_exit(_: &mut Command, _: Signal) {}
+
+/// Other systems have no UTS namespaces.
+#[cfg(not(target_os = "linux"))]
+fn set_host_name(_: &mut Command, _: String) {}
+
 /// Without the privilege, the process keeps the machine's name.
+#[cfg(target_os = "linux")]
 #[allow(unsafe_code, reason = "the namespace must be created between fork and exec")]
 fn set_host_name(command: &mut Command, name: String) {
+    use nix::sched::{CloneFlags, unshare};
+    use nix::unistd::sethostname;
+
     let hook = move || {
         let _ = unshare(CloneFlags::CLONE_NEWUTS).and_then(|()| sethostname(&name));
         Ok(())

@@ -92,7 +92,8 @@ impl Builds {
                 bases.insert(tag.to_owned());
                 Some(tag.to_owned())
             };
-            let copy = directory.path().join(&service.key);
+            // The number keeps `Web` and `web` apart on a file system that ignores case.
+            let copy = directory.path().join(format!("{}-{}", waiting.len(), service.key));
             redirect_bases(&mut entry["build"], &copy, redirect).map_err(cannot_write)?;
             waiting.push((service.key.as_str(), own.temporary_tag.as_str(), bases));
         }

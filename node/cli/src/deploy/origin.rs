@@ -2,7 +2,6 @@
 //!
 //! The places that a stack was deployed from are stored in a config, because a label on its services would rerun its jobs.
 
-use std::fs;
 use std::path::Path;
 
 use super::attempts::LastAttempt;
@@ -109,7 +108,7 @@ pub(super) async fn describe_other_origin(
 }
 
 fn machine_name() -> String {
-    fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+    nix::unistd::gethostname().unwrap_or_default().to_string_lossy().trim().to_owned()
 }
 
 /// `USER@MACHINE`. A node does not know who uses its socket.
