@@ -6,6 +6,8 @@ use std::process::Command;
 const VARIABLE: &str = "SHOAL_BUILD_COMMIT";
 
 fn main() {
+    // tests/client-only compiles the same sources, and does not declare this feature.
+    println!("cargo::rustc-check-cfg=cfg(feature, values(\"node\"))");
     println!("cargo::rerun-if-env-changed={VARIABLE}");
     let given = std::env::var(VARIABLE).ok().filter(|commit| !commit.is_empty());
     let commit = given.or_else(checked_out_commit).unwrap_or_else(|| "unknown".to_owned());

@@ -10,6 +10,11 @@
 //! Each attempt has its own name, and backups share no objects, so concurrent senders need no locks. Parts are separate
 //! objects instead of a multipart upload, which is limited to 10,000 parts and leaves hidden data when it is interrupted.
 
+#![cfg_attr(
+    not(feature = "node"),
+    allow(dead_code, unused_imports, reason = "a client backs up no directories")
+)]
+
 mod cipher;
 mod directory;
 mod error;

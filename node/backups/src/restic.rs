@@ -5,6 +5,7 @@
 //! when it could not read some files, so a snapshot alone proves nothing.
 
 mod catalog;
+#[cfg(feature = "node")]
 mod files;
 mod location;
 mod maintenance;

@@ -88,6 +88,7 @@ impl Upload {
     ///
     /// # Errors
     /// The target fails, or a file cannot be read.
+    #[cfg(feature = "node")]
     pub async fn write_directory(
         &mut self,
         name: &str,
@@ -104,6 +105,7 @@ impl Upload {
         written.inspect_err(|error| self.failure = Some(error.clone()))
     }
 
+    #[cfg(feature = "node")]
     async fn write_files(&mut self, data: &Path, is_live: bool) -> Result<(), Error> {
         let root = data.file_name().and_then(|name| name.to_str());
         let root =
@@ -117,6 +119,7 @@ impl Upload {
         Ok(())
     }
 
+    #[cfg(feature = "node")]
     async fn write_archive(&mut self, data: &Path, is_live: bool) -> Result<(), Error> {
         let ((sender, mut chunks), data) = (mpsc::channel(CONCURRENT_PARTS), data.to_owned());
         let exporting = spawn_blocking(move || {

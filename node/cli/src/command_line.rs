@@ -5,24 +5,30 @@ use std::sync::LazyLock;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use membership::wire::PROTOCOL_VERSION;
-use shoal_daemon::SHOAL_VERSION;
 use shoal_model::spec::files::AssetKind;
 
 use crate::access::{audit, kubeconfig, lock, login, namespaces, users};
+#[cfg(not(feature = "node"))]
+use crate::client_only::{
+    self, IgnoredFlags as DemoFlags, IgnoredFlags as LockFlags, IgnoredFlags as UpFlags,
+};
 use crate::exit::{Failure, Outcome};
 use crate::interrupt::run_until_stopped;
 use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
 use crate::stacks::{self, StackCommand};
 use crate::{
-    assets, backup, conflicts, dashboard, demo, deploy, doctor, exec, explain, host, import, join,
-    leave, networks, nodes, one_off, plan, port_forward, sharing, simulate, status, token, top,
-    trust, up, volumes,
+    SHOAL_VERSION, assets, backup, conflicts, dashboard, deploy, doctor, exec, explain, host,
+    import, join, leave, networks, nodes, one_off, plan, port_forward, sharing, simulate, status,
+    token, top, trust, volumes,
 };
+#[cfg(feature = "node")]
+use crate::{access::lock::LockFlags, demo::DemoFlags, up::UpFlags};
 
 /// `host add` and the packaging scripts read the version number as the second word of `shoal --version`.
 static VERSION: LazyLock<String> = LazyLock::new(|| {
-    format!("{SHOAL_VERSION} (commit {}, protocol {PROTOCOL_VERSION})", env!("SHOAL_COMMIT"))
+    let kind = if cfg!(feature = "node") { "" } else { "client only, " };
+    format!("{SHOAL_VERSION} ({kind}commit {}, protocol {PROTOCOL_VERSION})", env!("SHOAL_COMMIT"))
 });
 
 const EXIT_CODES: &str = "\
@@ -61,10 +67,10 @@ impl Cli {
 #[derive(Subcommand, Clone, Debug)]
 enum Command {
     /// Start a node on this machine, optionally joining a cluster
-    Up(Box<up::UpFlags>),
+    Up(Box<UpFlags>),
     /// Run a temporary cluster on this machine and watch it recover from a host failure; needs no setup and cleans up
     /// afterwards
-    Demo(demo::DemoFlags),
+    Demo(DemoFlags),
     /// Move this node's replicas to other nodes and leave the cluster
     Leave(leave::LeaveFlags),
     /// Show the hosts, and the outages and warnings of the cluster
@@ -99,7 +105,7 @@ enum Command {
     /// Show the audit log of the whole cluster
     Audit(audit::AuditFlags),
     /// Lock this host's key with an encrypted systemd credential
-    Lock(lock::LockFlags),
+    Lock(LockFlags),
     /// Unlock a node after a reboot
     Unlock(lock::UnlockFlags),
     /// Schedule, take, list and verify encrypted backups
@@ -205,8 +211,18 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Ok::<_, Failure>(target.client)
     };
     match line.command {
-        Command::Up(flags) => up::run(*flags).await,
-        Command::Demo(flags) => demo::run(flags).await,
+        #[cfg(feature = "node")]
+        Command::Up(flags) => crate::up::run(*flags).await,
+        #[cfg(feature = "node")]
+        Command::Demo(flags) => crate::demo::run(flags).await,
+        #[cfg(feature = "node")]
+        Command::Lock(flags) => lock::with_systemd(&flags),
+        #[cfg(not(feature = "node"))]
+        Command::Up(_) => Err(client_only::explain(client_only::UP)),
+        #[cfg(not(feature = "node"))]
+        Command::Demo(_) => Err(client_only::explain(client_only::DEMO)),
+        #[cfg(not(feature = "node"))]
+        Command::Lock(_) => Err(client_only::explain(client_only::LOCK)),
         Command::Leave(flags) => leave::run(&client()?, &flags).await,
         Command::Status(flags) => status::run(&client()?, flags).await,
         Command::Doctor(flags) => doctor::run(&client()?, &flags).await,
@@ -225,7 +241,6 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         }
         Command::Jobs(flags) => crate::jobs::list(&client()?, flags.format).await,
         Command::Audit(flags) => audit::run(&client()?, &flags).await,
-        Command::Lock(flags) => lock::with_systemd(&flags),
         Command::Unlock(flags) => lock::unlock(&client()?, &flags).await,
         Command::Backup(flags) => Box::pin(backup::run(&client()?, *flags)).await,
         Command::Restore(flags) => Box::pin(backup::restore(&client()?, &flags)).await,

@@ -1,14 +1,19 @@
 //! `shoal doctor`: checks a host's prerequisites and its data path, and says what to change.
 
+#[cfg(feature = "node")]
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+#[cfg(feature = "node")]
 use shoal_settings::PartialSettings;
 use shoal_wire::v1::Check;
 
-use crate::client::{Client, ClientError};
+use crate::client::Client;
+#[cfg(feature = "node")]
+use crate::client::ClientError;
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::{self, Colour, Format, Palette, print_wrapped};
+#[cfg(feature = "node")]
 use crate::up;
 
 #[derive(clap::Args, Clone, Debug)]
@@ -17,13 +22,15 @@ pub(crate) struct DoctorFlags {
     #[arg(long, value_enum, default_value_t)]
     format: Format,
     /// Settings file to use if no node is running [default: /etc/shoal/shoal.toml, if it exists]
+    #[cfg(feature = "node")]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
 pub(crate) async fn run(client: &Client, flags: &DoctorFlags) -> Outcome {
-    let checks = match client.get_as("/shoal/v1/doctor").await {
+    let checks: Vec<Check> = match client.get_as("/shoal/v1/doctor").await {
         Ok(checks) => checks,
+        #[cfg(feature = "node")]
         Err(ClientError::Unreachable { socket, .. }) => check_without_node(&socket, flags).await,
         Err(error) if error.is_not_found() => {
             return Err(Failure::failed(
@@ -36,6 +43,7 @@ pub(crate) async fn run(client: &Client, flags: &DoctorFlags) -> Outcome {
     verdict(&checks).and(output::show(flags.format, json!(checks), print))
 }
 
+#[cfg(feature = "node")]
 async fn check_without_node(socket: &Path, flags: &DoctorFlags) -> Vec<Check> {
     let mut checks = match up::load_settings(PartialSettings::default(), flags.config.as_deref()) {
         Ok(settings) => shoal_daemon::check_host(&settings).await,

@@ -1,15 +1,10 @@
 //! Escapes control characters in user-supplied text, to prevent terminal escape injection and forged log lines.
 //!
-//! All of shoal's own output passes through here: via [`crate::output`] for commands, via [`LogFields`] for the node's
+//! All of shoal's own output passes through here: via [`crate::output`] for commands, via `logging::LogFields` for the node's
 //! log.
 //! The escapes are those of JSON, so JSON output keeps its meaning.
 
-use std::fmt;
-
 pub(crate) use shoal_model::terminal::escape_line as line;
-use tracing_subscriber::field::RecordFields;
-use tracing_subscriber::fmt::FormatFields;
-use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 
 /// As [`line`], but keeps line breaks.
 pub(crate) fn lines(text: &str) -> String {
@@ -37,21 +32,8 @@ pub(crate) fn task_output(bytes: &[u8]) -> String {
     escaped
 }
 
-/// Formats the message and fields of a log event as usual, on one line.
-pub(crate) struct LogFields;
-
-impl<'w> FormatFields<'w> for LogFields {
-    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
-        let mut text = String::new();
-        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
-        writer.write_str(&line(&text))
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use std::io::{Read, Seek};
-
     use serde_json::{Value, json};
 
     use super::*;
@@ -81,8 +63,13 @@ mod tests {
         assert_eq!(serde_json::from_str::<Value>(&printed).unwrap(), value);
     }
 
+    #[cfg(feature = "node")]
     #[test]
     fn a_log_event_is_one_line_without_control_characters() {
+        use std::io::{Read, Seek};
+
+        use crate::logging::LogFields;
+
         let mut file = tempfile::tempfile().unwrap();
         let log = tracing_subscriber::fmt().with_ansi(false).fmt_fields(LogFields);
         let log = log.with_writer(file.try_clone().unwrap()).finish();

@@ -102,6 +102,7 @@ fn remembered_path() -> Option<PathBuf> {
 }
 
 /// Whether a node with these paths takes the place of the remembered cluster. Only root can create them.
+#[cfg_attr(not(feature = "node"), allow(dead_code, reason = "only a node uses it"))]
 pub(crate) fn hides_remembered(data_dir: &Path, socket: &Path) -> bool {
     geteuid().is_root()
         && (data_dir == Path::new(DEFAULT_DATA_DIR) || socket == Path::new(DEFAULT_SOCKET))

@@ -4,7 +4,11 @@ use std::io::IsTerminal;
 
 use shoal_model::collections::IndirectSort;
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::FormatFields;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 
+use crate::escape;
 use crate::exit::{Failure, Outcome};
 
 /// The log targets of 0.4.0, each with its current name.
@@ -74,9 +78,24 @@ pub(crate) fn log_to_stderr(directives: &str) -> Outcome {
         .with_env_filter(parse_filter(directives)?)
         .with_writer(std::io::stderr)
         .with_ansi(std::io::stderr().is_terminal())
-        .fmt_fields(crate::escape::LogFields)
+        .fmt_fields(LogFields)
         .init();
     Ok(())
+}
+
+/// Formats the message and fields of a log event as usual, on one line.
+pub(crate) struct LogFields;
+
+impl<'w> FormatFields<'w> for LogFields {
+    fn format_fields<R: RecordFields>(
+        &self,
+        mut writer: Writer<'w>,
+        fields: R,
+    ) -> std::fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&escape::line(&text))
+    }
 }
 
 #[cfg(test)]

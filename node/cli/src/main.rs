@@ -2,8 +2,9 @@
 //!
 //! `up` and `demo` run nodes, and `doctor` also works without one. Every other command is a client of a node, and uses
 //! only its HTTP API. Exit codes are documented in [`exit`] and in `shoal --help`.
+//!
+//! Without the feature `node`, this is the client-only build, which cannot run a node and also builds for macOS.
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -12,15 +13,18 @@ use shoal_client::{self as client, children, tunnel};
 mod access;
 mod addresses;
 mod age;
-#[cfg(target_env = "gnu")]
+#[cfg(all(feature = "node", target_env = "gnu"))]
 mod allocator;
 mod assets;
 mod backup;
 #[cfg(test)]
 mod cli_reference;
+#[cfg(not(feature = "node"))]
+mod client_only;
 mod command_line;
 mod conflicts;
 mod dashboard;
+#[cfg(feature = "node")]
 mod demo;
 mod deploy;
 mod doctor;
@@ -40,6 +44,7 @@ mod json;
 mod layout;
 mod lease;
 mod leave;
+#[cfg(feature = "node")]
 mod logging;
 mod maintenance;
 #[cfg(target_env = "gnu")]
@@ -65,9 +70,12 @@ mod status;
 mod token;
 mod top;
 mod trust;
+#[cfg(feature = "node")]
 mod up;
 mod volumes;
 
+/// All crates of the workspace have one version, so this is also that of the node.
+const SHOAL_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Maximum number of worker threads, regardless of CPU count. Their work (the API, engine calls) is IO-bound, and the
 /// CPUs are meant for containers.
 const MAX_THREADS: usize = 4;
@@ -77,20 +85,28 @@ const MAX_BLOCKING_THREADS: usize = 8_192;
 /// How long an interrupted command waits for its threads, which may be writing to a pipe that nobody reads.
 const THREAD_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Runs one of the internal helper processes that only a node starts, if the arguments name one.
+#[cfg(feature = "node")]
+fn run_helper() -> Option<ExitCode> {
+    let mut arguments = std::env::args_os().skip(1);
+    match arguments.next() {
+        Some(first) if first == shoal_volumes::GUARD => Some(shoal_volume_sync::guard_main()),
+        Some(first) if first == shoal_volumes::KEEPER => {
+            let dir = arguments.next().unwrap_or_default();
+            Some(shoal_volume_sync::keeper_main(std::path::Path::new(&dir)))
+        }
+        _ => None,
+    }
+}
+
 fn main() -> ExitCode {
     #[cfg(target_env = "gnu")]
     name_service::restrict_if_static();
-    #[cfg(target_env = "gnu")]
+    #[cfg(all(feature = "node", target_env = "gnu"))]
     allocator::limit_arenas();
-    // Internal helper processes, started only by a node.
-    let mut arguments = std::env::args_os().skip(1);
-    match arguments.next() {
-        Some(first) if first == shoal_volumes::GUARD => return shoal_volume_sync::guard_main(),
-        Some(first) if first == shoal_volumes::KEEPER => {
-            let dir = arguments.next().unwrap_or_default();
-            return shoal_volume_sync::keeper_main(Path::new(&dir));
-        }
-        _ => {}
+    #[cfg(feature = "node")]
+    if let Some(code) = run_helper() {
+        return code;
     }
     let cli = help::parse_arguments();
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_THREADS);

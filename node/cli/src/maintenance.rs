@@ -171,6 +171,7 @@ pub(crate) async fn prepare_shutdown(client: &Client, limit: Duration) -> Outcom
 
 /// Prepares the node for process exit: a handover if the host is shutting down, otherwise the preparations for a
 /// restart.
+#[cfg_attr(not(feature = "node"), allow(dead_code, reason = "only a node uses it"))]
 pub(crate) async fn prepare_exit(client: &Client) {
     if is_system_stopping().await {
         info!("this host is shutting down: handing its replicated volumes over first");

@@ -12,8 +12,8 @@ use std::process::Command;
 
 use clap::Args;
 use membership::wire::PROTOCOL_VERSION;
-use shoal_daemon::SHOAL_VERSION;
 
+use crate::SHOAL_VERSION;
 use crate::exit::{Failure, Outcome};
 use crate::host::Selection;
 
@@ -23,7 +23,7 @@ const SUBCOMMANDS: &str = "run random scenario scenarios compare soak replay fid
 const NOT_INSTALLED: &str = "\
 the simulator is a separate program, shoal-simulate, which is neither beside shoal nor on the PATH. Install it in one of these ways:
   on the hosts of a cluster:  shoal node upgrade --from RELEASE
-  on another machine:         sh RELEASE/install.sh --client DIRECTORY RELEASE
+  on another Linux machine:   sh RELEASE/install.sh --client DIRECTORY RELEASE
   from a source checkout:     cargo install --locked --path simulations";
 
 #[derive(Args, Clone, Debug)]

@@ -65,6 +65,7 @@ fn run(program: &str, arguments: &[&str], input: &[u8]) -> Result<Vec<u8>, Strin
     ))
 }
 
+#[cfg_attr(not(feature = "node"), allow(dead_code, reason = "only a node uses it"))]
 pub(crate) fn with_systemd(_: &LockFlags) -> Outcome {
     // Replacing the credential would lose the only key if the host rebooted before shoal restarts.
     if Path::new(DROP_IN).exists() {

@@ -15,7 +15,7 @@ use super::probe::{HostProbe, LocalInfo, SetupStep};
 use super::settings::{self, Merge};
 use super::setup::{HostSetup, INSTALL_PATH, STARTED};
 use super::ssh::{SshTarget, split_command};
-use super::{PROBE_SCRIPT, first_host, shell_quote};
+use super::{PROBE_SCRIPT, first_host, release, shell_quote};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::host::{self, Selection};
@@ -48,6 +48,9 @@ pub(crate) struct AddFlags {
     /// Serve ports 80 and 443 with certificates from Let's Encrypt, and accept its terms of service; also applies to listed members
     #[arg(long, value_name = "EMAIL", conflicts_with = "config", value_parser = parse_mail)]
     letsencrypt: Option<String>,
+    /// A release directory with SHA256SUMS, or one archive or binary, for hosts without shoal [default: this binary, unless it is only a client]
+    #[arg(long, value_name = "PATH")]
+    from: Option<PathBuf>,
     /// Install no packages, and refuse a host without Docker
     #[arg(long)]
     no_install_docker: bool,
@@ -119,6 +122,7 @@ struct Installer<'a> {
 
 pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
     let config = flags.config.as_deref().map(read_config).transpose().map_err(Failure::usage)?;
+    release::check_source(flags.from.as_deref())?;
     let mut installer = Installer { flags, config, cluster: None };
     let mut hosts = Vec::from_iter(flags.hosts.iter().map(String::as_str));
     let client = if selection.is_default() && !host::has_local_node() {
@@ -252,9 +256,10 @@ impl Installer<'_> {
     async fn set_up(&self, login: &SshTarget, probe: &HostProbe) -> Result<Vec<String>, String> {
         let cluster = self.cluster.as_ref();
         let is_member = cluster.is_some_and(|cluster| probe.is_member_of(&cluster.id));
+        let copies_itself = cfg!(feature = "node") && self.flags.from.is_none();
         let mut local = LocalInfo {
-            machine: std::env::consts::ARCH.to_owned(),
-            version: shoal_daemon::SHOAL_VERSION.to_owned(),
+            machine: copies_itself.then(|| std::env::consts::ARCH.to_owned()),
+            version: crate::SHOAL_VERSION.to_owned(),
             cluster: cluster.map(|cluster| cluster.id.clone()),
             installs_docker: !self.flags.no_install_docker,
             configures: false,
@@ -283,6 +288,8 @@ impl Installer<'_> {
             login,
             sudo: probe.sudo(),
             binary: probe.path().unwrap_or(INSTALL_PATH),
+            from: self.flags.from.as_deref(),
+            machine: probe.machine(),
             member: cluster.map_or("", |cluster| &cluster.member),
             token: cluster.map_or("", |cluster| &cluster.token),
             config: config.as_deref().unwrap_or_default(),

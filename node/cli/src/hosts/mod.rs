@@ -25,7 +25,7 @@ pub(crate) use health::{is_current, is_up};
 pub(crate) use settings::describe_differences;
 
 const PROBE_SCRIPT: &str = include_str!("probe.sh");
-const OWN_BINARY: &str = "/proc/self/exe";
+const UPGRADE_SCRIPT: &str = include_str!("upgrade.sh");
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum SetupCommand {
@@ -64,6 +64,13 @@ fn table(Provisioning { provisioner, range, error, hosts }: Provisioning) -> Out
 
 fn read_file(path: &Path) -> Result<Vec<u8>, String> {
     std::fs::read(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+}
+
+/// Returns the command line that runs a verb of `upgrade.sh` for the binary at `path`.
+fn upgrade_command(sudo: &str, verb: &str, path: &str, arguments: &[&str]) -> String {
+    let command = ["sh", "-c", UPGRADE_SCRIPT, "sh", verb, path];
+    let words = Vec::from_iter(command.iter().chain(arguments).map(|word| shell_quote(word)));
+    format!("{sudo}{}", words.join(" "))
 }
 
 /// Quotes any string as a single word for the remote shell.

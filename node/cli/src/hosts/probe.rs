@@ -49,7 +49,8 @@ pub(crate) struct Installation {
 /// Properties of this binary, this node's cluster and the command, to compare the new host with.
 #[derive(Clone, Debug)]
 pub(crate) struct LocalInfo {
-    pub(crate) machine: String,
+    /// The architecture of this binary, if that is what the host gets.
+    pub(crate) machine: Option<String>,
     pub(crate) version: String,
     /// `None` for the host that starts a new cluster.
     pub(crate) cluster: Option<String>,
@@ -61,7 +62,7 @@ pub(crate) struct LocalInfo {
 /// A setup step. Steps run in declaration order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SetupStep {
-    /// Copy this binary to the host.
+    /// Copy this binary, or that of a release, to the host.
     Binary,
     /// Install the distribution's Docker package.
     Docker,
@@ -97,6 +98,11 @@ impl HostProbe {
 
     fn fact(&self, name: &str) -> &str {
         self.facts.get(name).map(String::as_str).unwrap_or_default()
+    }
+
+    /// The architecture, as `uname -m` prints it.
+    pub(crate) fn machine(&self) -> &str {
+        self.fact("machine")
     }
 
     /// The prefix of privileged commands on the host.
@@ -215,11 +221,12 @@ impl HostProbe {
         }
         let mut steps = Vec::new();
         if self.installed_version().is_none() {
-            if self.fact("machine") != local.machine {
+            if let Some(machine) = local.machine.as_deref()
+                && machine != self.machine()
+            {
                 return Err(format!(
-                    "its architecture is {}, but this binary is for {}: install shoal there, then add the host again",
-                    self.fact("machine"),
-                    local.machine
+                    "its architecture is {}, but this binary is for {machine}: pass --from with a release, or install shoal there and add the host again",
+                    self.machine()
                 ));
             }
             steps.push(SetupStep::Binary);
@@ -262,7 +269,7 @@ mod tests {
 
     fn local() -> LocalInfo {
         LocalInfo {
-            machine: "x86_64".into(),
+            machine: Some("x86_64".into()),
             version: "0.1.0".into(),
             cluster: Some("c1".into()),
             installs_docker: false,

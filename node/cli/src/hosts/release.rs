@@ -1,10 +1,32 @@
-//! Chooses the file from which a host is upgraded, and compares versions.
+//! Chooses the file from which a host is installed or upgraded, and compares versions.
 
 use std::path::{Path, PathBuf};
 
 use super::probe::Installation;
+use crate::exit::{Failure, Outcome};
 
 const MAX_CHECKSUMS_BYTES: u64 = 1 << 20;
+
+const OWN_BINARY: &str = "/proc/self/exe";
+
+/// Returns the value of `--from`, or else this binary if it can run a node.
+pub(super) fn choose_source(from: Option<&Path>) -> Result<&Path, String> {
+    match from {
+        Some(path) => Ok(path),
+        None if cfg!(feature = "node") => Ok(Path::new(OWN_BINARY)),
+        None => Err("this build is only a client, so it cannot copy itself to a server. Put SHA256SUMS and the Linux files of a release into a directory, and pass --from DIRECTORY".to_owned()),
+    }
+}
+
+/// Fails if the value of `--from` does not exist.
+pub(super) fn check_source(from: Option<&Path>) -> Outcome {
+    match from {
+        Some(path) if !path.exists() => {
+            Err(Failure::usage(format!("--from {}: no such file or directory", path.display())))
+        }
+        _ => Ok(()),
+    }
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ArtifactKind {
@@ -100,7 +122,7 @@ mod tests {
 
     #[test]
     fn the_file_follows_the_architecture_and_the_kind_of_installation() {
-        let list = "a  shoal-1-linux-amd64.tar.gz\r\nb *shoal-1-linux-arm64.tar.gz\nc  shoal_1_arm64.deb\n";
+        let list = "a  shoal-1-linux-amd64.tar.gz\r\nb *shoal-1-linux-arm64.tar.gz\nc  shoal_1_arm64.deb\nd  shoal-client-1-arm64-macos.tar.gz\n";
         let host = |machine: &str, is_packaged| Installation {
             machine: machine.to_owned(),
             is_packaged,

@@ -10,9 +10,10 @@ use shoal_settings::{DEFAULT_API, DEFAULT_CONFIG};
 use shoal_wire::v1::Status;
 use tokio::time::{Instant, sleep};
 
-use super::probe::SetupStep;
+use super::probe::{Installation, SetupStep};
+use super::release::{self, Artifact, ArtifactKind};
 use super::ssh::SshTarget;
-use super::{OWN_BINARY, read_file, shell_quote};
+use super::{read_file, shell_quote, upgrade_command};
 use crate::output::note;
 use crate::simulate;
 
@@ -36,6 +37,11 @@ if ! output="$("$1.new" --version 2>&1)"; then
     echo "this build of shoal does not run there ($output): install a build for that system, then add the host again" >&2
     exit 1
 fi
+case "$output" in *"client only"*)
+    rm "$1.new"
+    echo "this build of shoal is only a client: pass --from with a release" >&2
+    exit 1
+esac
 mv "$1.new" "$1""#;
 
 /// Context for the setup steps on one host.
@@ -44,6 +50,10 @@ pub(super) struct HostSetup<'a> {
     pub(super) sudo: &'a str,
     /// Existing or future path of the binary on the host.
     pub(super) binary: &'a str,
+    /// The value of `--from`.
+    pub(super) from: Option<&'a Path>,
+    /// The host's architecture, as `uname -m` prints it.
+    pub(super) machine: &'a str,
     pub(super) member: &'a str,
     pub(super) token: &'a str,
     pub(super) config: &'a str,
@@ -54,13 +64,7 @@ impl HostSetup<'_> {
         let sudo = self.sudo;
         match step {
             SetupStep::Binary => {
-                // The simulator comes first, because this step is not repeated once the host has shoal.
-                if let Some(simulator) = simulate::find_beside(Path::new(OWN_BINARY)) {
-                    let path = Path::new(self.binary).with_file_name(simulate::SIMULATOR);
-                    self.write(&path.to_string_lossy(), INSTALL_BINARY, &read_file(&simulator)?)
-                        .await?;
-                }
-                self.write(self.binary, INSTALL_BINARY, &read_file(Path::new(OWN_BINARY))?).await?;
+                self.install_binaries().await?;
                 Ok(format!("binary copied to {}", self.binary))
             }
             SetupStep::Docker | SetupStep::FirewallTools => {
@@ -96,6 +100,25 @@ impl HostSetup<'_> {
                 Ok(output.trim().to_owned())
             }
         }
+    }
+
+    async fn install_binaries(&self) -> Result<(), String> {
+        let host = Installation { machine: self.machine.to_owned(), ..Installation::default() };
+        let Artifact { path, kind, sha256 } =
+            Artifact::select(release::choose_source(self.from)?, &host)?;
+        if kind != ArtifactKind::Binary {
+            let arguments = [kind.name(), sha256.as_deref().unwrap_or_default()];
+            let stage = upgrade_command(self.sudo, "stage", self.binary, &arguments);
+            self.login.run(&stage, &read_file(&path)?).await?;
+            let install = upgrade_command(self.sudo, "install", self.binary, &[]);
+            return self.login.run(&install, b"").await.map(drop);
+        }
+        // The simulator comes first, because this step is not repeated once the host has shoal.
+        if let Some(simulator) = simulate::find_beside(&path) {
+            let target = Path::new(self.binary).with_file_name(simulate::SIMULATOR);
+            self.write(&target.to_string_lossy(), INSTALL_BINARY, &read_file(&simulator)?).await?;
+        }
+        self.write(self.binary, INSTALL_BINARY, &read_file(&path)?).await
     }
 
     /// Waits until the node has started, and has synced with its peers.
@@ -160,8 +183,16 @@ mod tests {
         let path = dir.path().join("it's shoal");
         let binary = path.to_str().unwrap();
         let login = SshTarget::local("host");
-        let setup =
-            HostSetup { login: &login, sudo: "", binary, member: "", token: "", config: "" };
+        let setup = HostSetup {
+            login: &login,
+            sudo: "",
+            binary,
+            from: None,
+            machine: "",
+            member: "",
+            token: "",
+            config: "",
+        };
 
         let broken = b"#!/bin/sh\necho GLIBC_2.34 not found >&2; exit 1";
         let error = setup.write(binary, INSTALL_BINARY, broken).await.unwrap_err();
@@ -170,5 +201,44 @@ mod tests {
 
         setup.write(binary, INSTALL_BINARY, b"#!/bin/sh\necho joined").await.unwrap();
         assert_eq!(setup.run_step(SetupStep::Join).await, Ok("joined".to_owned()));
+    }
+
+    #[tokio::test]
+    async fn a_host_gets_the_verified_archive_for_its_architecture() {
+        let dir = tempfile::tempdir().unwrap();
+        let login = SshTarget::local("host");
+        let pack = r#"set -e; mkdir top
+            for architecture in amd64 arm64; do
+                for program in shoal shoal-simulate; do echo "echo $architecture" >top/$program; done
+                sed -i '1i #!/bin/sh' top/*
+                tar -czf shoal-1-linux-$architecture.tar.gz top
+            done
+            sha256sum shoal-* >SHA256SUMS
+            echo damage >>shoal-1-linux-amd64.tar.gz"#;
+        let release = shell_quote(dir.path().to_str().unwrap());
+        login.run(&format!("cd {release}; {pack}"), b"").await.unwrap();
+        let path = dir.path().join("bin/shoal");
+        let install = async |machine| {
+            let (binary, from) = (path.to_str().unwrap(), Some(dir.path()));
+            let setup = HostSetup {
+                login: &login,
+                sudo: "",
+                binary,
+                from,
+                machine,
+                member: "",
+                token: "",
+                config: "",
+            };
+            setup.run_step(SetupStep::Binary).await
+        };
+
+        assert!(install("riscv64").await.unwrap_err().contains("no file that ends with riscv64"));
+        assert!(install("x86_64").await.unwrap_err().contains("does not match its checksum"));
+        assert!(!path.exists());
+
+        install("aarch64").await.unwrap();
+        assert!(std::fs::read_to_string(&path).unwrap().contains("arm64"));
+        assert_eq!(std::fs::read_dir(dir.path().join("bin")).unwrap().count(), 2);
     }
 }

@@ -9,7 +9,7 @@
 //! keeps its own. A single file is installed without a checksum.
 
 use std::net::{SocketAddr, UdpSocket};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
@@ -19,9 +19,9 @@ use tokio::time::{Instant, sleep};
 
 use super::health::{self, Problems, Subject};
 use super::probe::{HostProbe, Installation};
-use super::release::{Artifact, ArtifactKind, Version};
+use super::release::{self, Artifact, ArtifactKind, Version};
 use super::ssh::{SshTarget, split_command};
-use super::{OWN_BINARY, PROBE_SCRIPT, read_file, shell_quote};
+use super::{PROBE_SCRIPT, read_file, upgrade_command};
 use crate::client::{Client, ClientError};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
@@ -33,7 +33,6 @@ use crate::output::{note, print_line};
 use crate::service::timeout;
 use crate::simulate::{self, SIMULATOR};
 
-const SCRIPT: &str = include_str!("upgrade.sh");
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a problem at the start may last before the upgrade is refused. A host may just have joined or restarted.
 const START_GRACE: Duration = Duration::from_secs(30);
@@ -43,7 +42,7 @@ pub(crate) struct UpgradeFlags {
     /// SSH destinations, in the order of their upgrade [default: the addresses of all members, this node last]
     #[arg(value_name = "[USER@]HOST")]
     hosts: Vec<String>,
-    /// A release directory with SHA256SUMS, or one archive, Debian package or binary [default: this binary]
+    /// A release directory with SHA256SUMS, or one archive, Debian package or binary [default: this binary, unless it is only a client]
     #[arg(long, value_name = "PATH")]
     from: Option<PathBuf>,
     /// SSH user for the members' addresses; it must be root or have passwordless sudo
@@ -84,14 +83,13 @@ impl Host {
     }
 
     async fn run(&self, verb: &str, arguments: &[&str], input: &[u8]) -> Result<String, String> {
-        let command = ["sh", "-c", SCRIPT, "sh", verb, self.installed.path.as_str()];
-        let words = Vec::from_iter(command.iter().chain(arguments).map(|word| shell_quote(word)));
-        self.login.run(&format!("{}{}", self.sudo, words.join(" ")), input).await
+        let line = upgrade_command(self.sudo, verb, &self.installed.path, arguments);
+        self.login.run(&line, input).await
     }
 
     /// Copies the new binary to the host and tries it. Returns its version, or `None` if the node already runs it.
     async fn stage(&self, flags: &UpgradeFlags) -> Result<Option<String>, String> {
-        let source = flags.from.as_deref().unwrap_or(Path::new(OWN_BINARY));
+        let source = release::choose_source(flags.from.as_deref())?;
         let Artifact { path, kind, sha256 } = Artifact::select(source, &self.installed)?;
         let arguments = [kind.name(), sha256.as_deref().unwrap_or_default()];
         let output = self.run("stage", &arguments, &read_file(&path)?).await?;
@@ -166,13 +164,9 @@ impl Host {
 }
 
 pub(super) async fn run(selection: &Selection, flags: &UpgradeFlags) -> Outcome {
+    release::choose_source(flags.from.as_deref()).map_err(Failure::usage)?;
     let client = &selection.connect_with(&split_command(&flags.ssh))?;
-    if let Some(path) = flags.from.as_ref().filter(|path| !path.exists()) {
-        return Err(Failure::usage(format!(
-            "--from {}: no such file or directory",
-            path.display()
-        )));
-    }
+    release::check_source(flags.from.as_deref())?;
     let (status, known) = check_start(client, flags).await?;
     if flags.hosts.is_empty()
         && let Some(member) = list_behind_nat(client)
@@ -362,7 +356,7 @@ async fn wait_until_healthy(
 
 #[cfg(test)]
 mod tests {
-    use super::SCRIPT;
+    use crate::hosts::UPGRADE_SCRIPT as SCRIPT;
 
     #[test]
     fn the_staged_files_stay_while_an_activation_is_using_them() {

@@ -3,6 +3,7 @@
 #   stage BINARY KIND [SHA256]   Unpacks standard input beside BINARY. Prints staged=VERSION, unless the node already runs it.
 #   stage-simulator BINARY       Stages standard input as shoal-simulate. An archive or package brings its own, or has none.
 #   activate BINARY KIND         Installs the staged binary or package, and restarts the node. Rolls back if it does not start.
+#   install BINARY               For `shoal node add`: installs the staged binaries on a host that has none.
 #   install-simulator BINARY     Installs only the staged shoal-simulate. Prints simulator=installed, unless nothing changed.
 #   discard BINARY               Removes the staged files, unless an activation is using them.
 set -eu
@@ -46,6 +47,7 @@ try_staged() {
 
 stage() {
     rm -rf "$staged"
+    mkdir -p "${binary%/*}"
     mkdir -m 700 "$staged"
     trap 'rm -rf "$staged"' EXIT
     cd "$staged"
@@ -60,6 +62,7 @@ stage() {
     esac
     [ ! -e shoal-simulate ] || try_staged shoal-simulate shoal-simulate
     try_staged shoal binary
+    case "$version" in *"client only"*) fail "the new binary is only a client: pass --from with a release" ;; esac
     trap - EXIT
     is_running shoal || echo "staged=$version"
 }
@@ -152,6 +155,13 @@ $(print_log "$began")"
 $result"
 }
 
+# The simulator comes first, because `shoal node add` does not repeat this once the host has shoal.
+install_first() {
+    install_simulator "$staged/shoal-simulate"
+    replace "$staged/shoal" "$binary" || fail "cannot install $binary"
+    rm -rf "$staged"
+}
+
 # An activation outlives its ssh connection, and can neither finish nor roll back without the staged files.
 discard() {
     [ ! -e "$activation_marker" ] ||
@@ -163,6 +173,7 @@ case "$1" in
 stage) stage ;;
 stage-simulator) stage_simulator ;;
 activate) activate ;;
+install) install_first ;;
 install-simulator) install_simulator "$staged/shoal-simulate" ;;
 discard) discard ;;
 esac
