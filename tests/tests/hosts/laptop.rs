@@ -1,4 +1,5 @@
-//! A whole day from a laptop that has only shoal, Compose and ssh. Its three servers are fresh, and cannot log in to each other.
+//! A whole day from a laptop that has only the client-only build of shoal, a release, Compose and ssh.
+//! Its three servers are fresh, and cannot log in to each other.
 //!
 //! The test looks at the servers' engines only to judge the result.
 
@@ -48,7 +49,8 @@ secrets:
 const SET_UP_LAPTOP: &str = r#"
     systemctl stop docker.socket docker.service
     rm -f /usr/bin/docker /usr/local/bin/docker
-    install "$0/shoal-stripped" /usr/local/bin/shoal
+    install "$0/client" /usr/local/bin/shoal
+    ln -s "$0/release" /root/release
     install "$0/docker-compose" /usr/local/bin/docker-compose
     mkdir -p /root/.ssh /root/shop
     install -m 600 "$0/key" /root/.ssh/key
@@ -57,6 +59,18 @@ const SET_UP_LAPTOP: &str = r#"
     cp "$0/compose.yaml" "$0/shoal.toml" "$0/preview.sh" .
     printf 'FROM shoal/busybox:1\nCOPY index.html /www/\n' >Dockerfile
     echo v1 >index.html"#;
+
+/// Writes the client `$2`, and a release with the server's binary `$1`, into the directory `$0`.
+const PACKAGE: &str = r#"
+    cd "$0"
+    mkdir release archive
+    strip -o client "$2"
+    strip -o archive/shoal "$1"
+    architecture="$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')"
+    tar -I 'gzip -1' -cf "release/shoal-0-linux-$architecture.tar.gz" archive
+    rm -r archive
+    cd release
+    sha256sum shoal-* >SHA256SUMS"#;
 
 struct Laptop {
     bed: Testbed,
@@ -85,12 +99,22 @@ impl Laptop {
         let recipe =
             section(include_str!("../../../docs/guides/deploy.md"), "A preview for each branch")?;
         fs::write(dir.join("preview.sh"), blocks(recipe, "sh").next().context("no recipe")?)?;
-        let copy = r#"cd "$0"; ssh-keygen -q -t ed25519 -N '' -f key; strip -o shoal-stripped "$1"
+        let copy = r#"cd "$0"; ssh-keygen -q -t ed25519 -N '' -f key
             for compose in $(command -v docker-compose) /usr/lib*/docker/cli-plugins/docker-compose ~/.docker/cli-plugins/docker-compose; do
                 if "$compose" version --short | grep -qv '^1\.'; then exec cp "$compose" .; fi
             done; false"#;
         let binary = tests::shoal::find_binary().context("no shoal binary")?;
-        run::tool(["sh", "-ec", copy, &dir.to_string_lossy(), &binary.to_string_lossy()])?;
+        let client = std::env::var("SHOAL_CLIENT_BIN")
+            .context("SHOAL_CLIENT_BIN must name the client-only build; tests/run sets it")?;
+        run::tool([
+            "sh",
+            "-ec",
+            PACKAGE,
+            &dir.to_string_lossy(),
+            &binary.to_string_lossy(),
+            &client,
+        ])?;
+        run::tool(["sh", "-ec", copy, &dir.to_string_lossy()])?;
         for index in SERVERS {
             bed.host(index).serve_openssh(&dir.join("key.pub"))?;
         }
@@ -153,8 +177,14 @@ fn query(sql: &str) -> String {
 fn a_cluster_is_built_used_and_cleared_from_a_laptop() -> Result<()> {
     let laptop = Laptop::set_up()?;
     laptop.expect("shoal status", 4, "cannot reach")?;
-    laptop.expect("shoal node add --config shoal.toml server0 server1 server2", 0, "")?;
+    laptop.expect("shoal node add server0", 1, "pass --from DIRECTORY")?;
+    laptop.expect(
+        "shoal node add --from ~/release --config shoal.toml server0 server1 server2",
+        0,
+        "",
+    )?;
     laptop.wait_for("shoal node ls | grep -ci alive", "3")?;
+    laptop.expect("shoal node upgrade --from ~/release server1", 0, "already runs")?;
     laptop.expect(
         "printf secret | shoal secret create password && shoal deploy -y",
         0,
