@@ -58,7 +58,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The WireGuard test gets its kernel from Debian's mirror.
     container: rust:1-bookworm
-    timeout-minutes: 120
+    timeout-minutes: 180
     steps:
       - uses: actions/checkout@v5
         with:
@@ -69,7 +69,11 @@ jobs:
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
-          apt-get install -y --no-install-recommends dpkg-dev busybox-static cpio iproute2 iptables nftables qemu-system-x86 gh
+          apt-get install -y --no-install-recommends dpkg-dev busybox-static cpio iproute2 iptables nftables qemu-system-x86 gh python3-venv
+          rustup target add aarch64-apple-darwin x86_64-apple-darwin
+          python3 -m venv /opt/zig
+          /opt/zig/bin/pip install cargo-zigbuild==0.24.1 ziglang==0.17.1
+          echo /opt/zig/bin >>"$GITHUB_PATH"
       - uses: actions/download-artifact@v5
         with:
           pattern: long-*
@@ -85,3 +89,46 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." target/dist/*
+      - uses: actions/upload-artifact@v4
+        with:
+          name: macos
+          path: |
+            target/dist/install.sh
+            target/dist/SHA256SUMS
+            target/dist/*-macos.tar.gz
+
+  # The clients were linked on Linux, so this is their first run. Publish the draft only after it has passed.
+  macos:
+    needs: release
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [macos-15, macos-15-intel]
+    runs-on: ${{ matrix.runner }}
+    permissions:
+      contents: read
+    timeout-minutes: 15
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: macos
+          path: dist
+      - name: Install the client
+        run: |
+          sh dist/install.sh --client "$RUNNER_TEMP/bin" dist
+          echo "$RUNNER_TEMP/bin" >>"$GITHUB_PATH"
+      - name: Run it
+        env:
+          DOCKER_HOST: unix://${{ runner.temp }}/missing.sock
+        run: |
+          expect() {
+            code=0
+            shoal "${@:2}" || code=$?
+            [ "$code" = "$1" ]
+          }
+          shoal --version | grep 'client only'
+          expect 0 completion zsh >/dev/null
+          expect 2 up
+          expect 2 node upgrade
+          expect 4 status
+          expect 4 --host ssh://host.invalid status

@@ -1,5 +1,6 @@
 #!/bin/sh
 # Installs a release of shoal. All code is in functions, so a truncated download of this script does nothing.
+# With --client, it also runs on macOS, so that path must not use the options of GNU tools.
 set -eu
 
 usage() {
@@ -11,7 +12,7 @@ that holds SHA256SUMS and the archives.
 
   --config FILE         Install FILE as /etc/shoal/shoal.toml
   --no-install-docker   Install no packages, and fail if Docker is missing
-  --client DIRECTORY    Only put the binaries into DIRECTORY; this needs neither root nor Docker
+  --client DIRECTORY    Only put the binaries into DIRECTORY; this needs neither root nor Docker, and also works on macOS
   --only-packages       Only install Docker, nftables, iptables and restic, if they are missing
 END
 }
@@ -99,12 +100,18 @@ fetch() {
     esac || fail "cannot get $release/$1. Nothing was installed"
 }
 
+print_sha256() {
+    if has sha256sum; then sha256sum; else shasum -a 256; fi
+}
+
 # Leaves the verified content of this host's archive in $work.
 unpack() {
     case "$(uname -sm)" in
-    'Linux x86_64') architecture=amd64 ;;
-    'Linux aarch64') architecture=arm64 ;;
-    *) fail "releases are for Linux on amd64, but this is $(uname -sm)" ;;
+    'Linux x86_64') platform=linux-amd64 ;;
+    'Linux aarch64') platform=linux-arm64 ;;
+    'Darwin x86_64') platform=amd64-macos ;;
+    'Darwin arm64') platform=arm64-macos ;;
+    *) fail "releases are for Linux on amd64, with a client for macOS, but this is $(uname -sm). On Windows, use WSL" ;;
     esac
     case "$release" in
     *://*)
@@ -115,19 +122,20 @@ unpack() {
         ;;
     esac
     fetch SHA256SUMS
-    line="$(tr -d '\r' <"$work/SHA256SUMS" | grep -E "^[0-9a-f]{64} [ *]shoal-[0-9A-Za-z.+-]+-linux-$architecture\.tar\.gz$")" ||
-        fail "$release/SHA256SUMS lists no archive for $architecture"
-    [ "$(echo "$line" | wc -l)" = 1 ] || fail "$release/SHA256SUMS lists several versions: give each release its own directory"
+    line="$(tr -d '\r' <"$work/SHA256SUMS" | grep -E "^[0-9a-f]{64} [ *]shoal-[0-9A-Za-z.+-]+-$platform\.tar\.gz$")" ||
+        fail "$release/SHA256SUMS lists no archive for $platform"
+    [ "$(echo "$line" | grep -c .)" = 1 ] || fail "$release/SHA256SUMS lists several versions: give each release its own directory"
     archive="${line##*[ *]}"
     fetch "$archive"
-    [ "$(sha256sum <"$work/$archive" | cut -d ' ' -f 1)" = "${line%% *}" ] ||
+    [ "$(print_sha256 <"$work/$archive" | cut -d ' ' -f 1)" = "${line%% *}" ] ||
         fail "$archive does not match its checksum: download it again. Nothing was installed"
     tar -xzf "$work/$archive" -C "$work" --strip-components 1
 }
 
 # The binary is tried at its destination, because the temporary directory may be mounted noexec.
 install_binary() {
-    install -D -m 755 "$work/shoal" "$1.new"
+    mkdir -p "${1%/*}/"
+    install -m 755 "$work/shoal" "$1.new"
     if ! version="$("$1.new" --version 2>&1)"; then
         rm "$1.new"
         fail "the binary does not run on this host ($version). Nothing was installed"
@@ -136,7 +144,7 @@ install_binary() {
     echo "Installed $version as $1"
 }
 
-# Older releases have the simulator built in.
+# Older releases have the simulator built in, and the client for macOS has none.
 install_simulator() {
     [ -e "$work/shoal-simulate" ] || return 0
     install -m 755 "$work/shoal-simulate" "$1.new"
@@ -146,11 +154,13 @@ install_simulator() {
 # Debian and Ubuntu put ~/.local/bin on the PATH only if it existed at login.
 check_path() {
     directory="$(cd "$1" && pwd -P)"
-    [ "$(realpath -q "$(command -v shoal)")" = "$directory/shoal" ] ||
+    # shellcheck disable=SC3013 # dash, bash and busybox have -ef, and so has POSIX since 2024.
+    [ "$(command -v shoal)" -ef "$directory/shoal" ] ||
         echo "To use it as 'shoal', run: export PATH=\"$directory:\$PATH\""
 }
 
 check_host() {
+    [ "$(uname -s)" = Linux ] || fail "a node needs Linux: install only the client with --client DIRECTORY"
     [ "$(id -u)" = 0 ] || fail "run this as root, or install only the binary with --client DIRECTORY"
     [ -d /run/systemd/system ] || fail "this host has no systemd: use --client /usr/local/bin, and start 'shoal up' yourself"
     if [ -e /usr/bin/shoal ] || systemctl is-active --quiet shoal.service; then

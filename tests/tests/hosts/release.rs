@@ -68,6 +68,7 @@ fn no_release_is_built_for_publication_unless_the_long_tests_and_the_wireguard_t
     write_script(&tools.join("rustc"), "echo /")?;
     write_script(&tools.join("x86_64-linux-gnu-gcc"), "echo 36")?;
     write_script(&tools.join("qemu-x86_64"), "false")?;
+    write_script(&tools.join("cargo-zigbuild"), "false")?;
     let mut build = Command::new(script);
     build.arg(&release).env("PATH", format!("{}:{}", tools.display(), std::env::var("PATH")?));
     for (failing, cause) in [
@@ -87,10 +88,17 @@ fn a_release_is_installed_from_a_server_unless_it_is_damaged() -> Result<()> {
         ["shoal", "the release", "the bin"].map(|name| dir.path().join(name));
     let shoal = tests::shoal::find_binary().context("no shoal binary")?;
     let mut build = prepare_build(dir.path(), &release, &shoal, "echo simulator")?;
+    for mac in ["macos-arm64", "macos-amd64"] {
+        write_script(&dir.path().join(mac), &format!("echo {mac}"))?;
+        build.arg(format!("{mac}={}", dir.path().join(mac).display()));
+    }
     run::succeed(&mut build, b"", secs(180))?;
     let checksums = fs::read_to_string(release.join("SHA256SUMS"))?;
     ensure!(checksums.contains(&format!("_{ARCHITECTURE}.deb")), "{checksums}");
     ensure!(checksums.contains("shoal-9.9.9-manual.tar.gz"), "{checksums}");
+    // `shoal node upgrade` selects a host's archive by this ending.
+    ensure!(checksums.matches(&format!("{ARCHITECTURE}.tar.gz")).count() == 1, "{checksums}");
+    install_on_macs(dir.path(), &release)?;
 
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let (url, served) = (format!("http://{}/", listener.local_addr()?), release.clone());
@@ -119,6 +127,23 @@ fn a_release_is_installed_from_a_server_unless_it_is_damaged() -> Result<()> {
         let output = install(&url)?;
         ensure!(!output.status.success() && output.stderr.contains(cause), "{output:?}");
         ensure!(!destination.exists(), "something was installed from {url}");
+    }
+    Ok(())
+}
+
+/// A mock of `uname` makes the script take this machine for a Mac.
+fn install_on_macs(dir: &Path, release: &Path) -> Result<()> {
+    let (tools, destination) = (dir.join("mac tools"), dir.join("mac/bin"));
+    for (machine, expected) in [("arm64", "macos-arm64"), ("x86_64", "macos-amd64")] {
+        let uname =
+            format!(r#"if [ "$1" = -s ]; then echo Darwin; else echo Darwin {machine}; fi"#);
+        write_script(&tools.join("uname"), &uname)?;
+        let mut command = Command::new("sh");
+        command.arg(release.join("install.sh")).arg("--client").arg(&destination).arg(release);
+        command.env("PATH", format!("{}:{}", tools.display(), std::env::var("PATH")?));
+        run::succeed(&mut command, b"", secs(60))?;
+        ensure!(fs::read(destination.join("shoal"))? == fs::read(dir.join(expected))?);
+        ensure!(fs::read_dir(&destination)?.count() == 1, "more than the client was installed");
     }
     Ok(())
 }
