@@ -30,6 +30,7 @@ pub(crate) fn put(root: &Path, name: &str, object: &[u8]) -> io::Result<()> {
     let path = root.join(name);
     shoal_files::write_atomic(&path, object)?;
     // Otherwise a verification would read this host's memory instead of the disk.
+    #[cfg(target_os = "linux")]
     shoal_files::drop_page_cache(&File::open(path)?);
     Ok(())
 }
