@@ -11,3 +11,8 @@ pub(crate) fn text(value: &Value) -> &str {
 pub(crate) fn items(value: &Value) -> std::slice::Iter<'_, Value> {
     value.as_array().map(Vec::as_slice).unwrap_or_default().iter()
 }
+
+/// Returns `None` for `""`, so that a string that a response has omitted is printed as null.
+pub(crate) fn non_empty(string: &str) -> Option<&str> {
+    (!string.is_empty()).then_some(string)
+}

@@ -8,6 +8,7 @@ use super::FormatFlag;
 use crate::client::Client;
 use crate::client::docker::{Document, Port, Service, TaskCounts};
 use crate::exit::Outcome;
+use crate::json::non_empty;
 use crate::output::{self, Colour, Format, Palette, short_id};
 
 #[derive(Args, Clone, Debug)]
@@ -84,7 +85,7 @@ fn as_json(service: &Service) -> Value {
     let spec = service.fields();
     let TaskCounts { running_tasks: running, desired_tasks: desired, .. } = service.counts;
     json!({
-        "id": service.id,
+        "id": non_empty(&service.id),
         "name": spec.name,
         "mode": spec.mode.kind().name(),
         "running": running,

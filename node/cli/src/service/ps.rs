@@ -11,6 +11,7 @@ use crate::age;
 use crate::client::docker::Task;
 use crate::client::{Client, Filters};
 use crate::exit::{Failure, Outcome};
+use crate::json::non_empty;
 use crate::output::{self, Colour, Format, Palette, short_id};
 
 /// Longer errors are truncated in the table, unless `--no-trunc` is given.
@@ -169,9 +170,9 @@ impl TaskRow {
             "image": self.task.template().container().image,
             "node": self.node,
             "node_id": self.task.node_id,
-            "desired_state": self.task.desired_state,
-            "state": status.state,
-            "since": status.timestamp,
+            "desired_state": non_empty(&self.task.desired_state),
+            "state": non_empty(&status.state),
+            "since": non_empty(&status.timestamp),
             "created": self.task.created_at,
             "message": status.message,
             "error": status.error,
