@@ -74,12 +74,14 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
     }
     let volumes: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
     let specs = Vec::from_iter(client.services().await?.iter().map(Service::fields));
-    let nodes = match plan::find_shared_writer(volume, &volumes, &specs) {
-        Some(_) => client.nodes().await?,
-        None => Vec::new(),
-    };
-    let (cluster, mut notes) = (Cluster { volumes, specs, nodes }, Vec::new());
-    let plan = Plan::new(&request, &cluster, flags.stop, &mut notes);
+    let mut cluster = Cluster { volumes, specs, nodes: Vec::new() };
+    let (plan, skipped) = Plan::select(&request, &cluster);
+    skipped.iter().for_each(note);
+    if plan::find_shared_writer(volume, &cluster.volumes, &cluster.specs).is_some() {
+        cluster.nodes = client.nodes().await?;
+    }
+    let mut notes = Vec::new();
+    let plan = plan.complete(&request, &cluster, flags.stop, &mut notes);
     notes.iter().for_each(note);
     let Plan { streams, services, pinned_host } = plan?;
     let mut operation = describe_operation(flags, backup, request.group.first().unwrap_or(volume));

@@ -91,15 +91,10 @@ impl Cluster {
 }
 
 impl<'a> Plan<'a> {
-    /// Adds to `notes` which other data is restored and which is not, even if it then refuses the restore.
-    pub(super) fn new(
-        request: &Request<'a>,
-        cluster: &Cluster,
-        stops_services: bool,
-        notes: &mut Vec<String>,
-    ) -> Result<Self, Failure> {
-        let Request { volume, at, listing, backup, .. } = *request;
-        let (mut streams, mut services) = (Vec::new(), BTreeSet::new());
+    /// Selects the streams of the requested backup, and returns a note about each other one. [`Self::complete`] must follow.
+    pub(super) fn select(request: &Request<'a>, cluster: &Cluster) -> (Self, Vec<String>) {
+        let Request { volume, backup, .. } = *request;
+        let (mut streams, mut services, mut notes) = (Vec::new(), BTreeSet::new(), Vec::new());
         for (index, stream) in backup.streams.iter().enumerate() {
             let (name, users) = (&stream.name, cluster.services_of(&stream.name));
             if is_directory(name) {
@@ -118,6 +113,21 @@ impl<'a> Plan<'a> {
                 services.extend(users);
             }
         }
+        let pinned_host = find_owner(&cluster.specs, volume).and_then(pinned_host);
+        (Self { streams, services, pinned_host }, notes)
+    }
+
+    /// Adds the service's other volumes that lack their data, and checks the plan. Adds to `notes` which of them are restored, even
+    /// if it then refuses the restore.
+    pub(super) fn complete(
+        self,
+        request: &Request<'a>,
+        cluster: &Cluster,
+        stops_services: bool,
+        notes: &mut Vec<String>,
+    ) -> Result<Self, Failure> {
+        let Request { volume, at, listing, .. } = *request;
+        let Self { mut streams, mut services, pinned_host } = self;
         cluster.check_writer_responds(volume)?;
         let owner = find_owner(&cluster.specs, volume);
         for name in owner.map(pinned_volumes).unwrap_or_default().difference(&request.saved) {
@@ -140,7 +150,7 @@ impl<'a> Plan<'a> {
         if stops_services {
             check_no_one_offs(&cluster.specs, &services)?;
         }
-        Ok(Self { streams, services, pinned_host: owner.and_then(pinned_host) })
+        Ok(Self { streams, services, pinned_host })
     }
 }
 
@@ -267,7 +277,8 @@ mod tests {
         let groups = [("data".to_owned(), group.iter().map(ToString::to_string).collect())].into();
         let progress = RestoreProgress { groups, ..RestoreProgress::default() };
         let request = Request::new("data", None, &listing, &listing.backups[0], &progress)?;
-        let plan = Plan::new(&request, cluster, true, &mut Vec::new())?;
+        let (plan, mut notes) = Plan::select(&request, cluster);
+        let plan = plan.complete(&request, cluster, true, &mut notes)?;
         let names = plan.streams.iter().map(|(backup, index)| &backup.streams[*index].name);
         Ok(format!("{:?} {:?}", Vec::from_iter(names), plan.services))
     }
