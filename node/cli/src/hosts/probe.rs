@@ -135,8 +135,13 @@ impl HostProbe {
     }
 
     /// Returns the version of the installed binary, if it can be executed.
+    ///
+    /// A client-only build does not count on a host without a running node, because it cannot start one.
     pub(crate) fn installed_version(&self) -> Option<&str> {
         let output = self.facts.get("program")?;
+        if self.node.is_none() && output.contains("client only") {
+            return None;
+        }
         // Since 0.4.0 the commit and protocol follow the version.
         output.strip_prefix("shoal ").unwrap_or(output).split(' ').next()
     }
@@ -299,6 +304,13 @@ mod tests {
         assert_eq!(HostProbe::parse(&installed).installed_version(), Some("0.1.0"));
         let newer = installed.replace("0.1.0", "0.2.0 (commit 1a2b3c4, protocol 10)");
         assert_eq!(HostProbe::parse(&newer).installed_version(), Some("0.2.0"));
+    }
+
+    #[test]
+    fn a_client_only_build_is_replaced_before_the_node_starts() {
+        let program = "program=shoal 0.5.0 (client only, commit 1a2b3c4, protocol 10)";
+        let planned = steps(&format!("{BARE}at=/usr/local/bin/shoal\n{program}\nnode=\n"));
+        assert_eq!(planned, steps(BARE));
     }
 
     #[test]
