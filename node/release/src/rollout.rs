@@ -22,6 +22,10 @@ use crate::watch::{Health, Watch};
 /// The changes that store a spec.
 const WRITES: [Change; 2] = [Change::Create, Change::Update];
 
+/// The end of a predeploy job lets the hosts stop the old tasks. A service that goes back at that moment still reports them as
+/// ready, so it is watched for this long.
+const STOP_REPORT_TIME: Millis = Millis::from_secs(2);
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Options {
     pub timeout: Timeout,
@@ -283,7 +287,8 @@ impl Rollout {
         match action {
             Action::Restore(_) | Action::Revert(_) => {
                 let mut watch = Watch::new(now, step, progress);
-                watch.period = Millis::ZERO;
+                watch.period =
+                    if step.work == Work::Predeploy { STOP_REPORT_TIME } else { Millis::ZERO };
                 if let Err(error) = result {
                     watch.health = Health::Failed(error.message);
                 }

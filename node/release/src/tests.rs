@@ -246,7 +246,16 @@ fn an_interrupted_update_is_cancelled_when_its_predeploy_job_has_ended() {
     cluster.pass(Millis(0));
     cluster.rollout.interrupt();
     assert_eq!((cluster.pass(Millis(0)).as_str(), cluster.rollout.verdict()), ("", None));
+    assert!(cluster.rollout.describe()[0].1.contains("waiting for its migration"));
     assert_eq!(cluster.then("web", ProgressState::Converging), "restore web");
+    cluster.pass(Millis(100));
+    assert_eq!(cluster.rollout.verdict(), None, "the old task may be stopping");
+    cluster.then("web", ProgressState::Converging);
+    cluster.pass(Millis::from_secs(10));
+    assert_eq!(cluster.rollout.verdict(), None);
+    cluster.then("web", ProgressState::Ready);
+    cluster.pass(STABLE_TIME);
+    assert_eq!(cluster.failure().went_back, ["web"]);
 }
 
 #[test]
@@ -451,6 +460,8 @@ fn a_service_waits_for_the_migration_in_its_image_unless_that_waits_for_it() {
 
     let mut cluster = start();
     assert_eq!(cluster.then("web", ProgressState::Failed), "restore web");
+    cluster.then("web", ProgressState::Ready);
+    cluster.pass(STABLE_TIME);
     assert_eq!(cluster.failure().not_deployed, ["worker"]);
 }
 

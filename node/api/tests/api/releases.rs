@@ -146,6 +146,22 @@ async fn a_failed_predeploy_job_pauses_the_update_until_the_next_deploy() {
 }
 
 #[tokio::test]
+async fn a_rollback_neither_stops_nor_repeats_a_running_predeploy_job() {
+    let server = with_web(json!({"shoal.predeploy": "migrate"}), "pause").await;
+    deploy(&server, "web:2").await;
+    let last_started = || server.cluster().runtime.last_start.as_ref().map(|start| start.task);
+    let migration = last_started();
+    roll_back(&server).await.expect(200);
+    expect_update(&server, "rollback_completed", "web:1").await;
+    assert_eq!(last_started(), migration);
+    let tasks = server.get(&format!("/tasks/{}", migration.unwrap())).await.json();
+    assert_eq!(tasks["Status"]["State"], "running", "{tasks}");
+    server.cluster().exit("web.predeploy.0", 0, None);
+    expect_update(&server, "rollback_completed", "web:1").await;
+    assert_eq!(last_started(), migration);
+}
+
+#[tokio::test]
 async fn a_failed_predeploy_job_can_roll_the_update_back() {
     let server = with_web(json!({"shoal.predeploy": "migrate"}), "rollback").await;
     deploy(&server, "web:2").await;

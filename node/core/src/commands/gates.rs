@@ -226,15 +226,17 @@ pub(crate) fn rolled_back(
         body.previous = Some(service.api_spec.clone());
         body.previous_registry_auth.clone_from(&current.registry_auth);
     }
-    open_gates(service, &mut body, wall);
+    open_gates(service, &mut body);
     Ok(body)
 }
 
-/// Lets the body of a rollback start without a predeploy job. The last job is cancelled, and kept for its logs.
-pub(super) fn open_gates(service: &Service, body: &mut ServiceBody, wall: Wall) {
+/// Lets the body of a rollback start without a predeploy job. The last job is kept for its logs. It starts no task any more,
+/// but one that has started runs to its end. The iteration stays, because another would replace that task and, on an older member,
+/// run the job again.
+pub(super) fn open_gates(service: &Service, body: &mut ServiceBody) {
     let Some(gates) = &service.body.gates else { return };
     let keep_job = |job: &PredeployJob| {
-        let cancelled = JobBody { is_idle: true, ..next_execution(Some(job), wall) };
+        let cancelled = JobBody { is_idle: true, ..job.execution };
         let execution = if service.predeploy == Some(PredeployState::Pending) {
             cancelled
         } else {

@@ -132,7 +132,7 @@ impl Drafter<'_> {
             if is_forward && (changed || retries) {
                 body.gates = gates::gates(&self.env.view, Some(service), &parsed, &spec, now.wall);
             } else if changed && rolls {
-                gates::open_gates(service, &mut body, now.wall);
+                gates::open_gates(service, &mut body);
             }
             records.extend(self.draft(Kind::Service, service.id.0, json_body(&body)?, now)?);
         }

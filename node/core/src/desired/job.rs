@@ -31,7 +31,7 @@ pub(crate) struct Job {
     pub ended: FinishedSlots,
     /// The numbered slots that should run now.
     pub due: Arc<BTreeSet<u32>>,
-    /// This iteration runs nothing, because the job is waiting for a tick.
+    /// This iteration runs nothing, because the job is waiting for a tick, or is a cancelled predeploy job.
     pub is_idle: bool,
     pub schedule: Option<ScheduleState>,
     /// For a job with local volumes: where each slot last ran, and so left its data.
@@ -107,6 +107,11 @@ impl Job {
     /// Whether the records of this iteration are still needed to find the data of a slot.
     pub(crate) fn has_last_run_in(&self, template: TemplateId) -> bool {
         self.last_runs.values().any(|run| run.template == template)
+    }
+
+    /// Whether it is a predeploy job whose update was rolled back. No other job is idle without a schedule.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.is_idle && self.schedule.is_none()
     }
 
     /// Whether the slot should run now.

@@ -160,7 +160,7 @@ pub(crate) struct JobBody {
     /// For a scheduled job: when its schedule was set. Earlier ticks do not count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scheduled_since_ms: Option<u64>,
-    /// This iteration runs nothing, because the job is waiting for a tick.
+    /// This iteration runs nothing, because the job is waiting for a tick, or is a cancelled predeploy job.
     #[serde(rename = "idle", default, skip_serializing_if = "std::ops::Not::not")]
     pub is_idle: bool,
     /// When the latest successful iteration before this one ended.

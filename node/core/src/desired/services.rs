@@ -282,7 +282,8 @@ impl Service {
             {
                 state.next = None;
             }
-            let unscheduled = (spec.template, JobBody { is_idle: false, ..body });
+            let is_cancelled = body.is_idle && matches!(self.origin, Some((_, Derived::Predeploy)));
+            let unscheduled = (spec.template, JobBody { is_idle: is_cancelled, ..body });
             let (template, body) =
                 state.as_ref().map_or(unscheduled, |state| (state.template(), state.execution));
             spec.template = template.of_iteration(body.iteration);

@@ -379,7 +379,10 @@ fn desired_of(service: &Service, claim: &Claim) -> DesiredState {
     if let Some(job) = &service.job {
         let current = claim.task.template == spec.template;
         let ended_well = complete && claim.task.state == TaskState::Complete;
-        let is_desired = current && (ended_well || !complete && job.is_due(claim.slot));
+        let may_finish = job.is_cancelled()
+            && matches!(claim.task.state, TaskState::Starting | TaskState::Running);
+        let may_run = job.is_due(claim.slot) || may_finish;
+        let is_desired = current && (ended_well || !complete && may_run);
         return if is_desired { DesiredState::Complete } else { DesiredState::Shutdown };
     }
     let is_desired = is_desired(spec, claim.slot) && !complete;

@@ -77,13 +77,17 @@ pub(super) fn review(
             Vec::new()
         };
     }
-    if !job.is_due(slot) {
+    // A migration that is stopped halfway may leave data that neither version can use.
+    let may_finish = job.is_cancelled() && !is_recorded && own_slot.is_taken();
+    if !job.is_due(slot) && !may_finish {
         let reason = if job.is_suspended {
             "the job was suspended"
         } else if cx.spec.job_rules().is_some() && !job.ended.failed.is_empty() {
             "the job has failed"
         } else if is_recorded {
             "its slot has completed"
+        } else if job.is_cancelled() {
+            "its update was rolled back"
         } else if job.is_idle {
             "the job was changed, and waits for its schedule"
         } else {

@@ -23,6 +23,11 @@ impl Rollout {
                     return None;
                 }
                 Stage::Forward(_) if self.options.detach => "stored".to_owned(),
+                Stage::Forward(watch)
+                    if self.is_interrupted && watch.is_pending() && self.waits_for(&entry.step) =>
+                {
+                    "waiting for its migration to end before going back".to_owned()
+                }
                 Stage::Forward(watch) => describe_watch(&entry.step, watch, progress?, self.now),
                 Stage::Back(watch) => {
                     format!(
