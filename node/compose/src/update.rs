@@ -44,6 +44,15 @@ impl Service {
         }
     }
 
+    /// Mounts the volume `new_name` wherever the service mounts `name`.
+    pub fn rename_volume(&mut self, name: &str, new_name: &str) {
+        for mount in self.list_mut("/TaskTemplate/ContainerSpec/Mounts") {
+            if mount["Source"] == name {
+                mount["Source"] = json!(new_name);
+            }
+        }
+    }
+
     /// Points the unbound references to `name` at one version of the secret or config. It has no id until it is created.
     pub fn bind_asset(&mut self, kind: AssetKind, name: &str, version: &str, id: Option<&str>) {
         let [list, name_field, id_field] = reference_fields(kind);

@@ -37,6 +37,7 @@ pub(crate) mod rollback;
 mod routes;
 mod stack_flag;
 mod steps;
+mod successors;
 mod target;
 mod volumes;
 
@@ -251,9 +252,9 @@ async fn show_difference(target: &Target, project: &Project<'_>, flags: &DiffFla
     let data = check_data(&target.client, &plan, None, &flags.project, false).await;
     let routes =
         routes::check(&plan, &volumes.others).and(domains::check(&target.client, &plan).await);
-    for refusal in
-        [origin, containers.map(drop), writers, routes, data].into_iter().filter_map(Result::err)
-    {
+    let renames = Box::pin(successors::check(&target.client, &plan)).await;
+    let checks = [origin, containers.map(drop), writers, routes, renames, data];
+    for refusal in checks.into_iter().filter_map(Result::err) {
         note(format!("warning: a deploy would be refused: {refusal}"));
     }
     for name in plan.cluster.unready() {
@@ -417,6 +418,7 @@ async fn review(
         volumes.check_writers(&plan, project.directory(), old),
         routes::check(&plan, &volumes.others),
         domains::check(client, &plan).await,
+        Box::pin(successors::check(client, &plan)).await,
         check_data(client, &plan, unreplaced, &flags.project, flags.leave_data).await,
     ])?;
     Ok(plan)

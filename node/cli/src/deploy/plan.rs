@@ -177,16 +177,26 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Plans the services as they are bound now.
-    pub(super) async fn check_services(&mut self, client: &Client) -> Outcome {
+    /// Asks the node what this deploy would do with these service specs.
+    pub(super) async fn forecast(
+        &self,
+        client: &Client,
+        services: Vec<Value>,
+    ) -> Result<StackPlan, ClientError> {
         let body = StackPlanRequest {
             assets: Vec::new(),
             new_networks: self.new_networks.keys().cloned().collect(),
-            services: self.stack.services.iter().map(|service| service.spec.clone()).collect(),
+            services,
             remove: self.removals.clone(),
             is_rollback: self.purpose == Purpose::Rollback,
         };
-        let planned = request(client, &self.stack.name, &body).await.map_err(|error| {
+        request(client, &self.stack.name, &body).await
+    }
+
+    /// Plans the services as they are bound now.
+    pub(super) async fn check_services(&mut self, client: &Client) -> Outcome {
+        let specs = Vec::from_iter(self.stack.services.iter().map(|service| service.spec.clone()));
+        let planned = self.forecast(client, specs).await.map_err(|error| {
             let is_about_orphan = self.cluster.orphans.iter().any(|orphan| error.is_about(orphan));
             let mut failure = Failure::from(error);
             if self.removals.is_empty() && is_about_orphan {

@@ -100,6 +100,29 @@ async fn a_renamed_service_and_a_worker_stay_as_they_are_until_the_migration_has
 }
 
 #[tokio::test]
+async fn a_rename_is_refused_only_if_no_host_can_take_the_successor() {
+    let port = json!([{"mode": "host", "target": 80, "published": "8090", "protocol": "tcp"}]);
+    let volume = json!([{"type": "volume", "source": "data", "target": "/data"}]);
+    for (field, value) in [("ports", port), ("volumes", volume)] {
+        let server = Server::start().await;
+        let project = |key: &str| {
+            json!({"name": "shop", "volumes": {"data": {}}, "services": {
+                key: {"image": "site", field: value}, "cache": {"image": "cache"},
+            }})
+        };
+        expect(&server, "deploy -yd", &project("old"), 0, "2 to create").await;
+        let before = changes(&server).len();
+        let mut misplaced = project("new");
+        misplaced["services"]["new"]["deploy"] =
+            json!({"placement": {"constraints": ["node.labels.typo==1"]}});
+        let refusal = "shop_old would stop, but no host can take shop_new: ";
+        expect(&server, "deploy -yd --prune", &misplaced, 1, refusal).await;
+        assert_eq!(changes(&server).len(), before);
+        expect(&server, "deploy -yd --prune", &project("new"), 0, "shop_old: removed").await;
+    }
+}
+
+#[tokio::test]
 async fn ps_lists_a_running_predeploy_job() {
     let server = Server::start().await;
     server.cluster().runtime.completes_jobs = false;
