@@ -105,6 +105,9 @@ fn read_external_volumes(target: &Target, stack: &str) -> Result<BTreeSet<String
     let flags = ProjectFlags { project_name: Some(stack.to_owned()), ..ProjectFlags::default() };
     let names = Compose::find(target, &flags, None).and_then(|file| file.list_external_volumes());
     names.map_err(|failure| {
+        if failure.code == Code::Interrupted {
+            return failure;
+        }
         Failure::failed(format!(
             "{failure}\nCannot tell which volumes this directory's file declares as external. To ignore the file, run the command in another directory with `-p {stack}`. Nothing was changed"
         ))
@@ -135,7 +138,8 @@ pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -
         prompt::confirm(&question, "nothing was changed", "--yes")?;
     }
     let deadline = Instant::now() + flags.timeout;
-    remove_services(client, stack, &plan, after).await?;
+    let removed = remove_services(client, stack, &plan, after).await;
+    removed.map_err(|failure| before_volumes(failure, &plan))?;
     remove_rest(client, stack, &plan, deadline).await.map_err(|failure| {
         let state = format!(
             "The services of stack {stack} are removed. Run the command again to remove the rest"
@@ -146,6 +150,11 @@ pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -
             _ => failure.after_change(state),
         }
     })
+}
+
+/// Completes the failure of a step that precedes the deletion of the volumes.
+fn before_volumes(failure: Failure, plan: &Plan) -> Failure {
+    if plan.deletes_volumes { failure.with_state("No volume was deleted") } else { failure }
 }
 
 /// Holds the stack's lock, and fails if there has been a release since number `after`.
@@ -182,9 +191,7 @@ async fn remove_rest(client: &Client, stack: &str, plan: &Plan, deadline: Instan
         }
         Ok(())
     };
-    stopped.await.map_err(|failure: Failure| {
-        if plan.deletes_volumes { failure.with_state("No volume was deleted") } else { failure }
-    })?;
+    stopped.await.map_err(|failure: Failure| before_volumes(failure, plan))?;
     if plan.deletes_volumes {
         plan.volumes.delete(client).await?;
     }

@@ -270,6 +270,7 @@ async fn an_interrupted_command_says_what_it_has_done() {
         ("service rm a b", "DELETE", 143, "Done: a\nNot begun: b\n"),
         ("service rm a", "DELETE", 143, "had already done all its work\n"),
         ("down -p shop -vy", "DELETE /services/", 143, "Services that are left: shop_"),
+        ("down -p shop -vy", "DELETE /services/", 143, "No volume was deleted"),
         (
             "stack rm blog shop -vy",
             "/volumes/blog_data",
