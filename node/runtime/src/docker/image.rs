@@ -50,6 +50,8 @@ pub(super) struct Pulls {
     permits: Semaphore,
     /// The progress of the pulls from registries, by image. An entry ends with its pull.
     downloads: Mutex<BTreeMap<String, Weak<PullProgress>>>,
+    /// The images that the engine has reported as missing. An entry ends with its fetch.
+    missing: Mutex<BTreeMap<String, Weak<()>>>,
 }
 
 // The map keys contain credentials.
@@ -65,7 +67,22 @@ impl Pulls {
             images: Mutex::default(),
             permits: Semaphore::new(MAX_CONCURRENT_PULLS),
             downloads: Mutex::default(),
+            missing: Mutex::default(),
         }
+    }
+
+    /// Whether a fetch has found the image missing. Until then, it waits only for the engine.
+    pub(super) fn is_missing(&self, image: &str) -> bool {
+        locked(&self.missing).get(image).is_some_and(|fetch| fetch.strong_count() > 0)
+    }
+
+    /// The mark lasts for as long as the result is held.
+    fn mark_missing(&self, image: &str) -> Arc<()> {
+        let mut missing = locked(&self.missing);
+        missing.retain(|_, fetch| fetch.strong_count() > 0);
+        let mark = missing.get(image).and_then(Weak::upgrade).unwrap_or_default();
+        missing.insert(image.to_owned(), Arc::downgrade(&mark));
+        mark
     }
 
     /// Describes a pull from a registry, once it has received something.
@@ -113,6 +130,7 @@ impl Pulls {
         {
             return Err(ImageError::Missing(message.clone()));
         }
+        let _mark = self.mark_missing(image);
         // The semaphore is never closed.
         let _permit = self.permits.acquire().await;
         let obtained = obtain(shared, image, auth).await;

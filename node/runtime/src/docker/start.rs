@@ -453,6 +453,7 @@ pub(super) async fn fetch(
     let mut fetching = std::pin::pin!(shared.pulls.fetch(shared, image, auth));
     let name = image.split('@').next().unwrap_or(image);
     let (began, mut last_reported) = (tokio::time::Instant::now(), None);
+    let mut has_progressed = false;
     loop {
         tokio::select! {
             fetched = &mut fetching => return fetched,
@@ -460,11 +461,15 @@ pub(super) async fn fetch(
         }
         let progress = shared.images.get().and_then(|images| images.progress(image));
         let progress = progress.or_else(|| shared.pulls.registry_progress(image));
-        let progress = progress.map(|text| format!("{name} from {text}")).or_else(|| {
-            (last_reported.is_none() && began.elapsed() >= WAIT_NOTICE_DELAY).then(|| {
-                format!("waiting for {name}: a registry pull is running, or the hosts that have it are busy")
-            })
-        });
+        has_progressed |= progress.is_some();
+        let progress = match progress {
+            Some(text) => Some(format!("{name} from {text}")),
+            None if has_progressed || began.elapsed() < WAIT_NOTICE_DELAY => None,
+            None if shared.pulls.is_missing(image) => Some(format!(
+                "waiting for {name}: a registry pull is running, or the hosts that have it are busy"
+            )),
+            None => Some(format!("waiting for the container engine to look up the image {name}")),
+        };
         if let Some(text) = progress.clone()
             && progress != last_reported
         {
