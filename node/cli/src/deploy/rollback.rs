@@ -122,9 +122,11 @@ fn choose<'h>(
             Some(number) => {
                 format!("release {number} of stack {stack} has not succeeded, or is not kept")
             }
-            None => format!("stack {stack} has no earlier good release that is kept"),
+            None => format!("stack {stack} has no previous version to return to by default"),
         };
-        Failure::failed(format!("{problem}. The good ones are {usable}. Nothing was changed"))
+        Failure::failed(format!(
+            "{problem}. The good ones are {usable}: choose one with `shoal rollback N`. Nothing was changed"
+        ))
     })
 }
 
