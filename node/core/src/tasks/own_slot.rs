@@ -281,7 +281,10 @@ impl OwnSlot {
             && self.run.is_some()
             && task.error.is_none()
         {
-            task.error = Some(short_text(&format!("{AWAITS_DOWNLOAD}{text}")));
+            // Until a download has begun, the text is a reason of its own.
+            let is_reason = text.starts_with("waiting for");
+            let prefix = if is_reason { "its update is delayed: " } else { AWAITS_DOWNLOAD };
+            task.error = Some(short_text(&format!("{prefix}{text}")));
         }
         let unready = self.next.as_ref().and_then(|next| next.unready.as_ref());
         if let Some(reason) = unready
