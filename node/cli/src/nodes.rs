@@ -347,12 +347,12 @@ fn row(member: &Member) -> Vec<String> {
             (Some(runtime), Some(version)) => format!("{runtime} {version}").trim_end().to_owned(),
             _ => String::new(),
         });
+    let engine_reason = member.engine.as_ref().and_then(|engine| engine.reason.as_deref());
     let reasons = [
         Some(member.reason.clone()).filter(|reason| !reason.is_empty()),
-        member
-            .engine
-            .as_ref()
-            .and_then(|engine| Some(format!("engine: {}", engine.reason.as_ref()?))),
+        engine_reason
+            .filter(|reason| !member.reason.contains(*reason))
+            .map(|reason| format!("engine: {reason}")),
         member.initial_sync.then(|| "initial sync".to_owned()),
         member.leaving.then(|| "leaving".to_owned()),
     ];

@@ -62,7 +62,9 @@ pub(super) async fn run(shared: &RuntimeState) {
         }
         let responsiveness = heartbeat.responsiveness();
         if responsiveness == Responsiveness::Silent {
-            let reason = format!("it has sent nothing for {} s", heartbeat.silence().0 / 1_000);
+            // The core is told only once, so the text must stay true while the silence lasts.
+            let seconds = heartbeat.silence().0 / 1_000;
+            let reason = format!("it has sent nothing for at least {seconds} s");
             calls.set_silence(Some(reason.clone()));
             report_lost(shared, CallError::Unavailable(reason)).await;
         } else {
