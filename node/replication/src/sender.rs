@@ -15,7 +15,7 @@ use shoal_model::spec::volume_size::SIZE;
 
 use super::disk::Ticket;
 use super::group::Group;
-use super::job::{Job, JobResult, Outcome, Snapshot, StreamId};
+use super::job::{Failure, Job, JobResult, Outcome, Snapshot, StreamId};
 use super::message::{DatedRound, Response};
 use super::pacing::Pacing;
 use super::primary::Offer;
@@ -29,6 +29,8 @@ const SHORT_ROUND: Millis = Millis(1_000);
 /// Failed freezes are reported after this many in a row. A few happen whenever a container exits.
 const MAX_FAILED_FREEZES: u32 = 20;
 const NO_CGROUP: &str = "the containers that write the volume cannot be frozen because their cgroups are not visible. If shoal runs in a container, start it with -v /sys/fs/cgroup:/sys/fs/cgroup";
+/// Precedes a local error in a refusal, which the receiver would otherwise report as its own.
+const UNREADABLE: &str = "the sending host cannot read the volume";
 
 /// A member's request for a stream.
 #[derive(Clone, Copy, Debug)]
@@ -335,6 +337,10 @@ impl Group {
             let offer = ready.then(|| self.offer_to(sender.member, sender.adopting, context));
             match &offer {
                 None | Some(Offer::Later) => {}
+                Some(Offer::Refused(reason)) if self.disk.error.as_ref() == Some(reason) => {
+                    context.refuse(stream, &format!("{UNREADABLE}: {reason}"));
+                    continue;
+                }
                 Some(Offer::Refused(reason)) => {
                     context.refuse(stream, reason);
                     continue;
@@ -401,6 +407,9 @@ impl Group {
             (step, Err(failure)) => {
                 if matches!(step, Step::Snapshotting(_)) {
                     self.primary.read_problem = Some(format!("no changes are sent: {failure}"));
+                    if let Failure::Other(reason) = &failure {
+                        return context.refuse(stream, &format!("{UNREADABLE}: {reason}"));
+                    }
                 }
                 return context.refuse(stream, &failure.to_string());
             }

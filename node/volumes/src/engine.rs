@@ -165,7 +165,9 @@ impl Engine {
         path: &str,
         body: Option<&Value>,
     ) -> Result<Option<Value>, String> {
-        let (status, response) = self.client.json(method, path, body).await?;
+        let result = self.client.json(method, path, body).await;
+        let (status, response) =
+            result.map_err(|reason| format!("no response from the container engine: {reason}"))?;
         match status {
             StatusCode::NOT_FOUND => Ok(None),
             _ if status.is_success() || status == StatusCode::NOT_MODIFIED => Ok(Some(response)),
