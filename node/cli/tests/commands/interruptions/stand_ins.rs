@@ -80,6 +80,12 @@ pub(super) fn serve_engine(socket: &Path, node: &Arc<TestNode>) {
                 ok(&json!({"Id": digest, "Descriptor": {"digest": digest}}))
             } else if path.contains("/containers/json") || path.contains("/networks") {
                 ok(&json!([]))
+            } else if path.contains("/containers/") && path.ends_with("/json") {
+                ok(&json!({
+                    "Id": "c", "Name": "/c", "Image": "i", "State": {"Running": true}, "Mounts": [],
+                    "Config": {"Image": "x:1", "Labels": {}},
+                    "HostConfig": {"RestartPolicy": {"Name": "no"}},
+                }))
             } else {
                 ok(
                     &json!({"Id": "e", "ExitCode": 0, "ApiVersion": "1.47", "MinAPIVersion": "1.24"}),
