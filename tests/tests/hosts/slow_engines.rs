@@ -37,6 +37,7 @@ fn a_stack_is_deployed_and_its_database_is_drained_and_backed_up() -> Result<()>
                 "volumes": ["data:/data", format!("{dir}/out:/out")],
             },
         },
+        "x-shoal": { "host_paths": [format!("{dir}/out")] },
         "secrets": { "password": { "file": "./password" } },
         "volumes": { "data": { "labels": { "shoal.copies": "1" } } },
     });
