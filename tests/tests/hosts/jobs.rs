@@ -12,9 +12,9 @@ use tests::{Testbed, holds_for, require, secs, wait_for};
 
 const JOB_TIMEOUT: Duration = secs(120);
 const SLOTS: usize = 9;
-/// Slots after the third wait for the file `go`, so that they are running when a host crashes.
+/// Slots count from 0. Those after the third wait for the file `go`, so that they are running when a host crashes.
 const WORK: &str = "echo begun $SLOT $ON >> /w/log; \
-    until [ $SLOT -le 3 ] || [ -e /w/go ]; do sleep 0.2; done; echo done $SLOT $ON >> /w/log";
+    until [ $SLOT -lt 3 ] || [ -e /w/go ]; do sleep 0.2; done; echo done $SLOT $ON >> /w/log";
 
 #[test]
 fn job_slots_complete_once_despite_a_host_crash() -> Result<()> {
