@@ -64,7 +64,8 @@ async fn hung_engine_is_detected_and_blocks_no_action() {
 
 fn password() -> TaskFile {
     TaskFile {
-        kind: AssetKind::Secret,
+        // A secret would have to be sealed. Both kinds have their files in the same place.
+        kind: AssetKind::Config,
         id: AssetId(7),
         name: "password".to_owned(),
         target: "password".to_owned(),
