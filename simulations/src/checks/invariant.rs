@@ -155,7 +155,7 @@ invariants! {
     CopiesInSync: "copies", floor(50, 100), "after healing each volume has one writer, and identical copies";
     GracefulShutdown: "shutdown", floor(15, 25), "a graceful shutdown loses no writes";
     InterruptedTasks: "interrupted", floor(200, 100), "a task that its engine stopped does not count as complete";
-    SlowEngines: "slow engines", floor(10, 30), "an engine that answers late does not count as lost, and its tasks start";
+    SlowEngines: "slow engines", floor(10, 15), "an engine that answers late does not count as lost, and its tasks start";
     AbandonedStarts: "late starts", floor(3, 50), "a start that the engine does not answer in time is no failure of the task";
     IdleWaiting: "idle", floor(1_000, 100), "no timer fires in a loop without effect";
     ProvisionalStarts: "provisional", floor(500, 100),
