@@ -22,9 +22,9 @@ pub struct Job {
     pub begun: bool,
     /// The result is discarded, because the call has timed out or the core is gone.
     pub answered: bool,
-    /// The caller died between create and start.
+    /// The caller died or gave up between create and start.
     pub create_only: bool,
-    /// The caller died during the start call, and had created this container before it.
+    /// The caller died or gave up during the start call, and had created this container before it.
     pub created: Option<String>,
 }
 
@@ -103,17 +103,33 @@ pub(super) fn failure(action: &RuntimeAction, message: &str) -> ActionResult {
 impl Engine {
     /// Ends the driver's wait for a call. The engine still completes it if it has begun.
     pub(super) fn abandon(&mut self, id: JobId, out: &mut EngineOutput) {
-        let Some(job) = self.jobs.get_mut(&id) else { return };
+        let Some(mut job) = self.jobs.remove(&id) else { return };
         if !std::mem::replace(&mut job.answered, true) {
             let result = failure(&job.action, "no response");
             out.inputs.push((job.boot, Input::Done { id: job.action_id, result }));
             if let RuntimeAction::Start(start) = &job.action {
                 out.abandoned_starts.push(start.task);
             }
+            // One in three is abandoned while its container is being created.
+            job.create_only |= id.0 % 3 == 2;
         }
-        if !job.begun {
-            self.jobs.remove(&id);
+        if job.begun {
+            self.reduce_to_open_call(&mut job);
+            self.jobs.insert(id, job);
+        } else {
             self.waiting.retain(|waiting| *waiting != id);
+        }
+    }
+
+    /// A task's start consists of two calls, and the engine completes only the one that its caller has left. Either the container is
+    /// created later and never started, or it exists already and is started later.
+    pub(super) fn reduce_to_open_call(&mut self, job: &mut Job) {
+        let RuntimeAction::Start(start) = &job.action else { return };
+        if job.created.is_none() && !job.create_only {
+            let exists = self.containers.values().any(|other| other.name == start.name);
+            job.create_only = exists
+                || missing_image(self.behavior, &self.images, &start.task_template).is_some();
+            job.created = (!job.create_only).then(|| self.create(start));
         }
     }
 

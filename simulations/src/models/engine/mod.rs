@@ -219,8 +219,7 @@ impl Engine {
         }
     }
 
-    /// Detaches the shoal process. Queued calls are dropped, and calls in progress complete. A task's start consists of two
-    /// calls: either its container is created later and never started, or it exists already and is started later.
+    /// Detaches the shoal process. Queued calls are dropped, and calls in progress complete.
     pub fn detach(&mut self, rng: &mut SimRng) {
         self.listener = None;
         for id in std::mem::take(&mut self.waiting) {
@@ -230,13 +229,7 @@ impl Engine {
         for job in jobs.values_mut() {
             job.answered = true;
             job.create_only |= rng.per_mille(300);
-            let RuntimeAction::Start(start) = &job.action else { continue };
-            if job.created.is_none() && !job.create_only {
-                let exists = self.containers.values().any(|other| other.name == start.name);
-                job.create_only = exists
-                    || missing_image(self.behavior, &self.images, &start.task_template).is_some();
-                job.created = (!job.create_only).then(|| self.create(start));
-            }
+            self.reduce_to_open_call(job);
         }
         self.jobs = jobs;
     }
