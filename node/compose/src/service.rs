@@ -21,6 +21,14 @@ impl Service {
         self.spec["Labels"][name] = json!(value);
     }
 
+    /// Removes the service's labels that apply to one volume, such as `shoal.copies.VOLUME`.
+    pub fn remove_volume_labels(&mut self, volume: &str) {
+        let suffix = format!(".{volume}");
+        if let Some(labels) = self.spec["Labels"].as_object_mut() {
+            labels.retain(|name, _| !name.ends_with(&suffix));
+        }
+    }
+
     /// Whether both run the same code: they name one image, or Compose builds their images from the same definition.
     pub fn shares_image_with(&self, other: &Self) -> bool {
         let [own, theirs] = [self, other].map(|service| service.fields().container().image.clone());

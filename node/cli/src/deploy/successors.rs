@@ -71,9 +71,7 @@ async fn find_obstacle_without(
             for volume in volumes {
                 other.rename_volume(volume, &format!("{volume}-planned"));
                 // A label for a volume that is not mounted is refused.
-                if let Some(labels) = other.spec["Labels"].as_object_mut() {
-                    labels.retain(|name, _| !name.ends_with(&format!(".{volume}")));
-                }
+                other.remove_volume_labels(volume);
             }
         }
         specs.push(other.spec);
