@@ -135,6 +135,14 @@ pub enum Feature {
     OneOffs,
     /// Backups of local volumes and bind mounts. Older members ignore the labels.
     PinnedBackups,
+    /// The fact that lists a host's subnets and routes. Older members report none.
+    HostSubnets,
+    /// The ingress and published ports over IPv6. Older members accept only IPv4.
+    Ipv6Ingress,
+    /// Services whose replicas are members of a group. Older members would start a member empty on another host.
+    MemberGroups,
+    /// The name that leads to a group's primary. Older members run no such check, and do not resolve the name.
+    PrimaryChecks,
 }
 
 impl Feature {
@@ -202,6 +210,7 @@ impl Feature {
             | Self::HostProcesses
             | Self::OneOffs
             | Self::PinnedBackups => 20,
+            Self::HostSubnets | Self::Ipv6Ingress | Self::MemberGroups | Self::PrimaryChecks => 21,
         }
     }
 }
