@@ -244,6 +244,27 @@ fn majority_that_restarts_during_a_partition_waits_for_the_other_side_to_stop() 
     await_failover(&mut run, owner);
 }
 
+/// A new process sees the other members as unstable, not as down, until its own probes have failed.
+#[test]
+fn node_that_restarts_in_a_minority_stops_its_replica_within_half_the_timeout() {
+    let (mut run, [owner, ..]) = fenced_worker(real());
+    run.isolate(&[owner]);
+    run.world.kill_process(owner, Some(Span::secs(1)));
+    let is_stopped = |run: &Run| !hosts_of(run, "worker").contains(&owner);
+    assert!(run.run_until(Span::secs(13), is_stopped).is_some());
+}
+
+#[test]
+fn host_that_boots_in_a_minority_does_not_restart_its_replica() {
+    let (mut run, [owner, ..]) = fenced_worker(real());
+    run.crash(owner);
+    await_failover(&mut run, owner);
+    run.isolate(&[owner]);
+    run.boot(owner);
+    let is_restarted = |run: &Run| hosts_of(run, "worker").contains(&owner);
+    assert_eq!(run.run_until(Span::secs(60), is_restarted), None);
+}
+
 /// The first owner was cut off before the claim, and the only witness forgets it in a restart.
 #[test]
 fn new_majority_waits_for_a_claim_that_none_of_its_members_knows() {

@@ -174,7 +174,8 @@ impl Reconciler<'_> {
             Condition::HasStopHook => service.has_stop_hook(),
             Condition::EngineUnavailable => !self.tasks.engine_ok(),
             Condition::InMinority => {
-                spec.partition != Partition::Available && !members.has_majority()
+                let has_majority = members.has_majority() && self.slots.had_majority;
+                spec.partition != Partition::Available && !has_majority
             }
             Condition::Forbidden => is_forbidden(&self.env.view, service, self.env.me),
             Condition::Ineligible => placement::eligible(

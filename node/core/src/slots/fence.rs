@@ -17,7 +17,7 @@ use crate::slots::takeover::has_confirmed_majority;
 #[derive(Clone, Copy)]
 pub(super) struct Minority {
     pub since: Instant,
-    /// Whether this process has ever reached a majority.
+    /// Whether a majority has ever responded to this process.
     pub had_majority: bool,
     pub alive: usize,
     pub all: usize,
@@ -27,10 +27,11 @@ pub(super) struct Minority {
 impl Minority {
     /// When fenced replicas are stopped.
     fn stop_at(self) -> Instant {
-        // A process that starts in a minority cannot know when the partition began, and the majority may be about to
-        // take over. It gets little more time than it needs to discover the other members.
-        let timeout = self.timeouts.fence_after;
-        self.since + if self.had_majority { timeout } else { Millis(timeout.0 / 2) }
+        if self.had_majority {
+            self.since + self.timeouts.fence_after
+        } else {
+            self.since + timeout_after_start(self.timeouts)
+        }
     }
 
     /// So many quarters of the time between the minority's stop and the majority's start.
@@ -38,6 +39,12 @@ impl Minority {
         let FenceTimeouts { fence_after, fence_wait, .. } = self.timeouts;
         Millis(fence_wait.0.saturating_sub(fence_after.0) * quarters / 4)
     }
+}
+
+/// A process that starts in a minority cannot know when the partition began, and the majority may be about to take over.
+/// It gets little more time than it needs to discover the other members.
+fn timeout_after_start(timeouts: FenceTimeouts) -> Millis {
+    Millis(timeouts.fence_after.0 / 2)
 }
 
 pub(super) fn fence(cx: &SlotContext, minority: Minority) -> Vec<Step> {
@@ -58,9 +65,16 @@ impl Reconciler<'_> {
     /// Starts the fencing timeout in a minority, and cancels it only when a majority responds. Otherwise a partition that
     /// keeps changing could restart the timeout indefinitely.
     pub(crate) fn track_minority(&mut self, at: Instant) {
+        if !self.slots.had_majority && !self.env.view.is_joining() {
+            self.slots.had_majority = has_confirmed_majority(self.env, self.peers, at);
+        }
         let since = &mut self.slots.minority_since;
         if let Some(latest_loss) = self.env.view.minority_since() {
-            since.get_or_insert(latest_loss);
+            // A process that no majority has answered has been cut off since it started, whatever the member states said
+            // at first. The timeout still never ends in the past.
+            let timeout = timeout_after_start(self.env.view.shortest_timeouts());
+            let cut_off_at = self.env.started.at.max(Instant(at.0.saturating_sub(timeout.0)));
+            since.get_or_insert(if self.slots.had_majority { latest_loss } else { cut_off_at });
         } else if since.is_some() && has_confirmed_majority(self.env, self.peers, at) {
             *since = None;
         }
@@ -73,7 +87,7 @@ impl Reconciler<'_> {
         let since = self.slots.minority_since.unwrap_or(latest_loss);
         let (alive, all) = self.env.view.members().quorum();
         let timeouts = self.env.view.shortest_timeouts();
-        Some(Minority { since, had_majority: self.env.view.had_majority(), alive, all, timeouts })
+        Some(Minority { since, had_majority: self.slots.had_majority, alive, all, timeouts })
     }
 
     pub(super) fn apply_fencing(&mut self, pass: ServicePass) {

@@ -77,6 +77,8 @@ pub(crate) struct Slots {
     next_handover: Option<(SlotId, Instant)>,
     /// The target and the time of each handover since the members last changed.
     handovers: BTreeMap<SlotId, (NodeId, Instant)>,
+    /// Whether a majority has responded to this process. Until then, the member states may count members that it cannot reach.
+    had_majority: bool,
     /// When this node lost the majority, until it has confirmed one again.
     minority_since: Option<Instant>,
     /// When the scheduled jobs are checked next. `None` if there are none.

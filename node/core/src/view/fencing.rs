@@ -50,10 +50,6 @@ impl View {
         self.majority.lost_at
     }
 
-    pub(crate) fn had_majority(&self) -> bool {
-        self.majority.gained_at.is_some()
-    }
-
     /// Updates the majority's times after a change of the member states.
     ///
     /// A member whose process seems to be gone counts towards the majority during its grace period, so that a restart
