@@ -1,7 +1,7 @@
 //! A fenced replica has stopped before the other side of a network partition starts it, also if the majority has changed sides
 //! or has restarted. The exemptions are the limits that the manual states.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::TaskId;
 use shoal_model::slot::SlotId;
@@ -24,6 +24,8 @@ const FENCING: Span = Span::secs(60);
 pub(super) struct FencedTakeovers {
     /// The recent fenced tasks whose claims have reached a majority.
     announced: BTreeMap<TaskId, Owner>,
+    /// The hosts that a majority has known. Hosts that join on the minority side of a partition do not make it a majority.
+    voters: BTreeSet<HostIx>,
 }
 
 #[derive(Debug)]
@@ -34,19 +36,42 @@ struct Owner {
     last_connected: At,
 }
 
-fn reaches_majority(at: At, truth: &GroundTruth, host: HostIx) -> bool {
-    let is_reached = |other: &&HostIx| {
-        truth.health.is_pair_calm((host, **other), &[Component::Process], at - PROPAGATION..)
+fn reached_hosts(at: At, truth: &GroundTruth, host: HostIx) -> BTreeSet<HostIx> {
+    let is_reached = |other: &HostIx| {
+        truth.health.is_pair_calm((host, *other), &[Component::Process], at - PROPAGATION..)
     };
-    truth.processes.keys().filter(is_reached).count() * 2 > truth.capacity.len()
+    truth.processes.keys().copied().filter(is_reached).collect()
+}
+
+impl FencedTakeovers {
+    fn has_most_voters(&self, hosts: &BTreeSet<HostIx>) -> bool {
+        self.voters.intersection(hosts).count() * 2 > self.voters.len()
+    }
+
+    fn reaches_majority(&self, at: At, truth: &GroundTruth, host: HostIx) -> bool {
+        let reached = reached_hosts(at, truth, host);
+        reached.len() * 2 > truth.capacity.len() && self.has_most_voters(&reached)
+    }
+
+    fn admit_voters(&mut self, at: At, truth: &GroundTruth) {
+        let is_partitioned = truth.partition_sizes.len() > 1;
+        for host in truth.processes.keys().copied() {
+            if !self.voters.contains(&host)
+                && (!is_partitioned || self.has_most_voters(&reached_hosts(at, truth, host)))
+            {
+                self.voters.insert(host);
+            }
+        }
+    }
 }
 
 impl Check for FencedTakeovers {
     fn tick(&mut self, at: At, truth: &GroundTruth, _: &mut Findings) {
+        self.admit_voters(at, truth);
         self.announced.retain(|_, owner| at.since(owner.last_running) <= FENCING);
         for (id, task) in truth.tasks.iter().filter(|(_, task)| task.fenced && task.running) {
             let Task { host, slot_id, since, .. } = *task;
-            if at.since(since) > PROPAGATION && reaches_majority(at, truth, host) {
+            if at.since(since) > PROPAGATION && self.reaches_majority(at, truth, host) {
                 self.announced
                     .insert(*id, Owner { host, slot_id, last_running: at, last_connected: at });
             } else if let Some(owner) = self.announced.get_mut(id) {
