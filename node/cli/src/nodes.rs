@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
-use shoal_core::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL, Window};
 use shoal_model::collections::IndirectSort;
+use shoal_model::drain_labels::{DRAIN_LABEL, QUEUED, WINDOW_LABEL, Window};
 use shoal_model::units::format_size;
 use shoal_wire::v1::{Member, MemberPath};
 
@@ -453,7 +453,7 @@ async fn drain(client: &Client, flags: &DrainFlags) -> Outcome {
         }
         let mut labels = spec["Labels"].as_object().cloned().unwrap_or_default();
         labels.remove(WINDOW_LABEL);
-        labels.insert(DRAIN_LABEL.to_owned(), json!(DrainTurn::Queued.name()));
+        labels.insert(DRAIN_LABEL.to_owned(), json!(QUEUED));
         labels.extend(flags.window.iter().map(|window| (WINDOW_LABEL.to_owned(), json!(window))));
         spec["Labels"] = Value::Object(labels);
     };

@@ -101,10 +101,9 @@ pub use desired::completions::recorded_completions;
 pub use desired::derived::released_template;
 #[cfg(feature = "node")]
 pub use node::{Node, NodeInit, cohort};
-pub use query::outages::OutageKind;
 pub use records::pools::PoolCipher;
+pub use shoal_model::io::progress::{AWAITS_PROMOTION, PREDEPLOY_RETRY};
 pub use shoal_model::io::{Effect, Input, Notice};
 pub use shoal_model::settings::{HostPool, Settings};
-pub use slots::gates::{AWAITS_PROMOTION, PREDEPLOY_RETRY};
 pub use view::facts::Sign;
 pub use view::members::{Admission, AdmissionBody, initial_availability_record};

@@ -3,7 +3,9 @@
 
 pub mod access;
 pub mod collections;
+pub mod drain_labels;
 pub mod heartbeat;
+pub mod images;
 pub mod io;
 pub mod lifecycle;
 pub mod record_keys;

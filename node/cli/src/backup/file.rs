@@ -12,9 +12,9 @@ use http_body_util::{BodyExt, Full, Limited};
 use hyper::Method;
 use membership::record::{Kind, Record};
 use shoal_backups::state::{self as backup, BackupError, ClusterState};
-use shoal_core::OutageKind;
-use shoal_core::desired::documents::Document;
 use shoal_files::AtomicFile;
+use shoal_model::io::outages::OutageKind;
+use shoal_model::spec::document::DocumentBody;
 use shoal_model::spec::floating::AddressSpec;
 use shoal_secrets::secret_key::{BACKUP_PREFIX, SecretKey};
 use shoal_wire::v1::Status;
@@ -41,7 +41,7 @@ fn is_same_file(one: &Path, other: &Path) -> bool {
 
 /// The kind that a user would call a record's object. All Kubernetes objects but workloads are stored as configs.
 fn object_kind(record: &Record) -> Option<Kind> {
-    match Document::read(record) {
+    match DocumentBody::decode(record) {
         Some(document) if document.name.contains("_secrets/") => Some(Kind::Secret),
         Some(document) => document.name.contains("_configmaps/").then_some(Kind::Config),
         None => record.body.as_ref().map(|_| record.key.kind),

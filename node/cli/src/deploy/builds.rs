@@ -9,8 +9,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use std::{fs, io};
 
 use serde_json::{Value, json};
-use shoal_core::images::ImageDigest;
-use shoal_core::images::tags::{BUILD_REPOSITORY, local_tag};
+use shoal_model::images::ImageDigest;
+use shoal_model::images::tags::{BUILD_REPOSITORY, local_tag};
 
 use super::Project;
 use super::images::{encode, familiar_image, inspect};

@@ -9,8 +9,8 @@ use futures_util::future::join_all;
 use hyper::Method;
 use serde_json::{Value, json};
 use shoal_compose::{Service, set_image};
-use shoal_core::images::tags::local_tag;
-use shoal_core::images::{ImageDigest, registry_of};
+use shoal_model::images::tags::local_tag;
+use shoal_model::images::{ImageDigest, registry_of};
 use shoal_model::spec::schema::SubmittedSpec;
 use tokio::sync::Semaphore;
 

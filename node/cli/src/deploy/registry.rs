@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use serde_json::{Value, json};
-use shoal_core::images::registry_of;
+use shoal_model::images::registry_of;
 
 use crate::exit::Failure;
 use crate::json::text;

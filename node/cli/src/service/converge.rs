@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use membership::time::{self, Millis, Wall};
-use shoal_model::io::progress::ServiceProgress;
+use shoal_model::io::progress::{AWAITS_PROMOTION, PREDEPLOY_RETRY, ServiceProgress};
 use shoal_model::spec::{Mode, scale, schedule};
 use shoal_release::{Convergence, StartPeriod};
 
@@ -202,7 +202,7 @@ async fn watch(
                 display.print_line(&format!("rolling back: {message}"));
                 failed = Some(message.to_owned());
             }
-            "updating" if message.contains(shoal_core::AWAITS_PROMOTION) => {
+            "updating" if message.contains(AWAITS_PROMOTION) => {
                 display.print_line(message);
                 return Ok(());
             }
@@ -235,7 +235,7 @@ async fn watch(
         }
         // A new service has no update that could pause.
         if let Some(reason) =
-            progress.reasons.keys().find(|reason| reason.ends_with(shoal_core::PREDEPLOY_RETRY))
+            progress.reasons.keys().find(|reason| reason.ends_with(PREDEPLOY_RETRY))
         {
             return Err(Failure::not_converged(reason.clone()));
         }

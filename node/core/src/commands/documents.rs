@@ -12,7 +12,7 @@ use shoal_model::io::command::{
     CommandError, DocumentChange, Outcome, Reply, done, invalid, not_found, require_version,
 };
 use shoal_model::slot::Protocol;
-use shoal_model::spec::document::{Definition, Endpoint, StoredContent};
+use shoal_model::spec::document::{Definition, DocumentBody, Endpoint, StoredContent};
 use shoal_model::spec::networks::DYNAMIC_PORTS;
 use shoal_model::spec::registry_auth::AuthChange;
 
@@ -24,7 +24,7 @@ use crate::commands::routes::check_document_routes;
 use crate::commands::services::Direction;
 use crate::commands::services::service_at;
 use crate::desired::attached::endpoint_id;
-use crate::desired::documents::{self, Document, DocumentBody, parse_routes};
+use crate::desired::documents::{self, Document, parse_routes};
 use crate::view::View;
 
 impl Drafter<'_> {

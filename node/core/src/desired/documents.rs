@@ -8,35 +8,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use membership::clock::Stamp;
-use membership::record::{Digest, Key, Kind, MAX_BODY_BYTES, Record};
-use membership::wire::{self, Versioned};
-use serde::{Deserialize, Serialize};
+use membership::record::{Digest, Key, Kind, Record};
 use shoal_model::record_keys;
 use shoal_model::spec::document::{
-    Autoscaler, Definition, Endpoint, RouteTarget, Routes, StoredContent,
+    Autoscaler, Definition, DocumentBody, Endpoint, RouteTarget, Routes, StoredContent,
 };
 use shoal_model::spec::files::RedactedBytes;
 use shoal_model::spec::network_policy::NetworkPolicy;
 use shoal_model::spec::routes::middleware::{Middleware, MiddlewareMap};
 use shoal_model::spec::routes::{self, Route};
-
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DocumentBody {
-    pub name: String,
-    /// Random. It tells a document from an earlier one of the same name.
-    pub id: u128,
-    pub created: Stamp,
-    /// A [`Definition`] as JSON, so that it can gain fields. `null` if there is none.
-    pub definition: String,
-    pub is_encrypted: bool,
-    pub content: Vec<u8>,
-}
-
-impl Versioned for DocumentBody {
-    const TAG: u8 = b'O';
-    const VERSION: u8 = 1;
-    const LIMIT: usize = MAX_BODY_BYTES;
-}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Document {
@@ -60,7 +40,7 @@ pub fn key(name: &str) -> Key {
 
 impl Document {
     pub fn read(record: &Record) -> Option<Self> {
-        let body: DocumentBody = wire::decode(record.body.as_deref()?).ok()?;
+        let body = DocumentBody::decode(record)?;
         let definition = serde_json::from_str(&body.definition).unwrap_or_default();
         let (routes, middlewares) = match &definition {
             Some(Definition::Routes(defined)) => {
@@ -68,7 +48,7 @@ impl Document {
             }
             _ => Default::default(),
         };
-        (record.key == key(&body.name)).then(|| Self {
+        Some(Self {
             digest: Digest::of_bytes(&body.content).0 as u64,
             content: StoredContent {
                 bytes: RedactedBytes::new(body.content),
@@ -195,6 +175,7 @@ impl Documents {
 
 #[cfg(test)]
 mod tests {
+    use membership::wire;
     use shoal_model::spec::document::Content;
 
     use super::*;

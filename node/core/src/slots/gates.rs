@@ -5,6 +5,7 @@
 
 use membership::message::CanaryReport;
 use membership::time::{Instant, Millis};
+use shoal_model::io::progress::{AWAITS_PROMOTION, PREDEPLOY_RETRY};
 use shoal_model::slot::{TaskState, TaskStatus};
 use shoal_model::spec::FailureAction;
 use shoal_model::spec::deployment::{Canary, CanaryTraffic};
@@ -182,9 +183,3 @@ pub(crate) fn describe_gate(view: &View, traffic: &Traffic, service: &Service) -
     });
     Some(parts.join("; "))
 }
-
-/// Part of the status message of an update that only an operator can continue.
-pub const AWAITS_PROMOTION: &str = "waiting for `shoal service promote";
-
-/// Ends the reason of a task that waits for a failed predeploy job.
-pub const PREDEPLOY_RETRY: &str = "Deploy again to retry";

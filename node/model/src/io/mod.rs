@@ -13,6 +13,7 @@ pub mod hosts;
 pub mod network;
 pub mod notifications;
 pub mod operations;
+pub mod outages;
 pub mod paths;
 pub mod pod;
 pub mod progress;

@@ -5,6 +5,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::slot::TemplateId;
 
+/// Part of the status message of an update that only an operator can continue.
+pub const AWAITS_PROMOTION: &str = "waiting for `shoal service promote";
+
+/// Ends the reason of a task that waits for a failed predeploy job.
+pub const PREDEPLOY_RETRY: &str = "Deploy again to retry";
+
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ServiceProgress {

@@ -8,8 +8,9 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+use membership::clock::Stamp;
 use membership::id::NetworkId;
-use membership::record::MAX_BODY_BYTES;
+use membership::record::{MAX_BODY_BYTES, Record};
 use membership::time::Millis;
 use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,7 @@ use super::network_policy::NetworkPolicy;
 use super::scale::{AutoscaleSpec, Metric};
 use super::schema::StringMap;
 use super::{Mode, ServiceSpec};
+use crate::record_keys;
 use crate::slot::Protocol;
 
 /// The network label that names a DNS domain whose queries are never forwarded. The id of such a network is derived from its
@@ -63,6 +65,39 @@ impl Content {
     /// The bytes are damaged, or were written by a newer version.
     pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         wire::decode(bytes).map_err(|error| error.to_string())
+    }
+}
+
+/// The body of a document's record.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DocumentBody {
+    pub name: String,
+    /// Random. It tells a document from an earlier one of the same name.
+    pub id: u128,
+    pub created: Stamp,
+    /// A [`Definition`] as JSON, so that it can gain fields. `null` if there is none.
+    pub definition: String,
+    pub is_encrypted: bool,
+    pub content: Vec<u8>,
+}
+
+impl Versioned for DocumentBody {
+    const TAG: u8 = b'O';
+    const VERSION: u8 = 1;
+    const LIMIT: usize = MAX_BODY_BYTES;
+}
+
+impl std::fmt::Debug for DocumentBody {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "document {}", self.name)
+    }
+}
+
+impl DocumentBody {
+    /// Returns `None` for the record of anything but a document.
+    pub fn decode(record: &Record) -> Option<Self> {
+        let body: Self = wire::decode(record.body.as_deref()?).ok()?;
+        (record.key == record_keys::document(&body.name)).then_some(body)
     }
 }
 
