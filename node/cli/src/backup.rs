@@ -7,6 +7,7 @@ mod file;
 mod history;
 mod inspect;
 mod location;
+mod planner;
 mod prune;
 mod relay;
 mod restore_cluster;

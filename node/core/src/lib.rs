@@ -32,74 +32,36 @@
 //! | [`desired`] | desired state, decoded from records |
 //! | `agenda` | queue of services to reconcile |
 
-#![cfg_attr(
-    not(feature = "node"),
-    allow(
-        dead_code,
-        unreachable_pub,
-        unused_imports,
-        reason = "a client uses only a part of the core"
-    )
-)]
-
 pub(crate) mod agenda;
+pub mod backups;
+pub mod certificates;
 pub(crate) mod commands;
 pub mod desired;
 mod env;
 mod floating;
+pub mod hosts;
 pub mod images;
+pub mod network;
 pub(crate) mod node;
 pub(crate) mod peers;
+pub mod query;
 pub(crate) mod records;
+pub mod scale;
 pub(crate) mod slots;
 mod subsystem;
 pub(crate) mod tasks;
+pub mod traffic;
 pub mod view;
 pub(crate) mod volumes;
-
-// A client needs the core to read and prepare the records of a backup. It exports none of these modules, so that no machine
-// code is generated for them.
-#[cfg(feature = "node")]
-pub mod backups;
-#[cfg(not(feature = "node"))]
-mod backups;
-#[cfg(feature = "node")]
-pub mod certificates;
-#[cfg(not(feature = "node"))]
-mod certificates;
-#[cfg(feature = "node")]
-pub mod hosts;
-#[cfg(not(feature = "node"))]
-mod hosts;
-#[cfg(feature = "node")]
-pub mod network;
-#[cfg(not(feature = "node"))]
-mod network;
-#[cfg(feature = "node")]
-pub mod query;
-#[cfg(not(feature = "node"))]
-mod query;
-#[cfg(feature = "node")]
-pub mod scale;
-#[cfg(not(feature = "node"))]
-mod scale;
-#[cfg(feature = "node")]
-pub mod traffic;
-#[cfg(not(feature = "node"))]
-mod traffic;
-#[cfg(feature = "node")]
 pub mod what_if;
-#[cfg(not(feature = "node"))]
-mod what_if;
 
 pub use commands::gates::promotion_warning;
-pub use commands::holds::{RestorePlan, hold_for_restore};
+pub use commands::holds::hold_for_restore;
 pub use commands::join_policy::join_policy_of;
 pub use commands::restore::restored_records;
-pub use commands::restore_progress::RestoreProgress;
+pub use commands::restore_progress::read_restore_progress;
 pub use desired::completions::recorded_completions;
 pub use desired::derived::released_template;
-#[cfg(feature = "node")]
 pub use node::{Node, NodeInit, cohort};
 pub use records::pools::PoolCipher;
 pub use shoal_model::io::progress::{AWAITS_PROMOTION, PREDEPLOY_RETRY};

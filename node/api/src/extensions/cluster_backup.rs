@@ -1,15 +1,21 @@
 //! `/shoal/v1/backup` and `/restore`: the cluster state in the format of [`shoal_backups::state`].
+//!
+//! The routes below `/restore` apply the core's rules to a state, for a client that lacks the core. They change nothing.
 
-use axum::body::Body;
+use axum::Json;
+use axum::body::{Body, Bytes};
 use axum::http::StatusCode;
 use shoal_backups::state::{ClusterState, MAX_BYTES};
+use shoal_core::{hold_for_restore, read_restore_progress};
+use shoal_model::io::restore::{RestorePlan, RestoreProgress};
+use shoal_system::clock::wall_now;
 
 use crate::error::ApiError;
+use crate::extensions::what_if::run_blocking;
 use crate::state::Api;
 
 pub(crate) async fn create(api: Api) -> Result<Vec<u8>, ApiError> {
-    let state = api.backend.as_admin()?.cluster_state().await;
-    let state = state.ok_or_else(|| ApiError::unavailable("this node is stopping"))?;
+    let state = own_state(&api).await?;
     state.encode().map_err(|error| ApiError::unavailable(format!("cannot make a backup: {error}")))
 }
 
@@ -23,4 +29,46 @@ pub(crate) async fn restore(api: Api, body: Body) -> Result<StatusCode, ApiError
         .restore(ClusterState::decode(&bytes).map_err(|error| refuse(&error))?)
         .await?;
     Ok(StatusCode::ACCEPTED)
+}
+
+pub(crate) async fn own_progress(api: Api) -> Result<Json<RestoreProgress>, ApiError> {
+    progress_of(own_state(&api).await?).await
+}
+
+/// The body is a state.
+pub(crate) async fn progress_of_body(body: Body) -> Result<Json<RestoreProgress>, ApiError> {
+    let state = ClusterState::decode(&receive(body).await?).map_err(unreadable)?;
+    progress_of(state).await
+}
+
+async fn progress_of(state: ClusterState) -> Result<Json<RestoreProgress>, ApiError> {
+    run_blocking(move || Json(read_restore_progress(&state.records, wall_now()))).await
+}
+
+/// The body is a [`RestorePlan`] as one line of JSON, and then a state. Returns that state with all services held.
+pub(crate) async fn add_holds(body: Body) -> Result<Vec<u8>, ApiError> {
+    let bytes = receive(body).await?;
+    run_blocking(move || encode_with_holds(&bytes)).await?
+}
+
+fn encode_with_holds(request: &[u8]) -> Result<Vec<u8>, ApiError> {
+    let mut parts = request.splitn(2, |byte| *byte == b'\n');
+    let plan: RestorePlan =
+        serde_json::from_slice(parts.next().unwrap_or_default()).map_err(unreadable)?;
+    let mut state = ClusterState::decode(parts.next().unwrap_or_default()).map_err(unreadable)?;
+    hold_for_restore(&mut state.records, &plan, wall_now())?;
+    state.encode().map_err(|error| ApiError::bad_request(error.to_string()))
+}
+
+async fn own_state(api: &Api) -> Result<ClusterState, ApiError> {
+    let state = api.backend.as_admin()?.cluster_state().await;
+    state.ok_or_else(|| ApiError::unavailable("this node is stopping"))
+}
+
+async fn receive(body: Body) -> Result<Bytes, ApiError> {
+    axum::body::to_bytes(body, MAX_BYTES).await.map_err(unreadable)
+}
+
+fn unreadable(error: impl std::fmt::Display) -> ApiError {
+    ApiError::bad_request(format!("cannot read the request body: {error}"))
 }

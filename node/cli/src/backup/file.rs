@@ -114,16 +114,26 @@ fn keep_copy(path: &Path, reason: &str) -> io::Result<()> {
 }
 
 pub(super) async fn fetch_state(client: &Client) -> Result<ClusterState, Failure> {
-    let failed = |error: &dyn std::fmt::Display| {
+    fn failed(error: &dyn std::fmt::Display) -> Failure {
         Failure::failed(format!("cannot read the node's state: {error}"))
-    };
+    }
+    let bytes = transfer_state(client, "/shoal/v1/backup", Vec::new(), failed).await?;
+    ClusterState::decode(&bytes).map_err(|error| failed(&error))
+}
+
+/// Posts a request whose body or response is a state, and returns the response. `failed` describes a slow or broken transfer.
+pub(super) async fn transfer_state(
+    client: &Client,
+    path: &str,
+    body: Vec<u8>,
+    failed: fn(&dyn std::fmt::Display) -> Failure,
+) -> Result<Bytes, Failure> {
     let download = async {
-        let response = client.transfer(Method::POST, "/shoal/v1/backup", Full::default()).await?;
+        let response = client.transfer(Method::POST, path, Full::new(Bytes::from(body))).await?;
         let body = Limited::new(response.into_body(), backup::MAX_BYTES).collect().await;
         body.map(|body| body.to_bytes()).map_err(|error| failed(&error))
     };
-    let bytes = timeout(TRANSFER_TIMEOUT, download).await.map_err(|error| failed(&error))??;
-    ClusterState::decode(&bytes).map_err(|error| failed(&error))
+    timeout(TRANSFER_TIMEOUT, download).await.map_err(|error| failed(&error))?
 }
 
 pub(super) async fn create(

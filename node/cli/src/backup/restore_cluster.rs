@@ -1,6 +1,6 @@
 //! `shoal restore --from`: restores the cluster state with all services held, imports the volumes, and ends the holds.
 //!
-//! The command keeps no state. When it is repeated, [`RestoreProgress`] tells from the node's records what is left to do, and
+//! The command keeps no state. When it is repeated, the [`Planner`] tells from the node's records what is left to do, and
 //! [`plan`] makes the decisions.
 //!
 //! A repeated command uses the same backups and skips the finished volumes, but imports a group of several volumes
@@ -16,13 +16,13 @@ use serde_json::Value;
 use shoal_backups::state::ClusterState;
 use shoal_backups::{Listing, Manifest, Repository, Target};
 use shoal_compose::data::pinned_host;
-use shoal_core::{RestorePlan, RestoreProgress, hold_for_restore};
+use shoal_model::io::restore::RestorePlan;
 use shoal_model::rfc3339;
-use shoal_system::clock::wall_now;
 use shoal_wire::v1::{CLUSTER_RESTORE, Volume};
 
 use self::plan::Import;
 use super::location::read_key;
+use super::planner::{Planner, fetch_progress};
 use super::source::{self, describe_backup};
 use super::{RestoreFlags, file, restore_volume};
 use crate::client::Client;
@@ -37,22 +37,22 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
     let repository = super::relay::open_named(client, &target).await?;
     // This fails on an older node, which would ignore the holds.
     source::fetch_targets(client).await?;
+    let (progress, planner) = fetch_progress(client).await?;
     let current = file::fetch_state(client).await?;
-    let progress = RestoreProgress::read(&current.records, wall_now());
     let at = flags.time.at.or(progress.until);
     let listing = source::list_for_restore(&repository, at, &flags.time.history()).await?;
     let (until, backup) = plan::choose_state(&listing, &progress, flags.time.at)?;
     let chunks: Vec<Bytes> = repository.read(backup, 0).try_collect().await?;
     let state = ClusterState::decode(&chunks.concat()).map_err(|error| unusable(backup, &error))?;
 
-    let saved = RestoreProgress::read(&state.records, wall_now());
+    let saved = planner.read_progress(client, &state).await?;
     if current.continues(&state.origin()) {
         plan::check_repeat(&progress, &saved, flags.hold)?;
         note("the cluster state has already been restored: continuing with the volumes");
     } else {
         let (plan, notes) = plan::plan_holds(&listing, &saved, until, flags.hold);
         notes.iter().for_each(note);
-        restore_state(client, backup, state.clone(), &plan).await?;
+        restore_state(client, planner, backup, &state, &plan).await?;
     }
     // The restore of the state replaces all records, so this one comes after it. The holds cover the moment in between.
     let tracker = Tracker::begin(client, describe_operation(backup, until, flags)).await;
@@ -111,7 +111,8 @@ async fn restore_volumes_and_resume(
     until: Wall,
 ) -> Outcome {
     restore_volumes(client, repository, listing, until).await?;
-    for service in fetch_progress(client).await?.held {
+    let (progress, _) = fetch_progress(client).await?;
+    for service in progress.held {
         client.post(&format!("/shoal/v1/services/{service}/resume"), &Value::Null).await?;
     }
     Ok(())
@@ -124,20 +125,16 @@ fn unusable(backup: &Manifest, error: &dyn std::fmt::Display) -> Failure {
     ))
 }
 
-async fn fetch_progress(client: &Client) -> Result<RestoreProgress, Failure> {
-    Ok(RestoreProgress::read(&file::fetch_state(client).await?.records, wall_now()))
-}
-
 async fn restore_state(
     client: &Client,
+    planner: Planner,
     backup: &Manifest,
-    mut state: ClusterState,
+    state: &ClusterState,
     plan: &RestorePlan,
 ) -> Outcome {
-    hold_for_restore(&mut state.records, plan, wall_now())
-        .map_err(|error| unusable(backup, &error.message))?;
-    let bytes = state.encode().map_err(|error| unusable(backup, &error))?;
-    file::upload_state(client, &state, bytes.into()).await?;
+    let held = planner.hold_services(client, state, plan).await;
+    let held = held.map_err(|error| Failure { code: error.code, ..unusable(backup, &error) })?;
+    file::upload_state(client, state, held).await?;
     note(format!("restored the cluster state from {}", describe_backup(backup)));
     Ok(())
 }
@@ -149,10 +146,9 @@ async fn restore_volumes(
     listing: &Listing,
     until: Wall,
 ) -> Outcome {
+    let (progress, _) = fetch_progress(client).await?;
     let mut failed = Vec::new();
-    for Import { volume, source, is_required } in
-        plan::plan_imports(listing, &fetch_progress(client).await?, until)
-    {
+    for Import { volume, source, is_required } in plan::plan_imports(listing, &progress, until) {
         let Some((backup, index)) = source else {
             note(format!(
                 "warning: volume {volume} has no backup on this target, and is not restored"

@@ -9,16 +9,14 @@ use futures_util::TryStreamExt;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use shoal_backups::{Manifest, Repository, StreamKind};
-use shoal_core::RestoreProgress;
 use shoal_model::rfc3339::with_seconds;
 use shoal_model::spec::backup::is_directory;
 use shoal_model::units::format_size;
-use shoal_system::clock::wall_now;
 use shoal_wire::v1::Volume;
 
 use self::plan::{Cluster, Plan, Request, check_not_empty, check_not_shrunk};
 use super::source::{self, AtFlag, SourceFlags, describe_backup};
-use super::{file, inspect};
+use super::{inspect, planner};
 use crate::client::docker::Service;
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
@@ -65,7 +63,7 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
             check_not_shrunk(&listing, backup)?;
         }
     }
-    let progress = RestoreProgress::read(&file::fetch_state(client).await?.records, wall_now());
+    let (progress, _) = planner::fetch_progress(client).await?;
     let request = Request::new(volume, flags.time.at, &listing, backup, &progress)?;
     if request.saved.len() > 1 || flags.stop {
         // A damaged backup must not stop services, or leave the volumes of a group at different times.

@@ -11,6 +11,7 @@ use membership::id::{CellId, ServiceId};
 use membership::record::{Kind, Record};
 use membership::time::{Instant, Now, Wall};
 use shoal_model::io::command::{CommandError, Outcome, done, not_found};
+use shoal_model::io::restore::RestorePlan;
 use shoal_model::settings::Settings;
 use shoal_model::slot::short_text;
 use shoal_model::spec::backup::{BackupPolicy, PinnedData, is_directory};
@@ -34,17 +35,6 @@ pub(super) fn hold_services(records: &mut [Record], wall: Wall) -> Result<(), Co
         }
     }
     Ok(())
-}
-
-/// The steps of a restore from a backup target that follow the restore of the records.
-#[derive(Clone, Debug, Default)]
-pub struct RestorePlan {
-    /// No later backup is used.
-    pub until: Wall,
-    /// The volumes that have a recent backup.
-    pub volumes: BTreeSet<String>,
-    /// Whether all services stay held afterwards.
-    pub keeps_holds: bool,
 }
 
 /// Holds every service among the records of a backup until the volumes are imported, and decides which stay held then.

@@ -1,35 +1,16 @@
 //! Derives from a cluster's records what a restore from a backup target has left to do, so that it can be repeated.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use membership::id::{NodeId, ServiceId};
+use membership::id::NodeId;
 use membership::record::{Kind, Record};
 use membership::time::Wall;
+use shoal_model::io::restore::RestoreProgress;
 use shoal_model::spec::backup::BackupPolicy;
 
 use crate::commands::holds::{pinned_volumes, view_of};
 use crate::desired::service_records::Hold;
 use crate::view::members::{Admission, AdmissionBody};
-
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RestoreProgress {
-    /// The time that an unfinished restore goes back to.
-    pub until: Option<Wall>,
-    /// The services that wait for the end of that restore.
-    pub held: Vec<ServiceId>,
-    /// Whether any of them starts then, instead of staying held for another reason.
-    pub starts_services: bool,
-    /// The volumes of the services that start then.
-    pub required: BTreeSet<String>,
-    /// The volumes that may lack their data, and that no task has written to since the restore began.
-    pub pending: BTreeSet<String>,
-    /// For each volume that has had a writer or is backed up as pinned data, the volumes of its group, including itself.
-    pub groups: BTreeMap<String, BTreeSet<String>>,
-    /// The volumes and directories that services back up as pinned data.
-    pub pinned_sources: BTreeSet<String>,
-    /// The members that have not been removed.
-    pub members: BTreeSet<NodeId>,
-}
 
 fn is_admitted(record: &Record) -> bool {
     record.key.kind == Kind::Admission
@@ -37,50 +18,50 @@ fn is_admitted(record: &Record) -> bool {
             .is_ok_and(|body| body.state == Admission::Admitted)
 }
 
-impl RestoreProgress {
-    pub fn read(records: &[Record], wall: Wall) -> Self {
-        let admissions = records.iter().filter(|record| is_admitted(record));
-        let members = admissions.map(|record| NodeId(record.key.id)).collect();
-        let mut progress = Self { members, ..Self::default() };
-        let view = view_of(records, wall);
-        let (mut writable, mut pinned_groups) = (BTreeSet::new(), Vec::new());
-        for service in view.services().iter().filter(|service| service.origin.is_none()) {
-            let volumes = service.groups.values().flat_map(|group| group.volumes.iter().cloned());
-            let pinned = pinned_volumes(service);
-            let local = Vec::from_iter(pinned.iter().flatten().cloned());
-            let volumes = volumes.chain(local.clone());
-            pinned_groups.extend(pinned);
-            let policy = BackupPolicy::parse(&service.submitted).unwrap_or_default();
-            progress.pinned_sources.extend(policy.pinned_sources().cloned());
-            if let Some(Hold::Restore { until, next }) = &service.body.hold {
-                progress.until = Some(*until);
-                if next.is_none() {
-                    progress.starts_services = true;
-                    progress.required.extend(service.groups.keys().cloned().chain(local));
-                }
-                progress.held.push(service.id);
-                progress.pending.extend(volumes);
-            } else {
-                writable.extend(volumes);
+pub fn read_restore_progress(records: &[Record], wall: Wall) -> RestoreProgress {
+    let admissions = records.iter().filter(|record| is_admitted(record));
+    let members = Vec::from_iter(admissions.map(|record| NodeId(record.key.id)));
+    let mut progress = RestoreProgress {
+        members: members.iter().map(NodeId::to_string).collect(),
+        ..RestoreProgress::default()
+    };
+    let view = view_of(records, wall);
+    let (mut writable, mut pinned_groups) = (BTreeSet::new(), Vec::new());
+    for service in view.services().iter().filter(|service| service.origin.is_none()) {
+        let volumes = service.groups.values().flat_map(|group| group.volumes.iter().cloned());
+        let pinned = pinned_volumes(service);
+        let local = Vec::from_iter(pinned.iter().flatten().cloned());
+        let volumes = volumes.chain(local.clone());
+        pinned_groups.extend(pinned);
+        let policy = BackupPolicy::parse(&service.submitted).unwrap_or_default();
+        progress.pinned_sources.extend(policy.pinned_sources().cloned());
+        if let Some(Hold::Restore { until, next }) = &service.body.hold {
+            progress.until = Some(*until);
+            if next.is_none() {
+                progress.starts_services = true;
+                progress.required.extend(service.groups.keys().cloned().chain(local));
             }
+            progress.held.push(service.id.to_string());
+            progress.pending.extend(volumes);
+        } else {
+            writable.extend(volumes);
         }
-        for term in view.writer_terms().iter() {
-            let has_data = progress.members.iter().any(|member| term.has_data_on(*member));
-            // The first import gives the whole group a writer, so the records do not show whether the others followed.
-            let may_be_partial = progress.until.is_some()
-                && !term.group.is_empty()
-                && !writable.contains(&term.volume);
-            if has_data && !may_be_partial {
-                progress.pending.remove(&term.volume);
-            } else {
-                progress.pending.insert(term.volume.clone());
-            }
-            let group = term.group.iter().chain([&term.volume]).cloned().collect();
-            progress.groups.insert(term.volume.clone(), group);
-        }
-        for group in pinned_groups {
-            progress.groups.extend(group.iter().map(|volume| (volume.clone(), group.clone())));
-        }
-        progress
     }
+    for term in view.writer_terms().iter() {
+        let has_data = members.iter().any(|member| term.has_data_on(*member));
+        // The first import gives the whole group a writer, so the records do not show whether the others followed.
+        let may_be_partial =
+            progress.until.is_some() && !term.group.is_empty() && !writable.contains(&term.volume);
+        if has_data && !may_be_partial {
+            progress.pending.remove(&term.volume);
+        } else {
+            progress.pending.insert(term.volume.clone());
+        }
+        let group = term.group.iter().chain([&term.volume]).cloned().collect();
+        progress.groups.insert(term.volume.clone(), group);
+    }
+    for group in pinned_groups {
+        progress.groups.extend(group.iter().map(|volume| (volume.clone(), group.clone())));
+    }
+    progress
 }

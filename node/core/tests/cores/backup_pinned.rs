@@ -3,9 +3,10 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
-use shoal_core::{RestorePlan, RestoreProgress, hold_for_restore};
+use shoal_core::{hold_for_restore, read_restore_progress};
 use shoal_model::io::backups::BackupSource;
 use shoal_model::io::command::Command;
+use shoal_model::io::restore::RestorePlan;
 use shoal_model::spec::backup::{LIVE_PATHS, PATHS, PinnedData};
 
 use crate::backups::{HOUR, add_target, complete_all, problems};
@@ -116,7 +117,7 @@ fn a_restore_imports_named_volumes_and_holds_a_service_with_a_named_directory() 
         let mut records = host_with_photos(&json!({ PATHS: paths })).node.live_records();
         let plan = RestorePlan { until: wall, volumes: saved.clone(), keeps_holds: false };
         hold_for_restore(&mut records, &plan, wall).unwrap();
-        let progress = RestoreProgress::read(&records, wall);
+        let progress = read_restore_progress(&records, wall);
         assert_eq!((progress.starts_services, &progress.pending), (starts, &index), "{paths}");
         assert_eq!(progress.groups["index"], index);
     }

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
 use shoal_core::query::outages::OutageKind;
-use shoal_core::{RestorePlan, RestoreProgress, hold_for_restore};
+use shoal_core::{hold_for_restore, read_restore_progress};
 use shoal_model::io::command::Command;
+use shoal_model::io::restore::RestorePlan;
 use shoal_model::spec::files::RedactedBytes;
 
 use crate::harness::{SERVICE, id, now};
@@ -81,9 +82,12 @@ fn a_restore_from_a_target_holds_every_service_and_then_only_those_that_could_do
         hold_for_restore(&mut records, &plan, wall).unwrap();
         old.disk = records.into_iter().map(|record| (record.key, record)).collect();
         let mut host = restore(old);
-        let progress = |host: &Host| RestoreProgress::read(&host.node.live_records(), wall);
+        let progress = |host: &Host| read_restore_progress(&host.node.live_records(), wall);
         assert!(host.starts.is_empty() && hold(&host).contains("being restored"), "{spec}");
-        assert_eq!((progress(&host).held, progress(&host).until), (vec![SERVICE], Some(wall)));
+        assert_eq!(
+            (progress(&host).held, progress(&host).until),
+            (vec![SERVICE.to_string()], Some(wall))
+        );
         host.command(Command::ResumeService { id: SERVICE });
         let text = hold(&host);
         assert!(text.contains(reason) && text.is_empty() == reason.is_empty(), "{spec}: {text}");

@@ -18,6 +18,7 @@ pub mod paths;
 pub mod pod;
 pub mod progress;
 pub mod releases;
+pub mod restore;
 pub mod retention;
 pub mod runtime;
 pub mod status;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use membership::time::Wall;
 use shoal_backups::{Listing, Manifest, StreamKind};
-use shoal_core::{RestorePlan, RestoreProgress};
+use shoal_model::io::restore::{RestorePlan, RestoreProgress};
 use shoal_model::rfc3339;
 use shoal_model::spec::backup::is_directory;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use membership::time::Wall;
 use shoal_backups::{Listing, Manifest, StreamKind};
 use shoal_compose::data::pinned_host;
-use shoal_core::RestoreProgress;
+use shoal_model::io::restore::RestoreProgress;
 use shoal_model::rfc3339::with_seconds;
 use shoal_model::spec::backup::{BackupPolicy, is_directory};
 use shoal_model::spec::schema::SubmittedSpec;
