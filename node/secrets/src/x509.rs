@@ -1,9 +1,8 @@
 //! Reads the validity period and the ACME certificate identifier from a leaf certificate.
 
-use instant_acme::CertificateIdentifier;
 use membership::time::Wall;
+use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, Der};
 use yasna::Tag;
 use yasna::tags::TAG_UTCTIME;
 
@@ -31,9 +30,15 @@ pub fn validity(certificate: &[u8]) -> Option<(Wall, Wall)> {
     Some((time(&validity.next()?)?, time(&validity.next()?)?))
 }
 
-/// Returns the identifier of a chain's first certificate (RFC 9773, section 4.1): the authority key identifier and the
-/// serial number. `None` if the certificate has no authority key identifier.
-pub fn certificate_id(chain: &str) -> Option<CertificateIdentifier<'static>> {
+/// Identifies a certificate to its CA (RFC 9773, section 4.1). Both fields are the content of a DER element.
+#[derive(Debug, PartialEq, Eq)]
+pub struct CertificateId {
+    pub authority_key: Vec<u8>,
+    pub serial: Vec<u8>,
+}
+
+/// Returns the identifier of a chain's first certificate. `None` if the certificate has no authority key identifier.
+pub fn certificate_id(chain: &str) -> Option<CertificateId> {
     const EXTENSIONS: u8 = 0xa3;
     let leaf = CertificateDer::from_pem_slice(chain.as_bytes()).ok()?;
     let fields = fields(&leaf)?;
@@ -52,8 +57,7 @@ pub fn certificate_id(chain: &str) -> Option<CertificateIdentifier<'static>> {
     let named = yasna::parse_der(&named, |reader| reader.read_bytes()).ok()?;
     // The optional first field, `[0]` (`keyIdentifier`).
     let key = parts(&named)?.into_iter().find(|part| part.first() == Some(&0x80))?;
-    let id = CertificateIdentifier::new(Der::from_slice(content(&key)?), Der::from_slice(serial));
-    Some(id.into_owned())
+    Some(CertificateId { authority_key: content(&key)?.to_vec(), serial: serial.to_vec() })
 }
 
 /// Returns the content of a DER element shorter than 128 bytes.
@@ -114,14 +118,15 @@ mod tests {
         signs.key_identifier_method = KeyIdMethod::PreSpecified(key.to_vec());
         let issuer = Issuer::new(signs, KeyPair::generate().unwrap());
         let mut leaf = CertificateParams::new(["a.example".to_owned()]).unwrap();
-        leaf.serial_number = Some(SerialNumber::from_slice(&[0, 0x87, 0x65, 0x43, 0x21]));
+        let serial = vec![0, 0x87, 0x65, 0x43, 0x21];
+        leaf.serial_number = Some(SerialNumber::from_slice(&serial));
         leaf.use_authority_key_identifier_extension = true;
         let made = leaf.signed_by(&KeyPair::generate().unwrap(), &issuer).unwrap();
         let text = base64::engine::general_purpose::STANDARD.encode(made.der());
         let chain = format!("-----BEGIN CERTIFICATE-----\n{text}\n-----END CERTIFICATE-----\n");
         assert_eq!(
-            certificate_id(&chain).unwrap().to_string(),
-            "aYhba4dGQEHhs3uEe6CuLN4ByNQ.AIdlQyE"
+            certificate_id(&chain),
+            Some(CertificateId { authority_key: key.to_vec(), serial })
         );
         assert_eq!(certificate_id("nothing"), None);
     }

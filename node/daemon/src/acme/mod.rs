@@ -10,7 +10,9 @@ mod dns;
 use std::sync::Arc;
 use std::time::Duration;
 
+use instant_acme::CertificateIdentifier;
 use membership::time::Millis;
+use rustls::pki_types::Der;
 use shoal_handle::CoreHandle;
 use shoal_model::io::certificates::{
     AcmeAction, AcmeEvent, Certificates, Challenge, DnsResult, DnsStep,
@@ -121,7 +123,9 @@ async fn run_action(
     // The identifier of the current certificate, if this CA issued it.
     let current_id = |directory: &str, name: &str| {
         let issued = latest.issued.get(name).filter(|issued| issued.directory == directory);
-        issued.and_then(|issued| x509::certificate_id(&issued.chain))
+        let id = x509::certificate_id(&issued?.chain)?;
+        let (key, serial) = (Der::from_slice(&id.authority_key), Der::from_slice(&id.serial));
+        Some(CertificateIdentifier::new(key, serial).into_owned())
     };
     match action {
         AcmeAction::Register { directory, .. } => {
