@@ -20,6 +20,8 @@ use crate::state::{ConnectionClosed, ConnectionPermit};
 const HEADER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Docker's own clients send fewer than twenty headers.
 const MAX_HEADERS: usize = 100;
+/// How long the rest of a request is discarded after its response has closed the connection.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Grace period for in-flight requests at shutdown.
 pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 /// Delay after a failed accept (such as too many open files), to avoid a busy loop.
@@ -43,6 +45,8 @@ impl Connection {
         identify: impl Fn(&mut HeaderMap) -> Arc<Caller>,
     ) {
         let Self { dispatcher, permit, closed, max_buffer_bytes, stop } = self;
+        // A lingering connection still counts against the limit.
+        let _permit = permit.clone();
         let service = service_fn(move |mut request: hyper::Request<Incoming>| {
             request.extensions_mut().insert(closed.clone());
             if let Some(permit) = &permit {
@@ -68,17 +72,31 @@ impl Connection {
         if let Some(bytes) = max_buffer_bytes {
             builder.max_buf_size(bytes);
         }
-        let connection = builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
-        tokio::pin!(connection);
+        let mut connection =
+            builder.serve_connection(TokioIo::new(stream), service).with_upgrades();
         let ended = tokio::select! {
-            ended = connection.as_mut() => ended,
+            ended = &mut connection => ended,
             () = stop.cancelled() => {
-                connection.as_mut().graceful_shutdown();
-                tokio::time::timeout(SHUTDOWN_GRACE, connection).await.unwrap_or(Ok(()))
+                Pin::new(&mut connection).graceful_shutdown();
+                tokio::time::timeout(SHUTDOWN_GRACE, &mut connection).await.unwrap_or(Ok(()))
             }
         };
         if let Err(error) = ended {
             tracing::debug!(%error, "API connection failed");
+            return;
         }
+        // After an upgrade, the stream belongs to the handler.
+        let Some(stream) = connection.into_parts().map(|parts| parts.io.into_inner()) else {
+            return;
+        };
+        stop.run_until_cancelled(linger(stream)).await;
     }
+}
+
+/// Discards the input of a half-closed connection until the client closes it too (RFC 9112, section 9.6). A client that is still
+/// sending a refused upload would otherwise report a broken pipe instead of the refusal.
+async fn linger(mut stream: impl AsyncRead + Unpin) {
+    let mut sink = tokio::io::sink();
+    // The response is complete, so the connection is closed after an error or the timeout as well.
+    let _ = tokio::time::timeout(LINGER_TIMEOUT, tokio::io::copy(&mut stream, &mut sink)).await;
 }

@@ -91,8 +91,7 @@ pub(super) async fn guard(
         api.log = open_log(&api, rule.action, audit, &mut head).await;
     }
     let respond = async {
-        // A response to an unread body closes the connection, and the client reports a broken pipe instead of the
-        // response. An anonymous client is not worth the memory.
+        // A response to an unread body closes the connection. An anonymous client is not worth the memory.
         let is_anonymous = matches!(api.caller.identity, Identity::Anonymous);
         let body =
             if rule.streams || is_anonymous { body } else { Body::from(read_body(body).await?) };

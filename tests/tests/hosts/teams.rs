@@ -173,9 +173,7 @@ fn each_refusal_is_audited(bed: &Testbed) -> Result<()> {
     let commands = REFUSED_COMMANDS.map(|(command, reason)| (command.to_owned(), reason));
     for (command, reason) in flags.iter().chain(&commands) {
         let (succeeded, text) = run_as(bed, "ann", command)?;
-        // A refusal may close the connection during an upload. The audit log has the reason in any case.
-        let is_cut_off = command.starts_with("docker cp") && text.contains("error during connect");
-        ensure!(!succeeded && (text.contains(reason) || is_cut_off), "{command}: {text}");
+        ensure!(!succeeded && text.contains(reason), "{command}: {text}");
     }
     wait_for("an entry for each refusal", secs(60), || {
         let log = bed.host(1).shoal(["audit", "--user", "ann", "--denied", "--format", "json"])?;

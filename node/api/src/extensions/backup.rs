@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use futures_util::{StreamExt, stream};
+use futures_util::stream;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use membership::id::NodeId;
@@ -17,16 +16,12 @@ use serde::Deserialize;
 use serde_json::json;
 use shoal_core::query::volumes::{ServiceMount, VolumeHost};
 use shoal_model::io::answers::MemberInfo;
-use shoal_system::task::spawn_task;
 use shoal_volumes::admin::{Failure, FailureKind, Incoming, Operation, VolumeAdmin, check_name};
 
 use super::volumes::conflict_copy;
 use crate::error::ApiError;
 use crate::state::Api;
 use crate::v1::ERROR_TRAILER;
-
-/// How long the rest of a refused upload is read, so that the client gets the response instead of a broken pipe.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -156,19 +151,11 @@ pub(crate) async fn import(
     body: Body,
 ) -> Result<Response, ApiError> {
     let mut archive = body.into_data_stream();
-    let imported = async {
-        let host = import_host(&api, &volume, options.node.as_deref()).await?;
-        check_writer_idle(&api, &volume, &host).await?;
-        admin(&api)?.import_on(&host, volume.clone(), &mut archive).await?;
-        let warning = unused_warning(&api.backend.volume_catalog().await.mounts, &volume);
-        Ok(Json(json!({ "host": host.name, "warnings": Vec::from_iter(warning) })).into_response())
-    };
-    let result = imported.await;
-    if result.is_err() {
-        let drain = async move { while let Some(Ok(_)) = archive.next().await {} };
-        spawn_task(tokio::time::timeout(DRAIN_TIMEOUT, drain));
-    }
-    result
+    let host = import_host(&api, &volume, options.node.as_deref()).await?;
+    check_writer_idle(&api, &volume, &host).await?;
+    admin(&api)?.import_on(&host, volume.clone(), &mut archive).await?;
+    let warning = unused_warning(&api.backend.volume_catalog().await.mounts, &volume);
+    Ok(Json(json!({ "host": host.name, "warnings": Vec::from_iter(warning) })).into_response())
 }
 
 /// Warns if no service will see the imported data. A stack's prefix is easily forgotten.

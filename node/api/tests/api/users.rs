@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::harness::{ALPHA, Cluster};
-use crate::server::{Client, Server, TIMEOUT, service_spec};
+use crate::server::{Client, HttpResponse, Server, TIMEOUT, service_spec};
 
 /// The namespaces `shop` and `finance`, each with a service, a secret, a config and a network named `NAMESPACE_app`.
 pub(crate) async fn with_teams() -> Server {
@@ -124,6 +124,32 @@ async fn every_route_refuses_a_user_without_its_role() {
     }
     assert_eq!(server.cluster().commands.len(), commands);
     assert!(discovery.get("/metrics").await.expect(200).text().contains("finance_app"));
+}
+
+#[tokio::test]
+async fn a_client_that_sends_its_whole_upload_first_gets_the_refusal() {
+    let server = with_teams().await;
+    let Client::Tls { address, connector, token } = server.add_user("ann", "deployer:shop").await
+    else {
+        unreachable!("users connect over TLS")
+    };
+    // This is more than the buffers of both sockets hold.
+    let archive = vec![0; 32 << 20];
+    let head = format!(
+        "PUT /containers/shop_app.1/archive HTTP/1.1\r\nHost: docker\r\nAuthorization: Bearer {token}\r\nContent-Length: {}\r\n\r\n",
+        archive.len()
+    );
+    let stream = TcpStream::connect(address).await.unwrap();
+    let mut stream = connector.connect(address.ip().into(), stream).await.unwrap();
+    let mut response = Vec::new();
+    let exchange = async {
+        stream.write_all(head.as_bytes()).await?;
+        stream.write_all(&archive).await?;
+        stream.flush().await?;
+        stream.read_to_end(&mut response).await
+    };
+    tokio::time::timeout(TIMEOUT, exchange).await.unwrap().expect("the upload is not cut off");
+    HttpResponse::parse(&response).expect_error(403, "needs the role admin");
 }
 
 /// A new route fails this test until it has a request here that reaches the core.
