@@ -1,4 +1,4 @@
-//! What SIGINT, SIGTERM and SIGHUP do to a command. Every client command gets this without any code of its own.
+//! The handling of SIGINT, SIGTERM and SIGHUP. Every client command gets this without any code of its own.
 //!
 //! After a signal, the [client](crate::Client) sends no further request, abandons reads, and awaits the response to a change that
 //! it has already sent. The command therefore fails before its next irreversible step, and its ordinary error handling reports what

@@ -9,7 +9,7 @@ use membership::time::{Instant, Millis, Wall};
 pub const CRASH_LOOP_LIMIT: Millis = Millis::from_secs(60);
 const CRASH_LOOP_FAILURES: u32 = 3;
 
-/// What has been seen of a service's tasks since a change.
+/// The observations of a service's tasks since a change.
 #[derive(Clone, Debug, Default)]
 pub struct Convergence {
     /// The time at which the tasks became ready by their own report, and when that was first seen.

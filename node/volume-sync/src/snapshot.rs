@@ -110,7 +110,7 @@ fn unfrozen_round(data: &[&Path], original: &mut Source, copy: &mut Target) -> R
     })
 }
 
-/// What `read` gets without a freeze is of one moment only if nothing changes meanwhile.
+/// Fails if the data changes during `read`, because without a freeze its result would then mix several moments.
 fn require_unchanged(
     data: &[&Path],
     read: impl FnOnce() -> Result<(), Error>,

@@ -153,7 +153,9 @@ async fn restore_volumes(
             note(format!(
                 "warning: volume {volume} has no backup on this target, and is not restored"
             ));
-            failed.extend(is_required.then_some(volume));
+            if is_required {
+                failed.push(volume);
+            }
             continue;
         };
         if crate::interrupt::check().is_err() {

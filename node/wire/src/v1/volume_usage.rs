@@ -1,4 +1,4 @@
-//! What a host has in its volumes, and which containers outside the cluster write them.
+//! The contents of a host's volumes, and the containers outside the cluster that write them.
 
 use std::collections::BTreeMap;
 

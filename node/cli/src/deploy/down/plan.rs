@@ -64,7 +64,7 @@ impl Ownership {
     }
 }
 
-/// What the cluster has of a stack, and what else may need its volumes.
+/// The objects of a stack, and the others that may need its volumes.
 pub(super) struct Inventory {
     /// Includes the one-off containers.
     pub(super) services: Vec<Service>,

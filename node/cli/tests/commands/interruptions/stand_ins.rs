@@ -1,4 +1,4 @@
-//! What the test nodes lack: the data of volumes, and an engine.
+//! Stand-ins for the data of volumes and for an engine, which the test nodes lack.
 
 use std::io::{BufReader, Write};
 use std::os::unix::net::UnixListener;
