@@ -5,7 +5,8 @@
 //! `tests/released-8` has a plugin secret, a /28 network and a service with an SCTP port. `tests/released-16`
 //! (commit efc0cce) is encrypted. It has users, a namespace, Kubernetes objects, a completed migration and a waiting canary, and
 //! comes with a backup of that state. `tests/released-17` (commit d70ccf1e) is of one of two hosts, with a sized volume, a backup
-//! target, a notification target and events. These fixtures are never regenerated.
+//! target, a notification target and events. `tests/released-20` (commit 462f6af7) has a stack with a good and a failed release, an
+//! unfinished operation, a floating address and a backup. These fixtures are never regenerated.
 
 use std::collections::BTreeSet;
 
@@ -16,6 +17,7 @@ use membership::member::{Profile, Resources};
 use membership::time::{Instant, Now};
 use shoal_core::{Node, NodeInit, Sign};
 use shoal_model::io::event::Event;
+use shoal_model::io::releases::ReleaseOutcome;
 use shoal_model::spec::files::AssetKind;
 use shoal_secrets::vault::Vault;
 
@@ -199,6 +201,30 @@ async fn data_directory_of_protocol_17_opens() {
     let lines = include_str!("../../tests/released-17/events.jsonl").lines();
     let events = Vec::from_iter(lines.map(|line| serde_json::from_str::<Event>(line).unwrap()));
     assert_eq!(events[2].text, "db was created from busybox:test");
+}
+
+#[tokio::test]
+async fn data_directory_of_protocol_20_opens() {
+    let wall = Wall(1_799_200_000_000);
+    let (node, _) = started_from("tests/released-20", wall).await;
+    let history = node.release_history("shop");
+    let [good, failed] = &history.releases[..] else { panic!("{:?}", history.releases) };
+    assert_eq!((good.outcome, good.origin.as_str()), (Some(ReleaseOutcome::Succeeded), "v1"));
+    assert_eq!(
+        (failed.outcome, failed.reason.as_str()),
+        (Some(ReleaseOutcome::Failed), "it crashed")
+    );
+    assert_eq!(history.rollback_target(), Some(good));
+    assert_eq!(failed.digest(), Some(history.digest), "the same specs have the same digest");
+    let specs = node.release_specs("shop", good.id).unwrap();
+    assert_eq!(specs[0]["TaskTemplate"]["ContainerSpec"]["Env"][0], "VERSION=1");
+
+    let unfinished = node.operation("restore:db").unwrap();
+    assert_eq!((unfinished.run, unfinished.operation.stopped["shop_web"]), (None, 2));
+    assert_eq!(node.floating_addresses()[0].address, "shop.example");
+    assert_eq!(node.backup_targets()[0].settings.schedule, "@yearly");
+    let series = node.backup_series(wall);
+    assert!(series.iter().any(|series| series.series == "cluster" && series.last.is_some()));
 }
 
 #[tokio::test]
