@@ -52,7 +52,7 @@ pub enum DialError {
     )]
     Superseded { addr: SocketAddr },
     #[error(
-        "{addr} cannot be reached from this node's socket: it listens on only one address family. Listen on [::] to use both, or join using an address of the other family"
+        "{addr} cannot be reached from this node's socket: it listens on only one address family. Join using an address of the other family. If the cluster has only IPv6, restart this node with --advertise set to its IPv6 address or range, and without --listen"
     )]
     AddressFamily { addr: SocketAddr },
     #[error("{addr} is this node's own address")]

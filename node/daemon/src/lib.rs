@@ -55,7 +55,7 @@ use shoal_api::locked;
 use shoal_engine::DockerClient;
 use shoal_network::http;
 use shoal_runtime::HostError;
-use shoal_settings::Settings;
+use shoal_settings::{Settings, SettingsError};
 use shoal_store::{DataDirectory, OpenError, STORE_FILE, Store, WriteError};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -89,6 +89,10 @@ pub enum RunError {
         "cannot store a new incarnation for this node: {0}. Nothing was started, because peers would mistake the node for its previous run"
     )]
     Incarnation(WriteError),
+    #[error("cannot read or store this node's IP version in {dir}: {source}. Nothing was started")]
+    IpVersion { dir: PathBuf, source: WriteError },
+    #[error("shoal was not started: {0}")]
+    Address(#[from] SettingsError),
     #[error("cannot create and store the CA of the API for pods: {0}. Nothing was started")]
     PodAuthority(Box<dyn std::error::Error + Send + Sync>),
     #[error(transparent)]
@@ -161,7 +165,7 @@ type Ready = Box<dyn FnOnce(&LocalNode) + Send>;
 /// The state that outlives a restart of the node in this process, after a cluster switch or an address change.
 struct Daemon {
     settings: Settings,
-    /// The advertised address at process start.
+    /// The advertised address at process start, or when the node joined its cluster.
     first_address: IpAddr,
     key: NodeKey,
     store: Arc<Store>,
@@ -247,6 +251,7 @@ async fn run_until_exit(
         return Ok(ExitReason::Stopped);
     };
     let (key, store) = open_data_directory(&mut settings, directory, key?).await?;
+    address::keep_ip_version(&mut settings, &store).await?;
     let store = Arc::new(store);
     let (first_address, docker) = (settings.advertise.ip(), DockerClient::new(&settings.docker));
     let mut daemon = Daemon { settings, first_address, key, store, docker, stop };
@@ -260,10 +265,14 @@ async fn run_until_exit(
         }
         drop(local);
         let exit = running.wait(&mut listeners).await?;
-        let Daemon { settings, store, .. } = &mut daemon;
+        let Daemon { settings, store, first_address, .. } = &mut daemon;
         match exit {
             LoopExit::Exit(reason) => return Ok(reason),
-            LoopExit::Switch(destination) => switch::apply(destination, settings, store).await?,
+            LoopExit::Switch(destination) => {
+                switch::apply(destination, settings, store).await?;
+                address::keep_ip_version(settings, store).await?;
+                *first_address = settings.advertise.ip();
+            }
             LoopExit::Alone => {
                 let destination = switch::new_cluster(&settings.data_dir)?;
                 switch::apply(destination, settings, store).await?;

@@ -26,13 +26,14 @@ use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{CommandError, CommandErrorKind};
 use shoal_secrets::vault::{ENTRY, Vault};
 use shoal_settings::Settings;
+use shoal_settings::advertise::IpVersion;
 use shoal_store::{Store, WriteError};
 use shoal_system::clock::Clocks;
 use tracing::{info, warn};
 
 use super::enrol::Credentials;
 use super::profile::gossip_timing;
-use super::{ExitReason, RunError, enrol};
+use super::{ExitReason, RunError, address, enrol};
 
 /// Timeout for reaching a member of the other cluster. Nothing is changed on timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -168,6 +169,10 @@ impl ClusterJoiner {
             let text = format!("cannot join: {text}. Nothing was changed");
             CommandError::new(CommandErrorKind::NotStored, text)
         };
+        let mut settings = self.settings.clone();
+        if let Some(version) = IpVersion::common_to(&destination.seeds) {
+            settings.use_ip_version(version).map_err(|error| failed(error.to_string()))?;
+        }
         let drawn = self.store.next_incarnation(self.clocks.now().wall).await;
         let incarnation = drawn.map_err(|error| failed(error.to_string()))?;
         let config = Config {
@@ -175,9 +180,9 @@ impl ClusterJoiner {
             token: destination.credentials.token.clone(),
             incarnation,
             cell: CellId(0),
-            listen: SocketAddr::new(self.settings.listen.ip(), 0),
+            listen: SocketAddr::new(settings.listen.ip(), 0),
             // Advertise the final address, so that peers need not learn a second one.
-            advertise: self.settings.advertise,
+            advertise: settings.advertise,
             seeds: destination.seeds.clone(),
             profile: gossip_timing(self.settings.profile),
             rotation: destination.credentials.entry.clone().map(TokenRotation::joining),
@@ -274,6 +279,9 @@ pub(super) async fn apply(
     let bytes = serde_json::to_vec(&seeds)
         .map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })?;
     store.set_meta(SEEDS, bytes).await.map_err(failed)?;
+    if let Some(version) = IpVersion::common_to(&destination.seeds) {
+        address::store_ip_version(store, version).await.map_err(failed)?;
+    }
     destination.credentials.store_details(store).await.map_err(failed)?;
     store_token()?;
     if is_restore {

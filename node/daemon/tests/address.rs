@@ -1,4 +1,4 @@
-//! A host's address changes while its node is running. Uses two nodes with the process runtime in separate namespaces.
+//! The address that a node chooses by default, and follows. Uses nodes with the process runtime in separate namespaces.
 
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
@@ -33,7 +33,7 @@ fn start(
         runtime: Some("process".to_owned()),
         profile: Some("local".to_owned()),
         token: first.map(LocalNode::token),
-        join: first.map(|_| vec![format!("192.168.77.1:{NODE_PORT}")]),
+        join: first.map(|first| vec![first.address().to_string()]),
         ..PartialSettings::default()
     };
     let (ready, started) = mpsc::channel();
@@ -45,6 +45,12 @@ fn start(
         on_this_thread(done).unwrap();
     });
     (started.recv().unwrap(), running)
+}
+
+/// Gives a machine the address `fd00:77::NUMBER`, and an IPv6 default route.
+fn add_ipv6(netns: &str, number: u8) {
+    run(&format!("ip -n {netns} addr add fd00:77::{number}/64 dev eth0 nodad"));
+    run(&format!("ip -n {netns} -6 route add default via fd00:77::ff"));
 }
 
 /// Checks that the first node sees the second node as alive at `address`.
@@ -72,4 +78,37 @@ fn host_is_reachable_after_its_address_changes() {
     stop.cancel();
     one.join().unwrap();
     other.join().unwrap();
+}
+
+#[test]
+fn a_host_with_both_ip_versions_joins_one_that_routes_only_ipv6() {
+    let mut sandbox = Sandbox::new();
+    let machines = [sandbox.machine(1), sandbox.machine(2)];
+    add_ipv6(&machines[0], 1);
+    add_ipv6(&machines[1], 2);
+    run(&format!("ip -n {} route add default via 192.168.77.254", machines[1]));
+    let stop = CancellationToken::new();
+    let (first, one) = start(&sandbox, &machines[0], "first", None, &stop);
+    assert_eq!(first.address().ip().to_string(), "fd00:77::1");
+    let (_, other) = start(&sandbox, &machines[1], "second", Some(&first), &stop);
+    eventually("the second node joins", || is_at(&first, "[fd00:77::2]"));
+    stop.cancel();
+    one.join().unwrap();
+    other.join().unwrap();
+}
+
+/// The node's data directory moves to the second machine, on which a new node would choose IPv6.
+#[test]
+fn a_node_keeps_its_ip_version() {
+    let mut sandbox = Sandbox::new();
+    let machines = [sandbox.machine(1), sandbox.machine(2)];
+    add_ipv6(&machines[1], 2);
+    for (machine, expected) in machines.iter().zip(["192.168.77.1", "192.168.77.2"]) {
+        let stop = CancellationToken::new();
+        let (node, running) = start(&sandbox, machine, "first", None, &stop);
+        assert_eq!(node.address().ip().to_string(), expected);
+        drop(node);
+        stop.cancel();
+        running.join().unwrap();
+    }
 }

@@ -156,7 +156,7 @@ impl NetworkDriver {
         let text = |one: &gossip::ConnectionStats| {
             format!(
                 "the host of node {} is now at {} but still advertises {}: containers there cannot reach those \
-                 here. The node detects this within seconds, unless it was started with --advertise or with --listen on \
+                 here. The node detects this within seconds, unless it was started with --advertise or --listen set to \
                  a specific address: then restart it with the new address",
                 one.peer,
                 one.observed.ip(),

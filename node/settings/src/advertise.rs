@@ -1,202 +1,279 @@
-//! Determines the advertise address without sending any packets.
+//! Determines the advertised address: a fixed one, or the one that an interface, a range or the default route selects.
+//!
+//! Without the setting `listen`, a node listens on IPv6 only if it advertises an IPv6 address. The IP version is then
+//! open, unless `advertise` is an address or a range, and the daemon fixes it with [`Settings::use_ip_version`].
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use shoal_model::io::network::devices;
+use shoal_model::io::network::devices::MAX_NAME;
+use shoal_model::spec::routes::range::IpRange;
 
-use super::SettingsError;
+pub use super::interfaces::is_container_interface;
+use super::interfaces::{HostAddress, HostAddresses};
 use super::layers::Sourced;
 use super::parse::invalid;
+use super::{Settings, SettingsError};
 
-/// An address in the documentation range (RFC 5737). Connecting a UDP socket to it sends nothing, but makes the kernel
-/// look up the route and reveal the source address.
-const PROBE_V4: &str = "192.0.2.1:9";
-/// The same for IPv6 (RFC 3849).
-const PROBE_V6: &str = "[2001:db8::1]:9";
+const VALID: &str = "an address with or without a port, an interface or a range, such as '10.0.0.5', 'eth1' or '10.0.0.0/16'";
 
-pub(super) fn advertise(
-    value: Sourced<String>,
-    listen: SocketAddr,
-) -> Result<SocketAddr, SettingsError> {
-    const VALID: &str =
-        "an address that the other nodes can reach, with or without a port, such as '10.0.0.5'";
-    let Some((text, from)) = value else {
-        return derived(listen, default_route_source(listen.is_ipv6()), &interface_addresses());
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IpVersion {
+    V4,
+    V6,
+}
+
+impl IpVersion {
+    pub fn of(ip: IpAddr) -> Self {
+        if ip.to_canonical().is_ipv4() { Self::V4 } else { Self::V6 }
+    }
+
+    /// Returns the version that all these `IP:PORT` targets have, or `None` if they differ or one is a name.
+    pub fn common_to(targets: &[String]) -> Option<Self> {
+        let mut versions =
+            targets.iter().map(|target| Some(Self::of(target.parse::<SocketAddr>().ok()?.ip())));
+        let first = versions.next()??;
+        versions.all(|version| version == Some(first)).then_some(first)
+    }
+
+    fn wildcard(self) -> IpAddr {
+        match self {
+            Self::V4 => Ipv4Addr::UNSPECIFIED.into(),
+            Self::V6 => Ipv6Addr::UNSPECIFIED.into(),
+        }
+    }
+}
+
+impl fmt::Display for IpVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::V4 => "IPv4",
+            Self::V6 => "IPv6",
+        })
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Selector {
+    /// The source address of the default route, or else the host's only address.
+    Auto,
+    Interface(String),
+    Range(IpRange),
+}
+
+/// Selects one of this host's addresses, at start-up and whenever they change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AddressRule {
+    selector: Selector,
+    /// The setting `advertise`, for error messages.
+    setting: Sourced<String>,
+    /// The address of the setting `listen`, or `None` if it has its default.
+    listen: Option<IpAddr>,
+}
+
+/// The resolved settings `listen` and `advertise`.
+#[derive(Debug)]
+pub(super) struct PeerAddresses {
+    pub listen: SocketAddr,
+    pub advertise: SocketAddr,
+    pub rule: Option<AddressRule>,
+}
+
+pub(super) fn resolve(
+    setting: Sourced<String>,
+    mut listen: SocketAddr,
+    is_default_listen: bool,
+    read_host: impl FnOnce() -> HostAddresses,
+) -> Result<PeerAddresses, SettingsError> {
+    let value = match &setting {
+        Some((text, from)) => parse(text, listen.port())
+            .map_err(|reason| invalid("advertise", text.as_str(), from.clone(), reason, VALID))?,
+        None if listen.ip().is_unspecified() => Value::Selected(Selector::Auto),
+        None => Value::Fixed(listen),
     };
+    let (advertise, rule) = match value {
+        Value::Fixed(address) => (address, None),
+        Value::Selected(selector) => {
+            let given = if is_default_listen { None } else { Some(listen.ip()) };
+            let rule = AddressRule { selector, setting, listen: given };
+            (SocketAddr::new(rule.select(None, &read_host())?, listen.port()), Some(rule))
+        }
+    };
+    if is_default_listen {
+        listen.set_ip(IpVersion::of(advertise.ip()).wildcard());
+    }
+    Ok(PeerAddresses { listen, advertise, rule })
+}
+
+enum Value {
+    Fixed(SocketAddr),
+    Selected(Selector),
+}
+
+fn parse(text: &str, default_port: u16) -> Result<Value, &'static str> {
     let bare = text.trim_start_matches('[').trim_end_matches(']');
-    let parsed = text
+    let address = text
         .parse::<SocketAddr>()
         .ok()
-        .or_else(|| bare.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, listen.port())));
-    match parsed {
-        Some(addr) if addr.ip().is_unspecified() || addr.ip().is_multicast() => {
-            Err(invalid("advertise", text, from, "it is a wildcard or multicast address", VALID))
+        .or_else(|| bare.parse::<IpAddr>().ok().map(|ip| SocketAddr::new(ip, default_port)));
+    match address {
+        Some(address) if address.ip().is_unspecified() || address.ip().is_multicast() => {
+            Err("it is a wildcard or multicast address")
         }
-        Some(addr) if addr.port() == 0 => {
-            Err(invalid("advertise", text, from, "port 0 is not allowed", VALID))
+        Some(address) if address.port() == 0 => Err("port 0 is not allowed"),
+        Some(address) => Ok(Value::Fixed(address)),
+        None if is_interface_name(text) => {
+            Ok(Value::Selected(Selector::Interface(text.to_owned())))
         }
-        Some(addr) => Ok(addr),
-        None => Err(invalid("advertise", text, from, "it is not an address", VALID)),
+        None => match text.parse() {
+            Ok(range) => Ok(Value::Selected(Selector::Range(range))),
+            Err(()) => Err("it is not an address, an interface or a range"),
+        },
     }
 }
 
-/// Picks a non-wildcard `listen` address, else the default route's source address, else the only candidate.
-fn derived(
-    listen: SocketAddr,
-    routed: Option<IpAddr>,
-    candidates: &BTreeSet<IpAddr>,
-) -> Result<SocketAddr, SettingsError> {
-    let missing = |reason: String| SettingsError::Missing { setting: "advertise", reason };
-    if !listen.ip().is_unspecified() {
-        return Ok(listen);
-    }
-    if let Some(ip) = routed.filter(|ip| !ip.is_loopback() && !ip.is_unspecified()) {
-        return Ok(SocketAddr::new(ip, listen.port()));
-    }
-    let mut fitting = candidates
-        .iter()
-        .filter(|ip| listen.is_ipv6() || ip.is_ipv4())
-        .copied()
-        .collect::<Vec<_>>();
-    match (fitting.pop(), fitting.is_empty()) {
-        (Some(only), true) => Ok(SocketAddr::new(only, listen.port())),
-        (None, _) => Err(missing(
-            "this host has no default route and no address but loopback, so the other nodes could not reach it".into(),
-        )),
-        (Some(last), false) => {
-            fitting.push(last);
-            let list = fitting.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-            Err(missing(format!(
-                "this host has no default route and several addresses ({list}), so shoal cannot determine which one the other nodes can reach"
-            )))
+/// A letter is required, so that a mistyped address is not taken for an interface that has yet to appear.
+fn is_interface_name(text: &str) -> bool {
+    text.len() <= MAX_NAME
+        && text.bytes().any(|byte| byte.is_ascii_alphabetic())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
+}
+
+impl Settings {
+    /// Selects the address again, with this IP version. Does nothing if the settings determine the version.
+    ///
+    /// # Errors
+    /// The host has no such address, or several. The settings are then unchanged.
+    pub fn use_ip_version(&mut self, version: IpVersion) -> Result<(), SettingsError> {
+        if let Some(rule) = &self.advertise_rule
+            && rule.listen.is_none()
+            && !matches!(rule.selector, Selector::Range(_))
+            && IpVersion::of(self.advertise.ip()) != version
+        {
+            self.advertise.set_ip(rule.select(Some(version), &HostAddresses::read())?);
+            self.listen.set_ip(version.wildcard());
         }
+        Ok(())
     }
 }
 
-/// Returns the address to advertise now, if it differs from `advertised`. Uses the same rule as at start-up.
-///
-/// An address that still exists is kept when the host gains others, such as a second network or a tunnel. The `first`
-/// address is preferred once it returns: its link may have been down, and the interim address may be unreachable for
-/// peers.
-pub fn changed_address(listen: SocketAddr, first: IpAddr, advertised: IpAddr) -> Option<IpAddr> {
-    let here = interface_addresses();
-    next(first, advertised, &here, || {
-        derived(listen, default_route_source(listen.is_ipv6()), &here)
-            .ok()
-            .map(|address| address.ip())
-    })
-}
+impl AddressRule {
+    /// Returns the address to advertise now, if it differs from `advertised`.
+    ///
+    /// An address that still exists is kept when the host gains others, such as a second network or a tunnel. The
+    /// `first` address is preferred once it returns: its link may have been down, and the interim address may be
+    /// unreachable for peers.
+    pub fn changed_address(&self, first: IpAddr, advertised: IpAddr) -> Option<IpAddr> {
+        self.next(first, advertised, &HostAddresses::read())
+    }
 
-fn next(
-    first: IpAddr,
-    advertised: IpAddr,
-    here: &BTreeSet<IpAddr>,
-    rule: impl FnOnce() -> Option<IpAddr>,
-) -> Option<IpAddr> {
-    let next = if here.contains(&first) {
-        first
-    } else if here.contains(&advertised) {
-        advertised
-    } else {
-        rule().filter(|found| here.contains(found))?
-    };
-    (next != advertised).then_some(next)
-}
+    fn next(&self, first: IpAddr, advertised: IpAddr, host: &HostAddresses) -> Option<IpAddr> {
+        let exists = |ip: &IpAddr| self.matches(host).any(|address| address.ip == *ip);
+        let next = match [first, advertised].into_iter().find(exists) {
+            Some(kept) => kept,
+            None => self.select(Some(IpVersion::of(advertised)), host).ok().filter(exists)?,
+        };
+        (next != advertised).then_some(next)
+    }
 
-fn default_route_source(v6: bool) -> Option<IpAddr> {
-    let source_for = |bind: &str, probe: &str| -> Option<IpAddr> {
-        let socket = UdpSocket::bind(bind).ok()?;
-        socket.connect(probe).ok()?;
-        Some(socket.local_addr().ok()?.ip())
-    };
-    let v4 = source_for("0.0.0.0:0", PROBE_V4);
-    if v6 { v4.or_else(|| source_for("[::]:0", PROBE_V6)) } else { v4 }
-}
-
-/// Addresses of interfaces that are up and lead to other hosts. Excludes loopback, link-local, the engine's bridges and
-/// veth pairs, and shoal's own network devices.
-fn interface_addresses() -> BTreeSet<IpAddr> {
-    use nix::net::if_::InterfaceFlags;
-    let Ok(interfaces) = nix::ifaddrs::getifaddrs() else { return BTreeSet::new() };
-    interfaces
-        .filter(|i| i.flags.contains(InterfaceFlags::IFF_UP))
-        .filter(|i| !i.flags.contains(InterfaceFlags::IFF_LOOPBACK))
-        .filter(|i| !is_container_interface(&i.interface_name))
-        .filter_map(|i| {
-            let address = i.address?;
-            let v4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
-            v4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
+    fn matches<'a>(&'a self, host: &'a HostAddresses) -> impl Iterator<Item = &'a HostAddress> {
+        host.all.iter().filter(move |address| match &self.selector {
+            Selector::Auto => true,
+            Selector::Interface(name) => address.device == *name,
+            Selector::Range(range) => range.contains(address.ip),
         })
-        .filter(|ip| match ip {
-            IpAddr::V4(ip) => !ip.is_link_local() && !ip.is_unspecified(),
-            // Link-local addresses (fe80::/10) are unusable without a zone index.
-            IpAddr::V6(ip) => ip.segments()[0] & 0xffc0 != 0xfe80 && !ip.is_unspecified(),
+    }
+
+    /// Whether the node would listen on this address. `version` applies if `listen` has its default.
+    fn listens_on(&self, ip: IpAddr, version: Option<IpVersion>) -> bool {
+        match self.listen {
+            None => version.is_none_or(|version| version == IpVersion::of(ip)),
+            Some(listen) if listen.is_unspecified() => listen.is_ipv6() || ip.is_ipv4(),
+            Some(listen) => listen == ip,
+        }
+    }
+
+    /// Prefers a default route, then IPv4, and on each interface its permanent address.
+    fn select(
+        &self,
+        version: Option<IpVersion>,
+        host: &HostAddresses,
+    ) -> Result<IpAddr, SettingsError> {
+        if self.selector == Selector::Auto
+            && let Some(routed) = host.routed.iter().find(|ip| self.listens_on(**ip, version))
+        {
+            return Ok(*routed);
+        }
+        let (mut usable, excluded): (Vec<&HostAddress>, Vec<&HostAddress>) =
+            self.matches(host).partition(|address| self.listens_on(address.ip, version));
+        if usable.iter().any(|address| address.ip.is_ipv4()) {
+            usable.retain(|address| address.ip.is_ipv4());
+        }
+        let mut best = usable.clone();
+        best.retain(|address| !usable.iter().any(|other| other.outranks(address)));
+        let distinct = BTreeSet::from_iter(best.iter().map(|address| address.ip));
+        let reason = match distinct.first() {
+            Some(only) if distinct.len() == 1 => return Ok(*only),
+            Some(_) => self.explain_several(&best),
+            None => self.explain_none(version, &excluded, host),
+        };
+        Err(match self.setting.clone() {
+            Some((value, from)) => SettingsError::NoSingleAddress { value, from, reason },
+            None => SettingsError::Missing { setting: "advertise", reason },
         })
-        .collect()
+    }
+
+    fn explain_several(&self, found: &[&HostAddress]) -> String {
+        let found = list(found.iter().copied());
+        if self.selector == Selector::Auto {
+            format!(
+                "this host has no default route and several addresses ({found}), so shoal cannot determine which one the other nodes can reach"
+            )
+        } else {
+            format!(
+                "several addresses match ({found}). Name one of them, or a range that contains only one"
+            )
+        }
+    }
+
+    fn explain_none(
+        &self,
+        version: Option<IpVersion>,
+        excluded: &[&HostAddress],
+        host: &HostAddresses,
+    ) -> String {
+        if !excluded.is_empty() {
+            let found = list(excluded.iter().copied());
+            if let Some(listen) = self.listen {
+                return format!(
+                    "the setting listen ({listen}) excludes all matching addresses ({found}): remove or change it"
+                );
+            }
+            if let Some(version) = version {
+                return format!(
+                    "this node or the member to join uses {version}, but no such address was found, only {found}. To change the IP version, advertise an address or a range"
+                );
+            }
+        }
+        let problem = match self.selector {
+            Selector::Auto => {
+                return "this host has no default route and no address but loopback, so the other nodes could not reach it".to_owned();
+            }
+            Selector::Interface(_) => "the interface is missing, is down or has no address yet",
+            Selector::Range(_) => "no interface that is up has an address in this range",
+        };
+        if host.all.is_empty() {
+            return format!("{problem}. Bring the network up");
+        }
+        format!("{problem}. Bring the network up, or choose from {}", list(host.all.iter()))
+    }
 }
 
-/// Whether an interface or an address label belongs to the engine or to shoal.
-pub fn is_container_interface(name: &str) -> bool {
-    devices::is_ours(name)
-        || name.starts_with("docker")
-        || name.starts_with("veth")
-        || (name.starts_with("br-") && name.len() == 15)
+fn list<'a>(addresses: impl Iterator<Item = &'a HostAddress>) -> String {
+    let described = addresses.map(|address| format!("{} on {}", address.ip, address.device));
+    Vec::from_iter(described).join(", ")
 }
 
 #[cfg(test)]
-mod tests {
-    use membership::id::NetworkId;
-
-    use super::*;
-
-    fn ips(list: &[&str]) -> BTreeSet<IpAddr> {
-        list.iter().map(|ip| ip.parse().unwrap()).collect()
-    }
-
-    #[test]
-    fn prefers_listen_then_route_then_the_only_address() {
-        let any = "0.0.0.0:7946".parse().unwrap();
-        let concrete = "10.1.1.1:7000".parse().unwrap();
-        let route = Some("10.9.9.9".parse().unwrap());
-        assert_eq!(derived(concrete, route, &ips(&[])), Ok(concrete));
-        assert_eq!(derived(any, route, &ips(&[])), Ok("10.9.9.9:7946".parse().unwrap()));
-        assert_eq!(
-            derived(any, None, &ips(&["10.2.2.2", "2001:db8::5"])),
-            Ok("10.2.2.2:7946".parse().unwrap())
-        );
-        let error = derived(any, None, &ips(&["10.2.2.2", "10.3.3.3"])).unwrap_err().to_string();
-        assert!(error.contains("10.2.2.2, 10.3.3.3") && error.contains("--advertise"), "{error}");
-        assert!(derived(any, None, &ips(&[])).is_err());
-    }
-
-    #[test]
-    fn address_changes_only_if_lost_or_the_first_returns() {
-        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        let (first, second, third) = (ip("10.1.1.1"), ip("10.2.2.2"), ip("10.3.3.3"));
-        let next = |advertised, here: &[&str], rule| next(first, advertised, &ips(here), || rule);
-        assert_eq!(next(first, &["10.1.1.1", "10.2.2.2"], Some(second)), None);
-        assert_eq!(next(first, &["10.2.2.2"], Some(second)), Some(second));
-        // Between two DHCP leases, or with several addresses and no route, there is no better address.
-        assert_eq!(next(first, &[], None), None);
-        assert_eq!(next(first, &["10.2.2.2"], Some(third)), None);
-        assert_eq!(next(second, &["10.2.2.2", "10.3.3.3"], Some(third)), None);
-        assert_eq!(next(second, &["10.1.1.1", "10.2.2.2"], Some(second)), Some(first));
-    }
-
-    #[test]
-    fn address_detection_works_on_any_host() {
-        let _ = default_route_source(true);
-        assert!(interface_addresses().iter().all(|ip| !ip.is_loopback()));
-    }
-
-    #[test]
-    fn container_bridges_are_not_candidates() {
-        assert!(is_container_interface("docker0"));
-        assert!(is_container_interface("br-0123456789ab"));
-        // A bridge left from an earlier run, which has an overlay network's address.
-        assert!(is_container_interface(&devices::bridge_name(NetworkId(7))));
-        assert!(!is_container_interface("br-lan"));
-        assert!(!is_container_interface("eth0"));
-    }
-}
+mod tests;

@@ -50,11 +50,11 @@ macro_rules! settings {
 settings! {
     /// Node name [default: the hostname]
     name,
-    /// Address to listen on for other nodes [default: 0.0.0.0:7946]
+    /// Address to listen on for other nodes [default: 0.0.0.0:7946, and IPv6 too if the node advertises it]
     #[arg(value_name = "IP:PORT")]
     listen,
-    /// Address advertised to other nodes [default: auto-detected]
-    #[arg(value_name = "IP[:PORT]")]
+    /// Address advertised to other nodes, or the interface or range that has it [default: auto-detected]
+    #[arg(value_name = "ADDRESS")]
     advertise,
     /// Whether this node forwards packets between members that cannot reach each other [default: true]
     #[arg(value_name = "BOOL")]

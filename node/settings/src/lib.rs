@@ -2,8 +2,8 @@
 //!
 //! There are four layers, in order of precedence: flags, `SHOAL_*` environment variables, the TOML file (`--config`, or
 //! `/etc/shoal/shoal.toml` if it exists), and defaults. All errors are reported at once, each with the setting, its
-//! value, its source and the valid values, so that a file can be fixed in one pass. Nothing is looked up or validated
-//! after [`Settings::layered`].
+//! value, its source and the valid values, so that a file can be fixed in one pass. Only the advertised address is looked
+//! up again after [`Settings::layered`].
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,13 +23,16 @@ pub mod advertise;
 mod declarations;
 mod exposure;
 mod hosts;
+mod interfaces;
 mod layers;
 mod parse;
 mod shared;
 
 pub use acme::{AcmeDnsSettings, AcmeSettings};
+use advertise::{AddressRule, PeerAddresses};
 pub use declarations::PartialSettings;
 pub use hosts::ProvisioningSettings;
+use interfaces::HostAddresses;
 use layers::{Layers, env_name, flag_name};
 pub use layers::{SettingsFile, Source};
 pub use shared::SharedSettings;
@@ -77,14 +80,15 @@ impl fmt::Debug for Token {
 pub struct Settings {
     /// `--name`: the node's name, 1 to 256 bytes. Default: the hostname.
     pub name: String,
-    /// `--listen`: the bind address of the QUIC endpoint. Default [`DEFAULT_LISTEN`].
+    /// `--listen`: the bind address of the QUIC endpoint. Default [`DEFAULT_LISTEN`], or `[::]` with the same port if
+    /// the advertised address is IPv6.
     pub listen: SocketAddr,
     /// `--advertise`: the address at which peers reach this node. Default: the `listen` address unless it is a
     /// wildcard, else the source address of the default route, else this host's only address that is neither loopback
     /// nor on a container bridge. The port defaults to that of `listen`.
     pub advertise: SocketAddr,
-    /// The advertised address was auto-detected, and is updated when the host's address changes.
-    pub advertise_is_auto: bool,
+    /// The rule that selected the advertised address, and that follows the host's addresses. `None` for a fixed address.
+    pub advertise_rule: Option<AddressRule>,
     /// `--relay`: whether this node forwards packets between members that cannot reach each other. Default true.
     pub relay: bool,
     /// `--relay-rate`: the limit for those packets, in bytes per second. Default: unlimited.
@@ -199,6 +203,8 @@ pub enum SettingsError {
         env_name(setting)
     )]
     Missing { setting: &'static str, reason: String },
+    #[error("advertise = '{value}' (from {from}): {reason}")]
+    NoSingleAddress { value: String, from: Source, reason: String },
     #[error("both token and token_file are set (from {0}): set only one of them")]
     TwoTokens(Source),
     #[error("cannot read the configuration file {}: {reason}", path.display())]
@@ -213,6 +219,7 @@ impl SettingsError {
         matches!(
             self,
             Self::FileUnreadable { .. }
+                | Self::NoSingleAddress { .. }
                 | Self::Invalid { setting: "token_file" | "unlock_key_file", .. }
                 | Self::Missing { setting: "advertise" | "name", .. }
         )
@@ -239,8 +246,8 @@ impl fmt::Display for SettingsErrors {
 impl std::error::Error for SettingsErrors {}
 
 impl Settings {
-    /// Merges the layers and validates the result. Reads the token file, the hostname and, if no advertise address is
-    /// set, the interface addresses. Sends no network traffic.
+    /// Merges the layers and validates the result. Reads the token file, the hostname and, if the advertised address is not
+    /// fixed, the interface addresses. Sends no network traffic.
     ///
     /// # Errors
     /// [`SettingsErrors`] lists every problem found.
@@ -261,9 +268,10 @@ impl Settings {
     fn check(layers: &Layers, problems: &mut Problems) -> Option<Self> {
         let name = problems.collect(parse::name(layers.name()));
         let listen = problems.collect(parse::listen(layers.listen()));
-        let auto_detected = layers.advertise().is_none();
-        let advertise =
-            listen.and_then(|l| problems.collect(advertise::advertise(layers.advertise(), l)));
+        let addresses = listen.and_then(|listen| {
+            let (value, is_default) = (layers.advertise(), layers.listen().is_none());
+            problems.collect(advertise::resolve(value, listen, is_default, HostAddresses::read))
+        });
         let join = problems.collect(parse::join(layers.join()));
         let token = problems.collect(parse::token(layers.token(), layers.token_file()));
         let data_dir = problems.collect(parse::dir("data_dir", layers.data_dir()));
@@ -317,11 +325,12 @@ impl Settings {
         let address_hook = layers.address_hook().map(|path| parse::dir("address_hook", Some(path)));
         let address_hook = problems.collect(address_hook.transpose());
         let log = problems.collect(parse::log(layers.log()));
+        let PeerAddresses { listen, advertise, rule: advertise_rule } = addresses?;
         Some(Self {
             name: name?,
-            listen: listen?,
-            advertise: advertise?,
-            advertise_is_auto: auto_detected && listen?.ip().is_unspecified(),
+            listen,
+            advertise,
+            advertise_rule,
             join: join?,
             token: token?,
             token_warnings: exposure::warnings(layers),
