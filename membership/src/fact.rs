@@ -47,6 +47,8 @@ pub enum FactKey {
     Addresses,
     /// Whether the node is behind NAT, and the members that it does not reach at their advertised addresses.
     Paths,
+    /// The subnets and routes of the node's host, and the MTU of its link.
+    Subnets,
 }
 
 impl FactKey {
@@ -65,6 +67,7 @@ impl FactKey {
             | Self::Edges
             | Self::Addresses
             | Self::Wireguard
+            | Self::Subnets
             | Self::Paths => None,
         }
     }
@@ -83,6 +86,7 @@ impl FactKey {
             Self::Addresses => Feature::FloatingAddresses.since(),
             Self::Containers { .. } => Feature::StandaloneContainers.since(),
             Self::Pods { .. } => Feature::Pods.since(),
+            Self::Subnets => Feature::HostSubnets.since(),
         }
     }
 }

@@ -135,7 +135,7 @@ pub enum Feature {
     OneOffs,
     /// Backups of local volumes and bind mounts. Older members ignore the labels.
     PinnedBackups,
-    /// The fact that lists a host's subnets and routes. Older members report none.
+    /// The fact that lists a host's subnets and routes, and a network's stored MTU. Older members know neither.
     HostSubnets,
     /// The ingress and published ports over IPv6. Older members accept only IPv4.
     Ipv6Ingress,

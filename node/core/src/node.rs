@@ -466,6 +466,7 @@ impl Node {
     fn run_periodic(&mut self, now: Now) {
         self.env.view.expire_earlier_facts(now.at);
         self.peers.follow_up(&mut self.env, now.at);
+        self.peers.publish_subnets(&mut self.env);
         if now.at >= self.timers.sync {
             self.timers.sync =
                 now.at + self.env.settings.sync_interval * self.peers.slowdown(now.at);

@@ -25,6 +25,7 @@ mod enrol;
 mod history;
 mod hook_check;
 mod host_report;
+mod host_subnets;
 pub mod hosts;
 mod identity;
 mod join_secrets;

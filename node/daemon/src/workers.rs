@@ -19,8 +19,8 @@ use super::key_lock::KeyLock;
 use super::path_checks::PathChecks;
 use super::supervisor::Supervisor;
 use super::{
-    Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels, hook_check, pools,
-    store_watch,
+    Daemon, LocalNode, address, blob_calls, engine_disk, engine_labels, hook_check, host_subnets,
+    pools, store_watch,
 };
 use crate::{acme, backups, hosts};
 
@@ -74,6 +74,9 @@ pub(super) fn spawn(
     let calls = blob_calls::dispatch(&gossip, &mut tasks);
     if local.engine.is_some() {
         tasks.spawn("disk space", engine_disk::watch_disk(local.reporter(), core.clone()));
+        let advertised = gossip.advertised().ip();
+        let subnets = host_subnets::watch_subnets(advertised, core.clone(), local.problems());
+        tasks.spawn("host subnets", subnets);
         local.path_checks = Some(check_paths(daemon, local, desired, &mut tasks));
         local.images = share_images(daemon, local, calls.images, &mut tasks);
         let freezer = SharedFreezer::new(&settings.data_dir);

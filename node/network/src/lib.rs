@@ -17,6 +17,7 @@ mod engines;
 pub mod fingerprint;
 mod firewall;
 pub mod floating;
+mod host_subnets;
 pub mod http;
 mod limits;
 mod links;
@@ -41,6 +42,7 @@ use std::path::PathBuf;
 
 pub use driver::{DriverOptions, DriverStatus, clear, drive};
 pub use firewall::{FirewallKind, HostFirewall};
+pub use host_subnets::read_host_subnets;
 pub use links::underlay_mtu;
 pub use preflight::missing_prerequisites;
 pub use wireguard::WireguardIdentity;

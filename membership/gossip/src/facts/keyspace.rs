@@ -41,6 +41,7 @@ pub(crate) fn encode_key(key: FactKey) -> String {
         FactKey::Blocks { network } => format!("blocks/{network}"),
         FactKey::Endpoints { service, part } => format!("at/{service}/{part}"),
         FactKey::Paths => "paths".to_owned(),
+        FactKey::Subnets => "subnets".to_owned(),
         FactKey::Wireguard => "wireguard".to_owned(),
         FactKey::Containers { network } => format!("containers/{network}"),
         FactKey::Pods { service, part } => format!("pods/{service}/{part}"),

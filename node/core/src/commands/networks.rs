@@ -82,10 +82,18 @@ impl Drafter<'_> {
             )?;
         }
         let created = self.store.stamp(self.env, self.peers, now);
-        let encrypted =
-            encryption::auto_enable(encryption::requested(&fields), member_ips(&self.env.view));
-        let body =
-            NetworkBody::new(created, spec, subnet, encrypted).with_remarks(warnings.clone());
+        let (view, requested) = (&self.env.view, encryption::requested(&fields));
+        let encrypted = encryption::auto_enable(requested, member_ips(view));
+        let mtu = if requested.unwrap_or(encrypted) { view.encrypted_mtu() } else { None };
+        let body = NetworkBody::new(created, spec, subnet, encrypted)
+            .with_mtu(mtu)
+            .with_remarks(warnings.clone());
+        // This is not stored as a remark, because the route may go away.
+        if let Some(route) = view.describe_overlap(&view.member_subnets(), subnet, &fields) {
+            warnings.push(format!(
+                "its range {subnet} overlaps {route}: if your site uses these addresses, create it again with another --subnet"
+            ));
+        }
         let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
         let mut records = Vec::new();
         if !ingress {
@@ -95,7 +103,7 @@ impl Drafter<'_> {
         Ok((records, Reply::NetworkCreated { id, warnings }))
     }
 
-    /// Fixes the subnet and encryption of the built-in ingress network when the first service uses it. The network
+    /// Fixes the subnet, encryption and MTU of the built-in ingress network when the first service uses it. The network
     /// exists implicitly, and its record is written together with that service.
     pub(crate) fn decide_ingress(
         &mut self,
@@ -110,11 +118,15 @@ impl Drafter<'_> {
         }
         let range = range_for_ingress(self.env, subnet);
         let encrypts = encrypted || encryption::auto_enable(None, member_ips(&self.env.view));
-        if (range, encrypts) == (subnet, encrypted) {
+        let stored_mtu = self.env.view.networks().builtin_ingress_mtu();
+        // A host with blocks still has the engine's network, whose containers would keep the previous MTU.
+        let is_free = !self.env.view.blocks().contains_key(&INGRESS);
+        let mtu = if encrypts && is_free { self.env.view.encrypted_mtu() } else { stored_mtu };
+        if (range, encrypts, mtu) == (subnet, encrypted, stored_mtu) {
             return Ok(None);
         }
-        let bytes = serde_json::to_vec(&NetworkBody::builtin_ingress(range, encrypts))
-            .map_err(|e| invalid(e.to_string()))?;
+        let body = NetworkBody::builtin_ingress(range, encrypts).with_mtu(mtu);
+        let bytes = serde_json::to_vec(&body).map_err(|e| invalid(e.to_string()))?;
         self.draft(Kind::Network, INGRESS.0, Some(bytes), now)
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A network gets the subnet that it requests. An unused built-in ingress network is moved out of the way, because
 //! Swarm's ingress network has a different subnet and would not have conflicted. An unavailable subnet is rejected,
-//! unless the network [belongs to a stack](is_from_stack), in which case it gets a free one.
+//! unless the network [belongs to a stack](is_from_stack), in which case it gets a free one. An overlap with a member's
+//! subnets or routes only draws a warning, because the operator may know that those addresses are unused.
 
 use std::net::IpAddr;
 
@@ -13,6 +14,7 @@ use membership::time::Now;
 use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::io::network::config::Subnet;
 use shoal_model::io::network::encryption;
+use shoal_model::io::network::subnets::overlap_risk;
 use shoal_model::spec::is_from_stack;
 use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::subnet::{BlockLayout, LARGEST_PREFIX, SMALLEST_PREFIX};
@@ -46,7 +48,8 @@ impl Drafter<'_> {
         let Some(moved) = ingress_subnet_avoiding(self.env, subnet) else { return Ok(None) };
         // Decide on encryption now: older members do not do so for a network that has a record.
         let encrypted = encrypted || encryption::auto_enable(None, member_ips(&self.env.view));
-        let body = json_body(&NetworkBody::builtin_ingress(moved, encrypted))?;
+        let mtu = self.env.view.networks().builtin_ingress_mtu();
+        let body = json_body(&NetworkBody::builtin_ingress(moved, encrypted).with_mtu(mtu))?;
         self.draft(Kind::Network, INGRESS.0, body, now)
     }
 }
@@ -97,7 +100,15 @@ fn ingress_subnet_avoiding(env: &Env, subnet: Subnet) -> Option<Subnet> {
     if pools(&env.view).is_some() {
         return None;
     }
-    env.view.networks().free_range(INGRESS, needed_addresses(env), None, true, Some(subnet))
+    let routes = env.view.member_subnets();
+    env.view.networks().free_range(
+        INGRESS,
+        needed_addresses(env),
+        &routes,
+        None,
+        true,
+        Some(subnet),
+    )
 }
 
 fn pools(view: &View) -> Option<SubnetPools> {
@@ -112,8 +123,8 @@ fn needed_addresses(env: &Env) -> impl Iterator<Item = IpAddr> {
 }
 
 /// Returns the subnet of the built-in ingress network on first use. It moves if `current` would shadow a member or a
-/// name server. The default subnet is widened, unless hosts still have blocks of it or the
-/// additional addresses may be in use.
+/// name server, or if another range suits the members' routes better. The default subnet is widened, unless hosts still
+/// have blocks of it or the additional addresses may be in use.
 pub(super) fn range_for_ingress(env: &Env, current: Subnet) -> Subnet {
     let hides = |subnet: Subnet| {
         needed_addresses(env)
@@ -122,19 +133,28 @@ pub(super) fn range_for_ingress(env: &Env, current: Subnet) -> Subnet {
     if hides(current) {
         return free_range(env, INGRESS, true).unwrap_or(current);
     }
+    let routes = env.view.member_subnets();
+    let risk = overlap_risk(&routes, current);
+    if risk.is_some()
+        && let Ok(other) = free_range(env, INGRESS, true)
+        && overlap_risk(&routes, other) < risk
+    {
+        return other;
+    }
     let widens = current == INGRESS_SUBNET
         && !env.view.blocks().contains_key(&INGRESS)
         && env.view.members().lacking(Feature::WideIngress).is_empty()
         && pools(&env.view).is_none()
         && !hides(WIDE_INGRESS_SUBNET)
+        && overlap_risk(&routes, WIDE_INGRESS_SUBNET) <= risk
         && env.view.networks().overlapping(WIDE_INGRESS_SUBNET).all(|other| other.id == INGRESS);
     if widens { WIDE_INGRESS_SUBNET } else { current }
 }
 
 fn free_range(env: &Env, id: NetworkId, wide: bool) -> Result<Subnet, CommandError> {
-    let hosts = needed_addresses(env);
+    let (hosts, routes) = (needed_addresses(env), env.view.member_subnets());
     let pools = pools(&env.view);
-    env.view.networks().free_range(id, hosts, pools.as_ref(), wide, None).ok_or_else(|| {
+    env.view.networks().free_range(id, hosts, &routes, pools.as_ref(), wide, None).ok_or_else(|| {
         let ranges = pools.map_or("all ranges from 10.1.0.0/16 to 10.251.0.0/16", |_| {
             "all ranges of the address pools given to docker swarm init"
         });

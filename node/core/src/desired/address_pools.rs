@@ -2,9 +2,12 @@
 //! `10.251.0.0/16`.
 //!
 //! A new range avoids the members' addresses, and the DNS servers of the host that accepts the command, as read when
-//! shoal started. The ingress network gets its range when the first port or route is published, and is listed as
-//! `10.255.0.0/16` until then. It keeps that smaller range if the cluster has pools of its own, or if the rest of the
-//! /14 contains a network, a member or a DNS server. If the range itself contains a member or a DNS server, it moves.
+//! shoal started. It also avoids the members' subnets and routes. If they leave no range free, it overlaps only the
+//! widest that it must.
+//!
+//! The ingress network gets its range when the first port or route is published, and is listed as `10.255.0.0/16` until
+//! then. It keeps that smaller range if the cluster has pools of its own, or if the rest of the /14 contains a network
+//! or something else to avoid. If the range itself contains something to avoid, it moves.
 
 use std::net::Ipv4Addr;
 

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::network::config::Subnet;
 use shoal_model::io::network::encryption;
+use shoal_model::io::network::subnets::overlap_risk;
 use shoal_model::spec::json::LazySpec;
 use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::subnet::BlockLayout;
@@ -58,6 +59,9 @@ pub(crate) struct NetworkBody {
     /// Whether encryption was enabled automatically at creation because the spec makes no choice.
     #[serde(default, skip_serializing_if = "is_false")]
     encrypted: bool,
+    /// The MTU of an encrypted network, if a member's link was too small for the default at creation.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    mtu: Option<u32>,
     /// Messages that describe deviations from the spec.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     remarks: Vec<String>,
@@ -76,8 +80,13 @@ impl NetworkBody {
             spec,
             subnet: subnet.to_string(),
             encrypted,
+            mtu: None,
             remarks: Vec::new(),
         }
+    }
+
+    pub(crate) fn with_mtu(self, mtu: Option<u32>) -> Self {
+        Self { mtu, ..self }
     }
 
     pub(crate) fn with_remarks(self, remarks: Vec<String>) -> Self {
@@ -115,6 +124,7 @@ pub(crate) struct Network {
     pub subnet: Subnet,
     pub layout: BlockLayout,
     pub vni: u32,
+    /// The lower of the requested MTU and the one that was chosen at creation.
     pub mtu: Option<u32>,
     /// Whether traffic between hosts is encrypted.
     pub encrypted: bool,
@@ -142,7 +152,8 @@ impl Network {
             subnet,
             auto_encrypted,
         )?;
-        Some(Self { remarks: body.remarks, ..network })
+        let mtu = network.mtu.into_iter().chain(body.mtu).min();
+        Some(Self { mtu, remarks: body.remarks, ..network })
     }
 
     fn of(
@@ -311,17 +322,23 @@ impl Networks {
             .map_or((INGRESS_SUBNET, false), |stored| (stored.subnet, stored.encrypted))
     }
 
+    pub(crate) fn builtin_ingress_mtu(&self) -> Option<u32> {
+        self.stored_ingress.as_ref()?.mtu
+    }
+
     /// Returns the networks that overlap a subnet.
     pub(crate) fn overlapping(&self, subnet: Subnet) -> impl Iterator<Item = &Network> {
         self.all.values().filter(move |network| network.subnet.overlaps(subnet))
     }
 
-    /// Picks a subnet that overlaps no other network and contains no host address. The search starts at a hash of `id`,
-    /// so that concurrently created networks probably get different subnets. `wide` is as in [`SubnetPools::subnets`].
+    /// Picks a subnet that overlaps no other network and contains no host address, and that has the lowest
+    /// [`overlap_risk`] with `routes`. The search starts at a hash of `id`, so that concurrently created networks
+    /// probably get different subnets. `wide` is as in [`SubnetPools::subnets`].
     pub(crate) fn free_range(
         &self,
         id: NetworkId,
         hosts: impl Iterator<Item = IpAddr>,
+        routes: &BTreeSet<Subnet>,
         pools: Option<&SubnetPools>,
         wide: bool,
         avoid: Option<Subnet>,
@@ -332,8 +349,20 @@ impl Networks {
             |range: Subnet, ip: &IpAddr| matches!(ip, IpAddr::V4(ip) if range.contains(*ip));
         let candidates = SubnetPools::subnets(pools, wide, hash)
             .filter(|range| !avoid.is_some_and(|avoided| avoided.overlaps(*range)));
-        let mut free = candidates.filter(|range| self.overlapping(*range).next().is_none());
-        free.find(|range| !hosts.iter().any(|ip| inside(*range, ip)))
+        let mut best: Option<(Option<u8>, Subnet)> = None;
+        for range in candidates {
+            let risk = overlap_risk(routes, range);
+            if best.is_none_or(|(lowest, _)| risk < lowest)
+                && self.overlapping(range).next().is_none()
+                && !hosts.iter().any(|ip| inside(range, ip))
+            {
+                best = Some((risk, range));
+                if risk.is_none() {
+                    break;
+                }
+            }
+        }
+        best.map(|(_, range)| range)
     }
 }
 
@@ -405,14 +434,17 @@ mod tests {
 
     #[test]
     fn free_range_avoids_hosts_and_other_networks() {
+        let pick = |all: &Networks, host: Option<IpAddr>| {
+            let routes = BTreeSet::new();
+            all.free_range(NetworkId(7), host.into_iter(), &routes, None, false, None).unwrap()
+        };
         let all = networks(Vec::new());
-        let none = std::iter::empty();
-        let first = all.free_range(NetworkId(7), none.clone(), None, false, None).unwrap();
+        let first = pick(&all, None);
         let host = IpAddr::V4(first.nth(9).unwrap());
-        let second = all.free_range(NetworkId(7), [host].into_iter(), None, false, None).unwrap();
+        let second = pick(&all, Some(host));
         assert!(!second.overlaps(first));
         let all = networks(vec![record(1, 1, json!({"Name": "a"}), &second.to_string())]);
-        let third = all.free_range(NetworkId(7), [host].into_iter(), None, false, None).unwrap();
+        let third = pick(&all, Some(host));
         assert!(!third.overlaps(first) && !third.overlaps(second));
     }
 
@@ -429,6 +461,19 @@ mod tests {
         };
         assert_eq!(auto_encrypted(json!({})), (true, false));
         assert_eq!(auto_encrypted(json!({"encrypted": "false"})), (false, true));
+    }
+
+    #[test]
+    fn the_lower_of_the_stored_and_the_requested_mtu_applies() {
+        let mtu = |options: Value| {
+            let spec = json!({"Name": "back", "Options": options});
+            let body = NetworkBody::new(Stamp::default(), spec, INGRESS_SUBNET, true);
+            let body = serde_json::to_vec(&body.with_mtu(Some(1280))).ok();
+            Network::read(&Record { body, ..record(1, 5, json!({}), "10.9.0.0/16") }).unwrap().mtu
+        };
+        assert_eq!(mtu(json!({})), Some(1280));
+        assert_eq!(mtu(json!({ MTU_OPTION: "1400" })), Some(1280));
+        assert_eq!(mtu(json!({ MTU_OPTION: "1000" })), Some(1000));
     }
 
     #[test]

@@ -67,6 +67,7 @@ impl Node {
             RuntimeEvent::DiskFull(is_full) => {
                 self.publish_engine_label(DISK_FULL, if is_full { "true" } else { "" }, now)
             }
+            RuntimeEvent::Subnets(subnets) => self.peers.on_subnets(&mut self.env, subnets),
             RuntimeEvent::Frozen(tasks) => self.tasks.on_frozen(&tasks),
             RuntimeEvent::CannotFence { task, reason } => {
                 self.tasks.fail_unfenced(task, &reason, self.env.view.services(), now)

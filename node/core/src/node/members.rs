@@ -87,6 +87,7 @@ impl Node {
     pub(super) fn on_initial_sync_done(&mut self, now: Now) {
         self.store.start_catch_up(&mut self.env, &self.peers, now);
         self.peers.schedule_follow_ups(&self.env);
+        self.peers.publish_subnets(&mut self.env);
         let profile = self.peers.update_profile(&mut self.env, now);
         self.members_changed(now);
         self.peers.publish_health_with(&mut self.env, &self.tasks, profile, now);

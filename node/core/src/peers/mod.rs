@@ -18,6 +18,7 @@ mod probing;
 pub(crate) mod publish;
 mod restricted;
 pub(crate) mod state;
+mod subnets;
 mod watching;
 
 use std::collections::BTreeMap;

@@ -33,7 +33,7 @@ impl Peers {
             env.view.set_pods(env.me, service, 0, pods.clone());
         }
         let before = self.pods.parts.remove(&service).unwrap_or_default();
-        if before.is_empty() && !pods.is_empty() && has_older_members(env) {
+        if before.is_empty() && !pods.is_empty() && has_older_members(env, Feature::Pods) {
             self.pods.withheld.insert(service);
             return;
         }
@@ -54,7 +54,7 @@ impl Peers {
         tasks: &Tasks,
         facts: &mut Vec<SignedFact>,
     ) {
-        if !self.pods.withheld.is_empty() && !has_older_members(env) {
+        if !self.pods.withheld.is_empty() && !has_older_members(env, Feature::Pods) {
             for service in std::mem::take(&mut self.pods.withheld) {
                 self.publish_pods(env, tasks, service, facts);
             }
@@ -63,12 +63,11 @@ impl Peers {
 }
 
 /// A member whose profile has not arrived yet may be older too, unless it is down.
-fn has_older_members(env: &Env) -> bool {
+pub(super) fn has_older_members(env: &Env, feature: Feature) -> bool {
     env.view.members().iter().any(|(_, member)| {
         let profile = member.profile.as_ref();
         member.is_member()
-            && profile
-                .map_or(member.state.holds_claims(), |profile| !profile.supports(Feature::Pods))
+            && profile.map_or(member.state.holds_claims(), |profile| !profile.supports(feature))
     })
 }
 

@@ -55,6 +55,8 @@ pub(crate) struct Peers {
     pub(super) endpoint_parts: BTreeMap<(ServiceId, u16), Vec<u8>>,
     pub(super) pods: PodFacts,
     pub(super) paths: PathTracker,
+    /// The encoded report of this host's subnets, until it has been published.
+    pub(super) unpublished_subnets: Option<Vec<u8>>,
     /// Whether an operator has told this node to leave the cluster.
     leaving: bool,
 }
@@ -89,6 +91,7 @@ impl Peers {
             endpoint_parts: BTreeMap::new(),
             pods: PodFacts::default(),
             paths: PathTracker::default(),
+            unpublished_subnets: None,
             leaving: false,
         }
     }

@@ -81,6 +81,7 @@ impl View {
                 self.apply_pods(owner, service, part, value)?
             }
             (FactKey::Paths, value) => self.apply_paths(owner, value)?,
+            (FactKey::Subnets, value) => self.apply_subnets(owner, value)?,
             (FactKey::Wireguard, value) => self.apply_wireguard(owner, value)?,
             (FactKey::Containers { network }, value) => {
                 self.apply_containers(owner, network, value)?;
@@ -176,6 +177,7 @@ impl View {
             }
             FactKey::Pods { service, part } => self.apply_pods(owner, service, part, None),
             FactKey::Paths => self.apply_paths(owner, None),
+            FactKey::Subnets => self.apply_subnets(owner, None),
             FactKey::Wireguard => self.apply_wireguard(owner, None),
             FactKey::Containers { network } => self.apply_containers(owner, network, None),
             _ => self.apply_claims(owner, key, None),

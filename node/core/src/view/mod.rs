@@ -38,6 +38,7 @@ pub(crate) mod removals;
 pub(crate) mod removed;
 mod returns;
 mod sharing;
+mod subnets;
 pub(crate) mod to_placement;
 pub(crate) mod volume_placement;
 mod warnings;
@@ -54,6 +55,7 @@ use placement::{Cluster, Host};
 use shoal_model::access::Access;
 use shoal_model::io::floating::Candidacies;
 use shoal_model::io::network::config::Wireguard;
+use shoal_model::io::network::subnets::HostSubnets;
 use shoal_model::io::paths::PathReport;
 use shoal_model::io::pod::PodStatus;
 use shoal_model::settings::Settings;
@@ -98,6 +100,8 @@ pub(crate) struct View {
     blocks: BTreeMap<NetworkId, BTreeMap<NodeId, Vec<Block>>>,
     /// The WireGuard keys and ports that members have published.
     wireguards: BTreeMap<NodeId, Wireguard>,
+    /// The subnets that members have reported, including this node's own.
+    host_subnets: BTreeMap<NodeId, HostSubnets>,
     /// The published path reports, including this node's own.
     path_reports: BTreeMap<NodeId, PathReport>,
     /// The peers to which this process has had a path.
@@ -232,6 +236,7 @@ impl View {
             attached_changed: true,
             blocks: BTreeMap::new(),
             wireguards: BTreeMap::new(),
+            host_subnets: BTreeMap::new(),
             path_reports: BTreeMap::new(),
             reached: BTreeSet::new(),
             containers: BTreeMap::new(),

@@ -159,6 +159,7 @@ impl View {
             | FactKey::Endpoints { .. }
             | FactKey::Wireguard
             | FactKey::Paths
+            | FactKey::Subnets
             | FactKey::Containers { .. } => !self.is_foreign(fact.owner),
         }
     }

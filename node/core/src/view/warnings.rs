@@ -39,6 +39,7 @@ impl View {
             )
         }));
         warnings.extend(self.networks().iter().filter_map(|network| self.blocks_warning(network)));
+        warnings.extend(self.subnet_warnings());
         warnings
     }
 

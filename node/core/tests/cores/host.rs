@@ -145,6 +145,9 @@ impl Host {
                     self.warnings.extend(warnings);
                     self.replies.push("done".to_owned());
                 }
+                Effect::Reply { result: Ok(Reply::NetworkCreated { warnings, .. }), .. } => {
+                    self.warnings.extend(warnings);
+                }
                 Effect::Notice(notice) => self.notices.push(notice),
                 Effect::Leases(leases) => self.leases = leases,
                 Effect::Backup(jobs) => self.backups = jobs,

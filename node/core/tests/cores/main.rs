@@ -16,6 +16,7 @@ mod finished_work;
 mod floating;
 mod harness;
 mod host;
+mod host_subnets;
 mod job_core;
 mod joins;
 mod lifecycle;

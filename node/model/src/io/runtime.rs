@@ -12,6 +12,7 @@ use membership::id::{NetworkId, ServiceId, TaskId};
 use membership::time::{Millis, Wall};
 
 use crate::io::network::engine::{EngineLocalNetwork, EngineNetwork, ObservedNetwork, TaskNetwork};
+use crate::io::network::subnets::HostSubnets;
 use crate::io::pod::ContainerStatus;
 use crate::slot::{Epoch, PortStatus, Slot, TemplateId};
 use crate::spec::files::TaskFiles;
@@ -280,6 +281,8 @@ pub enum RuntimeEvent {
     Resources(String),
     /// Whether the engine's disk lacks the space or the inodes for another container.
     DiskFull(bool),
+    /// The subnets and routes of this host, including those of its engine, at the start and after each change.
+    Subnets(HostSubnets),
     /// Progress of a task's image download, as a message with the source and amount.
     Fetching { task: TaskId, text: String },
     /// All tasks that have a container which the kernel reports as frozen after its lease has expired.

@@ -19,7 +19,7 @@ use crate::spec::routes::Route;
 use crate::spec::routes::middleware::Middleware;
 
 /// An IPv4 subnet, aligned to its size.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Subnet {
     pub first: Ipv4Addr,
     /// Prefix length, 0 to 32.
@@ -94,7 +94,7 @@ pub struct Network {
     pub encrypted: bool,
     /// Whether the operator explicitly disabled encryption.
     pub encryption_disabled: bool,
-    /// The requested MTU. If `None`, it is derived from the path MTU between the hosts.
+    /// The MTU that was requested, or chosen at creation. If `None`, it is derived from the path MTU between the hosts.
     pub mtu: Option<u32>,
     /// The part of the subnet reserved for virtual IPs. Every host treats it as local and forwards its traffic. No
     /// container has an address in it.

@@ -3,7 +3,7 @@
 //! Operators can choose when they create a network. Otherwise the choice is made at creation from the members' current
 //! addresses, and stored with the network. Deciding later or repeatedly would change the MTU under running containers,
 //! and would flap as members join and leave. If a host with a public address later joins an unencrypted network, a
-//! warning is reported instead.
+//! warning is reported instead. The MTU of an encrypted network is chosen in the same way, from the members' links.
 //!
 //! Each host has one tunnel address, derived from its id, so no allocation or lookup is needed. The addresses exist
 //! only on the hosts, on two devices that encrypt their traffic: the daemons carry one device's packets over QUIC, and
@@ -14,6 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use membership::id::NodeId;
 
+use crate::io::network::devices::{self, OVERHEAD_V6};
 use crate::spec::objects::NetworkSpec;
 
 /// The 48-bit prefix of all tunnel addresses: a unique local range (RFC 4193) whose global id spells `shoal`.
@@ -24,6 +25,22 @@ pub const RANGE_BITS: u8 = 48;
 /// MTU of both devices, in bytes: the largest packet that fits, encrypted, into one UDP datagram on a path with an MTU
 /// of 1,500. It is the same for both, so that containers are independent of the transport.
 pub const DEVICE_MTU: u32 = 1400;
+/// The most that either transport adds to a packet over either IP version, including WireGuard's padding.
+const TRANSPORT_OVERHEAD: u32 = devices::DEFAULT_MTU - DEVICE_MTU;
+
+/// Returns the container MTU with which encrypted packets fit a link, or `None` if they do with the default.
+pub fn reduced_mtu(link_mtu: u32) -> Option<u32> {
+    let fits = link_mtu.saturating_sub(TRANSPORT_OVERHEAD);
+    (fits < DEVICE_MTU).then(|| devices::mtu(fits, true, None))
+}
+
+/// Returns the size in bytes of the largest WireGuard packet of a network with this MTU setting. WireGuard pads to a
+/// multiple of 16 within its device's MTU, and adds 32 bytes to the UDP and IP headers.
+pub fn largest_packet(network_mtu: Option<u32>, is_ipv6: bool) -> u32 {
+    let inner = devices::mtu(DEVICE_MTU, true, network_mtu) + OVERHEAD_V6;
+    let ip_header = if is_ipv6 { 40 } else { 20 };
+    inner.next_multiple_of(16).min(DEVICE_MTU) + 32 + 8 + ip_header
+}
 
 /// Returns a host's tunnel address for encrypted networks. It holds 80 bits of the id, so a collision becomes likely
 /// only at about 10^12 hosts.
@@ -126,6 +143,16 @@ mod tests {
         assert_eq!(parse(json!({})), None);
         assert_eq!(requested(&NetworkSpec::default()), None);
         assert_eq!(parse(json!({ "encrypted": true })), Some(true), "stored by an older version");
+    }
+
+    #[test]
+    fn encrypted_packets_fit_every_link() {
+        let expected = [None, None, Some(1280), Some(1110), Some(576)];
+        assert_eq!([9000, 1500, 1450, 1280, 0].map(reduced_mtu), expected);
+        assert_eq!([false, true].map(|is_ipv6| largest_packet(None, is_ipv6)), [1460, 1480]);
+        for link_mtu in 746..=1600 {
+            assert!(largest_packet(reduced_mtu(link_mtu), true) <= link_mtu, "{link_mtu}");
+        }
     }
 
     #[test]

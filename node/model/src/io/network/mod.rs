@@ -8,3 +8,4 @@ pub mod encryption;
 pub mod engine;
 pub mod names;
 pub mod policy;
+pub mod subnets;

@@ -1,0 +1,152 @@
+//! The subnets and link MTUs that the members report, and the warnings about networks that do not suit them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use membership::feature::Feature;
+use membership::id::NodeId;
+use membership::wire::{self, WireError};
+use shoal_model::io::network::config::Subnet;
+use shoal_model::io::network::encryption;
+use shoal_model::io::network::subnets::{HostSubnets, WIDEST_PREFIX, overlapping};
+use shoal_model::spec::objects::NetworkSpec;
+
+use crate::desired::networks::{INGRESS, Network};
+use crate::view::View;
+use crate::view::members::MemberEntry;
+
+impl View {
+    /// # Errors
+    /// Fails if the value cannot be decoded. The member's previous value then stays in effect.
+    pub(super) fn apply_subnets(
+        &mut self,
+        owner: NodeId,
+        value: Option<&[u8]>,
+    ) -> Result<(), WireError> {
+        match value.map(wire::decode::<HostSubnets>).transpose()? {
+            Some(subnets) => self.set_subnets(owner, subnets),
+            None => drop(self.host_subnets.remove(&owner)),
+        }
+        Ok(())
+    }
+
+    pub(crate) fn set_subnets(&mut self, owner: NodeId, subnets: HostSubnets) {
+        self.host_subnets.insert(owner, subnets);
+    }
+
+    /// Includes the members that are down, because they may return.
+    fn subnet_reports(&self) -> impl Iterator<Item = (NodeId, &HostSubnets)> {
+        let reports = self.host_subnets.iter().map(|(id, report)| (*id, report));
+        reports.filter(|(id, _)| {
+            self.members().get(*id).is_some_and(MemberEntry::belongs) && !self.is_foreign(*id)
+        })
+    }
+
+    /// The subnets and routes of all members.
+    pub(crate) fn member_subnets(&self) -> BTreeSet<Subnet> {
+        self.subnet_reports().flat_map(|(_, report)| &report.subnets).copied().collect()
+    }
+
+    /// The smallest MTU of a member's link, and that member. `None` while there are older members, which would ignore an
+    /// MTU that is derived from it.
+    fn smallest_link(&self) -> Option<(u32, NodeId)> {
+        if !self.members().lacking(Feature::HostSubnets).is_empty() {
+            return None;
+        }
+        self.subnet_reports().filter_map(|(id, report)| Some((report.mtu?, id))).min()
+    }
+
+    /// The MTU of a new encrypted network, or `None` if the default fits.
+    pub(crate) fn encrypted_mtu(&self) -> Option<u32> {
+        let (link_mtu, _) = self.smallest_link()?;
+        encryption::reduced_mtu(link_mtu)
+    }
+
+    /// Names a route that a network's range overlaps, with the hosts that have it. `routes` are
+    /// [`Self::member_subnets`].
+    ///
+    /// A route for all of 10.0.0.0/8 does not say which parts are in use. It is named only if there is no other, and
+    /// unless the operator has chosen the range.
+    pub(crate) fn describe_overlap(
+        &self,
+        routes: &BTreeSet<Subnet>,
+        range: Subnet,
+        spec: &NetworkSpec,
+    ) -> Option<String> {
+        let is_widest = |route: &Subnet| route.prefix <= WIDEST_PREFIX;
+        let route =
+            overlapping(routes, range).min_by_key(|route| (is_widest(route), route.prefix))?;
+        let is_chosen = spec.ipam.config.iter().any(|config| config.subnet.parse() == Ok(range));
+        if is_widest(&route) && is_chosen {
+            return None;
+        }
+        let owners = self.subnet_reports().filter(|(_, report)| report.subnets.contains(&route));
+        let names = Vec::from_iter(owners.map(|(id, _)| self.node_name(id)));
+        let hosts = match (names.iter().min()?, names.len()) {
+            (name, 1) => name.clone(),
+            (name, count) => format!("{name} and {} more", count - 1),
+        };
+        Some(format!("{route}, a subnet or route of {hosts}"))
+    }
+
+    pub(super) fn subnet_warnings(&self) -> Vec<String> {
+        // The built-in ingress network gets its range and MTU at its first use.
+        let is_decided =
+            |network: &&Network| network.id != INGRESS || self.attached().uses_routing_mesh();
+        let networks = Vec::from_iter(self.networks().iter().filter(is_decided));
+        let mut warnings = self.overlap_warnings(&networks);
+        warnings.extend(self.mtu_warning(&networks));
+        warnings
+    }
+
+    fn overlap_warnings(&self, networks: &[&Network]) -> Vec<String> {
+        let routes = self.member_subnets();
+        let mut by_route: BTreeMap<String, Vec<&Network>> = BTreeMap::new();
+        for &network in networks {
+            if let Some(route) =
+                self.describe_overlap(&routes, network.subnet, network.spec.fields())
+            {
+                by_route.entry(route).or_default().push(network);
+            }
+        }
+        let warning = |(route, networks): (String, Vec<&Network>)| {
+            let ingress = if networks.iter().any(|network| network.is_ingress()) {
+                ". For the ingress network, remove all published ports and routes, and run `docker network create -d overlay --ingress --subnet RANGE ingress`"
+            } else {
+                ""
+            };
+            format!(
+                "{route}, overlaps {}: packets to the addresses in both can take the wrong path. Remove the route, or create each network again with a --subnet that your site does not use{ingress}",
+                list(&networks)
+            )
+        };
+        by_route.into_iter().map(warning).collect()
+    }
+
+    /// Warns of encrypted networks that were created before the smallest link was known.
+    fn mtu_warning(&self, networks: &[&Network]) -> Option<String> {
+        let (link_mtu, id) = self.smallest_link()?;
+        let is_ipv6 = self.members().get(id)?.addr()?.is_ipv6();
+        let too_large = Vec::from_iter(networks.iter().copied().filter(|network| {
+            network.encrypted && encryption::largest_packet(network.mtu, is_ipv6) > link_mtu
+        }));
+        if too_large.is_empty() || self.members().count() < 2 {
+            return None;
+        }
+        let ingress = if too_large.iter().any(|network| network.id == INGRESS) {
+            ". For the ingress network, remove all published ports and routes, and add them again once their tasks have stopped"
+        } else {
+            ""
+        };
+        Some(format!(
+            "the link of {} has an MTU of {link_mtu}, too small for the encrypted packets of {}. They are split, which is slower. Create each network again, to give it an MTU that fits{ingress}",
+            self.node_name(id),
+            list(&too_large)
+        ))
+    }
+}
+
+fn list(networks: &[&Network]) -> String {
+    let described =
+        networks.iter().map(|network| format!("network {} ({})", network.name, network.subnet));
+    Vec::from_iter(described).join(", ")
+}
