@@ -95,6 +95,36 @@ impl Run {
         Ok(())
     }
 
+    /// Checks that every node warns of each network that overlaps a subnet of a host. The ingress network may be unused,
+    /// and an operator may accept a route for a whole /8.
+    fn check_overlaps_reported(&self) -> Result<(), String> {
+        let reports = self.world.active_hosts().filter_map(|host| host.subnets.as_ref());
+        let routes = Vec::from_iter(
+            reports.flat_map(|report| &report.subnets).filter(|route| route.prefix > 8),
+        );
+        if routes.is_empty() {
+            return Ok(());
+        }
+        for host in self.world.active_hosts() {
+            let Some(core) = host.core() else { continue };
+            for network in core.networks().into_iter().filter(|network| network.id != INGRESS) {
+                let Some(route) = routes.iter().find(|route| route.overlaps(network.subnet)) else {
+                    continue;
+                };
+                let named = format!("network {} ({})", network.name, network.subnet);
+                let is_reported =
+                    |warning: &String| warning.contains("overlaps") && warning.contains(&named);
+                if !core.node().active_warnings().iter().any(is_reported) {
+                    return Err(format!(
+                        "{} does not report that {named} overlaps {route}",
+                        host.ix
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
     /// Checks that addresses are unique, and that the services and published ports in each host's network config match
     /// the running tasks exactly.
     ///
@@ -105,6 +135,7 @@ impl Run {
             return Err(format!("several containers share an address: {shared:?}"));
         }
         self.check_blocks_disjoint()?;
+        self.check_overlaps_reported()?;
         let networks = self.agreed_networks()?;
         let mut attached = BTreeMap::new();
         for (service, (_, _, text)) in self.agreed_by_active_hosts()? {

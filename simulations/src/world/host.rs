@@ -12,6 +12,7 @@ use membership::record::Record;
 use membership::time::{Instant, Now, Wall};
 use shoal_model::io::certificates::{AcmeAction, Certificates};
 use shoal_model::io::hosts::HostLists;
+use shoal_model::io::network::subnets::HostSubnets;
 use shoal_model::io::{Effect, Input, JoinPolicy, PersistId};
 use shoal_model::spec::files::RedactedBytes;
 use shoal_model::spec::pool::POOL_LABEL;
@@ -49,6 +50,7 @@ pub struct Host {
     pub id: NodeId,
     pub spec: HostSpec,
     pub addr: SocketAddr,
+    pub subnets: Option<HostSubnets>,
     pub powered: bool,
     pub disk: Disk,
     /// Stored on the same disk.
@@ -103,6 +105,7 @@ impl Host {
             id,
             spec,
             addr: addr_of(ix),
+            subnets: None,
             powered: true,
             disk: Disk::default(),
             volumes: Volumes::default(),

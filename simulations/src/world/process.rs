@@ -73,6 +73,7 @@ impl World {
         self.later(after, Event::Attach { host: ix, boot });
         self.take_effects(ix, effects);
         self.start_transport(ix);
+        self.report_subnets(ix);
         self.connectivity_changed();
     }
 

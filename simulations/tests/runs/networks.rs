@@ -3,6 +3,8 @@
 use membership::id::NetworkId;
 use serde_json::{Value, json};
 use shoal_model::io::command::{Command, Reply};
+use shoal_model::io::network::config::Subnet;
+use shoal_model::io::network::subnets::HostSubnets;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
@@ -417,6 +419,46 @@ fn checker_detects_network_mutants() {
         let checks = with_networks(mutated(mutation));
         assert!(checks.contains(&"networks"), "{mutation:?}: {checks:?}");
     }
+}
+
+/// Creates networks on h0 while the routes of a restarted host and of a crashed one cover 10.0.0.0 to 10.223.255.255, and
+/// then adds a route that overlaps one. Returns whether the ranges avoided the first routes, and the failed checks.
+fn with_host_subnets(maker: CoreFactory) -> (bool, Vec<&'static str>) {
+    let routes = |texts: &[&str]| {
+        HostSubnets::new(texts.iter().map(|text| text.parse().expect("it is a subnet")), None)
+    };
+    let mut run = Run::new(&RunSpec::plain(4_701, 3), maker);
+    run.pass(Span::secs(15));
+    run.world.set_subnets(h(1), routes(&["10.0.0.0/9"]));
+    run.world.set_subnets(h(2), routes(&["10.128.0.0/10", "10.192.0.0/11"]));
+    run.operators.create(&mut run.world, h(0), service("web", "sim/web", 3));
+    run.pass(Span::secs(20));
+    run.crash(h(1));
+    run.pass(Span::secs(20));
+    run.boot(h(1));
+    run.pass(Span::secs(60));
+    run.crash(h(2));
+    run.pass(Span::secs(20));
+    for network in 1..=6 {
+        let create = OperatorAction::CreateNetwork { network, subnet: None };
+        assert!(run.operators.act(&mut run.world, 0, &create));
+        run.pass(Span::secs(3));
+    }
+    let networks = run.world.hosts[0].core().expect("h0 runs").networks();
+    let created = networks.iter().filter(|network| network.name != "ingress");
+    let ranges: Vec<Subnet> = created.map(|network| network.subnet).collect();
+    assert_eq!(ranges.len(), 6);
+    run.world.set_subnets(h(1), HostSubnets::new([ranges[0]], None));
+    run.boot(h(2));
+    run.pass(Span::secs(60));
+    (ranges.iter().all(|range| range.first.octets()[1] >= 224), heal_and_check(run))
+}
+
+#[test]
+fn ranges_avoid_the_subnets_of_all_hosts_and_a_later_overlap_is_reported() {
+    assert_eq!(with_host_subnets(real()), (true, Vec::new()));
+    let (has_avoided, checks) = with_host_subnets(mutated(Mutation::DropsHostSubnets));
+    assert!(!has_avoided && checks.contains(&"networks"), "{has_avoided}: {checks:?}");
 }
 
 #[test]

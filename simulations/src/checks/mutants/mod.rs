@@ -189,6 +189,7 @@ impl Mutant {
         match (self.mutation, fact.key) {
             (Mutation::IgnoresClaims, FactKey::Claims { .. })
             | (Mutation::DropsProbeAcks, FactKey::Edges)
+            | (Mutation::DropsHostSubnets, FactKey::Subnets)
             | (Mutation::DropsAddressBlocks, FactKey::Blocks { .. }) => return false,
             (Mutation::IgnoresStandIns, FactKey::Edges) => {
                 members::drop_stand_in_edges(&*self.core, fact)

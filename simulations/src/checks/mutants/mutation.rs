@@ -69,6 +69,8 @@ pub enum Mutation {
     OmitsAddresses,
     /// Drops other nodes' address blocks.
     DropsAddressBlocks,
+    /// Drops the subnets of other hosts.
+    DropsHostSubnets,
     /// Publishes private ports on all addresses.
     ExposesPrivatePorts,
     /// Accepts records with future stamps.
