@@ -33,6 +33,8 @@ pub struct Options {
     pub env: Vec<(String, String)>,
     /// Give the hosts public instead of private addresses.
     pub public: bool,
+    /// Give each host a second interface, `eth1`, on a private network without a default route. Faults apply to both.
+    pub private_network: bool,
     /// The hosts that are behind NAT. The others are plugged into the switch.
     pub sites: Vec<Site>,
     /// The shoal binary. Defaults to `SHOAL_BIN` or a binary in the target directory.
@@ -54,6 +56,7 @@ impl Default for Options {
             flags: Vec::new(),
             env: Vec::new(),
             public: false,
+            private_network: false,
             sites: Vec::new(),
             shoal: None,
         }

@@ -58,8 +58,10 @@ impl Faults {
         text.push_str("table bridge shoal {\n chain forward {\n");
         text.push_str("  type filter hook forward priority 0; policy accept;\n");
         for (from, to) in &self.cut {
-            let (from, to) = (port(*from), port(*to));
-            let _ = writeln!(text, "  iifname \"{from}\" oifname \"{to}\" counter drop");
+            for name in [port, private_port] {
+                let (from, to) = (name(*from), name(*to));
+                let _ = writeln!(text, "  iifname \"{from}\" oifname \"{to}\" counter drop");
+            }
         }
         if self.loss_percent > 0 {
             let _ = writeln!(text, "  numgen random mod 100 < {} counter drop", self.loss_percent);
@@ -92,6 +94,11 @@ pub fn port(host: usize) -> String {
     format!("p{host}")
 }
 
+/// A host's port on the bridge of the private network.
+pub fn private_port(host: usize) -> String {
+    format!("q{host}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -105,7 +112,7 @@ mod tests {
         let mut faults = Faults::default();
         faults.partition(&[&[0, 1], &[2]]);
         assert_eq!(dropped(&faults), [(0, 2), (1, 2), (2, 0), (2, 1)]);
-        assert_eq!(faults.ruleset().matches("drop").count(), 4);
+        assert_eq!(faults.ruleset().matches("drop").count(), 8, "four on each network");
     }
 
     #[test]

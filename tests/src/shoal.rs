@@ -29,6 +29,8 @@ pub struct Shoal {
     pub binary: Option<PathBuf>,
     /// `--name`, if it differs from the host name.
     pub name: Option<String>,
+    /// `--advertise`, with the default of `--listen`. Without it, both are the host's address.
+    pub advertise: Option<String>,
     /// `--join`, each a HOST:PORT; empty for the node that starts the cluster.
     pub joins: Vec<String>,
     /// `--token`, needed to join.
@@ -91,8 +93,10 @@ impl Host {
             vec![self.binary()?.to_string_lossy().into_owned(), "up".into()];
         let mut flag = |name: &str, value: &str| argv.extend([name.to_string(), value.to_string()]);
         flag("--name", &self.shoal.name.clone().unwrap_or_else(|| self.name()));
-        flag("--listen", &endpoint);
-        flag("--advertise", &endpoint);
+        if self.shoal.advertise.is_none() {
+            flag("--listen", &endpoint);
+        }
+        flag("--advertise", self.shoal.advertise.as_ref().unwrap_or(&endpoint));
         flag("--data-dir", &data);
         flag("--api", &api);
         flag("--docker", &self.shoal.engine_url.clone().unwrap_or_else(|| self.engine().url()));

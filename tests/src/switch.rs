@@ -13,7 +13,7 @@ use crate::cgroup::Cgroup;
 use crate::engine_files;
 use crate::namespace::Namespaces;
 use crate::router::{GATEWAY, Router, Site};
-use crate::rules::{Faults, port};
+use crate::rules::{Faults, port, private_port};
 
 /// The bridge, its ports and its injected faults.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -26,6 +26,9 @@ pub struct Switch {
     faults: Faults,
     #[serde(default)]
     routers: Vec<Router>,
+    /// Whether there is a second bridge, `br1`, with the addresses `192.168.SUBNET.0/24`.
+    #[serde(default)]
+    has_private_network: bool,
 }
 
 /// First octet of private and of public addresses. The switch has no route to the real public network.
@@ -46,7 +49,33 @@ impl Switch {
         let setup = format!("{BRIDGE_SETUP}; {}", engine_files::switch_setup(directory));
         let namespaces = Namespaces::make(&group, None, "switch", directory, &setup)?;
         let first = if public { PUBLIC } else { PRIVATE };
-        Ok(Switch { namespaces, first, subnet, faults: Faults::default(), routers: Vec::new() })
+        let (faults, routers) = (Faults::default(), Vec::new());
+        Ok(Switch { namespaces, first, subnet, faults, routers, has_private_network: false })
+    }
+
+    /// Adds the private network. The hosts must not have booted yet.
+    pub(crate) fn add_private_network(&mut self) -> Result<()> {
+        self.has_private_network = true;
+        self.namespaces
+            .shell("ip link add br1 type bridge forward_delay 0 stp_state 0; ip link set br1 up")
+    }
+
+    /// Returns a host's address on the private network, if there is one.
+    pub fn private_address(&self, host: usize) -> Option<String> {
+        self.has_private_network.then(|| format!("192.168.{}.{}", self.subnet, 10 + host))
+    }
+
+    /// Connects a host's `eth1` to the private network, if there is one.
+    fn plug_private(&self, host: usize, inside: &Namespaces) -> Result<()> {
+        let Some(address) = self.private_address(host) else { return Ok(()) };
+        let (port, pid) = (private_port(host), inside.pid());
+        let mac = format!("02:5a:01:{:02x}:00:{:02x}", self.subnet, 10 + host);
+        self.namespaces.shell(&format!(
+            "ip link del {port} 2>/dev/null || true; \
+             ip link add {port} type veth peer name eth1 address {mac} netns {pid}; \
+             ip link set {port} master br1; ip link set {port} up"
+        ))?;
+        inside.shell(&format!("ip address add {address}/24 dev eth1; ip link set eth1 up"))
     }
 
     /// Starts the router of a site. Its hosts must not have booted yet.
@@ -114,17 +143,24 @@ impl Switch {
                  ip route add default via {GATEWAY}"
             ))?;
         }
-        Ok(())
+        self.plug_private(host, inside)
     }
 
-    /// Takes a host's port down at the switch, so that nothing the host sends is delivered.
+    /// Takes a host's ports down at the switch, so that nothing the host sends is delivered.
     pub fn link_down(&self, host: usize) -> Result<()> {
-        self.bridge_of(host).shell(&format!("ip link set {} down", port(host)))
+        self.set_links(host, "down")
     }
 
-    /// Brings a host's port back up.
+    /// Brings a host's ports back up.
     pub fn link_up(&self, host: usize) -> Result<()> {
-        self.bridge_of(host).shell(&format!("ip link set {} up", port(host)))
+        self.set_links(host, "up")
+    }
+
+    fn set_links(&self, host: usize, state: &str) -> Result<()> {
+        if self.has_private_network {
+            self.namespaces.shell(&format!("ip link set {} {state}", private_port(host)))?;
+        }
+        self.bridge_of(host).shell(&format!("ip link set {} {state}", port(host)))
     }
 
     /// Returns the current faults.

@@ -94,6 +94,9 @@ impl Testbed {
         let state = &mut self.state;
         let subnet = subnet_of(&state.name);
         let mut switch = Switch::make(&state.group, &state.directory, subnet, options.public)?;
+        if options.private_network {
+            switch.add_private_network()?;
+        }
         for site in &options.sites {
             switch.add_site(&state.group, &state.directory, site)?;
         }
@@ -155,6 +158,11 @@ impl Testbed {
     /// Like [`Testbed::host`], but mutable.
     pub fn host_mut(&mut self, index: usize) -> &mut Host {
         &mut self.state.hosts[index]
+    }
+
+    /// Returns a host's address on `eth1`. Requires [`Options::private_network`].
+    pub fn private_address(&self, index: usize) -> Result<String> {
+        self.state.switch()?.private_address(index).context("the testbed has no private network")
     }
 
     /// Returns the hosts that are powered on and not frozen.

@@ -52,6 +52,9 @@ enum Action {
         /// Use cgroup v2, and a current engine with the containerd image store.
         #[arg(long)]
         current: bool,
+        /// Give each host a second interface, eth1, on a private network.
+        #[arg(long)]
+        private_network: bool,
         #[command(flatten)]
         sites: Sites,
     },
@@ -159,6 +162,7 @@ fn main() -> Result<()> {
             disk,
             live_restore,
             current,
+            private_network,
             sites,
         } => {
             let sites = sites.parse()?;
@@ -173,6 +177,7 @@ fn main() -> Result<()> {
                 systemd,
                 current_hosts: if current { hosts } else { 0 },
                 public: !sites.is_empty(),
+                private_network,
                 sites,
                 ..Options::default()
             };

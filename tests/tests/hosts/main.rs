@@ -49,6 +49,7 @@ mod partition;
 mod passthrough;
 mod plan;
 mod pools;
+mod private_network;
 mod private_ports;
 mod prometheus;
 mod provisioning;
