@@ -315,6 +315,10 @@ fn sysctls(overlays: &BTreeMap<String, Overlay>, host: &Host) -> BTreeMap<String
     if host.br_netfilter {
         set("net/bridge/bridge-nf-call-iptables".to_owned(), "1");
     }
+    // Encrypted tunnels use IPv6 addresses, also on a host that has switched IPv6 off for all its devices.
+    for device in [ENCRYPTED, WIREGUARD] {
+        set(format!("net/ipv6/conf/{device}/disable_ipv6"), "0");
+    }
     for bridge in overlays.keys() {
         // Published ports are also reachable at 127.0.0.1. The rules drop such addresses if they arrive from the
         // bridge.

@@ -189,6 +189,12 @@ impl fmt::Display for Step {
 /// Returns the steps to apply, in order. The list is empty if the kernel is already in the desired state.
 pub fn repair(desired: &DesiredKernelState, observed: &KernelState) -> Vec<Step> {
     let mut steps = Vec::new();
+    // These come first, because a device whose IPv6 is switched off refuses addresses, routes and tunnels.
+    for (path, value) in &desired.sysctls {
+        if observed.sysctls.get(path).is_some_and(|current| current != value) {
+            steps.push(Step::SetSysctl { path: path.clone(), value: value.clone() });
+        }
+    }
     remove_surplus(desired, observed, &mut steps);
     if let Some(device) = &desired.device
         && let Some(link) = observed.links.get(&device.name)
@@ -220,11 +226,6 @@ pub fn repair(desired: &DesiredKernelState, observed: &KernelState) -> Vec<Step>
             }
             // The engine creates the bridge when the first container attaches.
             None => {}
-        }
-    }
-    for (path, value) in &desired.sysctls {
-        if observed.sysctls.get(path).is_some_and(|current| current != value) {
-            steps.push(Step::SetSysctl { path: path.clone(), value: value.clone() });
         }
     }
     steps

@@ -334,6 +334,21 @@ fn encrypted_network_is_tunnelled_only_over_the_encrypting_device() {
 }
 
 #[test]
+fn ipv6_is_switched_on_for_the_encrypting_devices_before_they_get_their_addresses() {
+    let (config, host) = with_wireguard();
+    let desired = desired_state(&config, &host);
+    for device in [ENCRYPTED, WIREGUARD] {
+        let path = format!("net/ipv6/conf/{device}/disable_ipv6");
+        let mut observed = KernelState::default();
+        observed.links.insert(device.to_owned(), Link::default());
+        observed.sysctls.insert(path.clone(), "1".to_owned());
+        let steps = repair(&desired, &observed);
+        assert_eq!(steps[0], Step::SetSysctl { path, value: "0".to_owned() });
+        assert!(steps.iter().any(|step| matches!(step, Step::Address { .. })), "{steps:?}");
+    }
+}
+
+#[test]
 fn plain_network_reaches_only_the_peers_across_nat_through_the_encrypting_device() {
     let mut config = two_networks();
     config.networks.get_mut(&ONE).unwrap().peers.get_mut(&NodeId(2 << 48)).unwrap().is_across_nat =
