@@ -278,8 +278,8 @@ fn plain_tunnel(
 }
 
 /// Like [`plain_tunnel`], but between the addresses of the encrypting devices. The tunnel is bound to one of these
-/// devices, because without it packets would leave unencrypted by another route. The kernel's WireGuard device is
-/// preferred, since it outlives shoal.
+/// devices, so that it disappears with it and with its routes. The kernel's WireGuard device is preferred, since it
+/// outlives shoal.
 fn encrypted_tunnel(
     id: NetworkId,
     network: &Network,

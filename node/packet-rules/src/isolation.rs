@@ -4,6 +4,7 @@
 //! - On the ingress network, only the target ports of published ports and HTTP routes are open. Those of private ports are
 //!   open only to the hosts.
 //! - The tunnel port accepts packets from members' kernels, but not from their containers.
+//! - The packets of an encrypted tunnel leave only through an encrypting device.
 //! - The name server can trust a query's source address, because forged ones are dropped.
 //!
 //! These chains see every packet. Each rule tests the rare condition first and device names last, which are slow to compare.
@@ -15,6 +16,7 @@ use std::net::IpAddr;
 use shoal_model::io::network::config::{Backend, DesiredNetworkConfig, Ingress, ServiceRoute};
 use shoal_model::io::network::confinement::namespace_bridge;
 use shoal_model::io::network::devices::{DNS_PORT, ENCRYPTED, WIREGUARD};
+use shoal_model::io::network::encryption::{FIRST, RANGE_BITS};
 use shoal_model::slot::Protocol;
 
 use crate::desired::{Host, Overlay};
@@ -172,6 +174,14 @@ impl TunnelRules {
                     "{port} {ip} daddr @senders {ip} saddr {own} ct original {ip} saddr != {own} drop"
                 );
             }
+        }
+        if family == Family::V6 && tunnels().any(|tunnel| tunnel.lower_device.is_some()) {
+            // Switching IPv6 off for a device deletes its routes. Until they are restored, the default route applies.
+            let devices = encrypted_devices();
+            let _ = writeln!(
+                postrouting,
+                "{port} ip6 daddr {FIRST}/{RANGE_BITS} oifname != {devices} drop"
+            );
         }
         let declarations = [
             set("senders", kind, peers.iter().map(ToString::to_string)),

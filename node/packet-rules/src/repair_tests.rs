@@ -331,6 +331,8 @@ fn encrypted_network_is_tunnelled_only_over_the_encrypting_device() {
     assert_eq!((tunnel.kind.clone(), tunnel.mtu), (kind, 1330));
     assert!(tunnel.floods.iter().all(|peer| peer.to_string().starts_with("fd73:686f:616c:")));
     assert_eq!(tunnel.floods.len(), 2);
+    let guard = r#"ip6 daddr fd73:686f:616c::/48 oifname != { "shoal0", "shoal1" } drop"#;
+    assert!(desired.rules.unwrap().contains(guard));
 }
 
 #[test]
