@@ -9,7 +9,8 @@
 //! - The nftables tables `shoal`, for virtual IPs and published ports: see `nft list table ip shoal`. A first packet
 //!   that arrives in the microseconds of their replacement can be dropped, and TCP retransmits it after a second.
 //! - The iptables chain `SHOAL` for published ports, called at the end of `DOCKER-USER`. Hosts with a firewall also
-//!   have `SHOAL-INPUT`, called at the start of `INPUT`. Both are checked whenever the firewall changes.
+//!   have `SHOAL-INPUT`, called at the start of `INPUT`, and for IPv6 `SHOAL-OUTPUT`. All are checked whenever the
+//!   firewall changes.
 //! - The sysctls `net.ipv4.ip_forward=1` and `net.bridge.bridge-nf-call-iptables=1`, `rp_filter` and `route_localnet`
 //!   of the bridges, and `disable_ipv6=0` of `shoal0` and `shoal1`.
 //!

@@ -8,11 +8,12 @@ use super::Openings;
 
 const FORWARD_CHAIN: &str = "SHOAL";
 const INPUT_CHAIN: &str = "SHOAL-INPUT";
+const OUTPUT_CHAIN: &str = "SHOAL-OUTPUT";
 /// The engine's chain for operator rules. It is missing if the engine uses nftables or has no firewall.
 const DOCKER_USER: &str = "DOCKER-USER";
 /// The chains that a listing must include.
-pub(super) const RELEVANT: [&str; 5] =
-    ["INPUT", "FORWARD", DOCKER_USER, FORWARD_CHAIN, INPUT_CHAIN];
+pub(super) const RELEVANT: [&str; 7] =
+    ["INPUT", "FORWARD", "OUTPUT", DOCKER_USER, FORWARD_CHAIN, INPUT_CHAIN, OUTPUT_CHAIN];
 const TRANSLATED: &str = "-m conntrack --ctstate DNAT";
 
 /// A chain that accepts packets. It is removed if it accepts none.
@@ -27,6 +28,8 @@ enum Hook {
     Forward,
     /// First in `INPUT`, for these protocols and ports, because many firewalls end by rejecting everything.
     Input(Vec<(&'static str, u16)>),
+    /// Likewise in `OUTPUT`, whose IPv6 policy ufw sets to `DROP` if it has `IPV6=no`.
+    Output(Vec<(&'static str, u16)>),
 }
 
 pub(super) fn ipv4(openings: &Openings) -> [Chain; 2] {
@@ -46,14 +49,23 @@ pub(super) fn ipv4(openings: &Openings) -> [Chain; 2] {
     ]
 }
 
-pub(super) fn ipv6(openings: &Openings) -> Chain {
-    let (ports, accepts) = match openings.encrypted_port {
-        Some(port) => {
-            (vec![("udp", port)], vec![format!("-i {ENCRYPTED}"), format!("-i {WIREGUARD}")])
-        }
+pub(super) fn ipv6(openings: &Openings) -> [Chain; 2] {
+    let (ports, devices) = match openings.encrypted_port {
+        Some(port) => (vec![("udp", port)], vec![ENCRYPTED, WIREGUARD]),
         None => Default::default(),
     };
-    Chain { hook: Hook::Input(ports), accepts }
+    let accepts = |flag: &str| -> Vec<String> {
+        devices.iter().map(|device| format!("{flag} {device}")).collect()
+    };
+    [
+        Chain { hook: Hook::Input(ports.clone()), accepts: accepts("-i") },
+        Chain { hook: Hook::Output(ports), accepts: accepts("-o") },
+    ]
+}
+
+/// Whether a built-in chain may drop packets.
+fn has_filter(listing: &str, chain: &str) -> bool {
+    listing.contains(&format!("-P {chain} DROP")) || listing.contains(&format!("-A {chain} "))
 }
 
 fn rules_of<'a>(listing: &'a str, chain: &str) -> Vec<&'a str> {
@@ -67,9 +79,8 @@ impl Chain {
         let (name, is_filtered) = match self.hook {
             Hook::Forward => (FORWARD_CHAIN, true),
             // A host without a firewall is spared the cost of another hook for every packet.
-            Hook::Input(_) => {
-                (INPUT_CHAIN, listing.contains("-P INPUT DROP") || listing.contains("-A INPUT "))
-            }
+            Hook::Input(_) => (INPUT_CHAIN, has_filter(listing, "INPUT")),
+            Hook::Output(_) => (OUTPUT_CHAIN, has_filter(listing, "OUTPUT")),
         };
         let is_wanted = is_filtered && !self.accepts.is_empty();
         let exists = listing.lines().any(|line| line.strip_prefix("-N ") == Some(name));
@@ -110,14 +121,17 @@ impl Hook {
                     rules_of(listing, parent).into_iter().take_while(|rule| *rule != "-j RETURN");
                 (parent, evaluated.count() + 1, vec![format!("-j {FORWARD_CHAIN}")])
             }
-            Self::Input(ports) => {
-                let jumps = ports.iter().map(|(protocol, port)| {
-                    format!("-p {protocol} -m {protocol} --dport {port} -j {INPUT_CHAIN}")
-                });
-                ("INPUT", 1, jumps.collect())
-            }
+            Self::Input(ports) => ("INPUT", 1, port_jumps(ports, INPUT_CHAIN)),
+            Self::Output(ports) => ("OUTPUT", 1, port_jumps(ports, OUTPUT_CHAIN)),
         }
     }
+}
+
+fn port_jumps(ports: &[(&str, u16)], chain: &str) -> Vec<String> {
+    let jumps = ports
+        .iter()
+        .map(|(protocol, port)| format!("-p {protocol} -m {protocol} --dport {port} -j {chain}"));
+    jumps.collect()
 }
 
 #[cfg(test)]
@@ -126,7 +140,7 @@ mod tests {
 
     #[test]
     fn the_input_chain_exists_only_while_a_firewall_and_a_network_need_it() {
-        let chain = ipv6(&Openings { encrypted_port: Some(4790), ..Openings::default() });
+        let [chain, _] = ipv6(&Openings { encrypted_port: Some(4790), ..Openings::default() });
         assert!(chain.commands("-P INPUT ACCEPT\n").is_empty());
         let jump = "-p udp -m udp --dport 4790 -j SHOAL-INPUT";
         let rules = "-A SHOAL-INPUT -i shoal0 -j ACCEPT\n-A SHOAL-INPUT -i shoal1 -j ACCEPT";
@@ -139,8 +153,27 @@ mod tests {
         let complete = format!("-P INPUT DROP\n-N SHOAL-INPUT\n-A INPUT {jump}\n{rules}\n");
         assert!(chain.commands(&complete).is_empty());
         assert_eq!(
-            ipv6(&Openings::default()).commands(&complete),
+            ipv6(&Openings::default())[0].commands(&complete),
             [&format!("-D INPUT {jump}"), "-F SHOAL-INPUT", "-X SHOAL-INPUT"]
+        );
+    }
+
+    #[test]
+    fn encrypted_packets_may_leave_although_the_firewall_drops_all_of_ipv6() {
+        let [_, chain] = ipv6(&Openings { encrypted_port: Some(4790), ..Openings::default() });
+        assert!(chain.commands("-P INPUT DROP\n-P OUTPUT ACCEPT\n").is_empty());
+        let ufw = "-P OUTPUT DROP\n-A OUTPUT -o lo -j ACCEPT\n";
+        let jump = "-p udp -m udp --dport 4790 -j SHOAL-OUTPUT";
+        let rules = "-A SHOAL-OUTPUT -o shoal0 -j ACCEPT\n-A SHOAL-OUTPUT -o shoal1 -j ACCEPT";
+        assert_eq!(
+            chain.commands(ufw).join("\n"),
+            format!(":SHOAL-OUTPUT - [0:0]\n{rules}\n-I OUTPUT 1 {jump}")
+        );
+        let complete = format!("{ufw}-N SHOAL-OUTPUT\n-A OUTPUT {jump}\n{rules}\n");
+        assert!(chain.commands(&complete).is_empty());
+        assert_eq!(
+            ipv6(&Openings::default())[1].commands(&complete),
+            [&format!("-D OUTPUT {jump}"), "-F SHOAL-OUTPUT", "-X SHOAL-OUTPUT"]
         );
     }
 

@@ -2,12 +2,12 @@
 //! table, because no table can accept a packet that another table drops.
 //!
 //! The engine drops external traffic to published ports. A host firewall such as ufw drops the containers' DNS queries,
-//! the pods' requests to the API, and the VXLAN packets that come out of the encrypting devices. The ports between hosts
+//! the pods' requests to the API, and the VXLAN packets that pass through the encrypting devices. The ports between hosts
 //! are left to the operator.
 //!
-//! With ufw and other users of iptables, the chain `SHOAL-INPUT` admits the internal traffic. The rules are restored as
-//! soon as the kernel announces a reload, or within five seconds with legacy iptables. With the engine's nftables
-//! backend, bridges have the gateway mode `nat-unprotected`, and shoal's own rules isolate them.
+//! With ufw and other users of iptables, the chains `SHOAL-INPUT` and `SHOAL-OUTPUT` admit the internal traffic. The
+//! rules are restored as soon as the kernel announces a reload, or within five seconds with legacy iptables. With the
+//! engine's nftables backend, bridges have the gateway mode `nat-unprotected`, and shoal's own rules isolate them.
 
 mod chains;
 mod firewalld;
@@ -129,7 +129,7 @@ async fn ensure(openings: &Openings, before: Option<&Openings>) -> Result<bool, 
     }
     // A host without a working ip6tables has no such rules to pass.
     let listing = list("ip6tables").await.unwrap_or_default();
-    let ipv6 = ensure_chains("ip6tables-restore", &listing, &[chains::ipv6(openings)]).await;
+    let ipv6 = ensure_chains("ip6tables-restore", &listing, &chains::ipv6(openings)).await;
     if let Err(error) = firewalld::ensure(port).await {
         // The port may be open to every source. If it is not, the path checks report that.
         debug!(%error, "cannot change firewalld's rule for encrypted networks");
