@@ -319,13 +319,12 @@ impl Kernel {
             // The inner packets have their own checksums (RFC 7348). Few network cards can offload both, and without
             // offload the CPU has to segment large packets.
             IpAddr::V4(local) => new.local(local).udp_csum(false),
-            IpAddr::V6(local) => new.local6(local),
+            // Tunnels can share a port only if they agree on this option, which the encrypted ones need.
+            IpAddr::V6(local) => new.local6(local).udp_zero_csum6_rx(true),
         };
         let new = match &tunnel.lower_device {
             // Encryption already authenticates the entire packet.
-            Some(device) => {
-                new.dev(scan.index(device)?).udp_zero_csum6_tx(true).udp_zero_csum6_rx(true)
-            }
+            Some(device) => new.dev(scan.index(device)?).udp_zero_csum6_tx(true),
             None => new,
         };
         let links = self.handle.link();
@@ -475,7 +474,11 @@ fn apply_link_info(info: &LinkInfo, link: &mut Link) {
     match info {
         LinkInfo::Kind(InfoKind::Bridge) => link.kind = LinkKind::Bridge,
         LinkInfo::Kind(InfoKind::Wireguard) => link.kind = LinkKind::Wireguard,
-        LinkInfo::Data(InfoData::Vxlan(settings)) => link.kind = tunnel_of(settings),
+        LinkInfo::Data(InfoData::Vxlan(settings)) => {
+            link.kind = tunnel_of(settings);
+            link.requires_checksums = settings.contains(&InfoVxlan::UDPZeroCsumRX(false))
+                && settings.iter().any(|setting| matches!(setting, InfoVxlan::Local6(_)));
+        }
         LinkInfo::PortData(InfoPortData::BridgePort(settings)) => {
             link.hairpin = settings.iter().any(|s| matches!(s, InfoBridgePort::HairpinMode(true)));
             link.isolated = settings.contains(&InfoBridgePort::Isolated(true));

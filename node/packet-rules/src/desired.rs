@@ -210,7 +210,7 @@ fn nat_tunnel(
     if network.encrypted {
         return None;
     }
-    // The two tunnels would need the same IPv6 port, with different checksum settings.
+    // The two tunnels would need the same VNI on the same IPv6 port.
     if host.address.is_ipv6() {
         warnings.push(format!(
             "network '{}' cannot reach the hosts across NAT, because it is unencrypted and this host advertises an IPv6 \

@@ -24,6 +24,8 @@ use crate::rules::{SOCKET, TABLE, chain, protocol_name, set};
 
 /// The bridge of the engine's default network.
 const DEFAULT_BRIDGE: &str = "docker0";
+/// The network identifier of a VXLAN packet: 24 bits after the UDP header and four bytes of flags (RFC 7348).
+const VNI_FIELD: &str = "@th,96,24";
 
 /// The sets and chains that belong in the IPv4 table. `policies` are rules for new forwarded connections.
 pub(super) fn ipv4(
@@ -182,6 +184,13 @@ impl TunnelRules {
                 postrouting,
                 "{port} ip6 daddr {FIRST}/{RANGE_BITS} oifname != {devices} drop"
             );
+            if family.has(own) {
+                // Both kinds of tunnel share a socket here, so a forged packet could name an encrypted network.
+                for tunnel in tunnels().filter(|tunnel| tunnel.lower_device.is_none()) {
+                    let _ = writeln!(input, "{port} {VNI_FIELD} {} return", tunnel.vni);
+                }
+                let _ = writeln!(input, "{port} drop");
+            }
         }
         let declarations = [
             set("senders", kind, peers.iter().map(ToString::to_string)),

@@ -54,6 +54,9 @@ pub struct Link {
     pub floods: BTreeSet<IpAddr>,
     /// For a tunnel: the hosts that appear in learned forwarding (FDB) entries.
     pub learned: BTreeSet<IpAddr>,
+    /// For a tunnel over IPv6: it drops packets without a UDP checksum, and so cannot share its port with those that
+    /// shoal creates.
+    pub requires_checksums: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -263,7 +266,9 @@ fn remove_surplus(desired: &DesiredKernelState, observed: &KernelState, steps: &
             LinkKind::Wireguard | LinkKind::Other => false,
         };
         let is_desired = tunnels.contains(name.as_str()) || desired.overlays.contains_key(name);
-        if ours && !is_desired {
+        // All of these must be gone before the first replacement can bind their port.
+        let blocks_port = link.requires_checksums && tunnels.contains(name.as_str());
+        if (ours && !is_desired) || blocks_port {
             steps.push(Step::Delete { link: name.clone() });
             continue;
         }
@@ -343,7 +348,9 @@ fn reconcile_tunnel(
         // with it.
         return;
     }
-    let Some(link) = observed.links.get(&tunnel.name) else {
+    // One that requires checksums is deleted by an earlier step.
+    let Some(link) = observed.links.get(&tunnel.name).filter(|link| !link.requires_checksums)
+    else {
         steps.push(make());
         return;
     };

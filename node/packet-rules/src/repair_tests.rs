@@ -268,6 +268,38 @@ fn tunnel_follows_host_address_changes() {
 }
 
 #[test]
+fn all_tunnels_that_require_checksums_are_deleted_before_the_first_is_replaced() {
+    let (desired, good) = converged();
+    let mut observed = good.clone();
+    for (name, link) in &mut observed.links {
+        link.requires_checksums = name.starts_with(TUNNEL);
+    }
+    let steps = repair(&desired, &observed);
+    let is_in_order = matches!(
+        steps[..],
+        [
+            Step::Delete { .. },
+            Step::Delete { .. },
+            Step::CreateTunnel { .. },
+            Step::CreateTunnel { .. }
+        ]
+    );
+    assert!(is_in_order, "{steps:?}");
+    converge(&desired, &mut observed);
+    assert_eq!(observed, good);
+}
+
+#[test]
+fn over_ipv6_only_plain_networks_accept_unencrypted_packets() {
+    let mut config = two_networks();
+    config.networks.get_mut(&ONE).unwrap().encrypted = true;
+    let host = Host { address: "fd00::1".parse().unwrap(), can_encrypt: true, ..host() };
+    let rules = desired_state(&config, &host).rules.unwrap();
+    assert!(rules.contains("4790 @th,96,24 2 return\n\t\tudp dport 4790 drop\n"), "{rules}");
+    assert_eq!(rules.matches("@th,96,24").count(), 1, "{rules}");
+}
+
+#[test]
 fn surplus_devices_are_removed_and_foreign_devices_kept() {
     let (_, mut observed) = converged();
     let foreign = LinkKind::Tunnel { vni: 9, port: 4789, local: None };
