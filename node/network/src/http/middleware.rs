@@ -22,6 +22,7 @@ use super::origin::is_in;
 use super::passwords::PasswordVerifier;
 use super::rates::{InFlightGuard, LimitKey, RateLimiter};
 use super::subrequest::{PendingPage, Subrequests};
+use crate::limits::client_key;
 
 /// State shared by the middlewares of all routes.
 #[derive(Default)]
@@ -247,7 +248,8 @@ fn too_many() -> Response<ResponseBody> {
 fn source_key(source: &SourceCriterion, client: &ClientInfo<'_>, head: &Parts) -> String {
     match source {
         SourceCriterion::Address(strategy) => {
-            strategy.select(client.address, client.hops).unwrap_or(client.address).to_string()
+            let address = strategy.select(client.address, client.hops).unwrap_or(client.address);
+            client_key(address).to_string()
         }
         SourceCriterion::Host => without_port(client.authority).to_ascii_lowercase(),
         SourceCriterion::Header(name) => {

@@ -88,6 +88,24 @@ async fn only_listed_proxies_name_the_client() {
 }
 
 #[tokio::test]
+async fn a_rate_limit_counts_an_ipv6_prefix_and_both_forms_of_an_ipv4_address_as_one_client() {
+    let limit = [("a.ratelimit.average", "1"), ("a.ratelimit.period", "1h")];
+    let routes = [with_middlewares(routed("web", "Host(`a`)", 80, &[]), &limit)];
+    let (_http, addr) = start_behind("127.0.0.1", "", &routes).await;
+    for (client, expected) in [
+        ("2001:db8::1", "no ready replica"),
+        ("2001:db8::2", "429 Too Many"),
+        ("2001:db8:0:1::1", "no ready replica"),
+        ("192.0.2.1", "no ready replica"),
+        ("::ffff:192.0.2.1", "429 Too Many"),
+        ("::ffff:192.0.2.2", "no ready replica"),
+    ] {
+        let response = exchange(addr, &get("a", &format!("X-Forwarded-For: {client}"))).await;
+        assert!(response.contains(expected), "{client}: {response}");
+    }
+}
+
+#[tokio::test]
 async fn a_redirecting_route_admits_nothing_behind_a_tls_proxy() {
     let route = |rule: &str, priority, is_secure: bool, labels: &[(&str, &str)]| {
         let mut found = with_middlewares(routed("web", rule, 80, &[]), labels);
