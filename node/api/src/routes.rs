@@ -271,6 +271,9 @@ fn own_routes() -> Vec<Route> {
         post("/shoal/v1/operations/{name}/end", ADMIN, extensions::operations::end).change("operation end"),
         delete("/shoal/v1/operations/{name}", ADMIN, extensions::operations::dismiss).change("operation dismiss"),
         delete("/shoal/v1/hint", ADMIN, extensions::operations::dismiss_hint).change("hint dismiss"),
+        get("/shoal/v1/ipv6", CLUSTER_VIEWER, extensions::ipv6::inspect),
+        post("/shoal/v1/ipv6", ADMIN, extensions::ipv6::enable).change("ipv6 on"),
+        delete("/shoal/v1/ipv6", ADMIN, extensions::ipv6::disable).change("ipv6 off"),
         get("/shoal/v1/uncovered-volumes", VIEWER, backup_targets::uncovered).on_members(),
         // Released names. The CLI uses them, because older daemons have no others.
         post("/shoal/v1/ticket", ADMIN, extensions::single_use_token).change("token create").on_members(),

@@ -1,14 +1,17 @@
 //! `shoal network`: manages overlay networks on hosts without the docker CLI. See docs/guides/networking.md.
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Map, Value, json};
 use shoal_model::spec::objects::NetworkSpec;
+use shoal_wire::v1::Ipv6Ingress;
 
 use crate::client::docker::{Document, Network};
 use crate::client::{Client, Filters, url_encode};
 use crate::exit::Outcome;
 use crate::output::{self, Format, print_line, short_id};
 use crate::service::{FormatFlag, label, try_each};
+
+const IPV6_PATH: &str = "/shoal/v1/ipv6";
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum NetworkCommand {
@@ -33,6 +36,18 @@ pub(crate) enum NetworkCommand {
         #[arg(required = true, value_name = "NETWORK")]
         networks: Vec<String>,
     },
+    /// Show or set whether the HTTP ingress and published TCP ports accept IPv6 clients
+    #[command(after_help = "Firewall rules for IPv4 do not apply to these clients.")]
+    Ipv6 {
+        /// The new setting for all hosts [default: print the current one]
+        setting: Option<Switch>,
+    },
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug)]
+pub(crate) enum Switch {
+    On,
+    Off,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -80,7 +95,23 @@ pub(crate) async fn run(client: &Client, command: NetworkCommand) -> Outcome {
             })
             .await
         }
+        NetworkCommand::Ipv6 { setting } => switch_ipv6(client, setting).await,
     }
+}
+
+async fn switch_ipv6(client: &Client, setting: Option<Switch>) -> Outcome {
+    let is_enabled = match setting {
+        None => client.get_as::<Ipv6Ingress>(IPV6_PATH).await?.is_enabled,
+        Some(Switch::On) => {
+            client.post(IPV6_PATH, &json!({})).await?;
+            true
+        }
+        Some(Switch::Off) => {
+            client.delete(IPV6_PATH).await?;
+            false
+        }
+    };
+    print_line(if is_enabled { "on" } else { "off" })
 }
 
 /// Builds the same request as `docker network create -d overlay`.

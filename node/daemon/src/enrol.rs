@@ -8,9 +8,12 @@ use gossip::{
 use membership::fact::SignedFact;
 use membership::record::{Kind, Record};
 use membership::wire;
+use shoal_core::desired::ipv6_ingress;
 use shoal_core::{Admission, AdmissionBody, Sign};
+use shoal_model::record_keys::IPV6_INGRESS;
 use shoal_settings::Settings;
 use shoal_store::{Store, WriteError};
+use shoal_system::clock::wall_now;
 
 use super::key_lock::{LOCKED_FILE, STORED_TOKEN};
 
@@ -109,12 +112,12 @@ pub(crate) async fn redeem_ticket(
 }
 
 /// Returns the node's credentials. The stored token is authoritative, and a configured one must match it. A node with
-/// neither, and no member to join, creates a new cluster.
+/// neither, and no member to join, creates a new cluster, whose first record is stored and added to `records`.
 pub(crate) async fn credentials(
     settings: &Settings,
     store: &Store,
     key: &NodeKey,
-    records: &[Record],
+    records: &mut Vec<Record>,
 ) -> Result<Credentials, EnrolError> {
     restore_token_file(settings, key, records).await?;
     let stored = match Token::load(&settings.data_dir)? {
@@ -147,6 +150,12 @@ pub(crate) async fn credentials(
         (None, None) if !settings.join.is_empty() => return Err(EnrolError::NoToken),
         (None, None) => {
             let token = Token::generate()?;
+            // A node that has lost only its token file may have services that were never open to IPv6.
+            if records.iter().all(|record| record.key == IPV6_INGRESS) {
+                *records =
+                    vec![ipv6_ingress::initial_record(key.id(), token.cluster(), wall_now())];
+                store.put(records.clone()).await?;
+            }
             token.store(&settings.data_dir)?;
             token
         }

@@ -46,12 +46,12 @@ impl Identity {
         let dir = &settings.data_dir;
         let key = daemon.key.clone();
         let read = |source| RunError::Read { dir: dir.clone(), source };
-        let (records, damaged) = store.load_records().await.map_err(read)?;
+        let (mut records, damaged) = store.load_records().await.map_err(read)?;
         for record in &damaged {
             warn!(key = ?record.key, reason = %record.reason, "a stored record is unusable; it will be replaced by a valid copy from another node");
         }
         let enrol::Credentials { token, entry: joined_with, pool } =
-            enrol::credentials(settings, store, &key, &records).await?;
+            enrol::credentials(settings, store, &key, &mut records).await?;
         let pool = pool.map(|certificate| *certificate);
         let incarnation =
             store.next_incarnation(wall_now()).await.map_err(RunError::Incarnation)?;

@@ -266,7 +266,7 @@ async fn run_until_exit(
         }
         drop(local);
         let exit = running.wait(&mut listeners).await?;
-        let Daemon { settings, store, first_address, .. } = &mut daemon;
+        let Daemon { settings, store, key, first_address, .. } = &mut daemon;
         match exit {
             LoopExit::Exit(reason) => return Ok(reason),
             LoopExit::Switch(destination) => {
@@ -275,7 +275,7 @@ async fn run_until_exit(
                 *first_address = settings.advertise.ip();
             }
             LoopExit::Alone => {
-                let destination = switch::new_cluster(&settings.data_dir)?;
+                let destination = switch::new_cluster(&settings.data_dir, key.id())?;
                 switch::apply(destination, settings, store).await?;
             }
             LoopExit::Address(address) => settings.advertise.set_ip(address),

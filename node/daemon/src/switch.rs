@@ -22,13 +22,15 @@ use membership::id::{CellId, NodeId};
 use membership::record::Record;
 use serde::{Deserialize, Serialize};
 use shoal_backups::state::ClusterState;
+use shoal_core::desired::ipv6_ingress;
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{CommandError, CommandErrorKind};
+use shoal_model::record_keys::IPV6_INGRESS;
 use shoal_secrets::vault::{ENTRY, Vault};
 use shoal_settings::Settings;
 use shoal_settings::advertise::IpVersion;
 use shoal_store::{Store, WriteError};
-use shoal_system::clock::Clocks;
+use shoal_system::clock::{Clocks, wall_now};
 use tracing::{info, warn};
 
 use super::enrol::Credentials;
@@ -239,14 +241,12 @@ async fn explain_dial_error(error: DialError) -> String {
 ///
 /// # Errors
 /// No randomness is available for its token.
-pub(super) fn new_cluster(dir: &Path) -> Result<Destination, RunError> {
+pub(super) fn new_cluster(dir: &Path, me: NodeId) -> Result<Destination, RunError> {
     let failed =
         |error: TokenFileError| RunError::Move { dir: dir.into(), reason: error.to_string() };
-    Ok(Destination {
-        credentials: Token::generate().map_err(failed)?.into(),
-        seeds: Vec::new(),
-        records: Vec::new(),
-    })
+    let token = Token::generate().map_err(failed)?;
+    let records = vec![ipv6_ingress::initial_record(me, token.cluster(), wall_now())];
+    Ok(Destination { credentials: token.into(), seeds: Vec::new(), records })
 }
 
 /// Drops the old cluster's records and replaces its token with the new one.
@@ -263,9 +263,10 @@ pub(super) async fn apply(
         |source: WriteError| RunError::Move { dir: dir.clone(), reason: source.to_string() };
     let (records, _) = store.load_records().await.map_err(failed)?;
     store.purge(records).await.map_err(failed)?;
-    // Without seeds, the records are a backup's, and their secrets are unreadable with the old token. If the process dies
-    // in between, an empty cluster is the better result: the restore can be repeated.
-    let is_restore = destination.seeds.is_empty() && !destination.records.is_empty();
+    // Without seeds, any records but that of a new cluster are a backup's, and their secrets are unreadable with the old
+    // token. If the process dies in between, an empty cluster is the better result: the restore can be repeated.
+    let is_restore = destination.seeds.is_empty()
+        && destination.records.iter().any(|record| record.key != IPV6_INGRESS);
     let store_token = || {
         let stored = destination.credentials.token.store(&dir);
         stored.map_err(|error| RunError::Move { dir: dir.clone(), reason: error.to_string() })
@@ -317,7 +318,9 @@ pub(super) async fn redeem_for_clone(
     let Ok(Some(stored)) = Token::load(&dir) else { return Ok(None) };
     let loaded = store.load_records().await;
     let (records, damaged) = loaded.map_err(|source| RunError::Read { dir, source })?;
-    let is_own = |record: &Record| record.writer == me && record.key.id == me.0;
+    let is_own = |record: &Record| {
+        record.writer == me && (record.key.id == me.0 || record.key == IPV6_INGRESS)
+    };
     if !damaged.is_empty() || !records.iter().all(is_own) {
         return Ok(None);
     }

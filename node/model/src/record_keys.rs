@@ -3,7 +3,7 @@
 //!
 //! | Kind | Ids | Records |
 //! | --- | --- | --- |
-//! | `Cluster` | 0, 2 and one other even constant | The cluster's spec, the unlock key, the lineage of restores |
+//! | `Cluster` | 0, 2, 4 and one other even constant | The cluster's spec, the unlock key, the switch for IPv6, the lineage of restores |
 //! | `Cluster` | Odd hashes | Namespaces |
 //! | `Cluster` | Even hashes | Backup targets, notification targets, floating addresses |
 //! | `Hosts` | 0 | The provisioned hosts |
@@ -23,6 +23,7 @@ use membership::record::{Digest, Key, Kind};
 
 pub const CLUSTER_SPEC: Key = Key { kind: Kind::Cluster, id: 0 };
 pub const AUTOLOCK: Key = Key { kind: Kind::Cluster, id: 2 };
+pub const IPV6_INGRESS: Key = Key { kind: Kind::Cluster, id: 4 };
 pub const LINEAGE: Key = Key { kind: Kind::Cluster, id: 0x6c69_6e65_6167_6500 };
 /// There is a single record, because the hook always receives the complete list.
 pub const PROVISIONED_HOSTS: Key = Key { kind: Kind::Hosts, id: 0 };
@@ -122,6 +123,7 @@ mod tests {
         let keys = [
             CLUSTER_SPEC,
             AUTOLOCK,
+            IPV6_INGRESS,
             LINEAGE,
             PROVISIONED_HOSTS,
             namespace("a"),

@@ -69,6 +69,7 @@ pub(super) fn subject_of(command: &Command) -> u128 {
         | Command::Operation(_)
         | Command::Release(_)
         | Command::DismissHint
+        | Command::SetIpv6Ingress { .. }
         | Command::BackupTarget(_)
         | Command::BackupResult { .. }
         | Command::ConflictCopy(_)

@@ -500,6 +500,10 @@ impl NodeView {
         self.read_as_admin(move |node| node.operation(&name)).await
     }
 
+    pub(crate) async fn accepts_ipv6(&self) -> bool {
+        self.read(Node::accepts_ipv6).await
+    }
+
     pub(crate) async fn floating_addresses(&self) -> Vec<AddressInfo> {
         self.read(Node::floating_addresses).await
     }

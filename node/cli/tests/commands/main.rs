@@ -16,6 +16,7 @@ mod failures;
 mod import;
 mod inputs;
 mod interruptions;
+mod ipv6;
 mod joining;
 mod notify;
 mod pools;

@@ -71,6 +71,7 @@ fn a_running_node_joins_a_pool_and_is_locked_out_by_its_removal() {
     let (member, host) = (RealNode::new("alpha", ""), RealNode::new("kiosk", ""));
     host.ok(&format!("join {} {}", pool_token(&member, "edge"), member.gossip));
     copy_secret(&member, "first", "--label shoal.pool=edge");
+    wait_for("the cluster's switch for IPv6", || host.ok("network ipv6") == "on");
     member.ok("node rm --force kiosk");
     wait_for("the host to learn of its removal", || host.ok("node ls").contains("removed"));
     member.refuses("token --pool Edge!", "not a pool name");

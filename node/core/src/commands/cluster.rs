@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::record::Kind;
@@ -15,9 +16,10 @@ use shoal_model::record_keys;
 use shoal_model::spec::objects::NodeSpec;
 
 use crate::commands::drafter::Drafter;
+use crate::commands::require_feature;
 use crate::commands::sharing::check_node_labels;
 use crate::desired::conflict_copies::ConflictCopyRecord;
-use crate::desired::edits;
+use crate::desired::{edits, ipv6_ingress};
 use crate::hosts::data::describe_losses;
 use crate::records::json_body;
 use crate::view::View;
@@ -121,6 +123,16 @@ impl Drafter<'_> {
         require_version(current, version)?;
         let record = self.draft(Kind::Cluster, 0, json_body(spec)?, now)?;
         Ok((record.into_iter().collect(), done()))
+    }
+
+    /// Switching off also writes a record, which then wins against one that this node has not received yet.
+    pub(super) fn set_ipv6_ingress(&mut self, is_enabled: bool, now: Now) -> Outcome {
+        if is_enabled {
+            require_feature(&self.env.view, Feature::Ipv6Ingress, "accepting IPv6")?;
+        }
+        let key = record_keys::IPV6_INGRESS;
+        let body = ipv6_ingress::body(self.env.cluster_id, is_enabled);
+        Ok((Vec::from_iter(self.draft(key.kind, key.id, Some(body), now)?), done()))
     }
 }
 

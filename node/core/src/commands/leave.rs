@@ -12,6 +12,7 @@ use shoal_model::io::command::{
     CommandError, CommandErrorKind, Outcome, Reply, conflict, done, invalid,
 };
 use shoal_model::io::{CommandId, Effect};
+use shoal_model::record_keys::IPV6_INGRESS;
 
 use crate::backups::Lineage;
 use crate::commands::Executor;
@@ -206,10 +207,11 @@ fn user_record_keys(view: &View) -> impl Iterator<Item = Key> {
         | Kind::Entry => false,
         // The built-in ingress network is stored with the first service that publishes a port.
         Kind::Network => key.id != INGRESS.0,
+        // Every new cluster has this one.
+        Kind::Cluster => *key != IPV6_INGRESS,
         Kind::Service
         | Kind::Scale
         | Kind::Rollout
-        | Kind::Cluster
         | Kind::Secret
         | Kind::Config
         | Kind::Volume => true,

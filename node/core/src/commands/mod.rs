@@ -283,6 +283,9 @@ impl Executor<'_> {
             Command::Operation(change) => self.drafter().change_operation(change, now),
             Command::Release(change) => self.drafter().change_release(change, now),
             Command::DismissHint => self.drafter().dismiss_hint(now),
+            Command::SetIpv6Ingress { is_enabled } => {
+                self.drafter().set_ipv6_ingress(is_enabled, now)
+            }
             Command::BackupTarget(change) => self.drafter().change_backup_target(change, now),
             Command::BackupResult { id, result } => {
                 self.backups.on_result(id, result, now.at);
@@ -349,6 +352,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         }
         Command::Release(change) => return vec![record_keys::release(&change.stack, change.id)],
         Command::UpdateCluster { .. } => (0, &[Kind::Cluster]),
+        Command::SetIpv6Ingress { .. } => return vec![record_keys::IPV6_INGRESS],
         Command::Volume(event) => return crate::volumes::report_keys(event),
         Command::Access(
             AccessChange::UpdateNamespace { name, .. } | AccessChange::SetShare { name, .. },

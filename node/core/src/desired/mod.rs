@@ -10,6 +10,7 @@ pub mod documents;
 pub(crate) mod edits;
 pub(crate) mod groups;
 pub(crate) mod inactive;
+pub mod ipv6_ingress;
 pub(crate) mod job;
 pub(crate) mod local_networks;
 pub mod networks;

@@ -26,6 +26,7 @@ use shoal_model::spec::template::expand;
 
 use crate::desired::attached::endpoint_id;
 use crate::desired::derived::Derived;
+use crate::desired::ipv6_ingress;
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::network::canaries::add_canaries;
@@ -79,6 +80,11 @@ impl Networking {
         }
     }
 
+    /// Rebuilds the config soon, also on a host without networks.
+    pub(crate) fn invalidate_config(&mut self) {
+        self.stale = true;
+    }
+
     /// The most recently emitted network config.
     pub(crate) fn config(&self) -> Arc<DesiredNetworkConfig> {
         Arc::clone(&self.config)
@@ -98,6 +104,7 @@ impl Networking {
         let ingress = ingress.filter(|id| networks.contains_key(id));
         let mut config = DesiredNetworkConfig {
             is_synced: true,
+            accepts_ipv6: ipv6_ingress::is_enabled(env.view.registers(), env.cluster_id),
             ingress_network: ingress,
             ingress: ingress.map(|id| self.config_for_ports(env, id, outdated)).unwrap_or_default(),
             routes: config_for_routes(env, ingress),

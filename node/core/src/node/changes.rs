@@ -9,6 +9,7 @@ use shoal_model::io::command::Reply;
 use shoal_model::io::{
     AssetChange, Effect, NetworkChange, NodeChange, Notice, PersistId, ServiceChange,
 };
+use shoal_model::record_keys::IPV6_INGRESS;
 use shoal_model::spec::files::AssetKind;
 
 use crate::desired::assets::users;
@@ -181,6 +182,7 @@ impl Node {
                 // Handled after the services, which may have changed in the same batch.
                 Kind::Completions => completions.push(key),
                 Kind::Network => self.network_changed(key),
+                Kind::Cluster if *key == IPV6_INGRESS => self.networking.invalidate_config(),
                 Kind::Cluster => {
                     self.tasks.retention_changed(&self.env);
                     self.backups.note_change(now.at);

@@ -12,6 +12,7 @@ use shoal_model::io::network::encryption::OverlayTransport;
 use shoal_model::spec::json::LazySpec;
 use shoal_model::spec::objects::NetworkSpec;
 
+use crate::desired::ipv6_ingress;
 use crate::desired::local_networks::LocalNetwork;
 use crate::desired::networks::Network;
 use crate::network::build::endpoints_of;
@@ -77,6 +78,11 @@ impl Node {
     /// The latest incarnation of a member that this node has learned of.
     pub fn incarnation_of(&self, member: NodeId) -> Incarnation {
         self.env.view.incarnation_of(member)
+    }
+
+    /// Whether the HTTP ingress and the published TCP ports are open to IPv6 clients.
+    pub fn accepts_ipv6(&self) -> bool {
+        ipv6_ingress::is_enabled(self.env.view.registers(), self.env.cluster_id)
     }
 
     /// All networks of the cluster.

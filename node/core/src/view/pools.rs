@@ -15,6 +15,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::message::Message;
 use membership::record::{Key, Kind, Record};
 use shoal_model::access::namespace::Namespace;
+use shoal_model::record_keys::IPV6_INGRESS;
 
 use crate::desired::services::Service;
 use crate::desired::{completions, volumes};
@@ -166,7 +167,7 @@ impl View {
 
     /// The keys of the records that the hosts of a pool need. Some may be absent.
     pub(crate) fn keys_for_pool(&self, pool: &str) -> BTreeSet<Key> {
-        let mut keys = BTreeSet::new();
+        let mut keys = BTreeSet::from([IPV6_INGRESS]);
         for service in self.services.iter().filter(|service| service.pool() == Some(pool)) {
             self.add_keys_of(service, &mut keys);
         }

@@ -17,6 +17,7 @@ mod floating;
 mod harness;
 mod host;
 mod host_subnets;
+mod ipv6;
 mod job_core;
 mod joins;
 mod lifecycle;

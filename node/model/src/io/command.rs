@@ -183,6 +183,10 @@ pub enum Command {
     Release(ReleaseChange),
     /// Hide the hint about missing backup and notification targets on all nodes.
     DismissHint,
+    /// Open the HTTP ingress and the published TCP ports to IPv6 clients, or close them.
+    SetIpv6Ingress {
+        is_enabled: bool,
+    },
     BackupTarget(TargetChange),
     /// From the driver: the result of the backup job with this id.
     BackupResult {
@@ -251,6 +255,7 @@ impl Command {
             | Self::Notification(_)
             | Self::Operation(_)
             | Self::DismissHint
+            | Self::SetIpv6Ingress { .. }
             | Self::BackupTarget(_)
             | Self::BackupResult { .. }
             | Self::CreateVolume { .. }

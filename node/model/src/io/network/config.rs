@@ -31,6 +31,8 @@ pub struct Subnet {
 pub struct DesiredNetworkConfig {
     /// False in the empty placeholder that stands in until the node has synced with its engine and its peers.
     pub is_synced: bool,
+    /// Whether the cluster has opened its HTTP ingress and its published TCP ports to IPv6 clients.
+    pub accepts_ipv6: bool,
     pub networks: BTreeMap<NetworkId, Network>,
     /// The network that carries published ports and HTTP routes, if this host has it.
     pub ingress_network: Option<NetworkId>,
