@@ -33,6 +33,7 @@ mod ruleset;
 mod sock_diag;
 mod tables;
 pub mod task_tls;
+mod tcp_listener;
 mod tool;
 pub mod tun;
 pub mod txt_lookup;

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -16,7 +16,7 @@ use shoal_model::io::network::config::{DesiredNetworkConfig, Ingress};
 use shoal_model::io::network::eligible::{eligible, should_fail_over};
 use shoal_model::slot::Protocol;
 use shoal_model::spec::proxy_protocol::ProxyProtocol;
-use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
+use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -24,9 +24,8 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
 use super::limits::ConnectionLimiter;
+use super::tcp_listener::listen_dual_stack;
 
-/// Listen backlog per port.
-const BACKLOG: i32 = 1024;
 /// Timeout for connecting to a replica, and the number of replicas to try.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ATTEMPTS: usize = 3;
@@ -76,7 +75,7 @@ pub(super) async fn serve(
             if listeners.contains_key(&port) {
                 continue;
             }
-            match listen(port) {
+            match listen_dual_stack(port) {
                 Ok(listener) => {
                     let task = tasks.spawn(accept(listener, port, Arc::clone(&shared)));
                     listeners.insert(port, task);
@@ -117,29 +116,6 @@ fn is_proxied(ingress: &Ingress) -> bool {
 fn proxied(config: &DesiredNetworkConfig, port: u16) -> Option<(&Ingress, ProxyProtocol)> {
     let ingress = config.ingress.iter().find(|one| one.published == port && is_proxied(one))?;
     Some((ingress, ingress.proxy?))
-}
-
-/// Listens on all addresses, dual-stack if the host has IPv6.
-fn listen(port: u16) -> io::Result<TcpListener> {
-    let open = |domain, address: SocketAddr| -> io::Result<Socket> {
-        let socket = Socket::new(domain, Type::STREAM, None)?;
-        if domain == Domain::IPV6 {
-            socket.set_only_v6(false)?;
-        }
-        // The previous process may have left connections that are still closing.
-        socket.set_reuse_address(true)?;
-        socket.set_nonblocking(true)?;
-        socket.bind(&address.into())?;
-        socket.listen(BACKLOG)?;
-        Ok(socket)
-    };
-    let both = open(Domain::IPV6, (Ipv6Addr::UNSPECIFIED, port).into());
-    let socket = match both {
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Err(error),
-        Err(_) => open(Domain::IPV4, (Ipv4Addr::UNSPECIFIED, port).into())?,
-        Ok(socket) => socket,
-    };
-    TcpListener::from_std(socket.into())
 }
 
 async fn accept(listener: TcpListener, port: u16, shared: Arc<ProxyState>) {

@@ -174,6 +174,10 @@ pub struct HttpSettings {
     pub plain: Option<SocketAddr>,
     /// The HTTPS listen address; `None` disables HTTPS.
     pub secure: Option<SocketAddr>,
+    /// Whether `plain` was given as a bare `:PORT`, which includes IPv6 while the cluster accepts that.
+    pub is_plain_dual_stack: bool,
+    /// Likewise for `secure`.
+    pub is_secure_dual_stack: bool,
     /// The certificate directory, with `NAME.crt` and `NAME.key` PEM files.
     pub certificates: Option<PathBuf>,
     /// Whether ACME is enabled, in which case HTTPS needs no certificate directory.
@@ -362,6 +366,8 @@ impl Settings {
             http: HttpSettings {
                 plain: plain?,
                 secure: secure?,
+                is_plain_dual_stack: parse::is_bare_port(layers.http()),
+                is_secure_dual_stack: parse::is_bare_port(layers.https()),
                 certificates: certificates?,
                 acme: has_acme,
                 idle: idle?,

@@ -96,6 +96,11 @@ fn listen_address(text: &str, callers: &str) -> Result<SocketAddr, String> {
     }
 }
 
+/// Whether a listen address names no host, as in `:80`.
+pub(super) fn is_bare_port(value: Sourced<String>) -> bool {
+    value.is_some_and(|(text, _)| text.starts_with(':'))
+}
+
 /// Parses a rate in decimal megabytes per second into bytes per second.
 pub(super) fn rate(name: &'static str, value: Sourced<String>) -> Parsed<Option<u64>> {
     const VALID: &str = "megabytes per second from 1 to 100000, such as '50'";

@@ -95,6 +95,8 @@ fn http_settings_are_parsed_and_validated() {
     assert_eq!(set("http_idle = '10m20s'").unwrap().http.idle, http.idle);
     assert_eq!(http.plain, Some("0.0.0.0:80".parse().unwrap()));
     assert_eq!(http.secure, Some("[::1]:443".parse().unwrap()));
+    assert!(http.is_plain_dual_stack && !http.is_secure_dual_stack);
+    assert!(!set("http = '0.0.0.0:80'").unwrap().http.is_plain_dual_stack);
     assert_eq!(http.certificates, Some("/c".into()));
     assert_eq!(set("").unwrap().http, HttpSettings::default());
     let error_of = |text| set(text).unwrap_err().to_string();

@@ -5,7 +5,7 @@
 //! and rustls implements TLS. This module handles load balancing, request rewriting and retries.
 //!
 //! ```text
-//! accept (this file), limited by limits.rs and timeouts.rs -> workers.rs -> certificates.rs and issued.rs, for HTTPS
+//! accept (this file, ipv6.rs), limited by limits.rs and timeouts.rs -> workers.rs -> certificates.rs and issued.rs, for HTTPS
 //!     -> forward.rs -> routing.rs: route and replica -> head.rs and middleware.rs: rewriting
 //!     -> attempts.rs and replay.rs: retries -> replicas.rs, pool.rs -> relay.rs: the response
 //! ```
@@ -18,6 +18,7 @@ mod certificates;
 mod early;
 mod forward;
 mod head;
+mod ipv6;
 mod issued;
 mod middleware;
 mod origin;
@@ -65,6 +66,7 @@ use body::{GuardedBody, empty_body};
 pub use certificates::CertificateError;
 use certificates::CertificateStore;
 use forward::Forwarder;
+use ipv6::Ipv6Listener;
 pub use issued::AcmeCertificates;
 use origin::{Origin, is_in};
 use socket::Socket;
@@ -155,8 +157,20 @@ impl HttpIngress {
         let bound = |listener: &Option<TcpListener>| listener.as_ref()?.local_addr().ok();
         let (plain_at, secure_at) = (bound(&plain), bound(&secure));
         let mut http = Self { tasks, plain: plain_at, secure: secure_at, requests };
+        let ipv6 = |at: Option<SocketAddr>, is_dual_stack: bool, name: &'static str| {
+            let port = if is_dual_stack { at?.port() } else { return None };
+            Some(Ipv6Listener {
+                port,
+                name,
+                configs: configs.clone(),
+                problems: acme.problems.clone(),
+            })
+        };
+        let plain_ipv6 = ipv6(plain_at, settings.is_plain_dual_stack, "HTTP over IPv6");
+        let secure_ipv6 = ipv6(secure_at, settings.is_secure_dual_stack, "HTTPS over IPv6");
         if let Some(listener) = plain {
-            http.tasks.spawn(accept(listener, None, workers.clone(), admission.clone()));
+            let (workers, admission) = (workers.clone(), admission.clone());
+            http.tasks.spawn(accept_all(listener, plain_ipv6, None, workers, admission));
         }
         if let (Some(listener), Some(certificates)) = (secure, certificates) {
             let acceptor = TlsAcceptor::from(certificates.config());
@@ -169,7 +183,7 @@ impl HttpIngress {
                 acme.load(&provider);
                 tokio::join!(
                     acme.watch_updates(provider),
-                    accept(listener, Some(acceptor), workers, admission)
+                    accept_all(listener, secure_ipv6, Some(acceptor), workers, admission)
                 );
             });
             http.tasks.spawn(certificates::watch_directory(certificates));
@@ -207,6 +221,24 @@ async fn listen(addr: Option<SocketAddr>) -> Result<Option<TcpListener>, StartEr
             .await
             .map(Some)
             .map_err(|source| StartError::Listen { addr, source }),
+    }
+}
+
+/// Accepts the connections to one port, on its own listener and on the one for IPv6.
+async fn accept_all(
+    listener: TcpListener,
+    ipv6: Option<Ipv6Listener>,
+    tls: Option<TlsAcceptor>,
+    workers: Arc<[Worker]>,
+    admission: Arc<Admission>,
+) {
+    let accept_on =
+        |listener: TcpListener| accept(listener, tls.clone(), workers.clone(), admission.clone());
+    match ipv6 {
+        Some(ipv6) => {
+            tokio::join!(accept_on(listener), ipv6.serve(accept_on));
+        }
+        None => accept_on(listener).await,
     }
 }
 

@@ -3,6 +3,7 @@
 mod http_auth;
 mod http_clients;
 mod http_failover;
+mod http_ipv6;
 mod http_pool;
 mod http_protocol;
 mod http_routes;
