@@ -75,9 +75,9 @@ pub(crate) fn publish(source: &Value, service: &mut Service) -> Vec<String> {
             }
             Some(HostAddress::Unsupported) if has_ipv4_twin(source, port) => service
                 .notes
-                .push(format!("publishes nothing on {given}, because published ports have only IPv4")),
+                .push(format!("publishes nothing on {given}, because private ports have only IPv4")),
             Some(HostAddress::Unsupported) | None => refusals.push(format!(
-                "ports: published ports have only IPv4, so replace {given} with an IPv4 address of a host"
+                "ports: private ports have only IPv4, so replace {given} with an IPv4 address of a host"
             )),
         }
     }

@@ -28,7 +28,9 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use super::encrypted::EncryptedDevice;
+use super::ipv6_proxy::Ipv6Proxy;
 use super::links::Kernel;
+use super::proxied::ProxyState;
 use super::reconcile::NetworkDriver;
 use super::tables::Tables;
 use super::wireguard::{WireguardControl, WireguardIdentity};
@@ -128,6 +130,7 @@ async fn reconcile_until_stopped(
         me: options.me,
         can_encrypt: options.gossip.is_some(),
         wireguard: wireguard.as_ref().ok().map(|(_, advertised)| *advertised),
+        has_ipv6_proxy: false,
         listening: Vec::new(),
         container_ports: BTreeMap::new(),
     };
@@ -139,11 +142,14 @@ async fn reconcile_until_stopped(
     status.send_replace(DriverStatus { warnings, ..DriverStatus::default() });
     let (port_errors_tx, port_errors) = watch::channel(Vec::new());
     let mut tasks = JoinSet::new();
-    tasks.spawn(proxied::serve(configs.clone(), port_errors_tx));
+    let proxy = ProxyState::new(configs.clone());
+    tasks.spawn(proxied::serve(Arc::clone(&proxy), port_errors_tx));
+    let ipv6_proxy = Ipv6Proxy::new(proxy);
     let gossip = options.gossip.clone();
     let encrypted =
         options.gossip.map(|gossip| EncryptedDevice::new(options.me, gossip, configs.clone()));
-    let mut driver = NetworkDriver::new(options.engine, host, kernel, gossip, encrypted, missing);
+    let mut driver =
+        NetworkDriver::new(options.engine, host, kernel, gossip, encrypted, ipv6_proxy, missing);
     let (firewall_error_tx, firewall_error) = watch::channel(None);
     tasks.spawn(firewall::maintain(driver.openings.subscribe(), firewall_error_tx));
     let mut ticker = interval(RECONCILE_INTERVAL);

@@ -5,9 +5,9 @@
 //! the config or a device changes, and every few seconds. New, pre-existing and damaged networks are therefore all
 //! handled the same way.
 //!
-//! Overlay traffic does not depend on this process, except for encrypted traffic to hosts that WireGuard does not
-//! reach. If the process is killed, other traffic keeps flowing and the next process adopts the existing state. If
-//! several nodes share a host, the first manages its networks, and the others report that and wait.
+//! Overlay traffic does not depend on this process, except for proxied connections and for encrypted traffic to hosts
+//! that WireGuard does not reach. If the process is killed, other traffic keeps flowing and the next process adopts the
+//! existing state. If several nodes share a host, the first manages its networks, and the others report that and wait.
 
 mod conntrack;
 mod container_ports;
@@ -19,6 +19,7 @@ mod firewall;
 pub mod floating;
 mod host_subnets;
 pub mod http;
+mod ipv6_proxy;
 mod limits;
 mod links;
 mod listening;

@@ -68,8 +68,8 @@ fn list_listeners(protocol: Protocol) -> Vec<(u64, Listener)> {
     if protocol == Protocol::Tcp
         && let Ok(sockets) = list_tcp_listeners()
     {
-        let convert = |(socket, addr)| Some((socket, listener_at(addr, protocol)?));
-        return sockets.into_iter().filter_map(convert).collect();
+        let convert = |(socket, addr)| (socket, listener_at(addr, protocol));
+        return sockets.into_iter().map(convert).collect();
     }
     read_socket_tables(protocol)
 }
@@ -90,15 +90,11 @@ fn read_socket_tables(protocol: Protocol) -> Vec<(u64, Listener)> {
     found
 }
 
-/// Returns `None` if IPv4 packets cannot reach the address.
-fn listener_at(addr: SocketAddr, protocol: Protocol) -> Option<Listener> {
-    let address = match addr.ip().to_canonical() {
-        // An IPv6 wildcard socket usually accepts IPv4 as well.
-        all if all.is_unspecified() => None,
-        IpAddr::V4(one) => Some(one),
-        IpAddr::V6(_) => return None,
-    };
-    Some(Listener { protocol, port: addr.port(), address, program: None })
+fn listener_at(addr: SocketAddr, protocol: Protocol) -> Listener {
+    let ip = addr.ip().to_canonical();
+    // An IPv6 wildcard socket usually accepts IPv4 as well.
+    let address = if ip.is_unspecified() { None } else { Some(ip) };
+    Listener { protocol, port: addr.port(), address, program: None }
 }
 
 /// Parses one line of a socket table. Returns `None` at the first TCP connection and `Some(None)` for an irrelevant
@@ -113,7 +109,7 @@ fn read(line: &str, protocol: Protocol) -> Option<Option<(u64, Listener)>> {
         (Protocol::Tcp, _) => return None,
         _ => return Some(None),
     }
-    let listener = parse_endpoint(local).and_then(|addr| listener_at(addr, protocol));
+    let listener = parse_endpoint(local).map(|addr| listener_at(addr, protocol));
     Some(socket.parse().ok().zip(listener))
 }
 
@@ -126,7 +122,7 @@ fn read_sctp(line: &str) -> Vec<(u64, Listener)> {
     let on = |address: &&str| {
         let addr =
             SocketAddr::new(address.trim_start_matches('*').parse().ok()?, port.parse().ok()?);
-        Some((socket.parse().ok()?, listener_at(addr, Protocol::Sctp)?))
+        Some((socket.parse().ok()?, listener_at(addr, Protocol::Sctp)))
     };
     addresses.iter().filter_map(on).collect()
 }
@@ -168,7 +164,7 @@ fn owners(sockets: &BTreeSet<u64>) -> BTreeMap<u64, Option<String>> {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{Ipv4Addr, TcpListener};
+    use std::net::{Ipv4Addr, Ipv6Addr, TcpListener};
 
     use super::*;
 
@@ -184,14 +180,16 @@ mod tests {
         let of = |local: &str| read(&line(local, TCP_LISTEN), Protocol::Tcp).unwrap();
         let at = |local: &str| of(local).map(|(_, one)| (one.address, one.port));
         assert_eq!(at("00000000:0016"), Some((None, 22)));
-        assert_eq!(at("3500007F:0035"), Some((Some(Ipv4Addr::new(127, 0, 0, 53)), 53)));
+        assert_eq!(at("3500007F:0035"), Some((Some(IpAddr::from([127, 0, 0, 53])), 53)));
         assert_eq!(at(&format!("{:0>32}:0016", "")), Some((None, 22)));
         assert_eq!(
             at("0000000000000000FFFF00000100007F:0050"),
-            Some((Some(Ipv4Addr::LOCALHOST), 80))
+            Some((Some(IpAddr::V4(Ipv4Addr::LOCALHOST)), 80))
         );
-        // IPv6 only.
-        assert_eq!(at("00000000000000000000000001000000:0016"), None);
+        assert_eq!(
+            at("00000000000000000000000001000000:0016"),
+            Some((Some(IpAddr::V6(Ipv6Addr::LOCALHOST)), 22))
+        );
         for odd in [":", "zz:1", "00000000", "0000000é:0016"] {
             assert_eq!(at(odd), None, "{odd}");
         }
@@ -238,6 +236,6 @@ mod tests {
         let own = format!("process {}", std::process::id());
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].program.as_ref().is_some_and(|program| program.ends_with(&own)));
-        assert_eq!(found[0].address, Some(Ipv4Addr::LOCALHOST));
+        assert_eq!(found[0].address, Some(IpAddr::V4(Ipv4Addr::LOCALHOST)));
     }
 }

@@ -1,9 +1,10 @@
-//! Published ports that use the PROXY protocol ([`shoal_model::spec::proxy_protocol`]).
+//! Proxies the connections to published ports that packet rules cannot forward.
 //!
-//! Packet rules cannot insert a header into a connection, so this process proxies these ports. It accepts a connection,
-//! picks a ready replica round-robin, writes the header, and then copies bytes in both directions. Unlike other
-//! published ports, these are closed while shoal is down. A connection ends when either side closes it or when its
-//! replica is removed, since a crashed host does not close its connections.
+//! The rules can neither insert a header of the PROXY protocol ([`shoal_model::spec::proxy_protocol`]), nor connect an
+//! [IPv6 client](super::ipv6_proxy) to a replica. This process accepts such a connection, picks a ready replica
+//! round-robin, writes the header if there is one, and then copies bytes in both directions. Unlike other connections,
+//! these end when shoal stops. A connection also ends when either side closes it or when its replica is removed, since a
+//! crashed host does not close its connections.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,7 +16,6 @@ use std::time::Duration;
 use shoal_model::io::network::config::{DesiredNetworkConfig, Ingress};
 use shoal_model::io::network::eligible::{eligible, should_fail_over};
 use shoal_model::slot::Protocol;
-use shoal_model::spec::proxy_protocol::ProxyProtocol;
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncWriteExt, copy_bidirectional_with_sizes};
 use tokio::net::{TcpListener, TcpStream};
@@ -38,30 +38,34 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(200);
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
 
 /// State shared by all ports.
-struct ProxyState {
+#[derive(Debug)]
+pub(super) struct ProxyState {
     configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     /// One limit across all ports.
     limiter: Arc<ConnectionLimiter>,
     turn: AtomicUsize,
 }
 
+impl ProxyState {
+    pub(super) fn new(configs: watch::Receiver<Arc<DesiredNetworkConfig>>) -> Arc<Self> {
+        let limiter = Arc::new(ConnectionLimiter::new());
+        Arc::new(Self { configs, limiter, turn: AtomicUsize::new(0) })
+    }
+}
+
+/// Returns the address and the published port to which a client has connected.
+type Destination = fn(&TcpStream) -> io::Result<SocketAddr>;
+
 /// Listens on the PROXY protocol ports in the desired network config until the config channel closes. Sends one message
 /// to `failing` for each port that cannot be bound.
-pub(super) async fn serve(
-    mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
-    failing: watch::Sender<Vec<String>>,
-) {
-    let shared = Arc::new(ProxyState {
-        configs: configs.clone(),
-        limiter: Arc::new(ConnectionLimiter::new()),
-        turn: AtomicUsize::new(0),
-    });
+pub(super) async fn serve(shared: Arc<ProxyState>, failing: watch::Sender<Vec<String>>) {
+    let mut configs = shared.configs.clone();
     // Dropping the set aborts the listeners.
     let mut tasks = JoinSet::new();
     let mut listeners: BTreeMap<u16, AbortHandle> = BTreeMap::new();
     loop {
         let config = configs.borrow_and_update().clone();
-        let is_desired = |port: u16| proxied(&config, port).is_some();
+        let is_desired = |port: u16| proxied(&config, port).is_some_and(is_proxied);
         listeners.retain(|port, task| {
             let keep = is_desired(*port);
             if !keep {
@@ -77,7 +81,7 @@ pub(super) async fn serve(
             }
             match listen_dual_stack(port) {
                 Ok(listener) => {
-                    let task = tasks.spawn(accept(listener, port, Arc::clone(&shared)));
+                    let task = tasks.spawn(accept(listener, TcpStream::local_addr, Arc::clone(&shared)));
                     listeners.insert(port, task);
                 }
                 Err(error) => failed.push(format!(
@@ -113,12 +117,25 @@ fn is_proxied(ingress: &Ingress) -> bool {
     ingress.proxy.is_some() && ingress.protocol == Protocol::Tcp
 }
 
-fn proxied(config: &DesiredNetworkConfig, port: u16) -> Option<(&Ingress, ProxyProtocol)> {
-    let ingress = config.ingress.iter().find(|one| one.published == port && is_proxied(one))?;
-    Some((ingress, ingress.proxy?))
+/// Finds a port that this process serves, for either reason.
+fn proxied(config: &DesiredNetworkConfig, port: u16) -> Option<&Ingress> {
+    let mut ports = config.ingress.iter();
+    ports.find(|one| one.published == port && (is_proxied(one) || config.proxies_ipv6(one)))
 }
 
-async fn accept(listener: TcpListener, port: u16, shared: Arc<ProxyState>) {
+/// Whether network policies let a client through to this replica. The packet rules cannot decide that for an IPv6 client,
+/// because the connection that they see comes from this host.
+fn is_permitted(config: &DesiredNetworkConfig, ingress: &Ingress, replica: Ipv4Addr) -> bool {
+    let policies = config.policies.as_deref();
+    is_proxied(ingress)
+        || policies.is_none_or(|rules| rules.allows_ipv6_client(replica, ingress.target))
+}
+
+pub(super) async fn accept(
+    listener: TcpListener,
+    destination: Destination,
+    shared: Arc<ProxyState>,
+) {
     // Dropping the set aborts all connections.
     let mut connections = JoinSet::new();
     loop {
@@ -126,34 +143,42 @@ async fn accept(listener: TcpListener, port: u16, shared: Arc<ProxyState>) {
         let (client, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::warn!(%error, port, "cannot accept a connection");
+                tracing::warn!(%error, "cannot accept a connection to a published port");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         while connections.try_join_next().is_some() {}
         let Some(permit) = shared.limiter.assign(reserved, from.ip()) else {
-            tracing::debug!(%from, port, "client has reached the per-address connection limit");
+            tracing::debug!(%from, "client has reached the per-address connection limit");
             continue;
         };
         let shared = Arc::clone(&shared);
         connections.spawn(async move {
             let _permit = permit;
-            proxy_connection(client, from, port, &shared).await;
+            match destination(&client) {
+                Ok(to) => proxy_connection(client, from, to, &shared).await,
+                Err(error) => tracing::debug!(%from, %error, "a connection has no destination"),
+            }
         });
     }
 }
 
-async fn proxy_connection(mut client: TcpStream, from: SocketAddr, port: u16, shared: &ProxyState) {
+async fn proxy_connection(
+    mut client: TcpStream,
+    from: SocketAddr,
+    to: SocketAddr,
+    shared: &ProxyState,
+) {
     prepare(&client);
-    let Some((mut replica, at)) = connect_replica(&client, from, port, shared).await else {
+    let Some((mut replica, at)) = connect_replica(from, to, shared).await else {
         // Reset the connection like a closed port, so that the client fails immediately.
         let _ = client.set_zero_linger();
         return;
     };
     let copied = tokio::select! {
         copied = copy_bidirectional_with_sizes(&mut client, &mut replica, BUFFER_BYTES, BUFFER_BYTES) => copied.is_ok(),
-        () = wait_until_removed(shared.configs.clone(), port, *at.ip()) => false,
+        () = wait_until_removed(shared.configs.clone(), to.port(), *at.ip()) => false,
     };
     if !copied {
         // Reset both sides so that a truncated stream is not mistaken for a complete one.
@@ -162,28 +187,29 @@ async fn proxy_connection(mut client: TcpStream, from: SocketAddr, port: u16, sh
     }
 }
 
-/// Connects to a replica and sends the PROXY header.
+/// Connects to a replica, and sends the PROXY header if the port has one.
 async fn connect_replica(
-    client: &TcpStream,
     from: SocketAddr,
-    port: u16,
+    to: SocketAddr,
     shared: &ProxyState,
 ) -> Option<(TcpStream, SocketAddrV4)> {
-    let destination = client.local_addr().ok()?;
+    let port = to.port();
     let turn = shared.turn.fetch_add(1, Ordering::Relaxed);
     let mut configs = shared.configs.clone();
     let mut tried = Vec::new();
     while tried.len() < MAX_ATTEMPTS {
         // The replicas may have changed during the previous attempt.
         let config = configs.borrow().clone();
-        let (ingress, version) = proxied(&config, port)?;
-        let untried = ingress.backends.iter().filter(|backend| !tried.contains(&backend.address));
+        let ingress = proxied(&config, port)?;
+        let untried = ingress.backends.iter().filter(|backend| {
+            !tried.contains(&backend.address) && is_permitted(&config, ingress, backend.address)
+        });
         let replicas = eligible(untried, ingress.prefer_local);
         let address = replicas.get(turn.checked_rem(replicas.len())?)?.address;
         tried.push(address);
         let is_abandoned = |config: &Arc<DesiredNetworkConfig>| {
             proxied(config, port)
-                .is_some_and(|(ingress, _)| should_fail_over(&ingress.backends, address, &tried))
+                .is_some_and(|ingress| should_fail_over(&ingress.backends, address, &tried))
         };
         let abandoned = async { configs.wait_for(is_abandoned).await.is_ok() };
         let at = SocketAddrV4::new(address, ingress.target);
@@ -194,7 +220,9 @@ async fn connect_replica(
         match connected {
             Ok(Ok(mut replica)) => {
                 prepare(&replica);
-                replica.write_all(&version.header(from, destination)).await.ok()?;
+                if let Some(version) = ingress.proxy {
+                    replica.write_all(&version.header(from, to)).await.ok()?;
+                }
                 return Some((replica, at));
             }
             Ok(Err(error)) => tracing::debug!(%error, replica = %at, "cannot connect to a replica"),
@@ -212,7 +240,7 @@ async fn wait_until_removed(
 ) {
     let is_present = |config: &Arc<DesiredNetworkConfig>| {
         proxied(config, port)
-            .is_some_and(|(ingress, _)| ingress.backends.iter().any(|one| one.address == replica))
+            .is_some_and(|ingress| ingress.backends.iter().any(|one| one.address == replica))
     };
     // Without config updates, assume that the replica still exists.
     if configs.wait_for(|config| !is_present(config)).await.is_err() {
@@ -230,6 +258,9 @@ fn prepare(stream: &TcpStream) {
 mod tests {
     use membership::id::{NodeId, ServiceId, TaskId};
     use shoal_model::io::network::config::Backend;
+    use shoal_model::io::network::policy::PolicyRules;
+    use shoal_model::spec::network_policy::{AddressSet, PortRange};
+    use shoal_model::spec::proxy_protocol::ProxyProtocol;
     use tokio::io::AsyncReadExt;
 
     use super::*;
@@ -274,6 +305,38 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn an_ipv6_client_passes_only_the_switch_a_public_port_and_a_policy_for_everyone() {
+        let replica = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let SocketAddr::V4(at) = replica.local_addr().unwrap() else { panic!("IPv4") };
+        let mut off = Arc::unwrap_or_clone(config(8080, at, true));
+        off.ingress[0].proxy = None;
+        let on = DesiredNetworkConfig { accepts_ipv6: true, ..off.clone() };
+        let mut private = on.clone();
+        private.ingress[0].addresses = [Ipv4Addr::LOCALHOST].into();
+        let with_policy = |clients: &str, port: u16| {
+            let mut rules = PolicyRules::default();
+            rules.ingress.isolated.insert(*at.ip());
+            let clients = AddressSet::from_cidr(clients).unwrap();
+            let ports = PortRange::single(Protocol::Tcp, port);
+            rules.ingress.grant(&clients, &AddressSet::from_iter([*at.ip()]), Some(ports));
+            DesiredNetworkConfig { policies: Some(Arc::new(rules)), ..on.clone() }
+        };
+        for (case, config, passes) in [
+            ("on", on.clone(), true),
+            ("off", off, false),
+            ("private", private, false),
+            ("everyone", with_policy("0.0.0.0/0", at.port()), true),
+            ("one range", with_policy("127.0.0.0/8", at.port()), false),
+            ("another port", with_policy("0.0.0.0/0", 1), false),
+        ] {
+            let (_sender, configs) = watch::channel(Arc::new(config));
+            let (from, to) = ("[::1]:5".parse().unwrap(), "[::1]:8080".parse().unwrap());
+            let connected = connect_replica(from, to, &ProxyState::new(configs)).await;
+            assert_eq!(connected.is_some(), passes, "{case}");
+        }
+    }
+
+    #[tokio::test]
     async fn connection_starts_with_proxy_header_and_closes_with_its_replica() {
         let replica = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let SocketAddr::V4(at) = replica.local_addr().unwrap() else { panic!("IPv4") };
@@ -281,7 +344,7 @@ mod tests {
         let port = probe.local_addr().unwrap().port();
         let (config_tx, configs) = watch::channel(config(port, at, true));
         let (failing, mut failed) = watch::channel(Vec::new());
-        let serving = tokio::spawn(serve(configs, failing));
+        let serving = tokio::spawn(serve(ProxyState::new(configs), failing));
         // The port is in use at first, and then released.
         failed
             .wait_for(|errors| errors.len() == 1 && errors[0].contains("cannot be bound"))

@@ -26,7 +26,7 @@ use membership::id::NetworkId;
 use shoal_engine::DockerClient;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::network::confinement::Confinement;
-use shoal_model::io::network::devices::{DEFAULT_MTU, ENCRYPTED};
+use shoal_model::io::network::devices::{DEFAULT_MTU, ENCRYPTED, IPV6_PROXY_PORT};
 use shoal_model::io::network::policy::PolicyRules;
 use shoal_packet_rules::desired::{DesiredKernelState, Host, desired_state};
 use shoal_packet_rules::repair::{KernelState, Step, repair};
@@ -38,6 +38,7 @@ use super::conntrack::{LiveReplicas, delete_stale};
 use super::driver::DriverStatus;
 use super::encrypted::EncryptedDevice;
 use super::firewall::Openings;
+use super::ipv6_proxy::Ipv6Proxy;
 use super::links::{Kernel, read_sysctls};
 use super::listening::SocketOwners;
 use super::tables::{LoadOutcome, Tables};
@@ -55,6 +56,7 @@ pub(super) struct NetworkDriver {
     kernel: Kernel,
     gossip: Option<GossipHandle>,
     encrypted: Option<EncryptedDevice>,
+    ipv6_proxy: Ipv6Proxy,
     pub(super) tables: Tables,
     /// The confinement that the tables enforce. Empty after they could not be loaded.
     confinement: Arc<Confinement>,
@@ -92,6 +94,7 @@ impl NetworkDriver {
         kernel: Kernel,
         gossip: Option<GossipHandle>,
         encrypted: Option<EncryptedDevice>,
+        ipv6_proxy: Ipv6Proxy,
         missing: Vec<String>,
     ) -> Self {
         Self {
@@ -101,6 +104,7 @@ impl NetworkDriver {
             kernel,
             gossip,
             encrypted,
+            ipv6_proxy,
             tables: Tables::default(),
             confinement: Arc::default(),
             policies: None,
@@ -175,6 +179,7 @@ impl NetworkDriver {
         let mut before = std::mem::take(&mut self.failed);
         before.extend(self.failed_rules.iter().cloned());
         self.reconcile_encryption(config).await;
+        self.reconcile_ipv6_proxy(config).await;
         self.host.listening = self.socket_owners.listeners_on_published_ports(config).await;
         if all {
             self.leave_suspected_host(config).await;
@@ -233,6 +238,18 @@ impl NetworkDriver {
             self.failed.insert(format!(
                 "cannot forward traffic that is encrypted or crosses NAT: the TUN device {ENCRYPTED} cannot be created or used \
                  ({error}). It requires CAP_NET_ADMIN and /dev/net/tun; retrying"
+            ));
+        }
+    }
+
+    async fn reconcile_ipv6_proxy(&mut self, config: &DesiredNetworkConfig) {
+        let is_desired = config.ingress.iter().any(|port| config.proxies_ipv6(port));
+        let result = self.ipv6_proxy.ensure(is_desired).await;
+        self.host.has_ipv6_proxy = matches!(result, Ok(true));
+        if let Err(error) = result {
+            self.failed.insert(format!(
+                "published ports accept only IPv4 on this host, because the proxy for IPv6 cannot listen on TCP port \
+                 {IPV6_PROXY_PORT} ({error}). Free that port; retrying"
             ));
         }
     }

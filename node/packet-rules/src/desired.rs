@@ -37,6 +37,8 @@ pub struct Host {
     pub can_encrypt: bool,
     /// The WireGuard key and port published to other hosts, or `None` if this kernel has no WireGuard.
     pub wireguard: Option<Wireguard>,
+    /// Whether shoal listens on the port to which the IPv6 clients of published ports are redirected.
+    pub has_ipv6_proxy: bool,
     /// Sockets of host processes that listen on published ports.
     pub listening: Vec<Listener>,
     /// By device name. Listed only while the host enforces network policies.

@@ -76,13 +76,18 @@ pub(super) fn ipv4(
     .concat()
 }
 
-/// The complete IPv6 table. Containers have no IPv6 on overlay networks, so it only protects the tunnels.
-pub(super) fn ipv6(overlays: &BTreeMap<String, Overlay>, host: &Host) -> String {
+/// The complete IPv6 table. Containers have no IPv6 on overlay networks, so it only protects the tunnels, and holds the
+/// sets and chains in `published_ports`.
+pub(super) fn ipv6(
+    overlays: &BTreeMap<String, Overlay>,
+    host: &Host,
+    published_ports: &str,
+) -> String {
     let tunnel = TunnelRules::new(overlays, &[], host, Family::V6);
     // The receiver trusts every packet that comes out of an encrypted link.
     let forward = format!("\t\toifname {} drop\n", encrypted_devices());
     format!(
-        "table ip6 {TABLE} {{\n{}{}{}}}\n",
+        "table ip6 {TABLE} {{\n{}{}{}{published_ports}}}\n",
         tunnel.declarations,
         chain("foreign", "filter hook prerouting priority -300", &tunnel.prerouting),
         chain("direct", "filter hook forward priority -5", &forward),

@@ -18,6 +18,7 @@ fn host() -> Host {
         br_netfilter: true,
         can_encrypt: false,
         wireguard: None,
+        has_ipv6_proxy: false,
         listening: Vec::new(),
         container_ports: [].into(),
     }

@@ -17,7 +17,7 @@
 //! - A new connection that misses its translation during a [reload](super::reload) is dropped, so that the client
 //!   retransmits, instead of being refused.
 //!
-//! The isolation rules are in `isolation`, `confinement` and `policy`.
+//! The isolation rules are in `isolation`, `confinement` and `policy`, and those for IPv6 clients in `ipv6_ports`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +35,7 @@ use shoal_model::spec::account::API_PORT;
 use crate::desired::{Host, Overlay, within};
 use crate::policy::PolicyScript;
 use crate::withheld::WithheldPorts;
-use crate::{confinement, isolation};
+use crate::{confinement, ipv6_ports, isolation};
 
 /// The name of shoal's tables. There is one table for each of [`FAMILIES`].
 pub const TABLE: &str = "shoal";
@@ -113,7 +113,11 @@ pub(crate) fn script(
             script.published(ingress);
         }
     }
-    let per_address = withheld.per_address.iter().map(|(address, protocol, port)| {
+    if host.has_ipv6_proxy {
+        script.ipv6_ports = ipv6_ports::rules(config, withheld);
+    }
+    let per_address = withheld.per_address.iter().filter(|(address, ..)| address.is_ipv4());
+    let per_address = per_address.map(|(address, protocol, port)| {
         format!("{address} . {} . {port}", protocol_name(*protocol))
     });
     script.sets.push_str(&map(
@@ -147,6 +151,8 @@ struct Script {
     chains: String,
     snat_rules: String,
     pod_api_rules: String,
+    /// Sets and chains for the IPv6 table.
+    ipv6_ports: String,
 }
 
 impl Script {
@@ -297,7 +303,7 @@ impl Script {
         text.push_str(&chain("missed_here", "filter hook output priority -95", UNTRANSLATED));
         text.push_str(&guards(overlays, policies.input));
         text.push_str("}\n");
-        text.push_str(&isolation::ipv6(overlays, host));
+        text.push_str(&isolation::ipv6(overlays, host, &self.ipv6_ports));
         text.push_str(&bridge_table(overlays, &policies.bridge));
         text
     }

@@ -76,6 +76,7 @@ fn desired_with_listeners(
             br_netfilter,
             can_encrypt: false,
             wireguard: None,
+            has_ipv6_proxy: config.accepts_ipv6,
             listening,
             container_ports: [].into(),
         },
@@ -232,7 +233,7 @@ fn port_used_by_a_host_process_is_not_redirected() {
     let config = config(backends, ports.to_vec());
     let listener =
         |port, address| Listener { protocol: Protocol::Tcp, port, address, program: None };
-    let host_address = Ipv4Addr::new(192, 168, 2, 1);
+    let host_address = IpAddr::from([192, 168, 2, 1]);
     let desired = desired_with_listeners(
         &config,
         true,
@@ -243,6 +244,40 @@ fn port_used_by_a_host_process_is_not_redirected() {
     assert!(script.contains(&port), "{script}");
     assert!(script.contains("elements = { 192.168.2.1 . tcp . 8080 }"), "{script}");
     assert_eq!(desired.warnings.len(), 2, "{:?}", desired.warnings);
+}
+
+#[test]
+fn only_public_tcp_ports_that_no_process_holds_are_redirected_over_ipv6() {
+    let backends = vec![backend(1, true, true, false)];
+    let tcp = |port| ingress(Protocol::Tcp, port, backends.clone());
+    let ports = vec![
+        tcp(22),
+        tcp(80),
+        tcp(81),
+        ingress(Protocol::Udp, 82, backends.clone()),
+        ingress(Protocol::Tcp, 83, Vec::new()),
+        Ingress { addresses: [Ipv4Addr::LOCALHOST].into(), ..tcp(84) },
+        Ingress { proxy: Some(ProxyProtocol::V1), ..tcp(85) },
+    ];
+    let listening = [(22, None), (80, Some("127.0.0.1")), (81, Some("2001:db8::1"))].map(
+        |(port, address): (u16, Option<&str>)| Listener {
+            protocol: Protocol::Tcp,
+            port,
+            address: address.map(|text| text.parse().unwrap()),
+            program: None,
+        },
+    );
+    let mut config = config(Vec::new(), ports);
+    let off = desired_with_listeners(&config, true, listening.to_vec());
+    config.accepts_ipv6 = true;
+    let on = desired_with_listeners(&config, true, listening.to_vec());
+    assert_eq!((off.warnings.len(), on.warnings.len()), (1, 2), "{:?}", on.warnings);
+    let (off, on) = (off.rules.unwrap(), on.rules.unwrap());
+    assert!(!off.contains("dnat to :4794") && on.contains("dnat to :4794"), "{on}");
+    for elements in ["{ 80, 81 }", "{ ::1 . 80, 2001:db8::1 . 81 }", "{ 127.0.0.1 . tcp . 80 }"] {
+        assert!(on.contains(&format!("elements = {elements}")), "{elements}: {on}");
+    }
+    assert!(in_place(&on, &off).script.contains("delete chain ip6 shoal arriving\n"));
 }
 
 #[test]

@@ -6,9 +6,9 @@
 //! on 127.0.0.53:53. It then keeps that address, and the service gets the port on the others.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::network::config::{DesiredNetworkConfig, Ingress};
 use shoal_model::io::network::devices::DNS_PORT;
 use shoal_model::slot::Protocol;
 
@@ -18,7 +18,7 @@ pub struct Listener {
     pub protocol: Protocol,
     pub port: u16,
     /// `None` means all addresses of the host.
-    pub address: Option<Ipv4Addr>,
+    pub address: Option<IpAddr>,
     /// The name of the listening process, if known.
     pub program: Option<String>,
 }
@@ -29,7 +29,7 @@ pub(crate) struct WithheldPorts {
     /// Ports withheld on all addresses, with the name of the process.
     everywhere: BTreeMap<(Protocol, u16), Option<String>>,
     /// Ports withheld on a single address.
-    pub per_address: BTreeSet<(Ipv4Addr, Protocol, u16)>,
+    pub per_address: BTreeSet<(IpAddr, Protocol, u16)>,
     /// Warnings for operators.
     pub warnings: Vec<String>,
 }
@@ -46,25 +46,32 @@ impl WithheldPorts {
         for ingress in config.ingress.iter().filter(|ingress| ingress.proxy.is_none()) {
             let port = (ingress.protocol, ingress.published);
             if ingress.published == DNS_PORT {
-                withheld.per_address.extend(own.iter().map(|address| (*address, port.0, port.1)));
+                withheld
+                    .per_address
+                    .extend(own.iter().map(|address| (IpAddr::V4(*address), port.0, port.1)));
             }
             for listener in
                 listening.iter().filter(|listener| (listener.protocol, listener.port) == port)
             {
                 match listener.address {
                     None => drop(withheld.everywhere.insert(port, listener.program.clone())),
-                    Some(address) if ingress.is_private() => {
-                        if ingress.addresses.contains(&address) {
-                            withheld.per_address.insert((address, port.0, port.1));
-                            withheld.warn(port, Some(address), listener.program.as_deref());
-                        }
-                    }
-                    Some(address) => {
+                    Some(address) if is_open_on(config, ingress, address) => {
                         withheld.per_address.insert((address, port.0, port.1));
-                        if !address.is_loopback() && !own.contains(&address) {
+                        // Clients of `localhost` try IPv6 first, and must still reach the process.
+                        if address == Ipv4Addr::LOCALHOST && config.proxies_ipv6(ingress) {
+                            withheld.per_address.insert((
+                                Ipv6Addr::LOCALHOST.into(),
+                                port.0,
+                                port.1,
+                            ));
+                        }
+                        let is_internal = address.is_loopback()
+                            || matches!(address, IpAddr::V4(ipv4) if own.contains(&ipv4));
+                        if ingress.is_private() || !is_internal {
                             withheld.warn(port, Some(address), listener.program.as_deref());
                         }
                     }
+                    Some(_) => {}
                 }
             }
         }
@@ -79,7 +86,7 @@ impl WithheldPorts {
         self.everywhere.contains_key(&(protocol, port))
     }
 
-    fn warn(&mut self, port: (Protocol, u16), at: Option<Ipv4Addr>, program: Option<&str>) {
+    fn warn(&mut self, port: (Protocol, u16), at: Option<IpAddr>, program: Option<&str>) {
         let (protocol, port) = (port.0.name(), port.1);
         let at = at.map(|address| format!(" at {address}")).unwrap_or_default();
         let process = program.map_or_else(String::new, |program| format!(" ({program})"));
@@ -91,10 +98,17 @@ impl WithheldPorts {
     }
 }
 
+/// Whether a published port would take the connections to this address of the host.
+fn is_open_on(config: &DesiredNetworkConfig, port: &Ingress, address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(address) => !port.is_private() || port.addresses.contains(&address),
+        IpAddr::V6(_) => config.proxies_ipv6(port),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use membership::id::ServiceId;
-    use shoal_model::io::network::config::Ingress;
     use shoal_model::spec::proxy_protocol::ProxyProtocol;
 
     use super::*;
@@ -155,7 +169,7 @@ mod tests {
 
     #[test]
     fn name_server_keeps_port_53_when_a_service_publishes_it() {
-        let names = (Ipv4Addr::new(10, 1, 8, 1), Protocol::Udp, 53);
+        let names = (IpAddr::from([10, 1, 8, 1]), Protocol::Udp, 53);
         let withheld = withheld(published(Protocol::Udp, 53), None);
         assert!(withheld.per_address.contains(&names) && withheld.warnings.is_empty());
     }

@@ -36,7 +36,7 @@ pub struct PrivatePort {
 pub enum HostAddress {
     All,
     One(Ipv4Addr),
-    /// Published ports have only IPv4.
+    /// Private ports have only IPv4.
     Unsupported,
 }
 

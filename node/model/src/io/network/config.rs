@@ -67,6 +67,14 @@ impl DesiredNetworkConfig {
         })
     }
 
+    /// Whether shoal proxies the IPv6 connections to a port whose IPv4 connections the kernel forwards.
+    pub fn proxies_ipv6(&self, port: &Ingress) -> bool {
+        self.accepts_ipv6
+            && port.protocol == crate::slot::Protocol::Tcp
+            && port.proxy.is_none()
+            && !port.is_private()
+    }
+
     /// Finds a route that only middlewares use.
     pub fn internal_route(&self, name: &str) -> Option<&ServiceRoute> {
         self.routes.iter().rfind(|routed| routed.route.is_internal() && routed.route.name == name)

@@ -35,6 +35,8 @@ pub const DNS_PORT: u16 = 53;
 /// The TCP port of the Kubernetes API on that address. Pods use port 443, which is translated because the HTTP ingress may
 /// listen on it.
 pub const POD_API_PORT: u16 = 4793;
+/// The TCP port to which the packet rules redirect IPv6 connections to published ports, and on which shoal proxies them.
+pub const IPV6_PROXY_PORT: u16 = 4794;
 /// The UDP port of the VXLAN tunnels. Not the standard 4789, which Swarm or other software on the same host may occupy.
 pub const TUNNEL_PORT: u16 = 4790;
 /// The UDP port of WireGuard. Not the usual 51820, which operators use for their own tunnels.

@@ -58,6 +58,19 @@ impl PolicyRules {
         isolated.any(|address| self.local.get(address) == Some(&task))
     }
 
+    /// Whether a task accepts a TCP connection from an IPv6 client. Policies hold only IPv4 addresses, so the rule must
+    /// admit all of them.
+    pub fn allows_ipv6_client(&self, to: Ipv4Addr, port: u16) -> bool {
+        let has_port =
+            |ports: &PortRange| ports.protocol == Protocol::Tcp && ports.numbers.contains(&port);
+        let matches = |grant: &Grant| {
+            grant.destinations.contains(to)
+                && grant.ports.as_ref().is_none_or(has_port)
+                && grant.sources == AddressSet::all()
+        };
+        !self.ingress.isolated.contains(&to) || self.ingress.grants.iter().any(matches)
+    }
+
     /// Whether this host forwards a new connection. The destination is the one after address translation.
     pub fn allows(&self, from: Ipv4Addr, to: Ipv4Addr, protocol: Protocol, port: u16) -> bool {
         let has_port =
