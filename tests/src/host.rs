@@ -113,9 +113,23 @@ impl Host {
         self.index
     }
 
-    /// Returns the host's IPv4 address on the switch, or in its LAN if it is behind NAT.
+    /// Returns the host's address on the switch, or in its LAN if it is behind NAT. It is IPv4 if the host has that.
     pub fn address(&self) -> &str {
         &self.address
+    }
+
+    pub(crate) fn has_only_ipv6(&self) -> bool {
+        self.address.contains(':')
+    }
+
+    /// Returns the host's address with a port.
+    pub fn endpoint(&self, port: u16) -> String {
+        let address = &self.address;
+        if self.has_only_ipv6() {
+            format!("[{address}]:{port}")
+        } else {
+            format!("{address}:{port}")
+        }
     }
 
     /// Returns the directory that holds the host's files and logs.

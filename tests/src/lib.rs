@@ -79,6 +79,7 @@ pub use platform::buildx_directory;
 pub use router::{Nat, Site};
 pub use run::words;
 pub use steps::HOST_NETWORK;
+pub use switch::Families;
 pub use testbed::Testbed;
 pub use wait::{holds_for, is_long_run, require, secs, wait_for, wait_for_text};
 pub use watch::{ContainerEvent, EventKind, Watch};

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use crate::router::Site;
+use crate::switch::Families;
 
 /// Testbed options. The default is three hosts.
 #[derive(Clone, Debug)]
@@ -35,6 +36,8 @@ pub struct Options {
     pub public: bool,
     /// Give each host a second interface, `eth1`, on a private network without a default route. Faults apply to both.
     pub private_network: bool,
+    /// The address families of the hosts. Those behind NAT, and those that change their address, need IPv4.
+    pub families: Families,
     /// The hosts that are behind NAT. The others are plugged into the switch.
     pub sites: Vec<Site>,
     /// The shoal binary. Defaults to `SHOAL_BIN` or a binary in the target directory.
@@ -57,6 +60,7 @@ impl Default for Options {
             env: Vec::new(),
             public: false,
             private_network: false,
+            families: Families::Ipv4,
             sites: Vec::new(),
             shoal: None,
         }

@@ -86,17 +86,19 @@ impl Host {
 
     /// The command line of `shoal up` on this host.
     pub fn shoal_up_argv(&self) -> Result<Vec<String>> {
-        let endpoint = format!("{}:{PORT}", self.address());
+        let endpoint = self.endpoint(PORT);
         let data = self.directory().join("shoal").to_string_lossy().into_owned();
         let api = format!("unix://{}", self.shoal_socket().display());
         let mut argv: Vec<String> =
             vec![self.binary()?.to_string_lossy().into_owned(), "up".into()];
         let mut flag = |name: &str, value: &str| argv.extend([name.to_string(), value.to_string()]);
         flag("--name", &self.shoal.name.clone().unwrap_or_else(|| self.name()));
-        if self.shoal.advertise.is_none() {
-            flag("--listen", &endpoint);
+        if !self.has_only_ipv6() {
+            if self.shoal.advertise.is_none() {
+                flag("--listen", &endpoint);
+            }
+            flag("--advertise", self.shoal.advertise.as_ref().unwrap_or(&endpoint));
         }
-        flag("--advertise", self.shoal.advertise.as_ref().unwrap_or(&endpoint));
         flag("--data-dir", &data);
         flag("--api", &api);
         flag("--docker", &self.shoal.engine_url.clone().unwrap_or_else(|| self.engine().url()));

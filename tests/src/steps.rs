@@ -35,7 +35,7 @@ impl Testbed {
     pub fn shoal_up(&mut self, hosts: usize) -> Result<()> {
         self.host_mut(0).start_shoal()?;
         let token = self.host(0).shoal(["token"])?.trim().to_string();
-        let first = format!("{}:{}", self.host(0).address(), shoal::PORT);
+        let first = self.host(0).endpoint(shoal::PORT);
         for host in self.state.hosts.iter_mut().take(hosts).skip(1) {
             host.shoal.join(&first, &token);
         }

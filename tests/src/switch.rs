@@ -15,6 +15,16 @@ use crate::namespace::Namespaces;
 use crate::router::{GATEWAY, Router, Site};
 use crate::rules::{Faults, port, private_port};
 
+/// The kinds of addresses that the hosts get.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+pub enum Families {
+    #[default]
+    Ipv4,
+    Both,
+    /// The hosts also get a default route, and shoal finds its address by itself.
+    Ipv6,
+}
+
 /// The bridge, its ports and its injected faults.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Switch {
@@ -29,6 +39,8 @@ pub struct Switch {
     /// Whether there is a second bridge, `br1`, with the addresses `192.168.SUBNET.0/24`.
     #[serde(default)]
     has_private_network: bool,
+    #[serde(default)]
+    pub(crate) families: Families,
 }
 
 /// First octet of private and of public addresses. The switch has no route to the real public network.
@@ -49,8 +61,15 @@ impl Switch {
         let setup = format!("{BRIDGE_SETUP}; {}", engine_files::switch_setup(directory));
         let namespaces = Namespaces::make(&group, None, "switch", directory, &setup)?;
         let first = if public { PUBLIC } else { PRIVATE };
-        let (faults, routers) = (Faults::default(), Vec::new());
-        Ok(Switch { namespaces, first, subnet, faults, routers, has_private_network: false })
+        Ok(Switch {
+            namespaces,
+            first,
+            subnet,
+            faults: Faults::default(),
+            routers: Vec::new(),
+            has_private_network: false,
+            families: Families::Ipv4,
+        })
     }
 
     /// Adds the private network. The hosts must not have booted yet.
@@ -113,8 +132,16 @@ impl Switch {
 
     /// Returns a host's initial address, which is private behind NAT.
     pub fn address(&self, host: usize) -> String {
+        if self.families == Families::Ipv6 {
+            return self.ipv6_address(host);
+        }
         let private = self.routers.iter().find_map(|router| router.site.address(host));
         private.unwrap_or_else(|| self.numbered(10 + host))
+    }
+
+    /// Returns the address that a host has if the testbed has IPv6.
+    pub fn ipv6_address(&self, host: usize) -> String {
+        self.numbered_ipv6(10 + host)
     }
 
     /// Returns an alternative address for a host that no other host uses.
@@ -133,9 +160,18 @@ impl Switch {
              ip link add {port} type veth peer name eth0 address {mac} netns {pid}; \
              ip link set {port} master br0; ip link set {port} up"
         ))?;
-        inside.shell(&format!(
-            "ip link set lo up; ip address add {address}/24 dev eth0; ip link set eth0 up"
-        ))?;
+        let ipv4 = format!("ip address add {address}/24 dev eth0");
+        let ipv6 = format!("ip address add {}/64 dev eth0 nodad", self.ipv6_address(host));
+        let addresses = match self.families {
+            Families::Ipv4 => ipv4,
+            Families::Both => format!("{ipv4}; {ipv6}"),
+            Families::Ipv6 => ipv6,
+        };
+        inside.shell(&format!("ip link set lo up; {addresses}; ip link set eth0 up"))?;
+        if self.families == Families::Ipv6 {
+            // No machine has the gateway's address.
+            inside.shell(&format!("ip -6 route add default via {}", self.numbered_ipv6(1)))?;
+        }
         if self.router_index(host).is_ok() {
             inside.shell(&format!(
                 "echo nameserver {GATEWAY} > /run/nameserver; \
@@ -177,6 +213,11 @@ impl Switch {
 
     fn numbered(&self, last_octet: usize) -> String {
         format!("{}.{}.0.{last_octet}", self.first, self.subnet)
+    }
+
+    fn numbered_ipv6(&self, last_group: usize) -> String {
+        let prefix = if self.first == PUBLIC { "2001:db8" } else { "fd00" };
+        format!("{prefix}:{}::{last_group}", self.subnet)
     }
 
     fn router_index(&self, host: usize) -> Result<usize> {

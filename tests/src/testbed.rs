@@ -97,6 +97,7 @@ impl Testbed {
         if options.private_network {
             switch.add_private_network()?;
         }
+        switch.families = options.families;
         for site in &options.sites {
             switch.add_site(&state.group, &state.directory, site)?;
         }
@@ -163,6 +164,11 @@ impl Testbed {
     /// Returns a host's address on `eth1`. Requires [`Options::private_network`].
     pub fn private_address(&self, index: usize) -> Result<String> {
         self.state.switch()?.private_address(index).context("the testbed has no private network")
+    }
+
+    /// Returns the address that a host has if [`Options::families`] includes IPv6.
+    pub fn ipv6_address(&self, index: usize) -> Result<String> {
+        Ok(self.state.switch()?.ipv6_address(index))
     }
 
     /// Returns the hosts that are powered on and not frozen.

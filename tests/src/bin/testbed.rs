@@ -10,7 +10,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
-use tests::{Nat, Options, Power, Site, Testbed, cluster_endurance, guard, removal, run, shoal};
+use tests::{
+    Families, Nat, Options, Power, Site, Testbed, cluster_endurance, guard, removal, run, shoal,
+};
 
 /// Create, break and remove real Docker hosts on this machine.
 #[derive(Parser)]
@@ -55,6 +57,9 @@ enum Action {
         /// Give each host a second interface, eth1, on a private network.
         #[arg(long)]
         private_network: bool,
+        /// The address families of the hosts.
+        #[arg(long, value_enum, default_value_t)]
+        families: Families,
         #[command(flatten)]
         sites: Sites,
     },
@@ -163,6 +168,7 @@ fn main() -> Result<()> {
             live_restore,
             current,
             private_network,
+            families,
             sites,
         } => {
             let sites = sites.parse()?;
@@ -178,6 +184,7 @@ fn main() -> Result<()> {
                 current_hosts: if current { hosts } else { 0 },
                 public: !sites.is_empty(),
                 private_network,
+                families,
                 sites,
                 ..Options::default()
             };

@@ -33,6 +33,7 @@ mod http_nginx;
 mod image_backups;
 mod image_faults;
 mod images;
+mod ipv6;
 mod isolation;
 mod jobs;
 mod join;
