@@ -1,7 +1,7 @@
 //! Chooses how a service is updated and restarted if the file does not say.
 
 use serde_json::{Value, json};
-use shoal_model::spec::lifecycle::STARTUP;
+use shoal_model::spec::lifecycle::{PRIMARY, STARTUP};
 use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{PARTITION_LABEL, routes};
@@ -69,9 +69,10 @@ fn has_health_check(fields: &SubmittedSpec) -> bool {
     check.is_some_and(|check| check.test.first().is_none_or(|kind| kind != "NONE"))
 }
 
+/// The primary probe does not count, because it says nothing about a task's health.
 fn has_check(fields: &SubmittedSpec) -> bool {
-    has_health_check(fields)
-        || fields.container().labels.keys().any(|name| name.starts_with("shoal.probe."))
+    let is_check = |name: &String| name.starts_with("shoal.probe.") && !name.starts_with(PRIMARY);
+    has_health_check(fields) || fields.container().labels.keys().any(is_check)
 }
 
 fn start_first(service: &mut Service) {

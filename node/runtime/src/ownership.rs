@@ -95,6 +95,7 @@ pub(super) fn read(
         })?,
         state: ContainerState::Created,
         detail: None,
+        is_primary: false,
         containers: Vec::new(),
         started: None,
         stopping: false,

@@ -44,6 +44,7 @@ fn only_a_stateless_server_starts_first() {
         (json!({"healthcheck": {"disable": true}}), Some(80)),
         (json!({"healthcheck": {"test": ["CMD", "true"]}}), None),
         (json!({"labels": {"shoal.probe.ready": "tcp://:81"}}), None),
+        (json!({"labels": {"shoal.probe.primary": "tcp://:81"}}), Some(80)),
     ] {
         let web = with_port(source);
         assert!(starts_first(&web) && probed_port(&web) == port, "{}", web.spec);

@@ -177,6 +177,8 @@ pub struct ObservedContainer {
     pub state: ContainerState,
     /// Why the task is unready, is unhealthy or has exited, if its main container does not show that.
     pub detail: Option<String>,
+    /// Whether it passes its [primary probe](crate::lifecycle::primary).
+    pub is_primary: bool,
     /// The start time reported by the engine. `None` if the container has not started or the time is unknown.
     pub started: Option<Wall>,
     /// Whether this or an earlier shoal process has begun stopping it. It must not be relied on, although it may run

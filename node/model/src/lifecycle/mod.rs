@@ -4,6 +4,7 @@
 //! itself, and reports a task to the core as one container whose state summarises all its containers and probes.
 
 pub mod pod;
+pub mod primary;
 pub mod probing;
 
 use crate::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};

@@ -23,7 +23,7 @@ pub const ROUTINE_DELAY: Millis = Millis(20);
 const MIN_ROUTINE_TIME: Millis = Millis::from_secs(1);
 const HOOK_TIMEOUT: Millis = Millis::from_secs(300);
 /// The delay after a check that could not be run.
-const SKIP_DELAY: Millis = Millis(500);
+pub(super) const SKIP_DELAY: Millis = Millis(500);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
@@ -54,6 +54,13 @@ pub enum Progress {
     Unready,
 }
 
+impl Progress {
+    /// Whether the post-start hook and the startup probe have passed.
+    pub fn has_started(self) -> bool {
+        !matches!(self, Self::Hook | Self::Startup)
+    }
+}
+
 /// The state of one periodic probe.
 #[derive(Clone, Copy, Debug, Default)]
 struct Streak {
@@ -77,7 +84,8 @@ pub struct Prober {
 impl Prober {
     /// Returns `None` if the task has nothing to check.
     pub fn new(lifecycle: &Arc<Lifecycle>, progress: Progress, at: Instant) -> Option<Self> {
-        let probes = [&lifecycle.startup, &lifecycle.readiness, &lifecycle.liveness];
+        let probes =
+            [&lifecycle.startup, &lifecycle.readiness, &lifecycle.liveness, &lifecycle.primary];
         if lifecycle.post_start.is_none() && probes.iter().all(|probe| probe.is_none()) {
             return None;
         }
@@ -251,7 +259,7 @@ fn eager_interval(probe: &Probe, age: Millis) -> Millis {
     Millis(age.0 / EAGER_DIVISOR).max(min).min(probe.period)
 }
 
-fn aligned(at: Instant, period: Millis) -> Instant {
+pub(super) fn aligned(at: Instant, period: Millis) -> Instant {
     let (due, step) = ((at + period).0, (period.0 / ALIGNMENT_DIVISOR).max(1));
     Instant(due - due % step)
 }

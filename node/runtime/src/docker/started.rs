@@ -130,6 +130,7 @@ impl CreateParams {
             created: task.created,
             state: ContainerState::Running { health: ContainerHealth::None },
             detail: None,
+            is_primary: false,
             containers: Vec::new(),
             // The core records the start time itself.
             started: None,

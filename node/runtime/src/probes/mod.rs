@@ -4,6 +4,7 @@
 //! with those of other tasks. The connection stays open until then.
 
 mod connection;
+mod primary;
 mod redirect;
 mod request;
 
@@ -22,6 +23,7 @@ use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
 use tokio_util::task::AbortOnDropHandle;
 
+use self::primary::PrimaryProbing;
 use super::MemoryFiles;
 
 /// The name under which a task's progress is saved.
@@ -56,6 +58,7 @@ pub(super) trait Target: Send + Sync + 'static {
 #[derive(Debug)]
 pub(super) struct Probing {
     verdict: Arc<Mutex<(Progress, Option<Problem>)>>,
+    primary: Option<PrimaryProbing>,
     _running: AbortOnDropHandle<()>,
 }
 
@@ -72,6 +75,9 @@ impl Probing {
         let mut prober =
             Prober::new(lifecycle, files.load(task, &name).unwrap_or_default(), now())?;
         let verdict = Arc::new(Mutex::new((prober.progress(), prober.problem().cloned())));
+        let (target, of_others) = (Arc::new(target), Arc::clone(&verdict));
+        let has_started = move || locked(&of_others).0.has_started();
+        let primary = PrimaryProbing::start(task, lifecycle, files, &target, has_started);
         let (shared, lifecycle, files) =
             (Arc::clone(&verdict), Arc::clone(lifecycle), Arc::clone(files));
         let running = spawn_task(async move {
@@ -80,10 +86,7 @@ impl Probing {
                 let Some((action, timeout)) = check.action(&lifecycle) else { return };
                 let timeout = Duration::from_millis(timeout.0);
                 let read_at = prober.is_routine().then(next_read_tick);
-                let outcome = match run(&target, action, timeout, read_at).await {
-                    Outcome::Failed(_) if target.is_suspended() => Outcome::Skipped,
-                    outcome => outcome,
-                };
+                let outcome = run_check(&*target, action, timeout, read_at).await;
                 let before = prober.progress();
                 prober.record(check, outcome, now());
                 if prober.progress() != before {
@@ -96,20 +99,28 @@ impl Probing {
                 }
             }
         });
-        Some(Self { verdict, _running: AbortOnDropHandle::new(running) })
+        Some(Self { verdict, primary, _running: AbortOnDropHandle::new(running) })
     }
 
     /// Makes the checks of a container that is about to start begin with its hook.
     pub(super) fn reset(task: TaskId, sidecar: Option<&str>, files: &MemoryFiles) {
         files.save(task, &progress_name(sidecar), &Progress::default());
+        if sidecar.is_none() {
+            PrimaryProbing::reset(task, files);
+        }
     }
 
     pub(super) fn verdict(&self) -> (Progress, Option<Problem>) {
         locked(&self.verdict).clone()
     }
 
-    /// Adds the latest verdict to the task's report.
+    pub(super) fn is_primary(&self) -> bool {
+        self.primary.as_ref().is_some_and(PrimaryProbing::is_primary)
+    }
+
+    /// Adds the latest verdicts to the task's report.
     pub(super) fn apply(&self, found: &mut ObservedContainer) {
+        found.is_primary = self.is_primary();
         if let (_, Some(problem)) = self.verdict() {
             problem.apply(found);
         }
@@ -139,6 +150,18 @@ pub(super) fn exited(code: i64) -> Outcome {
         0 => Outcome::Passed,
         126 | 127 => Outcome::Failed(format!("exit code {code}: the command cannot be run")),
         _ => Outcome::Failed(format!("exit code {code}")),
+    }
+}
+
+async fn run_check(
+    target: &impl Target,
+    action: &Action,
+    timeout: Duration,
+    read_at: Option<tokio::time::Instant>,
+) -> Outcome {
+    match run(target, action, timeout, read_at).await {
+        Outcome::Failed(_) if target.is_suspended() => Outcome::Skipped,
+        outcome => outcome,
     }
 }
 

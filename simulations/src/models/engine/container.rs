@@ -182,6 +182,11 @@ impl Container {
         !self.stopping && matches!(self.state, ContainerState::Running { health: None | Healthy })
     }
 
+    /// Whether its primary probe has passed.
+    pub(super) fn is_primary(&self) -> bool {
+        self.is_running() && self.application.as_ref().is_some_and(Application::is_primary)
+    }
+
     /// Whether the container runs to completion.
     pub(super) fn is_job(&self) -> bool {
         matches!(
@@ -310,6 +315,7 @@ impl Container {
             generic_resources: self.named_resources.clone(),
             addresses: self.addresses.clone(),
             detail: self.detail.clone(),
+            is_primary: self.is_primary(),
             containers: self.statuses.clone(),
         }
     }

@@ -1,5 +1,6 @@
 //! Drives the [applications](super::Application) of an engine's tasks, and reports their changes.
 
+use membership::id::TaskId;
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, RuntimeEvent};
 
 use super::{Application, Engine, EngineEvent, EngineOutput, EngineState, Transition};
@@ -30,6 +31,15 @@ impl Engine {
         let stopped = self.containers().filter(|container| !container.is_running());
         for id in Vec::from_iter(stopped.map(|container| container.id.clone())) {
             self.remove_externally(&id, rng, out);
+        }
+    }
+
+    /// Lets this task, and no other of the engine, pass its primary probe.
+    pub fn elect(&mut self, primary: Option<TaskId>) {
+        for container in self.containers.values_mut() {
+            if let Some(application) = &mut container.application {
+                application.is_elected = Some(container.task) == primary;
+            }
         }
     }
 
@@ -64,10 +74,14 @@ impl Engine {
             return;
         }
         let (state, statuses) = (target.state, target.statuses.clone());
+        let was_primary = target.is_primary();
         if target.supervise() && !target.has_exit_drawn {
             target.draw_exit(self.behavior.image_faults, rng, out);
         }
-        if target.state == state && target.statuses == statuses {
+        if target.state == state
+            && target.statuses == statuses
+            && target.is_primary() == was_primary
+        {
             return;
         }
         if !target.is_running()

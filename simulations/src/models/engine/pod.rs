@@ -8,6 +8,7 @@ use membership::time::{Instant, Now, Wall};
 use shoal_model::io::pod::{Exit, ExitKind};
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
 use shoal_model::lifecycle::pod::{Observation, Step, Supervisor};
+use shoal_model::lifecycle::primary::PrimaryProber;
 use shoal_model::lifecycle::probing::{Check, Outcome, Prober, Progress};
 use shoal_model::spec::RestartCondition;
 use shoal_model::spec::lifecycle::{self, Lifecycle};
@@ -29,6 +30,7 @@ pub struct Application {
     sandbox: Observation,
     /// For the main container.
     prober: Option<Prober>,
+    primary_prober: Option<PrimaryProber>,
     /// A Kubernetes pod does not draw from its engine's stream.
     own_rng: Option<SimRng>,
     created: Wall,
@@ -48,6 +50,8 @@ pub struct Application {
     pub was_initialized: bool,
     /// It will fail every probe until it is restarted.
     is_deadlocked: bool,
+    /// It answers its primary probe with a success.
+    pub(super) is_elected: bool,
 }
 
 impl Application {
@@ -66,6 +70,7 @@ impl Application {
             containers: vec![Observation::Absent; layout.containers.len()],
             sandbox: Observation::Absent,
             prober: None,
+            primary_prober: None,
             own_rng: (layout.rules == Rules::Kubelet).then(|| SimRng::new(seed, Stream::Engines)),
             supervisor: Supervisor::new(layout),
             created: start.created,
@@ -78,6 +83,7 @@ impl Application {
             has_served: false,
             was_initialized: false,
             is_deadlocked: false,
+            is_elected: false,
         };
         application.execute(first);
         Some(application)
@@ -128,6 +134,7 @@ impl Application {
             self.was_initialized =
                 self.lifecycle.init.last().is_some_and(|init| self.passed.contains(&init.name));
             self.prober = Prober::new(&self.lifecycle, Progress::default(), self.age);
+            self.primary_prober = PrimaryProber::new(&self.lifecycle, None, self.age);
             (self.is_deadlocked, self.is_serving) = (false, false);
         }
     }
@@ -215,6 +222,22 @@ impl Application {
             prober.record(check, outcome, self.age);
         }
         (*progress, *problem) = (prober.progress(), prober.problem().cloned());
+        if let Some(primary) = &mut self.primary_prober
+            && progress.has_started()
+            && primary.due() <= self.age
+        {
+            let outcome = if self.is_elected {
+                Outcome::Passed
+            } else {
+                Outcome::Failed("status 503".to_owned())
+            };
+            primary.record(&outcome, self.age);
+        }
+    }
+
+    pub(super) fn is_primary(&self) -> bool {
+        self.is_running(self.main())
+            && self.primary_prober.as_ref().is_some_and(PrimaryProber::is_primary)
     }
 
     /// Derives the task's state, and executes the next steps. Returns whether the main container was started.

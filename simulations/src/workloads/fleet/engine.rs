@@ -186,6 +186,7 @@ fn inspect(
         generic_resources: String::new(),
         addresses: Vec::new(),
         detail: None,
+        is_primary: false,
         containers: Vec::new(),
     }
 }

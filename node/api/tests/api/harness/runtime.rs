@@ -150,6 +150,7 @@ fn new_container(request: &StartTask, health: ContainerHealth) -> ObservedContai
         created: request.created,
         state: ContainerState::Running { health },
         detail: None,
+        is_primary: false,
         containers: Vec::new(),
         started: Some(request.created),
         stopping: false,

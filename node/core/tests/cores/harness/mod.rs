@@ -198,6 +198,7 @@ pub(crate) fn container(slot: u32, epoch: Epoch, task: TaskId) -> ObservedContai
         addresses: Vec::new(),
         generic_resources: String::new(),
         detail: None,
+        is_primary: false,
         containers: Vec::new(),
     }
 }

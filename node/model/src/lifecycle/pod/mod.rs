@@ -227,7 +227,7 @@ impl Supervisor {
                 let unready = problem.as_ref().map(|problem| short_text(problem.reason()));
                 tracked.status.state = RunState::Running {
                     since: *since,
-                    has_started: !matches!(progress, Progress::Hook | Progress::Startup),
+                    has_started: progress.has_started(),
                     problem: tracked.failed_check.clone().or(unready),
                 };
                 return;

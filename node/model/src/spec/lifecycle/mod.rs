@@ -20,13 +20,16 @@ use super::{SpecError, invalid};
 use crate::collections::CollectMap;
 
 /// The labels with fixed names.
-pub const LABELS: [&str; 7] = [STARTUP, READINESS, LIVENESS, POST_START, PRE_STOP, GROUP, ENV_FROM];
+pub const LABELS: [&str; 8] =
+    [STARTUP, READINESS, LIVENESS, PRIMARY, POST_START, PRE_STOP, GROUP, ENV_FROM];
 /// Container label: The action of the startup [probe](docs/guides/updates.md#probes).
 pub const STARTUP: &str = "shoal.probe.start";
 /// Container label: The action of the readiness probe.
 const READINESS: &str = "shoal.probe.ready";
 /// Container label: The action of the liveness probe.
 const LIVENESS: &str = "shoal.probe.live";
+/// Container label: The action of the probe that finds [the primary](docs/guides/networking.md#the-primary).
+pub const PRIMARY: &str = "shoal.probe.primary";
 /// Container label: The action of the post-start [hook](docs/guides/updates.md#hooks).
 const POST_START: &str = "shoal.hook.started";
 /// Container label: The action of the pre-stop hook.
@@ -57,6 +60,8 @@ pub struct Lifecycle {
     pub readiness: Option<Probe>,
     /// Decides whether the task is replaced.
     pub liveness: Option<Probe>,
+    /// Decides whether `primary.SERVICE` leads to the task, and nothing else.
+    pub primary: Option<Probe>,
     pub post_start: Option<Action>,
     pub pre_stop: Option<Action>,
     /// Run one after another, in the order of their names, before the main container.
@@ -117,6 +122,7 @@ impl Lifecycle {
             startup: Probe::take(&mut unread, STARTUP)?,
             readiness: Probe::take(&mut unread, READINESS)?,
             liveness: Probe::take(&mut unread, LIVENESS)?,
+            primary: Probe::take(&mut unread, PRIMARY)?,
             post_start: Action::take_hook(&mut unread, POST_START)?,
             pre_stop: Action::take_hook(&mut unread, PRE_STOP)?,
             init: Auxiliary::take_all(&mut unread, INIT)?,
@@ -146,8 +152,12 @@ impl Lifecycle {
     pub fn to_labels(&self) -> StringMap {
         debug_assert!(self.variables.is_empty() && self.env_from.is_empty());
         let mut labels = StringMap::new();
-        let probes =
-            [(STARTUP, &self.startup), (READINESS, &self.readiness), (LIVENESS, &self.liveness)];
+        let probes = [
+            (STARTUP, &self.startup),
+            (READINESS, &self.readiness),
+            (LIVENESS, &self.liveness),
+            (PRIMARY, &self.primary),
+        ];
         for (name, probe) in probes {
             labels.extend(probe.iter().flat_map(|probe| probe.to_labels(name)));
         }
@@ -186,7 +196,7 @@ impl Lifecycle {
 fn expected_labels(name: &str) -> &'static str {
     match name.split('.').nth(1) {
         Some("probe") => {
-            "expected shoal.probe.start, .ready or .live, and beside it .delay, .period, .timeout, .failures or .successes"
+            "expected shoal.probe.start, .ready, .live or .primary, and beside it .delay, .period, .timeout, .failures or .successes"
         }
         Some("hook") => "expected shoal.hook.started or shoal.hook.stop",
         Some("init" | "sidecar") => {
@@ -251,6 +261,11 @@ impl Auxiliary {
         for (name, container) in &mut all {
             let parsed = Lifecycle::parse(&probes.remove(name).unwrap_or_default());
             let parsed = parsed.map_err(|error| invalid(format!("sidecar {name}: {error}")))?;
+            if parsed.as_ref().is_some_and(|probes| probes.primary.is_some()) {
+                return Err(invalid(format!(
+                    "sidecar {name}: a sidecar has no primary probe: use the label {PRIMARY}, whose requests also reach its ports"
+                )));
+            }
             container.probes = parsed.map(Arc::new);
         }
         match all

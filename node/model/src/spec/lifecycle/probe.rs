@@ -2,15 +2,25 @@
 
 use membership::time::Millis;
 
-use super::{Labels, STARTUP, StringMap, label_error, parse_command, parse_number, quoted};
+use super::{
+    Labels, PRIMARY, STARTUP, StringMap, label_error, parse_command, parse_number, quoted,
+};
 use crate::spec::SpecError;
 use crate::units::parse_duration;
 
-const DEFAULT_PERIOD: Millis = Millis(5_000);
-const DEFAULT_TIMEOUT: Millis = Millis(2_000);
-const DEFAULT_FAILURES: u32 = 3;
-/// With the default period, a task has five minutes to start.
-const DEFAULT_STARTUP_FAILURES: u32 = 60;
+struct Defaults {
+    period: Millis,
+    timeout: Millis,
+    failures: u32,
+}
+
+const DEFAULTS: Defaults = Defaults { period: Millis(5_000), timeout: Millis(2_000), failures: 3 };
+/// A task has five minutes to start.
+const STARTUP_DEFAULTS: Defaults = Defaults { failures: 60, ..DEFAULTS };
+/// A replica that says that it is a standby is believed at once. A slow one gets more time, because a failure resets its
+/// connections.
+const PRIMARY_DEFAULTS: Defaults =
+    Defaults { period: Millis(1_000), timeout: Millis(5_000), failures: 1 };
 const MIN_INTERVAL: Millis = Millis(100);
 const MAX_INTERVAL: Millis = Millis::from_secs(3_600);
 const MAX_THRESHOLD: u32 = 100_000;
@@ -76,17 +86,21 @@ impl Probe {
     pub(super) fn take(labels: &mut Labels<'_>, name: &str) -> Result<Option<Self>, SpecError> {
         let Some(mut action) = labels.take(name, Action::parse)? else { return Ok(None) };
         action.take_headers(labels, name)?;
+        let defaults = match name {
+            STARTUP => STARTUP_DEFAULTS,
+            PRIMARY => PRIMARY_DEFAULTS,
+            _ => DEFAULTS,
+        };
         let mut interval = |field: &str, min| {
             labels.take(&format!("{name}.{field}"), |text| parse_interval(text, min))
         };
         let delay = interval("delay", Millis::ZERO)?.unwrap_or_default();
-        let period = interval("period", MIN_INTERVAL)?.unwrap_or(DEFAULT_PERIOD);
-        let timeout = interval("timeout", MIN_INTERVAL)?.unwrap_or(DEFAULT_TIMEOUT);
+        let period = interval("period", MIN_INTERVAL)?.unwrap_or(defaults.period);
+        let timeout = interval("timeout", MIN_INTERVAL)?.unwrap_or(defaults.timeout);
         let mut count = |field: &str| {
             labels.take(&format!("{name}.{field}"), |text| parse_number(text, 1..=MAX_THRESHOLD))
         };
-        let default = if name == STARTUP { DEFAULT_STARTUP_FAILURES } else { DEFAULT_FAILURES };
-        let failures = count("failures")?.unwrap_or(default);
+        let failures = count("failures")?.unwrap_or(defaults.failures);
         let successes = count("successes")?.unwrap_or(1);
         Ok(Some(Self { action, delay, period, timeout, failures, successes }))
     }

@@ -67,8 +67,8 @@ fn errors_name_the_label_and_the_expected_form() {
         ("probe.ready", "tcp://db:5432", "tcp://:PORT"),
         ("probe.ready", "exec:['a']", "not a JSON list"),
         ("probe.ready", "exec:[]", "the command is empty"),
-        ("probe.readiness", "tcp://:1", "expected shoal.probe.start, .ready or .live"),
-        ("probe.live.period", "5s", "expected shoal.probe.start, .ready or .live"),
+        ("probe.readiness", "tcp://:1", "expected shoal.probe.start, .ready, .live or .primary"),
+        ("probe.live.period", "5s", "expected shoal.probe.start, .ready, .live or .primary"),
         ("hook.prestop", "sync", "expected shoal.hook.started or shoal.hook.stop"),
         ("sidecar.proxy", "envoy", "expected a container's name, then .image"),
         ("sidecar.a/b.image", "envoy", "'a/b' is not a name"),
@@ -85,6 +85,8 @@ fn errors_name_the_label_and_the_expected_form() {
     let error = parse(&[("probe.ready", "tcp://:1"), ("probe.ready.period", "10")]).unwrap_err();
     assert!(error.ends_with("from 100ms to 1h, such as 5s, got '10'"), "{error}");
     assert!(parse(&[("init.a.user", "root")]).unwrap_err().contains("needs the label"));
+    let error = parse(&[("sidecar.a.image", "x"), ("sidecar.a.probe.primary", "tcp://:1")]);
+    assert!(error.unwrap_err().contains("use the label shoal.probe.primary"));
 }
 
 #[test]
@@ -99,6 +101,7 @@ fn written_labels_parse_to_the_same_lifecycle() {
         ("probe.ready.failures", "8"),
         ("probe.ready.successes", "9"),
         ("probe.live", "grpc://:2/shop.Cart"),
+        ("probe.primary", "http://:8008/primary"),
         ("hook.started", "echo \"up\""),
         ("hook.stop", "sleep:0s"),
         ("init.seed.command", "seed"),

@@ -136,6 +136,8 @@ impl Pod {
                 holder.address,
             ));
         }
+        let probing = state.running.get(&self.layout.main()).and_then(|run| run.probing.as_ref());
+        found.is_primary = probing.is_some_and(Probing::is_primary);
         let of_sandbox = sandbox.map_or(Observation::Absent, Inspection::observation);
         // A comparison of ids would miss a change of Docker's health status.
         let has_health_check = matches!(found.state, ContainerState::Running { health } if health != ContainerHealth::None);
