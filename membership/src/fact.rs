@@ -49,6 +49,8 @@ pub enum FactKey {
     Paths,
     /// The subnets and routes of the node's host, and the MTU of its link.
     Subnets,
+    /// The node's tasks of one service that pass its primary probe.
+    Primaries { service: ServiceId },
 }
 
 impl FactKey {
@@ -58,6 +60,7 @@ impl FactKey {
             Self::Claims { service, .. }
             | Self::History { service }
             | Self::Pods { service, .. }
+            | Self::Primaries { service }
             | Self::Endpoints { service, .. } => Some(Key { kind: Kind::Service, id: service.0 }),
             Self::Blocks { network } | Self::Containers { network } => {
                 Some(Key { kind: Kind::Network, id: network.0 })
@@ -87,6 +90,7 @@ impl FactKey {
             Self::Containers { .. } => Feature::StandaloneContainers.since(),
             Self::Pods { .. } => Feature::Pods.since(),
             Self::Subnets => Feature::HostSubnets.since(),
+            Self::Primaries { .. } => Feature::PrimaryChecks.since(),
         }
     }
 }

@@ -94,6 +94,10 @@ fn keys_of_facts_about_networks() {
     golden(&key(FactKey::Addresses), "0301002207fb2c010a01030102030409090909");
     golden(&key(FactKey::Paths), "0301002207fb2c010b01030102030409090909");
     golden(&key(FactKey::Subnets), "0301002207fb2c010c01030102030409090909");
+    golden(
+        &key(FactKey::Primaries { service: ServiceId(0x33) }),
+        "0301002207fb2c010d3301030102030409090909",
+    );
     golden(&key(FactKey::Wireguard), "0301002207fb2c010701030102030409090909");
     golden(
         &key(FactKey::Containers { network: NetworkId(0x44) }),

@@ -39,6 +39,7 @@ use crate::floating::FloatingAddresses;
 use crate::hosts::ProvisionerState;
 use crate::images::preload::Preloads;
 use crate::network::networking::Networking;
+use crate::network::primaries::MissingPrimaries;
 use crate::peers::state::Peers;
 use crate::records::Records;
 use crate::records::pools::{PoolCipher, PoolRecords};
@@ -86,6 +87,7 @@ pub struct Node {
     pub(crate) slots: Slots,
     pub(crate) commands: CommandState,
     pub(crate) networking: Networking,
+    pub(crate) missing_primaries: MissingPrimaries,
     pub(crate) issuing: CertificateState,
     pub(crate) scaling: Scaling,
     pub(crate) traffic: Traffic,
@@ -175,6 +177,7 @@ impl Node {
                 housekeeping: now.at + HOUSEKEEPING,
             },
             networking: Networking::default(),
+            missing_primaries: MissingPrimaries::default(),
             issuing: CertificateState::default(),
             scaling: Scaling::at_start(),
             traffic: Traffic::default(),
@@ -488,6 +491,7 @@ impl Node {
             self.peers.publish_paths(&mut self.env, now.at);
             self.env.view.forget_strangers(self.peers.connected(), now.at);
             self.tasks.forget_gone(now.at);
+            self.missing_primaries.update(&self.env.view, now.at);
             self.store.ensure_admitted(&mut self.env, &self.peers, now);
             self.store.restore_removals(&mut self.env, &self.peers, now);
             self.store.store_unstored_settings(&self.env);

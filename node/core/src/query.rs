@@ -15,6 +15,7 @@ mod notifications;
 mod operations;
 pub mod outages;
 pub mod preview;
+mod primaries;
 mod progress;
 mod releases;
 mod sharing;

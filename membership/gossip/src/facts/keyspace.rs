@@ -45,6 +45,7 @@ pub(crate) fn encode_key(key: FactKey) -> String {
         FactKey::Wireguard => "wireguard".to_owned(),
         FactKey::Containers { network } => format!("containers/{network}"),
         FactKey::Pods { service, part } => format!("pods/{service}/{part}"),
+        FactKey::Primaries { service } => format!("primaries/{service}"),
     }
 }
 
@@ -117,6 +118,7 @@ mod tests {
             FactKey::Endpoints { service: ServiceId(9), part: 3 },
             FactKey::Containers { network: NetworkId(9) },
             FactKey::Pods { service: ServiceId(9), part: 3 },
+            FactKey::Primaries { service: ServiceId(9) },
         ] {
             let good = fact(key, 10);
             let (name, value) = (encode_key(key), encode_value(&good).unwrap());

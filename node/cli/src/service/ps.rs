@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use serde_json::{Value, json};
 use shoal_model::collections::{CollectMap, IndirectSort};
+use shoal_model::io::answers::PRIMARY_MESSAGE;
 
 use super::FormatFlag;
 use crate::age;
@@ -147,7 +148,10 @@ impl TaskRow {
         };
         let template = self.task.template();
         let image = &template.container().image;
-        let current = format!("{} {}", capitalize(&status.state), age::ago(&status.timestamp));
+        let mut current = format!("{} {}", capitalize(&status.state), age::ago(&status.timestamp));
+        if status.message.as_deref() == Some(PRIMARY_MESSAGE) {
+            current += " (primary)";
+        }
         vec![
             if no_trunc { self.task.id.clone() } else { short_id(&self.task.id) },
             if repeated { format!(" \\_ {}", self.name) } else { self.name.clone() },

@@ -4,7 +4,7 @@ use membership::feature::Feature;
 use shoal_model::io::command::{CommandError, invalid};
 use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::files::KeyFormat;
-use shoal_model::spec::lifecycle::{AssetRef, Lifecycle, Source, TaskField, Variable};
+use shoal_model::spec::lifecycle::{AssetRef, Lifecycle, PRIMARY, Source, TaskField, Variable};
 use shoal_model::spec::pod::PodLayout;
 
 use crate::commands::require_feature;
@@ -48,6 +48,9 @@ pub(super) fn check_lifecycle(view: &View, spec: &ServiceSpec) -> Result<(), Com
         Feature::TaskLifecycle,
         "a probe, hook, init container, sidecar, group or variable from a label",
     )?;
+    if lifecycle.primary.is_some() {
+        require_feature(view, Feature::PrimaryChecks, &format!("the label {PRIMARY}"))?;
+    }
     let invalid_label = |label: &str, reason| invalid(format!("label shoal.{label}: {reason}"));
     for asset in &lifecycle.env_from {
         check_asset(view, spec, asset, true).map_err(|reason| invalid_label("env-from", reason))?;

@@ -241,19 +241,19 @@ pub(crate) fn allocate_endpoint(
         {
             addresses.insert(network.id.to_string(), address);
         }
-        for endpoint in spec.endpoints().iter().filter(|endpoint| !endpoint.dnsrr) {
-            let (attached, id) = (view.attached(), endpoint_id(&endpoint.name));
+        let selectors = spec.endpoints().iter().filter(|endpoint| !endpoint.dnsrr);
+        for name in selectors.map(|endpoint| endpoint.name.clone()).chain(spec.primary_name()) {
+            let (attached, id) = (view.attached(), endpoint_id(&name));
             let chosen = attached.address(network.id, id).or_else(|| {
                 attached.free_address_besides(network, id, addresses.values().copied())
             });
             let chosen = chosen.ok_or_else(|| {
-                let text = format!(
-                    "network {} has no free virtual IP for endpoint {}",
-                    network.name, endpoint.name
-                );
-                invalid(text)
+                invalid(format!(
+                    "network {} has no free virtual IP for endpoint {name}",
+                    network.name
+                ))
             })?;
-            addresses.insert(format!("{}/{}", network.id, endpoint.name), chosen);
+            addresses.insert(format!("{}/{name}", network.id), chosen);
         }
     }
     let mut chosen = EndpointAllocation { addresses, ports: before.ports.clone() };

@@ -34,6 +34,8 @@ pub(crate) struct AttachmentIndex {
     virtual_ips: BTreeMap<(NetworkId, ServiceId), Ipv4Addr>,
     /// The selector endpoints by network and name, each with the oldest service that defines it.
     endpoints: BTreeMap<NetworkId, BTreeMap<String, ServiceId>>,
+    /// The services with a primary probe on each network, each with the name of its endpoint.
+    pub primaries: BTreeMap<NetworkId, BTreeMap<ServiceId, String>>,
     /// The ports that the endpoints of documents publish, each with the document's name.
     pub document_ports: BTreeMap<(Protocol, u16), String>,
     /// The networks that every host needs, because documents publish ports or routes to them.
@@ -57,6 +59,7 @@ struct Request {
     is_routed: bool,
     has_middlewares: bool,
     endpoints: Vec<SelectorEndpoint>,
+    primary: Option<String>,
 }
 
 impl Request {
@@ -77,8 +80,16 @@ impl Request {
             is_routed: !spec.routes.is_empty(),
             has_middlewares: !spec.middlewares.is_empty(),
             endpoints: spec.endpoints().to_vec(),
+            primary: service.primary_name(),
         };
         (request != Self::default()).then_some(request)
+    }
+}
+
+impl Service {
+    /// The name of the endpoint for its primary. A canary has none, because its tasks are behind that of its origin.
+    pub(crate) fn primary_name(&self) -> Option<String> {
+        if self.origin.is_some() { None } else { self.active()?.primary_name() }
     }
 }
 
@@ -101,6 +112,7 @@ impl AttachmentIndex {
             let without = attached.insert(service.id, request, networks);
             displaced.extend(without.into_iter().map(|network| (network, service.id)));
             displaced.extend(attached.insert_endpoints(service, networks));
+            displaced.extend(attached.insert_primary(service, networks));
         }
         displaced.extend(attached.insert_documents(documents, networks));
         for (network, service) in displaced {
@@ -158,8 +170,9 @@ impl AttachmentIndex {
                 None => without.push(*network),
             }
         }
-        // Several services may define one endpoint.
-        self.contested |= !without.is_empty() || !request.endpoints.is_empty();
+        // Only a rebuild adds endpoints, because several services may define the same one.
+        self.contested |=
+            !without.is_empty() || !request.endpoints.is_empty() || request.primary.is_some();
         self.requests.insert(id, request);
         without
     }
@@ -181,17 +194,45 @@ impl AttachmentIndex {
                 if *definer.or_insert(service.id) != service.id || endpoint.dnsrr {
                     continue;
                 }
-                let key = (network.id, endpoint_id(&endpoint.name));
-                let stored = service.body.chosen.endpoint_address(network.id, &endpoint.name);
-                match stored.filter(|address| {
-                    is_usable(network, *address) && self.taken.insert((network.id, *address))
-                }) {
-                    Some(address) => drop(self.virtual_ips.insert(key, address)),
-                    None => without.push(key),
+                if !self.grant_stored_address(service, network, &endpoint.name) {
+                    without.push((network.id, endpoint_id(&endpoint.name)));
                 }
             }
         }
         without
+    }
+
+    /// Like [`Self::insert_endpoints`], for the endpoint of the service's primary.
+    fn insert_primary(
+        &mut self,
+        service: &Service,
+        networks: &Networks,
+    ) -> Vec<(NetworkId, ServiceId)> {
+        let mut without = Vec::new();
+        let Some((spec, name)) = service.active().zip(service.primary_name()) else {
+            return without;
+        };
+        for network in
+            spec.networks.iter().filter_map(|attachment| networks.get(attachment.network))
+        {
+            self.primaries.entry(network.id).or_default().insert(service.id, name.clone());
+            if !self.grant_stored_address(service, network, &name) {
+                without.push((network.id, endpoint_id(&name)));
+            }
+        }
+        without
+    }
+
+    /// Gives an endpoint the address that is stored with its service. Returns false if there is none, or it is taken.
+    fn grant_stored_address(&mut self, service: &Service, network: &Network, name: &str) -> bool {
+        let Some(address) = service.body.chosen.endpoint_address(network.id, name) else {
+            return false;
+        };
+        let is_free = is_usable(network, address) && self.taken.insert((network.id, address));
+        if is_free {
+            self.virtual_ips.insert((network.id, endpoint_id(name)), address);
+        }
+        is_free
     }
 
     /// Grants the endpoints of documents what the services have left. Returns those that have no address yet.

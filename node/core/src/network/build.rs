@@ -34,6 +34,7 @@ use crate::network::confinement;
 use crate::network::documents::{add_documents, task_versions};
 use crate::network::networking::Networking;
 use crate::network::pod_api;
+use crate::network::primaries::primary_endpoints;
 use crate::network::routed::{add_upstream_services, config_for_routes};
 use crate::network::zones::{mark_zone, prefers_zone};
 use crate::tasks::Tasks;
@@ -261,9 +262,11 @@ fn config_for_endpoints(env: &Env, network: NetworkId) -> Vec<AttachedEndpoint> 
             ports: ports.collect(),
             backends,
             alias_of: None,
+            primary_of: None,
         })
     };
-    attached.endpoints_on(network).filter_map(endpoint).collect()
+    let selectors = attached.endpoints_on(network).filter_map(endpoint);
+    selectors.chain(primary_endpoints(env, network)).collect()
 }
 
 fn config_for_port(

@@ -44,6 +44,7 @@ pub(super) fn add_documents(env: &Env, config: &mut DesiredNetworkConfig) {
             backends: selected.iter().map(|(_, backend)| backend.clone()).collect(),
             members: members(endpoint, &selected),
             alias_of: endpoint.alias_of.clone(),
+            primary_of: None,
         };
         for (port, mapped) in endpoint.ports.iter().zip(&attached.ports) {
             let is_granted = |number: &u16| {

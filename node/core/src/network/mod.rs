@@ -14,7 +14,7 @@
 //!
 //! Modules: `networking` reconciles the networks of this node's tasks, `blocks` allocates parts of a range to nodes,
 //! `addresses` provides addresses to tasks, `build` builds the config, `routed` adds its HTTP routes, `plain` covers
-//! standalone containers, and [`policy`] resolves network policies. The network records
+//! standalone containers, `primaries` the names of primaries, and [`policy`] resolves network policies. The network records
 //! are interpreted in [`desired`](crate::desired).
 
 pub(crate) mod addresses;
@@ -28,6 +28,7 @@ pub(crate) mod networking;
 mod plain;
 mod pod_api;
 pub mod policy;
+pub(crate) mod primaries;
 mod references;
 pub(crate) mod routed;
 pub(crate) mod zones;

@@ -22,6 +22,7 @@ pub(super) fn add_names(config: &mut DesiredNetworkConfig) {
             backends: Vec::new(),
             members: Default::default(),
             alias_of: None,
+            primary_of: None,
         };
         network.endpoints.push(endpoint);
     }

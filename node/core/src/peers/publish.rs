@@ -127,6 +127,7 @@ impl Peers {
             }
             self.publish_claims(service, claims, &mut facts);
             self.publish_endpoints(env, tasks, service, &mut facts);
+            facts.extend(self.publish_primaries(env, tasks, service));
             self.publish_pods(env, tasks, service, &mut facts);
             let ended = tasks.history().get(&service).cloned().unwrap_or_default();
             if let Some(fact) = self.publish_history(service, ended) {
@@ -163,6 +164,23 @@ impl Peers {
                 facts.extend(self.facts.publish(FactKey::Claims { service, part }, Some(bytes)));
             }
         }
+    }
+
+    fn publish_primaries(
+        &mut self,
+        env: &mut Env,
+        tasks: &Tasks,
+        service: ServiceId,
+    ) -> Option<SignedFact> {
+        let (key, primaries) = (FactKey::Primaries { service }, tasks.primaries(service));
+        let fact = match &primaries {
+            Some(primaries) => self.publish(env, key, primaries),
+            None => self.facts.publish(key, None),
+        };
+        if fact.is_some() && !env.view.is_shared() {
+            env.view.set_primaries(env.me, service, primaries);
+        }
+        fact
     }
 
     fn publish_history(

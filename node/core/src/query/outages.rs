@@ -36,6 +36,7 @@ impl Node {
     pub fn outages(&self, now: Wall) -> Vec<Outage> {
         let mut outages = self.host_outages(now);
         outages.extend(self.service_outages(now));
+        outages.extend(self.primary_outages());
         outages.extend(self.address_outages());
         outages.extend(self.backup_outages(now));
         outages.extend(self.operation_outages(now));
@@ -258,7 +259,7 @@ fn with_remedy(problem: &str, service: &Service) -> String {
     )
 }
 
-fn duration(span: Millis) -> String {
+pub(super) fn duration(span: Millis) -> String {
     match span.0 / 1_000 {
         seconds @ ..120 => format!("{seconds} s"),
         seconds @ ..7_200 => format!("{} min", seconds / 60),

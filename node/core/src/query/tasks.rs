@@ -16,7 +16,7 @@ use membership::fact::FactKey;
 use membership::id::{NodeId, ServiceId, TaskId};
 use membership::record::Digest;
 use membership::time::Wall;
-use shoal_model::io::answers::{DesiredState, TaskInfo};
+use shoal_model::io::answers::{DesiredState, PRIMARY_MESSAGE, TaskInfo};
 use shoal_model::slot::{Claim, Phase, Slot, SlotId, TaskState, TaskStatus};
 use shoal_model::spec::Mode;
 
@@ -150,6 +150,7 @@ impl Node {
         let view = &self.env.view;
         let service = view.services().get(id);
         let mut tasks = Vec::new();
+        let primaries = view.primaries(id);
         let claims =
             slots.iter().flat_map(|slot| view.claims().on(SlotId { service: id, slot: *slot }));
         for (node, claim) in claims.filter(|(_, claim)| !claim.is_lingering()) {
@@ -158,7 +159,13 @@ impl Node {
                 Some(service) if is_live => desired_of(service, claim),
                 _ => DesiredState::Shutdown,
             };
-            tasks.push(self.task_view(id, service, Some(*node), claim.task.clone(), desired));
+            let mut status = claim.task.clone();
+            if status.state == TaskState::Running
+                && primaries.iter().any(|primary| primary.task == status.id)
+            {
+                PRIMARY_MESSAGE.clone_into(&mut status.message);
+            }
+            tasks.push(self.task_view(id, service, Some(*node), status, desired));
         }
         if let Some(service) = service {
             self.add_recorded_tasks(service, slots, &mut tasks);

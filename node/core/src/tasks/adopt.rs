@@ -282,6 +282,7 @@ impl Tasks {
             awaits_dependencies: false,
             is_fenced: false,
             is_paused: false,
+            is_primary: false,
         };
         if let Some(own) = self.slots.get_mut(&slot_id) {
             own.run = Some(run);

@@ -264,6 +264,7 @@ impl Tasks {
             self.on_unhealthy(slot_id, found, services, now);
             return;
         }
+        self.set_primary(slot_id, found.task, found.is_primary);
         let unready = (health == ContainerHealth::Unready)
             .then(|| short_text(found.detail.as_deref().unwrap_or_default()));
         let Some(run) = self.run_mut(slot_id, found.task) else { return };

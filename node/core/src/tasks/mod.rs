@@ -26,6 +26,7 @@ pub(crate) mod own_slot;
 pub(crate) mod placeholders;
 mod pods;
 pub(crate) mod prepare;
+mod primaries;
 pub(crate) mod refresh;
 pub(crate) mod restart;
 pub(crate) mod start;

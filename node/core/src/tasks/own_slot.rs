@@ -90,6 +90,8 @@ pub(crate) struct TaskRun {
     pub is_fenced: bool,
     /// The engine reports its container as paused.
     pub is_paused: bool,
+    /// The runtime reports that it passes its primary probe.
+    pub is_primary: bool,
 }
 
 impl TaskRun {
@@ -119,6 +121,7 @@ impl TaskRun {
             awaits_dependencies: false,
             is_fenced: false,
             is_paused: false,
+            is_primary: false,
         }
     }
 

@@ -80,6 +80,9 @@ impl View {
             (FactKey::Pods { service, part }, value) => {
                 self.apply_pods(owner, service, part, value)?
             }
+            (FactKey::Primaries { service }, value) => {
+                self.apply_primaries(owner, service, value)?
+            }
             (FactKey::Paths, value) => self.apply_paths(owner, value)?,
             (FactKey::Subnets, value) => self.apply_subnets(owner, value)?,
             (FactKey::Wireguard, value) => self.apply_wireguard(owner, value)?,
@@ -176,6 +179,7 @@ impl View {
                 self.apply_endpoints(owner, service, part, None)
             }
             FactKey::Pods { service, part } => self.apply_pods(owner, service, part, None),
+            FactKey::Primaries { service } => self.apply_primaries(owner, service, None),
             FactKey::Paths => self.apply_paths(owner, None),
             FactKey::Subnets => self.apply_subnets(owner, None),
             FactKey::Wireguard => self.apply_wireguard(owner, None),

@@ -31,6 +31,7 @@ pub(crate) mod plans;
 mod pods;
 mod pools;
 pub mod preemption;
+pub mod primaries;
 pub mod quorum;
 pub mod ranks;
 pub(crate) mod relays;
@@ -130,6 +131,7 @@ pub(crate) struct View {
     /// The ended tasks that other nodes have published.
     histories: BTreeMap<(ServiceId, NodeId), Vec<TaskStatus>>,
     pods: BTreeMap<(ServiceId, NodeId, u16), Vec<PodStatus>>,
+    primaries: BTreeMap<(ServiceId, NodeId), primaries::Primaries>,
     /// The members' candidacies for floating addresses.
     candidacies: BTreeMap<NodeId, Candidacies>,
     /// Hosts and loads, as placement sees them.
@@ -256,6 +258,7 @@ impl View {
             removed: BTreeMap::new(),
             histories: BTreeMap::new(),
             pods: BTreeMap::new(),
+            primaries: BTreeMap::new(),
             candidacies: BTreeMap::new(),
             cluster: Cluster::default(),
             losses: RecentLosses::default(),

@@ -153,6 +153,7 @@ impl View {
             | FactKey::Health
             | FactKey::Claims { .. }
             | FactKey::Pods { .. }
+            | FactKey::Primaries { .. }
             | FactKey::History { .. } => true,
             FactKey::Edges => self.pool_of(fact.owner).is_none(),
             FactKey::Blocks { .. }

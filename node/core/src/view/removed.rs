@@ -54,6 +54,7 @@ impl View {
                         Ok(())
                     }
                     FactKey::Pods { service, part } => self.apply_pods(owner, service, part, None),
+                    FactKey::Primaries { service } => self.apply_primaries(owner, service, None),
                     FactKey::Blocks { network } => self.apply_blocks(owner, network, None),
                     FactKey::Containers { network } => self.apply_containers(owner, network, None),
                     _ => self.apply_claims(owner, key, None),

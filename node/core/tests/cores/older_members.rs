@@ -57,6 +57,21 @@ fn a_sized_volume_waits_for_the_last_upgrade() {
 }
 
 #[test]
+fn a_primary_probe_waits_for_the_last_upgrade() {
+    let create = || {
+        let container = json!({ "Image": "x", "Labels": { "shoal.probe.primary": "tcp://:80" } });
+        let spec = json!({ "Name": "db", "TaskTemplate": { "ContainerSpec": container } });
+        Command::CreateService { spec, auth: None }
+    };
+    let reason = refusal(20, create()).unwrap_or_default();
+    assert!(
+        reason.contains("shoal.probe.primary") && reason.contains("upgrade host-1"),
+        "{reason}"
+    );
+    assert_eq!(refusal(21, create()), None);
+}
+
+#[test]
 fn a_zone_preference_waits_for_the_last_upgrade() {
     let create = || {
         let labels = json!({ "shoal.network.prefer": "zone" });

@@ -115,6 +115,9 @@ impl DesiredState {
     }
 }
 
+/// The status message of a running task that `primary.SERVICE` leads to.
+pub const PRIMARY_MESSAGE: &str = "primary";
+
 #[derive(Clone, Debug, PartialEq)]
 pub struct TaskInfo {
     pub service: ServiceId,

@@ -14,7 +14,7 @@ pub enum OutageKind {
     /// A container is frozen. Only its own host detects this.
     Frozen,
     Host,
-    /// A service lacks replicas, or its tasks keep failing.
+    /// A service lacks replicas or a primary, or its tasks keep failing.
     ServiceDegraded,
     /// A replicated volume has no standby copy that could take over, or no other host could get a service's image.
     Unprotected,

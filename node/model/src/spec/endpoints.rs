@@ -1,15 +1,18 @@
 //! Selector endpoints: a DNS name, a virtual IP and port mappings in front of the tasks of all services whose labels match.
+//! A service with a primary probe has a similar endpoint in front of the tasks that pass it.
 
 use std::collections::BTreeMap;
 
 use super::lifecycle::{Labels, check_short_name, label_error, quoted};
 use super::schema::StringMap;
-use super::{SpecError, invalid};
+use super::{ServiceSpec, SpecError, invalid};
 use crate::slot::{PortStatus, Protocol};
 
 /// Service label `shoal.endpoint.NAME.selector`, `.ports`, `.mode`: An [endpoint](docs/guides/networking.md#endpoints)
 /// for several services.
 pub const PREFIX: &str = "shoal.endpoint.";
+/// Precedes a service's name or alias in the name of its primary.
+pub const PRIMARY_PREFIX: &str = "primary.";
 const MAX_ENDPOINTS: usize = 16;
 const MAX_PORTS: usize = 64;
 
@@ -69,6 +72,14 @@ impl SelectorEndpoint {
             Requirement::Equals(key, value) => labels.get(key) == Some(value),
             Requirement::Differs(key, value) => labels.get(key) != Some(value),
         })
+    }
+}
+
+impl ServiceSpec {
+    /// The name of the endpoint for its primary, if it has a primary probe. No selector endpoint has a dot in its name.
+    pub fn primary_name(&self) -> Option<String> {
+        let lifecycle = self.submitted.task_template.lifecycle.as_ref()?;
+        lifecycle.primary.is_some().then(|| format!("{PRIMARY_PREFIX}{}", self.name))
     }
 }
 

@@ -61,7 +61,7 @@ pub(crate) struct Ports {
 /// The addresses and ports allocated to a service. They are stored, so that other services cannot change them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointAllocation {
-    /// Virtual IPs, by network. For a selector endpoint, the key is `NETWORK/NAME`.
+    /// Virtual IPs, by network. For an endpoint, the key is `NETWORK/NAME`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub addresses: BTreeMap<String, Ipv4Addr>,
     /// Published ingress ports, by protocol and target port, such as `tcp/80` or `tcp/80/private`.

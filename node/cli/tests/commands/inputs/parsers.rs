@@ -21,6 +21,7 @@ use serde_json::{Value, json};
 use shoal_backups::state::{self as backup, ClusterState};
 use shoal_core::images::ImageDigest;
 use shoal_core::view::networks::{Blocks, Containers, Endpoints};
+use shoal_core::view::primaries::Primaries;
 use shoal_kubernetes::admit::{Change, Current, Validation, admit};
 use shoal_kubernetes::json::Json;
 use shoal_kubernetes::patch::PatchKind;
@@ -92,6 +93,7 @@ pub fn facts(bytes: &[u8]) -> bool {
         || round_trips::<Blocks>(bytes)
         || round_trips::<Endpoints>(bytes)
         || round_trips::<Containers>(bytes)
+        || round_trips::<Primaries>(bytes)
         || round_trips::<Candidacies>(bytes)
         || round_trips::<Wireguard>(bytes)
 }

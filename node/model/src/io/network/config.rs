@@ -80,6 +80,12 @@ impl DesiredNetworkConfig {
         self.routes.iter().rfind(|routed| routed.route.is_internal() && routed.route.name == name)
     }
 
+    /// The endpoints for the primaries of services, on all networks.
+    pub fn primary_endpoints(&self) -> impl Iterator<Item = &AttachedEndpoint> {
+        let endpoints = self.networks.values().flat_map(|network| &network.endpoints);
+        endpoints.filter(|endpoint| endpoint.primary_of.is_some())
+    }
+
     /// The replicas behind all virtual IPs and published ports. A replica may appear more than once.
     pub fn balanced_backends(&self) -> impl Iterator<Item = &Backend> {
         let services = self.networks.values().flat_map(|network| network.services.values());
@@ -169,7 +175,7 @@ pub struct AttachedService {
     pub guest_of: Option<String>,
 }
 
-/// A selector endpoint on a network.
+/// A selector endpoint, or the primary of a service, on a network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AttachedEndpoint {
     pub name: String,
@@ -183,6 +189,8 @@ pub struct AttachedEndpoint {
     pub members: BTreeMap<Ipv4Addr, Option<String>>,
     /// The name is an alias of this other name.
     pub alias_of: Option<String>,
+    /// The backends are this service's primaries. Open connections to any other replica are reset.
+    pub primary_of: Option<ServiceId>,
 }
 
 /// A port of an endpoint.

@@ -1,4 +1,4 @@
-//! DNS resolution for containers: maps names such as `web`, `tasks.web` or `web.1` to addresses on their networks.
+//! DNS resolution for containers: maps names such as `web`, `tasks.web` or `primary.db` to addresses on their networks.
 //!
 //! As in Swarm, a service's name resolves to its virtual address and `tasks.NAME` to all of its replicas. The name of a
 //! service without a virtual address resolves to its replicas. The network config contains only replicas on live nodes,
@@ -16,6 +16,7 @@ use crate::io::network::config::{
     AttachedEndpoint, AttachedService, Backend, DesiredNetworkConfig, Network,
 };
 use crate::io::network::eligible::eligible;
+use crate::spec::endpoints::PRIMARY_PREFIX;
 
 /// Prefix of a query for all replicas of a service.
 const TASKS: &str = "tasks.";
@@ -262,6 +263,17 @@ fn on_network(network: &Network, name: &str, client: Option<TaskId>) -> Option<V
     }
     if known.is_some() {
         return known;
+    }
+    if let Some(owner) = name.strip_prefix(PRIMARY_PREFIX) {
+        for endpoint in &network.endpoints {
+            let service = endpoint.primary_of.and_then(|id| network.services.get(&id));
+            if service.is_some_and(|service| has_name(service, owner)) {
+                known.get_or_insert_with(Vec::new).extend(endpoint.address);
+            }
+        }
+        if known.is_some() {
+            return known;
+        }
     }
     if let Some(endpoint) =
         network.endpoints.iter().find(|endpoint| endpoint.name == all.unwrap_or(name))

@@ -256,6 +256,7 @@ fn pods_have_the_names_that_their_endpoints_list() {
             backends: backends.clone(),
             members: [(pod, hostname)].into(),
             alias_of: None,
+            primary_of: None,
         });
     }
     let resolve = |name| addresses(&config, FRONT, unlisted, &format!("{name}.local."), 0);
@@ -270,4 +271,33 @@ fn pods_have_the_names_that_their_endpoints_list() {
         let records = service_records(&config, FRONT, unlisted, &format!("_sql._tcp.{service}"));
         assert_eq!(records.unwrap(), [(format!("{host}.{service}"), 2)]);
     }
+}
+
+#[test]
+fn the_primary_has_one_address_under_each_name_of_its_service() {
+    let mut config = config();
+    let address = at("10.2.0.7");
+    // The service `rows` has no virtual IP of its own, and no replica passes.
+    config.networks.get_mut(&BACK).unwrap().endpoints.push(AttachedEndpoint {
+        name: "primary.rows".to_owned(),
+        address: Some(address),
+        ports: Vec::new(),
+        backends: Vec::new(),
+        members: BTreeMap::new(),
+        alias_of: None,
+        primary_of: Some(ServiceId(2)),
+    });
+    for name in ["primary.rows", "Primary.Rows.", "primary.rows-alias", "primary.rows-alias.back"] {
+        assert_eq!(
+            addresses(&config, BACK, at("10.2.4.9"), name, 0),
+            Some(vec![address]),
+            "{name}"
+        );
+    }
+    assert_eq!(addresses(&config, BACK, at("10.2.4.9"), "primary.web", 0), None);
+    assert_eq!(addresses(&config, FRONT, at("10.1.4.9"), "primary.rows", 0), None);
+    // The aliases of a guest are hidden from other namespaces.
+    let services = &mut config.networks.get_mut(&BACK).unwrap().services;
+    services.get_mut(&ServiceId(2)).unwrap().guest_of = Some("shop".to_owned());
+    assert_eq!(addresses(&config, BACK, at("10.2.4.9"), "primary.rows-alias", 0), None);
 }

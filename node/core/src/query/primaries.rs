@@ -1,0 +1,39 @@
+//! The primaries of services, and the services that lack one.
+
+use std::collections::BTreeSet;
+
+use membership::id::ServiceId;
+use membership::time::Millis;
+use shoal_model::slot::Slot;
+use shoal_model::spec::lifecycle::PRIMARY;
+
+use super::outages::{Outage, OutageKind, duration};
+use crate::node::Node;
+
+/// An election after a crash may take this long.
+const ELECTION_GRACE: Millis = Millis::from_secs(30);
+
+impl Node {
+    /// The slots of a service whose tasks pass its primary probe. Empty if it has no such probe.
+    pub fn primary_slots(&self, id: ServiceId) -> BTreeSet<Slot> {
+        self.env.view.primary_slots(id)
+    }
+
+    pub(super) fn primary_outages(&self) -> Vec<Outage> {
+        let outage = |(id, lasted): (ServiceId, Millis)| {
+            let service = self.env.view.services().get(id)?;
+            let (subject, name) = (service.name().to_owned(), service.primary_name()?);
+            // A service without a running replica has an outage of its own, unless it was stopped.
+            let (running, ..) = self.count(service);
+            if lasted < ELECTION_GRACE || running == 0 || !self.env.view.primaries(id).is_empty() {
+                return None;
+            }
+            let text = format!(
+                "service {subject}: no replica has passed {PRIMARY} for {}, so {name} refuses connections. The nodes' logs have the probe's results",
+                duration(lasted)
+            );
+            Some(Outage { kind: OutageKind::ServiceDegraded, subject, text })
+        };
+        self.missing_primaries.durations(self.env.handled).filter_map(outage).collect()
+    }
+}
