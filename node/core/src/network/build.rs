@@ -57,6 +57,10 @@ impl Networking {
         if !self.stale || !self.is_synced {
             return;
         }
+        // Adopted tasks are in the view only after the next pass. A config without them would end their connections.
+        if !self.config.is_synced && !tasks.changed().is_empty() {
+            return;
+        }
         let next = self.built_at + MIN_REBUILD_INTERVAL;
         if now.at < next {
             let wake = self.wake.map_or(next, |wake| wake.min(next));
