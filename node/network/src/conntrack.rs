@@ -7,6 +7,9 @@
 //! A suspected host may still be alive, so only the entries that it has never answered are deleted. The client's next SYN
 //! is then balanced again. A draining replica keeps such entries, because its answer may be on the way.
 //!
+//! The name of a primary must not lead to any other replica. Its entries are deleted as soon as their replica is no primary,
+//! and their TCP connections are [reset](super::resets). Connections by the replica's other names stay.
+//!
 //! Network policies do not filter known connections. If there are policies, all entries of a local task are therefore
 //! deleted when it ends, so that they do not apply to the next task with its address.
 //!
@@ -14,7 +17,8 @@
 //! kernel's own attribute bytes back unchanged.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
+use std::ops::RangeInclusive;
 
 use membership::id::TaskId;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
@@ -22,8 +26,10 @@ use shoal_model::io::network::config::{DesiredNetworkConfig, Subnet};
 
 use super::NetworkError;
 use super::nfnetlink::{
-    ACK, DONE, DUMP, ERROR, FAMILY, HEADER, HEADERS, REQUEST, attributes, message, messages,
+    ACK, DONE, DUMP, ERROR, FAMILY, HEADER, HEADERS, REQUEST, attributes, find, message, messages,
+    read_status,
 };
+use super::resets::{End, reset};
 
 /// The two request types used from the conntrack subsystem.
 const GET: u16 = (1 << 8) | 1;
@@ -33,10 +39,19 @@ const DELETE: u16 = (1 << 8) | 2;
 const TUPLE_ORIG: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 const STATUS: u16 = 3;
+const PROTOINFO: u16 = 4;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
 const TUPLE_IP: u16 = 1;
+const TUPLE_PROTO: u16 = 2;
 const IP_SOURCE: u16 = 1;
+const IP_DESTINATION: u16 = 2;
+const SOURCE_PORT: u16 = 2;
+const DESTINATION_PORT: u16 = 3;
+const PROTOINFO_TCP: u16 = 1;
+const TCP_STATE: u16 = 1;
+/// From `SYN_RECV` to `LAST_ACK`. In an earlier state the client repeats its SYN, and in a later one both ends have closed.
+const OPEN_STATES: RangeInclusive<u8> = 2..=6;
 /// Status bits: a packet has come back, and the destination is translated.
 const SEEN_REPLY: u32 = 1 << 1;
 const DST_NAT: u32 = 1 << 5;
@@ -47,6 +62,8 @@ pub(super) struct LiveReplicas {
     replicas: BTreeSet<Ipv4Addr>,
     /// The replicas on a suspected host that get no new connections.
     suspected: BTreeSet<Ipv4Addr>,
+    /// The virtual IP of each primary, and the replicas that may keep connections through it.
+    primaries: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
     /// Each network's subnet, and the range within it that belongs to the engine, which publishes its own ports.
     subnets: Vec<(Subnet, Subnet)>,
     /// If there are network policies: the addresses of local tasks, and those that were just released.
@@ -62,20 +79,37 @@ impl LiveReplicas {
         let suspected = withdrawn.map(|backend| backend.address).collect();
         let networks = config.networks.values();
         let subnets = networks.map(|n| (n.subnet, n.standalone_range)).collect();
+        let mut primaries = BTreeMap::new();
+        for endpoint in config.primary_endpoints() {
+            if let Some(address) = endpoint.address {
+                primaries.insert(
+                    address,
+                    endpoint.backends.iter().map(|backend| backend.address).collect(),
+                );
+            }
+        }
         let Some(rules) = &config.policies else {
-            return Self { replicas, suspected, subnets, ..Self::default() };
+            return Self { replicas, suspected, primaries, subnets, ..Self::default() };
         };
         let held = before.into_iter().flat_map(|before| &before.local);
         let ended = held.filter(|(address, task)| rules.local.get(*address) != Some(*task));
         let released = ended.map(|(address, _)| *address).collect();
-        Self { replicas, suspected, subnets, local: rules.local.clone(), released }
+        Self { replicas, suspected, primaries, subnets, local: rules.local.clone(), released }
     }
 
-    /// Returns whether any replica in `before` no longer exists or has become suspected.
+    /// Returns whether any replica in `before` no longer exists, has become suspected or is no longer a primary.
     pub(super) fn lost_since(&self, before: &Self) -> bool {
         !self.released.is_empty()
             || !before.replicas.is_subset(&self.replicas)
             || self.suspected_since(before)
+            || before.primaries.iter().any(|(address, replicas)| {
+                replicas.iter().any(|replica| self.is_demoted(*address, *replica))
+            })
+    }
+
+    /// Whether `address` is the virtual IP of a primary, and must not lead to the replica.
+    fn is_demoted(&self, address: Ipv4Addr, replica: Ipv4Addr) -> bool {
+        self.primaries.get(&address).is_some_and(|primaries| !primaries.contains(&replica))
     }
 
     pub(super) fn suspected_since(&self, before: &Self) -> bool {
@@ -105,18 +139,29 @@ pub(super) async fn delete_stale(live: &LiveReplicas) -> Result<usize, NetworkEr
         .send_to(&message(GET, REQUEST | DUMP, &[]), &kernel)
         .await
         .map_err(NetworkError::Netlink)?;
-    let mut gone = Vec::new();
+    let (mut gone, mut ends) = (Vec::new(), Vec::new());
     'dump: loop {
         let (bytes, _) = socket.recv_from_full().await.map_err(NetworkError::Netlink)?;
         for (kind, body) in messages(&bytes) {
-            match kind {
-                DONE | ERROR => break 'dump,
-                _ => gone.extend(key_if_stale(body, live)),
+            if [DONE, ERROR].contains(&kind) {
+                read_status(body).map_err(NetworkError::Netlink)?;
+                break 'dump;
+            }
+            if let Some(key) = key_if_stale(body, live) {
+                gone.push(key);
+                ends.extend(ends_to_reset(body, live).into_iter().flatten());
             }
         }
     }
-    let mut deleted = 0;
-    for key in gone {
+    let deleted = delete(&socket, gone).await;
+    // Also after an error, because the next scan cannot find the entries that were deleted.
+    reset(ends);
+    deleted
+}
+
+async fn delete(socket: &TokioSocket, keys: Vec<Vec<u8>>) -> Result<usize, NetworkError> {
+    let (kernel, mut deleted) = (SocketAddr::new(0, 0), 0);
+    for key in keys {
         let request = message(DELETE, REQUEST | ACK, &key);
         socket.send_to(&request, &kernel).await.map_err(NetworkError::Netlink)?;
         let (bytes, _) = socket.recv_from_full().await.map_err(NetworkError::Netlink)?;
@@ -133,13 +178,16 @@ pub(super) async fn delete_stale(live: &LiveReplicas) -> Result<usize, NetworkEr
 /// client may have opened a connection from the same port to a live replica, and the kernel may reuse the ID for it.
 fn key_if_stale(body: &[u8], live: &LiveReplicas) -> Option<Vec<u8>> {
     let (mut key, mut status, mut replica) = (Vec::new(), 0, None);
-    let mut client = None;
+    let (mut client, mut destination) = (None, None);
     for (kind, value, raw) in attributes(body.get(HEADERS - HEADER..)?) {
         match kind {
             ID | ZONE => key.extend(raw),
-            TUPLE_ORIG => client = source(value),
+            TUPLE_ORIG => {
+                client = address(value, IP_SOURCE);
+                destination = address(value, IP_DESTINATION);
+            }
             TUPLE_REPLY => {
-                replica = source(value);
+                replica = address(value, IP_SOURCE);
                 key.extend(raw);
             }
             STATUS => status = value.first_chunk().map_or(0, |bits| u32::from_be_bytes(*bits)),
@@ -148,15 +196,36 @@ fn key_if_stale(body: &[u8], live: &LiveReplicas) -> Option<Vec<u8>> {
     }
     let is_released = [client, replica].iter().flatten().any(|end| live.released.contains(end));
     let is_lost = |replica: Ipv4Addr| {
-        live.is_gone(replica) || status & SEEN_REPLY == 0 && live.suspected.contains(&replica)
+        live.is_gone(replica)
+            || destination.is_some_and(|destination| live.is_demoted(destination, replica))
+            || status & SEEN_REPLY == 0 && live.suspected.contains(&replica)
     };
     (is_released || status & DST_NAT != 0 && is_lost(replica?)).then_some(key)
 }
 
-fn source(tuple: &[u8]) -> Option<Ipv4Addr> {
-    let (_, ip, _) = attributes(tuple).find(|(kind, ..)| *kind == TUPLE_IP)?;
-    let (_, source, _) = attributes(ip).find(|(kind, ..)| *kind == IP_SOURCE)?;
-    source.first_chunk::<4>().map(|bytes| Ipv4Addr::from(*bytes))
+/// Returns the client's and the replica's end, if the entry is that of an open TCP connection to the virtual IP of a primary.
+fn ends_to_reset(body: &[u8], live: &LiveReplicas) -> Option<[End; 2]> {
+    let entry = body.get(HEADERS - HEADER..)?;
+    let state = find(find(find(entry, PROTOINFO)?, PROTOINFO_TCP)?, TCP_STATE)?.first()?;
+    let (client, replica) = (sender(find(entry, TUPLE_ORIG)?)?, sender(find(entry, TUPLE_REPLY)?)?);
+    (OPEN_STATES.contains(state) && live.primaries.contains_key(client.peer.ip()))
+        .then_some([client, replica])
+}
+
+/// The end that sends the packets of a tuple.
+fn sender(tuple: &[u8]) -> Option<End> {
+    let socket = |address_kind, port_kind| {
+        let port = find(find(tuple, TUPLE_PROTO)?, port_kind)?.first_chunk()?;
+        Some(SocketAddrV4::new(address(tuple, address_kind)?, u16::from_be_bytes(*port)))
+    };
+    Some(End {
+        local: socket(IP_SOURCE, SOURCE_PORT)?,
+        peer: socket(IP_DESTINATION, DESTINATION_PORT)?,
+    })
+}
+
+fn address(tuple: &[u8], kind: u16) -> Option<Ipv4Addr> {
+    find(find(tuple, TUPLE_IP)?, kind)?.first_chunk::<4>().map(|bytes| Ipv4Addr::from(*bytes))
 }
 
 #[cfg(test)]
@@ -208,6 +277,54 @@ mod tests {
         let is_deleted =
             |status| key_if_stale(&connection([10, 1, 9, 2], status), &silent).is_some();
         assert_eq!([DST_NAT, DST_NAT | SEEN_REPLY, 0].map(is_deleted), [true, false, false]);
+    }
+
+    fn socket(text: &str) -> SocketAddrV4 {
+        text.parse().unwrap()
+    }
+
+    fn tuple(kind: u16, End { local, peer }: End) -> Vec<u8> {
+        let ip = [
+            attribute(IP_SOURCE, &local.ip().octets()),
+            attribute(IP_DESTINATION, &peer.ip().octets()),
+        ];
+        let ports = [
+            attribute(SOURCE_PORT, &local.port().to_be_bytes()),
+            attribute(DESTINATION_PORT, &peer.port().to_be_bytes()),
+        ];
+        let parts = [attribute(TUPLE_IP, &ip.concat()), attribute(TUPLE_PROTO, &ports.concat())];
+        attribute(kind, &parts.concat())
+    }
+
+    #[test]
+    fn a_former_primary_loses_only_its_connections_through_the_name_of_the_primary() {
+        const ESTABLISHED: u8 = 3;
+        const TIME_WAIT: u8 = 7;
+        let (client, replica) = (socket("10.1.9.7:40000"), socket("10.1.9.2:5432"));
+        let (of_primary, of_service) = (socket("10.1.0.5:5432"), socket("10.1.0.6:5432"));
+        let ends = |peer| [End { local: client, peer }, End { local: replica, peer: client }];
+        let entry = |destination, state: u8| {
+            let [original, reply] = ends(destination);
+            let state = attribute(PROTOINFO_TCP, &attribute(TCP_STATE, &[state]));
+            [
+                vec![0; HEADERS - HEADER],
+                tuple(TUPLE_ORIG, original),
+                tuple(TUPLE_REPLY, reply),
+                attribute(STATUS, &(DST_NAT | SEEN_REPLY).to_be_bytes()),
+                attribute(PROTOINFO, &state),
+            ]
+            .concat()
+        };
+        let leading_to =
+            |replicas| LiveReplicas { primaries: [(*of_primary.ip(), replicas)].into(), ..live() };
+        let (before, after) = (leading_to(live().replicas), leading_to(BTreeSet::new()));
+        assert!(after.lost_since(&before) && !before.lost_since(&after));
+        let open = entry(of_primary, ESTABLISHED);
+        assert!(key_if_stale(&open, &before).is_none() && key_if_stale(&open, &after).is_some());
+        assert_eq!(ends_to_reset(&open, &after), Some(ends(of_primary)));
+        assert_eq!(ends_to_reset(&entry(of_primary, TIME_WAIT), &after), None);
+        let other = entry(of_service, ESTABLISHED);
+        assert_eq!((key_if_stale(&other, &after), ends_to_reset(&other, &after)), (None, None));
     }
 
     #[test]

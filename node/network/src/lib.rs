@@ -29,6 +29,7 @@ pub mod paths;
 mod preflight;
 mod proxied;
 mod reconcile;
+mod resets;
 pub mod resolvers;
 mod ruleset;
 mod sock_diag;

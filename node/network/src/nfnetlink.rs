@@ -79,3 +79,8 @@ pub(super) fn attributes(bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8], &[u8
         Some((kind, value, raw))
     })
 }
+
+/// Returns the value of the first attribute of this type.
+pub(super) fn find(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
+    attributes(bytes).find(|(kind, ..)| *kind == wanted).map(|(_, value, _)| value)
+}

@@ -42,7 +42,7 @@ use super::ipv6_proxy::Ipv6Proxy;
 use super::links::{Kernel, read_sysctls};
 use super::listening::SocketOwners;
 use super::tables::{LoadOutcome, Tables};
-use super::{NetworkError, engines, resolvers};
+use super::{NetworkError, engines, resets, resolvers};
 
 /// Maximum passes per reconciliation. A newly created device needs another pass to be configured.
 const MAX_PASSES: usize = 4;
@@ -81,6 +81,10 @@ pub(super) struct NetworkDriver {
     /// Bridges seen in the last scan. Configuring any other bridge is setup, not a repair.
     bridges: BTreeSet<String>,
     live_replicas: Option<LiveReplicas>,
+    /// Stale conntrack entries may be left after the last scan.
+    needs_rescan: bool,
+    /// Why that scan has failed.
+    scan_error: Option<String>,
     /// The WireGuard device as of the last scan.
     wireguard: ObservedDevice,
     /// There are no networks and no leftovers, so reconciliation can be skipped.
@@ -119,6 +123,8 @@ impl NetworkDriver {
             applied: None,
             bridges: BTreeSet::new(),
             live_replicas: None,
+            needs_rescan: false,
+            scan_error: None,
             wireguard: ObservedDevice::default(),
             idle: false,
         }
@@ -205,6 +211,7 @@ impl NetworkDriver {
             self.policies = if is_enforcing { config.policies.clone() } else { None };
             self.delete_stale_connections(config).await;
         }
+        self.check_resets(config);
         for failure in self.failed.union(&self.failed_rules).filter(|one| !before.contains(*one)) {
             warn!("{failure}");
         }
@@ -411,17 +418,38 @@ impl NetworkDriver {
     async fn delete_stale_connections(&mut self, config: &DesiredNetworkConfig) {
         let live_replicas = LiveReplicas::from_config(config, self.live_replicas.as_ref());
         // After startup it is unknown which replicas were removed in the meantime.
-        let needs_scan =
-            self.live_replicas.as_ref().is_none_or(|before| live_replicas.lost_since(before));
+        let needs_scan = self.needs_rescan
+            || self.live_replicas.as_ref().is_none_or(|before| live_replicas.lost_since(before));
         if needs_scan && !config.networks.is_empty() {
+            self.scan_error = None;
             match delete_stale(&live_replicas).await {
                 Ok(0) => {}
                 Ok(many) => debug!(many, "deleted conntrack entries of removed replicas"),
                 Err(error) => {
-                    debug!(%error, "cannot delete conntrack entries of removed replicas; they will time out");
+                    debug!(%error, "cannot delete conntrack entries of removed replicas; retrying");
+                    self.scan_error = Some(error.to_string());
                 }
             }
+            // Outdated rules keep sending connections to a former primary.
+            self.needs_rescan = self.scan_error.is_some() || !self.tables.is_loaded();
         }
         self.live_replicas = Some(live_replicas);
+    }
+
+    /// Reports if this host's clients could stay connected to a former primary.
+    fn check_resets(&mut self, config: &DesiredNetworkConfig) {
+        if config.primary_endpoints().next().is_none() {
+            return;
+        }
+        if let Some(error) = &self.scan_error {
+            self.failed.insert(format!(
+                "connections from this host to a former primary may stay open: {error}. Check that the kernel has the module 'nf_conntrack_netlink'; retrying"
+            ));
+        }
+        if let Err(error) = resets::open_socket() {
+            self.failed.insert(format!(
+                "idle connections from this host to a former primary are not reset: cannot open a raw socket, which needs CAP_NET_RAW: {error}"
+            ));
+        }
     }
 }

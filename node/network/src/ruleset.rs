@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use super::NetworkError;
 use super::nfnetlink::{
     DATAGRAM_BYTES, DONE, DUMP, ERROR, FAMILY, HEADER, HEADERS, REQUEST, attribute, attributes,
-    message, messages, read_status,
+    find, message, messages, read_status,
 };
 use super::tool::run;
 
@@ -159,10 +159,6 @@ fn parse_counter(rule: &[u8]) -> Option<(String, u64)> {
 
 fn attributes_of(body: &[u8]) -> &[u8] {
     body.get(HEADERS - HEADER..).unwrap_or_default()
-}
-
-fn find(bytes: &[u8], wanted: u16) -> Option<&[u8]> {
-    attributes(bytes).find(|(kind, ..)| *kind == wanted).map(|(_, value, _)| value)
 }
 
 fn find_name(bytes: &[u8], wanted: u16) -> Option<&str> {

@@ -27,7 +27,7 @@
 //! avoids that.
 
 mod batch;
-mod checksum;
+pub(crate) mod checksum;
 mod compact;
 mod device;
 mod headers;

@@ -131,6 +131,9 @@ pub(crate) fn script(
     script.snat_rules.insert_str(0, policies.postrouting);
     script.chains.push_str(&isolation::ipv4(config, overlays, host, &policies.forward));
     script.chains.push_str(&confinement::rules(config, withheld));
+    if config.primary_endpoints().next().is_some() {
+        script.chains.push_str(&chain("half_open", "filter hook output priority -300", UNTRACKED));
+    }
     script.finish(overlays, host, &policies)
 }
 
@@ -340,6 +343,10 @@ const UNTRANSLATED: &str = "\
 \t\tmeta l4proto . th dport @served_ports fib daddr type local drop
 \t\tip daddr . meta l4proto . th dport @served_bound fib daddr type local drop
 ";
+
+/// shoal resets a client of a former primary with a SYN from the virtual address. If that had a conntrack entry, the client's
+/// next connection from the same port would be taken for its reply, and would not be translated.
+const UNTRACKED: &str = "\t\ttcp flags == syn ip saddr @ranges notrack\n";
 
 /// Containers that joined a network after they started, or without shoal, send DNS queries to their host's resolvers.
 /// These map elements redirect the queries to this host's name server, which resolves the network's names and forwards

@@ -102,6 +102,32 @@ fn ingress(protocol: Protocol, published: u16, backends: Vec<Backend>) -> Ingres
 }
 
 #[test]
+fn the_address_of_a_primary_prefers_a_confirmed_one_and_never_leads_to_a_standby() {
+    let script = |backends| {
+        let mut config = config(vec![backend(1, false, true, false)], Vec::new());
+        config.networks.get_mut(&NetworkId(1)).unwrap().endpoints.push(AttachedEndpoint {
+            name: "primary.web".to_owned(),
+            address: Some(Ipv4Addr::new(10, 1, 0, 6)),
+            ports: Vec::new(),
+            backends,
+            members: BTreeMap::new(),
+            alias_of: None,
+            primary_of: Some(ServiceId(3)),
+        });
+        desired_for(&config, true).rules.unwrap()
+    };
+    let unconfirmed = Backend { is_suspected: true, ..backend(2, false, true, false) };
+    let alone = script(vec![unconfirmed.clone()]);
+    assert!(alone.contains("dnat to 10.1.9.2\n") && alone.contains("10.1.0.6 : goto"), "{alone}");
+    let both = script(vec![unconfirmed, backend(3, false, true, false)]);
+    assert!(both.contains("dnat to 10.1.9.3\n") && !both.contains("10.1.9.2"), "{both}");
+    // An address that is not translated is refused.
+    let none = script(Vec::new());
+    assert!(!none.contains("10.1.0.6") && none.contains(UNTRACKED), "{none}");
+    assert!(!script_of(Vec::new()).contains(UNTRACKED));
+}
+
+#[test]
 fn ready_replicas_are_balanced_round_robin() {
     let script = script_of(vec![
         backend(1, true, true, false),

@@ -4,7 +4,7 @@
 pub(super) const VALID: u16 = 0xffff;
 
 /// Adds the 16-bit words of `bytes` to `initial`, in one's complement arithmetic.
-pub(super) fn sum(initial: u16, bytes: &[u8]) -> u16 {
+pub(crate) fn sum(initial: u16, bytes: &[u8]) -> u16 {
     // The sum is independent of word size and byte order, and the compiler vectorises this form.
     let (words, rest) = bytes.as_chunks::<4>();
     let mut last = [0; 4];
@@ -18,7 +18,7 @@ pub(super) fn sum(initial: u16, bytes: &[u8]) -> u16 {
 }
 
 /// Returns the sum of the pseudo-header of TCP or UDP. `addresses` holds the source and the destination.
-pub(super) fn pseudo_header_sum(addresses: &[u8], protocol: u8, length: u16) -> u16 {
+pub(crate) fn pseudo_header_sum(addresses: &[u8], protocol: u8, length: u16) -> u16 {
     sum(sum(length, &[0, protocol]), addresses)
 }
 

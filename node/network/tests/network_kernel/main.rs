@@ -6,6 +6,7 @@ mod isolation;
 mod policies;
 #[path = "../policy_cases/mod.rs"]
 mod policy_cases;
+mod primary;
 mod reload;
 mod sandbox;
 
