@@ -120,6 +120,8 @@ invariants! {
         "no task runs without its addresses, addresses are unique, and every host learns of running endpoints";
     ZonePreference: "zone preference", floor(10, 100),
         "after healing connections stay in a preferred zone that has a ready replica, and otherwise use all replicas";
+    Primary: "primary", floor(10, 100),
+        "the name of a primary follows its probe, outlasts restarts of shoal, and does not lead to a lost host";
     LostTasks: "lost tasks", floor(10, 30), "a task that died with its host gets no traffic when the host returns";
     WriterTerm: "writer term", floor(200, 100),
         "no container writes to a replicated volume before its writer term is stored on two disks";

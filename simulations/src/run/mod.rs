@@ -23,6 +23,7 @@ pub mod operators;
 mod paths;
 mod policies;
 mod pools;
+mod primary;
 mod releases;
 mod restore;
 mod revocation;
@@ -40,6 +41,7 @@ pub use controllers::Trial;
 pub use observers::ObserverFault;
 pub use policies::run_with_policies;
 pub use pools::run_with_pools;
+pub use primary::run_with_primary;
 pub use step::{Step, StepAction};
 
 use std::collections::{BTreeMap, BTreeSet};

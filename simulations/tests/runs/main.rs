@@ -38,6 +38,7 @@ mod overload;
 mod own_initiative;
 mod partitions;
 mod plan_quorum;
+mod primary;
 mod regressions;
 mod removal;
 mod replay;

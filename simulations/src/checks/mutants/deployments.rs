@@ -7,7 +7,7 @@ use shoal_model::collections::IndirectSort;
 use shoal_model::io::Input;
 use shoal_model::io::command::Command;
 use shoal_model::io::network::config::DesiredNetworkConfig;
-use shoal_model::io::runtime::StartTask;
+use shoal_model::io::runtime::{ActionResult, RuntimeEvent, StartTask};
 use shoal_model::spec::lifecycle::stored_label;
 use shoal_model::spec::pod::{self, PodLayout, Role};
 use shoal_model::spec::{RestartCondition, template_id};
@@ -54,6 +54,19 @@ pub(super) fn mutate_counters(mutation: Mutation, input: &mut Input) {
             Mutation::IgnoresHeldRequests => route.held = 0,
             _ => {}
         }
+    }
+}
+
+pub(super) fn mutate_roles(mutation: Mutation, input: &mut Input) {
+    if mutation != Mutation::IgnoresPrimaryProbe {
+        return;
+    }
+    match input {
+        Input::Runtime(RuntimeEvent::Container(found)) => found.is_primary = true,
+        Input::Done { result: ActionResult::Listed(listed), .. } => {
+            listed.iter_mut().for_each(|found| found.is_primary = true);
+        }
+        _ => {}
     }
 }
 

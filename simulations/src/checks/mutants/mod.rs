@@ -392,6 +392,7 @@ impl Core for Mutant {
         }
         floating::mutate_event(self.mutation, &mut input);
         deployments::mutate_counters(self.mutation, &mut input);
+        deployments::mutate_roles(self.mutation, &mut input);
         if self.mutation == Mutation::AcceptsFutureStamps
             && let Input::Message { message: Message::Records { records, .. }, .. } = &mut input
         {

@@ -211,6 +211,8 @@ pub enum Mutation {
     SleepsThroughUpdates,
     /// Puts only one task behind a selector endpoint.
     TruncatesEndpoints,
+    /// Takes each of its tasks for a primary.
+    IgnoresPrimaryProbe,
     /// Balances published ports over all zones.
     IgnoresZonePreference,
     /// Does not check the labels of the spec that it rolls back to.

@@ -390,6 +390,9 @@ impl Schedule {
         if self.accounts {
             others.push(crate::run::run_with_accounts(self.seed, verbose, shared()));
         }
+        if self.deployments {
+            others.push(crate::run::run_with_primary(self.seed, verbose, shared()));
+        }
         if self.observers {
             let fault = crate::run::ObserverFault::of_seed(self.seed);
             others.push(fault.run(self.seed, verbose, shared()));
