@@ -50,6 +50,7 @@ mod partition;
 mod passthrough;
 mod plan;
 mod pools;
+mod primary;
 mod private_network;
 mod private_ports;
 mod prometheus;
