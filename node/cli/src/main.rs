@@ -8,7 +8,7 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use shoal_client::{self as client, children, tunnel};
+use shoal_client::{self as client, children, relay, tunnel};
 
 mod access;
 mod addresses;
@@ -99,6 +99,21 @@ fn run_helper() -> Option<ExitCode> {
     }
 }
 
+/// Runs the remote end of a client's ssh relay, if the arguments name it.
+fn run_relay() -> Option<ExitCode> {
+    let mut arguments = std::env::args_os().skip(1);
+    if arguments.next()? != relay::COMMAND {
+        return None;
+    }
+    match relay::serve(std::path::Path::new(&arguments.next()?)) {
+        Ok(()) => Some(ExitCode::SUCCESS),
+        Err(error) => {
+            output::note(format!("shoal: the relay has failed: {error}"));
+            Some(ExitCode::from(exit::Code::Failed))
+        }
+    }
+}
+
 fn main() -> ExitCode {
     #[cfg(target_env = "gnu")]
     name_service::restrict_if_static();
@@ -106,6 +121,9 @@ fn main() -> ExitCode {
     allocator::limit_arenas();
     #[cfg(feature = "node")]
     if let Some(code) = run_helper() {
+        return code;
+    }
+    if let Some(code) = run_relay() {
         return code;
     }
     let cli = help::parse_arguments();

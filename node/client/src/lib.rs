@@ -7,6 +7,8 @@ pub mod children;
 pub mod docker;
 mod error;
 pub mod interrupt;
+pub mod login;
+pub mod relay;
 mod remote;
 mod requests;
 mod terminal;

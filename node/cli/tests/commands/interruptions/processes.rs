@@ -28,7 +28,7 @@ esac"#;
 
 /// Forwards by a link, for as long as it runs.
 const SSH_FOR_TUNNEL: &str = r#"#!/bin/sh
-case "$*" in *BatchMode*) exit 255 ;; esac
+case "$*" in -G* | *BatchMode*) exit 255 ;; esac
 while [ "$1" != -L ]; do shift; done
 ln -s "${2#*:}" "${2%%:*}"
 echo $$ >ssh.pid
