@@ -5,6 +5,7 @@ mod first_host;
 mod health;
 mod probe;
 mod release;
+mod restart;
 mod settings;
 mod setup;
 mod ssh;
