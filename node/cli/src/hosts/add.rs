@@ -4,6 +4,7 @@
 //! partial failure. All logins start from this machine, so the hosts need no ssh access to each other.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -14,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::probe::{HostProbe, LocalInfo, SetupStep};
 use super::settings::{self, Merge};
 use super::setup::{HostSetup, INSTALL_PATH, STARTED};
-use super::ssh::{SshTarget, split_command};
+use super::ssh::{Ssh, SshTarget};
 use super::{PROBE_SCRIPT, first_host, release, shell_quote};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
@@ -25,7 +26,6 @@ use crate::status::find_removal;
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
 /// How long a host may take to appear among the cluster's members.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
-/// Each poll is a login, and some firewalls limit their rate.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const ALREADY_MEMBER: &str = "is already a member";
 /// Prints those of its further arguments that exist, a marker, and then the file `$1`.
@@ -114,6 +114,7 @@ impl Cluster {
 
 struct Installer<'a> {
     flags: &'a AddFlags,
+    ssh: Arc<Ssh>,
     /// The text of `--config`.
     config: Option<String>,
     /// `None` until the first host has started it.
@@ -123,12 +124,12 @@ struct Installer<'a> {
 pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
     let config = flags.config.as_deref().map(read_config).transpose().map_err(Failure::usage)?;
     release::check_source(flags.from.as_deref())?;
-    let mut installer = Installer { flags, config, cluster: None };
+    let mut installer = Installer { flags, ssh: Ssh::new(&flags.ssh), config, cluster: None };
     let mut hosts = Vec::from_iter(flags.hosts.iter().map(String::as_str));
     let client = if selection.is_default() && !host::has_local_node() {
         installer.find_cluster(&mut hosts).await?
     } else {
-        selection.connect_with(&split_command(&flags.ssh))?
+        selection.connect_with(&installer.ssh.command)?
     };
     let cluster = Cluster::read(&client, flags).await?;
     if let (Some(_), Some(ca)) = (&flags.letsencrypt, cluster.settings.get("acme"))
@@ -141,7 +142,7 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
     installer.cluster = Some(cluster);
     let mut failed = 0;
     for host in hosts {
-        let login = SshTarget::new(&flags.ssh, host);
+        let login = SshTarget::new(&installer.ssh, host);
         let added = async {
             let before = probe(&login).await?;
             let done = installer.set_up(&login, &before).await?;
@@ -231,10 +232,10 @@ impl Installer<'_> {
         };
         let mut probes = Vec::new();
         for host in &self.flags.hosts {
-            probes.push((host.as_str(), probe(&SshTarget::new(&self.flags.ssh, host)).await));
+            probes.push((host.as_str(), probe(&SshTarget::new(&self.ssh, host)).await));
         }
         let (first, probe) = first_host::choose(&probes).map_err(not_started)?;
-        let login = SshTarget::new(&self.flags.ssh, first);
+        let login = SshTarget::new(&self.ssh, first);
         if !probe.is_in_use() {
             let done = self.set_up(&login, probe).await;
             let mut done = done.map_err(|reason| not_started(format!("{first}: {reason}")))?;
@@ -242,8 +243,8 @@ impl Installer<'_> {
             print_line(format!("{first}: {}", done.join(", ")))?;
             hosts.retain(|host| *host != first);
         }
-        let client =
-            Client::over_ssh(&login.ssh, first.trim_start_matches("ssh://")).map_err(|error| {
+        let client = Client::over_ssh(&self.ssh.command, first.trim_start_matches("ssh://"))
+            .map_err(|error| {
                 Failure::failed(format!(
                     "{error}\nThen run the same command again to add the other hosts"
                 ))

@@ -18,7 +18,6 @@ use crate::output::note;
 use crate::simulate;
 
 const START_TIMEOUT: Duration = Duration::from_secs(60);
-/// Each poll is a login, and some firewalls limit their rate.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The Debian package's systemd unit. Its binary path is replaced on installation.
 const UNIT: &str = include_str!("../../packaging/shoal.service");

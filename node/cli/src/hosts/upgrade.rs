@@ -10,6 +10,7 @@
 
 use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
@@ -20,7 +21,7 @@ use super::health::{self, Problems, Subject};
 use super::probe::{HostProbe, Installation};
 use super::release::{self, Artifact, ArtifactKind, Version};
 use super::restart::{observe, wait_until_healthy};
-use super::ssh::{SshTarget, split_command};
+use super::ssh::{Ssh, SshTarget};
 use super::{PROBE_SCRIPT, read_file, upgrade_command};
 use crate::client::Client;
 use crate::escape;
@@ -164,7 +165,8 @@ impl Host {
 
 pub(super) async fn run(selection: &Selection, flags: &UpgradeFlags) -> Outcome {
     release::choose_source(flags.from.as_deref()).map_err(Failure::usage)?;
-    let client = &selection.connect_with(&split_command(&flags.ssh))?;
+    let ssh = Ssh::new(&flags.ssh);
+    let client = &selection.connect_with(&ssh.command)?;
     release::check_source(flags.from.as_deref())?;
     let (status, known) = check_start(client, flags).await?;
     if flags.hosts.is_empty()
@@ -180,7 +182,7 @@ pub(super) async fn run(selection: &Selection, flags: &UpgradeFlags) -> Outcome 
     let (up, absent): (Vec<&Member>, Vec<&Member>) =
         current.partition(|member| health::is_up(member));
     let mut hosts: Vec<Host> = Vec::new();
-    for login in logins(up, flags, client.is_local()) {
+    for login in logins(&ssh, up, flags, client.is_local()) {
         let probed = Host::probe(&login, &status.members).await;
         let host = probed.map_err(|reason| not_started(&login.destination, &reason))?;
         if hosts.iter().any(|other| other.member.id == host.member.id) {
@@ -229,7 +231,12 @@ fn not_started(host: &str, reason: &str) -> Failure {
 }
 
 /// This machine needs no ssh if it runs the node that is asked. That node comes last, so that the old version judges the new one for as long as possible.
-fn logins(mut members: Vec<&Member>, flags: &UpgradeFlags, is_node_local: bool) -> Vec<SshTarget> {
+fn logins(
+    ssh: &Arc<Ssh>,
+    mut members: Vec<&Member>,
+    flags: &UpgradeFlags,
+    is_node_local: bool,
+) -> Vec<SshTarget> {
     let ip = |member: &Member| member.addr.parse::<SocketAddr>().map(|address| address.ip());
     let is_local = |member: &Member| {
         is_node_local && member.is_me && ip(member).is_ok_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
@@ -238,7 +245,7 @@ fn logins(mut members: Vec<&Member>, flags: &UpgradeFlags, is_node_local: bool) 
         if members.iter().any(|member| member.name == *host && is_local(member)) {
             SshTarget::local(host)
         } else {
-            SshTarget::new(&flags.ssh, host)
+            SshTarget::new(ssh, host)
         }
     };
     if !flags.hosts.is_empty() {
@@ -250,7 +257,7 @@ fn logins(mut members: Vec<&Member>, flags: &UpgradeFlags, is_node_local: bool) 
             return SshTarget::local(&member.name);
         }
         let host = ip(member).map_or_else(|_| member.name.clone(), |ip| ip.to_string());
-        SshTarget::new(&flags.ssh, &format!("{}@{host}", flags.user))
+        SshTarget::new(ssh, &format!("{}@{host}", flags.user))
     };
     members.into_iter().map(by_address).collect()
 }

@@ -150,7 +150,7 @@ $(print_log "$began")"
         result="The previous binary did not start either, so the new one stays. See 'journalctl -u shoal' there"
     fi
     # In a subshell, so that a failure does not hide the cause.
-    (install_simulator "$matching_simulator") || true
+    (install_simulator "$matching_simulator" >/dev/null) || true
     fail "$cause
 $result"
 }

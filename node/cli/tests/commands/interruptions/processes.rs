@@ -16,8 +16,9 @@ use crate::harness::{ALPHA, BETA};
 use crate::real_node::wait_for;
 use crate::run::{output_of, words};
 
-/// Logs its last argument, and signals shoal in call number `AT`.
+/// Logs its last argument, and signals shoal in call number `AT`. It is not OpenSSH, so each call is a remote command.
 const SSH_FOR_HOSTS: &str = r#"#!/bin/sh
+[ "$1" != -V ] || exit
 echo "$3" | tail -n 1 >>calls
 [ "$(wc -l <calls)" = "$AT" ] && kill -s "$SIGNAL" $PPID
 cat >/dev/null
