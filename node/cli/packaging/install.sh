@@ -132,6 +132,19 @@ unpack() {
     tar -xzf "$work/$archive" -C "$work" --strip-components 1
 }
 
+# Renames $1.new to $1. Without the syncs, a power failure can leave an empty file. The sync of macOS ignores its argument.
+rename_durably() {
+    sync "$1.new"
+    mv "$1.new" "$1"
+    sync "${1%/*}/"
+}
+
+# Installs the file $2 as $3, with the mode $1.
+install_file() {
+    install -m "$1" "$2" "$3.new"
+    rename_durably "$3"
+}
+
 # The binary is tried at its destination, because the temporary directory may be mounted noexec.
 install_binary() {
     mkdir -p "${1%/*}/"
@@ -140,15 +153,14 @@ install_binary() {
         rm "$1.new"
         fail "the binary does not run on this host ($version). Nothing was installed"
     fi
-    mv "$1.new" "$1"
+    rename_durably "$1"
     echo "Installed $version as $1"
 }
 
 # Older releases have the simulator built in, and the client for macOS has none.
 install_simulator() {
     [ -e "$work/shoal-simulate" ] || return 0
-    install -m 755 "$work/shoal-simulate" "$1.new"
-    mv "$1.new" "$1"
+    install_file 755 "$work/shoal-simulate" "$1"
 }
 
 # Debian and Ubuntu put ~/.local/bin on the PATH only if it existed at login.
@@ -173,15 +185,23 @@ check_host() {
 }
 
 start_node() {
-    if [ -n "$config" ]; then
-        cmp -s "$config" /etc/shoal/shoal.toml || install -D -b -m 600 "$config" /etc/shoal/shoal.toml
-    elif [ ! -e /etc/shoal/shoal.toml ]; then
-        install -D -m 644 "$work/shoal.toml" /etc/shoal/shoal.toml
+    settings=/etc/shoal/shoal.toml unit=/etc/systemd/system/shoal.service
+    mkdir -p /etc/shoal
+    sync /etc
+    if [ -z "$config" ]; then
+        [ -e $settings ] || install_file 644 "$work/shoal.toml" $settings
+    elif ! cmp -s "$config" $settings; then
+        [ ! -e $settings ] || install_file 600 $settings $settings~
+        install_file 600 "$config" $settings
     fi
-    unit=/etc/systemd/system/shoal.service
-    [ -e $unit ] || sed 's|/usr/bin/shoal|/usr/local/bin/shoal|' "$work/shoal.service" >$unit
+    if [ ! -e $unit ]; then
+        sed 's|/usr/bin/shoal|/usr/local/bin/shoal|' "$work/shoal.service" >$unit.new
+        rename_durably $unit
+    fi
     systemctl daemon-reload
     systemctl enable --quiet --now shoal.service
+    # systemctl does not sync the link that starts the unit at boot.
+    sync -f /etc/systemd/system
     for _ in $(seq 60); do
         if /usr/local/bin/shoal --host unix:///run/shoal/docker.sock status >/dev/null 2>&1; then
             echo "shoal is running. Check this host with 'shoal doctor', and add others with 'shoal node add root@HOST'."

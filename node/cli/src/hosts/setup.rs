@@ -22,15 +22,20 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The Debian package's systemd unit. Its binary path is replaced on installation.
 const UNIT: &str = include_str!("../../packaging/shoal.service");
 const INSTALL_SCRIPT: &str = include_str!("../../packaging/install.sh");
-/// Keeps an existing file as `shoal.toml~`.
-const INSTALL_CONFIG: &str = r#"if cmp -s "$1.new" "$1"; then rm "$1.new"; else mv -b "$1.new" "$1"; fi
-if systemctl is-active --quiet shoal.service; then systemctl restart shoal.service; fi"#;
+/// systemctl does not sync the link that starts the unit at boot.
+const START: &str =
+    "systemctl daemon-reload; systemctl enable --now shoal.service; sync -f /etc/systemd/system";
 pub(super) const STARTED: &str = "started";
 const PACKAGED_PATH: &str = "/usr/bin/shoal";
 pub(super) const INSTALL_PATH: &str = "/usr/local/bin/shoal";
-const INSTALL_FILE: &str = r#"chmod 644 "$1.new"; mv "$1.new" "$1""#;
-/// Checks that the binary runs before installing it, because the host's C library may be too old.
-const INSTALL_BINARY: &str = r#"chmod 755 "$1.new"
+/// Writes the `$2` bytes of its input to `$1.new`. A lost connection looks like the end of the input.
+const RECEIVE: &str = r#"set -e; mkdir -p "${1%/*}"; sync "${1%/*}/.."; umask 077; cat >"$1.new"
+if [ "$(wc -c <"$1.new")" -ne "$2" ]; then rm "$1.new"; echo "the copy of $1 is incomplete" >&2; exit 1; fi"#;
+/// Without the syncs, a power failure can leave an empty file.
+const RENAME: &str = r#"sync "$1.new"; mv "$1.new" "$1"; sync "${1%/*}/""#;
+const PREPARE_FILE: &str = r#"chmod 644 "$1.new""#;
+/// Checks that the binary runs before it is installed, because the host's C library may be too old.
+const PREPARE_BINARY: &str = r#"chmod 755 "$1.new"
 if ! output="$("$1.new" --version 2>&1)"; then
     rm "$1.new"
     echo "this build of shoal does not run there ($output): install a build for that system, then add the host again" >&2
@@ -40,8 +45,7 @@ case "$output" in *"client only"*)
     rm "$1.new"
     echo "this build of shoal is only a client: pass --from with a release" >&2
     exit 1
-esac
-mv "$1.new" "$1""#;
+esac"#;
 
 /// Context for the setup steps on one host.
 pub(super) struct HostSetup<'a> {
@@ -74,19 +78,19 @@ impl HostSetup<'_> {
                 Ok(format!("{packages} installed"))
             }
             SetupStep::Config => {
-                self.write(DEFAULT_CONFIG, INSTALL_CONFIG, self.config.as_bytes()).await?;
+                self.upload(DEFAULT_CONFIG, "", self.config.as_bytes()).await?;
+                let configure = upgrade_command(sudo, "configure", self.binary, &[DEFAULT_CONFIG]);
+                self.login.run(&configure, b"").await?;
                 Ok("configured".to_owned())
             }
             SetupStep::Unit => {
                 let unit = unit_for(self.binary);
-                self.write("/etc/systemd/system/shoal.service", INSTALL_FILE, unit.as_bytes())
+                self.write("/etc/systemd/system/shoal.service", PREPARE_FILE, unit.as_bytes())
                     .await?;
                 Ok("service installed".to_owned())
             }
             SetupStep::Start => {
-                let reload = format!("{sudo}systemctl daemon-reload");
-                let line = format!("{reload} && {sudo}systemctl enable --now shoal.service");
-                self.login.run(&line, b"").await?;
+                self.login.run(&format!("{sudo}sh -ec {}", shell_quote(START)), b"").await?;
                 Ok(STARTED.to_owned())
             }
             SetupStep::Join => {
@@ -115,9 +119,9 @@ impl HostSetup<'_> {
         // The simulator comes first, because this step is not repeated once the host has shoal.
         if let Some(simulator) = simulate::find_beside(&path) {
             let target = Path::new(self.binary).with_file_name(simulate::SIMULATOR);
-            self.write(&target.to_string_lossy(), INSTALL_BINARY, &read_file(&simulator)?).await?;
+            self.write(&target.to_string_lossy(), PREPARE_BINARY, &read_file(&simulator)?).await?;
         }
-        self.write(self.binary, INSTALL_BINARY, &read_file(&path)?).await
+        self.write(self.binary, PREPARE_BINARY, &read_file(&path)?).await
     }
 
     /// Waits until the node has started, and has synced with its peers.
@@ -140,12 +144,15 @@ impl HostSetup<'_> {
         }
     }
 
-    /// Writes `PATH.new` and runs `install` on it, so that an interrupted copy replaces nothing.
-    async fn write(&self, path: &str, install: &str, content: &[u8]) -> Result<(), String> {
-        let script = shell_quote(&format!(
-            r#"set -e; mkdir -p "${{1%/*}}"; umask 077; cat >"$1.new"; {install}"#
-        ));
-        let line = format!("{}sh -c {script} sh {}", self.sudo, shell_quote(path));
+    /// Writes `PATH.new`, runs `prepare` on it, and renames it, so that an interrupted copy replaces nothing.
+    async fn write(&self, path: &str, prepare: &str, content: &[u8]) -> Result<(), String> {
+        self.upload(path, &format!("{prepare}\n{RENAME}"), content).await
+    }
+
+    /// Writes `PATH.new`, and runs the script `then` with `path` as its argument.
+    async fn upload(&self, path: &str, then: &str, content: &[u8]) -> Result<(), String> {
+        let (script, path) = (shell_quote(&format!("{RECEIVE}\n{then}")), shell_quote(path));
+        let line = format!("{}sh -c {script} sh {path} {}", self.sudo, content.len());
         self.login.run(&line, content).await.map(drop)
     }
 }
@@ -168,6 +175,7 @@ fn unit_for(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::hosts::UPGRADE_SCRIPT;
 
     #[test]
     fn unit_uses_the_installed_path() {
@@ -194,12 +202,57 @@ mod tests {
         };
 
         let broken = b"#!/bin/sh\necho GLIBC_2.34 not found >&2; exit 1";
-        let error = setup.write(binary, INSTALL_BINARY, broken).await.unwrap_err();
+        let error = setup.write(binary, PREPARE_BINARY, broken).await.unwrap_err();
         assert!(error.contains("does not run there (GLIBC_2.34 not found)"), "{error}");
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
 
-        setup.write(binary, INSTALL_BINARY, b"#!/bin/sh\necho joined").await.unwrap();
+        setup.write(binary, PREPARE_BINARY, b"#!/bin/sh\necho joined").await.unwrap();
         assert_eq!(setup.run_step(SetupStep::Join).await, Ok("joined".to_owned()));
+    }
+
+    /// Runs a script in `directory` with a `sync` that only prints its argument, and returns all output.
+    fn trace(directory: &Path, script: &str, arguments: &[&str]) -> String {
+        let script = format!("exec 2>&1; sync() {{ echo \"sync $*\"; }}\n{script}");
+        let mut command = std::process::Command::new("sh");
+        command.args(["-c", &script, "sh"]).args(arguments).current_dir(directory);
+        String::from_utf8(command.output().unwrap().stdout).unwrap()
+    }
+
+    #[test]
+    fn only_a_complete_file_is_installed_and_it_is_synced_with_its_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let script = format!("cat() {{ printf text; }}\n{RECEIVE}\n{RENAME}");
+        let printed = trace(dir.path(), &script, &["etc/unit", "5"]);
+        assert!(
+            printed.contains("incomplete") && !dir.path().join("etc/unit").exists(),
+            "{printed}"
+        );
+        let printed = trace(dir.path(), &script, &["etc/unit", "4"]);
+        assert_eq!(printed, "sync etc/..\nsync etc/unit.new\nsync etc/\n");
+    }
+
+    #[test]
+    fn settings_with_which_the_node_exits_are_rolled_back() {
+        let dir = tempfile::tempdir().unwrap();
+        // The node runs, as `true` confirms, unless its file says "wrong".
+        let host = r#"sleep() { :; }; journalctl() { echo invalid settings; }
+            systemctl() { if [ "$1" = show ]; then if grep -qs wrong file; then echo 0; else echo 1; fi; fi; }"#;
+        let configure = |text: &str| {
+            std::fs::write(dir.path().join("file.new"), text).unwrap();
+            let script = format!("{host}\n{UPGRADE_SCRIPT}");
+            let printed = trace(dir.path(), &script, &["configure", "true", "./file"]);
+            (printed, std::fs::read_to_string(dir.path().join("file")).ok())
+        };
+        let (printed, file) = configure("wrong");
+        assert!(printed.contains("previous settings again") && file.is_none(), "{printed}");
+        let (printed, file) = configure("right");
+        assert_eq!(
+            (printed.as_str(), file.as_deref()),
+            ("sync ./file.new\nsync ./\n", Some("right"))
+        );
+        let (printed, file) = configure("wrong");
+        assert!(printed.contains("invalid settings\nIt runs with its previous"), "{printed}");
+        assert_eq!(file.as_deref(), Some("right"));
     }
 
     #[tokio::test]

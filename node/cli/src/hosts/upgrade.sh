@@ -4,6 +4,8 @@
 #   stage-simulator BINARY       Stages standard input as shoal-simulate. An archive or package brings its own, or has none.
 #   activate BINARY KIND         Installs the staged binary or package, and restarts the node. Rolls back if it does not start.
 #   install BINARY               For `shoal node add`: installs the staged binaries on a host that has none.
+#   configure BINARY FILE        For `shoal node add`: replaces FILE with FILE.new, and restarts the node if it runs. Rolls back
+#                                if it does not start.
 #   install-simulator BINARY     Installs only the staged shoal-simulate. Prints simulator=installed, unless nothing changed.
 #   discard BINARY               Removes the staged files, unless an activation is using them.
 set -eu
@@ -72,6 +74,11 @@ stage_simulator() {
     try_staged shoal-simulate shoal-simulate
 }
 
+# Renames the file $1 to $2. After a power failure, $2 is not empty, and once this has returned it is not the old file either.
+rename_durably() {
+    sync "$1" && mv -f "$1" "$2" && sync "${2%/*}/"
+}
+
 # Replaces the file $2 with $1. A power failure leaves one of the two. With a hard link, a rollback needs neither time nor
 # disk space. A running binary that has been deleted can only be copied.
 replace() {
@@ -79,7 +86,7 @@ replace() {
     [ ! "$1" -ef "$2" ] || return 0
     rm -f "$staged/copy"
     ln -L "$1" "$staged/copy" 2>/dev/null || install -m 755 "$1" "$staged/copy" || return
-    sync "$staged/copy" && mv -f "$staged/copy" "$2"
+    rename_durably "$staged/copy" "$2"
 }
 
 # Installs the simulator $1. If there is none, the host keeps its own.
@@ -162,6 +169,39 @@ install_first() {
     rm -rf "$staged"
 }
 
+# Installs $1.new as the configuration file $1, and keeps a different previous file as $1~.
+configure() {
+    # An interrupted command or a lost connection must not prevent the restart or the rollback.
+    trap '' HUP INT PIPE
+    if [ ! -e "$1" ]; then
+        change=created
+    elif cmp -s "$1.new" "$1"; then
+        change=none
+    else
+        change=replaced
+        cp -p "$1" "$1~"
+        sync "$1~"
+    fi
+    if [ $change = none ]; then rm "$1.new"; else rename_durably "$1.new" "$1"; fi
+    systemctl is-active --quiet shoal.service || return 0
+    began="$(date +%s)"
+    if systemctl restart shoal.service && wait_for_node; then return; fi
+    cause="the node did not start with these settings:
+$(print_log "$began")"
+    case $change in
+    none) fail "$cause" ;;
+    created) rm "$1" && sync "${1%/*}/" ;;
+    replaced) rename_durably "$1~" "$1" ;;
+    esac
+    if systemctl restart shoal.service && wait_for_node; then
+        result="It runs with its previous settings again"
+    else
+        result="It did not start with its previous settings either. See 'journalctl -u shoal' there"
+    fi
+    fail "$cause
+$result"
+}
+
 # An activation outlives its ssh connection, and can neither finish nor roll back without the staged files.
 discard() {
     [ ! -e "$activation_marker" ] ||
@@ -174,6 +214,7 @@ stage) stage ;;
 stage-simulator) stage_simulator ;;
 activate) activate ;;
 install) install_first ;;
+configure) configure "$3" ;;
 install-simulator) install_simulator "$staged/shoal-simulate" ;;
 discard) discard ;;
 esac
