@@ -68,6 +68,8 @@ pub(crate) enum SetupStep {
     Docker,
     /// Install nftables and iptables beside an existing Docker.
     FirewallTools,
+    /// Install restic, which the two steps above include.
+    Restic,
     /// Write the configuration file, and restart the node if it runs.
     Config,
     /// Write the systemd unit.
@@ -240,6 +242,8 @@ impl HostProbe {
             steps.push(SetupStep::Docker);
         } else if local.installs_docker && self.fact("firewall_tools") == "missing" {
             steps.push(SetupStep::FirewallTools);
+        } else if local.installs_docker && self.fact("restic") == "missing" {
+            steps.push(SetupStep::Restic);
         }
         if local.configures {
             if !self.can_be_configured() {
@@ -324,6 +328,16 @@ mod tests {
         let without_nft = HostProbe::parse(&format!("{BARE}firewall_tools=missing"));
         assert!(without_nft.steps(&local).unwrap().contains(&SetupStep::FirewallTools));
         assert!(installs("dockerd=yes").unwrap_err().contains("enable --now docker"));
+    }
+
+    #[test]
+    fn restic_is_installed_beside_an_existing_docker_unless_packages_are_refused() {
+        let probe = HostProbe::parse(&format!("{BARE}restic=missing"));
+        let installs = |installs_docker| {
+            let steps = probe.steps(&LocalInfo { installs_docker, ..local() });
+            steps.unwrap().contains(&SetupStep::Restic)
+        };
+        assert_eq!([installs(true), installs(false)], [true, false]);
     }
 
     #[test]

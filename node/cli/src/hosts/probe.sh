@@ -18,6 +18,7 @@ if $as_root test -e /var/lib/shoal/node.key; then fact data yes; fi
 if [ -d /run/systemd/system ]; then fact systemd yes; fi
 if $as_root test -S /var/run/docker.sock; then fact engine yes; fi
 if ! command -v nft >/dev/null || ! command -v iptables >/dev/null; then fact firewall_tools missing; fi
+if ! command -v restic >/dev/null; then fact restic missing; fi
 if command -v dockerd >/dev/null 2>&1 || [ -e /snap/bin/docker ]; then fact dockerd yes; fi
 if command -v docker >/dev/null 2>&1; then
     fact swarm "$($as_root docker -H unix:///var/run/docker.sock info --format '{{.Swarm.LocalNodeState}}' 2>/dev/null)"

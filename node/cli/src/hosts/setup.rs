@@ -22,6 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The Debian package's systemd unit. Its binary path is replaced on installation.
 const UNIT: &str = include_str!("../../packaging/shoal.service");
 const INSTALL_SCRIPT: &str = include_str!("../../packaging/install.sh");
+const FIND_RESTIC: &str = r#"sh -c 'PATH="$PATH:/usr/local/bin"; command -v restic || true'"#;
 /// systemctl does not sync the link that starts the unit at boot.
 const START: &str =
     "systemctl daemon-reload; systemctl enable --now shoal.service; sync -f /etc/systemd/system";
@@ -70,12 +71,17 @@ impl HostSetup<'_> {
                 self.install_binaries().await?;
                 Ok(format!("binary copied to {}", self.binary))
             }
-            SetupStep::Docker | SetupStep::FirewallTools => {
-                let packages = if step == SetupStep::Docker { "Docker" } else { "firewall tools" };
-                note(format!("{}: installing {packages}", self.login.destination));
-                let line = format!("{sudo}sh -s -- --only-packages");
-                self.login.run(&line, INSTALL_SCRIPT.as_bytes()).await?;
-                Ok(format!("{packages} installed"))
+            SetupStep::Docker => {
+                self.install_packages("Docker").await?;
+                Ok("Docker installed".to_owned())
+            }
+            SetupStep::FirewallTools => {
+                self.install_packages("firewall tools").await?;
+                Ok("firewall tools installed".to_owned())
+            }
+            SetupStep::Restic => {
+                let has_restic = self.install_packages("restic").await?;
+                Ok(if has_restic { "restic installed" } else { "restic skipped" }.to_owned())
             }
             SetupStep::Config => {
                 self.upload(DEFAULT_CONFIG, "", self.config.as_bytes()).await?;
@@ -103,6 +109,21 @@ impl HostSetup<'_> {
                 Ok(output.trim().to_owned())
             }
         }
+    }
+
+    /// Installs all missing packages, and returns whether the host has restic, without which the script goes on.
+    async fn install_packages(&self, description: &str) -> Result<bool, String> {
+        let host = &self.login.destination;
+        note(format!("{host}: installing {description}"));
+        let line = format!("{}sh -s -- --only-packages", self.sudo);
+        self.login.run(&line, INSTALL_SCRIPT.as_bytes()).await?;
+        let has_restic = self.login.run(FIND_RESTIC, b"").await?.contains("/restic");
+        if !has_restic {
+            note(format!(
+                "warning: {host}: restic could not be installed. Only backup targets in its format need it"
+            ));
+        }
+        Ok(has_restic)
     }
 
     async fn install_binaries(&self) -> Result<(), String> {
