@@ -3,6 +3,7 @@
 //! Each host is [probed](super::probe) first and only the missing steps run, so the command is idempotent and resumes after a
 //! partial failure. All logins start from this machine, so the hosts need no ssh access to each other.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,11 +13,13 @@ use shoal_settings::{DEFAULT_CONFIG, DEFAULT_DATA_DIR, SettingsFile, SharedSetti
 use shoal_wire::v1::{JoinToken, Member, Status};
 use tokio::time::{Instant, sleep};
 
+use super::advertise::{Advertise, describe_unused_network};
 use super::probe::{HostProbe, LocalInfo, SetupStep};
-use super::settings::{self, Merge};
-use super::setup::{HostSetup, INSTALL_PATH, STARTED};
+use super::restart::Restart;
+use super::settings::{self, Corrections, Merge};
+use super::setup::{CONFIGURED, HostSetup, INSTALL_PATH, STARTED};
 use super::ssh::{Ssh, SshTarget};
-use super::{PROBE_SCRIPT, first_host, release, shell_quote};
+use super::{PROBE_SCRIPT, first_host, is_current, mail, release, shell_quote};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::host::{self, Selection};
@@ -27,6 +30,7 @@ const MAX_CONFIG_BYTES: u64 = 1 << 20;
 /// How long a host may take to appear among the cluster's members.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const TOKEN_PATH: &str = "/shoal/v1/token";
 const ALREADY_MEMBER: &str = "is already a member";
 /// Prints those of its further arguments that exist, a marker, and then the file `$1`.
 const READ_CONFIG: &str = r#"config="$1"; shift
@@ -46,8 +50,11 @@ pub(crate) struct AddFlags {
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Serve ports 80 and 443 with certificates from Let's Encrypt, and accept its terms of service; also applies to listed members
-    #[arg(long, value_name = "EMAIL", conflicts_with = "config", value_parser = parse_mail)]
+    #[arg(long, value_name = "EMAIL", conflicts_with = "config", value_parser = mail::parse)]
     letsencrypt: Option<String>,
+    /// Let the hosts reach each other through this interface or address range, such as eth1 or 10.0.0.0/16; also applies to listed members [default: the address of the default route]
+    #[arg(long, value_name = "INTERFACE|RANGE", value_parser = Advertise::parse)]
+    advertise: Option<Advertise>,
     /// A release directory with SHA256SUMS, or one archive or binary, for hosts without shoal [default: this binary, unless it is only a client]
     #[arg(long, value_name = "PATH")]
     from: Option<PathBuf>,
@@ -59,40 +66,35 @@ pub(crate) struct AddFlags {
     ssh: String,
 }
 
-fn parse_mail(text: &str) -> Result<String, String> {
-    if text.starts_with("root@") {
-        Err("this looks like an ssh destination: put an email address before the hosts".to_owned())
-    } else if text.contains('@') && !text.contains(char::is_whitespace) {
-        Ok(text.to_owned())
-    } else {
-        Err("expected an email address, such as ops@example.org".to_owned())
-    }
-}
-
-/// Reads a configuration file that is meant for several hosts.
-fn read_config(path: &Path) -> Result<String, String> {
+/// Reads a configuration file that is meant for several hosts. Returns its text, and its value of `advertise`.
+fn read_config(path: &Path) -> Result<(String, Option<Advertise>), String> {
     let text = shoal_files::read_text(path, MAX_CONFIG_BYTES)
         .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
     let file = SettingsFile::parse(path, &text).map_err(|error| error.to_string())?;
-    if file.settings().name.is_some() || file.settings().advertise.is_some() {
-        return Err(format!(
-            "{} sets name or advertise, which must differ between hosts: set them on each host instead",
-            path.display()
-        ));
+    let settings = file.settings();
+    let invalid = |key: &str, reason: &str| format!("{key} in {}: {reason}", path.display());
+    if settings.name.is_some() {
+        return Err(invalid("name", "it must differ between hosts: set it on each host instead"));
     }
-    Ok(text)
+    if let Some(address) = &settings.acme_mail
+        && settings.acme.as_ref().is_some_and(|ca| ca.starts_with("letsencrypt"))
+    {
+        mail::check(address).map_err(|reason| invalid("acme_mail", &reason))?;
+    }
+    let advertise = settings.advertise.as_deref().map(Advertise::parse).transpose();
+    Ok((text, advertise.map_err(|reason| invalid("advertise", &reason))?))
 }
 
 /// The cluster that the hosts join.
 struct Cluster {
+    client: Client,
     id: String,
-    member: String,
-    token: String,
+    members: Vec<Member>,
     settings: SharedSettings,
 }
 
 impl Cluster {
-    async fn read(client: &Client, flags: &AddFlags) -> Result<Self, Failure> {
+    async fn read(client: Client, flags: &AddFlags) -> Result<Self, Failure> {
         let status: Status = client.get_as("/shoal/v1/status").await?;
         if let Some(removal) = find_removal(&status.warnings) {
             return Err(Failure::failed(format!(
@@ -100,57 +102,87 @@ impl Cluster {
                 status.node.name
             )));
         }
-        let JoinToken { token, join, settings, .. } = client.get_as("/shoal/v1/token").await?;
+        let JoinToken { settings, .. } = client.get_as(TOKEN_PATH).await?;
         if settings.is_none() && flags.config.is_none() {
             note(format!(
                 "warning: {} runs an older shoal, so its settings are not copied. Pass --config if it has any",
                 status.node.name
             ));
         }
-        let member = flags.join.clone().unwrap_or(join);
-        Ok(Self { id: status.cluster.id, member, token, settings: settings.unwrap_or_default() })
+        let settings = settings.unwrap_or_default();
+        if let (Some(_), Some(ca)) = (&flags.letsencrypt, settings.get("acme"))
+            && ca != "letsencrypt"
+        {
+            return Err(Failure::failed(format!(
+                "the cluster uses the CA {ca}, which --letsencrypt does not replace: leave the option out, or change `acme` in {DEFAULT_CONFIG} on each host"
+            )));
+        }
+        Ok(Self { client, id: status.cluster.id, members: status.members, settings })
+    }
+
+    /// Any member may order a certificate, so a wrong address must be corrected on all of them.
+    fn warn_of_old_mail(&self, mail: &str, hosts: &[ProbedHost<'_>]) {
+        let is_listed = |member: &Member| {
+            let mut probes = hosts.iter().filter_map(|(_, probe)| probe.as_ref().ok());
+            probes.any(|probe| probe.node_id() == member.id)
+        };
+        let others = self.members.iter().filter(|one| is_current(one) && !is_listed(one));
+        let names = Vec::from_iter(others.map(|member| member.name.as_str())).join(", ");
+        if !names.is_empty() && self.settings.get("acme_mail").is_some_and(|old| old != mail) {
+            note(format!(
+                "warning: the address for Let's Encrypt is not changed on {names}. To change it, list these hosts too"
+            ));
+        }
     }
 }
+
+/// A destination, and its state before the command has changed any host.
+type ProbedHost<'a> = (&'a str, Result<HostProbe, String>);
 
 struct Installer<'a> {
     flags: &'a AddFlags,
     ssh: Arc<Ssh>,
     /// The text of `--config`.
     config: Option<String>,
+    corrections: Corrections,
     /// `None` until the first host has started it.
     cluster: Option<Cluster>,
+    /// A member whose restart has begun and not succeeded. No other member restarts meanwhile.
+    restarting: Option<String>,
 }
 
 pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
-    let config = flags.config.as_deref().map(read_config).transpose().map_err(Failure::usage)?;
-    release::check_source(flags.from.as_deref())?;
-    let mut installer = Installer { flags, ssh: Ssh::new(&flags.ssh), config, cluster: None };
-    let mut hosts = Vec::from_iter(flags.hosts.iter().map(String::as_str));
-    let client = if selection.is_default() && !host::has_local_node() {
-        installer.find_cluster(&mut hosts).await?
-    } else {
-        selection.connect_with(&installer.ssh.command)?
-    };
-    let cluster = Cluster::read(&client, flags).await?;
-    if let (Some(_), Some(ca)) = (&flags.letsencrypt, cluster.settings.get("acme"))
-        && ca != "letsencrypt"
-    {
-        return Err(Failure::failed(format!(
-            "the cluster uses the CA {ca}, which --letsencrypt does not replace: leave the option out, or change `acme` in {DEFAULT_CONFIG} on each host"
-        )));
+    let mut installer = Installer::new(flags)?;
+    if !selection.is_default() || host::has_local_node() {
+        let client = selection.connect_with(&installer.ssh.command)?;
+        installer.cluster = Some(Cluster::read(client, flags).await?);
     }
+    let mut hosts: Vec<ProbedHost<'_>> = Vec::new();
+    for host in &flags.hosts {
+        hosts.push((host.as_str(), probe(&SshTarget::new(&installer.ssh, host)).await));
+    }
+    installer.check_network(&hosts)?;
+    let cluster = match installer.cluster.take() {
+        Some(cluster) => cluster,
+        None => Cluster::read(Box::pin(installer.find_cluster(&mut hosts)).await?, flags).await?,
+    };
+    if let Some(mail) = &flags.letsencrypt {
+        cluster.warn_of_old_mail(mail, &hosts);
+    }
+    // Members come first, because the others may be able to join only through a corrected address.
+    let (members, others): (Vec<_>, Vec<_>) = hosts
+        .into_iter()
+        .partition(|(_, probe)| probe.as_ref().is_ok_and(|probe| probe.is_member_of(&cluster.id)));
+    let client = cluster.client.clone();
     installer.cluster = Some(cluster);
     let mut failed = 0;
-    for host in hosts {
+    for (host, probed) in members.into_iter().chain(others) {
         let login = SshTarget::new(&installer.ssh, host);
-        let added = async {
-            let before = probe(&login).await?;
-            let done = installer.set_up(&login, &before).await?;
-            let admitted = wait_for_admission(&client, &login, before).await;
-            admitted.map_err(|reason| with_steps(reason, &done))?;
-            Ok::<_, String>(done)
+        let added = match probed {
+            Ok(_) => Box::pin(installer.add(&client, &login)).await,
+            Err(reason) => Err(reason),
         };
-        match added.await {
+        match added {
             Ok(done) => print_line(format!("{host}: {}", done.join(", ")))?,
             Err(reason) => {
                 note(format!("{host}: not added: {reason}"));
@@ -222,26 +254,58 @@ fn with_steps(reason: String, done: &[String]) -> String {
     format!("{reason}\nThese steps were done, and stay: {}{undo}", steps.join(", "))
 }
 
-impl Installer<'_> {
+impl<'a> Installer<'a> {
+    fn new(flags: &'a AddFlags) -> Result<Self, Failure> {
+        let config = flags.config.as_deref().map(read_config).transpose();
+        let (config, advertise) = config.map_err(Failure::usage)?.unzip();
+        release::check_source(flags.from.as_deref())?;
+        let corrections = Corrections {
+            mail: flags.letsencrypt.clone(),
+            advertise: flags.advertise.clone().or(advertise.flatten()),
+        };
+        let ssh = Ssh::new(&flags.ssh);
+        Ok(Self { flags, ssh, config, corrections, cluster: None, restarting: None })
+    }
+
+    /// Refuses a value of `advertise` that does not fit a host. Without one, warns of a private network that is not used.
+    fn check_network(&self, hosts: &[ProbedHost<'_>]) -> Outcome {
+        let reached = hosts.iter().filter_map(|(host, probe)| Some((*host, probe.as_ref().ok()?)));
+        let reached = Vec::from_iter(reached);
+        if let Some(advertise) = &self.corrections.advertise {
+            return reached.iter().try_for_each(|(host, probe)| {
+                advertise.check(probe).map_err(|reason| {
+                    Failure::failed(format!("{host}: {reason}\nNo host was changed"))
+                })
+            });
+        }
+        let members = match &self.cluster {
+            Some(cluster) => Vec::from_iter(cluster.members.iter().map(|one| one.addr.as_str())),
+            None => Vec::from_iter(reached.iter().flat_map(|(_, probe)| probe.member_addresses())),
+        };
+        let members = members.iter().filter_map(|address| address.parse::<SocketAddr>().ok());
+        let members = Vec::from_iter(members.map(|address| address.ip()));
+        if let Some(text) = describe_unused_network(&reached, &members) {
+            note(format!("warning: {text}"));
+        }
+        Ok(())
+    }
+
     /// Connects to the cluster of one of the hosts, and remembers it. A host that starts the cluster is removed from the list.
-    async fn find_cluster(&self, hosts: &mut Vec<&str>) -> Result<Client, Failure> {
+    async fn find_cluster(&mut self, hosts: &mut Vec<ProbedHost<'_>>) -> Result<Client, Failure> {
         let not_started = |reason: String| {
             Failure::failed(format!(
                 "{reason}\nNo cluster was started. Correct that and run the same command again, or name an existing cluster with --host"
             ))
         };
-        let mut probes = Vec::new();
-        for host in &self.flags.hosts {
-            probes.push((host.as_str(), probe(&SshTarget::new(&self.ssh, host)).await));
-        }
-        let (first, probe) = first_host::choose(&probes).map_err(not_started)?;
+        let (first, probe) = first_host::choose(hosts).map_err(not_started)?;
         let login = SshTarget::new(&self.ssh, first);
+        let first = login.destination.as_str();
         if !probe.is_in_use() {
             let done = self.set_up(&login, probe).await;
             let mut done = done.map_err(|reason| not_started(format!("{first}: {reason}")))?;
             done.push("runs a new cluster".to_owned());
             print_line(format!("{first}: {}", done.join(", ")))?;
-            hosts.retain(|host| *host != first);
+            hosts.retain(|(host, _)| *host != first);
         }
         let client = Client::over_ssh(&self.ssh.command, first.trim_start_matches("ssh://"))
             .map_err(|error| {
@@ -253,8 +317,22 @@ impl Installer<'_> {
         Ok(client)
     }
 
+    /// Sets up a host and waits until the cluster lists it. Describes the steps.
+    async fn add(&mut self, client: &Client, login: &SshTarget) -> Result<Vec<String>, String> {
+        // The earlier hosts may have taken long, or may have been this one under another name.
+        let before = probe(login).await?;
+        let done = self.set_up(login, &before).await?;
+        let admitted = wait_for_admission(client, login, before).await;
+        admitted.map_err(|reason| with_steps(reason, &done))?;
+        Ok(done)
+    }
+
     /// Runs the missing setup steps on one host, and describes them.
-    async fn set_up(&self, login: &SshTarget, probe: &HostProbe) -> Result<Vec<String>, String> {
+    async fn set_up(
+        &mut self,
+        login: &SshTarget,
+        probe: &HostProbe,
+    ) -> Result<Vec<String>, String> {
         let cluster = self.cluster.as_ref();
         let is_member = cluster.is_some_and(|cluster| probe.is_member_of(&cluster.id));
         let copies_itself = cfg!(feature = "node") && self.flags.from.is_none();
@@ -268,14 +346,19 @@ impl Installer<'_> {
         // An unmet prerequisite explains more than a failure to read the configuration.
         probe.steps(&local)?;
         let config = match &self.config {
-            Some(_) if is_member => None,
-            Some(text) => Some(text.clone()),
-            None => merge_settings(login, probe, &self.wanted_settings(is_member)).await?,
+            Some(text) if !is_member => {
+                Some(self.corrections.apply(text)?.config.unwrap_or_else(|| text.clone()))
+            }
+            _ => {
+                merge_settings(login, probe, &self.wanted_settings(is_member), &self.corrections)
+                    .await?
+            }
         };
         local.configures = config.is_some();
         let mut done = Vec::new();
         if is_member {
-            let remark = if self.config.is_some() { "; its settings were not changed" } else { "" };
+            let is_ignored = self.config.is_some() && config.is_none();
+            let remark = if is_ignored { "; its settings were not changed" } else { "" };
             done.push(format!("{ALREADY_MEMBER}{remark}"));
         } else if let Some(version) = probe.installed_version()
             && version != local.version
@@ -285,37 +368,50 @@ impl Installer<'_> {
                 login.destination, local.version
             ));
         }
+        // The address to join through may have been corrected since the command began.
+        let JoinToken { token, join, .. } = match cluster {
+            Some(cluster) if !is_member => {
+                cluster.client.get_as(TOKEN_PATH).await.map_err(|error| error.to_string())?
+            }
+            _ => JoinToken::default(),
+        };
         let setup = HostSetup {
             login,
             sudo: probe.sudo(),
             binary: probe.path().unwrap_or(INSTALL_PATH),
             from: self.flags.from.as_deref(),
             machine: probe.machine(),
-            member: cluster.map_or("", |cluster| &cluster.member),
-            token: cluster.map_or("", |cluster| &cluster.token),
+            member: self.flags.join.as_deref().unwrap_or(&join),
+            token: &token,
             config: config.as_deref().unwrap_or_default(),
         };
         let steps = probe.steps(&local)?;
-        for step in &steps {
-            let finished =
-                setup.run_step(*step).await.map_err(|reason| with_steps(reason, &done))?;
-            done.push(finished);
+        let client = match cluster {
+            Some(cluster) if is_member && local.configures => &cluster.client,
+            _ => return run_steps(&setup, &steps, done).await,
+        };
+        if let Some(other) = &self.restarting {
+            return Err(format!(
+                "its settings were not changed, because the restart of {other} has failed"
+            ));
         }
-        // A join waits by itself. Members must restart one at a time.
-        if matches!(steps.last(), Some(SetupStep::Config | SetupStep::Start)) {
-            setup.wait_for_node().await.map_err(|reason| {
-                let backup = format!(". Any previous settings are in {DEFAULT_CONFIG}~");
-                with_steps(reason, &done) + if local.configures { &backup } else { "" }
-            })?;
-        }
+        let restart = Restart::prepare(client, probe.node_id()).await?;
+        self.restarting = Some(login.destination.clone());
+        let done = run_steps(&setup, &steps, done).await?;
+        restart.finish(client).await.map_err(|reason| with_backup(reason, &done))?;
+        self.restarting = None;
         Ok(done)
     }
 
-    /// A member gets only the settings for HTTPS, and only on request. The cluster's values take precedence over the defaults.
+    /// A member gets only the settings for HTTPS, and only on request. The cluster's values take precedence over the defaults,
+    /// but not over the address that the command names.
     fn wanted_settings(&self, is_member: bool) -> SharedSettings {
         let https = self.flags.letsencrypt.as_deref().map(settings::for_letsencrypt);
         let mut wanted = https.clone().unwrap_or_default();
         wanted.extend(self.cluster.iter().flat_map(|cluster| cluster.settings.clone()));
+        if let Some(mail) = &self.flags.letsencrypt {
+            wanted.insert("acme_mail".to_owned(), mail.clone());
+        }
         if is_member {
             wanted.retain(|key, _| {
                 https.as_ref().is_some_and(|https| https.contains_key(key) || key == "acme_ca")
@@ -325,18 +421,51 @@ impl Installer<'_> {
     }
 }
 
-/// Returns the host's configuration with the `wanted` settings, or `None` if it stays as it is.
+/// Adds the descriptions of the `steps` to `done`, and returns when the node is running.
+async fn run_steps(
+    setup: &HostSetup<'_>,
+    steps: &[SetupStep],
+    mut done: Vec<String>,
+) -> Result<Vec<String>, String> {
+    for step in steps {
+        let finished = setup.run_step(*step).await.map_err(|reason| with_steps(reason, &done))?;
+        done.push(finished);
+    }
+    // A join waits by itself.
+    if matches!(steps.last(), Some(SetupStep::Config | SetupStep::Start)) {
+        setup.wait_for_node().await.map_err(|reason| with_backup(reason, &done))?;
+    }
+    Ok(done)
+}
+
+/// Like [`with_steps`], for a failure that new settings may have caused.
+fn with_backup(reason: String, done: &[String]) -> String {
+    let text = with_steps(reason, done);
+    if done.iter().any(|step| step == CONFIGURED) {
+        format!("{text}. Any previous settings are in {DEFAULT_CONFIG}~")
+    } else {
+        text
+    }
+}
+
+/// Returns the host's configuration with the `wanted` settings and the `corrections`, or `None` if it stays as it is.
 async fn merge_settings(
     login: &SshTarget,
     probe: &HostProbe,
     wanted: &SharedSettings,
+    corrections: &Corrections,
 ) -> Result<Option<String>, String> {
     let host = &login.destination;
-    if wanted.is_empty() {
+    let mut keys = Vec::from_iter(wanted.keys().map(String::as_str));
+    // `wanted` already has the address for Let's Encrypt.
+    if corrections.advertise.is_some() {
+        keys.push("advertise");
+    }
+    if keys.is_empty() {
         return Ok(None);
     }
     if !probe.can_be_configured() {
-        let keys = Vec::from_iter(wanted.keys().map(String::as_str)).join(", ");
+        let keys = keys.join(", ");
         note(format!(
             "warning: {host}: its node does not run under systemd, so set {keys} by hand"
         ));
@@ -347,12 +476,14 @@ async fn merge_settings(
     let output = login.run(&format!("{}{}", probe.sudo(), words.join(" ")), b"").await?;
     let (present, config) =
         output.split_once("config=\n").ok_or("cannot read its configuration file")?;
+    let corrected = corrections.apply(config)?;
+    let config = corrected.config.as_deref().unwrap_or(config);
     let Merge { config, omissions } =
         settings::merge(wanted, config, &Vec::from_iter(present.lines()))?;
-    for omission in omissions {
+    for omission in corrected.omissions.iter().chain(&omissions) {
         note(format!("warning: {host}: it does not get the setting {omission}"));
     }
-    Ok(config)
+    Ok(config.or(corrected.config))
 }
 
 #[cfg(test)]
@@ -362,10 +493,17 @@ mod tests {
     #[test]
     fn config_with_a_typo_or_a_setting_for_one_host_is_refused() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        for (text, cause) in [("htp = ':80'", "htp"), ("name = 'h0'", "differ between hosts")] {
+        for (text, cause) in [
+            ("htp = ':80'", "htp"),
+            ("name = 'h0'", "differ between hosts"),
+            ("advertise = '10.0.0.1'", "differ between hosts"),
+            ("acme = 'letsencrypt'\nacme_mail = 'you@example.org'", "your own email address"),
+        ] {
             std::fs::write(file.path(), text).unwrap();
             assert!(read_config(file.path()).unwrap_err().contains(cause), "{text}");
         }
+        std::fs::write(file.path(), "advertise = 'eth1'").unwrap();
+        assert_eq!(read_config(file.path()).unwrap().1, Some(Advertise::Interface("eth1".into())));
     }
 
     #[test]

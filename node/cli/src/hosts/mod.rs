@@ -1,8 +1,10 @@
 //! [Adds](add) and [upgrades](upgrade) hosts over ssh, and lists provisioned hosts.
 
 mod add;
+mod advertise;
 mod first_host;
 mod health;
+mod mail;
 mod probe;
 mod release;
 mod restart;

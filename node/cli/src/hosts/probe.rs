@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use crate::client::docker::parse;
 use crate::status::find_removal;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use shoal_model::collections::CollectMap;
 
 const NEEDS_ROOT: &str =
@@ -17,7 +16,7 @@ const NEEDS_ROOT: &str =
 struct NodeStatus {
     cluster: Identified,
     node: Identified,
-    members: Vec<IgnoredAny>,
+    members: Vec<Addressed>,
     services: ServiceCount,
     warnings: Vec<String>,
 }
@@ -26,6 +25,12 @@ struct NodeStatus {
 #[serde(default)]
 struct Identified {
     id: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct Addressed {
+    addr: String,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -98,7 +103,7 @@ impl HostProbe {
         Self { facts, node: node.and_then(|json| parse(&json)) }
     }
 
-    fn fact(&self, name: &str) -> &str {
+    pub(super) fn fact(&self, name: &str) -> &str {
         self.facts.get(name).map(String::as_str).unwrap_or_default()
     }
 
@@ -159,6 +164,11 @@ impl HostProbe {
 
     pub(crate) fn node_id(&self) -> &str {
         self.node.as_ref().map_or("", |status| &status.node.id)
+    }
+
+    /// The `IP:PORT` of each member that its node knows of.
+    pub(crate) fn member_addresses(&self) -> impl Iterator<Item = &str> {
+        self.node.iter().flat_map(|status| &status.members).map(|member| member.addr.as_str())
     }
 
     /// Fails if its node knows that it was removed from its cluster.

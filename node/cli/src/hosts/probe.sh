@@ -19,6 +19,13 @@ if [ -d /run/systemd/system ]; then fact systemd yes; fi
 if $as_root test -S /var/run/docker.sock; then fact engine yes; fi
 if ! command -v nft >/dev/null || ! command -v iptables >/dev/null; then fact firewall_tools missing; fi
 if ! command -v restic >/dev/null; then fact restic missing; fi
+if command -v ip >/dev/null; then
+    fact addresses "$(ip -o address show up scope global | tr '\n' ';')"
+    fact routes "$({ ip -o -4 route; ip -o -6 route; } 2>/dev/null | head -n 1000 | tr '\n' ';')"
+    # These are documentation addresses, and no packet is sent.
+    fact default_route "$({ ip -o route get 192.0.2.1 || ip -o route get 2001:db8::1; } 2>/dev/null)"
+fi
+if $as_root grep -qs '^[[:space:]]*advertise' /etc/shoal/shoal.toml; then fact advertise set; fi
 if command -v dockerd >/dev/null 2>&1 || [ -e /snap/bin/docker ]; then fact dockerd yes; fi
 if command -v docker >/dev/null 2>&1; then
     fact swarm "$($as_root docker -H unix:///var/run/docker.sock info --format '{{.Swarm.LocalNodeState}}' 2>/dev/null)"

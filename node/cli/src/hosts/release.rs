@@ -100,7 +100,7 @@ fn find_entry<'a>(checksums: &'a str, host: &Installation) -> Result<(&'a str, &
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Version {
     numbers: Vec<u32>,
-    protocol: Option<u16>,
+    pub(super) protocol: Option<u16>,
 }
 
 impl Version {

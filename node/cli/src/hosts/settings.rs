@@ -10,9 +10,10 @@ use std::path::Path;
 use serde_json::json;
 use shoal_model::io::certificates;
 use shoal_model::spec::routes::PORTS_LABEL;
-use shoal_settings::{DEFAULT_CONFIG, SettingsFile, SharedSettings};
+use shoal_settings::{DEFAULT_CONFIG, PartialSettings, SettingsFile, SharedSettings};
 use shoal_wire::v1::{Member, TLS_API_LABEL};
 
+use super::advertise::{Advertise, is_address};
 use super::health;
 
 /// The settings that name a file, each with the prefix of those that need it.
@@ -44,14 +45,73 @@ pub(super) struct Merge {
     pub(super) omissions: Vec<String>,
 }
 
+/// The settings that the command names, and that therefore replace a host's own.
+#[derive(Debug)]
+pub(super) struct Corrections {
+    /// The address for Let's Encrypt.
+    pub(super) mail: Option<String>,
+    pub(super) advertise: Option<Advertise>,
+}
+
+impl Corrections {
+    /// A host keeps the address for another CA, and an address of its own to advertise.
+    pub(super) fn apply(&self, config: &str) -> Result<Merge, String> {
+        let own = parse(config)?;
+        let (mut text, mut omissions) = (config.to_owned(), Vec::new());
+        if let Some(mail) = &self.mail
+            && own.acme.as_deref() == Some("letsencrypt")
+            && own.acme_mail.as_ref() != Some(mail)
+        {
+            text = replace(&text, "acme_mail", mail)?;
+        }
+        if let Some(wanted) = self.advertise.as_ref().map(Advertise::to_string) {
+            match own.advertise {
+                Some(current) if current == wanted => {}
+                Some(current) if is_address(&current) => {
+                    omissions
+                        .push(format!("advertise, because its file has the address {current}"));
+                }
+                _ => text = replace(&text, "advertise", &wanted)?,
+            }
+        }
+        Ok(Merge { config: (text != config).then_some(text), omissions })
+    }
+}
+
+fn parse(config: &str) -> Result<PartialSettings, String> {
+    let file = SettingsFile::parse(Path::new(DEFAULT_CONFIG), config);
+    Ok(file.map_err(|error| error.to_string())?.settings().clone())
+}
+
+/// Sets a key, and keeps the comments and all other lines.
+fn replace(config: &str, key: &str, value: &str) -> Result<String, String> {
+    let (mut text, mut is_in_table) = (format_setting(key, value), false);
+    for line in config.split_inclusive('\n') {
+        is_in_table |= line.trim_start().starts_with('[');
+        let name = line.split('=').next().unwrap_or_default().trim().trim_matches(['"', '\'']);
+        if is_in_table || name != key {
+            text += line;
+        }
+    }
+    // The old value may have had several lines.
+    match parse(&text) {
+        Ok(_) => Ok(text),
+        Err(_) => Err(format!("cannot replace {key} in {DEFAULT_CONFIG}: edit it by hand")),
+    }
+}
+
+/// A JSON string is valid in TOML.
+fn format_setting(key: &str, value: &str) -> String {
+    format!("{key} = {}\n", json!(value))
+}
+
 /// Adds the `wanted` settings that the host's `config` lacks. `present` are those of their [`paths`] that the host has.
 pub(super) fn merge(
     wanted: &SharedSettings,
     config: &str,
     present: &[&str],
 ) -> Result<Merge, String> {
-    let file = SettingsFile::parse(Path::new(DEFAULT_CONFIG), config);
-    let own = file.map_err(|error| error.to_string())?.settings().shared();
+    let own = parse(config)?.shared();
     let (mut added, mut omissions) = (wanted.clone(), Vec::new());
     added.retain(|key, _| !own.contains_key(key));
     if own.keys().any(|key| key.starts_with("acme")) {
@@ -84,8 +144,8 @@ pub(super) fn merge(
             omissions.push(format!("{key}, which needs {}", needs.join(" or ")));
         }
     }
-    // Keys that follow a table would belong to it, so they go first. A JSON string is valid in TOML.
-    let lines = added.iter().map(|(key, value)| format!("{key} = {}\n", json!(value)));
+    // Keys that follow a table would belong to it, so they go first.
+    let lines = added.iter().map(|(key, value)| format_setting(key, value));
     let config = (!added.is_empty()).then(|| String::from_iter(lines) + config);
     Ok(Merge { config, omissions })
 }
@@ -128,7 +188,7 @@ fn list(names: &BTreeSet<&str>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use shoal_settings::{PartialSettings, Settings};
+    use shoal_settings::Settings;
 
     use super::*;
 
@@ -158,6 +218,24 @@ mod tests {
         assert_eq!(apply(&[("acme_ca", "/ca.pem")], "", &[]), ("http".into(), 3));
         let own = "acme = 'letsencrypt-staging'\nacme_agree = true\nhttp = ':8080'";
         assert_eq!(apply(&[], own, &[]), ("acme acme_agree http https".into(), 0));
+    }
+
+    #[test]
+    fn a_correction_replaces_only_its_own_line() {
+        let corrections = Corrections {
+            mail: Some("new@shop.org".to_owned()),
+            advertise: Advertise::parse("eth1").ok(),
+        };
+        let kept = "#advertise = 'x'\nacme = 'letsencrypt'\n[labels]\nadvertise = 'y'";
+        let old = format!("acme_mail='old@shop.org'\r\n 'advertise' = 'eth0'\n{kept}");
+        let new = corrections.apply(&old).unwrap().config.unwrap();
+        assert_eq!(new, format!("advertise = \"eth1\"\nacme_mail = \"new@shop.org\"\n{kept}"));
+        assert_eq!(corrections.apply(&new), Ok(Merge::default()));
+
+        let own = "acme = 'https://ca.example'\nacme_mail = 'a@b'\nadvertise = '10.0.0.1:7000'";
+        let Merge { config, omissions } = corrections.apply(own).unwrap();
+        assert_eq!((config, omissions.len()), (None, 1));
+        assert!(corrections.apply("advertise = '''\neth0'''").unwrap_err().contains("by hand"));
     }
 
     #[test]

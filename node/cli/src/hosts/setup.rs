@@ -26,6 +26,7 @@ const FIND_RESTIC: &str = r#"sh -c 'PATH="$PATH:/usr/local/bin"; command -v rest
 /// systemctl does not sync the link that starts the unit at boot.
 const START: &str =
     "systemctl daemon-reload; systemctl enable --now shoal.service; sync -f /etc/systemd/system";
+pub(super) const CONFIGURED: &str = "configured";
 pub(super) const STARTED: &str = "started";
 const PACKAGED_PATH: &str = "/usr/bin/shoal";
 pub(super) const INSTALL_PATH: &str = "/usr/local/bin/shoal";
@@ -87,7 +88,7 @@ impl HostSetup<'_> {
                 self.upload(DEFAULT_CONFIG, "", self.config.as_bytes()).await?;
                 let configure = upgrade_command(sudo, "configure", self.binary, &[DEFAULT_CONFIG]);
                 self.login.run(&configure, b"").await?;
-                Ok("configured".to_owned())
+                Ok(CONFIGURED.to_owned())
             }
             SetupStep::Unit => {
                 let unit = unit_for(self.binary);

@@ -20,7 +20,7 @@ use shoal_wire::v1::{Member, Status};
 use super::health::{self, Problems, Subject};
 use super::probe::{HostProbe, Installation};
 use super::release::{self, Artifact, ArtifactKind, Version};
-use super::restart::{observe, wait_until_healthy};
+use super::restart::{describe_absence, observe, wait_until_healthy, wait_until_idle};
 use super::ssh::{Ssh, SshTarget};
 use super::{PROBE_SCRIPT, read_file, upgrade_command};
 use crate::client::Client;
@@ -28,7 +28,6 @@ use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::host::Selection;
 use crate::interrupt;
-use crate::maintenance;
 use crate::nodes::list_behind_nat;
 use crate::output::{note, print_line};
 use crate::service::timeout;
@@ -127,15 +126,11 @@ impl Host {
         known: &Problems,
         flags: &UpgradeFlags,
     ) -> Result<(), String> {
-        let Member { id, name, started, .. } = &self.member;
         let limit = flags.timeout;
         if !flags.force {
-            let work = maintenance::wait_for_work(client, id, limit).await;
-            let work = work.unwrap_or_else(|error| vec![error.to_string()]);
-            if !work.is_empty() {
-                let work = escape::line(&work.join(", and "));
-                return Err(format!("it was not restarted, because {work}. Wait, or pass --force"));
-            }
+            wait_until_idle(client, &self.member.id, limit).await.map_err(|work| {
+                format!("it was not restarted, because {work}. Wait, or pass --force")
+            })?;
         }
         let is_new = |subject: &Subject| !health::is_known(subject, known);
         wait_until_healthy(client, limit, is_new, |_| None)
@@ -144,12 +139,7 @@ impl Host {
         let kind =
             if self.installed.is_packaged { ArtifactKind::Package } else { ArtifactKind::Binary };
         self.run("activate", &[kind.name()], b"").await?;
-        // Until the new process has published its facts, the cluster still shows those of the old one.
-        let absence = |status: &Status| match status.members.iter().find(|member| member.id == *id)
-        {
-            Some(member) if health::is_up(member) && member.started != *started => None,
-            _ => Some(format!("{name} has not rejoined")),
-        };
+        let absence = |status: &Status| describe_absence(&self.member, status);
         wait_until_healthy(client, limit, is_new, absence).await.map_err(|problems| {
             if interrupt::check().is_err() {
                 return "it has the new version, but the wait for its return was interrupted".to_owned();

@@ -61,8 +61,9 @@ async fn no_step_on_a_host_follows_a_signal() {
         fs::write(server.dir().join(format!("probe-{name}")), facts).unwrap();
     }
     for row in rows().filter(|row| row.effect == "ssh") {
-        // An upgrade probes and stages on two hosts, and then activates the first.
-        let calls = if row.line.contains("upgrade") { 5 } else { 2 };
+        // An upgrade probes and stages on two hosts, and then activates the first. An addition probes both, and then
+        // probes the first again and copies the binary.
+        let calls = if row.line.contains("upgrade") { 5 } else { 4 };
         for (at, signal) in (1..=calls).flat_map(|at| [(at, "INT"), (at, "TERM")]) {
             let mut command = deploy::command(server, row.line, &json!({}));
             command.env("PATH", "/usr/bin:/bin").env("AT", at.to_string()).env("SIGNAL", signal);
