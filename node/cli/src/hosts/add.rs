@@ -19,7 +19,7 @@ use super::restart::Restart;
 use super::settings::{self, Corrections, Merge};
 use super::setup::{CONFIGURED, HostSetup, INSTALL_PATH, STARTED};
 use super::ssh::{Ssh, SshTarget};
-use super::{PROBE_SCRIPT, first_host, is_current, mail, release, shell_quote};
+use super::{PROBE_SCRIPT, checkup, first_host, is_current, mail, release, shell_quote};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::host::{self, Selection};
@@ -149,6 +149,8 @@ struct Installer<'a> {
     cluster: Option<Cluster>,
     /// A member whose restart has begun and not succeeded. No other member restarts meanwhile.
     restarting: Option<String>,
+    /// The hosts whose engine has failed its check.
+    unusable: Vec<String>,
 }
 
 pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
@@ -190,13 +192,20 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
             }
         }
     }
-    if failed == 0 {
-        return Ok(());
+    let mut problems = Vec::new();
+    if failed > 0 {
+        problems.push(format!(
+            "{failed} of {} hosts were not added; run the same command again to resume",
+            flags.hosts.len()
+        ));
     }
-    Err(Failure::failed(format!(
-        "{failed} of {} hosts were not added; run the same command again to resume",
-        flags.hosts.len()
-    )))
+    if !installer.unusable.is_empty() {
+        problems.push(format!(
+            "these hosts are members, but their engine has failed its check: {}. Correct that, and run the same command again",
+            installer.unusable.join(", ")
+        ));
+    }
+    if problems.is_empty() { Ok(()) } else { Err(Failure::failed(problems.join("\n"))) }
 }
 
 async fn probe(login: &SshTarget) -> Result<HostProbe, String> {
@@ -264,7 +273,15 @@ impl<'a> Installer<'a> {
             advertise: flags.advertise.clone().or(advertise.flatten()),
         };
         let ssh = Ssh::new(&flags.ssh);
-        Ok(Self { flags, ssh, config, corrections, cluster: None, restarting: None })
+        Ok(Self {
+            flags,
+            ssh,
+            config,
+            corrections,
+            cluster: None,
+            restarting: None,
+            unusable: Vec::new(),
+        })
     }
 
     /// Refuses a value of `advertise` that does not fit a host. Without one, warns of a private network that is not used.
@@ -304,6 +321,7 @@ impl<'a> Installer<'a> {
             let done = self.set_up(&login, probe).await;
             let mut done = done.map_err(|reason| not_started(format!("{first}: {reason}")))?;
             done.push("runs a new cluster".to_owned());
+            self.check_host(&login, probe).await;
             print_line(format!("{first}: {}", done.join(", ")))?;
             hosts.retain(|(host, _)| *host != first);
         }
@@ -322,9 +340,16 @@ impl<'a> Installer<'a> {
         // The earlier hosts may have taken long, or may have been this one under another name.
         let before = probe(login).await?;
         let done = self.set_up(login, &before).await?;
-        let admitted = wait_for_admission(client, login, before).await;
+        let admitted = wait_for_admission(client, login, before.clone()).await;
         admitted.map_err(|reason| with_steps(reason, &done))?;
+        self.check_host(login, &before).await;
         Ok(done)
+    }
+
+    async fn check_host(&mut self, login: &SshTarget, probe: &HostProbe) {
+        if !checkup::run(login, probe).await {
+            self.unusable.push(login.destination.clone());
+        }
     }
 
     /// Runs the missing setup steps on one host, and describes them.

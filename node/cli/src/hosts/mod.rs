@@ -2,6 +2,7 @@
 
 mod add;
 mod advertise;
+mod checkup;
 mod first_host;
 mod health;
 mod mail;
