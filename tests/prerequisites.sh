@@ -51,7 +51,7 @@ END
     done
 )
 
-# Unpacks ufw, sshd, buildx, and the newest of Debian's engines that runs with this machine's libraries. See tests/src/platform.rs.
+# Unpacks ufw, sshd, sudo, buildx, and the newest of Debian's engines that runs with this machine's libraries. See tests/src/platform.rs.
 unpack_host_software() (
     mkdir -p "$cache"
     exec 9>"$cache/unpack.lock"
@@ -75,6 +75,10 @@ unpack_host_software() (
     if [ ! -d "$cache/sshd" ]; then
         unpack "$work/sshd" "$(debian_codename)" openssh-server libwrap0 libnsl2
         mv "$work/sshd/root" "$cache/sshd"
+    fi
+    if [ ! -d "$cache/sudo" ]; then
+        unpack "$work/sudo" "$(debian_codename)" sudo
+        mv "$work/sudo/root" "$cache/sudo"
     fi
     # Compose refuses the buildx of Debian 13 as too old, and that of conda-forge because it has no version.
     if [ ! -d "$cache/buildx" ]; then

@@ -1,4 +1,4 @@
-//! Gives a host software that the machine does not run: cgroup v2, a current engine, buildx, sshd and ufw.
+//! Gives a host software that the machine does not run: cgroup v2, a current engine, buildx, sshd, sudo and ufw.
 //!
 //! tests/run unpacks the packages into its cache, and only the host's own processes see them.
 
@@ -39,6 +39,17 @@ const SSHD: &str = r#"
     ssh-keygen -q -t ed25519 -N '' -f /etc/ssh/key
     systemd-run --quiet --unit sshd --service-type notify /usr/sbin/sshd -D -f /dev/null -h /etc/ssh/key"#;
 
+/// Installs the files in `$0`, and adds the user `$1`, who has root's authorised keys. The host has no PAM configuration yet.
+const SUDO_USER: &str = r#"
+    cp -an "$0"/. /usr || true
+    sed -i "/^$1:/d" /etc/passwd
+    echo "$1:*:4000:4000::/var/lib/$1:/bin/sh" >>/etc/passwd
+    mkdir -p /etc/pam.d "/var/lib/$1/.ssh"
+    install -o 4000 -m 600 /root/.ssh/authorized_keys "/var/lib/$1/.ssh"
+    printf '%s required pam_permit.so\n' auth account session >/etc/pam.d/sudo
+    echo "$1 ALL=(ALL) NOPASSWD:ALL" >/etc/sudoers
+    chmod 440 /etc/sudoers"#;
+
 fn unpacked(name: &str) -> Result<String> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache =
@@ -65,6 +76,13 @@ impl Host {
         run::tool(["cp", "-a", &format!("{}/usr", unpacked("sshd")?), &package.to_string_lossy()])?;
         self.tool(&["sh", "-ec", SSHD, &package.to_string_lossy(), &public_key.to_string_lossy()])
             .map(drop)
+    }
+
+    /// Adds a user with passwordless sudo who is in no further group. Call [`Host::serve_openssh`] first, whose key logs it in.
+    pub fn add_sudo_user(&self, name: &str) -> Result<()> {
+        let package = self.directory().join("sudo");
+        run::tool(["cp", "-a", &format!("{}/usr", unpacked("sudo")?), &package.to_string_lossy()])?;
+        self.tool(&["sh", "-ec", SUDO_USER, &package.to_string_lossy(), name]).map(drop)
     }
 
     /// Runs ufw on this host, with arguments that are separated by spaces. It must succeed.

@@ -72,6 +72,13 @@ const PACKAGE: &str = r#"
     cd release
     sha256sum shoal-* >SHA256SUMS"#;
 
+/// Writes an ssh key and this machine's Compose into the directory `$0`.
+pub(crate) const MAKE_KEY_AND_COPY_COMPOSE: &str = r#"
+    cd "$0"; ssh-keygen -q -t ed25519 -N '' -f key
+    for compose in $(command -v docker-compose) /usr/lib*/docker/cli-plugins/docker-compose ~/.docker/cli-plugins/docker-compose; do
+        if "$compose" version --short | grep -qv '^1\.'; then exec cp "$compose" .; fi
+    done; false"#;
+
 struct Laptop {
     bed: Testbed,
     ca: AcmeCa,
@@ -99,10 +106,6 @@ impl Laptop {
         let recipe =
             section(include_str!("../../../docs/guides/deploy.md"), "A preview for each branch")?;
         fs::write(dir.join("preview.sh"), blocks(recipe, "sh").next().context("no recipe")?)?;
-        let copy = r#"cd "$0"; ssh-keygen -q -t ed25519 -N '' -f key
-            for compose in $(command -v docker-compose) /usr/lib*/docker/cli-plugins/docker-compose ~/.docker/cli-plugins/docker-compose; do
-                if "$compose" version --short | grep -qv '^1\.'; then exec cp "$compose" .; fi
-            done; false"#;
         let binary = tests::shoal::find_binary().context("no shoal binary")?;
         let client = std::env::var("SHOAL_CLIENT_BIN")
             .context("SHOAL_CLIENT_BIN must name the client-only build; tests/run sets it")?;
@@ -114,7 +117,7 @@ impl Laptop {
             &binary.to_string_lossy(),
             &client,
         ])?;
-        run::tool(["sh", "-ec", copy, &dir.to_string_lossy()])?;
+        run::tool(["sh", "-ec", MAKE_KEY_AND_COPY_COMPOSE, &dir.to_string_lossy()])?;
         for index in SERVERS {
             bed.host(index).serve_openssh(&dir.join("key.pub"))?;
         }

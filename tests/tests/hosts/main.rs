@@ -41,6 +41,7 @@ mod kubernetes;
 mod laptop;
 mod large_volumes;
 mod lifecycle;
+mod logins;
 mod migrate;
 mod network;
 mod network_balance;

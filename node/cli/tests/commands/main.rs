@@ -29,6 +29,7 @@ mod run;
 mod services;
 mod simulate;
 mod socket;
+mod ssh;
 mod users;
 mod what_if;
 

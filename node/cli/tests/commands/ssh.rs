@@ -1,0 +1,118 @@
+//! Commands through an ssh that runs everything on this machine: the relay, and what `node add` says about its hosts.
+
+use std::fs;
+use std::os::unix::fs::{PermissionsExt, symlink};
+
+use serde_json::{Value, json};
+
+use crate::real_node::RealNode;
+use crate::run::Output;
+
+/// The beginning of each stand-in for OpenSSH. It logs the calls that would log in, and leaves the remote command in `$command`.
+const OPENSSH: &str = r#"#!/bin/sh
+case "$1" in -V) echo OpenSSH_9.2p1 >&2; exit ;; -G) exit ;; esac
+case "$*" in *-oControlMaster=no*) ;; *) echo >>logins ;; esac
+for argument; do host="$command" command="$argument"; done
+"#;
+
+/// Hosts that answer the probe and `doctor` from files. Root has cloud-init's forced command.
+const HOSTS: &str = r#"
+case "$host $command" in
+root@*) echo 'Please login as the user "ubuntu"'; exit 142 ;;
+*"exec cat") exec sh -c "$command" ;;
+*"sh -s") cat "probe-$host" ;;
+*doctor*) cat doctor ;;
+*) echo "$command" >>changes ;;
+esac"#;
+
+fn write_script(node: &RealNode, name: &str, text: &str) {
+    fs::write(node.path(name), text).unwrap();
+    fs::set_permissions(node.path(name), fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+/// Runs a command with the node's directory on the PATH, and returns its output and its number of logins.
+fn run(node: &RealNode, line: &str) -> (Output, usize) {
+    fs::write(node.path("logins"), "").unwrap();
+    let mut command = node.command(line);
+    command.env("PATH", format!("{}:/usr/bin:/bin", node.path("").display()));
+    let output = command.output().unwrap();
+    let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+    let logins = fs::read_to_string(node.path("logins")).unwrap().lines().count();
+    (Output { code: output.status.code().unwrap(), out, err }, logins)
+}
+
+#[test]
+fn a_remote_command_carries_the_requests_if_ssh_forwards_no_socket() {
+    let node = RealNode::new("alpha", "");
+    write_script(&node, "ssh", &format!(r#"{OPENSSH}echo Welcome; exec sh -c "$command""#));
+    symlink(env!("CARGO_BIN_EXE_shoal"), node.path("shoal")).unwrap();
+    let line = format!("--host ssh://host{} status", node.path("api.sock").display());
+    let (output, logins) = run(&node, &line);
+    assert!(output.code == 0 && output.out.contains("alpha") && logins == 1, "{output:?}");
+
+    // shoal 0.5.0 has no relay, so the docker CLI is used. This one closes each connection.
+    fs::remove_file(node.path("shoal")).unwrap();
+    write_script(&node, "shoal", "#!/bin/sh\necho unrecognized subcommand >&2; exit 2");
+    write_script(&node, "docker", "#!/bin/sh\necho \"$*\" >arguments");
+    let (output, logins) = run(&node, &line);
+    assert!(output.code == 4 && output.err.contains("has stopped") && logins == 1, "{output:?}");
+    let arguments = fs::read_to_string(node.path("arguments")).unwrap();
+    assert_eq!(arguments, format!("-H {} system dial-stdio\n", node.socket("api.sock")));
+}
+
+/// Returns a node that is both of the hosts `a` and `b`. They have a private network on eth1.
+fn start_hosts(checks: &Value) -> RealNode {
+    let node = RealNode::new("alpha", "");
+    write_script(&node, "ssh", &format!("{OPENSSH}{HOSTS}"));
+    let status = node.ok("status --format json").replace('\n', "");
+    for (host, number) in [("a", 1), ("b", 2)] {
+        let facts = format!(
+            "root=yes\nsystem=Linux\nunit=yes\naddresses=3: eth1 inet 10.0.0.{number}/16\nroutes=10.0.0.0/16 dev eth1\nnode={status}\n"
+        );
+        fs::write(node.path(&format!("probe-{host}")), facts).unwrap();
+    }
+    fs::write(node.path("doctor"), format!("Welcome [1]\n{checks:#}\nshoal: failed checks"))
+        .unwrap();
+    node
+}
+
+fn check(subject: &str, result: &str) -> Value {
+    json!({"subject": subject, "result": result, "text": format!("repair the {subject}")})
+}
+
+#[test]
+fn node_add_logs_in_once_for_each_host_and_shows_what_a_server_says() {
+    let node = start_hosts(&json!([check("engine", "ok")]));
+    let (output, logins) = run(&node, "node add a root@c b");
+    assert!(output.code == 1 && logins == 3, "{logins} logins: {output:?}");
+    assert_eq!(output.out, "a: is already a member\nb: is already a member\n");
+    assert!(output.err.contains(r#"said: Please login as the user "ubuntu""#), "{output:?}");
+}
+
+#[test]
+fn node_add_names_the_private_network_and_refuses_one_that_a_host_lacks() {
+    let node = start_hosts(&json!([check("engine", "ok")]));
+    let (output, _) = run(&node, "node add a b");
+    assert!(output.code == 0 && output.err.contains("--advertise 10.0.0.0/16"), "{output:?}");
+    let (output, _) = run(&node, "node add --advertise eth2 a b");
+    assert!(output.code == 1 && output.err.contains("10.0.0.1 on eth1"), "{output:?}");
+    assert!(!node.path("changes").exists(), "{output:?}");
+}
+
+#[test]
+fn node_add_shows_the_findings_of_doctor_and_fails_only_for_an_unusable_host() {
+    let node = start_hosts(&json!([
+        check("firewall", "failed"),
+        check("clock", "warning"),
+        check("members", "warning"),
+        check("engine", "ok"),
+    ]));
+    let (output, _) = run(&node, "node add a");
+    let is_shown = ["firewall", "clock", "members", "engine"]
+        .map(|subject| output.err.contains(&format!("repair the {subject}")));
+    assert!(output.code == 0 && is_shown == [true, true, false, false], "{output:?}");
+
+    fs::write(node.path("doctor"), format!("{:#}", json!([check("engine", "failed")]))).unwrap();
+    let (output, _) = run(&node, "node add a");
+    assert!(output.code == 1 && output.err.contains("repair the engine"), "{output:?}");
+}
