@@ -12,6 +12,7 @@ use membership::time::Wall;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use shoal_secrets::secret_key::SecretKey;
+use shoal_system::mounts::require_mounted;
 use shoal_system::task::{spawn_blocking, spawn_task};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -75,6 +76,11 @@ impl Repository {
         let repository = Self::new(target)?;
         if identity.members.is_empty() {
             return Err(Error::internal("this node is still starting: try again"));
+        }
+        // Later writes need the repository to exist, so only its creation could go to the disk below a share.
+        if let Some(directory) = target.location.directory() {
+            let mounted = require_mounted(vec![directory.to_owned()]).await;
+            mounted.map_err(|error| Error::InvalidTarget(error.to_string()))?;
         }
         let is_initialised = match repository.storage.restic() {
             Some(restic) => restic.initialise().boxed().await?,

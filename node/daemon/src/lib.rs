@@ -58,6 +58,7 @@ use shoal_network::http;
 use shoal_runtime::HostError;
 use shoal_settings::{Settings, SettingsError};
 use shoal_store::{DataDirectory, OpenError, STORE_FILE, Store, WriteError};
+use shoal_system::mounts::{NotMounted, require_mounted};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use zeroize::Zeroizing;
@@ -78,6 +79,8 @@ pub const SHOAL_VERSION: &str = env!("CARGO_PKG_VERSION");
 pub enum RunError {
     #[error("cannot use the data directory {dir}: {source}")]
     Key { dir: PathBuf, source: gossip::KeyError },
+    #[error("cannot use the data directory {dir}: {source}")]
+    NotMounted { dir: PathBuf, source: NotMounted },
     #[error(transparent)]
     Enrol(#[from] EnrolError),
     #[error(transparent)]
@@ -247,6 +250,9 @@ async fn run_until_exit(
 ) -> Result<ExitReason, RunError> {
     supervisor::record_panics();
     settings.token_warnings.iter().for_each(|text| warn!("{text}"));
+    // In the empty mount point of a late disk, the node would take a new identity. systemd keeps restarting it instead.
+    let mounted = require_mounted(vec![settings.data_dir.clone()]).await;
+    mounted.map_err(|source| RunError::NotMounted { dir: settings.data_dir.clone(), source })?;
     let (directory, mut socket) = (DataDirectory::lock(&settings.data_dir)?, None);
     let Some(key) = stop.run_until_cancelled(load_key(&settings, &mut socket)).await else {
         return Ok(ExitReason::Stopped);

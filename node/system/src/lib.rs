@@ -7,6 +7,7 @@ pub mod error_chain;
 #[cfg(target_os = "linux")]
 pub mod hook;
 pub mod lock;
+pub mod mounts;
 pub mod problems;
 pub mod rate;
 pub mod task;

@@ -142,16 +142,18 @@ impl Tasks {
         if self.run_mut(slot_id, task).is_some_and(is_running) {
             return;
         }
-        if failure == StartFailure::EngineUnavailable {
+        let is_unanswered = failure == StartFailure::EngineUnavailable;
+        if is_unanswered || failure == StartFailure::NotMounted {
             // This is not the task's fault. Retry after a delay, since the engine may still respond to other requests.
             if let Some(own) = self.slots.get_mut(&slot_id) {
                 own.back_off_from_engine(self.settings.restart_delay, now.at);
             }
             if let Some(run) = self.run_mut(slot_id, task) {
                 run.stage = Stage::Queued;
-                run.start_unanswered = true;
+                run.start_unanswered |= is_unanswered;
                 run.since = now.at;
-                run.set_state(TaskState::Assigned, "waiting for the container engine", now.wall);
+                let awaited = if is_unanswered { "the container engine" } else { "a mount" };
+                run.set_state(TaskState::Assigned, &format!("waiting for {awaited}"), now.wall);
                 run.status.error = Some(short_text(message));
             }
             self.changed.insert(slot_id.service);
@@ -159,7 +161,9 @@ impl Tasks {
         }
         let state = match failure {
             StartFailure::NoSuchImage | StartFailure::BadSpec => TaskState::Rejected,
-            StartFailure::DidNotStart | StartFailure::EngineUnavailable => TaskState::Failed,
+            StartFailure::DidNotStart
+            | StartFailure::EngineUnavailable
+            | StartFailure::NotMounted => TaskState::Failed,
         };
         let end =
             TaskExit { state, exit_code: None, text: message.to_owned(), cause: ExitCause::Failed };

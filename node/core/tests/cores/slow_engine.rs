@@ -102,3 +102,25 @@ fn a_start_may_take_long_and_unanswered_ones_are_repeated_ever_more_rarely() {
     assert_eq!(tasks, [tasks[0]; 9]);
     assert!(!has_failure(&host));
 }
+
+#[test]
+fn a_task_whose_share_is_not_mounted_waits_and_says_why() {
+    let mut host = starting(Value::Null);
+    let mut tasks = Vec::new();
+    for _ in 0..3 {
+        host.advance(5_000);
+        let Some((id, RuntimeAction::Start(request))) =
+            host.slow_engine.replace(Vec::new()).and_then(|mut open| open.pop())
+        else {
+            panic!("no start is open");
+        };
+        tasks.push(request.task);
+        let (reason, message) = (StartFailure::NotMounted, "/mnt/nfs is not mounted".to_owned());
+        host.feed(Input::Done { id, result: ActionResult::StartFailed { reason, message } });
+    }
+    assert_eq!(tasks, [tasks[0]; 3]);
+    assert!(!has_failure(&host));
+    host.advance(1_000);
+    let shown = format!("{:?}", host.node.tasks());
+    assert!(shown.contains("waiting for a mount") && shown.contains("/mnt/nfs is not"), "{shown}");
+}

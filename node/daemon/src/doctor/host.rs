@@ -13,6 +13,7 @@ use shoal_model::io::network::devices::{TUNNEL_PORT, WIREGUARD_PORT};
 use shoal_model::units::format_size;
 use shoal_network::{FirewallKind, HostFirewall};
 use shoal_settings::{RuntimeKind, Settings};
+use shoal_system::mounts::require_mounted;
 use shoal_system::task::spawn_blocking;
 
 use crate::host_report::low_disk;
@@ -156,6 +157,9 @@ fn check_firewall(
 
 async fn check_disk(directory: PathBuf) -> Check {
     let name = directory.display().to_string();
+    if let Err(error) = require_mounted(vec![directory.clone()]).await {
+        return Check::failed("disk", format!("cannot use {name}: {error}"));
+    }
     let reading = spawn_blocking(move || {
         // The data directory does not exist before the first start.
         let existing = directory.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));

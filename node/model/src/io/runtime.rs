@@ -214,6 +214,8 @@ pub enum StartFailure {
     DidNotStart,
     /// The engine timed out or is unavailable. This is not a failure of the task.
     EngineUnavailable,
+    /// A host path lies on a file system that is not mounted. Nothing was created, and the task waits.
+    NotMounted,
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -254,7 +254,7 @@ fn port_bindings(ports: &[PortStatus]) -> Option<HashMap<String, Option<Vec<Port
 }
 
 /// The type has been checked, and the options of other types are empty. A mount without a type is a volume.
-fn engine_mount(mount: &Mount) -> Result<EngineMount, String> {
+pub(super) fn engine_mount(mount: &Mount) -> Result<EngineMount, String> {
     let (bind, volume, tmpfs) = (&mount.bind_options, &mount.volume_options, &mount.tmpfs_options);
     Ok(EngineMount {
         typ: Some(mount.kind.parse().unwrap_or(MountType::VOLUME)),

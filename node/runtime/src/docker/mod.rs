@@ -44,6 +44,7 @@ pub mod engine_local;
 mod health;
 mod heartbeat;
 mod host;
+mod host_paths;
 mod image;
 mod interruption;
 mod launch;

@@ -27,8 +27,8 @@ use super::networks::{self, EngineNetworkError};
 use super::started::CreateParams;
 use super::subpaths::Staged;
 use super::{
-    RuntimeState, create, engine_local, launch, observe, one_off, pod, resolver, secret_driver,
-    stop,
+    RuntimeState, create, engine_local, host_paths, launch, observe, one_off, pod, resolver,
+    secret_driver, stop,
 };
 use crate::{FilesError, ownership};
 
@@ -100,7 +100,7 @@ pub(super) async fn start(
             Some(started.container.as_str())
         }
         Err(StartError { reason, message }) => {
-            if *reason != StartFailure::EngineUnavailable {
+            if !matches!(reason, StartFailure::EngineUnavailable | StartFailure::NotMounted) {
                 shared.remove_files(task.task).await;
             }
             let failed = ActionResult::StartFailed { reason: *reason, message: message.clone() };
@@ -116,11 +116,14 @@ pub(super) async fn start(
 }
 
 async fn report(shared: &RuntimeState, id: ActionId, task: TaskId, result: ActionResult) {
-    // An engine that did not respond may still be starting the container.
-    if matches!(result, ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, .. }) {
-        locked(&shared.unanswered).insert(task, Instant::now());
-    } else {
-        locked(&shared.unanswered).remove(&task);
+    match &result {
+        // An engine that did not respond may still be starting the container.
+        ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, .. } => {
+            locked(&shared.unanswered).insert(task, Instant::now());
+        }
+        // The engine was not asked, so an earlier attempt may still be open.
+        ActionResult::StartFailed { reason: StartFailure::NotMounted, .. } => {}
+        _ => _ = locked(&shared.unanswered).remove(&task),
     }
     shared.reports.done(id, result).await;
 }
@@ -196,6 +199,7 @@ async fn run(
     task: &StartTask,
     permit: Option<OwnedSemaphorePermit>,
 ) -> Result<StartedContainer, StartError> {
+    host_paths::check_task(task).await?;
     let mut permit = if task.files.files.iter().any(|file| file.driver.is_some()) {
         // Release the permit so that a slow plugin does not block other starts.
         drop(permit);

@@ -14,6 +14,7 @@ use futures_util::future::BoxFuture;
 use shoal_model::spec::backup::{LIVE_PATHS, PinnedData, is_directory};
 use shoal_model::units::format_size;
 use shoal_system::lock::locked;
+use shoal_system::mounts::require_mounted;
 use shoal_volume_sync::{Dirs, FreezeError, Frozen, Survey};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
@@ -112,6 +113,7 @@ impl VolumeAdmin {
 
     async fn locate(&self, source: &str) -> Result<PathBuf, String> {
         if is_directory(source) {
+            require_mounted(vec![source.into()]).await.map_err(|error| error.to_string())?;
             return Ok(source.into());
         }
         match self.engine.inspect(source).await? {

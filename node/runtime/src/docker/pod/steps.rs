@@ -8,6 +8,7 @@ use shoal_model::io::pod::ExitKind;
 use shoal_model::io::runtime::{ObservedContainer, StartFailure};
 use shoal_model::lifecycle::pod::Step;
 use shoal_model::spec::pod::{PREVIOUS_SUFFIX, SandboxStart};
+use shoal_system::mounts::require_mounted;
 use shoal_system::task::spawn_task;
 
 use super::create::{Requests, load_documents};
@@ -15,7 +16,7 @@ use super::report::now;
 use super::{Pod, sandbox, start_time};
 use crate::docker::launch::{self, failed};
 use crate::docker::start::StartError;
-use crate::docker::{RuntimeState, observe, stop, subpaths};
+use crate::docker::{RuntimeState, host_paths, observe, stop, subpaths};
 use crate::probes::Probing;
 
 /// The delay before a step is tried again.
@@ -141,6 +142,9 @@ impl Pod {
             }
             _ => None,
         };
+        if let Some(body) = &body {
+            require_mounted(host_paths::of_request(body)).await.map_err(postponed)?;
+        }
         let _starting = self.starting.lock().await;
         if !self.state().may_start() {
             return Ok(());

@@ -1,0 +1,195 @@
+//! Tells whether a path lies on a file system that the host is configured to mount, but has not mounted.
+//!
+//! The mount point of such a file system is an ordinary directory. Whatever is written there goes to the disk below, and is
+//! hidden once the mount succeeds. The expected mounts are those of `/etc/fstab` and of the enabled systemd mount units.
+
+use std::fs;
+use std::path::{Component, Path, PathBuf};
+
+use crate::task::spawn_blocking;
+
+/// The kernel's limit on the symbolic links in one path.
+const MAX_LINKS: u32 = 40;
+/// The prefixes of the file system types on which a lookup can hang, or trigger a mount.
+const REMOTE_TYPES: [&str; 6] = ["nfs", "cifs", "smb", "ceph", "fuse", "autofs"];
+
+/// A mount point without its file system.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{} is not mounted: mount it, or remove it from {}", .point.display(), .declared_in.display())]
+pub struct NotMounted {
+    point: PathBuf,
+    declared_in: PathBuf,
+}
+
+/// # Errors
+/// One of the paths is at or below a mount point that lacks its file system.
+pub async fn require_mounted(paths: Vec<PathBuf>) -> Result<(), NotMounted> {
+    if paths.is_empty() {
+        return Ok(());
+    }
+    let check = move || {
+        let table = MountTable::read(Path::new("/etc"), Path::new("/proc/self/mountinfo"));
+        paths.iter().try_for_each(|path| table.require_mounted(path))
+    };
+    // The task is cancelled only while the process exits.
+    spawn_blocking(check).await.unwrap_or(Ok(()))
+}
+
+struct MountTable {
+    /// Each mount point, and whether its file system is remote.
+    mounted: Vec<(PathBuf, bool)>,
+    missing: Vec<NotMounted>,
+}
+
+impl MountTable {
+    /// Nothing counts as missing on a system that does not list its mounts.
+    fn read(etc: &Path, mountinfo: &Path) -> Self {
+        let mounted = Vec::from_iter(read_text(mountinfo).lines().filter_map(parse_mount));
+        let mut table = Self { mounted, missing: Vec::new() };
+        if table.mounted.is_empty() {
+            return table;
+        }
+        for (point, declared_in) in read_declared(etc) {
+            let point = table.resolve(&point);
+            // A chroot does not list its root.
+            if point.parent().is_some() && table.mounted.iter().all(|(other, _)| *other != point) {
+                table.missing.push(NotMounted { point, declared_in });
+            }
+        }
+        table
+    }
+
+    fn require_mounted(&self, path: &Path) -> Result<(), NotMounted> {
+        if self.missing.is_empty() {
+            return Ok(());
+        }
+        let path = self.resolve(&std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
+        let is_on_inner_mount = |outer: &Path| {
+            let mut points = self.mounted.iter().map(|(point, _)| point);
+            points.any(|point| point.starts_with(outer) && path.starts_with(point))
+        };
+        let mut above = self.missing.iter().filter(|missing| path.starts_with(&missing.point));
+        above.find(|missing| !is_on_inner_mount(&missing.point)).cloned().map_or(Ok(()), Err)
+    }
+
+    /// Follows symbolic links. Unlike `canonicalize`, it accepts a path that does not exist, and reads no remote file system.
+    fn resolve(&self, path: &Path) -> PathBuf {
+        let (mut resolved, mut links_left) = (PathBuf::new(), MAX_LINKS);
+        self.descend(&mut resolved, path, &mut links_left);
+        resolved
+    }
+
+    fn descend(&self, resolved: &mut PathBuf, path: &Path, links_left: &mut u32) {
+        for component in path.components() {
+            if component == Component::ParentDir {
+                resolved.pop();
+                continue;
+            }
+            resolved.push(component);
+            let mut remote = self.mounted.iter().filter(|(_, is_remote)| *is_remote);
+            if *links_left > 0
+                && !remote.any(|(point, _)| resolved.starts_with(point))
+                && let Ok(target) = resolved.read_link()
+            {
+                *links_left -= 1;
+                resolved.pop();
+                self.descend(resolved, &target, links_left);
+            }
+        }
+    }
+}
+
+fn read_text(path: &Path) -> String {
+    String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+}
+
+fn unescape(field: &str) -> PathBuf {
+    field.replace("\\040", " ").replace("\\011", "\t").replace("\\134", "\\").into()
+}
+
+fn parse_mount(line: &str) -> Option<(PathBuf, bool)> {
+    let (mount, file_system) = line.split_once(" - ")?;
+    let point = unescape(mount.split(' ').nth(4)?);
+    // If the root is remote, as in some containers, every lookup depends on it anyway.
+    let is_remote = point.parent().is_some()
+        && REMOTE_TYPES.iter().any(|prefix| file_system.starts_with(prefix));
+    Some((point, is_remote))
+}
+
+/// Returns each configured mount point, and the file that declares it.
+fn read_declared(etc: &Path) -> Vec<(PathBuf, PathBuf)> {
+    let (fstab, mut declared) = (etc.join("fstab"), Vec::new());
+    for line in read_text(&fstab).lines() {
+        if let [source, point, kind, ..] = Vec::from_iter(line.split_whitespace())[..]
+            && !source.starts_with('#')
+            && kind != "swap"
+        {
+            declared.push((unescape(point), fstab.clone()));
+        }
+    }
+    let list = |directory: PathBuf| {
+        fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
+    };
+    // Enabling a unit links it into a subdirectory, such as `remote-fs.target.wants`.
+    for unit in list(etc.join("systemd/system")).flat_map(list) {
+        if unit.extension().is_some_and(|extension| extension == "mount")
+            && let Some(point) = read_text(&unit).lines().find_map(parse_where)
+        {
+            declared.push((point, unit));
+        }
+    }
+    declared.retain(|(point, _)| point.is_absolute());
+    declared
+}
+
+fn parse_where(line: &str) -> Option<PathBuf> {
+    let (key, value) = line.split_once('=')?;
+    (key.trim() == "Where").then(|| value.trim().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn only_a_path_below_a_declared_and_empty_mount_point_is_refused() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        let write = |name: &str, text: &str| {
+            let path = root.join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, text.replace('@', root.to_str().unwrap())).unwrap();
+        };
+        write(
+            "fstab",
+            "/dev/sda1 / ext4 defaults 0 1\n/dev/sda2 @/swap swap sw\n#nas:/old @/old nfs defaults\n\
+             nas:/a  @/my\\040share/\tnfs nofail\nnas:/b @/present nfs defaults\n/dev/sdb @/alias ext4 defaults",
+        );
+        write("systemd/system/remote-fs.target.wants/a.mount", "[Mount]\nWhere = @/enabled");
+        write("systemd/system/b.mount", "[Mount]\nWhere=@/disabled");
+        write(
+            "mountinfo",
+            "30 1 0:40 / @/present rw - nfs4 nas:/b rw\n31 1 8:16 / @/disk rw - ext4 /dev/sdb rw\n\
+             32 1 0:41 / @/my\\040share/inner rw - tmpfs none rw",
+        );
+        symlink("disk", root.join("alias")).unwrap();
+        symlink(root.join("old/../my share/missing"), root.join("dangling")).unwrap();
+        symlink("loop", root.join("loop")).unwrap();
+
+        let table = MountTable::read(&root, &root.join("mountinfo"));
+        let missing = |path: &str| table.require_mounted(&root.join(path)).err();
+        for path in ["my share", "my share/photos/2027", "dangling/a"] {
+            let (point, declared_in) = (root.join("my share"), root.join("fstab"));
+            assert_eq!(missing(path), Some(NotMounted { point, declared_in }), "{path}");
+        }
+        assert!(missing("enabled").unwrap().to_string().ends_with("a.mount"));
+        for path in
+            ["", "swap", "old", "present/a", "alias/a", "my share2", "my share/inner/a", "disabled"]
+        {
+            assert_eq!(missing(path), None, "{path}");
+        }
+        assert_eq!(missing("loop"), None);
+    }
+}
