@@ -143,6 +143,8 @@ pub enum Feature {
     MemberGroups,
     /// The name that leads to a group's primary. Older members run no such check, and do not resolve the name.
     PrimaryChecks,
+    /// The state of a member's clock, which is sent with its time. Older members trust all clocks alike.
+    ClockStates,
 }
 
 impl Feature {
@@ -210,7 +212,11 @@ impl Feature {
             | Self::HostProcesses
             | Self::OneOffs
             | Self::PinnedBackups => 20,
-            Self::HostSubnets | Self::Ipv6Ingress | Self::MemberGroups | Self::PrimaryChecks => 21,
+            Self::HostSubnets
+            | Self::Ipv6Ingress
+            | Self::MemberGroups
+            | Self::PrimaryChecks
+            | Self::ClockStates => 21,
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::id::{CellId, NodeId, ServiceId, TaskId};
 use crate::member::Fingerprint;
 use crate::record::{Key, Record};
 use crate::sync::SyncMessage;
-use crate::time::{Millis, Wall};
+use crate::time::{ClockState, Millis, Wall};
 
 /// A message and its cell. The sender is identified by the connection, never by the message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -133,6 +133,12 @@ pub enum Message {
     ImageStatus {
         service: ServiceId,
         is_fetching: bool,
+    },
+    /// Like `Time`, with the state of the sender's clock. Since protocol 21.
+    Clock {
+        wall: Wall,
+        state: ClockState,
+        asks: bool,
     },
 }
 

@@ -98,6 +98,18 @@ impl Wall {
     }
 }
 
+/// How far a host's wall clock can be trusted, from least to most. The order is part of the wire format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum ClockState {
+    /// The host has just booted, and NTP may still step its clock.
+    Settling,
+    /// Nothing confirms the time. This is also assumed if the state is unknown.
+    #[default]
+    Unsynchronised,
+    /// The kernel reports the clock as synchronised.
+    Synchronised,
+}
+
 /// Both clocks at the moment an input is handled.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Now {

@@ -13,7 +13,7 @@ use membership::member::{EngineState, Fingerprint, Health, Profile, Resources};
 use membership::message::{Envelope, Message, Reading, VolumeLeaseRequest};
 use membership::record::{Digest, Key, Kind, Record};
 use membership::sync::{Holding, KeyRange, SyncMessage};
-use membership::time::Wall;
+use membership::time::{ClockState, Wall};
 use membership::wire::{self, Versioned, WireError};
 use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
@@ -254,6 +254,10 @@ fn messages() {
             "0101001c020304",
         ),
         (Message::ImageStatus { service: ServiceId(2), is_fetching: true }, "0101001d0201"),
+        (
+            Message::Clock { wall: Wall(300), state: ClockState::Synchronised, asks: true },
+            "0101001efb2c010201",
+        ),
     ];
     for (message, expected) in messages {
         golden(&Envelope { cell: CellId(0), message }, expected);

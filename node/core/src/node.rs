@@ -319,6 +319,7 @@ impl Node {
             }
             Input::Address { address, event } => self.floating.on_event(address, event),
             Input::Capacity(report) => self.provisioning.on_capacity_report(report),
+            Input::Clock(state) => return self.peers.set_clock_state(&mut self.env, state, now),
             Input::Republish => self.peers.republish(&mut self.env),
         }
         true

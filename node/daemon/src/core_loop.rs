@@ -35,12 +35,12 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
-use super::ExitReason;
 use super::join_secrets::JoinSecrets;
 use super::local_status::LocalStatus;
 use super::peer_paths::PathWatcher;
 use super::saved_logs::SavedLogs;
 use super::switch::{Destination, LoopExit};
+use super::{ExitReason, clock_state};
 
 /// Retry interval after a new incarnation could not be stored.
 const INCARNATION_RETRY_INTERVAL: Duration = Duration::from_secs(3);
@@ -150,6 +150,7 @@ impl CoreLoop {
         self.run_effects(first, &mut state);
         let paths = self.paths.read();
         self.feed(paths, &mut state);
+        let mut clock_checks = tokio::time::interval(clock_state::POLL_INTERVAL);
         loop {
             if let Some(end) = state.exit.take() {
                 return end;
@@ -190,6 +191,7 @@ impl CoreLoop {
                 Some(report) = self.runtime_reports.recv() => self.on_runtime(report, &mut state),
                 Some(completion) = completions.recv() => self.on_completion(completion, &mut state),
                 Some(input) = self.addresses.next_event() => self.feed(input, &mut state),
+                _ = clock_checks.tick() => self.feed(Input::Clock(clock_state::read()), &mut state),
                 Ok(()) = store_failed.changed() => self.check_store(&mut state),
                 () = routes.wait_for_held() => self.feed(self.request_counters(), &mut state),
                 Some(request) = self.requests.recv() => self.on_request(request, &mut state),

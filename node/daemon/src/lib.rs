@@ -16,6 +16,7 @@ mod address;
 mod backend;
 mod backups;
 mod blob_calls;
+mod clock_state;
 mod core_loop;
 mod core_thread;
 mod doctor;

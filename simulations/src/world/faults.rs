@@ -1,6 +1,8 @@
 //! The state changes that faults make to the world. [`crate::run::faults`] decides when they happen.
 
 use membership::id::NodeId;
+use membership::time::ClockState;
+use shoal_model::io::Input;
 
 use super::process::stored;
 use super::{Event, World};
@@ -149,6 +151,18 @@ impl World {
         self.hosts[host.i()].clock_off_ms += by_ms;
         if by_ms < 0 {
             self.observations.push(Observation::ClockSetBack { host });
+        }
+    }
+
+    /// Sets the kernel's report on the host's wall clock. Call it again after a shift, as the daemon's next poll would.
+    pub fn set_clock_state(&mut self, host: HostIx, state: ClockState) {
+        self.hosts[host.i()].clock_state = Some(state);
+        self.report_clock_state(host);
+    }
+
+    pub(super) fn report_clock_state(&mut self, host: HostIx) {
+        if let Some(state) = self.hosts[host.i()].clock_state {
+            self.feed(host, Input::Clock(state));
         }
     }
 

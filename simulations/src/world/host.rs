@@ -9,7 +9,7 @@ use membership::id::{Incarnation, NodeId};
 use membership::member::Resources;
 use membership::message::Message;
 use membership::record::Record;
-use membership::time::{Instant, Now, Wall};
+use membership::time::{ClockState, Instant, Now, Wall};
 use shoal_model::io::certificates::{AcmeAction, Certificates};
 use shoal_model::io::hosts::HostLists;
 use shoal_model::io::network::subnets::HostSubnets;
@@ -62,6 +62,8 @@ pub struct Host {
     pub uptime_ms: u64,
     /// Milliseconds by which its wall clock is off.
     pub clock_off_ms: i64,
+    /// The kernel's report on that clock. Without one, the core gets no such input.
+    pub clock_state: Option<ClockState>,
     /// The time its loop takes per input; zero when healthy.
     pub slow: Span,
     pub cpu: Option<CpuLimit>,
@@ -113,6 +115,7 @@ impl Host {
             engine,
             uptime_ms: 0,
             clock_off_ms: 0,
+            clock_state: None,
             slow: Span::ZERO,
             cpu: None,
             boots: Boot(0),

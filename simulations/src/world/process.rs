@@ -74,6 +74,7 @@ impl World {
         self.take_effects(ix, effects);
         self.start_transport(ix);
         self.report_subnets(ix);
+        self.report_clock_state(ix);
         self.connectivity_changed();
     }
 

@@ -27,6 +27,7 @@ fn kind(message: &Message) -> usize {
         | Message::Resync(_)
         | Message::Welcome { .. }
         | Message::Time { .. }
+        | Message::Clock { .. }
         | Message::Load(_)
         | Message::Activity(_)
         | Message::InUse(_)

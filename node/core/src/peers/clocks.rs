@@ -3,17 +3,21 @@
 //! Stamps come from wall clocks, so a host whose clock is an hour ahead would win against every concurrent edit for an
 //! hour. Members therefore exchange their wall times. If this host's clock is ahead of the median of the live members,
 //! the node uses the median until the clock is corrected, and warns the operator. With two clocks the lower one is the
-//! median, so a fast clock cannot vouch for itself. A clock that is behind is never advanced: stamps increase anyway,
-//! and only times in the future cause harm.
+//! median, so a fast clock cannot vouch for itself. A clock that is behind is advanced only to a synchronised one: stamps
+//! increase anyway, and only times in the future cause harm.
+//!
+//! Only the clocks in the most trusted [`ClockState`] count for the median. A host that boots with a stale clock
+//! therefore follows the others, even if there is only one.
 //!
 //! Peers' clocks are stored as offsets from this host's monotonic clock, which cannot be set. A jump of the local wall
 //! clock is thus detected immediately, without contacting any peer.
 
 use std::collections::BTreeMap;
 
+use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::message::Message;
-use membership::time::{Millis, Now, Wall};
+use membership::time::{ClockState, Millis, Now, Wall};
 use shoal_model::io::{Effect, Notice};
 
 use crate::env::Env;
@@ -26,11 +30,18 @@ const MAX_SKEW_MS: i128 = 10_000;
 /// A wall clock that jumped this much between two inputs was set. Peers are notified immediately.
 const JUMP_MS: i128 = 1_000;
 
-/// The members' wall clocks, as offsets from this host's monotonic clock in milliseconds.
+/// A wall clock, as an offset from this host's monotonic clock in milliseconds.
+#[derive(Clone, Copy, Debug, Default)]
+struct Reading {
+    offset: i128,
+    state: ClockState,
+}
+
+/// The members' wall clocks.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Clocks {
-    own: i128,
-    others: BTreeMap<NodeId, i128>,
+    own: Reading,
+    others: BTreeMap<NodeId, Reading>,
     /// The skew of the local clock that was last reported to operators.
     reported_skew: Option<Millis>,
 }
@@ -41,56 +52,69 @@ fn offset(wall: Wall, now: Now) -> i128 {
 
 impl Clocks {
     pub(crate) fn new(now: Now) -> Self {
-        Self { own: offset(now.wall, now), ..Self::default() }
+        let own = Reading { offset: offset(now.wall, now), state: ClockState::default() };
+        Self { own, ..Self::default() }
     }
 
     /// Records another member's wall time.
-    fn on_time(&mut self, from: NodeId, wall: Wall, now: Now) {
-        self.others.insert(from, offset(wall, now));
+    fn on_time(&mut self, from: NodeId, wall: Wall, state: ClockState, now: Now) {
+        self.others.insert(from, Reading { offset: offset(wall, now), state });
     }
 
     /// Updates the offset of the local clock. Returns `true` if the clock has jumped.
     fn detect_jump(&mut self, now: Now) -> bool {
-        let before = std::mem::replace(&mut self.own, offset(now.wall, now));
-        (self.own - before).abs() >= JUMP_MS
+        let before = std::mem::replace(&mut self.own.offset, offset(now.wall, now));
+        let has_jumped = (self.own.offset - before).abs() >= JUMP_MS;
+        if has_jumped {
+            // The kernel's last report was about the time before the jump.
+            self.own.state = self.own.state.min(ClockState::Unsynchronised);
+        }
+        has_jumped
     }
 
-    /// The median offset of this clock and those of the `live` members. If no live member has reported its time, the last
-    /// known offsets of all members are used.
-    fn median_offset(&self, now: Now, live: impl Iterator<Item = NodeId>) -> i128 {
-        let own = offset(now.wall, now);
+    /// The median of the most trusted among this clock and those of the `live` members. If no live member has reported its
+    /// time, the last known clocks of all members are used.
+    fn median(&self, now: Now, live: impl Iterator<Item = NodeId>) -> Reading {
+        let own = Reading { offset: offset(now.wall, now), ..self.own };
         if self.others.is_empty() {
             return own;
         }
-        let mut all: Vec<i128> = live.filter_map(|id| self.others.get(&id)).copied().collect();
+        let mut all: Vec<Reading> = live.filter_map(|id| self.others.get(&id)).copied().collect();
         if all.is_empty() {
             all.extend(self.others.values());
         }
         all.push(own);
-        let index = (all.len() - 1) / 2;
-        *all.select_nth_unstable(index).1
+        let state = all.iter().map(|reading| reading.state).fold(own.state, ClockState::max);
+        let trusted = all.iter().filter(|reading| reading.state == state);
+        let mut offsets: Vec<i128> = trusted.map(|reading| reading.offset).collect();
+        let index = (offsets.len() - 1) / 2;
+        Reading { offset: *offsets.select_nth_unstable(index).1, state }
     }
 
-    /// The median offset, if this clock is too far ahead of it.
-    fn median(&self, now: Now, live: impl Iterator<Item = NodeId>) -> Option<i128> {
-        let is_far_behind = |other: &i128| offset(now.wall, now) - other >= MAX_SKEW_MS;
+    /// The median's offset, if this clock is too far ahead of it, or too far behind a synchronised one.
+    fn correction(&self, now: Now, live: impl Iterator<Item = NodeId>) -> Option<i128> {
+        let overrules = |other: &Reading| {
+            let lead = offset(now.wall, now) - other.offset;
+            lead >= MAX_SKEW_MS || lead <= -MAX_SKEW_MS && other.state == ClockState::Synchronised
+        };
         // This runs for every message with records, and rarely needs to look up the members.
-        if !self.others.values().any(is_far_behind) {
+        if !self.others.values().any(overrules) {
             return None;
         }
-        Some(self.median_offset(now, live)).filter(is_far_behind)
+        let median = self.median(now, live);
+        overrules(&median).then_some(median.offset)
     }
 
     /// The effective wall time.
     fn wall(&self, now: Now, live: impl Iterator<Item = NodeId>) -> Wall {
-        let median = self.median(now, live);
+        let median = self.correction(now, live);
         let median = median.and_then(|m| u64::try_from(i128::from(now.at.0) + m).ok());
         median.map_or(now.wall, Wall)
     }
 
     fn ahead(&self, now: Now, live: impl Iterator<Item = NodeId>) -> Option<Millis> {
-        let by = offset(now.wall, now) - self.median(now, live)?;
-        Some(Millis(u64::try_from(by).unwrap_or(u64::MAX)))
+        let by = offset(now.wall, now) - self.correction(now, live)?;
+        u64::try_from(by).ok().map(Millis)
     }
 }
 
@@ -100,12 +124,17 @@ impl Peers {
         self.clocks.wall(now, env.view.members().other_live(env.me))
     }
 
-    /// The time that schedules follow. Unlike [`Self::wall`], it also replaces a clock that is too far behind.
+    /// The time that schedules follow. Unlike [`Self::wall`], it replaces any clock that is too far behind.
     pub(crate) fn schedule_time(&self, env: &Env, now: Now) -> Wall {
-        let median = self.clocks.median_offset(now, env.view.members().other_live(env.me));
+        let median = self.clocks.median(now, env.view.members().other_live(env.me)).offset;
         let is_wrong = (offset(now.wall, now) - median).abs() >= MAX_SKEW_MS;
         let time = u64::try_from(i128::from(now.at.0) + median).ok();
         if is_wrong { time.map_or(now.wall, Wall) } else { now.wall }
+    }
+
+    /// How far [`Self::schedule_time`] can be trusted.
+    pub(crate) fn schedule_clock(&self, env: &Env, now: Now) -> ClockState {
+        self.clocks.median(now, env.view.members().other_live(env.me)).state
     }
 
     /// The distance between this host's clock and the median, if it is too large in either direction.
@@ -117,25 +146,50 @@ impl Peers {
     /// Detects a jump of this host's clock and sends the new time to the connected peers.
     pub(crate) fn check_clock_jump(&mut self, env: &mut Env, now: Now) {
         if self.clocks.detect_jump(now) {
-            for peer in self.connected.clone() {
-                send_time(env, peer, false, now);
-            }
-            self.report_clock_skew(env, now);
+            self.announce_time(env, now);
         }
+    }
+
+    /// Returns whether the state has changed.
+    pub(crate) fn set_clock_state(&mut self, env: &mut Env, state: ClockState, now: Now) -> bool {
+        let has_changed = std::mem::replace(&mut self.clocks.own.state, state) != state;
+        if has_changed {
+            self.announce_time(env, now);
+        }
+        has_changed
+    }
+
+    fn announce_time(&mut self, env: &mut Env, now: Now) {
+        for peer in self.connected.clone() {
+            self.send_time(env, peer, false, now);
+        }
+        self.report_clock_skew(env, now);
+    }
+
+    pub(crate) fn send_time(&self, env: &mut Env, to: NodeId, asks: bool, now: Now) {
+        // A peer is sent the time only once its profile is known.
+        let Some(profile) = env.view.members().profile(to) else { return };
+        let (wall, state) = (now.wall, self.clocks.own.state);
+        let message = if state != ClockState::default() && profile.supports(Feature::ClockStates) {
+            Message::Clock { wall, state, asks }
+        } else {
+            Message::Time { wall, asks }
+        };
+        env.send(to, message);
     }
 
     pub(crate) fn on_time(
         &mut self,
         env: &mut Env,
         from: NodeId,
-        wall: Wall,
+        (wall, state): (Wall, ClockState),
         wants_reply: bool,
         now: Now,
     ) {
         if wants_reply {
-            send_time(env, from, false, now);
+            self.send_time(env, from, false, now);
         }
-        self.clocks.on_time(from, wall, now);
+        self.clocks.on_time(from, wall, state, now);
         self.report_clock_skew(env, now);
     }
 
@@ -162,16 +216,9 @@ impl Peers {
     }
 }
 
-pub(crate) fn send_time(env: &mut Env, to: NodeId, wants_reply: bool, now: Now) {
-    // A peer is sent the time only once its profile is known.
-    let profile = env.view.members().profile(to);
-    if profile.is_some() {
-        env.send(to, Message::Time { wall: now.wall, asks: wants_reply });
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use membership::time::ClockState::{Settling, Synchronised, Unsynchronised};
     use membership::time::Instant;
 
     use super::*;
@@ -191,7 +238,7 @@ mod tests {
         let now = now(1_000, own);
         let mut clocks = Clocks::new(now);
         for (id, wall) in ids(others.len()).zip(others) {
-            clocks.on_time(id, Wall(*wall), now);
+            clocks.on_time(id, Wall(*wall), Unsynchronised, now);
         }
         clocks.wall(now, ids(others.len())).0
     }
@@ -214,9 +261,9 @@ mod tests {
     fn down_members_count_only_if_no_live_member_has_reported() {
         let now = now(1_000, 9 * HOUR);
         let mut clocks = Clocks::new(now);
-        clocks.on_time(NodeId(0), Wall(8 * HOUR), now);
-        clocks.on_time(NodeId(1), Wall(9 * HOUR), now);
-        clocks.on_time(NodeId(2), Wall(9 * HOUR), now);
+        clocks.on_time(NodeId(0), Wall(8 * HOUR), Unsynchronised, now);
+        clocks.on_time(NodeId(1), Wall(9 * HOUR), Unsynchronised, now);
+        clocks.on_time(NodeId(2), Wall(9 * HOUR), Unsynchronised, now);
         assert_eq!(clocks.wall(now, ids(1)), Wall(8 * HOUR));
         assert_eq!(clocks.wall(now, ids(0)), Wall(9 * HOUR));
     }
@@ -224,7 +271,7 @@ mod tests {
     #[test]
     fn clock_jump_and_its_correction_are_detected_immediately() {
         let mut clocks = Clocks::new(now(0, HOUR));
-        clocks.on_time(NodeId(0), Wall(HOUR + 5), now(0, HOUR));
+        clocks.on_time(NodeId(0), Wall(HOUR + 5), Unsynchronised, now(0, HOUR));
         assert!(!clocks.detect_jump(now(500, HOUR + 500)));
         assert!(clocks.detect_jump(now(1_000, 2 * HOUR)));
         let later = now(1_200, 2 * HOUR + 200);
@@ -232,5 +279,36 @@ mod tests {
         assert_eq!(clocks.ahead(later, ids(1)), Some(Millis(HOUR - 1_005)));
         assert!(clocks.detect_jump(now(2_000, HOUR + 2_000)));
         assert_eq!(clocks.wall(now(2_000, HOUR + 2_000), ids(1)), Wall(HOUR + 2_000));
+    }
+
+    #[test]
+    fn only_the_most_trusted_clocks_count() {
+        // Each clock is an hour and a state. The results are the hours for schedules and for stamps.
+        for (own, others, expected) in [
+            ((9, Synchronised), vec![(1, Unsynchronised), (1, Settling)], (9, 9)),
+            ((9, Unsynchronised), vec![(1, Settling)], (9, 9)),
+            ((1, Settling), vec![(9, Synchronised), (1, Settling)], (9, 9)),
+            ((1, Settling), vec![(9, Unsynchronised)], (9, 1)),
+            ((9, Settling), vec![(1, Synchronised), (9, Settling)], (1, 1)),
+        ] {
+            let now = now(0, own.0 * HOUR);
+            let mut clocks = Clocks::new(now);
+            clocks.own.state = own.1;
+            for (id, (hour, state)) in ids(2).zip(&others) {
+                clocks.on_time(id, Wall(*hour * HOUR), *state, now);
+            }
+            let median = u64::try_from(clocks.median(now, ids(2)).offset).unwrap();
+            let found = (median / HOUR, clocks.wall(now, ids(2)).0 / HOUR);
+            assert_eq!(found, expected, "{own:?} and {others:?}");
+        }
+    }
+
+    #[test]
+    fn a_synchronised_clock_that_is_set_does_not_overrule_the_others() {
+        let mut clocks = Clocks::new(now(0, HOUR));
+        clocks.own.state = Synchronised;
+        clocks.on_time(NodeId(0), Wall(HOUR), Unsynchronised, now(0, HOUR));
+        assert!(clocks.detect_jump(now(0, 9 * HOUR)));
+        assert_eq!(clocks.wall(now(0, 9 * HOUR), ids(1)), Wall(HOUR));
     }
 }

@@ -30,13 +30,12 @@ use membership::member::MemberState;
 use membership::message::Message;
 use membership::record::Record;
 use membership::sync;
-use membership::time::Now;
+use membership::time::{ClockState, Now};
 use rand::RngExt;
 use rand::seq::{IteratorRandom, SliceRandom};
 use shoal_model::io::Effect;
 
 use crate::env::Env;
-use crate::peers::clocks::send_time;
 use crate::peers::probing::probe_action;
 use crate::peers::restricted::{push_across_pools, request_missed_facts};
 use crate::peers::state::Peers;
@@ -143,7 +142,7 @@ impl Peers {
         let peer = self.connected.iter().copied().choose(&mut env.rng);
         if let Some(peer) = peer {
             request_records(env, peer);
-            send_time(env, peer, true, now);
+            self.send_time(env, peer, true, now);
             send_newer_incarnations(env, peer);
         }
     }
@@ -385,9 +384,14 @@ impl Peers {
             Message::Welcome { facts } => {
                 self.initial_sync.on_announced(from, facts);
                 // The peer's profile was among the facts, so its protocol version is now known.
-                send_time(env, from, true, now);
+                self.send_time(env, from, true, now);
             }
-            Message::Time { wall, asks } => self.on_time(env, from, wall, asks, now),
+            Message::Time { wall, asks } => {
+                self.on_time(env, from, (wall, ClockState::default()), asks, now)
+            }
+            Message::Clock { wall, state, asks } => {
+                self.on_time(env, from, (wall, state), asks, now)
+            }
             // Handled by higher-level modules.
             Message::Records { .. }
             | Message::Stored(_)

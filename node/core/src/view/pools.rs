@@ -101,6 +101,7 @@ impl View {
             | Message::Resync(_)
             | Message::Welcome { .. }
             | Message::Time { .. }
+            | Message::Clock { .. }
             | Message::Ack { .. } => true,
             _ => self.pool_of(to).is_none(),
         };
@@ -236,6 +237,7 @@ fn is_open_to_restricted(message: &Message) -> bool {
         | Message::Resync(_)
         | Message::Sync(_)
         | Message::Time { .. }
+        | Message::Clock { .. }
         | Message::Load(_)
         | Message::OpenRequests(_)
         | Message::Activity(_) => true,

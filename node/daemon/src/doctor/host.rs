@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nix::libc;
+use membership::time::ClockState;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::{AccessFlags, access};
 use shoal_api::v1::Check;
@@ -16,6 +16,7 @@ use shoal_settings::{RuntimeKind, Settings};
 use shoal_system::mounts::require_mounted;
 use shoal_system::task::spawn_blocking;
 
+use crate::clock_state;
 use crate::host_report::low_disk;
 
 const DISK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -188,16 +189,13 @@ async fn check_disk(directory: PathBuf) -> Check {
     }
 }
 
-#[allow(unsafe_code, reason = "neither nix nor rustix has this call")]
 fn check_clock() -> Check {
-    // SAFETY: `timex` consists of integers, so zero is a valid value. Without mode bits the call only fills it in.
-    let state = unsafe { libc::adjtimex(&mut std::mem::zeroed()) };
-    match state {
-        -1 | libc::TIME_ERROR => Check::warning(
+    match clock_state::read() {
+        ClockState::Settling | ClockState::Unsynchronised => Check::warning(
             "clock",
             "the kernel does not report it as synchronised: enable NTP, for example with `timedatectl set-ntp true`",
         ),
-        _ => Check::ok("clock", "synchronised"),
+        ClockState::Synchronised => Check::ok("clock", "synchronised"),
     }
 }
 

@@ -35,7 +35,7 @@ use membership::id::{AssetId, Incarnation, NetworkId, NodeId, ServiceId, TaskId}
 use membership::member::MemberState;
 use membership::message::{Attempts, Message};
 use membership::record::Record;
-use membership::time::Millis;
+use membership::time::{ClockState, Millis};
 
 use crate::io::answers::Availability;
 use crate::io::backups::BackupJob;
@@ -122,6 +122,8 @@ pub enum Input {
         address: Address,
         event: AddressEvent,
     },
+    /// The state of this host's wall clock. It is reported every few seconds, because a jump of the clock resets it.
+    Clock(ClockState),
     /// chitchat's node state was lost or restarted, so all facts must be published again.
     Republish,
 }
