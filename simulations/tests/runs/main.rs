@@ -3,6 +3,7 @@
 mod accounts;
 mod autoscaling;
 mod backups;
+mod boot_clocks;
 mod certificate_orders;
 mod clocks;
 mod clones;

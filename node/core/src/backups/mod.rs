@@ -19,7 +19,7 @@ use std::sync::Arc;
 use membership::feature::Feature;
 use membership::id::ServiceId;
 use membership::record::{Key, Kind};
-use membership::time::{Instant, Millis, Now, Wall};
+use membership::time::{ClockState, Instant, Millis, Now, Wall};
 use rand::RngExt;
 use shoal_model::collections::IndirectSort;
 use shoal_model::io::Effect;
@@ -103,8 +103,8 @@ impl BackupScheduler {
         {
             return;
         }
-        let wall = peers.schedule_time(env, now);
-        let mut pass = Pass { env, peers, store, now, wall };
+        let (wall, clock) = (peers.schedule_time(env, now), peers.schedule_clock(env, now));
+        let mut pass = Pass { env, peers, store, now, wall, clock };
         let mut all = BTreeMap::new();
         for target in targets.iter().filter(|target| !target.is_paused) {
             let series = Series::all(&pass.env.view, target, wall).into_iter();
@@ -166,7 +166,9 @@ impl BackupScheduler {
             };
             let since = before.get(key).copied().unwrap_or(at);
             self.waiting_since.insert(*key, since);
-            if at.since(since) >= TAKEOVER_DELAY * rank {
+            if at.since(since) >= TAKEOVER_DELAY * rank
+                && !series.awaits_clock(pass.wall, pass.clock)
+            {
                 ready.push((since, series, source));
             }
         }
@@ -189,6 +191,7 @@ struct Pass<'a> {
     now: Now,
     /// The time that schedules follow.
     wall: Wall,
+    clock: ClockState,
 }
 
 impl Pass<'_> {
@@ -201,7 +204,7 @@ impl Pass<'_> {
             id: self.env.rng.random(),
             host: self.env.me,
             started: self.wall,
-            tick: series.tick(self.wall),
+            tick: series.tick(self.wall, self.clock),
             request: series.request,
             follows: series.follows.map_or(0, |(checksum, _)| checksum),
         };

@@ -10,7 +10,7 @@
 //! target, and a dump is `stopped` while its service has no replicas.
 
 use membership::id::NodeId;
-use membership::time::{Millis, Wall};
+use membership::time::{ClockState, Millis, Wall};
 use shoal_model::io::backups::{BackupInfo, BackupSource, MAX_DURATION, SeriesInfo, SeriesState};
 use shoal_model::io::retention::{Findings, Shrinkage};
 use shoal_model::rfc3339::with_seconds;
@@ -30,6 +30,8 @@ const START_DEADLINE: Millis = Millis::from_secs(3_600);
 const FINISH_DEADLINE: Millis = Millis::from_secs(6 * 3_600);
 /// A recorded time that is further ahead came from a wrong clock, and must not postpone backups.
 const CLOCK_TOLERANCE: Millis = Millis::from_secs(600);
+/// Unless the clock is synchronised, a backup that is overdue by more is attributed to a wrong clock.
+const MAX_OUTAGE: Millis = Millis::from_secs(30 * 24 * 3_600);
 
 fn is_in_future(time: Wall, wall: Wall) -> bool {
     time.since(wall) > CLOCK_TOLERANCE
@@ -87,9 +89,28 @@ impl Series<'_> {
         causes.into_iter().flatten().map(|since| since.min(wall)).fold(scheduled, Wall::min)
     }
 
+    /// Returns the last backup if it lies in the future, or if its successor is overdue by more than `limit`.
+    fn last_before_gap(&self, wall: Wall, limit: Millis) -> Option<Attempt> {
+        self.last_success().filter(|last| {
+            is_in_future(last.started, wall) || wall.since(self.next_tick(last.started)) > limit
+        })
+    }
+
+    /// Whether the time looks wrong, and NTP may be about to correct it. A backup would then get a wrong date.
+    pub(super) fn awaits_clock(&self, wall: Wall, clock: ClockState) -> bool {
+        clock == ClockState::Settling
+            && !self.is_requested()
+            && self.last_before_gap(wall, CLOCK_TOLERANCE).is_some()
+    }
+
     /// The tick of an attempt that begins now: the latest scheduled time. Repeated and requested backups share it, so they
-    /// displace no older tick from the retention.
-    pub(super) fn tick(&self, wall: Wall) -> Wall {
+    /// displace no older tick from the retention. So does a backup that is due only because the clock has jumped.
+    pub(super) fn tick(&self, wall: Wall, clock: ClockState) -> Wall {
+        if clock != ClockState::Synchronised
+            && let Some(last) = self.last_before_gap(wall, MAX_OUTAGE)
+        {
+            return last.tick;
+        }
         let last = self.last_success().filter(|last| !is_in_future(last.started, wall));
         let Some(last) = last else {
             let ticks = self.schedules.iter().map(|schedule| schedule.last_until(Wall(0), wall));

@@ -20,6 +20,8 @@ use crate::desired::service_records::JobBody;
 
 /// As in Vixie cron, a clock that goes back by more has been corrected, and the ticks in between happen again.
 const MAX_CLOCK_STEP: Millis = Millis::from_secs(3 * 3_600);
+/// A tick that is this late was missed in an outage, or the clock is ahead.
+const MAX_DELAY: Millis = Millis::from_secs(60);
 
 /// The number of runs of a CronJob that can be active beside its own execution.
 pub(crate) const MAX_OVERLAPS: usize = 9;
@@ -61,9 +63,19 @@ pub struct TickRecord {
     pub started_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "is_vacant")]
     pub overlaps: Overlaps,
+    /// The last tick that was executed before the clock went back and an earlier tick was executed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rewound_from_ms: Option<u64>,
 }
 
 impl TickRecord {
+    /// Records the execution of a tick.
+    fn with_execution(self, tick: u64, iteration: u64) -> Self {
+        let rewound_from_ms =
+            if tick < self.executed_ms { Some(self.executed_ms) } else { self.rewound_from_ms };
+        Self { iteration, executed_ms: tick, handled_ms: tick, rewound_from_ms, ..self }
+    }
+
     pub(crate) fn key(service: ServiceId) -> Key {
         Key { kind: Kind::Scale, id: service.0 }
     }
@@ -130,8 +142,23 @@ impl ScheduleState {
 
     /// Whether [`Self::advance`] has anything to record.
     pub(crate) fn is_due(&self, now: Wall) -> bool {
-        self.next.is_some_and(|next| next <= now)
-            || Wall(self.ticks.handled_ms).since(now) > MAX_CLOCK_STEP
+        self.next.is_some_and(|next| next <= now) || self.is_rewound(now)
+    }
+
+    fn is_rewound(&self, now: Wall) -> bool {
+        Wall(self.ticks.handled_ms).since(now) > MAX_CLOCK_STEP
+    }
+
+    /// Whether `now` does not follow on the handled ticks, as after an outage or with a wrong clock.
+    pub(crate) fn is_discontinuous(&self, now: Wall) -> bool {
+        self.next.is_some_and(|next| now.since(next) > MAX_DELAY) || self.is_rewound(now)
+    }
+
+    /// Whether a clock that was far behind, as after a boot without a hardware clock, has returned to an executed tick.
+    fn has_executed(&self, tick: u64) -> bool {
+        // If the clock reaches it tick by tick, it was ahead at the first execution.
+        let has_jumped = self.next != Some(Wall(tick));
+        tick == self.ticks.executed_ms || has_jumped && self.ticks.rewound_from_ms == Some(tick)
     }
 
     /// Handles the latest tick that is due, and drops the earlier ones. It is skipped if the job `is_running`.
@@ -141,15 +168,13 @@ impl ScheduleState {
             return TickRecord { handled_ms: now.0, ..ticks };
         };
         let tick = self.schedule.last_until(first, now).0;
-        if tick == ticks.executed_ms {
-            // The clock was far behind for a while, as after a boot without a hardware clock.
+        if self.has_executed(tick) {
             return TickRecord { handled_ms: tick, ..ticks };
         }
         if is_running {
             return TickRecord { skipped_ms: tick, handled_ms: tick, ..ticks };
         }
-        let iteration = self.execution.iteration.saturating_add(1);
-        TickRecord { iteration, executed_ms: tick, handled_ms: tick, ..ticks }
+        ticks.with_execution(tick, self.execution.iteration.saturating_add(1))
     }
 
     /// The runs beside the current execution. A change of the spec that ends the execution ends them too.
@@ -183,14 +208,14 @@ impl ScheduleState {
         };
         let Some(tick) = tick else { return TickRecord { handled_ms: now.0, ..ticks } };
         ticks.handled_ms = tick;
-        let has_run = tick == ticks.executed_ms
+        let has_run = self.has_executed(tick)
             || self.ticks.overlaps.iter().flatten().any(|run| run.tick_ms == tick);
         if has_run || rules.is_too_late(Wall(tick), now) {
             return ticks;
         }
         if !is_running {
             let iteration = self.execution.iteration.saturating_add(1);
-            return TickRecord { iteration, executed_ms: tick, started_ms: Some(now.0), ..ticks };
+            return TickRecord { started_ms: Some(now.0), ..ticks.with_execution(tick, iteration) };
         }
         ticks.skipped_ms = if vacancy.is_some() { 0 } else { tick };
         if let Some(position) = vacancy {
@@ -308,5 +333,18 @@ mod tests {
             assert_eq!(corrected.next, Some(Wall(2 * HOUR)));
             assert_eq!(corrected.execution, wrong.execution);
         }
+    }
+
+    #[test]
+    fn a_tick_is_not_repeated_although_others_ran_while_the_clock_was_behind() {
+        let advance = |ticks, now| state(5, Some(ticks)).advance(Wall(now), false);
+        let executed = state(5, None).advance(Wall(900 * HOUR), false);
+        let behind = [HOUR + 1, 2 * HOUR, 3 * HOUR].into_iter().fold(executed, advance);
+        assert_eq!((behind.iteration, behind.executed_ms), (3, 3 * HOUR));
+        let corrected = advance(behind, 900 * HOUR + 1);
+        assert_eq!((corrected.iteration, corrected.handled_ms), (3, 900 * HOUR));
+        assert_eq!(advance(corrected, 901 * HOUR).iteration, 4);
+        // If the first time was the wrong one, its tick is executed when it really comes.
+        assert_eq!(advance(advance(behind, 899 * HOUR), 900 * HOUR).iteration, 5);
     }
 }

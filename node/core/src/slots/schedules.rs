@@ -5,7 +5,7 @@
 
 use membership::feature::Feature;
 use membership::id::ServiceId;
-use membership::time::{Instant, Millis, Now, Wall};
+use membership::time::{ClockState, Instant, Millis, Now, Wall};
 use shoal_model::slot::TaskState;
 use shoal_model::spec::controller::{Concurrency, CronRules};
 use shoal_model::spec::{Partition, ServiceSpec};
@@ -48,11 +48,13 @@ impl Reconciler<'_> {
         }
         let ids: Vec<ServiceId> = scheduled_jobs.iter().copied().collect();
         let wall = self.peers.schedule_time(self.env, now);
+        let is_settling = self.peers.schedule_clock(self.env, now) == ClockState::Settling;
         let mut sleep = MAX_SLEEP;
         for id in ids {
             let Some(service) = self.env.view.services().snapshot(id) else { continue };
             let Some(state) = service.active().and(service.schedule()) else { continue };
-            if service.body.hold.is_some() {
+            // Right after a boot, a wrong clock looks like an outage, and would run the job again.
+            if service.body.hold.is_some() || is_settling && state.is_discontinuous(wall) {
                 continue;
             }
             let rules = service.active().and_then(ServiceSpec::cron_rules);

@@ -5,9 +5,10 @@
 //!
 //! A released reservation wakes the pending slots, whose takeover delays count from then.
 
+use membership::clock::MAX_AHEAD;
 use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
-use membership::time::{Instant, Millis};
+use membership::time::{Instant, Millis, Wall};
 use placement::misplaced;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::{Partition, ServiceSpec};
@@ -258,8 +259,13 @@ fn may_have_unknown_term(env: &Env, pass: ServicePass, slot: Slot) -> bool {
     let age = Millis(pass.now.wall.0.saturating_sub(pass.service.created.ms));
     let is_unknown = |volume: &String| env.view.registers().get(&WriterTerm::key(volume)).is_none();
     pass.spec.replication.is_some()
-        && age > env.settings.initial_sync_timeout
+        && (age > env.settings.initial_sync_timeout || has_unknown_age(pass.service, pass.now.wall))
         && pass.service.volumes_of(slot).iter().any(is_unknown)
+}
+
+/// Whether the service was created after `now`. One of the clocks is then wrong, and the service must count as old.
+fn has_unknown_age(service: &Service, now: Wall) -> bool {
+    Wall(service.created.ms).since(now) > MAX_AHEAD
 }
 
 /// Whether a new task of the service could start here. It cannot if the runtime does not support networks, or if a
@@ -325,7 +331,9 @@ pub(super) fn may_take_over(
         );
     }
     // A service that predates this process may have claims that have not arrived yet.
-    let predates_this_process = service.created.ms <= env.started.wall.0;
+    let by_initial_clock = Wall(env.started.wall.0.saturating_add(at.since(env.started.at).0));
+    let predates_this_process =
+        service.created.ms <= env.started.wall.0 || has_unknown_age(service, by_initial_clock);
     if let Some(unheard_member) = env.view.members().unheard(env.me, at).next()
         && predates_this_process
     {
