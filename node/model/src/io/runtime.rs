@@ -45,6 +45,10 @@ pub mod label {
     pub const TEMPLATE: &str = "shoal.template";
     /// Internal label: A container's creation time.
     pub const CREATED: &str = "shoal.created";
+    /// Internal label: The id of the boot during which a container was created.
+    pub const BOOT: &str = "shoal.boot";
+    /// Internal label: Identifies the run of the engine during which a container was created.
+    pub const ENGINE_RUN: &str = "shoal.engine-run";
     /// Internal label: A container's addresses on overlay networks.
     pub const ADDRESSES: &str = "shoal.addresses";
     /// Internal label `shoal.resources`: The generic resources that are assigned to a container.

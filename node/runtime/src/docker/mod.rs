@@ -90,6 +90,7 @@ struct RuntimeState {
     lifecycles: lifecycle::Lifecycles,
     pods: pod::Pods,
     stop_signals: interruption::StopSignals,
+    current_run: interruption::CurrentRun,
     /// Tasks that are being started. The start action reports their state, so the engine's `start` event needs no
     /// inspection. The value is true if another event has arrived, in which case an inspection follows the start.
     starting: Mutex<BTreeMap<TaskId, bool>>,
@@ -157,6 +158,7 @@ impl DockerRuntime {
             health_checks: HealthCheckCache::default(),
             cache: ContainerCache::default(),
             stop_signals: interruption::StopSignals::default(),
+            current_run: interruption::CurrentRun::new(),
             files: Arc::new(files),
             starting: Mutex::default(),
             unanswered: Mutex::default(),

@@ -333,6 +333,7 @@ pub(super) async fn create(
     if let Some(rotation) = shared.log_rotation.get() {
         Box::pin(rotation.apply(shared, &mut body)).await?;
     }
+    shared.current_run.label(&mut body);
     let _placeholders = Staged::placeholders(task, &body)?;
     let options = CreateContainerOptionsBuilder::default().name(name).build();
     let created = shared

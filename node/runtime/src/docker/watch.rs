@@ -81,6 +81,7 @@ async fn probe(shared: &RuntimeState) -> Result<String, CallError> {
     let version = shared.engine.client.negotiate().await?;
     let was_refused = shared.engine.features().refusal.is_some();
     shared.engine.refresh_features().await;
+    shared.current_run.refresh(&shared.engine.client).await;
     let Some(reason) = shared.engine.features().refusal else { return Ok(version) };
     if !was_refused {
         // The engine was reported as lost when it restarted. This has it reported again, with the new reason.

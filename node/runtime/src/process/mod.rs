@@ -48,7 +48,7 @@ mod launch;
 mod output;
 mod priority;
 mod probes;
-mod procfs;
+pub(crate) mod procfs;
 mod record;
 mod rotate;
 mod start;

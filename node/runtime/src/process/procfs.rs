@@ -72,7 +72,7 @@ pub(super) fn find_marked(task: &str) -> Option<Process> {
 }
 
 /// Returns the boot ID. PIDs and start times from another boot are meaningless.
-pub(super) fn boot_id() -> String {
+pub(crate) fn boot_id() -> String {
     let id = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     id.trim().to_owned()
 }
