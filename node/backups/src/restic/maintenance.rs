@@ -4,7 +4,11 @@
 //! backups. restic regards a lock as stale after 30 minutes, or if it has this host's name and its process is gone. Two
 //! hosts can have the same name, so each exclusive command runs under a random host name, which is recorded in the cache
 //! directory. That identifies the lock as this host's, also after a reboot. Other hosts must wait for the 30 minutes.
+//!
+//! A lock's age compares the clocks of two hosts, so a live lock can look old. A running restic replaces its lock every five
+//! minutes, so an old one is removed only after it has stayed for longer than that.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -28,6 +32,8 @@ use crate::{Error, Repository, Target};
 
 /// restic refreshes a lock every five minutes, and regards it as stale at this age.
 const STALE_AGE: Millis = Millis::from_secs(1_800);
+/// How long an old lock is watched for a refresh.
+const REFRESH_WAIT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 360 });
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 300 });
 const MAX_LOCK_PAUSE: Duration = Duration::from_secs(30);
 /// The object that holds the time of the last prune.
@@ -48,12 +54,13 @@ struct Lock {
 }
 
 impl Lock {
+    fn is_old(&self) -> bool {
+        rfc3339::to_wall(&self.time).is_some_and(|time| wall_now().since(time) > STALE_AGE)
+    }
+
     /// If another process has the pid by now, `restic unlock` would send it SIGHUP, and would keep the lock.
-    fn is_stale(&self, own_name: Option<&str>) -> bool {
-        let is_old = |time| wall_now().since(time) > STALE_AGE;
-        rfc3339::to_wall(&self.time).is_some_and(is_old)
-            || own_name == Some(&self.hostname)
-                && kill(Pid::from_raw(self.pid), None) == Err(Errno::ESRCH)
+    fn is_orphaned(&self, own_name: Option<&str>) -> bool {
+        own_name == Some(&self.hostname) && kill(Pid::from_raw(self.pid), None) == Err(Errno::ESRCH)
     }
 }
 
@@ -115,15 +122,28 @@ impl Restic {
         launcher.start(action, arguments, Input::None).await?.finish().await.map(drop)
     }
 
+    /// A lock that has just been released or refreshed cannot be read.
+    async fn read_lock(&self, id: &str) -> Option<Lock> {
+        serde_json::from_slice(&self.query(&["cat", "lock", id]).await.ok()?).ok()
+    }
+
     /// Removes the locks if all of them are stale, and returns whether it did. `restic unlock` alone would also remove the
     /// live lock of another host with the same name, and a prune could then delete what that host is uploading.
     async fn remove_stale_locks(&self) -> Result<bool, Error> {
         let (ids, own_name) = (self.list_ids("locks").await?, self.read_lock_name().await);
+        let mut may_be_live = false;
         for id in &ids {
-            // A lock that has just been released or refreshed cannot be read.
-            let Ok(json) = self.query(&["cat", "lock", id]).await else { return Ok(false) };
-            let lock = serde_json::from_slice::<Lock>(&json);
-            if !lock.is_ok_and(|lock| lock.is_stale(own_name.as_deref())) {
+            match self.read_lock(id).await {
+                Some(lock) if lock.is_orphaned(own_name.as_deref()) => {}
+                Some(lock) if lock.is_old() => may_be_live = true,
+                _ => return Ok(false),
+            }
+        }
+        if may_be_live {
+            let repository = self.launcher.location();
+            tracing::info!(repository, "waiting to see whether an old restic lock is refreshed");
+            sleep(REFRESH_WAIT).await;
+            if !self.list_ids("locks").await?.is_subset(&ids) {
                 return Ok(false);
             }
         }
@@ -137,11 +157,7 @@ impl Restic {
     /// Names the process whose exclusive lock keeps backups waiting, if there is one.
     async fn find_exclusive_lock(&self) -> Result<Option<String>, Error> {
         for id in self.list_ids("locks").await? {
-            // A lock that has just been released or refreshed cannot be read.
-            if let Ok(json) = self.query(&["cat", "lock", &id]).await
-                && let Ok(Lock { exclusive: true, pid, hostname, .. }) =
-                    serde_json::from_slice(&json)
-            {
+            if let Some(Lock { exclusive: true, pid, hostname, .. }) = self.read_lock(&id).await {
                 return Ok(Some(format!("PID {pid} on {hostname}")));
             }
         }
@@ -195,6 +211,12 @@ impl Restic {
     pub(crate) async fn probe_deletion(&self, name: &str) -> Result<(), Error> {
         let id = self.catalog().await?.objects.get(name).map(|snapshot| snapshot.id.clone());
         let id = id.ok_or_else(|| Error::Missing(name.to_owned()))?;
+        // The object has just been written, so a target that refuses to delete locks has one.
+        let locks = self.list_ids("locks").await?;
+        if !locks.is_empty() {
+            self.delete(&[name.to_owned()]).await?;
+            return self.require_no_abandoned_lock(&locks).await;
+        }
         let forgotten = if self.is_append_only { None } else { Some(self.forget(&[id]).await) };
         self.invalidate_catalog().await;
         match forgotten {
@@ -205,6 +227,19 @@ impl Restic {
             }
             Some(result) => result,
         }
+    }
+
+    /// Fails if a restic of this host has left a lock that is not among the `earlier` ones.
+    async fn require_no_abandoned_lock(&self, earlier: &BTreeSet<String>) -> Result<(), Error> {
+        let host = gethostname().map_err(Error::internal)?;
+        for id in &self.list_ids("locks").await? - earlier {
+            if self.read_lock(&id).await.is_some_and(|lock| lock.is_orphaned(host.to_str())) {
+                let reason = "restic cannot delete its own locks, so every backup of more than five minutes would fail. \
+                    Allow deletions below locks/, and run `restic unlock`. If other deletions are forbidden, add --append-only";
+                return Err(self.launcher.error("use", reason));
+            }
+        }
+        Ok(())
     }
 
     /// Removes the snapshots of deleted objects, and then the data that no snapshot needs.

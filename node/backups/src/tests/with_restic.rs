@@ -390,6 +390,40 @@ async fn the_lock_of_a_killed_prune_delays_no_restore_and_is_removed_once_it_is_
 }
 
 #[tokio::test]
+async fn an_old_lock_stays_while_its_holder_refreshes_it() {
+    let fixture = Fixture::new(false).await;
+    fixture.kill_a_prune();
+    // The holder's clock is far behind, and each listing shows a new lock.
+    let refreshing = r#"case "$*" in
+        *"list locks") echo $$; exit;;
+        *"cat lock"*) echo '{"time":"2001-01-01T00:00:00Z","hostname":"slow","pid":1}'; exit;;
+        esac; exec restic "$@""#;
+    let refused = fixture.open_with(refreshing).await.put_json("object", &0).await;
+    assert!(matches!(refused, Err(Error::Locked { .. })), "{refused:?}");
+}
+
+#[tokio::test]
+async fn a_target_that_forbids_the_deletion_of_locks_is_refused() {
+    let fixture = Fixture::new(true).await;
+    let probe = async |repository: Repository, name: &str| {
+        repository.put_json(name, &0).await.unwrap();
+        repository.storage.restic().unwrap().probe_deletion(name).await
+    };
+    // restic has its lock until its input ends. The script puts the lock back afterwards.
+    let [locks, kept] = ["repo/locks", "kept"].map(|name| fixture.path(name).display().to_string());
+    let keeping = format!(
+        r#"case "$*" in *--stdin*) count() {{ ls {locks} | grep -cxE '.{{64}}'; }}; before=$(count)
+            {{ until [ $(count) -gt $before ]; do sleep 0.01; done; cp -a {locks}/. {kept}; cat; }} | restic "$@" &&
+            cp -a {kept}/. {locks}; exit;;
+        esac; exec restic "$@""#
+    );
+    let refused = probe(fixture.open_with(&keeping).await, "data/probe-1").await.unwrap_err();
+    assert!(refused.to_string().contains("Allow deletions below locks/"), "{refused}");
+    // The locks that are left do not count once deletions are allowed.
+    probe(fixture.open().await, "data/probe-2").await.unwrap();
+}
+
+#[tokio::test]
 async fn only_the_host_of_a_killed_prune_removes_its_lock_at_once() {
     let fixture = Fixture::new(false).await;
     let locks = fixture.path("repo/locks").display().to_string();
