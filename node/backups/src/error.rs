@@ -29,7 +29,7 @@ pub enum Error {
     #[error("cannot {action} {path}: {reason}")]
     Storage { action: &'static str, path: String, reason: String },
     #[error(
-        "{0} on this machine: install restic 0.14 or later, for example with `apt install restic`"
+        "{0} on this machine: install restic 0.14 or later. If the distribution has no such package, as Ubuntu 22.04, put the binary of a restic release into /usr/local/bin"
     )]
     NoRestic(String),
     #[error(

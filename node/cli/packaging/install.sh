@@ -68,7 +68,10 @@ install_docker() {
         elif apt_offers docker-compose '[2-9]'; then
             set -- "$@" docker-compose
         fi
+    elif has dnf && grep -qsE '^ID="?amzn' /etc/os-release; then
+        set -- docker
     elif has dnf; then
+        # On RHEL and its relatives, the name docker would install Podman.
         set -- moby-engine
     elif has zypper; then
         set -- docker
@@ -80,16 +83,30 @@ install_docker() {
     systemctl enable --quiet --now docker.service || fail "Docker is installed but does not start: see 'journalctl -u docker'"
 }
 
+# Matches the start of restic's versions from 0.14 on. Ubuntu 22.04 has 0.12.
+restic_versions='\(0\.1[4-9]\|0\.[2-9][0-9]\|[1-9]\)'
+
+has_restic() {
+    restic version 2>/dev/null | grep -q "^restic $restic_versions"
+}
+
+install_restic() {
+    if ! has apt-get || apt_offers restic "$restic_versions"; then
+        install_packages restic || true
+    fi
+    has_restic || echo "install.sh: continuing without restic 0.14 or later, which only backup targets in its format need." \
+        "For those, put the binary of a restic release into /usr/local/bin" >&2
+}
+
 install_missing() {
-    if [ -S /var/run/docker.sock ] && has nft && has iptables && has restic; then return; fi
+    if [ -S /var/run/docker.sock ] && has nft && has iptables && has_restic; then return; fi
     ! has apt-get || update_apt_lists
     if [ ! -S /var/run/docker.sock ]; then
         install_docker
     elif ! has nft || ! has iptables; then
         install_packages nftables iptables ca-certificates || fail "install nftables and iptables yourself, then try again"
     fi
-    has restic || install_packages restic ||
-        echo "install.sh: continuing without restic, which only backup targets in its format need" >&2
+    has_restic || install_restic
 }
 
 fetch() {
