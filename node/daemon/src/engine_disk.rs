@@ -1,5 +1,6 @@
-//! Tells the core when the engine's disk is full, so that placement avoids this host.
+//! Tells the core when one of the engine's disks is full, so that placement avoids this host.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::statvfs;
@@ -18,13 +19,13 @@ const MIN_BYTES: u64 = 100_000_000;
 /// Likewise for inodes.
 const MIN_INODES: u64 = 1_000;
 
-/// Polls the disk and reports every change. A disk that this process cannot see, as from inside a container, never
+/// Polls the disks and reports every change. A disk that this process cannot see, as from inside a container, never
 /// counts as full.
 pub(super) async fn watch_disk(reporter: Reporter, core: CoreHandle) {
-    let root = loop {
+    let directories = loop {
         let started = Instant::now();
-        if let Some(root) = reporter.engine_root().await {
-            break root;
+        if let Some(directories) = reporter.find_engine_directories().await {
+            break directories;
         }
         tokio::time::sleep(pause_after_info(started.elapsed(), POLL_INTERVAL).min(MAX_RETRY_DELAY))
             .await;
@@ -32,19 +33,26 @@ pub(super) async fn watch_disk(reporter: Reporter, core: CoreHandle) {
     let mut was_full = false;
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let root = root.clone();
-        let disk = spawn_blocking(move || statvfs(&root)).await;
-        let Ok(Ok(disk)) = disk else { continue };
-        // The engine runs as root, so it may use the blocks that the file system reserves.
-        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
-        let space = (bytes(disk.blocks_free()), bytes(disk.blocks()));
-        if is_full(space, (disk.files_free(), disk.files()), was_full) != was_full {
+        let directories = directories.clone();
+        let polling = spawn_blocking(move || {
+            let states = directories.iter().filter_map(|path| is_disk_full(path, was_full));
+            states.max()
+        });
+        if polling.await.ok().flatten().is_some_and(|is_full| is_full != was_full) {
             was_full = !was_full;
             if !core.report(RuntimeEvent::DiskFull(was_full)).await {
                 return;
             }
         }
     }
+}
+
+fn is_disk_full(directory: &Path, was_full: bool) -> Option<bool> {
+    let disk = statvfs(directory).ok()?;
+    // The engine runs as root, so it may use the blocks that the file system reserves.
+    let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+    let space = (bytes(disk.blocks_free()), bytes(disk.blocks()));
+    Some(is_full(space, (disk.files_free(), disk.files()), was_full))
 }
 
 /// Both pairs are (free, total). A full disk must regain twice the minimum, so that the state does not flap.

@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use hyper::Method;
 use membership::wire::Versioned;
 use nix::sys::statvfs::statvfs;
 use serde::{Deserialize, Serialize};
@@ -22,7 +21,7 @@ use shoal_system::task::spawn_blocking;
 use shoal_volumes::admin::VolumeAdmin;
 
 use super::local_status::LocalStatus;
-use super::supervisor;
+use super::{engine_directories, supervisor};
 
 /// Shorter than the requesting node's timeout, so that a slow disk does not hide the rest of the report.
 const DISK_TIMEOUT: Duration = Duration::from_secs(1);
@@ -81,9 +80,9 @@ impl Reporter {
     pub(super) async fn report(self, mut frozen: Vec<(String, String)>) -> HostReport {
         frozen.truncate(MAX_ENTRIES);
         let second_writers = self.second_writers().await;
-        let engine_root = self.local_status().engine_root.clone();
+        let of_engine = self.local_status().engine_directories.clone();
         let data_dir = self.local_status().settings.data_dir.clone();
-        let directories = [Some(data_dir), engine_root].into_iter().flatten();
+        let directories = std::iter::once(data_dir).chain(of_engine);
         // A hung file system must not block a runtime thread.
         let disks = spawn_blocking(|| {
             let mut distinct = Vec::from_iter(directories.clone());
@@ -134,16 +133,12 @@ impl Reporter {
         locked(&self.local_status)
     }
 
-    /// The engine's data directory. Cached, because the engine spawns several processes to serve `/info`. A report does not wait for it.
-    pub(super) async fn engine_root(&self) -> Option<PathBuf> {
-        let known = self.local_status().engine_root.clone();
-        if known.is_some() {
-            return known;
-        }
-        let (_, info) = self.engine.as_ref()?.json(Method::GET, "/info", None).await.ok()?;
-        let root = PathBuf::from(info["DockerRootDir"].as_str()?);
-        self.local_status().engine_root = Some(root.clone());
-        Some(root)
+    /// Asks the engine for its data directories, and keeps them for the reports, which do not wait for the engine.
+    pub(super) async fn find_engine_directories(&self) -> Option<Vec<PathBuf>> {
+        let features = self.engine.as_ref()?.features().await.ok()?;
+        let directories = engine_directories::find(&features).await;
+        self.local_status().engine_directories.clone_from(&directories);
+        (!directories.is_empty()).then_some(directories)
     }
 }
 

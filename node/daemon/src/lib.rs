@@ -20,6 +20,7 @@ mod clock_state;
 mod core_loop;
 mod core_thread;
 mod doctor;
+mod engine_directories;
 mod engine_disk;
 mod engine_labels;
 mod enrol;

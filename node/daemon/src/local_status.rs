@@ -24,8 +24,8 @@ pub(crate) struct LocalStatus {
     pub(super) profile: Profile,
     pub(super) failover_suspension: Option<FailoverSuspension>,
     pub(super) warnings: WarningLog,
-    /// The engine's data directory, once it is known.
-    pub(super) engine_root: Option<PathBuf>,
+    /// The engine's data directories, once they are known.
+    pub(super) engine_directories: Vec<PathBuf>,
 }
 
 impl LocalStatus {
@@ -37,7 +37,7 @@ impl LocalStatus {
             profile: profile.clone(),
             failover_suspension: None,
             warnings,
-            engine_root: None,
+            engine_directories: Vec::new(),
         }
     }
 

@@ -25,6 +25,8 @@ pub struct EngineFeatures {
     pub is_rootless: bool,
     pub has_cgroup_v2: bool,
     pub has_containerd_store: bool,
+    /// Engines before version 27 do not report it.
+    pub containerd_socket: Option<String>,
     pub has_live_restore: bool,
     /// Whether its firewall backend is nftables.
     pub has_nftables: bool,
@@ -58,6 +60,7 @@ impl EngineFeatures {
             has_cgroup_v2,
             has_containerd_store: storage
                 .any(|value| value.starts_with("io.containerd.snapshotter")),
+            containerd_socket: info.containerd.as_ref().and_then(|found| found.address.clone()),
             has_live_restore: info.live_restore_enabled == Some(true),
             has_nftables: firewall.is_some_and(|driver| driver.starts_with("nftables")),
             share_conversion: conversion.unwrap_or_default(),

@@ -16,8 +16,8 @@ use shoal_settings::{RuntimeKind, Settings};
 use shoal_system::mounts::require_mounted;
 use shoal_system::task::spawn_blocking;
 
-use crate::clock_state;
 use crate::host_report::low_disk;
+use crate::{clock_state, engine_directories};
 
 const DISK_TIMEOUT: Duration = Duration::from_secs(3);
 const OLDEST_ENGINE: u32 = 20;
@@ -45,8 +45,10 @@ pub(super) async fn check(settings: &Settings, is_reachable: bool) -> Vec<Check>
             }
             Err(error) => Check::warning("firewall", format!("cannot read its rules: {error}")),
         });
-        // A node in a container does not see the engine's directory.
-        if let Some(directory) = engine.root_dir.map(PathBuf::from).filter(|path| path.exists()) {
+        // A node in a container does not see the engine's directories.
+        for directory in
+            engine_directories::find(&engine).await.into_iter().filter(|path| path.exists())
+        {
             checks.push(check_disk(directory).await);
         }
     }
