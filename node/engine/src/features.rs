@@ -1,5 +1,7 @@
 //! The parts of an engine's configuration that change what shoal must do, or that it cannot work with.
 
+use std::path::Path;
+
 use bollard::models::{SystemInfo, SystemInfoCgroupVersionEnum, SystemVersion};
 
 use crate::{CallError, DockerClient, READ_TIMEOUT};
@@ -23,6 +25,10 @@ pub struct EngineFeatures {
     /// Why shoal cannot use this engine, and what to change.
     pub refusal: Option<&'static str>,
     pub is_rootless: bool,
+    /// See [`is_in_snap`].
+    pub is_snap: bool,
+    /// Whether it confines containers with SELinux.
+    pub has_selinux: bool,
     pub has_cgroup_v2: bool,
     pub has_containerd_store: bool,
     /// Engines before version 27 do not report it.
@@ -57,6 +63,8 @@ impl EngineFeatures {
             root_dir: info.docker_root_dir.clone(),
             refusal: refusal(info),
             is_rootless: has_security_option(info, "name=rootless"),
+            is_snap: info.docker_root_dir.as_ref().is_some_and(|root| is_in_snap(Path::new(root))),
+            has_selinux: has_security_option(info, "name=selinux"),
             has_cgroup_v2,
             has_containerd_store: storage
                 .any(|value| value.starts_with("io.containerd.snapshotter")),
@@ -75,6 +83,12 @@ pub fn refusal(info: &SystemInfo) -> Option<&'static str> {
         "the Docker engine runs with userns-remap, which shoal does not support: secrets, configs and replicated volumes \
          would have the wrong owners in containers. Remove userns-remap from the engine's configuration and restart it",
     )
+}
+
+/// Whether a directory of the engine shows that it is the Docker snap. AppArmor does not let the snap start a container
+/// that has the option `no-new-privileges` (Launchpad bug 1908448).
+pub fn is_in_snap(directory: &Path) -> bool {
+    directory.starts_with("/var/snap/docker")
 }
 
 /// See [`EngineFeatures::runtime_commit`].
@@ -125,6 +139,20 @@ mod tests {
             let features =
                 EngineFeatures::of(&from_value(info).unwrap(), &from_value(version).unwrap());
             assert_eq!(features.share_conversion, expected, "{name} {number}");
+        }
+    }
+
+    #[test]
+    fn the_snap_and_selinux_are_recognised() {
+        for (root, option, expected) in [
+            ("/var/lib/docker", "name=apparmor", (false, false)),
+            ("/var/snap/docker/common/var-lib-docker", "name=apparmor", (true, false)),
+            ("/var/lib/docker", "name=selinux", (false, true)),
+        ] {
+            let info = json!({ "DockerRootDir": root, "SecurityOptions": [option] });
+            let features =
+                EngineFeatures::of(&from_value(info).unwrap(), &SystemVersion::default());
+            assert_eq!((features.is_snap, features.has_selinux), expected, "{root} {option}");
         }
     }
 }

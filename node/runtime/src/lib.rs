@@ -32,6 +32,7 @@ mod ownership;
 mod probes;
 mod reports;
 
+pub use memory_files::selinux::probe_selinux_label;
 pub use memory_files::{FilesError, Layout, MemoryFiles};
 pub use shoal_engine::owner::Owner;
 

@@ -33,6 +33,7 @@ use super::Owner;
 
 mod directories;
 mod keys;
+pub(crate) mod selinux;
 mod variables;
 
 /// The magic number of ramfs, which is never swapped out. Some kernel headers lack it.

@@ -21,6 +21,7 @@ use hyper::header::{CONTENT_TYPE, HOST};
 use hyper::{Method, Request};
 use serde_json::{Value, json};
 use shoal_engine::DockerClient;
+use shoal_engine::features::is_in_snap;
 use shoal_engine::owner::Owner;
 use shoal_model::io::runtime::label;
 use shoal_system::lock::locked;
@@ -140,10 +141,12 @@ impl Anchor {
     ) -> Result<(), String> {
         let mut anchors = self.engine.containers("label", LABEL).await?;
         anchors.retain(|container| self.is_own(container));
+        let mut is_snap = false;
         if !desired.is_empty() {
             // The engine would create a missing volume, and cannot start a container with a volume whose directory is gone.
             let mut usable = self.engine.local_volumes().await?;
             usable.retain(|volume| volume.is_plain() && !volume.lacks_directory());
+            is_snap = usable.iter().any(|volume| is_in_snap(&volume.mountpoint));
             let usable: BTreeSet<String> = usable.into_iter().map(|volume| volume.name).collect();
             desired.retain(|name| usable.contains(name));
         }
@@ -159,7 +162,7 @@ impl Anchor {
         });
         let current = match fitting {
             Some(position) => anchors.remove(position),
-            None => self.create(&desired).await?,
+            None => self.create(&desired, is_snap).await?,
         };
         let started = if current.is_running() { Ok(()) } else { self.start(&current).await };
         for old in &anchors {
@@ -180,9 +183,13 @@ impl Anchor {
         started.map(drop).ok_or_else(|| "it has just been removed".to_owned())
     }
 
-    async fn create(&self, volumes: &BTreeSet<&str>) -> Result<Container, String> {
+    async fn create(&self, volumes: &BTreeSet<&str>, is_snap: bool) -> Result<Container, String> {
         let name = format!("{REPOSITORY}-{:08x}", rand::random::<u32>());
-        let (path, body) = (format!("/containers/create?name={name}"), self.spec(&name, volumes));
+        let (path, mut body) =
+            (format!("/containers/create?name={name}"), self.spec(&name, volumes));
+        if is_snap {
+            body["HostConfig"]["SecurityOpt"] = Value::Null;
+        }
         let mut created = self.create_container(&path, body.clone()).await?;
         if created.is_none() {
             self.import_image().await?;

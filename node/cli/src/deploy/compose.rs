@@ -88,7 +88,7 @@ impl<'a> Compose<'a> {
 
     /// A command for another Compose file in the project's directory. The file exists until it is dropped.
     fn command_for(&self, text: &str) -> Result<(Command, NamedTempFile), Failure> {
-        let file = NamedTempFile::new()
+        let file = NamedTempFile::new_in(temporary_directory(self.program[0]))
             .and_then(|mut file| file.write_all(text.as_bytes()).map(|()| file))
             .map_err(|error| Failure::failed(format!("cannot write a temporary file: {error}")))?;
         Ok((self.command_at(file.path()), file))
@@ -317,6 +317,18 @@ fn find_program() -> Result<&'static [&'static str], Failure> {
     Err(Failure::failed(format!(
         "this command needs Docker Compose 2.26 or later to read the project, but {problem}. Install the Compose plugin on this machine; the hosts do not need it"
     )))
+}
+
+/// The Docker snap has a /tmp of its own, so its Compose gets files in the snap's directory below the home.
+fn temporary_directory(program: &str) -> PathBuf {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let found = std::env::split_paths(&path).find(|directory| directory.join(program).exists());
+    match (found, std::env::home_dir()) {
+        (Some(directory), Some(home)) if directory.ends_with("snap/bin") => {
+            home.join("snap/docker/common")
+        }
+        _ => std::env::temp_dir(),
+    }
 }
 
 fn cannot_run(error: &io::Error) -> Failure {

@@ -16,6 +16,7 @@ use shoal_settings::{RuntimeKind, Settings};
 use shoal_system::mounts::require_mounted;
 use shoal_system::task::spawn_blocking;
 
+use super::confinement;
 use crate::host_report::low_disk;
 use crate::{clock_state, engine_directories};
 
@@ -39,6 +40,7 @@ pub(super) async fn check(settings: &Settings, is_reachable: bool) -> Vec<Check>
             ),
         });
         let engine = engine.unwrap_or_default();
+        checks.extend(confinement::check(&engine, shoal_runtime::probe_selinux_label));
         checks.push(match HostFirewall::read().await {
             Ok(firewall) => {
                 check_firewall(&firewall, &engine, settings.listen.port(), is_reachable)

@@ -1,5 +1,6 @@
 //! The checks of `shoal doctor`: the host's prerequisites and, on a running node, its data path.
 
+mod confinement;
 mod connections;
 mod host;
 

@@ -200,6 +200,9 @@ async fn run(
     permit: Option<OwnedSemaphorePermit>,
 ) -> Result<StartedContainer, StartError> {
     host_paths::check_task(task).await?;
+    if shared.engine.features().has_selinux {
+        shared.files.label_for_containers().await;
+    }
     let mut permit = if task.files.files.iter().any(|file| file.driver.is_some()) {
         // Release the permit so that a slow plugin does not block other starts.
         drop(permit);

@@ -138,6 +138,10 @@ pub(super) async fn create(
     name: &str,
     body: &ContainerCreateBody,
 ) -> Result<(), StartError> {
+    let mut body = body.clone();
+    if shared.engine.features().is_snap {
+        body.host_config.get_or_insert_default().security_opt = None;
+    }
     let create = || Box::pin(start::create(shared, task, name, body.clone()));
     let lacks_image = |result: &Result<String, CallError>| {
         result.as_ref().is_err_and(CallError::is_image_missing)
