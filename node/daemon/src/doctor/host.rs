@@ -16,7 +16,7 @@ use shoal_settings::{RuntimeKind, Settings};
 use shoal_system::mounts::require_mounted;
 use shoal_system::task::spawn_blocking;
 
-use super::confinement;
+use super::{confinement, ingress};
 use crate::host_report::low_disk;
 use crate::{clock_state, engine_directories};
 
@@ -39,14 +39,25 @@ pub(super) async fn check(settings: &Settings, is_reachable: bool) -> Vec<Check>
                 ),
             ),
         });
-        let engine = engine.unwrap_or_default();
+        let (has_engine, engine) = (engine.is_ok(), engine.unwrap_or_default());
         checks.extend(confinement::check(&engine, shoal_runtime::probe_selinux_label));
-        checks.push(match HostFirewall::read().await {
+        match HostFirewall::read().await {
             Ok(firewall) => {
-                check_firewall(&firewall, &engine, settings.listen.port(), is_reachable)
+                if has_engine && let Some(text) = Box::pin(firewall.find_engine_conflict()).await {
+                    checks.push(Check::failed("firewall", text));
+                }
+                checks.push(check_firewall(
+                    &firewall,
+                    &engine,
+                    settings.listen.port(),
+                    is_reachable,
+                ));
+                checks.extend(ingress::check_firewall(&firewall, &ingress::addresses(settings)));
             }
-            Err(error) => Check::warning("firewall", format!("cannot read its rules: {error}")),
-        });
+            Err(error) => {
+                checks.push(Check::warning("firewall", format!("cannot read its rules: {error}")))
+            }
+        }
         // A node in a container does not see the engine's directories.
         for directory in
             engine_directories::find(&engine).await.into_iter().filter(|path| path.exists())

@@ -3,6 +3,7 @@
 mod confinement;
 mod connections;
 mod host;
+mod ingress;
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::time::Duration;
@@ -10,9 +11,10 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use membership::member::MemberState;
 use shoal_api::v1::Check;
+use shoal_backups::restic_version;
 use shoal_core::Node;
 use shoal_network::paths::{Outcome, PathKind, Round};
-use shoal_settings::Settings;
+use shoal_settings::{RuntimeKind, Settings};
 use shoal_system::clock::wall_now;
 
 use crate::LocalNode;
@@ -26,6 +28,8 @@ pub fn check_host(settings: &Settings) -> BoxFuture<'_, Vec<Check>> {
     Box::pin(async {
         let mut checks = host::check(settings, false).await;
         checks.push(check_port(settings.listen));
+        checks.extend(ingress::addresses(settings).into_iter().filter_map(ingress::check_free));
+        checks.extend(check_unused_restic(settings).await);
         checks
     })
 }
@@ -39,7 +43,10 @@ pub(super) async fn check_node(node: &LocalNode) -> Vec<Check> {
     let is_reachable = probed
         .any(|(target, outcome)| target.kind() != PathKind::Dns && *outcome == Outcome::Answered);
     let mut checks = host::check(&node.joiner.settings, is_reachable).await;
-    checks.extend(Box::pin(check_restic(node)).await);
+    match Box::pin(check_restic(node)).await {
+        Some(check) => checks.push(check),
+        None => checks.extend(check_unused_restic(&node.joiner.settings).await),
+    }
     let clocks = node.joiner.clocks;
     if let Some(Some(skew)) = node.core.read(move |core| core.clock_skew(clocks.now())).await {
         checks.push(Check::failed(
@@ -64,13 +71,28 @@ pub(super) async fn check_node(node: &LocalNode) -> Vec<Check> {
     }
     checks.extend(node.core.read(check_cluster).await);
     match round {
-        Some(round) => checks.extend(describe_paths(&round)),
+        Some(round) => {
+            let mut paths = describe_paths(&round);
+            paths.retain(|path| checks.iter().all(|check| check.text != path.text));
+            checks.extend(paths);
+        }
         None => checks.push(Check::failed(
             "network",
             "the checks of DNS and the overlay did not finish: run them again",
         )),
     }
     checks
+}
+
+/// No backup target needs restic yet, so its absence is no failure.
+async fn check_unused_restic(settings: &Settings) -> Option<Check> {
+    if settings.runtime != RuntimeKind::Docker {
+        return None;
+    }
+    Some(match Box::pin(restic_version()).await {
+        Ok(version) => Check::ok("restic", format!("version {version}")),
+        Err(error) => Check::warning("restic", format!("{error}. Only restic targets need it")),
+    })
 }
 
 /// Counts the problems that the core reports to `shoal status`, so that a healthy host does not pass for a healthy cluster.

@@ -8,7 +8,8 @@
 use crate::tool::run;
 
 const MISSING: &str = "the engine's NAT rules are missing, so the tasks on this host cannot reach anything outside the cluster, \
-    and new networks fail. A reload of nftables.service or `nft flush ruleset` deletes them: drain this host and restart the engine";
+    and new networks fail. A firewall that starts after the engine, a reload of nftables.service or `nft flush ruleset` \
+    deletes them: drain this host and restart the engine";
 
 /// Remembers whether the engine has had rules. One that runs with `--iptables=false` relies on those of the operator.
 #[derive(Debug, Default)]
@@ -51,7 +52,7 @@ fn has_engine_rules(rules: &str) -> bool {
     rules.lines().any(|line| marks.contains(&line.trim()))
 }
 
-fn without_own_tables(ruleset: &str) -> String {
+pub(super) fn without_own_tables(ruleset: &str) -> String {
     let is_own = |table: &&str| {
         table.lines().any(|line| line.starts_with("table ") && line.contains(" shoal"))
     };
