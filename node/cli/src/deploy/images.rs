@@ -24,6 +24,8 @@ use crate::output::note;
 const MAX_CONCURRENT_LOOKUPS: usize = 8;
 const RESOLVE_ADVICE: &str =
     "Check the name; a private registry needs `docker login` and --with-registry-auth";
+const RATE_LIMIT_ADVICE: &str = "The registry's pull limit is used up, and each lookup can count as a pull: wait, run \
+    `shoal service pull` less often, or use `docker login` and --with-registry-auth";
 
 pub(super) struct PinnedImage {
     pub(super) reference: String,
@@ -62,8 +64,9 @@ impl PinnedImage {
     ) -> Result<Self, Failure> {
         let found = Self::look_up(client, tag, with_registry_auth).await;
         found.map_err(|reason| {
+            let advice = choose_advice(&reason);
             Failure::failed(format!(
-                "cannot resolve the image {tag}: {reason}. {RESOLVE_ADVICE}. Nothing was changed"
+                "cannot resolve the image {tag}: {reason}. {advice}. Nothing was changed"
             ))
         })
     }
@@ -212,7 +215,15 @@ async fn resolve_all(
     if errors.is_empty() {
         return Ok(());
     }
-    Err(refuse(&format!("some images were not found. {RESOLVE_ADVICE}"), &errors))
+    let advice = choose_advice(&errors.concat());
+    Err(refuse(&format!("some images were not found. {advice}"), &errors))
+}
+
+/// The engine passes on the registry's error code or its HTTP status.
+fn choose_advice(reason: &str) -> &'static str {
+    let is_limited =
+        ["toomanyrequests", "Too Many Requests"].iter().any(|text| reason.contains(text));
+    if is_limited { RATE_LIMIT_ADVICE } else { RESOLVE_ADVICE }
 }
 
 /// Pins the services that name `tag` to its build, unless they already run the same content.
@@ -286,5 +297,16 @@ pub(super) fn keep_all(project: &mut Project<'_>) {
         let stored = project.cluster.spec_of(&service.name);
         service.keep_image(stored);
         service.keep_auxiliary_images(stored);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pull_limit_is_not_blamed_on_the_name() {
+        assert_eq!(choose_advice("toomanyrequests: rate limit reached"), RATE_LIMIT_ADVICE);
+        assert_eq!(choose_advice("manifest unknown"), RESOLVE_ADVICE);
     }
 }
