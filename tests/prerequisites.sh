@@ -51,7 +51,7 @@ END
     done
 )
 
-# Unpacks ufw, sshd, sudo, buildx, and the newest of Debian's engines that runs with this machine's libraries. See tests/src/platform.rs.
+# Unpacks ufw, firewalld, sshd, sudo, buildx, and the newest of Debian's engines that runs with this machine's libraries. See tests/src/platform.rs.
 unpack_host_software() (
     mkdir -p "$cache"
     exec 9>"$cache/unpack.lock"
@@ -70,6 +70,10 @@ unpack_host_software() (
         unpack "$work/ufw" "$(debian_codename)" ufw
         [ ! -d "$work/ufw/root/lib" ] || cp -a "$work/ufw/root/lib" "$work/ufw/root/usr"
         mv "$work/ufw/root" "$cache/ufw"
+    fi
+    if [ ! -d "$cache/firewalld" ]; then
+        unpack "$work/firewalld" "$(debian_codename)" firewalld python3-firewall
+        mv "$work/firewalld/root" "$cache/firewalld"
     fi
     # Installing the package would start a server on this machine. Debian 12's Dropbear forwards no Unix sockets.
     if [ ! -d "$cache/sshd" ]; then
@@ -104,6 +108,9 @@ install_missing() {
     need tar tar
     # For ufw.
     need sysctl procps
+    # For firewalld. These packages start no service.
+    need dbus-daemon dbus-daemon
+    /usr/bin/python3 -c 'import dbus, gi, nftables' >/dev/null 2>&1 || packages="$packages python3-dbus python3-gi python3-nftables"
     # They delay the uplinks of routers.
     need vde_switch vde-switch
     need wirefilter vde-wirefilter

@@ -1,4 +1,4 @@
-//! Gives a host software that the machine does not run: cgroup v2, a current engine, buildx, sshd, sudo and ufw.
+//! Gives a host software that the machine does not run: cgroup v2, a current engine, buildx, sshd, sudo, ufw and firewalld.
 //!
 //! tests/run unpacks the packages into its cache, and only the host's own processes see them.
 
@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 
 use crate::host::Host;
 use crate::run;
-use crate::wait::secs;
+use crate::wait::{secs, wait_for};
 
 /// Hides cgroup v1 in a host's mount namespace. An existing mount is preferred, because a new one would reset the
 /// hierarchy's options. Controllers that the machine has bound to v1 are unavailable, but freezing needs none.
@@ -28,6 +28,18 @@ const UFW: &str = r#"
     mount -t overlay -o "lowerdir=$0/usr:/usr" overlay /usr
     mount -t overlay -o lowerdir=/etc,upperdir=/run/ufw-etc,workdir=/run/ufw-work overlay /etc
     exec /usr/sbin/ufw "$@""#;
+
+/// Runs a command with the files of the package in `$0`.
+const WITH_PACKAGE: &str = r#"mount -t overlay -o "lowerdir=$0/usr:/usr" overlay /usr; exec "$@""#;
+
+/// Starts a system bus and then firewalld, whose configuration is kept in the host's /run. `$0` is its package.
+const FIREWALLD: &str = r#"
+    mkdir /run/dbus
+    echo '<busconfig><type>system</type><listen>unix:path=/run/dbus/system_bus_socket</listen><policy context="default">
+        <allow own="*"/><allow send_destination="*"/><allow receive_sender="*"/></policy></busconfig>' >/run/dbus/bus.conf
+    dbus-daemon --config-file /run/dbus/bus.conf --fork
+    cp -a "$0"/etc/firewalld /run/firewalld-etc
+    exec /usr/sbin/firewalld --nofork --nopid --log-target console --system-config /run/firewalld-etc"#;
 
 /// Installs the files in `$0`, authorises the key in `$1`, and returns when the server listens.
 const SSHD: &str = r#"
@@ -92,6 +104,36 @@ impl Host {
         argv.extend(arguments.split(' '));
         let output = self.run(&argv, secs(120))?;
         ensure!(output.status.success(), "ufw {arguments}: {}", output.error_text());
+        Ok(())
+    }
+
+    /// Starts firewalld with Debian's defaults on a host without systemd, and waits until it filters.
+    pub fn start_firewalld(&self) -> Result<()> {
+        let package = unpacked("firewalld")?;
+        let argv = [
+            "unshare",
+            "--mount",
+            "sh",
+            "-ec",
+            WITH_PACKAGE,
+            &package,
+            "sh",
+            "-ec",
+            FIREWALLD,
+            &package,
+        ];
+        self.spawn("firewalld", &argv.map(String::from), &[])?;
+        wait_for("firewalld to start", secs(120), || self.firewall_cmd("--state"))
+    }
+
+    /// Runs firewall-cmd on this host, with arguments that are separated by spaces. It must succeed.
+    pub fn firewall_cmd(&self, arguments: &str) -> Result<()> {
+        let package = unpacked("firewalld")?;
+        let mut argv =
+            vec!["unshare", "--mount", "sh", "-ec", WITH_PACKAGE, &package, "firewall-cmd"];
+        argv.extend(arguments.split(' '));
+        let output = self.run(&argv, secs(120))?;
+        ensure!(output.status.success(), "firewall-cmd {arguments}: {}", output.error_text());
         Ok(())
     }
 }

@@ -67,6 +67,42 @@ fn networks_work_behind_ufw_and_broken_paths_are_reported() -> Result<()> {
 }
 
 #[test]
+#[expect(clippy::print_stdout, reason = "progress of a long test")]
+fn firewalld_that_starts_after_the_engine_is_reported_with_its_remedy() -> Result<()> {
+    let flags = vec!["--http".into(), ":80".into()];
+    let mut bed = Testbed::cluster_with(Options { flags, ..Options::current(1) })?;
+    let host = bed.host(0);
+    host.shoal(["network", "create", "plain"])?;
+    bed.create(0, "web", 1, &["--network", "plain"])?;
+    bed.wait_running("web", 1, TIMEOUT)?;
+
+    println!("firewalld starts");
+    host.start_firewalld()?;
+    let report = host.shoal_try(&["doctor"], TIMEOUT)?;
+    let remedies = [
+        "failed   firewall  firewalld was started after the engine",
+        "systemctl restart docker",
+        "firewall-cmd --permanent --add-port 80/tcp",
+    ];
+    let is_complete = remedies.iter().all(|text| report.stdout.contains(text));
+    ensure!(report.status.code() == Some(1) && is_complete, "{report:?}");
+
+    println!("the remedies are applied");
+    host.firewall_cmd("--permanent --add-port 80/tcp")?;
+    host.firewall_cmd("--reload")?;
+    bed.host_mut(0).stop_engine()?;
+    bed.host_mut(0).start_engine()?;
+    bed.wait_running("web", 1, TIMEOUT)?;
+    wait_for("shoal doctor to pass the firewall", TIMEOUT, || {
+        let report = bed.host(0).shoal_try(&["doctor"], TIMEOUT)?.stdout;
+        let passed = ["ok       dns       containers get responses", "ok       ingress"];
+        let has_passed = passed.iter().all(|text| report.contains(text));
+        require(has_passed && !report.contains("failed   firewall"), &report)
+    })?;
+    bed.done()
+}
+
+#[test]
 fn an_engine_with_userns_remap_is_refused() -> Result<()> {
     const REASON: &str = "the Docker engine runs with userns-remap";
     let mut bed = Testbed::cluster(1)?;

@@ -43,6 +43,7 @@ mod large_volumes;
 mod lifecycle;
 mod logins;
 mod migrate;
+mod mounts;
 mod network;
 mod network_balance;
 mod objects;
