@@ -8,7 +8,7 @@ use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 use serde_json::Value;
 use shoal_core::desired::networks::INGRESS;
 use shoal_model::collections::CollectMap;
-use shoal_model::io::network::config::{Backend, DesiredNetworkConfig};
+use shoal_model::io::network::config::{Backend, DesiredNetworkConfig, Subnet};
 use shoal_model::slot::TemplateId;
 use shoal_model::spec::schema::TaskTemplate;
 use shoal_model::spec::template_id;
@@ -95,22 +95,20 @@ impl Run {
         Ok(())
     }
 
-    /// Checks that every node warns of each network that overlaps a subnet of a host. The ingress network may be unused,
-    /// and an operator may accept a route for a whole /8.
+    /// Checks that every node warns of each network that contains a subnet of a host. The ingress network may be unused.
     fn check_overlaps_reported(&self) -> Result<(), String> {
         let reports = self.world.active_hosts().filter_map(|host| host.subnets.as_ref());
-        let routes = Vec::from_iter(
-            reports.flat_map(|report| &report.subnets).filter(|route| route.prefix > 8),
-        );
+        let routes = Vec::from_iter(reports.flat_map(|report| &report.subnets).copied());
         if routes.is_empty() {
             return Ok(());
         }
         for host in self.world.active_hosts() {
             let Some(core) = host.core() else { continue };
             for network in core.networks().into_iter().filter(|network| network.id != INGRESS) {
-                let Some(route) = routes.iter().find(|route| route.overlaps(network.subnet)) else {
-                    continue;
+                let is_inside = |route: &&Subnet| {
+                    route.overlaps(network.subnet) && route.prefix >= network.subnet.prefix
                 };
+                let Some(route) = routes.iter().find(is_inside) else { continue };
                 let named = format!("network {} ({})", network.name, network.subnet);
                 let is_reported =
                     |warning: &String| warning.contains("overlaps") && warning.contains(&named);

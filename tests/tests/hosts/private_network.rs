@@ -13,8 +13,14 @@ const LINK_MTU: &str = "1280";
 const CONTAINER_MTU: &str = "1110";
 const SERVER: &str = "mkdir -p /www; dd if=/dev/zero bs=1k count=1024 | tr '\\0' x >/www/index.html; exec httpd -f -p 80 -h /www";
 /// Routes of h1 that leave only 10.248.0.0/14 of the default pool.
-const ROUTES: [&str; 5] =
-    ["10.0.0.0/9", "10.128.0.0/10", "10.192.0.0/11", "10.224.0.0/12", "10.240.0.0/13"];
+const ROUTES: [&str; 6] = [
+    "10.0.0.0/9",
+    "10.9.3.0/24",
+    "10.128.0.0/10",
+    "10.192.0.0/11",
+    "10.224.0.0/12",
+    "10.240.0.0/13",
+];
 /// Closes the cluster's ports on the public interface, and spares the engine the wait for a name server.
 const FIREWALL: &str = "add table inet provider; \
     add chain inet provider input { type filter hook input priority -10; }; \
@@ -61,7 +67,7 @@ fn a_cluster_on_the_private_network_avoids_its_routes_and_fits_its_mtu() -> Resu
 
     println!("the status names a route that overlaps a network, and new ranges avoid the routes");
     here.docker_by_shoal(["network", "create", "-d", "overlay", "--subnet=10.9.0.0/16", "early"])?;
-    let overlap = "10.0.0.0/9, a subnet or route of h1, overlaps network early";
+    let overlap = "10.9.3.0/24, a subnet or route of h1, overlaps network early";
     wait_for_text(overlap, secs(60), || warnings(here))?;
     here.docker_by_shoal_with(&words(
         "network create -d overlay --attachable --opt encrypted secret",

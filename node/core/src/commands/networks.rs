@@ -89,7 +89,7 @@ impl Drafter<'_> {
             .with_mtu(mtu)
             .with_remarks(warnings.clone());
         // This is not stored as a remark, because the route may go away.
-        if let Some(route) = view.describe_overlap(&view.member_subnets(), subnet, &fields) {
+        if let Some(route) = view.describe_overlap(subnet, &fields) {
             warnings.push(format!(
                 "its range {subnet} overlaps {route}: if your site uses these addresses, create it again with another --subnet"
             ));

@@ -1,4 +1,4 @@
-//! The subnets and link MTUs that the members report, and the warnings about networks that do not suit them.
+//! The subnets and link MTUs that the members report, and the warnings about networks that contain such a subnet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,39 +46,32 @@ impl View {
         self.subnet_reports().flat_map(|(_, report)| &report.subnets).copied().collect()
     }
 
-    /// The smallest MTU of a member's link, and that member. `None` while there are older members, which would ignore an
-    /// MTU that is derived from it.
-    fn smallest_link(&self) -> Option<(u32, NodeId)> {
+    /// The MTU of a new encrypted network. `None` if the default fits every member's link, or while there are older
+    /// members, which would ignore it.
+    pub(crate) fn encrypted_mtu(&self) -> Option<u32> {
         if !self.members().lacking(Feature::HostSubnets).is_empty() {
             return None;
         }
-        self.subnet_reports().filter_map(|(id, report)| Some((report.mtu?, id))).min()
+        encryption::reduced_mtu(self.subnet_reports().filter_map(|(_, report)| report.mtu).min()?)
     }
 
-    /// The MTU of a new encrypted network, or `None` if the default fits.
-    pub(crate) fn encrypted_mtu(&self) -> Option<u32> {
-        let (link_mtu, _) = self.smallest_link()?;
-        encryption::reduced_mtu(link_mtu)
-    }
-
-    /// Names a route that a network's range overlaps, with the hosts that have it. `routes` are
-    /// [`Self::member_subnets`].
+    /// Names a route that a new network's range overlaps, with the hosts that have it.
     ///
     /// A route for all of 10.0.0.0/8 does not say which parts are in use. It is named only if there is no other, and
     /// unless the operator has chosen the range.
-    pub(crate) fn describe_overlap(
-        &self,
-        routes: &BTreeSet<Subnet>,
-        range: Subnet,
-        spec: &NetworkSpec,
-    ) -> Option<String> {
+    pub(crate) fn describe_overlap(&self, range: Subnet, spec: &NetworkSpec) -> Option<String> {
+        let routes = self.member_subnets();
         let is_widest = |route: &Subnet| route.prefix <= WIDEST_PREFIX;
         let route =
-            overlapping(routes, range).min_by_key(|route| (is_widest(route), route.prefix))?;
+            overlapping(&routes, range).min_by_key(|route| (is_widest(route), route.prefix))?;
         let is_chosen = spec.ipam.config.iter().any(|config| config.subnet.parse() == Ok(range));
         if is_widest(&route) && is_chosen {
             return None;
         }
+        self.describe_route(route)
+    }
+
+    fn describe_route(&self, route: Subnet) -> Option<String> {
         let owners = self.subnet_reports().filter(|(_, report)| report.subnets.contains(&route));
         let names = Vec::from_iter(owners.map(|(id, _)| self.node_name(id)));
         let hosts = match (names.iter().min()?, names.len()) {
@@ -88,23 +81,18 @@ impl View {
         Some(format!("{route}, a subnet or route of {hosts}"))
     }
 
+    /// Warns of the networks that contain a member's subnet or route. A route that is wider than the network does not
+    /// count: providers and VPNs route whole private ranges, of which most parts are unused.
     pub(super) fn subnet_warnings(&self) -> Vec<String> {
-        // The built-in ingress network gets its range and MTU at its first use.
+        // The built-in ingress network gets its range at its first use.
         let is_decided =
             |network: &&Network| network.id != INGRESS || self.attached().uses_routing_mesh();
-        let networks = Vec::from_iter(self.networks().iter().filter(is_decided));
-        let mut warnings = self.overlap_warnings(&networks);
-        warnings.extend(self.mtu_warning(&networks));
-        warnings
-    }
-
-    fn overlap_warnings(&self, networks: &[&Network]) -> Vec<String> {
         let routes = self.member_subnets();
         let mut by_route: BTreeMap<String, Vec<&Network>> = BTreeMap::new();
-        for &network in networks {
-            if let Some(route) =
-                self.describe_overlap(&routes, network.subnet, network.spec.fields())
-            {
+        for network in self.networks().iter().filter(is_decided) {
+            let range = network.subnet;
+            let inside = overlapping(&routes, range).find(|route| route.prefix >= range.prefix);
+            if let Some(route) = inside.and_then(|route| self.describe_route(route)) {
                 by_route.entry(route).or_default().push(network);
             }
         }
@@ -120,28 +108,6 @@ impl View {
             )
         };
         by_route.into_iter().map(warning).collect()
-    }
-
-    /// Warns of encrypted networks that were created before the smallest link was known.
-    fn mtu_warning(&self, networks: &[&Network]) -> Option<String> {
-        let (link_mtu, id) = self.smallest_link()?;
-        let is_ipv6 = self.members().get(id)?.addr()?.is_ipv6();
-        let too_large = Vec::from_iter(networks.iter().copied().filter(|network| {
-            network.encrypted && encryption::largest_packet(network.mtu, is_ipv6) > link_mtu
-        }));
-        if too_large.is_empty() || self.members().count() < 2 {
-            return None;
-        }
-        let ingress = if too_large.iter().any(|network| network.id == INGRESS) {
-            ". For the ingress network, remove all published ports and routes, and add them again once their tasks have stopped"
-        } else {
-            ""
-        };
-        Some(format!(
-            "the link of {} has an MTU of {link_mtu}, too small for the encrypted packets of {}. They are split, which is slower. Create each network again, to give it an MTU that fits{ingress}",
-            self.node_name(id),
-            list(&too_large)
-        ))
     }
 }
 

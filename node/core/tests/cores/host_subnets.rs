@@ -1,4 +1,4 @@
-//! New networks suit the members' routes and links, and the status names those that do not.
+//! New networks suit the members' routes and links, and the status names those that contain a route.
 
 use membership::fact::FactKey;
 use membership::member::Profile;
@@ -103,7 +103,7 @@ fn the_ingress_network_is_widened_only_into_addresses_that_are_as_free() {
 }
 
 #[test]
-fn a_route_for_the_whole_pool_draws_warnings_unless_the_operator_chose_the_range() {
+fn a_route_for_the_whole_pool_draws_one_warning_unless_the_operator_chose_the_range() {
     let mut host =
         Host::new(&json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": "x" } } }));
     host.feed(own(&["10.0.0.0/8"], 1500));
@@ -113,13 +113,10 @@ fn a_route_for_the_whole_pool_draws_warnings_unless_the_operator_chose_the_range
     host.command(create(&json!({})));
     let reply = host.warnings.join("\n");
     assert!(reply.contains("overlaps 10.0.0.0/8, a subnet or route of host-0"), "{reply}");
-    let status = host.node.active_warnings().join("\n");
-    assert!(status.contains("overlaps network back (10."), "{status}");
-    assert!(!status.contains("chosen") && !status.contains("ingress"), "{status}");
 }
 
 #[test]
-fn the_status_names_a_later_route_and_a_smaller_link_while_they_exist() {
+fn the_status_names_a_route_within_a_network_but_no_wider_route_or_small_link() {
     let spec = json!({ "Name": "back", "Options": { "encrypted": "" } });
     let plain = stored_network(8, &json!({ "Name": "plain" }), "10.78.0.0/16");
     let stored = [records(2, 0), vec![stored_network(7, &spec, "10.77.0.0/16"), plain]].concat();
@@ -128,15 +125,14 @@ fn the_status_names_a_later_route_and_a_smaller_link_while_they_exist() {
         node.handle(now(1), input);
         node.active_warnings().join("\n")
     };
-    let status = status_after(of_peer(1, &["10.77.3.0/24"], 1450));
-    for expected in [
-        "10.77.3.0/24, a subnet or route of host-1, overlaps network back (10.77.0.0/16):",
-        "host-1 has an MTU of 1450, too small for the encrypted packets of network back (10.77.0.0/16).",
-    ] {
-        assert!(status.contains(expected), "{status}");
+    for (seq, route) in [(1, "10.77.3.0/24"), (2, "10.77.0.0/16")] {
+        let status = status_after(of_peer(seq, &["10.0.0.0/8", route], 1500));
+        let expected =
+            format!("{route}, a subnet or route of host-1, overlaps network back (10.77.0.0/16):");
+        assert!(status.contains(&expected) && !status.contains("network plain"), "{status}");
     }
-    // WireGuard's packets over IPv4 fit this link exactly.
-    let status = status_after(of_peer(2, &["10.79.3.0/24"], 1460));
+    // A provider's private network must not make `status --check` fail after an upgrade.
+    let status = status_after(of_peer(3, &["10.0.0.0/8", "10.64.0.0/10"], 1450));
     assert!(!status.contains("network back"), "{status}");
 }
 

@@ -14,7 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use membership::id::NodeId;
 
-use crate::io::network::devices::{self, OVERHEAD_V6};
+use crate::io::network::devices;
 use crate::spec::objects::NetworkSpec;
 
 /// The 48-bit prefix of all tunnel addresses: a unique local range (RFC 4193) whose global id spells `shoal`.
@@ -32,14 +32,6 @@ const TRANSPORT_OVERHEAD: u32 = devices::DEFAULT_MTU - DEVICE_MTU;
 pub fn reduced_mtu(link_mtu: u32) -> Option<u32> {
     let fits = link_mtu.saturating_sub(TRANSPORT_OVERHEAD);
     (fits < DEVICE_MTU).then(|| devices::mtu(fits, true, None))
-}
-
-/// Returns the size in bytes of the largest WireGuard packet of a network with this MTU setting. WireGuard pads to a
-/// multiple of 16 within its device's MTU, and adds 32 bytes to the UDP and IP headers.
-pub fn largest_packet(network_mtu: Option<u32>, is_ipv6: bool) -> u32 {
-    let inner = devices::mtu(DEVICE_MTU, true, network_mtu) + OVERHEAD_V6;
-    let ip_header = if is_ipv6 { 40 } else { 20 };
-    inner.next_multiple_of(16).min(DEVICE_MTU) + 32 + 8 + ip_header
 }
 
 /// Returns a host's tunnel address for encrypted networks. It holds 80 bits of the id, so a collision becomes likely
@@ -149,9 +141,12 @@ mod tests {
     fn encrypted_packets_fit_every_link() {
         let expected = [None, None, Some(1280), Some(1110), Some(576)];
         assert_eq!([9000, 1500, 1450, 1280, 0].map(reduced_mtu), expected);
-        assert_eq!([false, true].map(|is_ipv6| largest_packet(None, is_ipv6)), [1460, 1480]);
         for link_mtu in 746..=1600 {
-            assert!(largest_packet(reduced_mtu(link_mtu), true) <= link_mtu, "{link_mtu}");
+            let inner =
+                devices::mtu(DEVICE_MTU, true, reduced_mtu(link_mtu)) + devices::OVERHEAD_V6;
+            // WireGuard pads within its device's MTU, and adds 32 bytes to the headers of UDP and IPv6.
+            let outer = inner.next_multiple_of(16).min(DEVICE_MTU) + 32 + 8 + 40;
+            assert!(outer <= link_mtu, "{link_mtu}");
         }
     }
 
