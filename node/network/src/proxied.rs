@@ -124,10 +124,16 @@ fn proxied(config: &DesiredNetworkConfig, port: u16) -> Option<&Ingress> {
 }
 
 /// Whether network policies let a client through to this replica. The packet rules cannot decide that for an IPv6 client,
-/// because the connection that they see comes from this host.
-fn is_permitted(config: &DesiredNetworkConfig, ingress: &Ingress, replica: Ipv4Addr) -> bool {
+/// because the connection that they see comes from this host. A client on loopback passes, as it does over IPv4.
+fn is_permitted(
+    config: &DesiredNetworkConfig,
+    ingress: &Ingress,
+    client: SocketAddr,
+    replica: Ipv4Addr,
+) -> bool {
     let policies = config.policies.as_deref();
     is_proxied(ingress)
+        || client.ip().is_loopback()
         || policies.is_none_or(|rules| rules.allows_ipv6_client(replica, ingress.target))
 }
 
@@ -202,7 +208,8 @@ async fn connect_replica(
         let config = configs.borrow().clone();
         let ingress = proxied(&config, port)?;
         let untried = ingress.backends.iter().filter(|backend| {
-            !tried.contains(&backend.address) && is_permitted(&config, ingress, backend.address)
+            !tried.contains(&backend.address)
+                && is_permitted(&config, ingress, from, backend.address)
         });
         let replicas = eligible(untried, ingress.prefer_local);
         let address = replicas.get(turn.checked_rem(replicas.len())?)?.address;
@@ -321,16 +328,18 @@ mod tests {
             rules.ingress.grant(&clients, &AddressSet::from_iter([*at.ip()]), Some(ports));
             DesiredNetworkConfig { policies: Some(Arc::new(rules)), ..on.clone() }
         };
-        for (case, config, passes) in [
-            ("on", on.clone(), true),
-            ("off", off, false),
-            ("private", private, false),
-            ("everyone", with_policy("0.0.0.0/0", at.port()), true),
-            ("one range", with_policy("127.0.0.0/8", at.port()), false),
-            ("another port", with_policy("0.0.0.0/0", 1), false),
+        let (visitor, localhost) = ("[2001:db8::1]:5", "[::1]:5");
+        for (case, from, config, passes) in [
+            ("on", visitor, on.clone(), true),
+            ("off", localhost, off, false),
+            ("private", localhost, private, false),
+            ("everyone", visitor, with_policy("0.0.0.0/0", at.port()), true),
+            ("one range", visitor, with_policy("127.0.0.0/8", at.port()), false),
+            ("another port", visitor, with_policy("0.0.0.0/0", 1), false),
+            ("this host", localhost, with_policy("10.0.0.0/8", 1), true),
         ] {
             let (_sender, configs) = watch::channel(Arc::new(config));
-            let (from, to) = ("[::1]:5".parse().unwrap(), "[::1]:8080".parse().unwrap());
+            let (from, to) = (from.parse().unwrap(), "[::1]:8080".parse().unwrap());
             let connected = connect_replica(from, to, &ProxyState::new(configs)).await;
             assert_eq!(connected.is_some(), passes, "{case}");
         }
