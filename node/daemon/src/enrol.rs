@@ -143,6 +143,7 @@ pub(crate) async fn credentials(
             return Err(EnrolError::OtherCluster { dir: settings.data_dir.display().to_string() });
         }
         (Some(stored), _) => stored,
+        // Even without `join`, this may be a reinstalled host of a cluster that has never accepted IPv6.
         (None, Some(given)) => {
             given.store(&settings.data_dir)?;
             given
