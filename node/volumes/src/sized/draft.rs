@@ -57,8 +57,9 @@ impl Draft {
         let _ =
             ioctl_getflags(&file).and_then(|flags| ioctl_setflags(&file, flags | IFlags::NOCOW));
         file.set_len(size)?;
-        run("mkfs.btrfs", &["--quiet", "--nodiscard", "--metadata", "single"], &[&draft.file])
-            .await?;
+        // Before version 6.7 the default sector has the size of a page, and a kernel with smaller pages could not mount the image.
+        let options = ["--quiet", "--nodiscard", "--metadata", "single", "--sectorsize", "4096"];
+        run("mkfs.btrfs", &options, &[&draft.file]).await?;
         run("fallocate", &["--length", &size.to_string()], &[&draft.file]).await?;
         fs::create_dir_all(&draft.mount_point)?;
         run("mount", &MOUNT, &[&draft.file, &draft.mount_point]).await.map_err(|error| {
