@@ -4,6 +4,7 @@
 //! differs between hosts never decides what runs. A host that lacks the image queries the members ([`search`]), and the
 //! driver transfers it.
 
+pub mod architecture;
 pub mod backup;
 pub mod failover;
 pub mod fanout;

@@ -16,10 +16,12 @@ use crate::commands::autoscaled::keep_range;
 use crate::commands::gates::{has_failed_predeploy, require_original};
 use crate::commands::predeploy::runs_predeploy;
 use crate::desired::services::{Service, ServiceBody};
+use crate::images::architecture::go_arch;
 use crate::network::routed::closed_route_warnings;
 use crate::node::Node;
 use crate::view::View;
 use crate::view::occupancy::is_desired;
+use crate::view::volume_placement::suits;
 use crate::what_if::{Snapshot, snapshot_draft};
 
 #[derive(Clone, Debug)]
@@ -106,6 +108,7 @@ impl Node {
         if let Some(current) = old.and_then(Service::active) {
             spec.gaps = current.gaps.resized(current.replicas, spec.replicas);
         }
+        warnings.extend(lone_host_warning(view, id, &spec));
         if old.is_none_or(|old| !is_equivalent(&old.api_spec.parse(), &after)) {
             let created = old.map_or(Stamp { ms: wall.0, counter: 0 }, |old| old.created);
             let body = ServiceBody { partition, ..ServiceBody::new(created, (&after).into()) };
@@ -139,6 +142,29 @@ impl Node {
             warnings,
         })
     }
+}
+
+/// Warns if the constraints of a service allow several hosts, but its platforms only one of them.
+fn lone_host_warning(view: &View, id: ServiceId, spec: &ServiceSpec) -> Option<String> {
+    if spec.platforms.is_empty() || spec.mode.is_global() || spec.mode.is_job() {
+        return None;
+    }
+    let (cluster, mut request) = (view.cluster(), view.request(id, spec));
+    let platforms = std::mem::take(&mut request.platforms);
+    let allowed = Vec::from_iter(cluster.hosts().filter(|host| suits(cluster, &request, host.id)));
+    // A member that has been down since this node started has an unknown architecture.
+    let mut able = allowed.iter().filter(|host| {
+        host.arch.is_empty() || platforms.iter().any(|platform| platform.fits(host))
+    });
+    let (Some(host), None) = (able.next(), able.next()) else { return None };
+    if allowed.len() == 1 || host.arch.is_empty() {
+        return None;
+    }
+    Some(format!(
+        "cannot fail over: only {} can run its image, which is for {}. Add a host of that architecture, or use an image from a registry that has it for the others too",
+        host.name,
+        go_arch(&host.arch)
+    ))
 }
 
 fn may_fence(view: &View, old: Option<&Service>, new: &ServiceSpec) -> bool {
