@@ -59,14 +59,19 @@ impl ImageEngine {
         }
     }
 
-    /// Returns whether the given platform is known to differ from this engine's.
-    pub(super) async fn is_foreign_platform(&self, os: &str, architecture: &str) -> bool {
+    /// Returns the engine's operating system and architecture, unless it does not respond.
+    pub(super) async fn platform(&self) -> Option<&(String, String)> {
         let query_platform = async || {
             let (_, version) = self.request(Method::GET, "/version").await.map_err(drop)?;
             let text = |key: &str| version[key].as_str().map(str::to_owned).ok_or(());
             Ok::<_, ()>((text("Os")?, text("Arch")?))
         };
-        let Ok(own) = self.platform.get_or_try_init(query_platform).await else { return false };
+        self.platform.get_or_try_init(query_platform).await.ok()
+    }
+
+    /// Returns whether the given platform is known to differ from this engine's.
+    pub(super) async fn is_foreign_platform(&self, os: &str, architecture: &str) -> bool {
+        let Some(own) = self.platform().await else { return false };
         let differs = |own: &str, other: &str| !other.is_empty() && other != own;
         differs(&own.0, os) || differs(&own.1, architecture)
     }

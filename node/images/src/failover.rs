@@ -84,9 +84,11 @@ impl Images {
         };
         for query in queries {
             let is_tagged = matches!(query, ImageQuery::Name(_));
-            if let Some(Availability::Has { image, built, .. }) = self.ask(host.id, query).await {
+            if let Some(Availability::Has { image, built, architecture, .. }) =
+                self.ask(host.id, query).await
+            {
                 let image = HostImage { host: host.name, content: image, built };
-                return Some(ImageCopy { node: host.id, image, is_tagged });
+                return Some(ImageCopy { node: host.id, image, is_tagged, architecture });
             }
         }
         None

@@ -37,7 +37,7 @@ use futures_util::future::{BoxFuture, join_all};
 use gossip::GossipHandle;
 use membership::id::NodeId;
 use shoal_core::Node;
-use shoal_core::images::failover::resolve_name;
+use shoal_core::images::failover::resolve_runnable;
 use shoal_core::images::fanout::UploadTracker;
 use shoal_core::images::resolve::HostImage;
 use shoal_core::images::tags::{LOCAL_REGISTRY, base_name};
@@ -179,7 +179,7 @@ impl Images {
         serving.map_err(|error| format!("cannot listen on 127.0.0.1 for the engine: {error}"))
     }
 
-    /// Makes the engine pull the image that members have under `name`, provided they agree on its content.
+    /// Makes the engine pull the image that members have under `name`, provided they agree on its content and this host can run it.
     /// If no engine has the name, a backup is used.
     ///
     /// # Errors
@@ -194,7 +194,8 @@ impl Images {
                 queries.push(self.copy_on(host, name));
             }
             let copies = gather(queries).await;
-            match resolve_name(name, &copies) {
+            let architecture = self.engine.platform().await.map_or("", |own| own.1.as_str());
+            match resolve_runnable(name, copies, architecture) {
                 Ok(Some(content)) => self.fetch(content, name, false).await,
                 Ok(None) => Err(FetchError::NotFound),
                 Err(reason) => Err(FetchError::Failed(reason)),

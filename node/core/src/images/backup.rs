@@ -1,13 +1,14 @@
 //! Which hosts keep a backup of an image that no registry has.
 //!
 //! Every node computes the same choice from its own view, so no record is needed. Hosts with a standby copy of the service's volumes
-//! come first, because a failover starts there.
+//! come first, because a failover starts there, and hosts that cannot run the image last. Those can still serve it to the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, ServiceId};
 
 use super::ImageDigest;
+use super::architecture::can_run_any;
 use super::search::{mix, rendezvous_hash};
 
 /// The minimum number of backups of an image, if the cluster has that many hosts.
@@ -22,6 +23,8 @@ pub struct ImageCatalog {
     pub local_services: BTreeSet<ServiceId>,
     /// Reachable members with a Docker engine, and whether each is draining.
     pub hosts: BTreeMap<NodeId, bool>,
+    /// The architectures of the members, as far as they are known.
+    pub architectures: BTreeMap<NodeId, String>,
 }
 
 /// An image in a current or previous spec.
@@ -37,6 +40,8 @@ pub struct NeededImage {
     pub services: BTreeMap<ServiceId, (String, u64)>,
     /// Whether a service with this image has no registry credentials.
     pub lacks_credentials: bool,
+    /// The architectures to which its services are restricted. Empty if none is.
+    pub architectures: BTreeSet<String>,
 }
 
 /// Returns the digest of a pinned image. An image without one is listed under a hash of its name, so that its backups
@@ -53,10 +58,14 @@ pub fn catalog_key(image: &str) -> ImageDigest {
 impl ImageCatalog {
     /// The hosts that should have a backup of `image`. Empty if no service names it.
     pub fn backup_hosts(&self, image: ImageDigest) -> Vec<NodeId> {
-        let Some(NeededImage { standbys, .. }) = self.images.get(&image) else { return Vec::new() };
+        let Some(NeededImage { standbys, architectures, .. }) = self.images.get(&image) else {
+            return Vec::new();
+        };
         let mut hosts: Vec<NodeId> = self.hosts.keys().copied().collect();
         hosts.sort_by_cached_key(|id| {
-            (!standbys.contains(id), self.hosts[id], rendezvous_hash(image, &[*id]))
+            let is_foreign =
+                self.architectures.get(id).is_some_and(|host| !can_run_any(host, architectures));
+            (!standbys.contains(id), is_foreign, self.hosts[id], rendezvous_hash(image, &[*id]))
         });
         hosts.truncate(BACKUPS.max(hosts.iter().filter(|id| standbys.contains(id)).count()));
         hosts
@@ -88,5 +97,27 @@ mod tests {
         let standbys: BTreeSet<NodeId> = others.take(3).collect();
         catalog.images.get_mut(&image).unwrap().standbys = &standbys | &BTreeSet::from([first]);
         assert_eq!(BTreeSet::from_iter(catalog.backup_hosts(image)), standbys);
+    }
+
+    #[test]
+    fn a_host_of_another_architecture_is_chosen_only_for_lack_of_others() {
+        let image = ImageDigest([7; 32]);
+        let needed =
+            NeededImage { architectures: ["arm64".to_owned()].into(), ..NeededImage::default() };
+        let mut catalog = ImageCatalog {
+            images: [(image, needed)].into(),
+            hosts: (1..=9).map(|id| (NodeId(id), false)).collect(),
+            architectures: (1..=9).map(|id| (NodeId(id), "x86_64".to_owned())).collect(),
+            ..ImageCatalog::default()
+        };
+        let foreign = catalog.backup_hosts(image);
+        let others = Vec::from_iter((1..=9).map(NodeId).filter(|id| !foreign.contains(id)));
+        catalog.architectures.insert(others[0], "aarch64".to_owned());
+        assert_eq!(catalog.backup_hosts(image), [others[0], foreign[0]]);
+        catalog.architectures.insert(others[1], "aarch64".to_owned());
+        assert_eq!(
+            BTreeSet::from_iter(catalog.backup_hosts(image)),
+            BTreeSet::from([others[0], others[1]])
+        );
     }
 }

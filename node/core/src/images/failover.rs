@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use membership::id::NodeId;
 
 use super::ImageDigest;
+use super::architecture::can_run;
 use super::resolve::{HostImage, resolve_digest};
 
 /// An image that a host has for a service's image reference.
@@ -14,6 +15,8 @@ pub struct ImageCopy {
     pub image: HostImage,
     /// The reference has no digest, and the host's engine has an image of that name.
     pub is_tagged: bool,
+    /// Empty if the host does not know it.
+    pub architecture: String,
 }
 
 /// Chooses the image to back up for a name without a digest. An engine's tag is preferred to an earlier backup, then a
@@ -33,6 +36,26 @@ pub fn resolve_name(name: &str, copies: &[ImageCopy]) -> Result<Option<ImageDige
     let tagged = copies.iter().filter(|copy| copy.is_tagged);
     resolve_digest(name, &tagged.map(|copy| copy.image.clone()).collect::<Vec<_>>())?;
     Ok(preferred(copies, &BTreeSet::new()).map(|copy| copy.image.content))
+}
+
+/// Like [`resolve_name`], among the images that a host of the architecture `host` can run.
+///
+/// # Errors
+/// Also returns a message if there are only images for other architectures.
+pub fn resolve_runnable(
+    name: &str,
+    copies: Vec<ImageCopy>,
+    host: &str,
+) -> Result<Option<ImageDigest>, String> {
+    let (runnable, foreign): (Vec<_>, Vec<_>) =
+        copies.into_iter().partition(|copy| can_run(host, &copy.architecture));
+    match foreign.first() {
+        Some(copy) if runnable.is_empty() => Err(format!(
+            "{} has it for {}, but this host is {host}",
+            copy.image.host, copy.architecture
+        )),
+        _ => resolve_name(name, &runnable),
+    }
 }
 
 /// Returns why one of the `targets` could not get the image once the hosts in `lost` are down.
@@ -73,7 +96,17 @@ mod tests {
     fn copy(host: u128, build: u8, is_tagged: bool) -> ImageCopy {
         let content = ImageDigest([build; 32]);
         let image = HostImage { host: format!("h{host}"), content, built: build.to_string() };
-        ImageCopy { node: NodeId(host), image, is_tagged }
+        ImageCopy { node: NodeId(host), image, is_tagged, architecture: "amd64".to_owned() }
+    }
+
+    #[test]
+    fn a_host_fetches_only_an_image_that_it_can_run() {
+        let for_arm64 = ImageCopy { architecture: "arm64".to_owned(), ..copy(2, 2, true) };
+        let both = vec![copy(1, 1, true), for_arm64];
+        assert_eq!(resolve_runnable("app", both, "arm64"), Ok(Some(ImageDigest([2; 32]))));
+        let error = resolve_runnable("app", vec![copy(1, 1, true)], "arm64").unwrap_err();
+        assert_eq!(error, "h1 has it for amd64, but this host is arm64");
+        assert_eq!(resolve_runnable("app", Vec::new(), "arm64"), Ok(None));
     }
 
     #[test]

@@ -46,6 +46,8 @@ impl Node {
                 let image = catalog.images.entry(catalog_key(name)).or_default();
                 name.clone_into(&mut image.name);
                 image.lacks_credentials |= service.body.registry_auth.is_none();
+                let platforms = service.active().into_iter().flat_map(|spec| &spec.platforms);
+                image.architectures.extend(platforms.map(|(_, architecture)| architecture.clone()));
                 if service.task_template.images().any(|current| current == name) {
                     image.standbys.extend(standbys.get(service.name()).into_iter().flatten());
                     image.runners.extend(&runners);
@@ -66,6 +68,9 @@ impl Node {
         let hosts = self.image_peers().into_iter().map(|peer| peer.id).chain([self.env.me]);
         let is_draining = |id| self.env.view.members().state(id) == Some(MemberState::Draining);
         catalog.hosts = hosts.map(|id| (id, is_draining(id))).collect_map();
+        let cluster = self.env.view.cluster();
+        catalog.architectures =
+            cluster.hosts().map(|host| (host.id, host.arch.clone())).collect_map();
         Some(catalog)
     }
 
