@@ -48,13 +48,32 @@ pub(crate) async fn inspect(
 
 /// Resolves a name as the caller's own request would.
 pub(crate) async fn digest(api: &Api, image: &str, headers: &HeaderMap) -> Option<String> {
+    let found = look_up(api, image, headers).await?;
+    found["Descriptor"]["digest"].as_str().map(str::to_owned)
+}
+
+/// Returns the response to a lookup, and leaves no trace that a later update would take for its client's lookup.
+pub(super) async fn look_up_privately(
+    api: &Api,
+    image: &str,
+    headers: &HeaderMap,
+) -> Option<Value> {
+    let found = look_up(api, image, headers).await;
+    api.failed_lookups.take(image);
+    api.doubtful_lookups.take(image);
+    found
+}
+
+async fn look_up(api: &Api, image: &str, headers: &HeaderMap) -> Option<Value> {
     let request = user_images::lookup_request(image, headers).ok()?;
     let mut api = api.clone();
     // A lookup is no change, and must not write the request's audit entry.
     api.log = None;
     let response = inspect(api, Path(format!("{image}/json")), request).await.ok()?;
-    let found = read_json(&read_body(response.into_body()).await.ok()?).ok()?;
-    found["Descriptor"]["digest"].as_str().map(str::to_owned)
+    if !response.status().is_success() {
+        return None;
+    }
+    read_json(&read_body(response.into_body()).await.ok()?).ok()
 }
 
 /// Resolves a name with `request` at its registry, or else from the hosts' images.

@@ -17,6 +17,7 @@ pub(super) mod networks;
 pub(super) mod nodes;
 pub(crate) mod one_off_guard;
 pub(super) mod passthrough;
+pub(super) mod platforms;
 pub(super) mod ports;
 pub(super) mod prune;
 pub(super) mod services;

@@ -15,7 +15,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::docker_api::passthrough::OriginalRequestUri;
 use crate::docker_api::{
-    auxiliary_images, distribution, networks, one_off_guard, stale_images, user_images,
+    auxiliary_images, distribution, networks, one_off_guard, platforms, stale_images, user_images,
 };
 use crate::error::ApiError;
 use crate::json_stream;
@@ -112,6 +112,7 @@ pub(crate) async fn create(
     api.claim(name_of(&spec).unwrap_or_default())?;
     check(&api, &mut spec).await?;
     notes.extend(auxiliary_images::pin(&api, &mut spec, None, &headers).await);
+    notes.extend(platforms::restrict(&api, &mut spec, None, &headers).await);
     let submitted = SubmittedSpec::of(&spec);
     notes.extend(no_effect::of_service(&submitted));
     user_images::check(&api, &submitted, None, &headers).await?;
@@ -202,6 +203,9 @@ pub(crate) async fn update(
             }
             notes.extend(auxiliary_images::pin(&api, &mut spec, Some(&view), &headers).await);
             keep_list_order(&mut spec, &view.spec);
+            if rollback != "spec" {
+                notes.extend(platforms::restrict(&api, &mut spec, Some(&view), &headers).await);
+            }
             // The service may have kept its current image.
             let submitted = SubmittedSpec::of(&spec);
             user_images::check(&api, &submitted, Some(&view), &headers).await?;

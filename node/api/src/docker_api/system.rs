@@ -5,6 +5,7 @@ use axum::Json;
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
+use shoal_core::images::architecture::go_arch;
 use shoal_model::rfc3339;
 
 use crate::backend::StatusInfo;
@@ -63,15 +64,6 @@ fn synthesize_version(api: &Api, status: &StatusInfo) -> Value {
         "KernelVersion": kernel_release(),
         "BuildTime": "",
     })
-}
-
-/// Maps the kernel's architecture names to Go's.
-fn go_arch(arch: &str) -> &str {
-    match arch {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
-        other => other,
-    }
 }
 
 fn kernel_release() -> String {

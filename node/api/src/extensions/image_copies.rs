@@ -6,12 +6,13 @@ use axum::http::{HeaderMap, StatusCode};
 use membership::member::MemberState;
 use shoal_compose::data::pinned_host;
 use shoal_core::images::ImageDigest;
+use shoal_core::images::architecture::can_run_any;
 use shoal_engine::http::send_over;
 use shoal_model::io::answers::MemberInfo;
 use shoal_model::spec::schema::SubmittedSpec;
 
 use super::stacks::find_in_stack;
-use crate::docker_api::user_images;
+use crate::docker_api::{platforms, user_images};
 use crate::error::ApiError;
 use crate::requests::filters::Params;
 use crate::state::{Api, read_body, read_json, read_typed};
@@ -47,6 +48,10 @@ pub(crate) async fn ensure(
     user_images::check_image(&api, &spec, image, current.as_ref(), &headers).await?;
     let pin = pinned_host(&spec);
     hosts.retain(|host| host.id != holder && pin.as_ref().is_none_or(|pin| host.name == *pin));
+    let architectures = platforms::architectures_of(&spec);
+    hosts.retain(|host| {
+        host.profile.as_ref().is_some_and(|profile| can_run_any(&profile.arch, &architectures))
+    });
     // A host that runs the service has the image's base, and will need the image.
     let runners = match &current {
         Some(service) => {

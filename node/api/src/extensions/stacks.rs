@@ -19,7 +19,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{routes, template_id};
 use shoal_secrets::credentials;
 
-use crate::docker_api::{auxiliary_images, local_images, networks, user_images};
+use crate::docker_api::{auxiliary_images, local_images, networks, platforms, user_images};
 use crate::error::ApiError;
 use crate::extensions::what_if::{PLANNERS, run_blocking};
 use crate::requests::normalise::normalise;
@@ -288,6 +288,7 @@ async fn check_spec(
     if let Some(current) = current {
         updates::keep_list_order(&mut spec, &current.spec);
     }
+    warnings.extend(platforms::restrict(api, &mut spec, current, &HeaderMap::new()).await);
     Ok(drafts::prepare(spec, &placeholders, released_ports))
 }
 

@@ -16,7 +16,7 @@ use shoal_model::io::command::DocumentChange;
 use shoal_model::spec::registry_auth::RegistryAuth;
 
 use super::{Call, store};
-use crate::docker_api::{distribution, user_images};
+use crate::docker_api::{distribution, platforms, user_images};
 use crate::requests::{as_docker_spec, service_spec};
 use crate::state::Api;
 
@@ -49,15 +49,16 @@ pub(super) async fn put(
     context.shared_volumes =
         api.node.volumes().await.into_iter().map(|volume| volume.name).collect();
     context.current_spec = current.map(|service| Value::clone(&service.info.spec));
-    let Translation::Service(spec) = translate::translate(target.resource, admitted, &context)?
+    let Translation::Service(mut spec) = translate::translate(target.resource, admitted, &context)?
     else {
         return Err(Failure::no_such_path());
     };
-    // The spec is stored as it was translated, because its revision has the id of that template.
+    let stored = current.map(|service| &service.info);
+    admitted.warnings.extend(platforms::restrict(api, &mut spec, stored, &headers).await);
+    // The spec is stored as it was translated, because its revision has the id of that template. The id ignores placement.
     service_spec(&mut as_docker_spec(&spec))
         .map_err(|reason| Failure::invalid(target.resource, &target.name, "spec", reason))?;
-    user_images::check(api, &(&spec).into(), current.map(|service| &service.info), &headers)
-        .await?;
+    user_images::check(api, &(&spec).into(), stored, &headers).await?;
     if let Some((log, current)) = api.log.as_ref().zip(current) {
         log.set_fields(fields::changed(&current.info.spec, &spec));
     }

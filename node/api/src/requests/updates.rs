@@ -1,6 +1,8 @@
 //! Carries parts of a service's stored spec over to the spec of an update.
 
-use serde_json::Value;
+use std::collections::BTreeSet;
+
+use serde_json::{Value, json};
 use shoal_kubernetes::names::OBJECT_LABEL;
 use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::ServiceInfo;
@@ -15,6 +17,12 @@ pub(crate) fn image_of(spec: &Value) -> &str {
 
 pub(crate) fn set_container_label(spec: &mut Value, name: &str, value: String) {
     spec["TaskTemplate"]["ContainerSpec"]["Labels"][name] = value.into();
+}
+
+/// Restricts the tasks to Linux hosts of these architectures. An empty set allows all hosts.
+pub(crate) fn set_architectures(spec: &mut Value, architectures: &BTreeSet<String>) {
+    let platforms = architectures.iter().map(|name| json!({"Architecture": name, "OS": "linux"}));
+    spec["TaskTemplate"]["Placement"]["Platforms"] = platforms.collect();
 }
 
 /// Gives `spec` the image and the platforms of `current`.

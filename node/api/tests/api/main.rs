@@ -24,6 +24,7 @@ mod network_policies;
 mod networks;
 mod nodes;
 mod own;
+mod platforms;
 mod pod_replacement;
 mod quotas;
 mod releases;

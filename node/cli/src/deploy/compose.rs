@@ -183,7 +183,7 @@ impl<'a> Compose<'a> {
     }
 
     /// Builds these services of a project that is derived from the result of [`Self::load`]. It uses the node's engine, which has
-    /// the cluster's architecture and the cache of earlier deploys.
+    /// its host's architecture and the cache of earlier deploys.
     pub(super) fn build(&self, model: &Value, services: &[&str]) -> Outcome {
         let (mut command, _file) = self.command_for(&model.to_string().replace('$', "$$"))?;
         self.target.configure(&mut command);

@@ -91,6 +91,8 @@ pub(crate) struct Cluster {
     pub(super) author: Option<String>,
     /// The member that announces protocol 16, and has run longest.
     older: Option<NodeId>,
+    /// The member that announces the architecture arm64.
+    arm64: Option<NodeId>,
     cores: BTreeMap<NodeId, Node>,
     /// The members that receive no input, as if their hosts were off.
     stopped: Vec<NodeId>,
@@ -111,6 +113,12 @@ impl Cluster {
         cluster
     }
 
+    pub(crate) fn with_arm64(member: NodeId) -> Self {
+        let mut cluster = Self { arm64: Some(member), ..Self::of_one() };
+        cluster.boot(&[ALPHA, BETA, GAMMA]);
+        cluster
+    }
+
     pub(crate) fn of_one() -> Self {
         Self::new(&[ALPHA], START)
     }
@@ -127,6 +135,7 @@ impl Cluster {
             history: None,
             author: None,
             older: None,
+            arm64: None,
             cores: BTreeMap::new(),
             stopped: Vec::new(),
             inputs: VecDeque::new(),
@@ -158,6 +167,9 @@ impl Cluster {
             if self.older == Some(me) {
                 init.profile.protocol_version = 16;
                 init.profile.started = Wall(START.0 - 1);
+            }
+            if self.arm64 == Some(me) {
+                init.profile.arch = "aarch64".to_owned();
             }
             let (core, effects) = Node::new(init, Box::new(Unsigned));
             self.cores.insert(me, core);
