@@ -58,7 +58,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The WireGuard test gets its kernel from Debian's mirror.
     container: rust:1-bookworm
-    timeout-minutes: 180
+    timeout-minutes: 300
     steps:
       - uses: actions/checkout@v5
         with:
@@ -69,8 +69,9 @@ jobs:
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
-          apt-get install -y --no-install-recommends dpkg-dev busybox-static cpio iproute2 iptables nftables qemu-system-x86 gh python3-venv
-          rustup target add aarch64-apple-darwin x86_64-apple-darwin
+          apt-get install -y --no-install-recommends dpkg-dev busybox-static cpio iproute2 iptables nftables qemu-system-x86 gh python3-venv \
+            crossbuild-essential-arm64 qemu-user
+          rustup target add aarch64-unknown-linux-gnu aarch64-apple-darwin x86_64-apple-darwin
           python3 -m venv /opt/zig
           /opt/zig/bin/pip install cargo-zigbuild==0.24.1 ziglang==0.17.1
           echo /opt/zig/bin >>"$GITHUB_PATH"

@@ -128,7 +128,7 @@ unpack() {
     'Linux aarch64') platform=linux-arm64 ;;
     'Darwin x86_64') platform=amd64-macos ;;
     'Darwin arm64') platform=arm64-macos ;;
-    *) fail "releases are for Linux on amd64, with a client for macOS, but this is $(uname -sm). On Windows, use WSL" ;;
+    *) fail "releases are for Linux on amd64 and arm64, with a client for macOS, but this is $(uname -sm). On Windows, use WSL" ;;
     esac
     case "$release" in
     *://*)

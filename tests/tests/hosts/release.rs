@@ -66,8 +66,10 @@ fn no_release_is_built_for_publication_unless_the_long_tests_and_the_wireguard_t
     write_script(&script, &fs::read_to_string(format!("{PACKAGING}/build-release"))?)?;
     // The script asks for the standard library's directory and for glibc's minor version.
     write_script(&tools.join("rustc"), "echo /")?;
-    write_script(&tools.join("x86_64-linux-gnu-gcc"), "echo 36")?;
-    write_script(&tools.join("qemu-x86_64"), "false")?;
+    for machine in ["x86_64", "aarch64"] {
+        write_script(&tools.join(format!("{machine}-linux-gnu-gcc")), "echo 36")?;
+        write_script(&tools.join(format!("qemu-{machine}")), "false")?;
+    }
     write_script(&tools.join("cargo-zigbuild"), "false")?;
     let mut build = Command::new(script);
     build.arg(&release).env("PATH", format!("{}:{}", tools.display(), std::env::var("PATH")?));
