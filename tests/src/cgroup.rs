@@ -95,6 +95,11 @@ impl Cgroup {
         })
     }
 
+    /// Keeps all processes from running until [`Cgroup::kill`]. Unlike [`Cgroup::stop`], this works if some are frozen already.
+    pub(crate) fn freeze(&self) {
+        self.set_frozen(true);
+    }
+
     /// SIGSTOPs everything until all are stopped.
     pub fn stop(&self, timeout: Duration) -> Result<()> {
         let description = format!("all processes of {} to be stopped", self.path);

@@ -1,9 +1,11 @@
-//! A small per-host disk that can be filled, made read-only or corrupted.
+//! A per-host disk that can be filled, made read-only or corrupted, or lose its power.
 //!
-//! The disk is an ext4 image on a loop device, mounted at shoal's data directory. Errors are therefore real (ENOSPC,
+//! The disk is an ext4 image on a loop device, mounted for example at shoal's data directory. Errors are therefore real (ENOSPC,
 //! EROFS) and persist across a reboot. Without it, a host's data is in a plain directory, which is faster.
 
 use std::fs;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail, ensure};
@@ -12,6 +14,14 @@ use serde::{Deserialize, Serialize};
 use crate::namespace::Namespaces;
 use crate::run;
 use crate::wait::{require, secs, wait_for};
+
+/// `EXT4_IOC_SHUTDOWN` from linux/ext4.h: stops all further writeback to the disk.
+mod call {
+    nix::ioctl_read!(shut_down, b'X', 125, u32);
+}
+
+/// `EXT4_GOING_FLAGS_NOLOGFLUSH`: neither the data nor the journal is flushed first.
+const WITHOUT_FLUSH: u32 = 2;
 
 /// An ext4 image and where it is mounted.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -37,7 +47,21 @@ impl Disk {
             let used = run::tool(["losetup", "-j", &image])?;
             require(used.trim().is_empty(), used.trim())
         })?;
-        host.tool(&["mount", "-o", "loop,errors=remount-ro", &image, &mount_point])?;
+        host.tool(&["mount", "-o", "loop,errors=remount-ro,X-mount.mkdir", &image, &mount_point])?;
+        Ok(())
+    }
+
+    /// Discards everything that the kernel has not written to the disk yet. All later calls fail, until it is mounted again.
+    #[allow(unsafe_code, reason = "this ioctl has no safe wrapper")]
+    pub(crate) fn cut_power(&self, host: &Namespaces) -> Result<()> {
+        let root = fs::File::open(format!("/proc/{}/root{}", host.pid(), self.mount_point()))?;
+        // The call would shut down any ext4, also the machine's own.
+        let is_mounted = root.metadata()?.dev() != self.image.metadata()?.dev();
+        ensure!(is_mounted, "{} is not mounted", self.mount_point());
+        let mut flags = WITHOUT_FLUSH;
+        // SAFETY: the descriptor is open, and the kernel reads one number.
+        unsafe { call::shut_down(root.as_raw_fd(), &raw mut flags) }
+            .with_context(|| format!("cannot shut down {}", self.mount_point()))?;
         Ok(())
     }
 

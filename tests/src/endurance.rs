@@ -40,11 +40,11 @@ pub enum Operation {
     Sidecar,
     /// A backup is exported under load and imported. Promoting the resulting conflict copy then undoes the import.
     Restore,
-    /// The writer's host loses power.
+    /// The writer's host crashes.
     Crash,
     /// The writer's host is isolated by a network partition.
     Partition,
-    /// All hosts lose power, and the writer's host comes back last.
+    /// All hosts crash, and the writer's host comes back last.
     Outage,
 }
 
@@ -72,17 +72,32 @@ impl fmt::Display for Outcome {
 pub struct EnduranceTest<'a> {
     bed: &'a mut Testbed,
     loaded: LoadedDatabase,
+    flags: &'static str,
 }
 
 impl<'a> EnduranceTest<'a> {
     /// Starts the database with one standby copy, and fills it.
     pub fn start(bed: &'a mut Testbed, dbms: &'static Dbms, megabytes: u32) -> Result<Self> {
+        Self::start_with(bed, dbms, megabytes, "")
+    }
+
+    /// Like [`Self::start`], with more `flags` for `docker service create`.
+    pub fn start_with(
+        bed: &'a mut Testbed,
+        dbms: &'static Dbms,
+        megabytes: u32,
+        flags: &'static str,
+    ) -> Result<Self> {
         (dbms.load_image)(bed)?;
         let loaded = LoadedDatabase::new(bed, dbms, "")?;
-        loaded.create_service(bed, dbms.rate, "")?;
-        let test = Self { bed, loaded };
+        loaded.create_service(bed, dbms.rate, flags)?;
+        let test = Self { bed, loaded, flags };
         test.bed.wait_running(&test.loaded.service, 1, TIMEOUT)?;
         test.database().fill(megabytes)?;
+        // To save time, PostgreSQL's directory is initialised without a sync.
+        if test.bed.host(0).has_power_cuts() {
+            test.database().run(&["sync", "-f", dbms.volumes[0].1])?;
+        }
         // The tables must be older than anything that a crash may lose.
         test.database().wait_busy_since(now() + CRASH_WINDOW)?;
         Ok(test)
@@ -144,7 +159,7 @@ impl<'a> EnduranceTest<'a> {
                 self.docker(&["service", "rm", &self.loaded.service])?;
                 let old =
                     std::mem::replace(&mut self.loaded.service, format!("db{}", now().as_secs()));
-                self.loaded.create_service(self.bed, self.loaded.dbms.rate, "")?;
+                self.loaded.create_service(self.bed, self.loaded.dbms.rate, self.flags)?;
                 self.bed.wait_running(&old, 0, TIMEOUT)?;
             }
             Operation::Sidecar => self.move_with_sidecar(writer, &others)?,

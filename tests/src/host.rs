@@ -35,6 +35,8 @@ const CONTAINERD_PID: &str = "/run/docker/containerd/containerd.pid";
 const ENGINE_START_TIMEOUT: Duration = secs(60);
 /// Timeout for killing or stopping a whole host, which may run a hundred containers and their shims.
 const SIGNAL_TIMEOUT: Duration = secs(30);
+/// The size of the disks for [`Options::power_cuts`], which have room for a sized volume and its conflict copy. The files are sparse.
+const LARGE_DISK_MIB: u32 = 8192;
 
 /// The power state of a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -62,6 +64,8 @@ pub struct Host {
     live_restore: bool,
     dockerd: Option<Process>,
     disk: Option<Disk>,
+    /// The disk of the engine's volumes, if a crash is a power cut.
+    volume_disk: Option<Disk>,
     /// The root disk of a host that runs systemd.
     root: Option<Disk>,
     pub(crate) shoal: Shoal,
@@ -81,10 +85,15 @@ impl Host {
         for dir in ["etc-docker", "shoal"] {
             fs::create_dir_all(directory.join(dir))?;
         }
-        let disk = options
-            .disk_mib
-            .map(|mib| Disk::make(&directory.join("disk.ext4"), &directory.join("shoal"), mib))
-            .transpose()?;
+        ensure!(!(options.power_cuts && options.systemd), "a host with systemd has no power cuts");
+        let make_disk = |image: &str, mount_point: &str, mib: u32| {
+            Disk::make(&directory.join(image), &directory.join(mount_point), mib)
+        };
+        let large = options.power_cuts.then_some(LARGE_DISK_MIB);
+        let disk_mib = options.disk_mib.or(large);
+        let disk = disk_mib.map(|mib| make_disk("disk.ext4", "shoal", mib)).transpose()?;
+        let volume_disk =
+            large.map(|mib| make_disk("volumes.ext4", "docker/volumes", mib)).transpose()?;
         let root = options.systemd.then(|| systemd::make_root(&directory)).transpose()?;
         Ok(Host {
             index,
@@ -98,6 +107,7 @@ impl Host {
             live_restore: options.live_restore,
             dockerd: None,
             disk,
+            volume_disk,
             root,
             shoal,
         })
@@ -310,6 +320,12 @@ impl Host {
         if let Some(disk) = &self.disk {
             disk.mount(&inside)?;
         }
+        if let Some(disk) = &self.volume_disk {
+            disk.mount(&inside)?;
+            // The engine would take it for a volume.
+            let found = self.directory.join("docker/volumes/lost+found");
+            inside.tool(&["rm", "-rf", &found.to_string_lossy()])?;
+        }
         switch.plug(self.index, &self.address, &inside)?;
         let Some(root) = &self.root else { return self.start_engine() };
         root.mount(&inside)?;
@@ -392,13 +408,25 @@ impl Host {
         self.dockerd.context("the engine is not running")?.signal(Signal::SIGCONT)
     }
 
-    /// Simulates a power failure. The link goes down first, so that no FIN or RST reaches the peers; then all of the
-    /// host's processes are killed.
+    /// Whether a crash loses unsynced writes; see [`Options::power_cuts`].
+    pub(crate) fn has_power_cuts(&self) -> bool {
+        self.volume_disk.is_some()
+    }
+
+    /// Crashes the host. The link goes down first, so that no FIN or RST reaches the peers; then all of the host's processes are
+    /// killed. The page cache survives, unless the host [has power cuts](Options::power_cuts).
     pub(crate) fn crash(&mut self, switch: &Switch) -> Result<()> {
         if self.power == Power::Off {
             bail!("{} is already off", self.name());
         }
         switch.link_down(self.index)?;
+        if self.has_power_cuts() {
+            // No process may see the disks fail. They must fail before the last one exits, because unmounting syncs them.
+            self.group.freeze();
+            for disk in self.volume_disk.iter().chain(&self.disk) {
+                disk.cut_power(self.namespaces()?)?;
+            }
+        }
         let namespace_processes = self.namespace_processes();
         self.group.kill(SIGNAL_TIMEOUT)?;
         removal::wait_exited(&namespace_processes)?;

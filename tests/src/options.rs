@@ -18,6 +18,9 @@ pub struct Options {
     pub name: Option<String>,
     /// Size in MiB of a separate disk for shoal's data on each host, for injecting disk faults.
     pub disk_mib: Option<u32>,
+    /// Make each crash a power cut, which loses the writes to volumes and to shoal's data that were not synced. Both get disks of
+    /// their own, so only the host can read them. Not for hosts with systemd.
+    pub power_cuts: bool,
     /// Keep the engines' images and containers in memory. This is the default in tests, but not in benchmarks.
     pub engines_in_memory: bool,
     /// Start engines with `--live-restore`: their containers outlive them.
@@ -51,6 +54,7 @@ impl Default for Options {
             current_hosts: 0,
             name: None,
             disk_mib: None,
+            power_cuts: false,
             engines_in_memory: cfg!(feature = "real-hosts"),
             live_restore: false,
             systemd: false,

@@ -176,14 +176,14 @@ impl Testbed {
         self.hosts().iter().filter(|host| host.power() == Power::On).map(Host::index).collect()
     }
 
-    /// Simulates a power failure on a host. Its peers get no notification.
+    /// Crashes a host. Its peers get no notification. Unsynced writes are lost only with [`Options::power_cuts`].
     pub fn crash(&mut self, index: usize) -> Result<()> {
         let switch = self.state.switch()?.clone();
         self.try_host_mut(index)?.crash(&switch)?;
         self.save()
     }
 
-    /// Simulates a power failure on several hosts, as simultaneously as possible.
+    /// Crashes several hosts, as simultaneously as possible.
     pub fn crash_together(&mut self, indices: &[usize]) -> Result<()> {
         let switch = self.state.switch()?.clone();
         for &index in indices {

@@ -71,7 +71,7 @@ enum Action {
     Down,
     /// Show the hosts and how to use them.
     Status,
-    /// Simulate a power failure.
+    /// Kill hosts without warning.
     Crash {
         #[arg(required = true)]
         hosts: Vec<usize>,

@@ -44,7 +44,7 @@ pub(super) enum Step {
     /// The host is cut off from the members and the client until that has been announced.
     Partition(Target),
     PacketLoss,
-    /// All members lose power.
+    /// All members crash.
     Outage,
     /// The conflict copies are deleted, and the resources must return to their level.
     Audit,

@@ -255,3 +255,22 @@ fn killed_owner_leaves_nothing_behind() -> Result<()> {
     }
     Ok(())
 }
+
+#[test]
+fn a_power_cut_loses_only_the_writes_that_were_not_synced() -> Result<()> {
+    let mut bed = Testbed::with(Options { power_cuts: true, ..Options::hosts(1) })?;
+    bed.host(0).docker(["volume", "create", "data"])?;
+    let directories = ["shoal", "docker/volumes/data/_data"]
+        .map(|name| bed.host(0).directory().join(name).to_string_lossy().into_owned());
+    let write = r#"cd "$0"; echo kept >synced; sync synced .; echo lost >unsynced"#;
+    for directory in &directories {
+        bed.host(0).tool(&["sh", "-ec", write, directory])?;
+    }
+    bed.crash(0)?;
+    bed.restart(0)?;
+    for directory in &directories {
+        let found = bed.host(0).tool(&["sh", "-c", r#"cat "$0"/*synced"#, directory])?;
+        ensure!(found == "kept\n", "{directory} has {found:?}");
+    }
+    bed.done()
+}
