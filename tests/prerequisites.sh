@@ -32,11 +32,10 @@ debian_mirror() {
         awk -v suites="^($(debian_codename)|(old|un)?stable|testing|sid)\$" '$1 ~ suites && $2 == "main" && !found++ { print $3 }'
 }
 
-# unpack DIRECTORY SUITE PACKAGE...: unpacks packages into DIRECTORY/root, without changing the machine's apt state.
-unpack() (
-    mkdir -p "$1/lists/partial" && cd "$1" || exit
+# enter_apt_directory DIRECTORY SUITE: changes to a new directory with an apt.conf, which leaves the machine's apt state alone.
+enter_apt_directory() {
+    mkdir -p "$1/lists/partial" && cd "$1" || return
     echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg target=Packages] $(debian_mirror) $2 main" >sources.list
-    shift 2
     cat >apt.conf <<END
 #clear APT::Update;
 Dir::Etc { SourceList "$PWD/sources.list"; SourceParts "-"; Preferences "-"; PreferencesParts "$PWD/lists/partial"; };
@@ -45,8 +44,25 @@ Dir::Cache "$PWD";
 APT { Default-Release ""; Sandbox::User "root"; };
 Acquire { Retries "3"; Check-Valid-Until "false"; };
 END
+}
+
+# unpack DIRECTORY SUITE PACKAGE...: unpacks packages into DIRECTORY/root.
+unpack() (
+    enter_apt_directory "$1" "$2" || exit
+    shift 2
     apt-get -qq -c apt.conf update && apt-get -qq -c apt.conf download "$@" || exit
     for package in *.deb; do
+        dpkg -x "$package" root || exit
+    done
+)
+
+# unpack_system DIRECTORY SUITE ARCHITECTURE PACKAGE...: like unpack, with all their dependencies.
+unpack_system() (
+    enter_apt_directory "$1" "$2" && mkdir -p archives/partial || exit
+    apt=(apt-get -qq -c apt.conf -o "APT::Architecture=$3" -o "APT::Architectures=$3" -o Debug::NoLocking=true)
+    shift 3
+    "${apt[@]}" update && "${apt[@]}" install --download-only --no-install-recommends "$@" || exit
+    for package in archives/*.deb; do
         dpkg -x "$package" root || exit
     done
 )
@@ -144,6 +160,7 @@ install_missing() {
     need mkfs.btrfs btrfs-progs
     need restic restic
     need cpio cpio
+    need xz xz-utils
     need strip binutils
     need dpkg-shlibdeps dpkg-dev
     # A debug build takes a minute. Without default features it compresses with external tools.

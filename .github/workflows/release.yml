@@ -32,7 +32,8 @@ jobs:
       image: rust:1-bookworm
       # The test hosts need namespaces, loop devices, and a /tmp that is not an overlay.
       options: --privileged --volume /dev:/dev --volume /tmp
-    timeout-minutes: 120
+    # The part `machines` builds a release for two architectures first.
+    timeout-minutes: ${{ matrix.part == 'machines' && 360 || 120 }}
     steps:
       - uses: actions/checkout@v5
         with:
@@ -42,6 +43,11 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - if: matrix.part == 'machines'
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends crossbuild-essential-arm64 qemu-user
+          rustup target add aarch64-unknown-linux-gnu
       - run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update

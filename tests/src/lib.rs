@@ -46,6 +46,7 @@ mod loaded_database;
 mod local_image;
 mod logs;
 pub mod loopback;
+pub mod machines;
 pub mod mesh;
 pub mod namespace;
 mod options;

@@ -39,7 +39,7 @@ pub(crate) fn print(message: &str) {
     eprintln!("{message}");
 }
 
-fn log_dir(bed: &str) -> PathBuf {
+pub(crate) fn log_dir(bed: &str) -> PathBuf {
     let base = std::env::var_os("SHOAL_TEST_LOGS").map(PathBuf::from);
     base.unwrap_or_else(|| std::env::temp_dir().join("shoal-test-logs")).join(bed)
 }

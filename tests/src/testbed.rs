@@ -51,9 +51,17 @@ impl Testbed {
             "a testbed has 1 to {MAX_HOSTS} hosts, not {}",
             options.hosts
         );
+        // From here on, dropping the testbed cleans up a partial setup.
+        let mut bed = Testbed::without_hosts(options.name.as_deref())?;
+        bed.make(&options)?;
+        Ok(bed)
+    }
+
+    /// Creates only the directory, the state file and the guard. A testbed with a name is persistent, and has no guard.
+    pub(crate) fn without_hosts(name: Option<&str>) -> Result<Testbed> {
         removal::sweep()?;
-        let directory = make_directory(options.name.as_deref())?;
-        let persistent = options.name.is_some();
+        let directory = make_directory(name)?;
+        let persistent = name.is_some();
         let state = TestbedState {
             name: name_of(&directory)?,
             owner: if persistent { None } else { Some(Process::current()?) },
@@ -64,10 +72,7 @@ impl Testbed {
         };
         state.save()?;
         let guard = if persistent { None } else { Some(Guard::start(&state.directory)?) };
-        // From here on, dropping the testbed cleans up a partial setup.
-        let mut bed = Testbed { state, guard, finished: false };
-        bed.make(&options)?;
-        Ok(bed)
+        Ok(Testbed { state, guard, finished: false })
     }
 
     /// Creates a testbed whose hosts form one shoal cluster.

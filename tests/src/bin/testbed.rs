@@ -10,6 +10,7 @@ use std::process::Command;
 
 use anyhow::{Context, Result, bail};
 use clap::{Parser, Subcommand};
+use tests::machines::{Architecture, Machines};
 use tests::{
     Families, Nat, Options, Power, Site, Testbed, cluster_endurance, guard, removal, run, shoal,
 };
@@ -67,6 +68,11 @@ enum Action {
     Hold { hosts: usize },
     /// Run all kinds of workloads through a seeded schedule of faults and operations, in a testbed of its own.
     Endurance(cluster_endurance::Arguments),
+    /// Boot a virtual machine with Debian 13 for each architecture that is named, instead of hosts.
+    Machines {
+        #[arg(required = true)]
+        architectures: Vec<Architecture>,
+    },
     /// Remove everything.
     Down,
     /// Show the hosts and how to use them.
@@ -192,6 +198,11 @@ fn main() -> Result<()> {
         }
         Action::Hold { hosts } => hold(hosts),
         Action::Endurance(arguments) => cluster_endurance::run(&arguments),
+        Action::Machines { architectures } => {
+            let machines = Machines::start(&architectures, Some(&bed))?;
+            (0..architectures.len()).try_for_each(|index| machines.wait_booted(index))?;
+            machines.keep()
+        }
         Action::Sweep => {
             let swept = removal::sweep()?;
             println!("removed {} abandoned testbeds: {}", swept.len(), swept.join(" "));
@@ -284,6 +295,7 @@ fn apply(mut bed: Testbed, action: Action) -> Result<()> {
         Action::Up { .. }
         | Action::Hold { .. }
         | Action::Endurance(_)
+        | Action::Machines { .. }
         | Action::Down
         | Action::Status
         | Action::Sweep

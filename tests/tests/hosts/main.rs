@@ -42,6 +42,7 @@ mod laptop;
 mod large_volumes;
 mod lifecycle;
 mod logins;
+mod machines;
 mod migrate;
 mod mounts;
 mod network;
