@@ -2,6 +2,9 @@
 //!
 //! The mount point of such a file system is an ordinary directory. Whatever is written there goes to the disk below, and is
 //! hidden once the mount succeeds. The expected mounts are those of `/etc/fstab` and of the enabled systemd mount units.
+//!
+//! A declaration may be obsolete, and its directory in use on the disk below. Only a mount point without files is therefore
+//! refused, or a path that does not exist there.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
@@ -22,7 +25,7 @@ pub struct NotMounted {
 }
 
 /// # Errors
-/// One of the paths is at or below a mount point that lacks its file system.
+/// One of the paths is at or below a mount point that lacks its file system, and is not in use without it.
 pub async fn require_mounted(paths: Vec<PathBuf>) -> Result<(), NotMounted> {
     if paths.is_empty() {
         return Ok(());
@@ -52,7 +55,7 @@ impl MountTable {
         for (point, declared_in) in read_declared(etc) {
             let point = table.resolve(&point);
             // A chroot does not list its root.
-            if point.parent().is_some() && table.mounted.iter().all(|(other, _)| *other != point) {
+            if point.parent().is_some() && !table.is_mount_point(&point) {
                 table.missing.push(NotMounted { point, declared_in });
             }
         }
@@ -69,7 +72,30 @@ impl MountTable {
             points.any(|point| point.starts_with(outer) && path.starts_with(point))
         };
         let mut above = self.missing.iter().filter(|missing| path.starts_with(&missing.point));
-        above.find(|missing| !is_on_inner_mount(&missing.point)).cloned().map_or(Ok(()), Err)
+        let Some(missing) = above.find(|missing| !is_on_inner_mount(&missing.point)) else {
+            return Ok(());
+        };
+        if self.is_remote(&path) || !path.exists() || !self.holds_file(&missing.point) {
+            return Err(missing.clone());
+        }
+        tracing::warn!(path = %path.display(), "using the files on the disk below, although {missing}");
+        Ok(())
+    }
+
+    /// Empty directories do not count, because the engine creates the missing sources of bind mounts.
+    fn holds_file(&self, path: &Path) -> bool {
+        !self.is_mount_point(path)
+            && path.symlink_metadata().is_ok_and(|metadata| {
+                !metadata.is_dir() || list(path.to_owned()).any(|entry| self.holds_file(&entry))
+            })
+    }
+
+    fn is_mount_point(&self, path: &Path) -> bool {
+        self.mounted.iter().any(|(point, _)| point == path)
+    }
+
+    fn is_remote(&self, path: &Path) -> bool {
+        self.mounted.iter().any(|(point, is_remote)| *is_remote && path.starts_with(point))
     }
 
     /// Follows symbolic links. Unlike `canonicalize`, it accepts a path that does not exist, and reads no remote file system.
@@ -86,9 +112,8 @@ impl MountTable {
                 continue;
             }
             resolved.push(component);
-            let mut remote = self.mounted.iter().filter(|(_, is_remote)| *is_remote);
             if *links_left > 0
-                && !remote.any(|(point, _)| resolved.starts_with(point))
+                && !self.is_remote(resolved)
                 && let Ok(target) = resolved.read_link()
             {
                 *links_left -= 1;
@@ -101,6 +126,10 @@ impl MountTable {
 
 fn read_text(path: &Path) -> String {
     String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+}
+
+fn list(directory: PathBuf) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
 fn unescape(field: &str) -> PathBuf {
@@ -116,20 +145,19 @@ fn parse_mount(line: &str) -> Option<(PathBuf, bool)> {
     Some((point, is_remote))
 }
 
-/// Returns each configured mount point, and the file that declares it.
+/// Returns each mount point that a boot should mount, and the file that declares it.
 fn read_declared(etc: &Path) -> Vec<(PathBuf, PathBuf)> {
     let (fstab, mut declared) = (etc.join("fstab"), Vec::new());
     for line in read_text(&fstab).lines() {
+        let options = line.split_whitespace().nth(3).unwrap_or_default();
         if let [source, point, kind, ..] = Vec::from_iter(line.split_whitespace())[..]
             && !source.starts_with('#')
             && kind != "swap"
+            && options.split(',').all(|option| option != "noauto")
         {
             declared.push((unescape(point), fstab.clone()));
         }
     }
-    let list = |directory: PathBuf| {
-        fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path())
-    };
     // Enabling a unit links it into a subdirectory, such as `remote-fs.target.wants`.
     for unit in list(etc.join("systemd/system")).flat_map(list) {
         if unit.extension().is_some_and(|extension| extension == "mount")
@@ -191,5 +219,26 @@ mod tests {
             assert_eq!(missing(path), None, "{path}");
         }
         assert_eq!(missing("loop"), None);
+    }
+
+    #[test]
+    fn a_directory_that_is_in_use_without_its_mount_stays_usable() {
+        let directory = tempfile::tempdir().unwrap();
+        let root = directory.path().canonicalize().unwrap();
+        for name in ["obsolete/store", "obsolete/empty", "late/empty", "late/inner", "manual"] {
+            fs::create_dir_all(root.join(name)).unwrap();
+        }
+        for (name, text) in [
+            ("obsolete/store/file", ""),
+            ("late/inner/file", ""),
+            ("fstab", "a @/obsolete ext4 nofail\nb @/late ext4\nc @/manual ext4 user,noauto 0 0"),
+            ("mountinfo", "30 1 0:40 / @/late/inner rw - tmpfs none rw"),
+        ] {
+            fs::write(root.join(name), text.replace('@', root.to_str().unwrap())).unwrap();
+        }
+        let table = MountTable::read(&root, &root.join("mountinfo"));
+        let is_usable = |path: &str| table.require_mounted(&root.join(path)).is_ok();
+        assert_eq!(["obsolete/store", "obsolete/empty", "manual"].map(is_usable), [true; 3]);
+        assert_eq!(["obsolete/absent", "late", "late/empty"].map(is_usable), [false; 3]);
     }
 }

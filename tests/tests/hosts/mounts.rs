@@ -59,9 +59,14 @@ fn nothing_uses_the_empty_mount_point_of_a_share_or_a_disk() -> Result<()> {
     let host = bed.host(0);
     let data = host.shoal_data().display().to_string();
     host.tool(&["sh", "-ec", r#"echo "/dev/late $0 ext4 nofail" >>/run/fstab"#, &data])?;
+    host.tool(&["sh", "-ec", r#"mv "$0" "$0.late"; mkdir "$0""#, &data])?;
     let refused = host.run_shoal_up()?;
     // systemd restarts the node after any exit code but 2.
     let is_refused = refused.error_text().contains(&format!("{data} is not mounted"));
     ensure!(refused.status.code() == Some(1) && is_refused, "{refused:?}");
+
+    println!("the node starts with its store, although the line in fstab is obsolete");
+    host.tool(&["sh", "-ec", r#"rmdir "$0"; mv "$0.late" "$0""#, &data])?;
+    bed.host_mut(0).start_shoal()?;
     bed.done()
 }
