@@ -150,6 +150,8 @@ impl CoreLoop {
         self.run_effects(first, &mut state);
         let paths = self.paths.read();
         self.feed(paths, &mut state);
+        // The initial sync must not end before the core knows whether to trust the clock.
+        self.feed(Input::Clock(clock_state::read()), &mut state);
         let mut clock_checks = tokio::time::interval(clock_state::POLL_INTERVAL);
         loop {
             if let Some(end) = state.exit.take() {

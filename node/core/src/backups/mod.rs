@@ -204,7 +204,7 @@ impl Pass<'_> {
             id: self.env.rng.random(),
             host: self.env.me,
             started: self.wall,
-            tick: series.tick(self.wall, self.clock),
+            tick: series.tick(self.wall, self.clock, self.now.at.since(self.env.started.at)),
             request: series.request,
             follows: series.follows.map_or(0, |(checksum, _)| checksum),
         };

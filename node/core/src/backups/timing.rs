@@ -30,7 +30,7 @@ const START_DEADLINE: Millis = Millis::from_secs(3_600);
 const FINISH_DEADLINE: Millis = Millis::from_secs(6 * 3_600);
 /// A recorded time that is further ahead came from a wrong clock, and must not postpone backups.
 const CLOCK_TOLERANCE: Millis = Millis::from_secs(600);
-/// Unless the clock is synchronised, a backup that is overdue by more is attributed to a wrong clock.
+/// Unless the clock is synchronised, a backup that is overdue by more is always attributed to a wrong clock.
 const MAX_OUTAGE: Millis = Millis::from_secs(30 * 24 * 3_600);
 
 fn is_in_future(time: Wall, wall: Wall) -> bool {
@@ -104,10 +104,15 @@ impl Series<'_> {
     }
 
     /// The tick of an attempt that begins now: the latest scheduled time. Repeated and requested backups share it, so they
-    /// displace no older tick from the retention. So does a backup that is due only because the clock has jumped.
-    pub(super) fn tick(&self, wall: Wall, clock: ClockState) -> Wall {
+    /// displace no older tick from the retention. So does a backup that may be due only because the clock is wrong: it is
+    /// overdue by more than the `uptime` of this process.
+    pub(super) fn tick(&self, wall: Wall, clock: ClockState, uptime: Millis) -> Wall {
+        // A host that is off at every scheduled time must still get new ticks, so the last backup must have had its own.
+        let was_shared =
+            self.last_success().is_some_and(|last| self.next_tick(last.tick) <= last.started);
+        let limit = if was_shared { MAX_OUTAGE } else { uptime.clamp(CLOCK_TOLERANCE, MAX_OUTAGE) };
         if clock != ClockState::Synchronised
-            && let Some(last) = self.last_before_gap(wall, MAX_OUTAGE)
+            && let Some(last) = self.last_before_gap(wall, limit)
         {
             return last.tick;
         }

@@ -7,6 +7,7 @@ use membership::fact::FactKey;
 use membership::member::Profile;
 use membership::message::Message;
 use membership::record::{Digest, Kind};
+use membership::time::ClockState;
 use serde_json::{Value, json};
 use shoal_core::Input;
 use shoal_core::what_if::PlanChange;
@@ -101,6 +102,31 @@ fn a_target_covers_everything_at_once_and_makes_up_for_missed_ticks_with_one_bac
     let ticks = Vec::from_iter(complete_all(&mut host).values().map(|job| job.tick));
     assert_eq!(ticks, [now(5 * HOUR).wall; 2]);
     assert_eq!(problems(&host), "");
+}
+
+#[test]
+fn an_unsynchronised_clock_that_is_ahead_at_the_start_begins_no_new_tick() {
+    let mut host = host_with_target(&json!({}));
+    let mut last = complete_all(&mut host)["cluster"].tick;
+    for (hours, clock, is_shared) in [
+        (5, ClockState::Unsynchronised, true),
+        // A host that is always off at the scheduled time still gets a history.
+        (10, ClockState::Unsynchronised, false),
+        (15, ClockState::Synchronised, false),
+    ] {
+        // The pause lets the core learn the state of its clock before a backup begins.
+        let set_paused = |is_paused| {
+            Command::BackupTarget(TargetChange::SetPaused { name: "s3".into(), is_paused })
+        };
+        host.command(set_paused(true));
+        host.at = hours * HOUR;
+        host = host.restart();
+        host.feed(Input::Clock(clock));
+        host.command(set_paused(false));
+        let tick = complete_all(&mut host)["cluster"].tick;
+        assert_eq!(tick, if is_shared { last } else { now(hours * HOUR).wall }, "at {hours} h");
+        last = tick;
+    }
 }
 
 #[test]
