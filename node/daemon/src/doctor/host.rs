@@ -23,8 +23,13 @@ use crate::{clock_state, engine_directories};
 const DISK_TIMEOUT: Duration = Duration::from_secs(3);
 const OLDEST_ENGINE: u32 = 20;
 
-/// `is_reachable` is set if overlay packets from another host have just passed the firewall.
-pub(super) async fn check(settings: &Settings, is_reachable: bool) -> Vec<Check> {
+/// `is_reachable` is set if overlay packets from another host have just passed the firewall, and `proxies_ipv6` if a published
+/// port accepts IPv6 clients.
+pub(super) async fn check(
+    settings: &Settings,
+    is_reachable: bool,
+    proxies_ipv6: bool,
+) -> Vec<Check> {
     let mut checks = Vec::new();
     if settings.runtime == RuntimeKind::Docker {
         checks.extend(check_kernel().await);
@@ -53,6 +58,9 @@ pub(super) async fn check(settings: &Settings, is_reachable: bool) -> Vec<Check>
                     is_reachable,
                 ));
                 checks.extend(ingress::check_firewall(&firewall, &ingress::addresses(settings)));
+                if proxies_ipv6 {
+                    checks.extend(ingress::check_ipv6_proxy(&firewall));
+                }
             }
             Err(error) => {
                 checks.push(Check::warning("firewall", format!("cannot read its rules: {error}")))

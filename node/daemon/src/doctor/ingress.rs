@@ -1,9 +1,10 @@
-//! Checks that visitors can reach the ports of the HTTP ingress, as far as this host can tell.
+//! Checks that visitors can reach the HTTP ingress and the published ports, as far as this host can tell.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
 use shoal_api::v1::Check;
+use shoal_model::io::network::devices::IPV6_PROXY_PORT;
 use shoal_network::{FirewallKind, HostFirewall};
 use shoal_settings::Settings;
 
@@ -34,6 +35,21 @@ pub(super) fn check_firewall(firewall: &HostFirewall, addresses: &[SocketAddr]) 
         missing.join("; ")
     );
     Some(Check::warning("ingress", text))
+}
+
+/// For a host that proxies the IPv6 clients of published ports. firewalld admits redirected connections by itself, and the
+/// rules of plain iptables say nothing about IPv6.
+pub(super) fn check_ipv6_proxy(firewall: &HostFirewall) -> Option<Check> {
+    let kind =
+        firewall.kind.filter(|kind| matches!(kind, FirewallKind::Ufw | FirewallKind::Nftables))?;
+    if firewall.has_rule_for("tcp", IPV6_PROXY_PORT) {
+        return None;
+    }
+    let text = format!(
+        "the firewall blocks the IPv6 clients of published ports, unless broader rules admit them. To open all of these ports, add: {}",
+        opening_rule(kind, IPV6_PROXY_PORT)
+    );
+    Some(Check::warning("firewall", text))
 }
 
 fn opening_rule(kind: FirewallKind, port: u16) -> String {
@@ -72,6 +88,17 @@ mod tests {
         assert!(blocked.text.ends_with("Add: ufw allow 80/tcp"), "{}", blocked.text);
         assert_eq!(check(None, [0; 4]).unwrap().result, Check::OK);
         assert!(check(Some(FirewallKind::Ufw), [127, 0, 0, 1]).is_none());
+    }
+
+    #[test]
+    fn the_port_for_ipv6_clients_is_named_if_the_firewall_needs_a_rule() {
+        let check = |kind, rules: &str| {
+            check_ipv6_proxy(&HostFirewall { kind, drops_forwarded: true, rules: rules.into() })
+        };
+        let ufw = Some(FirewallKind::Ufw);
+        assert!(check(ufw, "").unwrap().text.ends_with("ufw allow 4794/tcp"));
+        assert!(check(ufw, "-A ufw-user-input -p tcp -m tcp --dport 4794 -j ACCEPT").is_none());
+        assert!(check(Some(FirewallKind::Firewalld), "").is_none() && check(None, "").is_none());
     }
 
     #[test]

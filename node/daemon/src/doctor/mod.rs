@@ -26,7 +26,7 @@ const PATH_TIMEOUT: Duration = Duration::from_secs(40);
 /// Checks a host on which no node is running.
 pub fn check_host(settings: &Settings) -> BoxFuture<'_, Vec<Check>> {
     Box::pin(async {
-        let mut checks = host::check(settings, false).await;
+        let mut checks = host::check(settings, false, false).await;
         checks.push(check_port(settings.listen));
         checks.extend(ingress::addresses(settings).into_iter().filter_map(ingress::check_free));
         checks.extend(check_unused_restic(settings).await);
@@ -42,7 +42,9 @@ pub(super) async fn check_node(node: &LocalNode) -> Vec<Check> {
     let mut probed = round.iter().flat_map(|round| &round.probed);
     let is_reachable = probed
         .any(|(target, outcome)| target.kind() != PathKind::Dns && *outcome == Outcome::Answered);
-    let mut checks = host::check(&node.joiner.settings, is_reachable).await;
+    let config = node.core.read(Node::network_config).await.unwrap_or_default();
+    let proxies_ipv6 = config.ingress.iter().any(|port| config.proxies_ipv6(port));
+    let mut checks = host::check(&node.joiner.settings, is_reachable, proxies_ipv6).await;
     match Box::pin(check_restic(node)).await {
         Some(check) => checks.push(check),
         None => checks.extend(check_unused_restic(&node.joiner.settings).await),
