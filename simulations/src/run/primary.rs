@@ -23,8 +23,8 @@ use crate::models::node_core::CoreFactory;
 use crate::world::observation::Observation;
 
 const HOSTS: [HostIx; 3] = [HostIx(0), HostIx(1), HostIx(2)];
-/// The period of the probe, and the delays of the engine and the network.
-const SWITCHOVER_TIMEOUT: Span = Span::secs(5);
+/// Three periods of the probe, and the delays of the engine and the network.
+const SWITCHOVER_TIMEOUT: Span = Span::secs(7);
 /// Includes the verdict about a host.
 const FAULT_TIMEOUT: Span = Span::secs(60);
 const SETTLE_TIMEOUT: Span = Span::secs(180);

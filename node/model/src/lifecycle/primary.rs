@@ -94,8 +94,8 @@ mod tests {
     }
 
     #[test]
-    fn by_default_each_result_decides_and_a_skipped_check_does_not() {
-        assert_eq!(verdicts(&[], None, "?-+?-?+"), "--++--+");
+    fn by_default_one_success_or_three_failures_decide_and_a_skipped_check_does_not() {
+        assert_eq!(verdicts(&[], None, "?-+-+--?-?+"), "--++++++--+");
         let mut prober = PrimaryProber::new(&lifecycle(&[]), None, Instant(0)).unwrap();
         prober.record(&Outcome::Passed, Instant(0));
         assert_eq!(prober.due(), Instant(1_000));
@@ -103,13 +103,13 @@ mod tests {
 
     #[test]
     fn thresholds_count_consecutive_results() {
-        let options = [(".failures", "3"), (".successes", "2")];
-        assert_eq!(verdicts(&options, None, "+-++--+---"), "---++++++-");
+        let options = [(".failures", "2"), (".successes", "2")];
+        assert_eq!(verdicts(&options, None, "+-++-+--"), "---++++-");
     }
 
     #[test]
     fn a_saved_verdict_holds_and_is_checked_without_the_delay() {
-        assert_eq!(verdicts(&[], Some(true), "?-"), "+-");
+        assert_eq!(verdicts(&[], Some(true), "?---"), "+++-");
         let delayed = lifecycle(&[(".delay", "1m")]);
         let due = |saved| PrimaryProber::new(&delayed, saved, Instant(0)).unwrap().due().0;
         assert_eq!([None, Some(false), Some(true)].map(due), [60_000, 0, 0]);

@@ -17,10 +17,10 @@ struct Defaults {
 const DEFAULTS: Defaults = Defaults { period: Millis(5_000), timeout: Millis(2_000), failures: 3 };
 /// A task has five minutes to start.
 const STARTUP_DEFAULTS: Defaults = Defaults { failures: 60, ..DEFAULTS };
-/// A replica that says that it is a standby is believed at once. A slow one gets more time, because a failure resets its
-/// connections.
+/// A switchover is noticed within three seconds. A single failure is not believed, because an overloaded primary may answer
+/// late or with an error, and would lose all its connections.
 const PRIMARY_DEFAULTS: Defaults =
-    Defaults { period: Millis(1_000), timeout: Millis(5_000), failures: 1 };
+    Defaults { period: Millis(1_000), timeout: Millis(5_000), ..DEFAULTS };
 const MIN_INTERVAL: Millis = Millis(100);
 const MAX_INTERVAL: Millis = Millis::from_secs(3_600);
 const MAX_THRESHOLD: u32 = 100_000;
