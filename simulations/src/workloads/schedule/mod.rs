@@ -97,6 +97,9 @@ pub struct Schedule {
     /// Whether a second cluster, too large for all-to-all probing, is run from the same seed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub observers: bool,
+    /// Whether a second cluster, with a database that elects its primary, is run from the same seed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub primary: bool,
     /// Whether hosts serve HTTP, and releases must end after healing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deployments: bool,
@@ -214,6 +217,7 @@ impl Schedule {
             Workload::Accounts => self.accounts = true,
             Workload::Certificates => self.certificates = true,
             Workload::Observers => self.observers = true,
+            Workload::Primary => self.primary = true,
             Workload::Pools => self.pools = true,
             Workload::Policies => self.policies = true,
             Workload::TokenRevocation => self.misses_revocation = host,
@@ -390,7 +394,7 @@ impl Schedule {
         if self.accounts {
             others.push(crate::run::run_with_accounts(self.seed, verbose, shared()));
         }
-        if self.deployments {
+        if self.primary {
             others.push(crate::run::run_with_primary(self.seed, verbose, shared()));
         }
         if self.observers {

@@ -82,6 +82,8 @@ pub enum Workload {
     ShiftingMajority,
     /// Engines that answer every request late, for minutes.
     LaggingEngines,
+    /// A second cluster with a database that elects its primary.
+    Primary,
 }
 
 /// The number of runs in a thousand that have each workload.
@@ -125,6 +127,7 @@ const SHARES: &[(Workload, u32)] = &[
     (Workload::WriterReboot, 350),
     (Workload::ShiftingMajority, 100),
     (Workload::LaggingEngines, 120),
+    (Workload::Primary, 50),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
