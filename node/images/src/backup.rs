@@ -39,7 +39,7 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_UNUSED_TIME: Duration = Duration::from_secs(86_400);
 
 /// Why no backup was made.
-enum SkipReason {
+pub(super) enum SkipReason {
     InRegistry,
     /// No reachable host has the image, possibly because it has not been pulled yet.
     Absent,
@@ -206,6 +206,19 @@ impl Images {
         if self.is_public(name).await {
             return Err(SkipReason::InRegistry);
         }
+        self.fill_cache(image, name).await?;
+        self.edit_archive(move |images| images.archive.store(&info, &images.cache)).await?;
+        info!(name, "stored a backup of an image");
+        Ok(())
+    }
+
+    /// Brings the parts of an image into the layer cache, from members if this host cannot supply them. Some may still be missing
+    /// afterwards.
+    pub(super) async fn fill_cache(
+        self: &Arc<Self>,
+        image: ImageDigest,
+        name: &str,
+    ) -> Result<(), SkipReason> {
         if let Err(local_error) = self.ensure_cached(image).await {
             let (root, source) = self
                 .fetch_root_manifest(image, &mut BTreeSet::new(), None)
@@ -222,8 +235,6 @@ impl Images {
                 .cache_missing_layers(FetchState::new(image, name, &root, &source), root)
                 .await;
         }
-        self.edit_archive(move |images| images.archive.store(&info, &images.cache)).await?;
-        info!(name, "stored a backup of an image");
         Ok(())
     }
 

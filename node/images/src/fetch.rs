@@ -131,15 +131,7 @@ impl Images {
             };
             let fetch = FetchState::new(image, name, &root.0, &root.1);
             fetch.exclude(excluded.iter().copied());
-            let pulled = {
-                let _guard = loop {
-                    match self.registry_state.register(&fetch) {
-                        Some(guard) => break guard,
-                        None => sleep(POLL_INTERVAL).await,
-                    }
-                };
-                self.pull(&fetch, name).await
-            };
+            let pulled = self.pull(&fetch, name).await;
             let distrusted = fetch.excluded();
             match pulled {
                 Ok(image_id) => {
@@ -183,7 +175,18 @@ impl Images {
         }
     }
 
-    async fn pull(self: &Arc<Self>, fetch: &Arc<FetchState>, name: &str) -> Result<String, String> {
+    /// Makes the engine pull an image whose root manifest is in the layer cache. Returns the image's ID in the engine.
+    pub(super) async fn pull(
+        self: &Arc<Self>,
+        fetch: &Arc<FetchState>,
+        name: &str,
+    ) -> Result<String, String> {
+        let _guard = loop {
+            match self.registry_state.register(fetch) {
+                Some(guard) => break guard,
+                None => sleep(POLL_INTERVAL).await,
+            }
+        };
         let registry = self.start_registry().await?;
         let repository = format!("127.0.0.1:{}/{REPOSITORY}", registry.port);
         let (tag, auth) = (fetch.image.hex(), self.loopback.auth());
