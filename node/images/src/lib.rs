@@ -14,6 +14,7 @@
 mod archive;
 mod backup;
 mod cache;
+mod cached_config;
 mod engine;
 mod failover;
 mod fetch;

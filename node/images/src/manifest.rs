@@ -26,7 +26,7 @@ pub(super) struct Manifest {
     pub(super) media_type: String,
     /// The configuration, if any, comes first.
     pub(super) parts: Vec<ManifestPart>,
-    config: Option<ImageDigest>,
+    pub(super) config: Option<ImageDigest>,
 }
 
 /// Computes the SHA-256 digest of `bytes`.

@@ -58,9 +58,17 @@ pub(crate) async fn inspect(
     if !is_reference(image) {
         return Err(ApiError::bad_request("invalid reference format"));
     }
-    Box::pin(obtain(api, spec, headers)).await.map_err(|reason| {
+    let mut found = Box::pin(obtain(api, spec, headers)).await.map_err(|reason| {
         ApiError::unavailable(format!("the node's host cannot get the image {image}: {reason}"))
-    })
+    })?;
+    // The containerd store describes an image without its configuration if it has skipped a layer.
+    if found["Architecture"] == ""
+        && let Some(images) = api.node.images()
+        && let Some(config) = images.read_config(image).await
+    {
+        found["Config"] = config["config"].clone();
+    }
+    Ok(found)
 }
 
 /// Tries the same sources as the start of a task.
