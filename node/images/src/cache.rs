@@ -305,16 +305,28 @@ impl BlobWriter {
         self.file.write_all(bytes).await
     }
 
+    /// Returns the digest of the bytes that were written so far.
+    pub(super) fn digest(&self) -> ImageDigest {
+        let mut content = [0; 32];
+        content.copy_from_slice(self.hash.clone().finish().as_ref());
+        ImageDigest(content)
+    }
+
+    /// Opens the bytes that were written so far for reading.
+    pub(super) async fn reopen(&mut self) -> io::Result<std::fs::File> {
+        self.file.flush().await?;
+        Ok(File::open(&self.path).await?.into_std().await)
+    }
+
     /// Verifies the blob's digest and adds it to the cache.
     ///
     /// # Errors
     /// Fails on a digest mismatch or a disk error.
     pub(super) async fn finish(mut self, expected: ImageDigest) -> io::Result<u64> {
         self.file.flush().await?;
-        let mut found = [0; 32];
-        found.copy_from_slice(self.hash.clone().finish().as_ref());
-        if ImageDigest(found) != expected {
-            let text = format!("digest mismatch: got {}, expected {expected}", ImageDigest(found));
+        let found = self.digest();
+        if found != expected {
+            let text = format!("digest mismatch: got {found}, expected {expected}");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
         std::fs::rename(&self.path, self.cache.path(expected))?;

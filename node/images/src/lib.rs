@@ -6,7 +6,8 @@
 //! ([`upload`], [`fetch`]) and keeps them in a layer [`cache`], so every host that has received an image can serve it.
 //! The core decides which members to query and when to give up ([`shoal_core::images`]).
 //!
-//! Images fetched from members are tagged `cluster.shoal/...`, which is how they are found later.
+//! Images fetched from members are tagged `cluster.shoal/...`, which is how they are found later. A client can send an image
+//! too ([`client_uploads`]).
 //!
 //! A host that lacks an image without a digest tries the registry, then the other hosts' engines, then the backups.
 //! Meanwhile its task is `Preparing`, and shows the source and the progress.
@@ -15,6 +16,7 @@ mod archive;
 mod backup;
 mod cache;
 mod cached_config;
+mod client_uploads;
 mod engine;
 mod failover;
 mod fetch;
@@ -50,6 +52,7 @@ use shoal_settings::Settings;
 use shoal_system::rate::BandwidthLimiter;
 use tokio::sync::{Mutex, Semaphore};
 
+pub use client_uploads::{UploadError, UploadOwner, UploadProgress};
 pub use engine::{has_unknown_origin, inspect, is_valid_name, was_pulled};
 pub use failover::PlannedStarts;
 pub use fetch::FetchError;
@@ -59,6 +62,7 @@ pub use shoal_core::images::tags::local_tag;
 
 use self::archive::Archive;
 use self::cache::LayerCache;
+use self::client_uploads::Ledger;
 use self::engine::{ImageEngine, ImageInfo};
 use self::loopback::{LoopbackRegistry, RegistryGuard};
 use self::pull_once::ActivePulls;
@@ -73,6 +77,7 @@ const CACHE_DIR: &str = "images";
 const BACKUP_DIR: &str = "image-backups";
 /// The name carries the version of the format.
 const PULLED_FILE: &str = "pulled-images.v1.json";
+const UPLOADED_FILE: &str = "uploaded-images.v1.json";
 
 /// A member that has an image.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,6 +121,7 @@ pub struct Images {
     rate: BandwidthLimiter,
     pulls: ActivePulls,
     pulled: PulledImages,
+    ledger: Ledger,
     /// Why this host has no backup of an image, by catalog key.
     backup_errors: std::sync::Mutex<BTreeMap<ImageDigest, String>>,
     /// Whether a registry serves an image, and until when that response is cached, by catalog key.
@@ -158,6 +164,7 @@ impl Images {
             rate: BandwidthLimiter::new(settings.image_rate),
             pulls: ActivePulls::default(),
             pulled: PulledImages::open(data.join(PULLED_FILE)),
+            ledger: Ledger::open(data.join(UPLOADED_FILE)),
             backup_errors: std::sync::Mutex::default(),
             registry_lookups: std::sync::Mutex::default(),
             unprotected: std::sync::Mutex::default(),

@@ -9,7 +9,7 @@ use shoal_core::images::ImageDigest;
 pub(super) const MAX_MANIFEST_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum number of parts, well above the limit of any engine.
 const MAX_PARTS: usize = 512;
-const DEFAULT_MEDIA_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
+pub(super) const DEFAULT_MEDIA_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
 
 /// An object referenced by a manifest: a configuration, a layer or another manifest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

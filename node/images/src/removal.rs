@@ -12,6 +12,7 @@ use shoal_core::Node;
 use shoal_core::images::ImageDigest;
 use shoal_core::images::backup::ImageCatalog;
 use shoal_core::images::tags::{BUILD_REPOSITORY, base_name, local_tag};
+use shoal_system::clock::wall_now;
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
@@ -200,6 +201,8 @@ impl Images {
         let names = catalog.images.values().map(|image| image.name.as_str());
         let digests = names.filter_map(ImageDigest::pinned).collect();
         let mut needed = NeededImages { digests, unpinned: Vec::new() };
+        let held = self.ledger.list_held(wall_now().0).await;
+        needed.digests.extend(held);
         for image in catalog.images.values() {
             if ImageDigest::pinned(&image.name).is_none() {
                 let id = self.engine.id_of(&image.name).await?;

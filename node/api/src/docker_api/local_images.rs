@@ -22,7 +22,7 @@ use crate::state::Api;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Whether the name can be a part of a URL without changing its meaning.
-pub(super) fn is_reference(image: &str) -> bool {
+pub(crate) fn is_reference(image: &str) -> bool {
     is_valid_name(image) && !image.split('/').any(|part| matches!(part, "" | "." | ".."))
 }
 
@@ -62,7 +62,7 @@ pub(crate) async fn inspect(
         ApiError::unavailable(format!("the node's host cannot get the image {image}: {reason}"))
     })?;
     // The containerd store describes an image without its configuration if it has skipped a layer.
-    if found["Architecture"] == ""
+    if found["Architecture"].as_str().is_none_or(str::is_empty)
         && let Some(images) = api.node.images()
         && let Some(config) = images.read_config(image).await
     {

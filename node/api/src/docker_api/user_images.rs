@@ -1,4 +1,5 @@
-//! The images that a deployer may run: those of the namespace, and those that a registry gives to the deployer's credentials.
+//! The images that a deployer may run: those that the namespace names or has uploaded, and those that a registry gives to the
+//! deployer's credentials.
 //!
 //! Hosts share their images, and start a task from any image that they have. Without this check a deployer could run, and
 //! so read, another team's private image.
@@ -63,6 +64,11 @@ pub(crate) async fn check_image(
     }
     let owner = api.caller.permissions.namespaces().owner(&spec.name);
     let namespace = owner.ok_or_else(|| api.caller.lacks("admin", "this service"))?;
+    if let (Some(images), Some(digest)) = (api.node.images(), ImageDigest::pinned(image))
+        && images.was_uploaded_by(&namespace.name, digest).await
+    {
+        return Ok(());
+    }
     let is_own = namespace.owns_image(repository(image));
     // A plain process has no image, and can read all of its host.
     if !api.engine.exists() && namespace.allows(AllowanceKind::Process, "") {

@@ -8,6 +8,7 @@ pub(super) mod cluster_backup;
 pub(super) mod dashboard;
 pub(super) mod events;
 pub(super) mod image_copies;
+pub(super) mod image_uploads;
 pub(super) mod ipv6;
 pub(super) mod jobs;
 pub(super) mod leftovers;

@@ -39,7 +39,7 @@ pub enum AllowanceKind {
 }
 
 /// Each kind with its name, and an example of its value if it takes one.
-const KINDS: [(AllowanceKind, &str, &str); 26] = [
+const KINDS: [(AllowanceKind, &str, &str); 27] = [
     (AllowanceKind::Domain, "domain", "*.shop.example"),
     (AllowanceKind::Ports, "ports", "8000-8099"),
     (AllowanceKind::Network, "network", "proxy"),
@@ -59,6 +59,7 @@ const KINDS: [(AllowanceKind, &str, &str); 26] = [
     (AllowanceKind::Max(Limit::Bytes), "max-bytes", "256MiB"),
     (AllowanceKind::Max(Limit::Replicas), "max-replicas", "50000"),
     (AllowanceKind::Max(Limit::Networks), "max-networks", "64"),
+    (AllowanceKind::Max(Limit::ImageBytes), "max-image-bytes", "50GiB"),
     (AllowanceKind::NetworkOptions, "network-options", ""),
     (AllowanceKind::Privileged, "privileged", ""),
     (AllowanceKind::Process, "process", ""),

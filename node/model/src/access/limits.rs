@@ -1,4 +1,5 @@
-//! Limits on what a namespace takes of the resources that every node provides to all: memory, the store and the address pool.
+//! Limits on what a namespace takes of the resources that every node provides to all: memory, the store, the address pool and
+//! the disk space for uploaded images.
 //!
 //! Each limit has a default, which an allowance such as `max-networks=64` replaces.
 
@@ -15,6 +16,8 @@ pub enum Limit {
     /// Desired replicas. Each takes memory on every node, even while it is pending.
     Replicas,
     Networks,
+    /// The uncompressed size of the images that were uploaded to one host. Each host enforces it when it receives an upload.
+    ImageBytes,
 }
 
 impl Limit {
@@ -29,11 +32,15 @@ impl Limit {
             Self::Replicas => 20_000,
             // An eighth of the default address pool.
             Self::Networks => 32,
+            Self::ImageBytes => 20 << 30,
         })
     }
 
     pub(super) fn parse(self, text: &str) -> Option<u64> {
-        if self == Self::Bytes { parse_size(text) } else { text.parse().ok() }
+        match self {
+            Self::Bytes | Self::ImageBytes => parse_size(text),
+            Self::Objects | Self::Replicas | Self::Networks => text.parse().ok(),
+        }
     }
 
     /// An amount with its unit, such as `32 networks`.
@@ -43,6 +50,7 @@ impl Limit {
             Self::Bytes => format!("{} of stored objects", format_size(amount)),
             Self::Replicas => format!("{amount} replicas"),
             Self::Networks => format!("{amount} networks"),
+            Self::ImageBytes => format!("{} of uploaded images", format_size(amount)),
         }
     }
 }
