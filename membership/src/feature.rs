@@ -145,6 +145,8 @@ pub enum Feature {
     PrimaryChecks,
     /// The state of a member's clock, which is sent with its time. Older members trust all clocks alike.
     ClockStates,
+    /// Builds for a client of another node. Older members refuse the requests.
+    RemoteBuilds,
 }
 
 impl Feature {
@@ -216,7 +218,8 @@ impl Feature {
             | Self::Ipv6Ingress
             | Self::MemberGroups
             | Self::PrimaryChecks
-            | Self::ClockStates => 21,
+            | Self::ClockStates
+            | Self::RemoteBuilds => 21,
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::docker_api::containers;
 use crate::docker_api::passthrough::OriginalRequestUri;
 use crate::engine::EngineApiInfo;
 use crate::error::ApiError;
+use crate::extensions::builder::is_build_request;
 use crate::extensions::dashboard::files;
 use crate::kubernetes;
 use crate::requests::version;
@@ -80,7 +81,9 @@ async fn prepare(
         *request.uri_mut() = uri;
     }
     strip_version(info, &mut request)?;
-    if routes::is_open_to_peers(request.uri().path()) {
+    if routes::is_open_to_peers(request.uri().path())
+        || is_build_request(request.method(), request.uri().path())
+    {
         return Ok(request);
     }
     containers::authorize(api, request).await

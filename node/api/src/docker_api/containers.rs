@@ -189,8 +189,8 @@ async fn with_remote_exec_id(response: Response, host: &MemberInfo) -> Result<Re
     Ok((status, Json(json!({ "Id": id }))).into_response())
 }
 
-/// Checks a request from another node. Peers reach only the containers of this node's tasks, and get no more privileges than
-/// a service could.
+/// Checks a container request from another node. Peers reach only the containers of this node's tasks, and get no more privileges
+/// than a service could.
 pub(crate) async fn authorize(api: &Api, request: Request) -> Result<Request, ApiError> {
     let target = Target::parse(request.uri().path())
         .filter(|target| target.is_forwarded(request.method()))

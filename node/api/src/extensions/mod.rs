@@ -4,6 +4,7 @@ pub(super) mod addresses;
 pub(super) mod audit;
 pub(super) mod backup;
 pub(super) mod backup_targets;
+pub(super) mod builder;
 pub(super) mod cluster_backup;
 pub(super) mod dashboard;
 pub(super) mod events;

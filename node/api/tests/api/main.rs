@@ -8,6 +8,7 @@ mod server;
 
 mod accounts;
 mod assets;
+mod builds;
 mod controllers;
 mod dashboard;
 mod dashboard_actions;

@@ -13,7 +13,12 @@ use crate::harness::{ALPHA, BETA, Cluster, GAMMA};
 use crate::server::{Server, service_spec};
 
 /// Creates the service `NAME-user` with a replicated volume on `writer`. The standby is gamma, which reports `copy`.
-async fn add_volume(server: &Server, name: &str, writer: NodeId, copy: Option<ReplicationState>) {
+pub(crate) async fn add_volume(
+    server: &Server,
+    name: &str,
+    writer: NodeId,
+    copy: Option<ReplicationState>,
+) {
     let mut spec = service_spec(&format!("{name}-user"), "db", 1);
     spec["Labels"] = json!({ format!("shoal.copies.{name}"): "1" });
     spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =

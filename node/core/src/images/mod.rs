@@ -6,6 +6,7 @@
 
 pub mod architecture;
 pub mod backup;
+pub mod builder;
 pub mod failover;
 pub mod fanout;
 pub(crate) mod preload;

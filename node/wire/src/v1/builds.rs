@@ -1,6 +1,17 @@
-//! The upload of an image that a client has built.
+//! The choice of the host that builds, and the upload of an image that a client has built.
 
 use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct BuilderRequest {
+    /// The name or id of the host that has to build. Without one, the node chooses.
+    pub host: Option<String>,
+    /// The client wants to build on its own engine.
+    pub is_local: bool,
+    /// The tags that the build produces.
+    pub images: Vec<String>,
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -12,6 +23,21 @@ pub struct ImageOffer {
 }
 
 responses! {
+    pub struct BuilderChoice {
+        /// `None` if the client builds on its own engine, and uploads the images.
+        pub host: Option<BuildHost>,
+        /// The other hosts that have one of the tags.
+        pub tagged: Vec<BuildHost>,
+        /// Whether the caller may move tags on the hosts.
+        pub may_tag: bool,
+    }
+
+    pub struct BuildHost {
+        pub id: String,
+        pub name: String,
+        pub is_me: bool,
+    }
+
     pub struct ImageUpload {
         /// The digest to which specs pin the image. `None` while layers are missing.
         pub id: Option<String>,

@@ -266,6 +266,7 @@ impl Backend for TestNode {
         match name {
             "team/built:there" => vec![image("b", 0x22), image("c", 0x22)],
             "built:here" => vec![image("b", 0x22)],
+            "built:on-gamma" => vec![image("gamma", 0x22)],
             "built:twice" => vec![image("b", 0x22), image("c", 0x33)],
             _ => Vec::new(),
         }
