@@ -96,6 +96,8 @@ const TRANSLATED: &[(&str, &str)] = &[
     ("services.*.", "links memswap_limit network_mode platform privileged pull_policy restart scale security_opt shm_size"),
     ("services.*.", "tmpfs ulimits depends_on.*.condition depends_on.*.required networks.*.aliases networks.*.driver_opts"),
     ("services.*.", "x-shoal.domain"),
+    // The CLI reads it.
+    ("", "x-shoal.build_on"),
     ("services.*.deploy.", "labels mode replicas placement.preferences.spread resources.reservations.generic_resources"),
     ("services.*.ports.", "host_ip mode protocol published target"),
     ("services.*.volumes.", "type source target read_only consistency bind.propagation bind.selinux"),
@@ -178,7 +180,7 @@ fn check_below(known: &[&str], path: &str, value: &Value, refusals: &mut Vec<Str
                 REMEDIES.iter().find(|(keys, _)| keys.split(' ').any(|listed| listed == key));
             let remedy = match remedy {
                 _ if path == "x-shoal." => {
-                    "the top-level settings are pin, host_paths and anonymous_volumes. A domain belongs in the x-shoal of its service"
+                    "the top-level settings are pin, host_paths, anonymous_volumes and build_on. A domain belongs in the x-shoal of its service"
                 }
                 _ if path.ends_with(".x-shoal.") => {
                     "a service has only the setting domain. The others belong at the top level of the main file"

@@ -194,6 +194,15 @@ fn anonymous_volumes_are_discarded_only_for_the_services_that_the_file_names() {
 }
 
 #[test]
+fn the_build_host_is_one_name() {
+    let mut project = project(json!({"web": {}}));
+    project["x-shoal"] = json!({"build_on": "local"});
+    assert!(translate(&project, &LAPTOP).is_ok());
+    project["x-shoal"] = json!({"build_on": ["a", "b"]});
+    assert!(translate(&project, &LAPTOP).unwrap_err()[0].starts_with("x-shoal.build_on:"));
+}
+
+#[test]
 fn a_volume_is_replicated_unless_the_file_decides_otherwise() {
     let is_replicated = |service: Value| {
         stack(json!({"db": service})).services[0].spec["Labels"]

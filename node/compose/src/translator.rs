@@ -85,6 +85,9 @@ impl Translator<'_> {
                 "x-shoal.anonymous_volumes: expected discard, or {SERVICE: discard}".to_owned(),
             );
         }
+        if !(settings["build_on"].is_null() || settings["build_on"].is_string()) {
+            self.refusals.push("x-shoal.build_on: expected a host's name, or local".to_owned());
+        }
         if !is_valid {
             self.refusals.push(
                 "x-shoal: expected {pin: HOST, host_paths: [/ABSOLUTE/PATH]}, or a part of that"

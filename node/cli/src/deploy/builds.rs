@@ -11,22 +11,31 @@ use std::{fs, io};
 use serde_json::{Value, json};
 use shoal_model::images::ImageDigest;
 use shoal_model::images::tags::{BUILD_REPOSITORY, local_tag};
+use shoal_wire::v1::BuildHost;
 
-use super::Project;
+use super::builder::Builder;
 use super::images::{encode, familiar_image, inspect};
+use super::member_engine::MemberEngine;
+use super::{Project, ProjectFlags};
 use crate::client::docker::Image;
-use crate::client::{Client, ClientError, Refusal, url_encode};
+use crate::client::{Client, ClientError, url_encode};
 use crate::exit::{Failure, Outcome};
 use crate::json::{items, text};
 use crate::output::note;
 
-/// The builds of one command, by the image's name in the file.
+/// The builds of one command.
 #[derive(Default)]
 #[must_use = "the temporary tags stay for a day unless they are discarded"]
-pub(super) struct Builds(BTreeMap<String, Build>);
+pub(super) struct Builds {
+    pub(super) builder: Builder,
+    /// By the image's name in the file.
+    pub(super) images: BTreeMap<String, Build>,
+}
 
 pub(super) struct Build {
     pub(super) temporary_tag: String,
+    /// The name of the first service that builds the image.
+    service: String,
     /// From `build.tags`.
     extra_tags: BTreeSet<String>,
     /// The id of the image that the services get. It is the running one if the build has the same content.
@@ -36,8 +45,22 @@ pub(super) struct Build {
 }
 
 impl Builds {
-    /// Chooses a tag for each image that the project builds.
-    pub(super) fn plan(project: &Project<'_>) -> Self {
+    /// Chooses the engine, and a tag for each image that the project builds.
+    pub(super) async fn plan(
+        client: &Client,
+        project: &Project<'_>,
+        flags: &ProjectFlags,
+    ) -> Result<Self, Failure> {
+        let images = Self::list(project);
+        if flags.no_build || images.is_empty() {
+            return Ok(Self::default());
+        }
+        let mut builds = Self { builder: Builder::Node, images };
+        builds.builder = Box::pin(Builder::choose(client, project, flags, builds.tags())).await?;
+        Ok(builds)
+    }
+
+    fn list(project: &Project<'_>) -> BTreeMap<String, Build> {
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
         let mut builds = BTreeMap::new();
         let built = project.stack.services.iter().filter(|service| service.is_built);
@@ -48,6 +71,7 @@ impl Builds {
                     "{BUILD_REPOSITORY}:{time:x}-{}-{index}",
                     std::process::id()
                 ),
+                service: service.name.clone(),
                 extra_tags: BTreeSet::new(),
                 deployed: None,
                 running: BTreeSet::new(),
@@ -55,16 +79,18 @@ impl Builds {
             let tags = items(&project.model["services"][&service.key]["build"]["tags"]);
             build.extra_tags.extend(tags.map(|tag| familiar_image(text(tag))));
         }
-        Self(builds)
+        builds
     }
 
-    pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (&String, &mut Build)> {
-        self.0.iter_mut()
+    /// All tags that the file gives to its builds.
+    fn tags(&self) -> Vec<String> {
+        let extra = self.images.values().flat_map(|build| &build.extra_tags);
+        self.images.keys().chain(extra).cloned().collect()
     }
 
     /// Runs the builds, each after those whose images it uses.
     pub(super) fn run(&self, project: &Project<'_>) -> Outcome {
-        if self.0.is_empty() {
+        if self.images.is_empty() {
             return Ok(());
         }
         let cannot_write =
@@ -78,7 +104,7 @@ impl Builds {
         let mut waiting = Vec::new();
         for service in project.stack.services.iter().filter(|service| service.is_built) {
             let name = service.fields().container().image.clone();
-            let Some(own) = self.0.get(&name) else { continue };
+            let Some(own) = self.images.get(&name) else { continue };
             let mut source =
                 project.model["services"][&service.key].as_object().cloned().unwrap_or_default();
             source.retain(|key, _| key == "build" || key == "platform");
@@ -86,6 +112,9 @@ impl Builds {
             *entry = Value::Object(source);
             entry["image"] = json!(own.temporary_tag);
             entry["build"]["tags"] = json!([]);
+            if let Builder::Local { engine, .. } = &self.builder {
+                engine.set_platform(entry);
+            }
             let mut bases = BTreeSet::new();
             let redirect = |image: &str| {
                 let tag = self.temporary_tag_of(image).filter(|tag| *tag != own.temporary_tag)?;
@@ -109,7 +138,8 @@ impl Builds {
                     keys.join(", ")
                 )));
             }
-            project.compose.build(&model, &Vec::from_iter(ready.iter().map(|(key, ..)| *key)))?;
+            let keys = Vec::from_iter(ready.iter().map(|(key, ..)| *key));
+            project.compose.build(&self.builder, &model, &keys)?;
             waiting = blocked;
         }
         Ok(())
@@ -117,15 +147,20 @@ impl Builds {
 
     fn temporary_tag_of(&self, image: &str) -> Option<&str> {
         let image = familiar_image(image);
-        let mut builds = self.0.iter();
+        let mut builds = self.images.iter();
         let found =
             builds.find(|(name, build)| **name == image || build.extra_tags.contains(&image));
         found.map(|(_, build)| build.temporary_tag.as_str())
     }
 
     /// Moves the file's tags to the images that are deployed.
-    pub(super) async fn publish(&self, client: &Client) -> Outcome {
-        for (name, build) in &self.0 {
+    pub(super) async fn publish(&self, node: &Client) -> Outcome {
+        // A deployer's tag could shadow an image of another team. The specs have the digests, and need no tag.
+        if matches!(self.builder, Builder::Local { may_tag: false, .. }) {
+            return Ok(());
+        }
+        let client = self.builder.host(node);
+        for (name, build) in &self.images {
             let Some(deployed) = build.deployed else { continue };
             let failed = |error: ClientError| {
                 Failure::failed(format!("cannot tag the build of {name}: {error}. Deploy again"))
@@ -141,27 +176,51 @@ impl Builds {
                 add_tag(client, deployed, tag).await.map_err(failed)?;
             }
         }
+        if let Builder::Member { tagged, .. } = &self.builder {
+            for host in tagged {
+                if let Err(failure) = Box::pin(self.remove_tags_from(node, host)).await {
+                    note(format!(
+                        "warning: {} keeps the tags of an earlier build, which --no-build may use: {failure}",
+                        host.name
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A node resolves a name with its own image first, so it would prefer an earlier build to that of another host.
+    async fn remove_tags_from(&self, node: &Client, host: &BuildHost) -> Outcome {
+        let member = if host.is_me { None } else { Some(MemberEngine::connect(node, host).await?) };
+        let client = member.as_ref().map_or(node, |member| &member.client);
+        for tag in self.tags() {
+            match replace_tag(client, &tag, &tag).await {
+                Err(error) if error.is_not_found() => {}
+                outcome => outcome?,
+            }
+        }
         Ok(())
     }
 
     /// Removes the temporary tags.
-    pub(super) async fn discard(self, client: &Client) {
-        for (name, build) in &self.0 {
+    pub(super) async fn discard(self, node: &Client) {
+        for (name, build) in &self.images {
             let tag = &build.temporary_tag;
-            match replace_temporary_tag(client, name, tag).await {
-                // A user who may not inspect images has built none.
-                Err(ClientError::Refused { reason: Refusal::Forbidden { .. }, .. }) => {}
-                Err(error) if !error.is_not_found() => note(format!(
+            if let Builder::Local { engine, .. } = &self.builder {
+                engine.keep_as_cache(tag, &build.service);
+            } else if let Err(error) = replace_tag(self.builder.host(node), name, tag).await
+                && !error.is_not_found()
+            {
+                note(format!(
                     "warning: cannot remove the tag {tag}, which expires in a day: {error}"
-                )),
-                _ => {}
+                ));
             }
         }
     }
 }
 
 /// Removing an image's last tag would delete it, although an identical build may be running.
-async fn replace_temporary_tag(client: &Client, name: &str, tag: &str) -> Result<(), ClientError> {
+async fn replace_tag(client: &Client, name: &str, tag: &str) -> Result<(), ClientError> {
     let found = inspect(client, tag).await?;
     let id =
         id_of(&found).ok_or_else(|| ClientError::Malformed("the image has no id".to_owned()))?;

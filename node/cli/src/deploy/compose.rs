@@ -10,6 +10,7 @@ use std::sync::OnceLock;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 
+use super::builder::Builder;
 use super::git::Checkout;
 use super::nested_settings::find_nested_settings;
 use super::{ProjectFlags, Target};
@@ -182,11 +183,10 @@ impl<'a> Compose<'a> {
         Ok(crate::json::text(&model["services"]["only"]["user"]).to_owned())
     }
 
-    /// Builds these services of a project that is derived from the result of [`Self::load`]. It uses the node's engine, which has
-    /// its host's architecture and the cache of earlier deploys.
-    pub(super) fn build(&self, model: &Value, services: &[&str]) -> Outcome {
+    /// Builds these services of a project that is derived from the result of [`Self::load`].
+    pub(super) fn build(&self, builder: &Builder, model: &Value, services: &[&str]) -> Outcome {
         let (mut command, _file) = self.command_for(&model.to_string().replace('$', "$$"))?;
-        self.target.configure(&mut command);
+        builder.configure(&mut command, self.target);
         // Without BuildKit, parallel builds of one Dockerfile leave two cache entries, and the next build may pick the other.
         command.arg("--parallel=1");
         // An attestation has a timestamp, which would give an unchanged image a new digest.
@@ -200,7 +200,7 @@ impl<'a> Compose<'a> {
         }
         crate::interrupt::check()?;
         Err(Failure::failed(
-            "the build has failed, and no service was changed. Building needs the role admin; --no-build uses existing images instead",
+            "the build has failed, and no service was changed. --build-on chooses another host, and --no-build uses existing images",
         ))
     }
 }

@@ -14,8 +14,10 @@ use shoal_model::images::{ImageDigest, registry_of};
 use shoal_model::spec::schema::SubmittedSpec;
 use tokio::sync::Semaphore;
 
+use super::builder::Builder;
 use super::builds::{Build, Builds, id_of};
-use super::{Project, ProjectFlags, refuse, registry};
+use super::local_engine::LocalEngine;
+use super::{Project, ProjectFlags, refuse, registry, upload};
 use crate::client::docker::{Distribution, Image, parse};
 use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::{Failure, Outcome};
@@ -143,8 +145,8 @@ pub(super) async fn pin_all(
     project: &mut Project<'_>,
     flags: &ProjectFlags,
 ) -> Result<Builds, Failure> {
-    let mut builds = if flags.no_build { Builds::default() } else { Builds::plan(project) };
-    match build_and_pin(client, project, flags, &mut builds).await {
+    let mut builds = Builds::plan(client, project, flags).await?;
+    match Box::pin(build_and_pin(client, project, flags, &mut builds)).await {
         Ok(()) => Ok(builds),
         Err(failure) => {
             builds.discard(client).await;
@@ -182,8 +184,13 @@ async fn build_and_pin(
         }
     }
     resolve_all(client, unresolved, flags.with_registry_auth).await?;
-    for (tag, build) in builds.iter_mut() {
-        pin_build(client, project, tag, build).await?;
+    for (tag, build) in &mut builds.images {
+        match &builds.builder {
+            Builder::Local { engine, .. } => {
+                pin_upload(client, engine, project, tag, build).await?
+            }
+            builder => pin_build(client, builder, project, tag, build).await?,
+        }
     }
     // This is only advice. A deployer may not inspect images, and the node's host need not have them.
     let pulled = tags.iter().filter(|tag| !built.contains(*tag)).cloned();
@@ -226,31 +233,59 @@ fn choose_advice(reason: &str) -> &'static str {
     if is_limited { RATE_LIMIT_ADVICE } else { RESOLVE_ADVICE }
 }
 
-/// Pins the services that name `tag` to its build, unless they already run the same content.
-async fn pin_build(
+/// Uploads the build of `tag`, and pins the services that name it. The node gives the same content the same id again.
+async fn pin_upload(
     client: &Client,
+    engine: &LocalEngine,
     project: &mut Project<'_>,
     tag: &str,
     build: &mut Build,
 ) -> Outcome {
+    let uploaded =
+        upload::run(client, engine, &project.stack.name, tag, &build.temporary_tag).await?;
+    let image = PinnedImage {
+        reference: format!("{tag}@{}", uploaded.id),
+        platforms: json!([platform(Some(&uploaded.os), &uploaded.architecture)]),
+    };
+    for service in project.stack.services.iter_mut().filter(|service| image_of(service) == tag) {
+        image.write_to(&mut service.spec);
+    }
+    build.deployed = Some(uploaded.id);
+    Ok(())
+}
+
+/// Pins the services that name `tag` to its build, unless they already run the same content.
+async fn pin_build(
+    node: &Client,
+    builder: &Builder,
+    project: &mut Project<'_>,
+    tag: &str,
+    build: &mut Build,
+) -> Outcome {
+    let client = builder.host(node);
     let new = inspect(client, &build.temporary_tag).await?;
-    let mut inspected = BTreeMap::new();
+    // For each running image, its id on the build host, and whether it has the content of the build.
+    let mut inspected: BTreeMap<String, (Option<ImageDigest>, bool)> = BTreeMap::new();
     for service in project.stack.services.iter_mut().filter(|service| image_of(service) == tag) {
         let stored = project.cluster.spec_of(&service.name);
         let reference = SubmittedSpec::of(stored).container().image.clone();
         if !inspected.contains_key(&reference) {
-            let found = inspect_pinned(client, &reference).await;
-            inspected.insert(reference.clone(), found);
+            let mut found = inspect_pinned(client, &reference).await;
+            let id = found.as_ref().and_then(id_of);
+            // A host that builds for the first time may never have run the service.
+            if found.is_none() && matches!(builder, Builder::Member { .. }) {
+                found = inspect_pinned(node, &reference).await;
+            }
+            let is_same = found.is_some_and(|found| content_of(&found) == content_of(&new));
+            inspected.insert(reference.clone(), (id, is_same));
         }
-        let running = inspected[&reference].as_ref();
+        let (running, is_same) = inspected[&reference];
         // An image of another name is not a build of this file, so it may be the user's.
         if reference.split('@').next() == Some(tag) {
-            build.running.extend(running.and_then(id_of));
+            build.running.extend(running);
         }
-        if running.is_some_and(|running| content_of(running) == content_of(&new))
-            && service.keep_image(stored)
-        {
-            build.deployed = build.deployed.or(running.and_then(id_of));
+        if is_same && service.keep_image(stored) {
+            build.deployed = build.deployed.or(running).or(id_of(&new));
         } else {
             PinnedImage::from_inspected(tag, &new).write_to(&mut service.spec);
             build.deployed = id_of(&new);

@@ -12,6 +12,7 @@ mod adopt;
 mod anonymous;
 mod apply;
 mod attempts;
+mod builder;
 mod builds;
 mod compose;
 mod domains;
@@ -22,6 +23,8 @@ mod git;
 pub(crate) mod history;
 mod image_copies;
 mod images;
+mod local_engine;
+mod member_engine;
 mod nested_settings;
 mod old_project;
 mod origin;
@@ -39,6 +42,7 @@ mod stack_flag;
 mod steps;
 mod successors;
 mod target;
+mod upload;
 mod volumes;
 
 use std::hash::{BuildHasher, RandomState};
@@ -95,6 +99,9 @@ struct ProjectFlags {
     /// Use the latest existing images for the services that have `build`
     #[arg(long)]
     no_build: bool,
+    /// Build on this host, or with `local` on this machine [default: the file's `x-shoal.build_on`, or a host that writes no replicated volume; `local` for a deployer]
+    #[arg(long, value_name = "HOST", conflicts_with = "no_build")]
+    build_on: Option<String>,
     /// The default; accepted for the habit of `docker compose up --build`
     #[arg(long = "build", hide = true, conflicts_with = "no_build")]
     _build: bool,

@@ -1,6 +1,6 @@
 # SIDE is the name of the project. LOG is a directory of that side, through which containers report events.
 name: ${SIDE}
-x-shoal: { pin: h0, host_paths: ["${LOG}"], anonymous_volumes: discard }
+x-shoal: { pin: h0, build_on: h0, host_paths: ["${LOG}"], anonymous_volumes: discard }
 x-base: &base
   image: shoal/busybox:1
   command: sleep 1d
