@@ -238,6 +238,7 @@ find_compose() {
         PATH="${found%/*}:$PATH"
     else
         lacks "Docker Compose" builds::
+        lacks "Docker Compose" ci::
         lacks "Docker Compose" deploy::
         lacks "Docker Compose" example::
         lacks "Docker Compose" laptop::

@@ -52,6 +52,15 @@ fn run_in_project(bed: &Testbed, script: &str) -> Result<()> {
     Ok(())
 }
 
+/// Returns an `export` command after which Compose builds with BuildKit.
+fn enable_buildkit(bed: &Testbed) -> Result<String> {
+    let config = bed.directory().join("docker-config");
+    fs::create_dir(&config)?;
+    let plugins = json!({ "cliPluginsExtraDirs": [tests::buildx_directory()?] });
+    fs::write(config.join("config.json"), plugins.to_string())?;
+    Ok(format!("export DOCKER_BUILDKIT=1 DOCKER_CONFIG='{}'", config.display()))
+}
+
 /// Returns a field of a container or an image.
 fn inspect(bed: &Testbed, name: &str, field: &str) -> Result<String> {
     let format = format!("{{{{{field}}}}}");
@@ -89,11 +98,7 @@ fn overlapping_deploys_each_get_their_own_build() -> Result<()> {
 #[test]
 fn a_refused_deploy_with_buildkit_leaves_the_running_image_and_its_tag() -> Result<()> {
     let bed = with_project()?;
-    let config = bed.directory().join("docker-config");
-    fs::create_dir(&config)?;
-    let plugins = json!({ "cliPluginsExtraDirs": [tests::buildx_directory()?] });
-    fs::write(config.join("config.json"), plugins.to_string())?;
-    let setup = format!("export DOCKER_BUILDKIT=1 DOCKER_CONFIG='{}'", config.display());
+    let setup = enable_buildkit(&bed)?;
     let run =
         |word: &str, script: &str| run_in_project(&bed, &format!("{setup} WORD={word}; {script}"));
     run("first", "shoal deploy -y")?;
@@ -112,5 +117,64 @@ fn a_refused_deploy_with_buildkit_leaves_the_running_image_and_its_tag() -> Resu
     assert_word(&bed, &image, "first")?;
     let left = bed.host(0).docker(["images", "--quiet", "shoal.invalid/build"])?;
     ensure!(left.is_empty(), "temporary tags were left on {left}");
+    bed.done()
+}
+
+const WITH_DATABASE: &str = r#"
+name: shop
+services:
+  web: { build: ., command: sleep 1d, stop_signal: SIGKILL }
+  db: { image: "shoal/busybox:1", command: sleep 1d, stop_signal: SIGKILL, volumes: ["data:/data"] }
+volumes:
+  data:
+"#;
+
+#[test]
+#[expect(clippy::print_stdout, reason = "the test reports its progress")]
+fn a_build_leaves_the_writer_of_a_volume_and_then_stays_with_its_cache() -> Result<()> {
+    let bed = Testbed::cluster_with(Options::current(3))?;
+    let project = bed.directory().join("shop");
+    fs::create_dir(&project)?;
+    fs::write(project.join("compose.yaml"), WITH_DATABASE)?;
+    fs::write(project.join("Dockerfile"), "FROM shoal/busybox:1\nCOPY page /\n")?;
+    let buildkit = enable_buildkit(&bed)?;
+    let expect = |host: usize, script: &str, text: &str| -> Result<()> {
+        println!("h{host}$ {script}");
+        let setup = shell_setup(&bed, bed.host(host))?;
+        let line = format!("exec 2>&1; {setup}; {buildkit}; cd shop; {script}");
+        let output = bed.host(host).run(&["sh", "-c", &line], secs(180))?;
+        let is_expected = output.status.success() && output.stdout.contains(text);
+        ensure!(is_expected, "expected {text:?}, but got {}:\n{}", output.status, output.stdout);
+        bed.wait_synced()
+    };
+    let list_tagged = |name: &str| -> Result<Vec<usize>> {
+        let mut hosts = Vec::new();
+        for host in bed.hosts() {
+            if !host.docker(["images", "--quiet", name])?.trim().is_empty() {
+                hosts.push(host.index());
+            }
+        }
+        Ok(hosts)
+    };
+
+    expect(0, "shoal deploy -y db", "1 to create")?;
+    let writer = bed.wait_host_of("shop_db", secs(60))?;
+    expect(writer, &format!("echo v1 >page; shoal deploy -y --build-on h{writer}"), "1 to create")?;
+    let tagged = list_tagged("shop-web")?;
+    ensure!(tagged == [writer], "the build on h{writer} has left its tag on {tagged:?}");
+
+    expect(writer, "echo v2 >page; shoal deploy -y", "building on h")?;
+    let tagged = list_tagged("shop-web")?;
+    ensure!(
+        tagged.len() == 1 && tagged != [writer],
+        "h{writer} writes the volume, and the tag is on {tagged:?}"
+    );
+    expect(writer, "shoal exec web cat /page", "v2")?;
+    expect(writer, "shoal diff --no-build", "up to date")?;
+
+    let (builder, third) = (tagged[0], 3 - writer - tagged[0]);
+    expect(third, "shoal diff", &format!("building on h{builder}"))?;
+    let left = list_tagged("shoal.invalid/build")?;
+    ensure!(left.is_empty(), "temporary tags were left on {left:?}");
     bed.done()
 }

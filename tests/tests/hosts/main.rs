@@ -13,6 +13,7 @@ mod backup_restic;
 mod backup_restore;
 mod builds;
 mod certificates;
+mod ci;
 mod confinement;
 mod conformance;
 mod database;
