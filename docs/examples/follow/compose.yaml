@@ -15,7 +15,7 @@
 #   change nothing until the next commit.
 # - If a host is down, the job runs on another, as long as a majority is up.
 #
-# A deployer cannot build, so build the images in CI and commit their tags. For a private repository, add git's credentials to
+# The job has no engine, so build the images in CI and commit their tags. For a private repository, add git's credentials to
 # the job as a secret.
 name: follow
 services:
