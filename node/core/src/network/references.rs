@@ -264,7 +264,9 @@ fn find_route(scope: Scope<'_>, definer: Owner<'_>, address: &Address) -> Result
 fn is_transparent(middleware: &Middleware) -> bool {
     match middleware {
         Middleware::Headers(headers) => headers.request.is_empty(),
-        Middleware::RedirectScheme { .. } | Middleware::BodyLimit { .. } => true,
+        Middleware::RedirectScheme { .. }
+        | Middleware::BodyLimit { .. }
+        | Middleware::Compress(_) => true,
         _ => false,
     }
 }

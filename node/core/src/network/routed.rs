@@ -161,6 +161,7 @@ fn middleware<'a>(scope: Scope<'a>, owner: Owner<'a>, named: &str) -> Result<Dec
         (None, Some(first))
             if others.all(|(definer, defined)| {
                 defined == first.1 && means_the_same(scope, defined, [first.0, definer])
+                    || is_optional(defined) && is_optional(first.1)
             }) =>
         {
             first
@@ -183,6 +184,11 @@ fn middleware<'a>(scope: Scope<'a>, owner: Owner<'a>, named: &str) -> Result<Dec
         Ok(middleware) => Ok((definer, middleware)),
         Err(error) => Err(format!("the middleware '{name}' cannot be used: {error}")),
     }
+}
+
+/// Whether a route works without the middleware. Definitions of it that differ are no reason to close the route.
+fn is_optional(defined: &Result<Middleware, String>) -> bool {
+    matches!(defined, Ok(Middleware::Compress(_) | Middleware::Ignored))
 }
 
 /// One address, such as `http://auth`, can name a different service in each stack.

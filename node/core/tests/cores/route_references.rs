@@ -158,3 +158,24 @@ fn a_deploy_resolves_references_among_its_own_services() {
     assert!(warnings(2).contains("deploy the authentication service"), "{}", warnings(2));
     assert_eq!(warnings(3), "");
 }
+
+#[test]
+fn compression_closes_no_route() {
+    let mut host = host_with_ingress("docker");
+    create(&mut host, "login", "Host(`login.example`)", "compress=true");
+    create(&mut host, "site", "Host(`b`)", "forwardauth.address=http://login.example/check");
+    assert_eq!(upstream(&host, "site").as_deref(), Some("login:80"));
+
+    // A second service defines the middleware differently, and a third one uses it.
+    for (name, label, value) in [
+        ("rival", "middlewares.login.compress.encodings", "gzip"),
+        ("user", "routers.user.middlewares", "login"),
+    ] {
+        let mut all = labels(name, &format!("Host(`{name}`)"), "");
+        all.insert(format!("traefik.http.{label}"), value.to_owned());
+        let task = json!({ "ContainerSpec": { "Image": "x" } });
+        let spec = json!({ "Name": name, "Labels": all, "TaskTemplate": task });
+        host.command(Command::CreateService { spec, auth: None });
+    }
+    assert!(matches!(chain(&host, "user").unwrap()[..], [Middleware::Compress(_)]));
+}

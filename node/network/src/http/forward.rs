@@ -193,6 +193,9 @@ impl Forwarder {
             Box::pin(subrequests.replace_errors(pages, &mut response)).await;
         }
         response_edits.apply(response.headers_mut());
+        if let Some(compression) = response_edits.compression.take() {
+            compression.apply(&mut response);
+        }
         self.requests.record_response(&target.name, response.status().as_u16(), started.elapsed());
         response
     }

@@ -16,6 +16,7 @@ use shoal_model::spec::routes::rewrite::Rewrite;
 use shoal_model::spec::routes::template::Variables;
 
 use super::body::{ResponseBody, error_response, text};
+use super::compression::{Compression, EncoderLimit};
 use super::forward::route_disabled;
 use super::head::set;
 use super::origin::is_in;
@@ -29,6 +30,7 @@ use crate::limits::client_key;
 pub(super) struct MiddlewareState {
     passwords: PasswordVerifier,
     rates: Arc<RateLimiter>,
+    encoders: EncoderLimit,
 }
 
 /// The client's address, scheme and requested host.
@@ -63,6 +65,7 @@ pub(super) struct ResponseEdits {
     /// The `Set-Cookie` headers of authentication services.
     pub(super) cookies: Vec<HeaderValue>,
     pub(super) error_pages: Vec<PendingPage>,
+    pub(super) compression: Option<Compression>,
     pub(super) limits: BodyLimits,
     pub(super) in_flight: Vec<InFlightGuard>,
 }
@@ -180,6 +183,9 @@ impl MiddlewareState {
                     find_redirect(middleware, client, head).map_or(Ok(()), Err)?;
                 }
                 Middleware::Headers(headers) => apply_headers(headers, client, head, edits)?,
+                Middleware::Compress(options) => {
+                    edits.compression = Some(Compression::negotiate(options, head, &self.encoders));
+                }
                 // Chains have already been flattened, and a canary is chosen with the route.
                 Middleware::Canary(_) | Middleware::Chain(_) | Middleware::Ignored => {}
                 other => change_path(other, head)?,

@@ -7,7 +7,7 @@
 //! ```text
 //! accept (this file, ipv6.rs), limited by limits.rs and timeouts.rs -> workers.rs -> certificates.rs and issued.rs, for HTTPS
 //!     -> forward.rs -> routing.rs: route and replica -> head.rs and middleware.rs: rewriting
-//!     -> attempts.rs and replay.rs: retries -> replicas.rs, pool.rs -> relay.rs: the response
+//!     -> attempts.rs and replay.rs: retries -> replicas.rs, pool.rs -> relay.rs and compression.rs: the response
 //! ```
 
 #[cfg(test)]
@@ -15,6 +15,7 @@ mod allocations;
 mod attempts;
 mod body;
 mod certificates;
+mod compression;
 mod early;
 mod forward;
 mod head;

@@ -2,6 +2,7 @@
 
 mod http_auth;
 mod http_clients;
+mod http_compression;
 mod http_failover;
 mod http_ipv6;
 mod http_pool;

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::compress::Compress;
 use super::middleware::{bcrypt_cost, is_false, is_true, list};
 use super::pattern::{self, Pattern};
 use super::rule::Rule;
@@ -53,7 +54,21 @@ pub fn objections(labels: &StringMap) -> BTreeSet<String> {
         }
     }
     found.extend(grouped.services.values().filter_map(|settings| sticky::read(settings).err()));
+    for (name, settings) in &grouped.middlewares {
+        if let Err(reason) = Compress::read(options_of("compress", settings)) {
+            found.insert(format!("label traefik.http.middlewares.{name}.compress: {reason}"));
+        }
+    }
     found
+}
+
+/// Returns the options that a middleware has for one kind, without that prefix.
+fn options_of<'a>(kind: &str, settings: &'a BTreeMap<String, &str>) -> Vec<(&'a str, &'a str)> {
+    let options = settings.iter().filter_map(|(setting, value)| {
+        let (own_kind, option) = setting.split_once('.').unwrap_or((setting.as_str(), ""));
+        (own_kind == kind).then_some((option, *value))
+    });
+    options.collect()
 }
 
 /// Returns the labels that need [`membership::feature::Feature::ExtendedIngress`].
@@ -204,6 +219,8 @@ mod tests {
             ("services.a.loadbalancer.sticky.cookie.name", "lb", "a; Domain=example"),
             ("services.a.loadbalancer.sticky.cookie.sameSite", "Lax", "often"),
             ("middlewares.a.basicauth.users", "a:$2y$14$x", "a:$2y$05$x,b:$2y$15$x"),
+            ("middlewares.a.compress", "true", "ture"),
+            ("middlewares.a.compress.encodings", "br,gzip", "br"),
             ("middlewares.a.redirectregex.regex", "^(.*)$", "(a{1,200}){200}"),
         ] {
             assert_eq!(objections(&labels(label, accepted)), BTreeSet::new());

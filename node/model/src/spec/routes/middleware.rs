@@ -16,18 +16,21 @@
 //! | `stripprefix`, `stripprefixregex`, `addprefix`, `replacepath`, `replacepathregex` | rewrites the path |
 //! | `buffering` | limits the size of bodies, which are still streamed |
 //! | `chain` | applies several middlewares in order |
-//! | `compress`, `retry`, `contenttype` | ignored, which is safe because they do not control access |
+//! | `compress` | compresses the response |
+//! | `retry`, `contenttype` | ignored, which is safe because they do not control access |
 //!
 //! An unknown kind or option makes the middleware invalid, and routes that use it reject all requests. Most middlewares
-//! restrict access, so they fail closed.
+//! restrict access, so they fail closed. An invalid `compress` is only ignored, and admission.rs reports it.
 //!
 //! The kinds `authrequest`, `passwordfile`, `redirect`, `rewrite` and `canary` are not Traefik's. They store the annotations of an
 //! Ingress as middlewares, so that a member that does not know them closes the route.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::canary::Canary;
+use super::compress::Compress;
 use super::headers::{self, Headers};
 use super::password_file::PasswordFile;
 use super::pattern::Pattern;
@@ -94,6 +97,7 @@ pub enum Middleware {
         pattern: Pattern,
         to: String,
     },
+    Compress(Arc<Compress>),
     Chain(Vec<String>),
     /// A middleware that shoal ignores.
     Ignored,
@@ -376,7 +380,11 @@ fn of_kind(kind: &str, options: &mut Options<'_>) -> Result<Middleware, String> 
             }
         }
         "chain" => Middleware::Chain(list(options.required("middlewares")?)),
-        "compress" | "retry" | "contenttype" => {
+        "compress" => match Compress::read(std::mem::take(&mut options.0)) {
+            Ok(Some(compress)) => Middleware::Compress(Arc::new(compress)),
+            Ok(None) | Err(_) => Middleware::Ignored,
+        },
+        "retry" | "contenttype" => {
             options.0.clear();
             Middleware::Ignored
         }
@@ -512,7 +520,9 @@ mod tests {
         let to =
             Middleware::RedirectScheme { scheme: "https".to_owned(), port: None, permanent: false };
         assert_eq!(of(&[https]), Ok(to));
-        assert_eq!(of(&[("compress", "true")]), Ok(Middleware::Ignored));
+        assert!(matches!(of(&[("compress", "true")]), Ok(Middleware::Compress(_))));
+        assert_eq!(of(&[("compress", "false")]), Ok(Middleware::Ignored));
+        assert_eq!(of(&[("compress.level", "9")]), Ok(Middleware::Ignored));
         assert_eq!(of(&[("addprefix.prefix", "x")]), Ok(Middleware::AddPrefix("/x".to_owned())));
         assert_eq!((period_ms("5"), period_ms("250ms")), (Ok(5_000), Ok(250)));
         assert!(period_ms("0s").is_err() && period_ms("5x").is_err() && period_ms("").is_err());

@@ -25,6 +25,7 @@
 
 pub mod admission;
 pub mod canary;
+pub mod compress;
 pub mod domains;
 pub mod headers;
 pub mod middleware;
