@@ -147,6 +147,8 @@ pub enum Feature {
     ClockStates,
     /// Builds for a client of another node. Older members refuse the requests.
     RemoteBuilds,
+    /// The request logs of routes. Older members keep none, and cannot read the request for one.
+    RequestLogs,
 }
 
 impl Feature {
@@ -219,7 +221,8 @@ impl Feature {
             | Self::MemberGroups
             | Self::PrimaryChecks
             | Self::ClockStates
-            | Self::RemoteBuilds => 21,
+            | Self::RemoteBuilds
+            | Self::RequestLogs => 21,
         }
     }
 }

@@ -129,6 +129,17 @@ pub trait Backend: Send + Sync + 'static {
         options: LogOptions,
     ) -> Result<LogStream, LogsUnavailable>;
 
+    /// Streams the requests for a service that a node's ingress has logged. A peer must have `Feature::RequestLogs`.
+    ///
+    /// # Errors
+    /// As for [`Backend::logs`].
+    async fn request_log(
+        &self,
+        node: NodeId,
+        service: ServiceId,
+        options: LogOptions,
+    ) -> Result<LogStream, LogsUnavailable>;
+
     /// The tasks of a service whose logs a node has saved or holds copies of; `None` if it does not respond.
     async fn ended_tasks(&self, node: NodeId, service: &str) -> Option<Vec<EndedTask>>;
 

@@ -211,6 +211,7 @@ fn own_routes() -> Vec<Route> {
         get("/shoal/v1/page/{file}", VIEWER, dashboard::files::serve),
         get("/shoal/v1/containers/{name}", DEPLOYER, crate::docker_api::containers::resolve),
         post("/shoal/v1/containers/{name}/connect", DEPLOYER, extensions::port_forward::connect).named("port-forward"),
+        get("/shoal/v1/services/{id}/requests", VIEWER, logs::requests::respond).audit(Audit::Read, "service logs"),
         post("/shoal/v1/services/{id}/run", DEPLOYER, one_offs::create).named("service run"),
         post("/shoal/v1/one-offs/{name}/hold", DEPLOYER, one_offs::hold).audit(Audit::Never, "").streaming(),
         post("/shoal/v1/one-offs/{name}/attach", DEPLOYER, one_offs::attach).audit(Audit::Never, ""),

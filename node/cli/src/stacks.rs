@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use futures_util::future::try_join_all;
 use serde::Serialize;
 use serde_json::json;
+use shoal_model::spec::routes::{ENABLE_REQUEST_LOG, has_request_log};
 use shoal_model::spec::schema::STACK_LABEL;
 
 use crate::client::docker::{Service, Task};
@@ -188,6 +189,14 @@ pub(crate) async fn show_logs(target: &Target, flags: &StackLogFlags) -> Outcome
     if names.is_empty() {
         let mut services = select(target, &flags.stack.read_only(), &[]).await?;
         services.retain(|service| service.fields().one_off_origin().is_none());
+        if flags.log.requests {
+            services.retain(|service| has_request_log(&service.fields()));
+            if services.is_empty() {
+                return Err(Failure::failed(format!(
+                    "no service of the stack has a request log. To give a service one, {ENABLE_REQUEST_LOG}"
+                )));
+            }
+        }
         names.extend(services.iter().map(|service| service.name().to_owned()));
     }
     let show = async |name: &String| logs::run(&target.client, &flags.log.of(name)).await;

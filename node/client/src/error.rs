@@ -99,6 +99,18 @@ impl ClientError {
         matches!(self, Self::Refused { reason: Refusal::NotFound, .. })
     }
 
+    /// Whether the node may be too old to have the route. It takes such a path for one of its engine, which only an admin may use.
+    pub fn is_unknown_route(&self) -> bool {
+        use Refusal::{Forbidden, NotFound, NotImplemented};
+        matches!(
+            self,
+            Self::Refused {
+                reason: NotFound | NotImplemented | Forbidden { needs_admin: true },
+                ..
+            }
+        )
+    }
+
     /// Whether the node has refused the request itself, and has not failed.
     pub fn is_client_error(&self) -> bool {
         use Refusal::{Conflict, Forbidden, Invalid, NotFound};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use gossip::{CallError, GossipHandle, Session, Stats, Token};
-use membership::id::{NetworkId, NodeId, TaskId};
+use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 use membership::wire;
 use shoal_api::audit::AuditLog;
 use shoal_api::backend::{
@@ -19,7 +19,7 @@ use shoal_api::v1::Check;
 use shoal_backups::state::ClusterState;
 use shoal_core::Node;
 use shoal_engine::DockerClient;
-use shoal_handle::peer_request::ArchiveRequest;
+use shoal_handle::peer_request::{ArchiveRequest, PeerRequest};
 use shoal_handle::{CoreHandle, node_stopping, send_command};
 use shoal_images::{Images, RemoteImage};
 use shoal_metrics::{Gauges, HostLoad, ServiceHour};
@@ -236,7 +236,20 @@ impl Backend for LocalNode {
         if node == self.gossip.node() {
             return Ok(self.runtime.logs(task, options));
         }
-        super::peer_rpc::open(&self.gossip, node, task, options).await
+        super::peer_rpc::open(&self.gossip, node, PeerRequest::Logs { task, options }).await
+    }
+
+    async fn request_log(
+        &self,
+        node: NodeId,
+        service: ServiceId,
+        options: LogOptions,
+    ) -> Result<LogStream, LogsUnavailable> {
+        if node == self.gossip.node() {
+            return Ok(self.gauges.requests.log.read(service, options));
+        }
+        super::peer_rpc::open(&self.gossip, node, PeerRequest::RequestLog { service, options })
+            .await
     }
 
     async fn ended_tasks(&self, node: NodeId, service: &str) -> Option<Vec<EndedTask>> {

@@ -257,6 +257,7 @@ impl CoreLoop {
                     report,
                     self.reporter.timing_profile(),
                     hour,
+                    &self.gauges.requests.log,
                     &self.volume_status,
                     &self.audit,
                     &self.history,

@@ -1,19 +1,19 @@
-//! Peer RPCs that bypass the core: task logs, image availability, resource usage, volume state, host reports and audit
-//! lines.
+//! Peer RPCs that bypass the core: task and request logs, image availability, resource usage, volume state, host reports
+//! and audit lines.
 
 use futures_util::StreamExt;
 use gossip::{CallReader, CallWriter, GossipHandle};
-use membership::id::{NodeId, TaskId};
+use membership::id::NodeId;
 use membership::wire::{self, Versioned};
 use serde::{Deserialize, Serialize};
 use shoal_api::audit::AuditLog;
 use shoal_api::event_history::EventHistory;
 use shoal_api::journal::Journal;
-use shoal_engine::logs::{LogFrame, LogOptions, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
+use shoal_engine::logs::{LogFrame, LogStream, LogsUnavailable, MAX_LOG_FRAME_BYTES};
 use shoal_handle::peer_request::PeerRequest;
 use shoal_handle::status::HostReport;
 use shoal_images::Images;
-use shoal_metrics::{HostLoad, ServiceHour, UsageHistory};
+use shoal_metrics::{AccessLog, HostLoad, ServiceHour, UsageHistory};
 use shoal_runtime::Runtime;
 use shoal_settings::Profile;
 use shoal_system::task::spawn_task;
@@ -109,15 +109,13 @@ pub(super) async fn hour(
     wire::decode(&bytes).ok()
 }
 
-/// Opens the log of a task on another node.
+/// Opens the log of a task, or a request log, on another node.
 pub(super) async fn open(
     gossip: &GossipHandle,
     node: NodeId,
-    task: TaskId,
-    options: LogOptions,
+    request: PeerRequest,
 ) -> Result<LogStream, LogsUnavailable> {
-    let request = wire::encode(&PeerRequest::Logs { task, options })
-        .map_err(|e| LogsUnavailable(e.to_string()))?;
+    let request = wire::encode(&request).map_err(|e| LogsUnavailable(e.to_string()))?;
     let reader = gossip
         .call(node, &request)
         .await
@@ -154,6 +152,7 @@ pub(super) fn serve<
     report: impl FnOnce() -> R,
     profile: Profile,
     hour: &Arc<UsageHistory>,
+    access_log: &Arc<AccessLog>,
     volumes: &SharedStatus,
     audit: &AuditLog,
     history: &EventHistory,
@@ -162,8 +161,9 @@ pub(super) fn serve<
     request: &[u8],
     mut writer: CallWriter,
 ) {
-    let (task, options) = match wire::decode(request) {
-        Ok(PeerRequest::Logs { task, options }) => (task, options),
+    let mut log = match wire::decode(request) {
+        Ok(PeerRequest::Logs { task, options }) => runtime.logs(task, options),
+        Ok(PeerRequest::RequestLog { service, options }) => access_log.read(service, options),
         Ok(PeerRequest::Image(query)) => {
             let Some(images) = images.cloned() else { return };
             spawn_task(async move {
@@ -232,7 +232,6 @@ pub(super) fn serve<
             return;
         }
     };
-    let mut log = runtime.logs(task, options);
     spawn_task(async move {
         loop {
             let frame = tokio::select! {

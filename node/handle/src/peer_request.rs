@@ -1,6 +1,6 @@
 //! The wire format of the requests that daemons send to each other without involving their cores.
 
-use membership::id::TaskId;
+use membership::id::{ServiceId, TaskId};
 use membership::wire::Versioned;
 use serde::{Deserialize, Serialize};
 use shoal_core::images::ImageDigest;
@@ -37,6 +37,11 @@ pub enum PeerRequest {
     },
     /// Since protocol 17.
     Archive(ArchiveRequest),
+    /// The requests for a service that the host's ingress has logged. The response is like that to `Logs`. Since protocol 21.
+    RequestLog {
+        service: ServiceId,
+        options: LogOptions,
+    },
 }
 
 /// A request about the saved logs of ended tasks. An empty frame ends a successful response.

@@ -3,6 +3,7 @@
 //!
 //! Values are collected at scrape time; nothing is sampled for Prometheus between scrapes.
 
+mod access_log;
 mod backups;
 mod gauges;
 mod histogram;
@@ -33,6 +34,7 @@ use shoal_model::io::notifications::{DeliveryLog, NotificationTarget};
 use shoal_model::io::status::{NamespaceUsage, StatusInfo, UnprotectedImage};
 use shoal_model::io::volume_status::HostVolumes;
 
+pub use access_log::AccessLog;
 pub use gauges::Gauges;
 pub use history::UsageHistory;
 pub use history::{ServiceHour, ServiceMinute};

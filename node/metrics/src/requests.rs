@@ -7,6 +7,7 @@ use std::time::Duration;
 use shoal_system::lock::locked;
 
 use super::RequestLoad;
+use super::access_log::AccessLog;
 use super::histogram::Histogram;
 use super::replicas::ReplicaTraffic;
 use super::routes::RouteTraffic;
@@ -28,6 +29,7 @@ pub struct Requests {
     stats: Mutex<BTreeMap<String, RequestStats>>,
     pub routes: Arc<RouteTraffic>,
     pub replicas: Arc<ReplicaTraffic>,
+    pub log: Arc<AccessLog>,
 }
 
 impl Requests {

@@ -6,6 +6,7 @@
 //! included. A task whose container is gone is read from its saved log.
 
 mod ended;
+pub(crate) mod requests;
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -247,7 +248,7 @@ async fn pump(
     out: &mpsc::Sender<Bytes>,
 ) {
     let Some(node) = view.node else { return };
-    let origin = (node, view.service, view.id());
+    let origin = (node, view.service, Some(view.id()));
     let mut has_lines = false;
     let reading = async {
         let _permit = api.open_stream(node, StreamKind::Log).map_err(LogsUnavailable)?;
@@ -333,7 +334,7 @@ async fn saved_output(
 /// `[stream, 0, 0, 0, length]` and then `[timestamp ][details ]line`; a terminal's bytes as they are.
 fn encode(
     frame: &LogFrame,
-    (node, service, task): (NodeId, ServiceId, TaskId),
+    (node, service, task): (NodeId, ServiceId, Option<TaskId>),
     request: &LogRequest,
 ) -> Bytes {
     let stream = match frame.source {
@@ -347,9 +348,9 @@ fn encode(
         payload.put_u8(b' ');
     }
     if request.details {
-        let details = format!(
-            "com.docker.swarm.node.id={node},com.docker.swarm.service.id={service},com.docker.swarm.task.id={task} "
-        );
+        let task = task.map(|task| format!(",com.docker.swarm.task.id={task}")).unwrap_or_default();
+        let details =
+            format!("com.docker.swarm.node.id={node},com.docker.swarm.service.id={service}{task} ");
         payload.put_slice(details.as_bytes());
     }
     payload.put_slice(&frame.line);

@@ -73,6 +73,16 @@ impl NodeView {
         self.backend.logs(node, task, options).await
     }
 
+    /// Handlers ask only for services that they have found with [`Self::services`] or [`Self::find_service`].
+    pub(crate) async fn request_log(
+        &self,
+        node: NodeId,
+        service: ServiceId,
+        options: LogOptions,
+    ) -> Result<LogStream, LogsUnavailable> {
+        self.backend.request_log(node, service, options).await
+    }
+
     pub(crate) async fn open_session(&self, node: NodeId) -> Result<Session, CallError> {
         self.backend.open_session(node).await
     }

@@ -1,4 +1,4 @@
-//! `shoal service logs`: the replicas' output from all hosts, prefixed as `web.3@host | line`.
+//! `shoal service logs`: the replicas' output from all hosts, prefixed as `web.3@host | line`, or the service's request log.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
@@ -37,6 +37,9 @@ pub(crate) struct LogFlags {
     /// Do not prefix lines with the replica and host
     #[arg(long)]
     raw: bool,
+    /// Show the HTTP requests that the hosts have logged, instead of the replicas' output; --tail then counts per host
+    #[arg(long, conflicts_with_all = ["ended", "failed", "task"])]
+    pub(crate) requests: bool,
     /// Show the saved logs of ended tasks, even of a removed service
     #[arg(long, conflicts_with = "follow")]
     ended: bool,
@@ -64,6 +67,11 @@ impl LogFlags {
         self.ended || self.failed || self.task.is_some()
     }
 
+    /// A line of the request log has no time of its own.
+    fn has_timestamps(&self) -> bool {
+        self.timestamps || self.requests
+    }
+
     /// A saved log has a heading instead of prefixes.
     fn is_raw(&self) -> bool {
         self.raw || self.reads_saved_logs()
@@ -86,12 +94,14 @@ async fn show(client: &Client, flags: &LogFlags) -> Outcome {
     }
     let (scope, tty) = match client.service(&flags.service).await {
         _ if flags.reads_saved_logs() => ("services", false),
-        Ok(service) => ("services", service.fields().container().tty),
-        Err(error) if error.is_not_found() => match client.task(&flags.service).await {
-            Ok(task) => ("tasks", task.template().container().tty),
-            Err(other) if other.is_not_found() => return Err(error.into()),
-            Err(other) => return Err(other.into()),
-        },
+        Ok(service) => ("services", service.fields().container().tty && !flags.requests),
+        Err(error) if error.is_not_found() && !flags.requests => {
+            match client.task(&flags.service).await {
+                Ok(task) => ("tasks", task.template().container().tty),
+                Err(other) if other.is_not_found() => return Err(error.into()),
+                Err(other) => return Err(other.into()),
+            }
+        }
         Err(error) => return Err(error.into()),
     };
     if tty && !flags.raw {
@@ -99,9 +109,16 @@ async fn show(client: &Client, flags: &LogFlags) -> Outcome {
             "this service uses a TTY, so its output cannot be prefixed line by line: use --raw",
         ));
     }
-    let mut stream = client.stream(&path(scope, flags)?).await?;
+    let mut stream = match client.stream(&path(scope, flags)?).await {
+        Err(error) if flags.requests && error.is_unknown_route() => {
+            return Err(Failure::failed(
+                "this node runs an older shoal, which logs no requests: use an upgraded member",
+            ));
+        }
+        response => response?,
+    };
     let mut prefixer = LinePrefixer::new(client, flags, Palette::stdout());
-    let (mut buffer, mut lines) = (BytesMut::new(), LogLines::new(flags.timestamps));
+    let (mut buffer, mut lines) = (BytesMut::new(), LogLines::new(flags.has_timestamps()));
     let ended = loop {
         let data = match interrupt::cancellable(next_chunk(&mut stream)).await? {
             Ok(Some(data)) => data,
@@ -131,14 +148,17 @@ async fn show(client: &Client, flags: &LogFlags) -> Outcome {
 }
 
 fn path(scope: &str, flags: &LogFlags) -> Result<String, Failure> {
-    let mut path = format!(
-        "/{scope}/{}/logs?stdout=1&stderr=1&details=1&error_trailer=true",
-        url_encode(&flags.service)
-    );
+    let name = url_encode(&flags.service);
+    let mut path = if flags.requests {
+        format!("/shoal/v1/services/{name}/requests")
+    } else {
+        format!("/{scope}/{name}/logs")
+    };
+    path.push_str("?stdout=1&stderr=1&details=1&error_trailer=true");
     if flags.follow {
         path.push_str("&follow=1");
     }
-    if flags.timestamps {
+    if flags.has_timestamps() {
         path.push_str("&timestamps=1");
     }
     if flags.reads_saved_logs() {
@@ -210,6 +230,8 @@ fn write(stream: u8, bytes: &[u8]) -> Outcome {
 struct LinePrefixer<'a> {
     client: &'a Client,
     raw: bool,
+    /// The service whose request log is read. Its lines belong to no task.
+    requests_of: Option<String>,
     palette: Palette,
     nodes: BTreeMap<String, String>,
     tasks: BTreeMap<String, (String, usize)>,
@@ -220,6 +242,7 @@ impl<'a> LinePrefixer<'a> {
         Self {
             client,
             raw: flags.is_raw(),
+            requests_of: if flags.requests { Some(flags.service.clone()) } else { None },
             palette,
             nodes: BTreeMap::new(),
             tasks: BTreeMap::new(),
@@ -230,7 +253,10 @@ impl<'a> LinePrefixer<'a> {
         let mut prefix = String::from_iter(line.timestamp.iter().map(|time| format!("{time} ")));
         if !self.raw {
             let node = self.node(line.detail("com.docker.swarm.node.id")).await;
-            let (name, slot) = self.task(line.detail("com.docker.swarm.task.id")).await;
+            let (name, slot) = match self.requests_of.clone() {
+                Some(service) => (service, 0),
+                None => self.task(line.detail("com.docker.swarm.task.id")).await,
+            };
             prefix +=
                 &self.palette.paint(COLOURS[slot % COLOURS.len()], &format!("{name}@{node} | "));
         }

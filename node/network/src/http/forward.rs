@@ -21,6 +21,7 @@ use shoal_settings::HttpSettings;
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 
+use super::access_log::{LogEntry, log_response};
 use super::attempts::{Attempts, ReplicaWatch, same_route};
 use super::body::{ResponseBody, error_response, text};
 use super::head::{join_cookies, prepare, validate};
@@ -138,12 +139,18 @@ impl Forwarder {
             let text = format!("no service of this cluster has a route for '{host}' and this path");
             return error_response(StatusCode::NOT_FOUND, text);
         };
+        let entry = if routed.route.is_logged {
+            let (log, authority) = (&self.requests.log, authority.as_ref());
+            Some(Box::new(LogEntry::begin(log, routed.service, started, origin, authority, &head)))
+        } else {
+            None
+        };
         let proxy_authorization = head.headers.remove(header::PROXY_AUTHORIZATION);
         prepare(&mut head, authority.as_ref(), origin);
         if path.as_str() != head.uri.path()
             && let Err(refused) = set_path(&mut head, path.as_str())
         {
-            return refused;
+            return log_response(entry, refused);
         }
         let authority = authority.as_ref().map_or("", |authority| authority.as_str());
         let client = ClientInfo { address, secure, hops: &origin.hops, authority };
@@ -197,7 +204,7 @@ impl Forwarder {
             compression.apply(&mut response);
         }
         self.requests.record_response(&target.name, response.status().as_u16(), started.elapsed());
-        response
+        log_response(entry, response)
     }
 
     /// Counts a request against its namespace, or against a client's share of it. Returns whether it is within the limit.

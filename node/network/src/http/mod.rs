@@ -8,8 +8,10 @@
 //! accept (this file, ipv6.rs), limited by limits.rs and timeouts.rs -> workers.rs -> certificates.rs and issued.rs, for HTTPS
 //!     -> forward.rs -> routing.rs: route and replica -> head.rs and middleware.rs: rewriting
 //!     -> attempts.rs and replay.rs: retries -> replicas.rs, pool.rs -> relay.rs and compression.rs: the response
+//!     -> access_log.rs
 //! ```
 
+mod access_log;
 #[cfg(test)]
 mod allocations;
 mod attempts;
@@ -151,6 +153,7 @@ impl HttpIngress {
             tasks.spawn(
                 forwarder.password_files.clone().watch(configs.clone(), acme.problems.clone()),
             );
+            tasks.spawn(access_log::prune(Arc::clone(&requests.log), configs.clone()));
             workers = workers::start(&forwarder).await.map_err(StartError::Threads)?.into();
             tracing::info!(connections = limiter.limit(), "accepting HTTP requests");
         }

@@ -7,6 +7,7 @@ mod http_failover;
 mod http_ipv6;
 mod http_pool;
 mod http_protocol;
+mod http_request_log;
 mod http_routes;
 mod http_zones;
 mod https;

@@ -98,6 +98,6 @@ async fn render(
     }
     notes
         .chain(frames)
-        .map(|frame| encode(&frame, (task.node, task.service, task.id), request))
+        .map(|frame| encode(&frame, (task.node, task.service, Some(task.id)), request))
         .collect()
 }

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use async_trait::async_trait;
 use futures_util::StreamExt;
 use gossip::{CallError, Session, Stats};
-use membership::id::{NetworkId, NodeId, TaskId};
+use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 use shoal_api::backend::{
     Backend, EndedTask, Handles, HostReport, LogFrame, LogOptions, LogSource, LogStream,
     LogsUnavailable, ProcessStatus, SavedLog,
@@ -208,6 +208,15 @@ impl Backend for TestNode {
         } else {
             Ok(lines.boxed())
         }
+    }
+
+    async fn request_log(
+        &self,
+        _: NodeId,
+        _: ServiceId,
+        _: LogOptions,
+    ) -> Result<LogStream, LogsUnavailable> {
+        Err(LogsUnavailable("the test node has no ingress".to_owned()))
     }
 
     async fn ended_tasks(&self, node: NodeId, service: &str) -> Option<Vec<EndedTask>> {

@@ -8,8 +8,8 @@ use super::middleware::{bcrypt_cost, is_false, is_true, list};
 use super::pattern::{self, Pattern};
 use super::rule::Rule;
 use super::{
-    ENABLE, HTTP_ENTRY_POINTS, HTTPS_ENTRY_POINTS, TraefikLabels, domains, is_internal, pairs,
-    service_of, sticky,
+    ACCESS_LOGS, ENABLE, HTTP_ENTRY_POINTS, HTTPS_ENTRY_POINTS, TraefikLabels, domains,
+    is_internal, pairs, service_of, sticky,
 };
 use crate::spec::schema::StringMap;
 
@@ -149,7 +149,9 @@ fn check_router(
             Some(EXPENSIVE_PATTERN)
         }
         _ if setting.starts_with(domains::PREFIX) => domains::parse(setting, value).err(),
-        "tls" if !is_true(value) && !is_false(value) => Some("it must be true or false"),
+        "tls" | ACCESS_LOGS if !is_true(value) && !is_false(value) => {
+            Some("it must be true or false")
+        }
         "entrypoints" if !list(value).iter().any(|name| is_entry_point(name)) => Some(
             "shoal has only the public entry points web and websecure: name those, and restrict access with ipallowlist",
         ),
@@ -211,6 +213,7 @@ mod tests {
         for (label, accepted, refused) in [
             ("routers.a.entrypoints", "https,vpn", "vpn"),
             ("routers.a.tls", "False", "ture"),
+            ("routers.a.observability.accessLogs", "true", "ture"),
             ("services.a.loadbalancer.sticky.cookie", "true", "yes"),
             ("services.a.loadbalancer.sticky.cookie.secure", "false", "ture"),
             ("routers.a.service", "noop@internal", "elsewhere@file"),

@@ -11,6 +11,7 @@
 //! traefik.http.routers.NAME.tls.certresolver=ANY      HTTPS only, with ACME certificates for its hosts
 //! traefik.http.routers.NAME.tls.domains[0].main       further names to order, such as wildcards (see domains.rs)
 //! traefik.http.routers.NAME.service                   one of the services below; default NAME, or the only one
+//! traefik.http.routers.NAME.observability.accesslogs  true keeps a log of the requests
 //! traefik.http.services.NAME.loadbalancer.server.port the container port; default the first published one
 //! traefik.http.services.NAME.loadbalancer.server.scheme  http (default), https or h2c
 //! traefik.http.services.NAME.loadbalancer.sticky.cookie  sticky sessions (see sticky.rs)
@@ -74,6 +75,8 @@ pub struct Route {
     pub domains: BTreeSet<String>,
     /// The names of the middlewares to apply, in order.
     pub middlewares: Vec<String>,
+    /// Whether its requests are added to the service's request log.
+    pub is_logged: bool,
     /// If set, matching requests are rejected for this reason.
     pub blocked: Option<String>,
     /// Whether the route uses syntax that shoal's first release did not support.
@@ -105,6 +108,7 @@ impl Route {
             certificate: false,
             domains: BTreeSet::new(),
             middlewares: Vec::new(),
+            is_logged: false,
             blocked: None,
             uses_new_syntax: true,
         }
@@ -145,10 +149,18 @@ pub const HTTPS_ENTRY_POINTS: [&str; 4] = ["websecure", "https", "web-secure", "
 
 /// The label that enables all other Traefik labels.
 const ENABLE: &str = "traefik.enable";
+/// The setting of a router that enables its request log.
+const ACCESS_LOGS: &str = "observability.accesslogs";
+/// The remedy for a service without a request log.
+pub const ENABLE_REQUEST_LOG: &str = "set `request_log: true` beside its x-shoal.domain, or the label traefik.http.routers.NAME.observability.accesslogs=true";
 
 /// Parses the routes of a spec. See [`routes`].
 pub fn of_spec(spec: &SubmittedSpec) -> (Vec<Route>, Vec<RouteError>) {
     routes(pairs(&spec.labels), spec.first_port())
+}
+
+pub fn has_request_log(spec: &SubmittedSpec) -> bool {
+    of_spec(spec).0.iter().any(|route| route.is_logged)
 }
 
 /// Whether labels have routes that all versions understand. The result is part of the template id: if two versions
@@ -325,6 +337,7 @@ fn read(
         certificate,
         domains: domains::read(settings),
         middlewares: settings.get("middlewares").map(|names| list(names)).unwrap_or_default(),
+        is_logged: settings.get(ACCESS_LOGS).is_some_and(|value| is_true(value)),
         blocked: blocked_reason(settings),
         uses_new_syntax: uses_new_syntax
             || priority < 0
@@ -409,6 +422,9 @@ mod tests {
         assert_eq!(of(&[rule, other, third, named], Some(80)).0[0].port, 82);
         let tls = of(&[rule, ("traefik.http.routers.a.tls", "true")], Some(80)).0;
         assert_eq!((tls[0].http, tls[0].https), (false, true));
+        let logged =
+            of(&[rule, ("traefik.http.routers.a.observability.accessLogs", "true")], Some(80)).0;
+        assert!(logged[0].is_logged && !tls[0].is_logged);
         for (name, is_secure) in
             [("web", false), ("http", false), ("websecure", true), ("https", true)]
         {
