@@ -1,4 +1,5 @@
 //! Expands a service's `x-shoal.domain` to the labels of HTTPS routes with certificates, and of redirects from HTTP.
+//! `compress` and `request_log` add to those labels, which the file cannot extend itself.
 //!
 //! The routers are named after the service's name in the cluster, so the copies of a project share no name.
 
@@ -13,6 +14,13 @@ use crate::translator::Translator;
 
 const ENABLE: &str = "traefik.enable";
 
+/// The settings that apply to all domains of a service.
+#[derive(Clone, Copy)]
+struct Switches {
+    compress: bool,
+    request_log: bool,
+}
+
 /// Returns the refusals. Must follow the copying of the file's own route labels.
 pub(crate) fn expand(source: &Value, service: &mut Service) -> Vec<String> {
     let settings = &source["x-shoal"];
@@ -22,6 +30,10 @@ pub(crate) fn expand(source: &Value, service: &mut Service) -> Vec<String> {
     if !settings.is_object() {
         return vec!["x-shoal: expected {domain: NAME[:PORT]}".to_owned()];
     }
+    let switches = match (read_switch(settings, "compress"), read_switch(settings, "request_log")) {
+        (Ok(compress), Ok(request_log)) => Switches { compress, request_log },
+        (Err(refusal), _) | (_, Err(refusal)) => return vec![refusal],
+    };
     let entries = match &settings["domain"] {
         Value::Null => return Vec::new(),
         Value::Array(list) => Vec::from_iter(list.iter().map(scalar)),
@@ -34,11 +46,22 @@ pub(crate) fn expand(source: &Value, service: &mut Service) -> Vec<String> {
     }));
     for entry in entries {
         match parse(&entry, source) {
-            Ok((name, port)) => add_route(service, name, port),
+            Ok((name, port)) => add_route(service, name, port, switches),
             Err(reason) => refusals.push(reason),
         }
     }
     refusals.into_iter().map(|reason| format!("x-shoal.domain: {reason}")).collect()
+}
+
+fn read_switch(settings: &Value, key: &str) -> Result<bool, String> {
+    match scalar(&settings[key]).as_str() {
+        "" | "false" => Ok(false),
+        "true" if settings["domain"].is_null() => Err(format!(
+            "x-shoal.{key}: it applies only to x-shoal.domain. Add a domain, or use the labels of your routes instead"
+        )),
+        "true" => Ok(true),
+        _ => Err(format!("x-shoal.{key}: expected true or false")),
+    }
 }
 
 /// A service with a domain may still define middlewares for the routes of others.
@@ -88,16 +111,20 @@ fn only_port(source: &Value) -> Option<u16> {
     }
 }
 
-fn add_route(service: &mut Service, name: String, port: u16) {
+fn add_route(service: &mut Service, name: String, port: u16, switches: Switches) {
     let secure = format!("{}-{}", service.name, service.domains.len() + 1);
     let plain = format!("{secure}-http");
     let redirect = format!("{}-https", service.name);
+    let compress = format!("{}-compress", service.name);
     service.set_label(ENABLE, "true");
     let mut set = |path: String, value: &str| {
         service.set_label(&format!("traefik.http.{path}"), value);
     };
     for router in [&secure, &plain] {
         set(format!("routers.{router}.service"), &secure);
+        if switches.request_log {
+            set(format!("routers.{router}.observability.accesslogs"), "true");
+        }
         if is_wildcard(&name) {
             let parent = base_domain(&name).replace('.', r"\.");
             set(format!("routers.{router}.rule"), &format!(r"HostRegexp(`^[^.]+\.{parent}$`)"));
@@ -112,6 +139,10 @@ fn add_route(service: &mut Service, name: String, port: u16) {
         set(format!("routers.{secure}.tls.domains[0].main"), &name);
     }
     set(format!("services.{secure}.loadbalancer.server.port"), &port.to_string());
+    if switches.compress {
+        set(format!("routers.{secure}.middlewares"), &compress);
+        set(format!("middlewares.{compress}.compress"), "true");
+    }
     set(format!("routers.{plain}.entrypoints"), "web");
     set(format!("routers.{plain}.middlewares"), &redirect);
     set(format!("middlewares.{redirect}.redirectscheme.scheme"), "https");

@@ -32,6 +32,18 @@ fn a_domain_is_served_over_https_and_redirected_from_http() {
 }
 
 #[test]
+fn a_domain_is_compressed_and_logged_only_on_request() {
+    for is_on in [false, true] {
+        // Compose's YAML output is read as text.
+        let settings =
+            json!({"domain": "a.example:80", "compress": is_on, "request_log": is_on.to_string()});
+        let routes = routes_of("shop", json!({"x-shoal": settings}));
+        assert_eq!(routes[0].middlewares == ["shop_web-compress"], is_on);
+        assert!(routes.iter().all(|route| route.is_logged == is_on));
+    }
+}
+
+#[test]
 fn a_wildcard_requests_its_certificate_and_yields_to_exact_names() {
     let service = json!({
         "x-shoal": {"domain": ["*.example.com", "a.b:81"]},
@@ -58,7 +70,9 @@ fn ambiguous_and_conflicting_domains_are_refused() {
         (json!("a.example:80"), label("traefik.enable"), "Keep only one"),
         (json!("a.example:80"), label("traefik.http.routers.a.middlewares"), "Keep only one"),
         (json!("a.example:80"), json!({"deploy": label("traefik.http.services.a.b")}), "only one"),
-        (json!("a.example:80"), json!({"x-shoal": {"pin": "a"}}), "only the setting domain"),
+        (json!("a.example:80"), json!({"x-shoal": {"pin": "a"}}), "only the settings domain"),
+        (json!("a.example:80"), json!({"x-shoal": {"compress": "gzip"}}), "true or false"),
+        (Value::Null, json!({"x-shoal": {"request_log": true}}), "only to x-shoal.domain"),
     ] {
         service["x-shoal"]["domain"] = domain;
         let refusals = translate(&project(json!({"web": service})), &LAPTOP).unwrap_err();
