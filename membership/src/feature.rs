@@ -149,6 +149,8 @@ pub enum Feature {
     RemoteBuilds,
     /// The request logs of routes. Older members keep none, and cannot read the request for one.
     RequestLogs,
+    /// Maintenance pages. Older members store and forward the records, but keep forwarding requests.
+    MaintenancePages,
 }
 
 impl Feature {
@@ -222,7 +224,8 @@ impl Feature {
             | Self::PrimaryChecks
             | Self::ClockStates
             | Self::RemoteBuilds
-            | Self::RequestLogs => 21,
+            | Self::RequestLogs
+            | Self::MaintenancePages => 21,
         }
     }
 }

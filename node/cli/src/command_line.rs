@@ -136,6 +136,9 @@ enum Command {
     Releases(deploy::history::ReleasesFlags),
     /// Return a stack to an earlier release, without its migrations
     Rollback(deploy::rollback::RollbackFlags),
+    /// Show a maintenance page instead of a stack's sites, or end it
+    #[command(subcommand)]
+    Maintenance(deploy::maintenance_page::MaintenanceCommand),
     /// Create, list, update and remove services
     #[command(subcommand)]
     Service(ServiceCommand),
@@ -252,6 +255,9 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Deploy(flags) => Box::pin(deploy::deploy(&target()?, &flags)).await,
         Command::Releases(flags) => Box::pin(deploy::history::list(&target()?, &flags)).await,
         Command::Rollback(flags) => Box::pin(deploy::rollback::run(&target()?, &flags)).await,
+        Command::Maintenance(command) => {
+            Box::pin(deploy::maintenance_page::run(&target()?, command)).await
+        }
         Command::Diff(flags) => Box::pin(deploy::diff(&target()?, &flags)).await,
         Command::Service(mut command) => {
             let stack = if command.is_read_only() { project.read_only() } else { project };

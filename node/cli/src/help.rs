@@ -11,7 +11,7 @@ use crate::layout;
 /// Each heading with its commands. The others follow under "Other".
 const GROUPS: [(&str, &str); 7] = [
     ("Every day", "deploy diff ps logs exec run restart port-forward rollback down status backup"),
-    ("Manage applications", "releases stack service jobs secret config network import"),
+    ("Manage applications", "releases maintenance stack service jobs secret config network import"),
     ("Monitor and troubleshoot", "events top dashboard notify explain queue doctor conflicts"),
     ("Protect data", "volume restore"),
     ("Manage hosts", "node up join token address leave"),

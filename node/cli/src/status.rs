@@ -1,6 +1,6 @@
 //! `shoal status`: an overview of this node and of the cluster as it sees it.
 
-use shoal_wire::v1::{Outage, Status};
+use shoal_wire::v1::{MaintenancePage, Outage, Status};
 
 use crate::client::{Client, decode};
 use crate::exit::{Code, Failure, Outcome};
@@ -64,6 +64,8 @@ fn print(status: Status) -> Outcome {
     // Without these columns, the table fits 80 characters while all members are healthy.
     nodes::table(&status.members, &["ID", "FREE", "ZONE", "ENGINE"])?;
     output::section("Writes lost in the last day", Colour::Red, &status.lost_writes)?;
+    let pages = Vec::from_iter(status.maintenance.iter().map(describe_page));
+    output::section("Maintenance", Colour::Yellow, &pages)?;
     let mut warnings = warnings(&status);
     warnings.retain(|warning| !repeats_loss(warning, &status.lost_writes));
     if check(&status).is_ok() {
@@ -75,6 +77,13 @@ fn print(status: Status) -> Outcome {
     let differences = hosts::describe_differences(&status.members);
     output::section("Settings that differ between hosts", Colour::Yellow, &differences)?;
     output::section("Hint", Colour::Bold, status.hint.as_slice())
+}
+
+fn describe_page(page: &MaintenancePage) -> String {
+    let (stack, since) = (&page.stack, age::ago(&page.since));
+    format!(
+        "stack {stack} shows its maintenance page, which began {since}. To end it, run `shoal maintenance off -p {stack}`"
+    )
 }
 
 /// The new writer has a warning that repeats the first sentence of the report of the loss.

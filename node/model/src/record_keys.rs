@@ -10,6 +10,7 @@
 //! | `Hosts` | From 1 to 2^64 - 1 | Silences, unfinished operations, the dismissed hint |
 //! | `Hosts` | A target's id in the upper half | Its request for a backup or its delivery log; with a lower half, the progress of a series |
 //! | `Hosts` | One of the two highest upper halves | Releases, and their specs |
+//! | `Hosts` | The third highest upper half | Maintenance pages |
 //! | `Volume` | Hashes | Shared volumes, writer terms, conflict copies and their removal |
 //! | `Config` | Hashes | Documents, beside the random ids of configs |
 //!
@@ -31,6 +32,9 @@ pub const PROVISIONED_HOSTS: Key = Key { kind: Kind::Hosts, id: 0 };
 pub const SHORT_IDS: RangeInclusive<u128> = 1..=u64::MAX as u128;
 /// The ids of the releases of all stacks.
 pub const RELEASE_IDS: RangeInclusive<u128> = u128::MAX << 64..=u128::MAX;
+/// The ids of the maintenance pages of all stacks.
+pub const MAINTENANCE_PAGE_IDS: RangeInclusive<u128> =
+    (u128::MAX - 2) << 64..=u128::MAX - (2 << 64);
 
 fn hash(text: &str) -> u128 {
     Digest::of_bytes(text.as_bytes()).0
@@ -92,6 +96,15 @@ pub fn release_specs(stack: &str, id: u32) -> Key {
     Key { kind: Kind::Hosts, id: release(stack, id).id - (1 << 64) }
 }
 
+pub fn maintenance_page(stack: &str) -> Key {
+    let id = MAINTENANCE_PAGE_IDS.start() | short_hash(&format!("maintenance page {stack}"));
+    Key { kind: Kind::Hosts, id }
+}
+
+pub fn is_maintenance_page(key: Key) -> bool {
+    key.kind == Kind::Hosts && MAINTENANCE_PAGE_IDS.contains(&key.id)
+}
+
 pub fn shared_volume(name: &str) -> Key {
     Key { kind: Kind::Volume, id: hash(&format!("volume {name}")) }
 }
@@ -137,6 +150,7 @@ mod tests {
             backup_progress(1, "a"),
             release("a", 1),
             release_specs("a", 1),
+            maintenance_page("a"),
             shared_volume("a"),
             writer_term("a"),
             conflict_copy(NodeId(1), "a"),
@@ -155,6 +169,8 @@ mod tests {
             assert!([silence(name), operation(name)].iter().all(|key| SHORT_IDS.contains(&key.id)));
             assert!([0, u32::MAX].iter().all(|id| RELEASE_IDS.contains(&release(name, *id).id)));
             assert!(!RELEASE_IDS.contains(&release_specs(name, u32::MAX).id));
+            assert!(is_maintenance_page(maintenance_page(name)));
+            assert!(!is_maintenance_page(release_specs(name, 0)));
             assert!(target_state(1).id > *SHORT_IDS.end());
             assert!(
                 (target_state(1).id + 1..target_state(2).id).contains(&backup_progress(1, name).id)

@@ -68,6 +68,8 @@ pub(super) fn subject_of(command: &Command) -> u128 {
         | Command::Notification(_)
         | Command::Operation(_)
         | Command::Release(_)
+        | Command::ShowMaintenancePage { .. }
+        | Command::EndMaintenancePage { .. }
         | Command::DismissHint
         | Command::SetIpv6Ingress { .. }
         | Command::BackupTarget(_)

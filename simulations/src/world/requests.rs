@@ -59,7 +59,8 @@ impl World {
         let Some(process) = &self.hosts[ix.i()].process else { return };
         let counters = self.requests.ingresses.entry((ix, boot)).or_default();
         for route in &process.core.network_config().routes {
-            let Some(split) = route.canary else { continue };
+            // Behind a maintenance page, no request reaches a replica.
+            let (Some(split), None) = (route.canary, &route.maintenance) else { continue };
             for _ in 0..CANARY_RATE {
                 self.requests.sequence += 1;
                 let is_canary = split.selects_canary(self.requests.sequence);

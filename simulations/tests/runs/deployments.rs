@@ -4,6 +4,7 @@ use membership::id::ServiceId;
 use serde_json::{Value, json};
 use shoal_model::io::command::Command;
 use shoal_model::spec::routes::PORTS_LABEL;
+use shoal_model::spec::schema::STACK_LABEL;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::run::faults::{Fault, Kind};
@@ -155,6 +156,23 @@ fn error_rates_roll_a_broken_canary_back_and_promote_a_good_one() {
         versions(script, "web").contains(&"sim/new".to_owned())
     });
     assert!(took >= Span::secs(15), "{took}");
+    script.done();
+}
+
+#[test]
+fn a_canary_behind_a_maintenance_page_is_neither_promoted_nor_rolled_back() {
+    let (mut script, id) = deploy(4113, Features::WatchedCanary, 3);
+    script.update(h(0), id, |spec| spec["Labels"][STACK_LABEL] = "shop".into()).unwrap();
+    let show = Command::ShowMaintenancePage { stack: "shop".to_owned(), message: String::new() };
+    script.command(h(0), show).unwrap();
+    script.pass(5);
+    script.update(h(0), id, image("sim/new")).unwrap();
+    script.pass(60);
+    // With these words, a deploy ends and leaves the canary running.
+    assert!(status(&script, id).contains(shoal_core::AWAITS_PROMOTION), "{}", status(&script, id));
+    assert_eq!(versions(&script, "web"), ["sim/web"; 3]);
+    script.command(h(1), Command::EndMaintenancePage { stack: "shop".to_owned() }).unwrap();
+    script.wait("the promotion", 120, |script| versions(script, "web") == ["sim/new"; 3]);
     script.done();
 }
 

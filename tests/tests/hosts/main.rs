@@ -30,6 +30,7 @@ mod heal;
 mod host_loss;
 mod http;
 mod http_login;
+mod http_maintenance;
 mod http_nginx;
 mod image_backups;
 mod image_faults;

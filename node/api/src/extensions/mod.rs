@@ -17,6 +17,7 @@ pub(super) mod load_factor;
 mod lost_images;
 mod lost_volumes;
 pub(super) mod maintenance;
+pub(super) mod maintenance_pages;
 pub(super) mod namespaces;
 pub(super) mod notifications;
 pub(super) mod one_offs;
@@ -125,6 +126,7 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
         certificates: certificates.collect(),
         outages: Some(problems::outages(outages, &reports)),
         warnings: problems::warnings(&status.warnings, &services, &reports),
+        maintenance: maintenance_pages::list(&api).await,
         hint: api.backend.protection_hint().await,
     })
 }

@@ -7,6 +7,7 @@ use serde_json::Value;
 use shoal_core::Node;
 use shoal_handle::node_stopping;
 use shoal_model::io::command::{CommandError, forbidden};
+use shoal_model::io::maintenance_page::MaintenancePage;
 use shoal_model::io::progress::ServiceProgress;
 use shoal_model::io::releases::{History, Release};
 use shoal_system::clock::wall_now;
@@ -30,6 +31,12 @@ impl NodeView {
         let mut stacks = self.read(Node::released_stacks).await;
         stacks.retain(|stack| self.scope.shows(stack));
         stacks
+    }
+
+    pub(crate) async fn maintenance_pages(&self) -> Vec<MaintenancePage> {
+        let mut pages = self.read(Node::maintenance_pages).await;
+        pages.retain(|page| self.scope.shows(&page.stack));
+        pages
     }
 
     pub(crate) async fn releases(&self, stack: &str) -> Result<Vec<Release>, CommandError> {

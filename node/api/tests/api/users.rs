@@ -179,6 +179,7 @@ async fn every_change_that_is_declared_for_deployers_reaches_the_core() {
             "services" => service_spec("shop_a", "shop/a:1", 0),
             "networks" => json!({"Name": "shop_a", "Driver": "overlay"}),
             _ if pattern.ends_with("/releases") => json!({"after": 0, "origin": "here"}),
+            _ if pattern.ends_with("/maintenance") => json!({}),
             "stacks" => json!({"step": "renew"}),
             _ if pattern.ends_with("/update") => json!({"Name": "shop_a"}),
             _ => json!({"Name": "shop_a", "Data": "YQ=="}),

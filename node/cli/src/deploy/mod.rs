@@ -24,6 +24,7 @@ pub(crate) mod history;
 mod image_copies;
 mod images;
 mod local_engine;
+pub(crate) mod maintenance_page;
 mod member_engine;
 mod nested_settings;
 mod old_project;

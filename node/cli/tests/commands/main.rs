@@ -14,6 +14,7 @@ mod deploy;
 mod events;
 mod failures;
 mod import;
+mod ingress;
 mod inputs;
 mod interruptions;
 mod ipv6;

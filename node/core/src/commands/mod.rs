@@ -21,6 +21,7 @@ pub(crate) mod leave;
 mod lifecycle;
 pub(crate) mod limits;
 mod maintenance;
+mod maintenance_pages;
 pub(crate) mod namespaces;
 mod networks;
 mod notifications;
@@ -282,6 +283,12 @@ impl Executor<'_> {
             Command::Notification(change) => self.drafter().change_notifications(change, now),
             Command::Operation(change) => self.drafter().change_operation(change, now),
             Command::Release(change) => self.drafter().change_release(change, now),
+            Command::ShowMaintenancePage { stack, message } => {
+                self.drafter().show_maintenance_page(stack, message, now)
+            }
+            Command::EndMaintenancePage { stack } => {
+                self.drafter().end_maintenance_page(&stack, now)
+            }
             Command::DismissHint => self.drafter().dismiss_hint(now),
             Command::SetIpv6Ingress { is_enabled } => {
                 self.drafter().set_ipv6_ingress(is_enabled, now)
@@ -351,6 +358,9 @@ fn affected_keys(command: &Command) -> Vec<Key> {
             return vec![crate::desired::operations::operation_key(change.name())];
         }
         Command::Release(change) => return vec![record_keys::release(&change.stack, change.id)],
+        Command::ShowMaintenancePage { stack, .. } | Command::EndMaintenancePage { stack } => {
+            return vec![record_keys::maintenance_page(stack)];
+        }
         Command::UpdateCluster { .. } => (0, &[Kind::Cluster]),
         Command::SetIpv6Ingress { .. } => return vec![record_keys::IPV6_INGRESS],
         Command::Volume(event) => return crate::volumes::report_keys(event),

@@ -68,6 +68,7 @@ impl Drafter<'_> {
                 prune(&mut releases);
                 if services_of(self.env.view.services(), &stack).is_empty() {
                     (releases, records) = (Vec::new(), Vec::new());
+                    records.extend(self.delete_maintenance_page(&stack, now)?);
                 }
             }
         }

@@ -243,6 +243,7 @@ impl Drafter<'_> {
         let mut records = Vec::new();
         if let Some(stack) = stack {
             records.extend(self.forget_releases_with(id, &stack, now)?);
+            records.extend(self.forget_maintenance_page_with(id, &stack, now)?);
         }
         for kind in [Kind::Service, Kind::Scale, Kind::Rollout] {
             let key = Key { kind, id: id.0 };

@@ -13,6 +13,7 @@ pub(crate) mod inactive;
 pub mod ipv6_ingress;
 pub(crate) mod job;
 pub(crate) mod local_networks;
+pub(crate) mod maintenance_pages;
 pub mod networks;
 pub(crate) mod notifications;
 pub(crate) mod operations;

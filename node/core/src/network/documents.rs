@@ -216,5 +216,6 @@ fn route(
         backends: found.map(|(port, _)| port.backends.clone()).unwrap_or_default(),
         canary: None,
         holds_requests: false,
+        maintenance: None,
     }
 }

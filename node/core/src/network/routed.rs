@@ -16,6 +16,7 @@ use shoal_model::spec::routes::{self, CLOSED_ROUTE, PORTS_LABEL, Route};
 use shoal_model::spec::schema::{StringMap, SubmittedSpec};
 
 use crate::desired::documents::Document;
+use crate::desired::maintenance_pages::page_for;
 use crate::desired::services::Service;
 use crate::env::Env;
 use crate::network::build::backends;
@@ -32,7 +33,9 @@ pub(super) fn config_for_routes(env: &Env, ingress: Option<NetworkId>) -> Vec<Se
     routed_services(&env.view)
         .flat_map(|(service, spec)| {
             let backends = ingress.map(|id| backends(env, id, service)).unwrap_or_default();
+            let page = page_for(env.view.registers(), env.view.services(), service);
             spec.routes.iter().map(move |route| ServiceRoute {
+                maintenance: page.as_ref().map(|page| page.message.clone()),
                 middlewares: route_middlewares(
                     Scope::stored(&env.view),
                     Owner::Service(spec),
@@ -54,6 +57,7 @@ fn route_to_service(service: &Service, route: Route, backends: Vec<Backend>) -> 
         canary: canaries::split(service, &backends),
         backends,
         holds_requests: service.scales_to_zero(),
+        maintenance: None,
     }
 }
 

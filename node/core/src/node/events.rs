@@ -13,6 +13,7 @@ use shoal_model::io::event::{Event, EventKind, Level};
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::floating::AddressSpec;
 
+use crate::desired::maintenance_pages::decode_page;
 use crate::desired::rollout::RolloutState;
 use crate::desired::services::Service;
 use crate::env::Env;
@@ -92,6 +93,10 @@ impl Object {
                 let spec = AddressSpec::decode(view.registers().get(&key)?)?;
                 other("floating address", &spec.address.to_string())
             }
+            Kind::Hosts => other(
+                "the maintenance page of stack",
+                &decode_page(view.registers().get(&key)?)?.stack,
+            ),
             Kind::Secret => asset(AssetKind::Secret),
             Kind::Config => asset(AssetKind::Config)
                 .or_else(|| other("object", view.documents().name_of(&key)?)),

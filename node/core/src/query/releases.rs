@@ -1,4 +1,4 @@
-//! The history of a stack's releases, and the warning about one that has left it partly updated.
+//! The history of a stack's releases, the warning about one that has left it partly updated, and its maintenance page.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,6 +6,7 @@ use membership::id::ServiceId;
 use membership::time::Wall;
 use serde_json::Value;
 use shoal_model::io::command::CommandError;
+use shoal_model::io::maintenance_page::MaintenancePage;
 use shoal_model::io::releases::{Contents, History, Release, ReleaseOutcome, Serving};
 use shoal_model::slot::TemplateId;
 use shoal_model::spec::json::{JsonText, name_of};
@@ -13,6 +14,7 @@ use shoal_model::spec::{template_id, unscaled_spec_id, version_id};
 
 use super::progress::is_serving;
 use crate::commands::releases::{contents_of, find_holder, is_restorable};
+use crate::desired::maintenance_pages::read_pages;
 use crate::desired::releases::{read_all_releases, read_releases, read_specs, services_of};
 use crate::desired::services::Service;
 use crate::node::Node;
@@ -55,6 +57,13 @@ impl Node {
 
     pub fn stack_services(&self, stack: &str) -> Vec<ServiceId> {
         services_of(self.env.view.services(), stack).iter().map(|service| service.id).collect()
+    }
+
+    /// The maintenance pages that are shown, by the names of their stacks.
+    pub fn maintenance_pages(&self) -> Vec<MaintenancePage> {
+        let mut pages = read_pages(self.env.view.registers());
+        pages.sort_unstable_by(|one, other| one.stack.cmp(&other.stack));
+        pages
     }
 
     /// The stacks that have services and releases.

@@ -11,6 +11,7 @@ use shoal_model::spec::FailureAction;
 use shoal_model::spec::deployment::{Canary, CanaryTraffic};
 
 use crate::desired::derived::{Derived, PredeployState};
+use crate::desired::maintenance_pages::page_for;
 use crate::desired::rollout::{Rollout, RolloutState};
 use crate::desired::services::Service;
 use crate::slots::Reconciler;
@@ -168,9 +169,16 @@ pub(crate) fn describe_gate(view: &View, traffic: &Traffic, service: &Service) -
     let mut parts = vec![format!("canary: {ready} of {desired} replicas ready")];
     parts.extend(totals.filter(|totals| totals.canary.requests > 0).map(describe_errors));
     let watch_time = totals.and_then(|totals| totals.watched).unwrap_or_default();
+    // A deploy would wait for requests that cannot come, and go back at its timeout.
+    let is_starved = page_for(view.registers(), view.services(), service).is_some()
+        && totals.is_some_and(|totals| lacks_requests(service, canary, totals));
     parts.extend(match canary.watch {
         _ if ready < desired || service.is_asleep() => None,
         None => Some(format!("{AWAITS_PROMOTION} {}`", service.name())),
+        Some(_) if is_starved => Some(format!(
+            "{AWAITS_PROMOTION} {}`, or for requests after the maintenance page has ended",
+            service.name()
+        )),
         Some(watch) if watch_time < watch => {
             Some(format!("promotion in {} s", (watch.0 - watch_time.0).div_ceil(1_000)))
         }

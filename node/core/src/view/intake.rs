@@ -14,6 +14,7 @@ use membership::time::{Instant, Millis, Now, Wall};
 use membership::wire::{self, WireError};
 use shoal_model::access::Access;
 use shoal_model::collections::CollectMap;
+use shoal_model::record_keys;
 use shoal_model::slot::{Claim, History, Slot};
 use shoal_model::spec::files::AssetKind;
 
@@ -342,6 +343,7 @@ impl View {
         if merge.changed && key.kind == Kind::Volume {
             self.writer_terms.refresh(key.id, &self.registers);
         }
+        self.network_changed |= merge.changed && record_keys::is_maintenance_page(key);
         merge
     }
 

@@ -15,6 +15,7 @@ use membership::id::{NodeId, ServiceId};
 use membership::message::Message;
 use membership::record::{Key, Kind, Record};
 use shoal_model::access::namespace::Namespace;
+use shoal_model::record_keys;
 use shoal_model::record_keys::IPV6_INGRESS;
 
 use crate::desired::services::Service;
@@ -214,6 +215,7 @@ impl View {
         keys.extend(files.iter().map(|file| Key { kind: file.kind.record(), id: file.id.0 }));
         keys.extend(service.task_template.volume_names().map(volumes::key));
         keys.extend(service.namespace.iter().map(|namespace| Namespace::key(&namespace.name)));
+        keys.extend(service.submitted.stack().map(record_keys::maintenance_page));
     }
 
     /// On a restricted host, drops and returns the records that its pool no longer needs.

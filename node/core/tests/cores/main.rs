@@ -21,6 +21,7 @@ mod ipv6;
 mod job_core;
 mod joins;
 mod lifecycle;
+mod maintenance_pages;
 mod nat;
 mod older_members;
 mod operations;

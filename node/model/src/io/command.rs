@@ -181,6 +181,14 @@ pub enum Command {
     Notification(NotificationChange),
     Operation(OperationChange),
     Release(ReleaseChange),
+    /// Answer the HTTP requests for a stack with a maintenance page, or change the message of that page.
+    ShowMaintenancePage {
+        stack: String,
+        message: String,
+    },
+    EndMaintenancePage {
+        stack: String,
+    },
     /// Hide the hint about missing backup and notification targets on all nodes.
     DismissHint,
     /// Open the HTTP ingress and the published TCP ports to IPv6 clients, or close them.
@@ -234,6 +242,9 @@ impl Command {
             Self::RemoveNetwork { id } => Subject::Network(*id),
             Self::RemoveVolume { name, .. } => Subject::Named(name),
             Self::Release(change) => Subject::Named(&change.stack),
+            Self::ShowMaintenancePage { stack, .. } | Self::EndMaintenancePage { stack } => {
+                Subject::Named(stack)
+            }
             Self::Document { change, .. } => Subject::Named(match &**change {
                 DocumentChange::Put { name, .. } | DocumentChange::Remove { name, .. } => name,
                 DocumentChange::PutService { spec, .. } => name_of(spec)?,

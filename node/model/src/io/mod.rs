@@ -10,6 +10,7 @@ pub mod command;
 pub mod event;
 pub mod floating;
 pub mod hosts;
+pub mod maintenance_page;
 pub mod network;
 pub mod notifications;
 pub mod operations;

@@ -26,6 +26,7 @@ use super::attempts::{Attempts, ReplicaWatch, same_route};
 use super::body::{ResponseBody, error_response, text};
 use super::head::{join_cookies, prepare, validate};
 use super::issued::AcmeCertificates;
+use super::maintenance_page;
 use super::middleware::{ClientInfo, MiddlewareState, ResponseEdits, set_path};
 use super::origin::Origin;
 use super::password_files::PasswordFiles;
@@ -145,6 +146,13 @@ impl Forwarder {
         } else {
             None
         };
+        if let Some(message) = &routed.maintenance
+            && !maintenance_page::is_challenge(&head)
+        {
+            // The request keeps an autoscaled service at its size. The response is not counted, because it would raise alerts.
+            self.requests.record_request(&routed.name);
+            return log_response(entry, maintenance_page::render(message));
+        }
         let proxy_authorization = head.headers.remove(header::PROXY_AUTHORIZATION);
         prepare(&mut head, authority.as_ref(), origin);
         if path.as_str() != head.uri.path()

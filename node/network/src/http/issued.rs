@@ -18,7 +18,7 @@ use shoal_system::problems::Problems;
 use tokio::sync::watch;
 
 /// Path prefix of HTTP-01 challenge requests. The token follows it.
-const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
+pub(super) const CHALLENGE_PREFIX: &str = "/.well-known/acme-challenge/";
 
 /// The core's ACME certificates and challenge responses, ready to serve.
 #[derive(Clone)]

@@ -23,6 +23,7 @@ mod forward;
 mod head;
 mod ipv6;
 mod issued;
+mod maintenance_page;
 mod middleware;
 mod origin;
 mod password_files;

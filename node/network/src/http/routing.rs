@@ -272,6 +272,7 @@ pub(super) mod tests {
             backends,
             canary: None,
             holds_requests: false,
+            maintenance: None,
         }
     }
 

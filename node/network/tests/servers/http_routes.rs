@@ -148,6 +148,7 @@ pub(crate) fn routed(name: &str, rule: &str, port: u16, replicas: &[Ipv4Addr]) -
         backends: replicas.iter().map(|address| backend(*address)).collect(),
         canary: None,
         holds_requests: false,
+        maintenance: None,
     }
 }
 

@@ -5,6 +5,7 @@ mod http_clients;
 mod http_compression;
 mod http_failover;
 mod http_ipv6;
+mod http_maintenance;
 mod http_pool;
 mod http_protocol;
 mod http_request_log;

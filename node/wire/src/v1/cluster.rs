@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use membership::member::Resources;
 use serde_json::Value;
 
-use super::HostLoad;
+use super::{HostLoad, MaintenancePage};
 
 /// The steps that remain before a reboot or restart is safe. The key is required, because an empty list means "safe".
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
@@ -28,6 +28,8 @@ responses! {
         /// Sorted by kind. `None` from a daemon that does not report outages.
         pub outages: Option<Vec<Outage>>,
         pub warnings: Vec<String>,
+        /// The stacks that show a maintenance page. That is intended, and so no warning.
+        pub maintenance: Vec<MaintenancePage>,
         /// Advice that is no problem.
         pub hint: Option<String>,
     }

@@ -296,6 +296,8 @@ pub struct ServiceRoute {
     pub canary: Option<CanarySplit>,
     /// The service scales to zero, so a request waits if no replica is ready.
     pub holds_requests: bool,
+    /// The message of the stack's maintenance page, while that is shown.
+    pub maintenance: Option<String>,
 }
 
 /// The division of HTTP requests between a canary and the stable version. It precedes the choice of a replica, because a
