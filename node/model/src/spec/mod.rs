@@ -16,6 +16,7 @@ pub mod endpoints;
 pub mod files;
 pub mod floating;
 mod generic;
+pub mod hardware;
 mod identity;
 pub mod json;
 pub mod labels;

@@ -3,19 +3,17 @@
 //! A field that this version does not know or cannot honour is rejected by name ([`BadSpec`]) instead of being ignored,
 //! because it might be a security restriction.
 
-mod hardware;
 #[cfg(test)]
 mod tests;
 
 use base64::Engine as _;
 use shoal_engine::predefined;
+pub use shoal_model::spec::hardware::{Device, Hardware};
 pub use shoal_model::spec::reader::BadSpec;
 use shoal_model::spec::schema::{
     ContainerSpec, Driver, HealthCheck, Mount, NetworkAttachment, Privileges, ResourceRequirements,
     Seccomp, TaskTemplate,
 };
-
-pub use hardware::{Device, Hardware};
 
 /// A `TaskTemplate` that this version can run.
 #[derive(Clone, Debug)]

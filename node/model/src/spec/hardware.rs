@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::BadSpec;
+use super::reader::BadSpec;
 
 /// Container label: `true` runs the container in privileged mode.
 ///
