@@ -151,6 +151,8 @@ pub enum Feature {
     RequestLogs,
     /// Maintenance pages. Older members store and forward the records, but keep forwarding requests.
     MaintenancePages,
+    /// GPUs, CDI devices, runtimes and the host's processes in `shoal.devices`. Older members reject such a task.
+    DeviceRequests,
 }
 
 impl Feature {
@@ -225,7 +227,8 @@ impl Feature {
             | Self::ClockStates
             | Self::RemoteBuilds
             | Self::RequestLogs
-            | Self::MaintenancePages => 21,
+            | Self::MaintenancePages
+            | Self::DeviceRequests => 21,
         }
     }
 }

@@ -14,7 +14,10 @@ use std::sync::Arc;
 
 use membership::id::ServiceId;
 
-use crate::host::{DEDICATED, Host};
+use crate::host::{DEDICATED, HARDWARE, Host};
+
+/// Begins the text of a constraint on hardware. No parsed constraint begins with it, because a key has no spaces.
+pub(crate) const HARDWARE_PREFIX: &str = "the need for ";
 
 /// A parsed constraint.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,6 +48,8 @@ enum Operator {
     NotEqual,
     In,
     NotIn,
+    /// The host has the hardware that the value names. It has no syntax.
+    Has,
 }
 
 /// In the order in which Swarm tries them.
@@ -79,7 +84,7 @@ impl Constraint {
             return Err(ConstraintError::Key(key.to_owned()));
         }
         let is_valid = match operator {
-            Operator::Equal | Operator::NotEqual => is_value(value),
+            Operator::Equal | Operator::NotEqual | Operator::Has => is_value(value),
             Operator::In | Operator::NotIn => {
                 value.starts_with('(')
                     && value.ends_with(')')
@@ -111,6 +116,21 @@ impl Constraint {
 
     pub(crate) fn is_undedicated(&self) -> bool {
         self.value.is_empty()
+    }
+
+    /// The constraint that a host has a device or a runtime, by its name in [`HARDWARE`]. It holds on a host without that label,
+    /// so that replicas stay while a restarted node waits for its engine. Such a host gets no new replica.
+    pub fn hardware(name: &str) -> Self {
+        Self {
+            key: format!("engine.labels.{HARDWARE}"),
+            operator: Operator::Has,
+            value: name.to_owned(),
+            neighbors: None,
+        }
+    }
+
+    pub(crate) fn is_hardware(&self) -> bool {
+        self.operator == Operator::Has
     }
 
     /// Makes this a constraint on the host's other services, whatever its key.
@@ -152,6 +172,9 @@ impl Constraint {
         if self.neighbors.is_some() {
             return true;
         }
+        if self.is_hardware() {
+            return !host.engine_labels.contains_key(HARDWARE) || host.has_hardware(&self.value);
+        }
         let key = self.key.to_ascii_lowercase();
         match key.as_str() {
             "node.id" => self.matches(&host.id.to_string()),
@@ -181,7 +204,7 @@ impl Constraint {
     /// Applies the operator. `equals` returns `None` for a value that fails with every operator.
     fn test(&self, equals: impl Fn(&str) -> Option<bool>) -> bool {
         match self.operator {
-            Operator::Equal => equals(&self.value) == Some(true),
+            Operator::Equal | Operator::Has => equals(&self.value) == Some(true),
             Operator::NotEqual => equals(&self.value) == Some(false),
             Operator::In => members(&self.value).any(|member| equals(member) == Some(true)),
             Operator::NotIn => members(&self.value).all(|member| equals(member) == Some(false)),
@@ -204,6 +227,7 @@ impl fmt::Display for Constraint {
             Operator::NotEqual => "!=",
             Operator::In => " in ",
             Operator::NotIn => " notin ",
+            Operator::Has => return write!(f, "{HARDWARE_PREFIX}{}", self.value),
         };
         write!(f, "{}{sign}{}", self.key, if self.value.is_empty() { "\"\"" } else { &self.value })
     }

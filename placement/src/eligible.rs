@@ -8,7 +8,7 @@ use crate::cluster::{Cluster, HostIndex, add_scaled, add_scaled_amount};
 use crate::constraint::{Constraint, Neighbors};
 use crate::generic::{Stock, declared};
 use crate::host::Accepts;
-use crate::host::PLUGINS;
+use crate::host::{HARDWARE, PLUGINS};
 use crate::refusal::Refusal;
 use crate::request::{MaxPerNode, Request};
 
@@ -57,6 +57,7 @@ pub(crate) fn check_host(
     check_open(cluster, idx)?;
     check_resources(cluster, request, idx, usage)?;
     check_constraints(cluster, request, idx)?;
+    check_hardware_is_known(cluster, request, idx)?;
     check_plugins(cluster, request, idx)?;
     check_ports(cluster, request, idx, usage)?;
     check_avoided(cluster, request, idx)?;
@@ -67,6 +68,7 @@ pub(crate) fn check_host(
 pub(crate) fn is_suitable(cluster: &Cluster, request: &Request, idx: HostIndex) -> bool {
     cluster.is_open(idx)
         && check_constraints(cluster, request, idx).is_ok()
+        && check_hardware_is_known(cluster, request, idx).is_ok()
         && check_plugins(cluster, request, idx).is_ok()
 }
 
@@ -126,6 +128,20 @@ pub(crate) fn check_constraints(
         return Err(Refusal::Platform { os: host.os.clone(), arch: host.arch.clone() });
     }
     Ok(())
+}
+
+/// A new replica that needs hardware waits until the host has reported what it has.
+fn check_hardware_is_known(
+    cluster: &Cluster,
+    request: &Request,
+    idx: HostIndex,
+) -> Result<(), Refusal> {
+    match request.constraints.iter().find(|constraint| constraint.is_hardware()) {
+        Some(needed) if !cluster.host_at(idx).engine_labels.contains_key(HARDWARE) => {
+            Err(Refusal::Constraint { constraint: needed.to_string() })
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Checks that the engine has the required plugins. Running replicas stay even if a plugin is removed.

@@ -12,6 +12,14 @@ use membership::member::Resources;
 /// The value looks like `Volume/local Volume/rclone:latest`.
 pub const PLUGINS: &str = "shoal.plugins";
 
+/// Host label: The GPUs, CDI devices and runtimes that the node has found.
+///
+/// The value looks like `allow_privileged gpu driver=nvidia runtime=runc`. It is missing until the engine has responded.
+pub const HARDWARE: &str = "shoal.hardware";
+
+/// Host label: Space-separated [devices and runtimes](docs/guides/placement.md#gpus-in-compose-files) that the node does not find.
+pub const DECLARED_HARDWARE: &str = "shoal.devices";
+
 /// Host label: [Dedicates](docs/guides/placement.md#dedicated-hosts) the host.
 pub const DEDICATED: &str = "shoal.dedicated";
 
@@ -115,6 +123,16 @@ impl Host {
             capacity: Resources::default(),
             accepts: Accepts::Yes,
         }
+    }
+
+    /// Whether the node has found this device or runtime, or an operator has declared it.
+    pub(crate) fn has_hardware(&self, name: &str) -> bool {
+        let lists = [
+            self.engine_labels.get(HARDWARE),
+            self.engine_labels.get(DECLARED_HARDWARE),
+            self.node_labels.get(DECLARED_HARDWARE),
+        ];
+        lists.into_iter().flatten().any(|list| list.split_whitespace().any(|word| word == name))
     }
 
     /// Returns the host's placement weight: `min(cpu_milli, memory_MiB / 2)`, at least 1, rounded to four significant

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use crate::constraint::HARDWARE_PREFIX;
 use crate::host::Closed;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::request::HostPort;
@@ -120,7 +121,10 @@ impl Pending {
         }
         if !self.constraints.is_empty() {
             details.push(list(&self.constraints, |constraint, hosts| {
-                format!("{constraint} fails on {hosts}")
+                match constraint.strip_prefix(HARDWARE_PREFIX) {
+                    Some(name) => format!("{name} is missing on {hosts}"),
+                    None => format!("{constraint} fails on {hosts}"),
+                }
             }));
         }
         if !self.platforms.is_empty() {

@@ -1,9 +1,9 @@
-//! Keeps the host labels that describe the engine up to date: its plugins and its generic resources.
+//! Keeps the host labels that describe the engine up to date: its plugins, its hardware and its generic resources.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use shoal_engine::{generic, plugins};
+use shoal_engine::{generic, hardware, plugins};
 use shoal_handle::CoreHandle;
 use shoal_model::io::runtime::RuntimeEvent;
 use shoal_runtime::Runtime;
@@ -19,7 +19,7 @@ pub(super) fn pause_after_info(took: Duration, interval: Duration) -> Duration {
     (took * INFO_SHARE).clamp(interval, MAX_PAUSE)
 }
 
-/// Polls the engine and reports plugin changes to the core. With `with_resources` it also reports generic resources,
+/// Polls the engine and reports changes of its plugins and hardware to the core. With `with_resources` it also reports generic resources,
 /// which change when the engine restarts; the flag is off if the node's settings define them.
 pub(super) async fn watch_engine(
     runtime: Arc<dyn Runtime>,
@@ -35,12 +35,14 @@ pub(super) async fn watch_engine(
         let Ok(mut host) = host else { continue };
         let Some(plugins) = host.labels.remove(plugins::LABEL) else { return };
         let resources = host.labels.remove(generic::LABEL).unwrap_or_default();
-        let current = (plugins.clone(), resources.clone());
+        let hardware = host.labels.remove(hardware::LABEL).unwrap_or_default();
+        let current = (plugins.clone(), resources.clone(), hardware.clone());
         if known.replace(current.clone()) == Some(current) {
             continue;
         }
         let resources = with_resources.then_some(RuntimeEvent::Resources(resources));
-        for event in resources.into_iter().chain([RuntimeEvent::Plugins(plugins)]) {
+        let others = [RuntimeEvent::Plugins(plugins), RuntimeEvent::Hardware(hardware)];
+        for event in resources.into_iter().chain(others) {
             if !core.report(event).await {
                 return;
             }

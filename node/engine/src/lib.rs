@@ -8,6 +8,7 @@ mod calls;
 mod error;
 pub mod features;
 pub mod generic;
+pub mod hardware;
 pub mod http;
 pub mod logs;
 pub mod owner;

@@ -1,6 +1,7 @@
 //! Property tests of the whole crate over generated clusters.
 
 mod explaining;
+mod hardware;
 mod oracle;
 mod planning;
 mod rebalancing;

@@ -1,6 +1,7 @@
-//! Generic resources: replicas are placed where GPUs are free, and no two tasks share a GPU.
+//! Generic resources and device requests: replicas are placed where GPUs are free, and no two tasks share a GPU.
 
 use placement::generic::RESOURCES;
+use placement::host::HARDWARE;
 use serde_json::{Value, json};
 use simulations::checks::mutants::Mutation;
 use simulations::models::node_core::CoreFactory;
@@ -65,6 +66,31 @@ fn update_that_requests_a_gpu_moves_replicas_off_hosts_without_one() {
     script.update(h(0), web, |spec| reserve(spec, 1)).unwrap();
     script.wait("a GPU for every replica", 120, |script| script.counts(web) == [0, 1, 2]);
     script.done();
+}
+
+#[test]
+fn a_device_request_moves_replicas_to_the_host_that_has_and_grants_the_device() {
+    let mut run = RunSpec::plain(92, 3);
+    for (host, has) in run.hosts.iter_mut().zip(["allow_privileged", "gpu", "gpu allow_privileged"])
+    {
+        host.labels.insert(HARDWARE.to_owned(), has.to_owned());
+    }
+    let mut script = Script { run: Run::new(&run, real()) };
+    script.pass(10);
+    let web = script.create_web(3);
+    script.wait_converged(30);
+    let request_gpu = |spec: &mut Value| {
+        spec["TaskTemplate"]["ContainerSpec"]["Labels"]["shoal.devices"] =
+            json!("count=all capability=gpu");
+    };
+    script.update(h(0), web, request_gpu).unwrap();
+    script.wait("a GPU for every replica", 120, |script| script.counts(web) == [0, 0, 3]);
+    script.crash(h(2));
+    script.wait("the reason why they are pending", 120, |script| {
+        let tasks = format!("{:?}", script.tasks(h(0)));
+        tasks.contains("allow_privileged is missing on 1 node, gpu is missing on 1 node")
+    });
+    assert_eq!(script.counts(web)[..2], [0, 0]);
 }
 
 #[test]

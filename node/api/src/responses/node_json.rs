@@ -5,7 +5,7 @@
 
 use membership::member::MemberState;
 use serde_json::{Value, json};
-use shoal_engine::{generic, plugins};
+use shoal_engine::{generic, hardware, plugins};
 use shoal_model::io::answers::{Availability, MemberInfo};
 use shoal_model::rfc3339;
 
@@ -85,6 +85,7 @@ fn description(view: &MemberInfo) -> Value {
         });
     };
     let mut labels = profile.labels.clone();
+    labels.remove(hardware::LABEL);
     // Management UIs iterate over the plugins without a null check.
     let plugins = plugins::to_json(labels.remove(plugins::LABEL).as_ref());
     let mut resources = json!({

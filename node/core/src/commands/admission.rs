@@ -8,6 +8,7 @@ use membership::id::ServiceId;
 use membership::time::Wall;
 use serde_json::Value;
 use shoal_model::io::command::{CommandError, CommandErrorKind, conflict, invalid, refused};
+use shoal_model::spec::hardware::Hardware;
 use shoal_model::spec::networks::{EndpointAllocation, Locality, PREFER_LABEL};
 use shoal_model::spec::routes::protection;
 use shoal_model::spec::schema::SubmittedSpec;
@@ -209,6 +210,14 @@ fn check_references(view: &View, spec: &ServiceSpec, wall: Wall) -> Result<(), C
     }
     if !private_ports::parse(&spec.submitted)?.is_empty() {
         require_feature(view, Feature::PrivatePorts, "a port with an address")?;
+    }
+    let hardware = Hardware::of(&spec.submitted.container().labels).unwrap_or_default();
+    if !hardware.constraints().is_empty() {
+        require_feature(
+            view,
+            Feature::DeviceRequests,
+            "a GPU, a CDI device, a runtime or pid: host",
+        )?;
     }
     if spec.locality == Locality::Zone {
         require_feature(view, Feature::ZonePreference, &format!("{PREFER_LABEL}=zone"))?;

@@ -2,7 +2,7 @@
 
 use membership::time::Now;
 use placement::generic::RESOURCES;
-use placement::host::{DISK_FULL, ENGINE_SLOW, PLUGINS};
+use placement::host::{DISK_FULL, ENGINE_SLOW, HARDWARE, PLUGINS};
 use shoal_model::io::runtime::RuntimeEvent;
 use shoal_model::io::{Effect, Notice};
 
@@ -60,6 +60,7 @@ impl Node {
                 self.tasks.mark_all_dirty(&mut self.env);
             }
             RuntimeEvent::Plugins(value) => self.publish_engine_label(PLUGINS, &value, now),
+            RuntimeEvent::Hardware(value) => self.publish_engine_label(HARDWARE, &value, now),
             RuntimeEvent::Resources(value) => {
                 self.tasks.declare(&value);
                 self.publish_engine_label(RESOURCES, &value, now);

@@ -93,6 +93,9 @@ fn each_refusal_names_the_allowance_that_lifts_it() {
         (container(json!({ "OomScoreAdj": -1 })), "privileged"),
         (container(json!({ "Labels": { "shoal.privileged": "true" } })), "privileged"),
         (container(json!({ "Labels": { "shoal.devices": "/dev/sda" } })), "privileged"),
+        (container(json!({ "Labels": { "shoal.devices": "nvidia.com/gpu=0" } })), "privileged"),
+        (container(json!({ "Labels": { "shoal.devices": "runtime=runc" } })), "privileged"),
+        (container(json!({ "Labels": { "shoal.devices": "pid=host" } })), "privileged"),
         (container(json!({ "Privileges": { "Seccomp": { "Mode": "unconfined" } } })), "privileged"),
         (container(json!({ "Privileges": { "AppArmor": { "Mode": "disabled" } } })), "privileged"),
         (

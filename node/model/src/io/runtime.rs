@@ -285,6 +285,8 @@ pub enum RuntimeEvent {
     EngineBack { version: String },
     /// The engine's plugins changed. The value has the format of [`placement::host::PLUGINS`].
     Plugins(String),
+    /// The host's devices or runtimes changed. The value has the format of [`placement::host::HARDWARE`].
+    Hardware(String),
     /// The engine's generic resources changed. The value has the format of [`placement::generic`].
     Resources(String),
     /// Whether the engine's disk lacks the space or the inodes for another container.

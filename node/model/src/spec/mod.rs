@@ -336,6 +336,9 @@ impl ServiceSpec {
             submitted: spec,
         };
         parsed.restart.max_delay = parsed.job_rules().map(|_| controller::MAX_JOB_BACKOFF);
+        // The runtimes reject a task whose labels are malformed.
+        let requested = hardware::Hardware::of(&parsed.submitted.container().labels);
+        parsed.constraints.extend(requested.unwrap_or_default().constraints());
         pool::check(&parsed)?;
         let in_pool = parsed.submitted.pool().and_then(|name| pool::constraint(Some(name)));
         parsed.constraints.extend(in_pool);

@@ -7,10 +7,10 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use bollard::models::{
-    ContainerCreateBody, DeviceMapping, HealthConfig, HostConfig, HostConfigLogConfig,
-    Mount as EngineMount, MountBindOptions, MountTmpfsOptions, MountType, MountVolumeOptions,
-    MountVolumeOptionsDriverConfig, PortBinding, ResourcesUlimits, RestartPolicy,
-    RestartPolicyNameEnum,
+    ContainerCreateBody, DeviceMapping, DeviceRequest as EngineDeviceRequest, HealthConfig,
+    HostConfig, HostConfigLogConfig, Mount as EngineMount, MountBindOptions, MountTmpfsOptions,
+    MountType, MountVolumeOptions, MountVolumeOptionsDriverConfig, PortBinding, ResourcesUlimits,
+    RestartPolicy, RestartPolicyNameEnum,
 };
 use shoal_model::io::runtime::StartTask;
 use shoal_model::slot::PortStatus;
@@ -19,7 +19,7 @@ use shoal_model::spec::schema::{HealthCheck, Mount, ResourceRequirements, String
 
 use super::{engine_local, network_spec};
 use crate::memory_files::PlacedFile;
-use crate::spec::{BadSpec, Device, Template, if_set};
+use crate::spec::{BadSpec, Device, DeviceRequest, Template, if_set};
 use crate::{Owner, ownership};
 
 const NANOS_PER_SEC: i64 = 1_000_000_000;
@@ -90,6 +90,9 @@ fn host_config(template: &Template, ports: &[PortStatus]) -> Result<HostConfig, 
         port_bindings: port_bindings(ports),
         privileged: template.hardware.privileged.then_some(true),
         devices: if_set(template.hardware.devices.iter().map(device).collect()),
+        device_requests: if_set(template.hardware.requests.iter().map(device_request).collect()),
+        runtime: template.hardware.runtime.clone(),
+        pid_mode: template.hardware.joins_host_processes.then(|| "host".to_owned()),
         readonly_rootfs: Some(container.read_only),
         init: container.init,
         sysctls: non_empty_map(&container.sysctls),
@@ -154,14 +157,30 @@ fn device(device: &Device) -> DeviceMapping {
     }
 }
 
-/// Rejects a request for privileges or devices unless the node allows them.
+fn device_request(request: &DeviceRequest) -> EngineDeviceRequest {
+    EngineDeviceRequest {
+        driver: if_set(request.driver.clone()),
+        count: if_set(request.count),
+        device_ids: if_set(request.ids.clone()),
+        // The engine takes alternatives, each of which is a list.
+        capabilities: if_set(request.capabilities.clone()).map(|required| vec![required]),
+        options: non_empty_map(&request.options),
+    }
+}
+
+/// Rejects a request for privileges, devices, a runtime or the host's processes unless the node allows them.
 ///
 /// # Errors
 /// [`BadSpec`] explains how to allow them.
 pub(super) fn check_hardware(body: &ContainerCreateBody, allowed: bool) -> Result<(), BadSpec> {
     let host = body.host_config.as_ref();
-    let is_requested =
-        host.is_some_and(|host| host.privileged == Some(true) || host.devices.is_some());
+    let is_requested = host.is_some_and(|host| {
+        host.privileged == Some(true)
+            || host.devices.is_some()
+            || host.device_requests.is_some()
+            || host.runtime.is_some()
+            || host.pid_mode.is_some()
+    });
     if !is_requested || allowed {
         return Ok(());
     }

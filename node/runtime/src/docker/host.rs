@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use membership::member::Resources;
-use shoal_engine::{CallError, READ_TIMEOUT, features, generic, plugins};
+use shoal_engine::{CallError, READ_TIMEOUT, features, generic, hardware, plugins};
 
 use super::engine::Engine;
 use crate::{HostError, HostInfo};
 
-pub(super) async fn host(engine: &Engine) -> Result<HostInfo, HostError> {
+pub(super) async fn host(engine: &Engine, allows_privileged: bool) -> Result<HostInfo, HostError> {
     let unavailable = |error: CallError| HostError::EngineUnavailable {
         engine: engine.client.socket().display().to_string(),
         reason: error.to_string(),
@@ -29,6 +29,7 @@ pub(super) async fn host(engine: &Engine) -> Result<HostInfo, HostError> {
         Some((key, value)) => (key.to_owned(), value.to_owned()),
         None => (text, String::new()),
     };
+    let hardware_list = hardware::to_label(&info, allows_privileged, hardware::is_module_loaded);
     let installed = info.plugins.unwrap_or_default();
     // Swarm lists the overlay driver for every engine.
     let overlay = Some(vec!["overlay".to_owned()]);
@@ -40,6 +41,7 @@ pub(super) async fn host(engine: &Engine) -> Result<HostInfo, HostError> {
     ]);
     let mut labels: BTreeMap<_, _> = info.labels.into_iter().flatten().map(label).collect();
     labels.insert(plugins::LABEL.to_owned(), plugin_list);
+    labels.insert(hardware::LABEL.to_owned(), hardware_list);
     let resources = generic::to_label(info.generic_resources.unwrap_or_default());
     if !resources.is_empty() {
         labels.insert(generic::LABEL.to_owned(), resources);

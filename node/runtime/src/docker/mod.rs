@@ -255,7 +255,7 @@ impl Runtime for DockerRuntime {
     }
 
     async fn host(&self) -> Result<HostInfo, HostError> {
-        host::host(&self.shared.engine).await
+        host::host(&self.shared.engine, self.shared.allow_privileged).await
     }
 
     fn logs(&self, task: TaskId, options: LogOptions) -> LogStream {

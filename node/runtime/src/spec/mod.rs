@@ -8,7 +8,7 @@ mod tests;
 
 use base64::Engine as _;
 use shoal_engine::predefined;
-pub use shoal_model::spec::hardware::{Device, Hardware};
+pub use shoal_model::spec::hardware::{Device, DeviceRequest, Hardware};
 pub use shoal_model::spec::reader::BadSpec;
 use shoal_model::spec::schema::{
     ContainerSpec, Driver, HealthCheck, Mount, NetworkAttachment, Privileges, ResourceRequirements,

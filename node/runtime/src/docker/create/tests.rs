@@ -61,7 +61,9 @@ fn hardware_requires_the_nodes_permission() {
     };
     let plain = build(json!({"team": "a"}));
     assert_eq!(check_hardware(&plain, false), Ok(()));
-    for labels in [json!({"shoal.privileged": "true"}), json!({"shoal.devices": "/dev/kvm"})] {
+    let devices = ["/dev/kvm", "a.com/b=0", "count=1 capability=gpu", "runtime=runc", "pid=host"];
+    let devices = devices.map(|entry| json!({"shoal.devices": entry}));
+    for labels in devices.into_iter().chain([json!({"shoal.privileged": "true"})]) {
         let body = build(labels);
         assert_eq!(check_hardware(&body, true), Ok(()));
         let refused = check_hardware(&body, false).unwrap_err();
@@ -73,6 +75,21 @@ fn hardware_requires_the_nodes_permission() {
     let device = &host.devices.unwrap()[0];
     assert_eq!(device.path_in_container.as_deref(), Some("/dev/b"));
     assert_eq!(device.cgroup_permissions.as_deref(), Some("r"));
+}
+
+#[test]
+fn gpus_cdi_devices_the_runtime_and_the_process_namespace_reach_the_engine() {
+    let entries = "count=all capability=gpu,a.com/b=0,runtime=nvidia,pid=host,\
+        driver=nvidia id=0 id=3 capability=gpu capability=utility option.a=b";
+    let container = json!({"Image": "app:1", "Labels": {"shoal.devices": entries}});
+    let host = body(json!({"ContainerSpec": container}), Vec::new())["HostConfig"].take();
+    let expected = json!([
+        {"Count": -1, "Capabilities": [["gpu"]]},
+        {"Driver": "cdi", "DeviceIDs": ["a.com/b=0"]},
+        {"Driver": "nvidia", "DeviceIDs": ["0", "3"], "Capabilities": [["gpu", "utility"]], "Options": {"a": "b"}},
+    ]);
+    assert_eq!(host["DeviceRequests"], expected);
+    assert_eq!([&host["Runtime"], &host["PidMode"]], [&json!("nvidia"), &json!("host")]);
 }
 
 #[test]
