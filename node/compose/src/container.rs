@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use shoal_model::spec::template;
 
+use crate::hardware;
 use crate::json::{entries, items, push, scalar, text};
 
 /// Returns the refusals.
@@ -36,7 +37,7 @@ pub(crate) fn translate(source: &Value, container: &mut Value) -> Vec<String> {
     }
     set_capabilities(source, container);
     refusals.extend(set_hosts(&source["extra_hosts"], container).err());
-    refusals.extend(set_devices(source, container).err());
+    refusals.extend(hardware::translate(source, &mut container["Labels"]));
     for option in items(&source["security_opt"]) {
         refusals.extend(set_security_option(text(option), &mut container["Privileges"]).err());
     }
@@ -89,32 +90,6 @@ fn set_hosts(hosts: &Value, container: &mut Value) -> Result<(), String> {
             .split_once(['=', ':'])
             .ok_or_else(|| format!("extra_hosts: expected NAME=ADDRESS, not {host}"))?;
         push(&mut container["Hosts"], json!(format!("{address} {name}")));
-    }
-    Ok(())
-}
-
-fn set_devices(source: &Value, container: &mut Value) -> Result<(), String> {
-    if source["privileged"] == true {
-        container["Labels"]["shoal.privileged"] = json!("true");
-    }
-    let devices = Vec::from_iter(items(&source["devices"]).map(|device| {
-        if let Value::String(short) = device {
-            return short.clone();
-        }
-        let path = text(&device["source"]);
-        format!(
-            "{path}:{}:{}",
-            device["target"].as_str().unwrap_or(path),
-            device["permissions"].as_str().unwrap_or("rwm")
-        )
-    }));
-    if devices.iter().any(|device| !device.starts_with('/') || device.contains(',')) {
-        return Err(
-            "devices: name each device by a path without commas, such as /dev/dri".to_owned()
-        );
-    }
-    if !devices.is_empty() {
-        container["Labels"]["shoal.devices"] = json!(devices.join(","));
     }
     Ok(())
 }

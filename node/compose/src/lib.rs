@@ -11,6 +11,7 @@ mod container;
 pub mod data;
 mod defaults;
 mod domains;
+mod hardware;
 mod json;
 mod keys;
 mod mounts;

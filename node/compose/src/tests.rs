@@ -2,6 +2,7 @@
 
 mod defaults;
 mod domains;
+mod hardware;
 
 use serde_json::{Value, json};
 use shoal_model::spec::files::RedactedBytes;
@@ -135,7 +136,7 @@ fn each_refusal_names_the_key_and_a_remedy() {
         (json!({"future_key": 1}), "services.web.future_key: not supported"),
         (
             json!({"deploy": {"resources": {"reservations": {"devices": [{}]}}}}),
-            "generic_resources",
+            "reservations.devices: a request needs capabilities",
         ),
         (
             json!({"networks": {"default": {"ipv4_address": "10.0.0.2"}}}),

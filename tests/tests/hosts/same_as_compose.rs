@@ -52,7 +52,7 @@ fn exits() -> Vec<(Value, u8, Option<&'static str>)> {
 
 /// The honoured keys that the project lacks, each group with its reason. An entry also covers the keys below it.
 #[rustfmt::skip]
-const WITHOUT_CASE: [(&str, &str); 5] = [
+const WITHOUT_CASE: [(&str, &str); 6] = [
     ("Compose ignores or refuses them", "services.*.deploy.update_config services.*.deploy.rollback_config services.*.deploy.placement \
       services.*.x-shoal services.*.deploy.endpoint_mode services.*.deploy.labels services.*.deploy.restart_policy.delay services.*.deploy.restart_policy.window \
       services.*.deploy.resources.reservations.cpus services.*.deploy.resources.reservations.generic_resources \
@@ -62,6 +62,7 @@ const WITHOUT_CASE: [(&str, &str); 5] = [
     ("they are options of different network drivers", "networks.*.driver_opts services.*.networks.*.driver_opts"),
     ("the oldest supported engine lacks them", "services.*.healthcheck.start_interval services.*.volumes.volume.subpath"),
     ("not every test machine has them", "services.*.privileged services.*.isolation services.*.volumes.bind.selinux"),
+    ("the tests of hardware cover them", "services.*.gpus services.*.deploy.resources.reservations.devices services.*.runtime services.*.pid"),
 ];
 
 fn has_key(value: &Value, path: &[&str]) -> bool {
