@@ -153,6 +153,8 @@ pub enum Feature {
     MaintenancePages,
     /// GPUs, CDI devices, runtimes and the host's processes in `shoal.devices`. Older members reject such a task.
     DeviceRequests,
+    /// The label `shoal.timeout`. Older members let the job run on.
+    JobTimeouts,
 }
 
 impl Feature {
@@ -228,7 +230,8 @@ impl Feature {
             | Self::RemoteBuilds
             | Self::RequestLogs
             | Self::MaintenancePages
-            | Self::DeviceRequests => 21,
+            | Self::DeviceRequests
+            | Self::JobTimeouts => 21,
         }
     }
 }

@@ -124,6 +124,29 @@ fn a_tick_is_skipped_and_reported_while_the_previous_execution_runs() {
 }
 
 #[test]
+fn a_hung_run_ends_at_its_time_limit_which_counts_from_its_start() {
+    let mut script = Script::of(4208, 3);
+    let mut spec = scheduled("sim/web", "*/5 * * * *");
+    spec["Labels"]["shoal.timeout"] = json!("1m");
+    let id = script.create(h(0), spec);
+    assert_eq!((starts_at(&mut script, 350), script.ready(id)), (1, 1));
+    assert_eq!((starts_at(&mut script, 390), script.ready(id)), (1, 0));
+    let node = script.run.core(h(2)).node();
+    let outages = node.outages(membership::time::Wall(WALL_ORIGIN_MS + 390_000));
+    assert!(outages[0].text.ends_with("longer than its deadline"), "{outages:?}");
+
+    // The next tick is handled when more than the limit has passed.
+    (0..3).for_each(|host| script.crash(h(host)));
+    starts_at(&mut script, 700);
+    (0..3).for_each(|host| script.boot(h(host)));
+    script.wait("the late run", 120, |script| script.ready(id) == 1);
+    script.pass(20);
+    assert_eq!(script.ready(id), 1);
+    script.wait("its time limit", 60, |script| script.ready(id) == 0);
+    script.done();
+}
+
+#[test]
 fn a_tick_replaces_an_execution_that_is_retried_without_a_limit() {
     for (max_attempts, iteration, problem) in [(0, 3, "keeps failing"), (99, 1, "was skipped")] {
         let mut script = Script::of(4208, 2);

@@ -12,7 +12,7 @@ use shoal_model::spec::hardware::Hardware;
 use shoal_model::spec::networks::{EndpointAllocation, Locality, PREFER_LABEL};
 use shoal_model::spec::routes::protection;
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_model::spec::{Partition, ServiceSpec, labels, private_ports, rebalance, scale};
+use shoal_model::spec::{Partition, ServiceSpec, labels, private_ports, rebalance, scale, timeout};
 
 use crate::commands::allow_from::check_allow_from;
 use crate::commands::autoscaled::{accept_count, check_autoscaling, keep_count};
@@ -207,6 +207,9 @@ fn check_references(view: &View, spec: &ServiceSpec, wall: Wall) -> Result<(), C
     check_durations(view, spec)?;
     if rebalance::parse(&spec.submitted)? == Some(false) {
         require_feature(view, Feature::VolumeProtection, &format!("{}=false", rebalance::LABEL))?;
+    }
+    if timeout::parse(&spec.submitted)?.is_some() {
+        require_feature(view, Feature::JobTimeouts, &format!("the label {}", timeout::LABEL))?;
     }
     if !private_ports::parse(&spec.submitted)?.is_empty() {
         require_feature(view, Feature::PrivatePorts, "a port with an address")?;

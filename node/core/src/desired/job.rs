@@ -83,16 +83,16 @@ impl Job {
         let numbered =
             if spec.mode == Mode::ReplicatedJob && !body.is_idle { spec.replicas } else { 0 };
         let rules = spec.job_rules();
-        let has_failed = rules.is_some_and(|rules| {
-            !rules.is_limit_per_slot && !ended.failed.is_empty() || ended.has_exceeded_deadline()
-        });
+        let has_failed = ended.has_exceeded_deadline()
+            || rules.is_some_and(|rules| !rules.is_limit_per_slot && !ended.failed.is_empty());
         let open =
             (0..numbered).filter(|index| !has_failed && !ended.contains(Slot::Index(*index)));
         let is_suspended = rules.is_some_and(|rules| rules.is_suspended || limit == 0)
             && open.clone().next().is_some();
         Self {
             due: Arc::new(open.take(if is_suspended { 0 } else { limit }).collect()),
-            started: Wall(body.started_ms.unwrap_or(body.executed_ms)),
+            // A tick keeps the start of an earlier run unless the job has a deadline.
+            started: Wall(body.started_ms.unwrap_or(0).max(body.executed_ms)),
             is_suspended,
             iteration: body.iteration,
             executed: Wall(body.executed_ms),

@@ -58,7 +58,7 @@ pub struct TickRecord {
     /// When the latest successful execution before this tick ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub succeeded_ms: Option<u64>,
-    /// For a CronJob: when the last executed tick was handled.
+    /// For a CronJob, or a job with a time limit: when the last executed tick was handled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_ms: Option<u64>,
     #[serde(default, skip_serializing_if = "is_vacant")]

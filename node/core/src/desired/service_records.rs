@@ -166,7 +166,7 @@ pub(crate) struct JobBody {
     /// When the latest successful iteration before this one ended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub succeeded_ms: Option<u64>,
-    /// For a Kubernetes Job that was resumed, or began after its tick: the time from which its deadline counts.
+    /// For a job that was resumed, or began after its tick: the time from which its deadline counts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_ms: Option<u64>,
 }

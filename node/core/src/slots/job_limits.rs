@@ -1,13 +1,14 @@
-//! Ends a Kubernetes Job at its deadline or its backoff limit.
+//! Ends a job at its deadline, and a Kubernetes Job at its backoff limit.
 //!
-//! A host that has one of the Job's tasks records that task as failed. No slot is due after that, so every host stops its own.
+//! A host that has one of the job's tasks records that task as failed. No slot is due after that, so every host stops its own.
+//! In a global job, each host ends only its own slot.
 
 use membership::id::TaskId;
 use membership::time::Millis;
 use rand::RngExt;
 use shoal_model::slot::{Slot, SlotId, TaskState, TaskStatus};
 use shoal_model::spec::RestartCondition;
-use shoal_model::spec::controller::{DEADLINE_EXCEEDED, JobRules};
+use shoal_model::spec::controller::DEADLINE_EXCEEDED;
 use shoal_model::spec::pod::PodLayout;
 
 use crate::desired::completions::EndedTask;
@@ -20,8 +21,11 @@ const LIMIT_EXCEEDED: &str = "the job has reached its backoff limit";
 impl Reconciler<'_> {
     /// Returns the tasks to record as failed.
     pub(super) fn enforce_job_limits(&mut self, pass: ServicePass, job: &Job) -> Vec<EndedTask> {
-        let Some(rules) = pass.spec.job_rules() else { return Vec::new() };
-        if job.due.is_empty() || pass.service.body.hold.is_some() || self.peers.in_initial_sync() {
+        let rules = pass.spec.job_rules();
+        if rules.is_none() && pass.spec.timeout.is_none()
+            || pass.service.body.hold.is_some()
+            || self.peers.in_initial_sync()
+        {
             return Vec::new();
         }
         let own_tasks = self.tasks.slot_ids(pass.service.id).into_iter().filter_map(|slot_id| {
@@ -31,10 +35,14 @@ impl Reconciler<'_> {
         });
         let mut tasks =
             Vec::from_iter(own_tasks.filter(|task| task.template == pass.spec.template));
-        let reason = if self.is_overdue(pass, job, rules) {
+        if job.due.is_empty() && !tasks.iter().any(|task| job.is_due(task.slot)) {
+            return Vec::new();
+        }
+        let reason = if self.is_overdue(pass, job) {
             tasks.extend(self.stand_in_for_pending(pass, job));
             DEADLINE_EXCEEDED
         } else {
+            let Some(rules) = rules else { return Vec::new() };
             let mut failures = self.tasks.count_job_failures(&self.env.view, pass.service);
             // With `restartPolicy: OnFailure`, a container fails without ending its task. With `Never`, only sidecars do.
             let layout = PodLayout::of(&pass.service.task_template, pass.spec.restart.condition)
@@ -67,17 +75,17 @@ impl Reconciler<'_> {
         tasks.into_iter().map(fail).collect()
     }
 
-    fn is_overdue(&mut self, pass: ServicePass, job: &Job, rules: JobRules) -> bool {
-        let Some(seconds) = rules.deadline_seconds else { return false };
+    fn is_overdue(&mut self, pass: ServicePass, job: &Job) -> bool {
+        let Some(deadline) = pass.spec.deadline() else { return false };
         let active_time = self.peers.schedule_time(self.env, pass.now).since(job.started);
-        let remaining_time =
-            Millis(Millis::from_secs(seconds.into()).0.saturating_sub(active_time.0));
+        let remaining_time = Millis(deadline.0.saturating_sub(active_time.0));
         self.env.agenda.at(pass.service.id, pass.now.at + remaining_time.max(RECHECK_DELAY));
         remaining_time == Millis::ZERO
     }
 
-    /// A Job that no host runs has no task to fail, so its coordinator records one.
+    /// A job that no host runs has no task to fail, so its coordinator records one.
     fn stand_in_for_pending(&mut self, pass: ServicePass, job: &Job) -> Option<TaskStatus> {
+        let slot = Slot::Index(*job.due.first()?);
         let view = &self.env.view;
         let service = pass.service.id;
         let slots = job.due.iter().map(|index| SlotId { service, slot: Slot::Index(*index) });
@@ -90,7 +98,6 @@ impl Reconciler<'_> {
             return None;
         }
         let id = TaskId(self.env.rng.random());
-        let slot = Slot::Index(*job.due.first()?);
         Some(TaskStatus::new(id, slot, pass.spec.template, TaskState::Pending, job.started))
     }
 }

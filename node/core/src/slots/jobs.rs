@@ -82,7 +82,9 @@ pub(super) fn review(
     if !job.is_due(slot) && !may_finish {
         let reason = if job.is_suspended {
             "the job was suspended"
-        } else if cx.spec.job_rules().is_some() && !job.ended.failed.is_empty() {
+        } else if job.ended.has_exceeded_deadline()
+            || cx.spec.job_rules().is_some() && !job.ended.failed.is_empty()
+        {
             "the job has failed"
         } else if is_recorded {
             "its slot has completed"

@@ -89,7 +89,12 @@ impl Reconciler<'_> {
                 self.advance_cron_job(service, rules, state, wall)
             } else {
                 let Some(is_skipped) = self.skips_tick(service, state, wall) else { return };
-                state.advance(wall, is_skipped)
+                let mut ticks = state.advance(wall, is_skipped);
+                // After an outage a run begins long after its tick, and must still get all of its time.
+                if spec.timeout.is_some() && ticks.iteration > state.execution.iteration {
+                    ticks.started_ms = Some(wall.0);
+                }
+                ticks
             };
             let succeeded_ms = self.env.view.last_success(service).map(|at| at.0);
             let ticks = TickRecord { succeeded_ms, ..ticks };

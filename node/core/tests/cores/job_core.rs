@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::harness::{SERVICE, records};
+use crate::harness::{SERVICE, now, records};
 use crate::host::Host;
 use membership::record::{Key, Kind, Record};
 use serde_json::{Value, json};
@@ -276,4 +276,26 @@ fn reset_stops_all_tasks_and_leaves_the_node_untouched() {
     host.feed(Input::Command { id: CommandId(1), command: Command::ResetCluster });
     host.advance(30_000);
     assert!(host.node.is_untouched() && host.engine.is_empty(), "{:?}", host.replies);
+}
+
+#[test]
+fn a_run_fails_at_its_time_limit_which_a_restart_does_not_extend() {
+    let mut global = job(1, 1);
+    global["Mode"] = json!({ "GlobalJob": {} });
+    for (spec, running) in [(job(3, 2), 2), (global, 1)] {
+        let mut host = Host::new(&spec);
+        host.update(|spec| spec["Labels"] = json!({ "shoal.timeout": "1m" }));
+        host.advance(15_000);
+        // It lasts 31 s.
+        let mut host = host.restart();
+        assert_eq!(host.running().len(), running, "{spec}");
+        host.advance(20_000);
+        assert_eq!((host.running(), host.starts.len()), (slots([]), 0), "{spec}");
+        let outages = host.node.outages(now(host.at).wall);
+        assert!(outages[0].text.ends_with("longer than its deadline"), "{outages:?}");
+
+        host.update(|spec| spec["TaskTemplate"]["ForceUpdate"] = json!(1));
+        host.advance(30_000);
+        assert_eq!(host.running().len(), running, "the next run has its own time: {spec}");
+    }
 }

@@ -170,3 +170,17 @@ fn devices_other_than_paths_wait_for_the_last_upgrade() {
     }
     assert_eq!(refusal(20, create("/dev/kvm")), None);
 }
+
+#[test]
+fn a_time_limit_waits_for_the_last_upgrade() {
+    let create = || {
+        let spec = json!({
+            "Name": "report", "Labels": { "shoal.timeout": "1h" }, "Mode": { "ReplicatedJob": {} },
+            "TaskTemplate": { "ContainerSpec": { "Image": "x" } },
+        });
+        Command::CreateService { spec, auth: None }
+    };
+    let reason = refusal(20, create()).unwrap_or_default();
+    assert!(reason.contains("shoal.timeout") && reason.contains("upgrade host-1"), "{reason}");
+    assert_eq!(refusal(21, create()), None);
+}

@@ -11,7 +11,7 @@ use super::volumes::COPIES;
 use super::{
     PARTITION_LABEL, SpecError, SubmittedSpec, backup, deployment, endpoints, invalid, lifecycle,
     one_off, private_ports, proxy_protocol, rebalance, scale, schedule, sharing, start_order,
-    volume_policy,
+    timeout, volume_policy,
 };
 
 const PREFIX: &str = "shoal.";
@@ -49,6 +49,7 @@ fn known() -> impl Iterator<Item = (&'static str, Owner)> {
         start_order::LABEL,
         schedule::LABEL,
         schedule::ZONE_LABEL,
+        timeout::LABEL,
         sharing::PRIORITY_LABEL,
         rebalance::LABEL,
     ]);

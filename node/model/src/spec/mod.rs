@@ -41,6 +41,7 @@ pub mod schema;
 pub mod sharing;
 pub mod start_order;
 pub mod template;
+pub mod timeout;
 pub mod volume_policy;
 pub mod volume_size;
 pub mod volumes;
@@ -201,6 +202,8 @@ pub struct ServiceSpec {
     /// The services that must be available before a task starts.
     pub after: Vec<String>,
     pub schedule: Option<Arc<schedule::Schedule>>,
+    /// The value of [`timeout::LABEL`].
+    pub timeout: Option<Millis>,
     /// `None` if the service uses none of these settings.
     pub deployment: Option<Arc<Deployment>>,
     /// `None` unless the service follows the rules of a Kubernetes controller.
@@ -303,6 +306,7 @@ impl ServiceSpec {
             // Commands refuse invalid values. Older versions stored them, and such a service must keep running.
             after: start_order::parse(&spec).unwrap_or_default(),
             schedule: schedule::parse(&spec).unwrap_or_default().map(Arc::new),
+            timeout: timeout::parse(&spec).unwrap_or_default(),
             deployment: Deployment::parse(&spec).unwrap_or_default().map(Arc::new),
             controller: Controller::parse(&spec).unwrap_or_default().map(Arc::new),
             joins_routing_mesh: false,
