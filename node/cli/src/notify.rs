@@ -37,7 +37,7 @@ pub(crate) enum NotifyCommand {
     Resume(TargetName),
     /// Announce no new problems of a subject for a while
     Silence {
-        /// A service, host, volume, namespace, certificate or target, or '*' for everything
+        /// A service, host, volume, namespace, floating address, certificate or target, or '*' for everything
         subject: String,
         /// Such as 30m or 2h; at most 30d
         #[arg(value_parser = parse_duration)]

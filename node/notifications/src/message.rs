@@ -123,6 +123,7 @@ impl Item {
             AlertKind::Disk if instance.is_empty() => format!("disk problem on {subject}"),
             AlertKind::Disk => format!("volume {instance} not writable on {subject}"),
             AlertKind::DataLoss => format!("lost writes in volume {subject}"),
+            AlertKind::Address => format!("floating address {subject} without a host"),
             AlertKind::ServiceDown => format!("service {subject} down"),
             AlertKind::CrashLoop => format!("service {subject} in a crash loop"),
             AlertKind::ServiceDegraded => format!("service {subject} degraded"),

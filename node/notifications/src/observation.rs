@@ -93,6 +93,7 @@ impl Observation<'_> {
             | AlertKind::Engine
             | AlertKind::Disk
             | AlertKind::HostWarning
+            | AlertKind::Address
             | AlertKind::Certificate
             | AlertKind::Notification
             | AlertKind::Unknown => return None,

@@ -4,10 +4,12 @@
 use membership::time::Millis;
 use serde_json::json;
 use shoal_model::io::command::Command;
+use shoal_model::io::floating::AddressChange;
 use shoal_model::io::notifications::{MessageFormat, NotificationChange};
 use simulations::checks::mutants::Mutation;
 use simulations::models::links::HostIx;
 use simulations::models::volumes::mount;
+use simulations::run::floating::LAN_ADDRESS;
 use simulations::run::operators::service;
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
@@ -69,6 +71,21 @@ fn a_crash_loop_causes_one_message_and_one_after_the_fix() {
         .update(h(0), id, |spec| spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("sim/web"))
         .unwrap();
     assert_one_message(&mut script, 180, &["[resolved] service api"]);
+}
+
+#[test]
+fn an_address_that_no_host_can_hold_causes_one_message_and_one_when_it_is_held() {
+    let mut script = cluster(3);
+    let put =
+        |constraints| Command::Address(AddressChange::Put { address: LAN_ADDRESS, constraints });
+    script.command(h(0), put(vec![format!("node.id=={}", script.id(h(2)))])).unwrap();
+    assert_eq!(messages(&mut script, 60), NONE);
+    script.crash(h(2));
+    let text = "[firing] floating address 192.0.2.50: no host can hold it";
+    assert_eq!(messages(&mut script, 150).concat().matches(text).count(), 1);
+    script.command(h(0), put(Vec::new())).unwrap();
+    let text = "[resolved] floating address 192.0.2.50";
+    assert_eq!(messages(&mut script, 90).concat().matches(text).count(), 1);
 }
 
 #[test]

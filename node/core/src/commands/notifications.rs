@@ -116,7 +116,7 @@ fn add_silence(
     }
     if !is_known_subject(view, &subject, wall) {
         return Err(not_found(format!(
-            "no service, host, replicated volume, namespace, certificate or notification target is named {subject:?}"
+            "no service, host, replicated volume, namespace, floating address, certificate or notification target is named {subject:?}"
         )));
     }
     let others =
@@ -138,6 +138,7 @@ fn is_known_subject(view: &View, name: &str, wall: Wall) -> bool {
         || hosts.any(|host| host.settings.name.clone().unwrap_or_else(|| host.name()) == name)
         || view.writer_terms().get(name).is_some()
         || view.access().namespaces.get(name).is_some()
+        || view.access().addresses.iter().any(|spec| spec.address.to_string() == name)
         || find_target(view, name).is_ok()
         || list_certificates(view, wall).iter().any(|certificate| certificate.name == name)
 }

@@ -62,6 +62,10 @@ impl Node {
         alerts.extend(
             view.writer_terms().iter().filter_map(|term| self.data_loss_alert(term, now.wall)),
         );
+        for Outage { subject, text, .. } in self.address_outages() {
+            let key = AlertKey::new(AlertKind::Address, &subject);
+            alerts.push(Alert::new(key, Urgency::Failure, &text));
+        }
         alerts.extend(self.protection_alerts(now));
         let is_between_crashes = |alert: &Alert| {
             alert.key.kind == AlertKind::CrashLoop

@@ -1,7 +1,7 @@
 use membership::time::{Millis, Wall};
 use shoal_model::access::namespace::Namespace;
 use shoal_model::io::notifications::AlertKind::{
-    CrashLoop, DataLoss, Disk, Host, Job, ServiceDown, UnprotectedImage,
+    Address, CrashLoop, DataLoss, Disk, Host, Job, ServiceDown, UnprotectedImage,
 };
 use shoal_model::io::notifications::{Alert, DeliveryLog, NotificationTarget, Silence, Urgency};
 
@@ -278,6 +278,23 @@ fn the_formats_of_the_records_are_stable() {
     let log: DeliveryLog = serde_json::from_str(text).unwrap();
     assert_eq!(serde_json::to_string(&log).unwrap(), text);
     assert!(serde_json::from_str::<DeliveryLog>(&text.replace("service-down", "newer")).is_ok());
+}
+
+#[test]
+fn an_older_member_sees_no_recent_kind_and_its_write_loses_no_recovery() {
+    let mut cluster = with_outage(2);
+    cluster.view.alerts.push(alert(Address, "192.0.2.7"));
+    assert_eq!(cluster.pass(60), ["0: firing 192.0.2.7, firing web"]);
+    let mut stored = serde_json::to_value(cluster.log().clone()).unwrap();
+    assert_eq!(serde_json::from_value::<DeliveryLog>(stored.clone()).unwrap(), *cluster.log());
+
+    stored.as_object_mut().unwrap().remove("recent_kinds");
+    assert!(!stored.to_string().contains("address"), "{stored}");
+    *cluster.log() = serde_json::from_value(stored).unwrap();
+    assert_eq!(cluster.pass(60), NONE);
+    assert_eq!(cluster.log().entries.len(), 2);
+    cluster.view.alerts.clear();
+    assert_eq!(cluster.pass(60), ["0: resolved 192.0.2.7, resolved web"]);
 }
 
 #[test]

@@ -17,6 +17,8 @@ pub enum AlertKind {
     Disk,
     /// A failover has lost writes. Unlike the others, this is an event, and has no recovery.
     DataLoss,
+    /// No host can hold a floating address.
+    Address,
     ServiceDown,
     CrashLoop,
     ServiceDegraded,
@@ -35,10 +37,17 @@ pub enum AlertKind {
     Unknown,
 }
 
+impl AlertKind {
+    /// Whether members of protocol 20 would read it as [`Self::Unknown`].
+    pub(super) fn is_recent(self) -> bool {
+        self == Self::Address
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AlertKey {
     pub kind: AlertKind,
-    /// The name of the host, service, volume, certificate or target.
+    /// The name of the host, service, volume, address, certificate or target.
     pub subject: String,
     /// Distinguishes alerts with the same kind and subject. For [`AlertKind::Host`] it is the node's id.
     pub instance: String,

@@ -14,6 +14,7 @@ use crate::collections::IndirectSort;
 const MAX_RESOLVED: usize = 100;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(from = "StoredLog", into = "StoredLog")]
 pub struct DeliveryLog {
     pub v: u16,
     /// The number of the last delivered message.
@@ -24,6 +25,36 @@ pub struct DeliveryLog {
     pub entries: Vec<LogEntry>,
     /// A failure since the last delivered message.
     pub failure: Option<DeliveryFailure>,
+}
+
+/// An older member would write the entries of recent kinds back as unknown ones, which no member resolves, and the two versions
+/// would keep correcting each other. It drops a key of their own instead, and the others write that back once.
+#[derive(Serialize, Deserialize)]
+struct StoredLog {
+    v: u16,
+    sequence: u64,
+    pruned: u64,
+    entries: Vec<LogEntry>,
+    failure: Option<DeliveryFailure>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    recent_kinds: Vec<LogEntry>,
+}
+
+impl From<DeliveryLog> for StoredLog {
+    fn from(DeliveryLog { v, sequence, pruned, entries, failure }: DeliveryLog) -> Self {
+        let (recent_kinds, entries): (Vec<_>, Vec<_>) =
+            entries.into_iter().partition(|entry| entry.key.kind.is_recent());
+        Self { v, sequence, pruned, entries, failure, recent_kinds }
+    }
+}
+
+impl From<StoredLog> for DeliveryLog {
+    fn from(stored: StoredLog) -> Self {
+        let StoredLog { v, sequence, pruned, mut entries, failure, recent_kinds } = stored;
+        entries.extend(recent_kinds);
+        entries.sort_indirect_by(|a, b| a.key.cmp(&b.key));
+        Self { v, sequence, pruned, entries, failure }
+    }
 }
 
 /// The last message about an alert. Of two entries with the same key, the greater wins.
