@@ -155,6 +155,8 @@ pub enum Feature {
     DeviceRequests,
     /// The label `shoal.timeout`. Older members let the job run on.
     JobTimeouts,
+    /// Targets that hear of deploys, and Telegram. Older members would drop the setting, and cannot read such a target.
+    ExtendedNotifications,
 }
 
 impl Feature {
@@ -231,7 +233,8 @@ impl Feature {
             | Self::RequestLogs
             | Self::MaintenancePages
             | Self::DeviceRequests
-            | Self::JobTimeouts => 21,
+            | Self::JobTimeouts
+            | Self::ExtendedNotifications => 21,
         }
     }
 }

@@ -136,7 +136,7 @@ impl Change {
 
 fn polls_to_start(urgency: Urgency) -> u32 {
     match urgency {
-        Urgency::Failure => 2,
+        Urgency::Immediate | Urgency::Failure => 2,
         Urgency::Transient | Urgency::Interruption => 3,
         Urgency::Planned => 60,
     }

@@ -63,8 +63,11 @@ pub(crate) struct AddFlags {
     /// Report only the services and volumes of this namespace
     #[arg(long)]
     namespace: Option<String>,
+    /// Also announce deploys and rollbacks, and their outcome
+    #[arg(long)]
+    deploys: bool,
     /// Request the URL at this interval instead of sending messages; from 1m to 24h
-    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with_all = ["format", "namespace"])]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration, conflicts_with_all = ["format", "namespace", "deploys"])]
     heartbeat: Option<Millis>,
 }
 
@@ -109,7 +112,7 @@ pub(crate) async fn run(client: &Client, command: NotifyCommand) -> Outcome {
 }
 
 async fn add(client: &Client, flags: AddFlags) -> Outcome {
-    let AddFlags { name, url_file, format, namespace, heartbeat } = flags;
+    let AddFlags { name, url_file, format, namespace, deploys, heartbeat } = flags;
     let settings = NotificationSettings {
         name: name.clone(),
         format: format.unwrap_or_default(),
@@ -119,7 +122,7 @@ async fn add(client: &Client, flags: AddFlags) -> Outcome {
     settings.check().map_err(Failure::usage)?;
     let url = secret_input::read(&url_file, "URL")?.trim().to_owned();
     client
-        .post(&format!("{ROOT}/targets"), &json!(NewNotificationTarget { settings, url }))
+        .post(&format!("{ROOT}/targets"), &json!(NewNotificationTarget { settings, url, deploys }))
         .await?;
     print_line(&name)?;
     note(format!("Check that it works with `shoal notify test {name}`."));
@@ -160,9 +163,10 @@ fn print(Notifications { targets, silences }: Notifications) -> Outcome {
             None => "active",
         };
         problems.extend(target.error.map(|error| format!("{name}: {error}")));
+        let format = format.name().to_owned() + if target.deploys { ", deploys" } else { "" };
         rows.push(vec![
             name,
-            heartbeat_secs.map_or(format.name().to_owned(), |secs| format!("heartbeat {secs}s")),
+            heartbeat_secs.map_or(format, |secs| format!("heartbeat {secs}s")),
             target.origin,
             namespace.unwrap_or_else(|| "-".to_owned()),
             state.to_owned(),

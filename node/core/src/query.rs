@@ -6,6 +6,7 @@ mod backups;
 mod components;
 pub mod coverage;
 pub mod deploy;
+mod deploy_alerts;
 pub mod documents;
 mod floating;
 mod images;

@@ -36,6 +36,8 @@ pub enum Transition {
     /// It keeps returning, so its short recoveries are no longer announced.
     Flapping,
     Resolved,
+    /// It has happened, and is no problem.
+    Notice,
     /// It began and ended while the target was unreachable.
     Missed,
     /// An earlier message has announced it.
@@ -48,6 +50,7 @@ impl Transition {
             Self::Firing => "firing",
             Self::Flapping => "flapping",
             Self::Resolved => "resolved",
+            Self::Notice => "notice",
             Self::Missed => "missed",
             Self::Ongoing => "ongoing",
         }
@@ -80,7 +83,13 @@ impl Message {
                 if self.is_test { "Test message" } else { "Notifications are delivered again" };
             return title.to_owned();
         };
-        let prefix = if has_alarm { "Problem" } else { "Resolved" };
+        let prefix = if has_alarm {
+            "Problem"
+        } else if first.key.kind.is_deploy() {
+            "Notice"
+        } else {
+            "Resolved"
+        };
         match changes.count() {
             0 => format!("{prefix}: {}", first.summary()),
             more => format!("{prefix}: {}, and {more} more", first.summary()),
@@ -123,6 +132,11 @@ impl Item {
             AlertKind::Disk if instance.is_empty() => format!("disk problem on {subject}"),
             AlertKind::Disk => format!("volume {instance} not writable on {subject}"),
             AlertKind::DataLoss => format!("lost writes in volume {subject}"),
+            // These have no recovery, and their text begins with the event.
+            AlertKind::DeployFailed | AlertKind::Deploy => {
+                let text = self.text.as_ref().unwrap_or(subject);
+                text.split(": ").next().unwrap_or_default().to_owned()
+            }
             AlertKind::Address => format!("floating address {subject} without a host"),
             AlertKind::ServiceDown => format!("service {subject} down"),
             AlertKind::CrashLoop => format!("service {subject} in a crash loop"),

@@ -38,6 +38,15 @@ impl Observation<'_> {
         }
     }
 
+    /// The events of releases that the target has asked for.
+    pub(crate) fn deploys(&self) -> impl Iterator<Item = &Alert> {
+        let since = self.target.deploys_since;
+        let events = self.snapshot.deploys.iter();
+        events
+            .filter(move |(at, _)| since.is_some_and(|since| *at >= since))
+            .map(|(_, alert)| alert)
+    }
+
     pub(crate) fn is_silenced(&self, key: &AlertKey) -> bool {
         let names = [Silence::EVERYTHING, key.subject.as_str(), origin_of(key)];
         self.snapshot
@@ -49,6 +58,7 @@ impl Observation<'_> {
 
     pub(crate) fn delay(&self, alert: &Alert) -> Millis {
         let delay = Millis::from_secs(match alert.urgency {
+            Urgency::Immediate => 0,
             Urgency::Failure => 30,
             Urgency::Transient | Urgency::Interruption => 75,
             Urgency::Planned => 600,
@@ -97,9 +107,11 @@ impl Observation<'_> {
             | AlertKind::Certificate
             | AlertKind::Notification
             | AlertKind::Unknown => return None,
-            AlertKind::DataLoss | AlertKind::UnprotectedVolume | AlertKind::Backup => {
-                key.subject.as_str()
-            }
+            AlertKind::DataLoss
+            | AlertKind::DeployFailed
+            | AlertKind::Deploy
+            | AlertKind::UnprotectedVolume
+            | AlertKind::Backup => key.subject.as_str(),
             AlertKind::ServiceDown
             | AlertKind::CrashLoop
             | AlertKind::ServiceDegraded

@@ -7,7 +7,7 @@
 //! A silence stops neither heartbeats nor the recovery of an alert that was announced. A crash loop is announced after
 //! about five crashes if they are far apart, and ends with a new spec or 10 min after the failures. A job's alert ends
 //! with a successful run. Lost writes have no recovery, but the message about the host's return names the conflict
-//! copy.
+//! copy. The event of a release is sent once, and stays open in the log until a later message finds it gone.
 
 use std::collections::BTreeMap;
 
@@ -54,7 +54,11 @@ impl Tracker {
     pub(crate) fn observe(&mut self, observation: &Observation<'_>, log: &DeliveryLog) {
         let sampled =
             observation.survey.iter().flat_map(|survey| &survey.alerts).map(|alert| (alert, true));
-        let current = observation.snapshot.alerts.iter().map(|alert| (alert, false));
+        // A member that lacked the release may have closed its entry early.
+        let deploys = observation.deploys();
+        let deploys =
+            deploys.filter(|alert| log.get(&alert.key).is_none_or(|entry| entry.is_firing));
+        let current = observation.snapshot.alerts.iter().chain(deploys).map(|alert| (alert, false));
         let mut present =
             BTreeMap::from_iter(sampled.chain(current).map(|found| (&found.0.key, found)));
         present.retain(|key, _| observation.concerns_target(key));
@@ -115,7 +119,7 @@ impl Tracker {
     /// Returns the content of a message, and the entries to log once it is delivered.
     pub(crate) fn changes(&self, wall: Wall) -> (Vec<Item>, Vec<LogEntry>) {
         let (mut items, mut entries, mut room) = (Vec::new(), Vec::new(), self.room());
-        let has_alarm = self.unannounced().next().is_some();
+        let has_alarm = self.unannounced().any(|alert| alert.key.kind != AlertKind::Deploy);
         for (key, history) in &self.0 {
             let Some(mut transition) = history.transition(has_alarm) else { continue };
             if transition == Transition::Firing {
@@ -126,6 +130,8 @@ impl Tracker {
                 let entry = history.next_entry(key, transition, wall);
                 if transition == Transition::Firing && entry.occurrences >= FLAP_OCCURRENCES {
                     transition = Transition::Flapping;
+                } else if transition == Transition::Firing && key.kind == AlertKind::Deploy {
+                    transition = Transition::Notice;
                 }
                 entries.push(entry);
             }
@@ -139,6 +145,7 @@ impl Tracker {
         items.retain(|item| match (item.key.kind, item.transition) {
             (AlertKind::DataLoss, Transition::Resolved) => false,
             (AlertKind::DataLoss, Transition::Ongoing) => has_host_returned,
+            (kind, Transition::Resolved | Transition::Ongoing) => !kind.is_deploy(),
             _ => true,
         });
         (items, entries)
@@ -188,6 +195,7 @@ impl History {
             Some(_) if self.is_firing() => self.is_summary_due(),
             Some(alert) => self.present_for >= observation.delay(alert),
             None if !self.is_firing() || key.kind == AlertKind::DataLoss => false,
+            None if key.kind.is_deploy() => false,
             None if self.is_flapping() => self.absent_for >= FLAP_RECOVERY_DELAY,
             None => self.absent_for >= RECOVERY_DELAY,
         };

@@ -37,6 +37,7 @@ impl Run {
             settings,
             origin: String::new(),
             url: RedactedBytes::default(),
+            deploys: false,
         };
         self.world.receiver.is_enabled = true;
         if let Some(host) = self.first_active_host() {

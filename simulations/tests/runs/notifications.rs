@@ -5,7 +5,11 @@ use membership::time::Millis;
 use serde_json::json;
 use shoal_model::io::command::Command;
 use shoal_model::io::floating::AddressChange;
-use shoal_model::io::notifications::{MessageFormat, NotificationChange};
+use shoal_model::io::notifications::{MessageFormat, NotificationChange, NotificationSettings};
+use shoal_model::io::releases::{
+    REMOVAL_PREFIX, ReleaseChange, ReleaseKind, ReleaseOutcome, ReleaseStep,
+};
+use shoal_model::spec::schema::STACK_LABEL;
 use simulations::checks::mutants::Mutation;
 use simulations::models::links::HostIx;
 use simulations::models::volumes::mount;
@@ -86,6 +90,70 @@ fn an_address_that_no_host_can_hold_causes_one_message_and_one_when_it_is_held()
     script.command(h(0), put(Vec::new())).unwrap();
     let text = "[resolved] floating address 192.0.2.50";
     assert_eq!(messages(&mut script, 90).concat().matches(text).count(), 1);
+}
+
+fn count_received(script: &Script, text: &str) -> usize {
+    let received = script.run.world.receiver.messages.iter();
+    received.filter(|(_, message)| message.encode(MessageFormat::Ntfy).body.contains(text)).count()
+}
+
+fn step(script: &mut Script, id: u32, step: ReleaseStep) {
+    let change = ReleaseChange { stack: "shop".into(), id, step };
+    script.command(h(1), Command::Release(change)).unwrap();
+}
+
+fn begin(script: &mut Script, id: u32, kind: ReleaseKind, origin: &str) {
+    let after = script.run.core(h(1)).node().release_history("shop").latest_number();
+    let (author, origin) = ("ann".to_owned(), origin.to_owned());
+    step(script, id, ReleaseStep::Begin { after, kind, author, origin });
+}
+
+#[test]
+fn each_outcome_of_a_release_causes_one_message_even_without_its_client() {
+    let mut script = Script::of(71, 3);
+    script.run.add_notification_target("outages-only");
+    let settings = NotificationSettings { name: "team".into(), ..NotificationSettings::default() };
+    let (origin, url) = Default::default();
+    let add = NotificationChange::Add { settings, origin, url, deploys: true };
+    script.command(h(0), Command::Notification(add)).unwrap();
+    script.pass(70);
+
+    begin(&mut script, 1, ReleaseKind::Deploy, "ci");
+    step(&mut script, 1, ReleaseStep::Fail { reason: "no such network".into() });
+    step(&mut script, 1, ReleaseStep::End { outcome: ReleaseOutcome::Failed });
+    script.pass(30);
+
+    begin(&mut script, 2, ReleaseKind::Deploy, "ci");
+    let mut spec = service("shop_web", "sim/web", 1);
+    spec["Labels"][STACK_LABEL] = json!("shop");
+    script.create(h(1), spec);
+    script.pass(5);
+    step(&mut script, 2, ReleaseStep::Renew);
+    script.pass(10);
+    step(&mut script, 2, ReleaseStep::End { outcome: ReleaseOutcome::Succeeded });
+    script.pass(30);
+
+    // Its client never renews the lease, and the member that would report that is lost too.
+    begin(&mut script, 3, ReleaseKind::Rollback(2), "laptop");
+    let sender = first_sender(&script);
+    script.crash(sender);
+    script.pass(120);
+    let interrupted = "[firing] rollback of stack shop to release 2 was interrupted";
+    assert_eq!(count_received(&script, interrupted), 1);
+    script.boot(sender);
+    script.pass(120);
+
+    begin(&mut script, 4, ReleaseKind::Deploy, &format!("{REMOVAL_PREFIX}laptop"));
+    script.pass(120);
+    for (text, expected) in [
+        ("[firing] deploy of stack shop has failed: release 1 by ann from ci; no such network", 1),
+        ("[notice] deploy of stack shop has begun: release 2", 1),
+        ("[notice] deploy of stack shop has succeeded: release 2", 1),
+        (": release 3", 1),
+        (": release 4", 0),
+    ] {
+        assert_eq!(count_received(&script, text), expected, "{text}");
+    }
 }
 
 #[test]

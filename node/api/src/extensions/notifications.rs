@@ -25,6 +25,7 @@ pub(crate) async fn list(api: Api) -> Json<v1::Notifications> {
     let targets = targets.into_iter().map(|(target, log)| v1::NotificationTarget {
         settings: target.settings,
         origin: target.origin,
+        deploys: target.deploys_since.is_some(),
         paused: target.is_paused,
         last_message: log.entries.iter().map(|entry| entry.at).max().map(with_seconds),
         error: log.failure.map(|failure| format!("on {}: {}", failure.host, failure.error)),
@@ -37,14 +38,14 @@ pub(crate) async fn list(api: Api) -> Json<v1::Notifications> {
 }
 
 pub(crate) async fn add(api: Api, body: Bytes) -> ChangeResult {
-    let v1::NewNotificationTarget { settings, url } = read_typed(&body)?;
+    let v1::NewNotificationTarget { settings, url, deploys } = read_typed(&body)?;
     settings.check().map_err(ApiError::bad_request)?;
     api.log.iter().for_each(|log| log.set_subject(&settings.name));
     let origin = Endpoint::parse(&url).map_err(ApiError::bad_request)?.origin;
     let url =
         api.backend.vault().encrypt(&notification_target_name(&settings.name), url.as_bytes());
     let url = url.map_err(|error| ApiError::unavailable(error.to_string()))?;
-    change(&api, NotificationChange::Add { settings, origin, url }).await
+    change(&api, NotificationChange::Add { settings, origin, url, deploys }).await
 }
 
 /// The receiver's refusal is no error of this request, which keeps its response out of the audit log.

@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use shoal_model::io::releases::REMOVAL_PREFIX;
 use shoal_model::spec::files::AssetKind;
 use shoal_secrets::credentials;
 use shoal_wire::v1::NewRelease;
@@ -159,7 +160,8 @@ fn before_volumes(failure: Failure, plan: &Plan) -> Failure {
 
 /// Holds the stack's lock, and fails if there has been a release since number `after`.
 async fn remove_services(client: &Client, stack: &str, plan: &Plan, after: u64) -> Outcome {
-    let request = NewRelease { after, origin: origin::describe_user(), returns_to: None };
+    let origin = format!("{REMOVAL_PREFIX}{}", origin::describe_user());
+    let request = NewRelease { after, origin, returns_to: None };
     let release = Release::begin(client, stack, &request).await?;
     let release =
         release.map_err(|reason| Failure::failed(format!("{reason}. Nothing was changed")))?;

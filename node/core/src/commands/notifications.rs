@@ -1,5 +1,6 @@
 //! Commands that change notification targets, their logs, and silences.
 
+use membership::feature::Feature;
 use membership::record::{Key, Record};
 use membership::time::{Millis, Now, Wall};
 use rand::RngExt;
@@ -10,6 +11,7 @@ use shoal_model::io::notifications::{
 
 use crate::certificates::status::list_certificates;
 use crate::commands::drafter::Drafter;
+use crate::commands::require_feature;
 use crate::desired::notifications::{
     decode_target, log_key, read_log, read_silences, read_targets, silence_key, target_key,
 };
@@ -27,11 +29,19 @@ impl Drafter<'_> {
     pub(super) fn change_notifications(&mut self, change: NotificationChange, now: Now) -> Outcome {
         let (view, wall) = (&self.env.view, self.peers.schedule_time(self.env, now));
         let writes = match change {
-            NotificationChange::Add { settings, origin, url } => {
-                check_new_target(view, &settings)?;
+            NotificationChange::Add { settings, origin, url, deploys } => {
+                check_new_target(view, &settings, deploys)?;
                 let (id, url) = (self.env.rng.random::<u64>().max(1), url.bytes().to_vec());
-                let target =
-                    NotificationTarget { v: 1, id, settings, origin, url, is_paused: false };
+                let deploys_since = deploys.then_some(wall);
+                let target = NotificationTarget {
+                    v: 1,
+                    id,
+                    settings,
+                    origin,
+                    url,
+                    is_paused: false,
+                    deploys_since,
+                };
                 vec![(target_key(&target.settings.name), json_body(&target)?)]
             }
             NotificationChange::Remove { name } => {
@@ -81,8 +91,18 @@ fn find_target(view: &View, name: &str) -> Result<NotificationTarget, CommandErr
     })
 }
 
-fn check_new_target(view: &View, settings: &NotificationSettings) -> Result<(), CommandError> {
+fn check_new_target(
+    view: &View,
+    settings: &NotificationSettings,
+    deploys: bool,
+) -> Result<(), CommandError> {
     settings.check().map_err(invalid)?;
+    if deploys {
+        if settings.heartbeat_secs.is_some() {
+            return Err(invalid("a heartbeat has no messages, so it cannot announce deploys"));
+        }
+        require_feature(view, Feature::ExtendedNotifications, "announcing deploys")?;
+    }
     if let Some(name) = &settings.namespace
         && view.access().namespaces.get(name).is_none()
     {

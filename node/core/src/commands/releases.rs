@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use membership::id::ServiceId;
 use membership::record::{Digest, Key, MAX_BODY_BYTES, Record};
-use membership::time::{Now, Wall};
+use membership::time::{Millis, Now, Wall};
 use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, invalid};
 use shoal_model::io::releases::{
     Contents, MAX_LISTED, Release, ReleaseChange, ReleaseKind, ReleaseOutcome, ReleaseSpecs,
@@ -16,6 +16,7 @@ use shoal_model::slot::{Phase, TaskState, short_text};
 use shoal_model::spec::{Mode, ServiceSpec, spec_id, version_id, with_replicas};
 
 use crate::commands::drafter::Drafter;
+use crate::desired::notifications::read_targets;
 use crate::desired::releases::{read_all_releases, read_releases, services_of};
 use crate::desired::services::Service;
 use crate::records::json_body;
@@ -24,6 +25,8 @@ use crate::view::View;
 const MAX_STACK_BYTES: usize = 63;
 /// In each namespace. It bounds the records that a deployer can write without creating a service.
 const MAX_RUNNING: usize = 64;
+/// A failure that has left no service keeps its record for this long, so that several members can try to announce it.
+const MESSAGE_TIME: Millis = Millis::from_secs(60);
 
 impl Drafter<'_> {
     pub(super) fn change_release(&mut self, change: ReleaseChange, now: Now) -> Outcome {
@@ -67,7 +70,12 @@ impl Drafter<'_> {
                 }
                 prune(&mut releases);
                 if services_of(self.env.view.services(), &stack).is_empty() {
-                    (releases, records) = (Vec::new(), Vec::new());
+                    records.clear();
+                    // A first deploy can fail before it has created a service. Its message needs the record, but not the specs.
+                    releases.retain(|release| {
+                        release.id == id && awaits_failure_message(&self.env.view, release)
+                    });
+                    releases.iter_mut().for_each(|release| release.contents = None);
                     records.extend(self.delete_maintenance_page(&stack, now)?);
                 }
             }
@@ -148,8 +156,12 @@ impl Drafter<'_> {
         let mut in_use = BTreeSet::from([except.to_owned()]);
         let stacks = view.services().iter().filter_map(|service| service.submitted.stack());
         in_use.extend(stacks.map(str::to_owned));
-        let running = leftovers.iter().filter(|release| release.is_running(wall));
-        in_use.extend(running.map(|release| release.stack.clone()));
+        let needed = leftovers.iter().filter(|release| {
+            release.is_running(wall)
+                || wall.since(release.last_seen) < MESSAGE_TIME
+                    && awaits_failure_message(view, release)
+        });
+        in_use.extend(needed.map(|release| release.stack.clone()));
         leftovers.retain(|release| !in_use.contains(&release.stack));
         self.replace_releases(&leftovers, &[], now)
     }
@@ -197,6 +209,12 @@ impl Drafter<'_> {
         }
         Ok(records)
     }
+}
+
+fn awaits_failure_message(view: &View, release: &Release) -> bool {
+    release.outcome == Some(ReleaseOutcome::Failed)
+        && release.is_deploy_or_rollback()
+        && read_targets(view.registers()).iter().any(|target| target.deploys_since.is_some())
 }
 
 fn check_free(

@@ -68,6 +68,8 @@ impl Node {
             let text = describe_failure(&target.settings.name, failure);
             alerts.push(Alert::new(key, Urgency::Transient, &text));
         }
+        let has_deploy_target = targets.iter().any(|(target, _)| target.deploys_since.is_some());
+        let deploys = if has_deploy_target { self.deploy_alerts(wall) } else { Vec::new() };
         Some(AlertSnapshot {
             cluster: self.env.cluster_id,
             me: self.env.me,
@@ -79,6 +81,7 @@ impl Node {
             is_syncing: self.is_syncing(),
             undecided,
             alerts,
+            deploys,
             silences: self.silences(wall),
             namespaces: view.access().namespaces.clone(),
         })

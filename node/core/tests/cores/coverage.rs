@@ -59,7 +59,12 @@ fn the_hint_names_the_missing_targets_until_they_exist_or_it_is_dismissed() {
     host.command(add_target());
     assert_eq!(names(&host), [false, true]);
     let settings = NotificationSettings { name: "ops".into(), ..NotificationSettings::default() };
-    let add = NotificationChange::Add { settings, origin: String::new(), url: Default::default() };
+    let add = NotificationChange::Add {
+        settings,
+        origin: String::new(),
+        url: Default::default(),
+        deploys: false,
+    };
     host.command(Command::Notification(add));
     assert_eq!(host.node.protection_hint(), None);
     host.command(Command::Notification(NotificationChange::Remove { name: "ops".into() }));

@@ -8,6 +8,7 @@ use serde_json::json;
 use shoal_core::{Effect, Input, Settings};
 use shoal_model::io::CommandId;
 use shoal_model::io::command::Command;
+use shoal_model::io::notifications::{NotificationChange, NotificationSettings};
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 
 /// Runs a command on a node whose peer has this protocol version. Returns the error, or `None` if it is accepted.
@@ -183,4 +184,17 @@ fn a_time_limit_waits_for_the_last_upgrade() {
     let reason = refusal(20, create()).unwrap_or_default();
     assert!(reason.contains("shoal.timeout") && reason.contains("upgrade host-1"), "{reason}");
     assert_eq!(refusal(21, create()), None);
+}
+
+#[test]
+fn targets_with_deploys_wait_for_the_last_upgrade() {
+    let add = |deploys| {
+        let settings =
+            NotificationSettings { name: "ops".into(), ..NotificationSettings::default() };
+        let (origin, url) = (String::new(), RedactedBytes::default());
+        Command::Notification(NotificationChange::Add { settings, origin, url, deploys })
+    };
+    let reason = refusal(20, add(true)).unwrap_or_default();
+    assert!(reason.contains("upgrade host-1"), "{reason}");
+    assert_eq!([refusal(20, add(false)), refusal(21, add(true))], [None, None]);
 }

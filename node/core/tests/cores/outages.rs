@@ -64,7 +64,12 @@ fn a_crash_loop_is_reported_between_crashes_and_for_ten_minutes() {
 fn a_slow_first_start_and_crashes_that_have_stopped_are_no_urgent_alerts() {
     let mut host = Host::new(&web(1, Value::Null));
     let settings = NotificationSettings { name: "ops".into(), ..NotificationSettings::default() };
-    let add = NotificationChange::Add { settings, origin: String::new(), url: Default::default() };
+    let add = NotificationChange::Add {
+        settings,
+        origin: String::new(),
+        url: Default::default(),
+        deploys: false,
+    };
     host.command(Command::Notification(add));
     let snapshot = |host: &Host| host.node.alert_snapshot(now(host.at)).unwrap();
     host.exit_task(1, 1);
@@ -87,7 +92,12 @@ fn a_slow_first_start_and_crashes_that_have_stopped_are_no_urgent_alerts() {
 fn crashes_before_a_planned_stop_cause_no_later_alert() {
     let mut host = Host::new(&web(1, Value::Null));
     let settings = NotificationSettings { name: "ops".into(), ..NotificationSettings::default() };
-    let add = NotificationChange::Add { settings, origin: String::new(), url: Default::default() };
+    let add = NotificationChange::Add {
+        settings,
+        origin: String::new(),
+        url: Default::default(),
+        deploys: false,
+    };
     host.command(Command::Notification(add));
     for _ in 0..2 {
         host.exit_task(1, 1);

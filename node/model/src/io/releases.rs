@@ -18,6 +18,9 @@ pub const MAX_LISTED: usize = 20;
 /// The number of different good releases that keep their specs, images, secrets and configs.
 pub const KEPT_GOOD: usize = 5;
 
+/// Begins the origin of the release with which `shoal down` locks its stack.
+pub const REMOVAL_PREFIX: &str = "shoal down on ";
+
 /// The body of a release's record.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Release {
@@ -85,6 +88,11 @@ impl Release {
     /// A time in the future expires too, so that a wrong clock cannot lock a stack.
     pub fn is_running(&self, now: Wall) -> bool {
         self.outcome.is_none() && now.0.abs_diff(self.last_seen.0) < LEASE.0
+    }
+
+    /// Whether it changes the stack's version, rather than removing the stack or describing what was found.
+    pub fn is_deploy_or_rollback(&self) -> bool {
+        self.kind != ReleaseKind::Found && !self.origin.starts_with(REMOVAL_PREFIX)
     }
 
     pub fn is_good(&self) -> bool {

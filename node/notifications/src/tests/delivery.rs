@@ -1,7 +1,8 @@
 use membership::time::{Millis, Wall};
 use shoal_model::access::namespace::Namespace;
 use shoal_model::io::notifications::AlertKind::{
-    Address, CrashLoop, DataLoss, Disk, Host, Job, ServiceDown, UnprotectedImage,
+    Address, CrashLoop, DataLoss, Deploy, DeployFailed, Disk, Host, Job, ServiceDown,
+    UnprotectedImage,
 };
 use shoal_model::io::notifications::{Alert, DeliveryLog, NotificationTarget, Silence, Urgency};
 
@@ -278,6 +279,34 @@ fn the_formats_of_the_records_are_stable() {
     let log: DeliveryLog = serde_json::from_str(text).unwrap();
     assert_eq!(serde_json::to_string(&log).unwrap(), text);
     assert!(serde_json::from_str::<DeliveryLog>(&text.replace("service-down", "newer")).is_ok());
+}
+
+#[test]
+fn a_deploy_is_announced_once_and_only_to_a_target_that_had_asked() {
+    let event = |secs: u64, kind, stack: &str| {
+        (Wall(secs * 1_000), Alert { urgency: Urgency::Immediate, ..alert(kind, stack) })
+    };
+    let mut cluster = Cluster::new(3);
+    cluster.view.deploys = vec![event(0, Deploy, "early")];
+    assert_eq!(cluster.pass(60), NONE);
+    cluster.view.targets[0].0.deploys_since = Some(Wall(60_000));
+    // A problem that is still too young for a message does not join a notice.
+    cluster.view.alerts = vec![alert(ServiceDown, "web")];
+    assert_eq!(cluster.pass(15), NONE);
+    cluster.view.deploys.push(event(75, Deploy, "shop"));
+    assert_eq!(cluster.pass(4), ["0: notice shop"]);
+    assert_eq!(cluster.received[0].title(), "Notice: shop");
+    cluster.view.alerts.clear();
+    cluster.notifiers.fill_with(Default::default);
+    assert_eq!(cluster.pass(100), NONE);
+
+    let forgotten = std::mem::take(&mut cluster.view.deploys);
+    assert_eq!(cluster.pass(100), NONE);
+    cluster.view.deploys.push(event(279, DeployFailed, "blog"));
+    assert_eq!(cluster.pass(100), ["0: firing blog"]);
+    assert_eq!(cluster.log().firing().count(), 1);
+    cluster.view.deploys.extend(forgotten);
+    assert_eq!(cluster.pass(100), NONE);
 }
 
 #[test]

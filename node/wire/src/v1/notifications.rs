@@ -9,6 +9,9 @@ use shoal_model::io::notifications::NotificationSettings;
 pub struct NewNotificationTarget {
     pub settings: NotificationSettings,
     pub url: String,
+    /// It is not among the settings, whose unknown keys an older node would ignore.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deploys: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -26,6 +29,7 @@ responses! {
     pub struct NotificationTarget {
         pub settings: NotificationSettings,
         pub origin: String,
+        pub deploys: bool,
         pub paused: bool,
         pub last_message: Option<String>,
         pub error: Option<String>,

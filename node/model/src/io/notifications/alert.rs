@@ -15,8 +15,12 @@ pub enum AlertKind {
     Host,
     Engine,
     Disk,
-    /// A failover has lost writes. Unlike the others, this is an event, and has no recovery.
+    /// A failover has lost writes. This is an event, and has no recovery.
     DataLoss,
+    /// A deploy or a rollback has failed or was interrupted. This is an event too.
+    DeployFailed,
+    /// A deploy or a rollback has begun or has ended well. It is an event, and no problem.
+    Deploy,
     /// No host can hold a floating address.
     Address,
     ServiceDown,
@@ -38,16 +42,21 @@ pub enum AlertKind {
 }
 
 impl AlertKind {
+    /// Whether it is about a release. Only the targets that ask for those get it, and only once.
+    pub fn is_deploy(self) -> bool {
+        matches!(self, Self::Deploy | Self::DeployFailed)
+    }
+
     /// Whether members of protocol 20 would read it as [`Self::Unknown`].
     pub(super) fn is_recent(self) -> bool {
-        self == Self::Address
+        self == Self::Address || self.is_deploy()
     }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct AlertKey {
     pub kind: AlertKind,
-    /// The name of the host, service, volume, address, certificate or target.
+    /// The name of the host, service, stack, volume, address, certificate or target.
     pub subject: String,
     /// Distinguishes alerts with the same kind and subject. For [`AlertKind::Host`] it is the node's id.
     pub instance: String,
@@ -67,6 +76,8 @@ impl AlertKey {
 /// Decides how long an alert must last before it is announced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Urgency {
+    /// The records state that it has happened, so waiting would show nothing new.
+    Immediate,
     Failure,
     /// Nothing has failed, and the state normally ends by itself, like a replica that is starting.
     Transient,

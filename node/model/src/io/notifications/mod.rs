@@ -86,6 +86,9 @@ pub struct NotificationTarget {
     /// Encrypted like a secret.
     pub url: Vec<u8>,
     pub is_paused: bool,
+    /// If set, the target also hears of the deploys and rollbacks from this time on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deploys_since: Option<Wall>,
 }
 
 /// The body of a silence's record.
@@ -108,6 +111,7 @@ pub enum NotificationChange {
         settings: NotificationSettings,
         origin: String,
         url: RedactedBytes,
+        deploys: bool,
     },
     Remove {
         name: String,
@@ -146,6 +150,8 @@ pub struct AlertSnapshot {
     pub quorum: (usize, usize),
     pub is_syncing: bool,
     pub alerts: Vec<Alert>,
+    /// The recent events of releases, each with its time. Empty unless a target asks for them.
+    pub deploys: Vec<(Wall, Alert)>,
     /// The alerts that do not apply now but have not ended either, such as that of a failed job that is running again.
     pub undecided: BTreeSet<AlertKey>,
     pub silences: Vec<Silence>,
