@@ -1,5 +1,7 @@
 //! Sends one HTTP request to a notification target. It follows no redirect, and no error contains the URL, which is a credential.
 
+mod telegram;
+
 use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
@@ -7,13 +9,13 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::header::{AUTHORIZATION, RETRY_AFTER, USER_AGENT};
-use hyper::{Method, Request, Uri};
+use hyper::{Method, Request, StatusCode, Uri};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use membership::time::Millis;
-use shoal_model::io::notifications::NotificationTarget;
+use shoal_model::io::notifications::{MessageFormat, NotificationTarget};
 use shoal_model::slot::truncate_middle;
 use shoal_model::spec::files::RedactedBytes;
 use shoal_model::units::scale_decimal;
@@ -24,8 +26,11 @@ use shoal_system::error_chain::root_cause;
 use shoal_system::task::spawn_blocking;
 use tokio::time::{Instant, timeout_at};
 
+use self::telegram::Bot;
+
 const MAX_URL_BYTES: usize = 2_048;
-const MAX_RESPONSE_BYTES: usize = 16 * 1024;
+/// Telegram's response repeats the message, with escapes.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 const MAX_ERROR_BYTES: usize = 300;
 
 #[derive(Debug)]
@@ -33,6 +38,12 @@ pub(crate) struct Failure {
     pub(crate) error: SendError,
     /// An excerpt for admins. It is not stored, because servers quote the URL in it.
     pub(crate) response: String,
+}
+
+impl Failure {
+    fn quote(&mut self, response: &str) {
+        self.response = truncate_middle(response, MAX_ERROR_BYTES);
+    }
 }
 
 impl From<String> for Failure {
@@ -47,10 +58,11 @@ pub(crate) struct Endpoint {
     pub(crate) origin: String,
     path_and_query: String,
     authorization: Option<String>,
+    bot: Option<Bot>,
 }
 
 impl Endpoint {
-    pub(crate) fn parse(url: &str) -> Result<Self, String> {
+    pub(crate) fn parse(url: &str, format: MessageFormat) -> Result<Self, String> {
         let invalid = || {
             format!(
                 "the URL must be one line of up to {MAX_URL_BYTES} bytes, like https://[USER:PASSWORD@]HOST[:PORT]/PATH, with special characters percent-encoded"
@@ -73,12 +85,18 @@ impl Endpoint {
         }
         let (name, password) = user.split_once(':').unwrap_or((user, ""));
         let credentials = percent_decode(&format!("{name}:{password}")).ok_or_else(invalid)?;
-        let query = uri.query().map(|query| format!("?{query}")).unwrap_or_default();
+        let (query, bot) = if format == MessageFormat::Telegram {
+            (None, Some(Bot::parse(uri.path(), uri.query().unwrap_or_default())?))
+        } else {
+            (uri.query(), None)
+        };
+        let query = query.map(|query| format!("?{query}")).unwrap_or_default();
         Ok(Self {
             origin: format!("{scheme}://{host}"),
             path_and_query: format!("{}{query}", uri.path()),
             authorization: (!user.is_empty())
                 .then(|| format!("Basic {}", STANDARD.encode(credentials))),
+            bot,
         })
     }
 
@@ -95,7 +113,11 @@ impl Endpoint {
             for (name, value) in payload.headers {
                 request = request.header(name, value);
             }
-            (request, body) = (request.method(Method::POST), payload.body.into());
+            let text = match &self.bot {
+                Some(bot) => bot.address(&payload.body)?,
+                None => payload.body,
+            };
+            (request, body) = (request.method(Method::POST), text.into());
         }
         request.uri(url).body(Full::new(body)).map_err(|error| error.to_string())
     }
@@ -123,7 +145,7 @@ pub(crate) async fn send(
     let url = vault
         .decrypt(&name, &RedactedBytes::new(target.url.clone()))
         .map_err(|error| error.to_string())?;
-    let endpoint = Endpoint::parse(&String::from_utf8_lossy(&url))?;
+    let endpoint = Endpoint::parse(&String::from_utf8_lossy(&url), target.settings.format)?;
     let request =
         endpoint.request(message.map(|message| message.encode(target.settings.format)))?;
     let exchange = async {
@@ -137,19 +159,31 @@ pub(crate) async fn send(
         .await
         .map_err(|_| format!("no response within {REQUEST_TIMEOUT}"))??;
     let status = response.status();
-    if status.is_success() {
+    if status.is_success() && endpoint.bot.is_none() {
         return Ok(());
     }
+    let pause = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+    let pause = pause.and_then(parse_retry_after).unwrap_or_default();
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect();
+    let body = match timeout_at(deadline, body).await {
+        Ok(Ok(body)) => body.to_bytes(),
+        _ => Bytes::new(),
+    };
+    let result = match &endpoint.bot {
+        Some(bot) => bot.check_response(status, &body),
+        None => Err(describe_refusal(status, &body)),
+    };
+    result.map_err(|mut failure| {
+        failure.error.retry_after = failure.error.retry_after.max(pause);
+        failure
+    })
+}
+
+fn describe_refusal(status: StatusCode, body: &[u8]) -> Failure {
     let hint = if status.is_redirection() { ", and redirects are not followed" } else { "" };
     let mut failure = Failure::from(format!("the server responded with {status}{hint}"));
-    let pause = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-    failure.error.retry_after = pause.and_then(parse_retry_after).unwrap_or_default();
-    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect();
-    if let Ok(Ok(body)) = timeout_at(deadline, body).await {
-        failure.response =
-            truncate_middle(&String::from_utf8_lossy(&body.to_bytes()), MAX_ERROR_BYTES);
-    }
-    Err(failure)
+    failure.quote(&String::from_utf8_lossy(body));
+    failure
 }
 
 /// The value is a number of seconds or a date.
@@ -173,7 +207,8 @@ mod tests {
 
     #[test]
     fn credentials_move_into_a_header_and_invalid_urls_are_not_quoted() {
-        let request = Endpoint::parse("https://a:b%40@[::1]:8?c=d").unwrap().request(None).unwrap();
+        let parse = |url: &str| Endpoint::parse(url, MessageFormat::Json);
+        let request = parse("https://a:b%40@[::1]:8?c=d").unwrap().request(None).unwrap();
         assert_eq!(request.uri(), "https://[::1]:8/?c=d");
         assert_eq!(request.headers()[AUTHORIZATION], "Basic YTpiQA==");
         for url in [
@@ -183,7 +218,7 @@ mod tests {
             "http://a.test/key\nb",
             "http://a.test/#key",
         ] {
-            assert!(Endpoint::parse(url).is_err_and(|error| !error.contains("key")), "{url}");
+            assert!(parse(url).is_err_and(|error| !error.contains("key")), "{url}");
         }
     }
 

@@ -112,7 +112,7 @@ enum Command {
     Backup(Box<backup::BackupFlags>),
     /// Restore a cluster from a backup target or a file on this node; it must be an empty single-node cluster
     Restore(Box<backup::RestoreFlags>),
-    /// Send outages to a webhook, Slack, Discord or ntfy
+    /// Send outages to a webhook, Slack, Discord, Telegram or ntfy
     #[command(subcommand)]
     Notify(crate::notify::NotifyCommand),
     /// Keep an IP address or a DNS name on the live hosts

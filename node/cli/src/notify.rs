@@ -21,7 +21,7 @@ const ROOT: &str = "/shoal/v1/notifications";
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum NotifyCommand {
-    /// Send outages and recoveries to a webhook, Slack, Discord or ntfy, or a heartbeat to a monitor
+    /// Send outages and recoveries to a webhook, Slack, Discord, Telegram or ntfy, or a heartbeat to a monitor
     Add(AddFlags),
     /// List targets and silences
     #[command(alias = "list")]
@@ -57,7 +57,7 @@ pub(crate) struct AddFlags {
     /// A file with the URL, which is stored encrypted; - is standard input
     #[arg(long, value_name = "FILE")]
     url_file: PathBuf,
-    /// The kind of receiver: slack, discord, ntfy or json
+    /// The kind of receiver: slack, discord, telegram, ntfy or json
     #[arg(long = "type", alias = "format", value_name = "TYPE", value_parser = parse_format, required_unless_present = "heartbeat")]
     format: Option<MessageFormat>,
     /// Report only the services and volumes of this namespace
@@ -73,7 +73,7 @@ pub(crate) struct AddFlags {
 
 fn parse_format(name: &str) -> Result<MessageFormat, &'static str> {
     let format = MessageFormat::ALL.into_iter().find(|format| format.name() == name);
-    format.ok_or("the formats are slack, discord, ntfy and json")
+    format.ok_or("the formats are slack, discord, telegram, ntfy and json")
 }
 
 fn target_path(name: &str, action: &str) -> String {

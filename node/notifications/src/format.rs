@@ -20,6 +20,8 @@ const SLACK_BYTES: usize = 3_900;
 const DISCORD_BYTES: usize = 1_900;
 /// ntfy turns more than 4,096 bytes into an attachment. Its limit for push messages includes the metadata.
 const NTFY_BYTES: usize = 3_500;
+/// Telegram refuses more than 4,096 characters, which it counts after it has parsed the markup.
+const TELEGRAM_BYTES: usize = 4_000;
 const JSON_TEXT_BYTES: usize = 4_000;
 const JSON_ALERTS: usize = 100;
 /// The limit for the title and for each line of the footer.
@@ -73,6 +75,12 @@ impl Message {
                 query: None,
                 body: self.body(NTFY_BYTES, escape_line),
             },
+            // The chat is a part of the target's URL, so the sender adds it.
+            MessageFormat::Telegram => Payload::json(&json!({
+                "text": format!("<pre>{}</pre>", escape_html(&self.titled_body(TELEGRAM_BYTES, escape_line))),
+                "parse_mode": "HTML",
+                "link_preview_options": { "is_disabled": true },
+            })),
         }
     }
 
@@ -101,8 +109,12 @@ impl Message {
     }
 
     fn code_block(&self, limit: usize, escape: fn(&str) -> String) -> String {
+        format!("```\n{}\n```", self.titled_body(limit, escape))
+    }
+
+    fn titled_body(&self, limit: usize, escape: fn(&str) -> String) -> String {
         let title = truncate_middle(&escape(&self.title()), SHORT_LINE_BYTES);
-        format!("```\n{title}\n{}\n```", self.body(limit - title.len(), escape))
+        format!("{title}\n{}", self.body(limit - title.len(), escape))
     }
 
     /// Lists as many items as fit into `limit` bytes, and the footer.
@@ -130,7 +142,11 @@ fn escape_chat(text: &str) -> String {
 }
 
 fn escape_slack(text: &str) -> String {
-    escape_chat(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+    escape_html(&escape_chat(text))
+}
+
+fn escape_html(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 /// ntfy decodes RFC 2047 words in headers, which begin with `=?`.

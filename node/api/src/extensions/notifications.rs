@@ -41,7 +41,7 @@ pub(crate) async fn add(api: Api, body: Bytes) -> ChangeResult {
     let v1::NewNotificationTarget { settings, url, deploys } = read_typed(&body)?;
     settings.check().map_err(ApiError::bad_request)?;
     api.log.iter().for_each(|log| log.set_subject(&settings.name));
-    let origin = Endpoint::parse(&url).map_err(ApiError::bad_request)?.origin;
+    let origin = Endpoint::parse(&url, settings.format).map_err(ApiError::bad_request)?.origin;
     let url =
         api.backend.vault().encrypt(&notification_target_name(&settings.name), url.as_bytes());
     let url = url.map_err(|error| ApiError::unavailable(error.to_string()))?;

@@ -8,8 +8,17 @@ use crate::real_node::{RealNode, wait_for};
 
 /// Writes the receiver's URL to the node's file `url`. Every request gets this status line, and a body that quotes the path.
 fn start_receiver(node: &RealNode, status: &'static str) -> mpsc::Receiver<String> {
+    start_receiver_at(node, "/hunter2?a=b", status, "no /hunter2")
+}
+
+fn start_receiver_at(
+    node: &RealNode,
+    path: &str,
+    status: &'static str,
+    body: &'static str,
+) -> mpsc::Receiver<String> {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://ann:hunter2@{}/hunter2?a=b\n", listener.local_addr().unwrap());
+    let url = format!("http://ann:hunter2@{}{path}\n", listener.local_addr().unwrap());
     std::fs::write(node.path("url"), url).unwrap();
     let (sender, requests) = mpsc::channel();
     std::thread::spawn(move || {
@@ -21,7 +30,7 @@ fn start_receiver(node: &RealNode, status: &'static str) -> mpsc::Receiver<Strin
                 .find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
             reader.take(length.unwrap_or(0)).read_to_string(&mut request).unwrap();
             let _ = sender.send(request);
-            let _ = write!(stream, "HTTP/1.0 {status}\r\nLocation: /moved\r\n\r\nno /hunter2");
+            let _ = write!(stream, "HTTP/1.0 {status}\r\nLocation: /moved\r\n\r\n{body}");
         }
     });
     requests
@@ -54,12 +63,37 @@ fn each_format_is_sent_and_wrong_input_is_refused() {
         ("add a --url-file url --format json --namespace shop", "no namespace"),
         ("add a --url-file url --heartbeat 1s", "between 1m and 24h"),
         ("add a --url-file - --format json", "the URL must be"),
+        ("add a --url-file url --format telegram", "sendMessage?chat_id=CHAT"),
         ("test slack", "slack"),
         ("silence wbe 2h", "is named \"wbe\""),
         ("silence * 31d", "between 1s and 30d"),
         ("unsilence alpha", "is not silenced"),
     ] {
         node.refuses(&format!("notify {command}"), reason);
+    }
+}
+
+#[test]
+fn telegram_gets_its_chat_in_the_body_and_its_refusal_is_shown_without_the_token() {
+    let node = RealNode::new("alpha", "");
+    let path = "/bot12:hunter2/sendMessage?chat_id=-100&message_thread_id=7";
+    let requests = start_receiver_at(&node, path, "200 OK", r#"{"ok":true,"result":{}}"#);
+    node.ok("notify add team --url-file url --type telegram --deploys");
+    node.ok("notify test team");
+    let request = requests.try_iter().find(|request| request.contains("Test message")).unwrap();
+    for part in ["POST /bot12:hunter2/sendMessage ", r#""chat_id":"-100""#, r#"_thread_id":7"#] {
+        assert!(request.contains(part), "{request}");
+    }
+    assert!(node.ok("notify ls").contains("telegram, deploys"));
+
+    let refusal = r#"{"ok":false,"error_code":400,"description":"no chat for 12:hunter2"}"#;
+    let _requests = start_receiver_at(&node, path, "200 OK", refusal);
+    node.ok("notify add lost --url-file url --type telegram");
+    node.refuses("notify test lost", "error 400: no chat for 12:REDACTED");
+    let outputs = ["status", "notify ls", "audit"]
+        .map(|command| node.ok(&format!("{command} --format json")));
+    for output in outputs.into_iter().chain(std::fs::read_to_string(node.path("log"))) {
+        assert!(!output.contains("hunter2"), "{output}");
     }
 }
 

@@ -6,7 +6,8 @@ use membership::time::{Millis, Now, Wall};
 use rand::RngExt;
 use shoal_model::io::command::{CommandError, Outcome, conflict, done, invalid, not_found};
 use shoal_model::io::notifications::{
-    DeliveryLog, NotificationChange, NotificationSettings, NotificationTarget, Silence,
+    DeliveryLog, MessageFormat, NotificationChange, NotificationSettings, NotificationTarget,
+    Silence,
 };
 
 use crate::certificates::status::list_certificates;
@@ -97,6 +98,9 @@ fn check_new_target(
     deploys: bool,
 ) -> Result<(), CommandError> {
     settings.check().map_err(invalid)?;
+    if settings.format == MessageFormat::Telegram {
+        require_feature(view, Feature::ExtendedNotifications, "Telegram")?;
+    }
     if deploys {
         if settings.heartbeat_secs.is_some() {
             return Err(invalid("a heartbeat has no messages, so it cannot announce deploys"));

@@ -8,7 +8,7 @@ use serde_json::json;
 use shoal_core::{Effect, Input, Settings};
 use shoal_model::io::CommandId;
 use shoal_model::io::command::Command;
-use shoal_model::io::notifications::{NotificationChange, NotificationSettings};
+use shoal_model::io::notifications::{MessageFormat, NotificationChange, NotificationSettings};
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 
 /// Runs a command on a node whose peer has this protocol version. Returns the error, or `None` if it is accepted.
@@ -187,14 +187,17 @@ fn a_time_limit_waits_for_the_last_upgrade() {
 }
 
 #[test]
-fn targets_with_deploys_wait_for_the_last_upgrade() {
-    let add = |deploys| {
+fn telegram_and_messages_about_deploys_wait_for_the_last_upgrade() {
+    let add = |format, deploys| {
         let settings =
-            NotificationSettings { name: "ops".into(), ..NotificationSettings::default() };
+            NotificationSettings { name: "ops".into(), format, ..NotificationSettings::default() };
         let (origin, url) = (String::new(), RedactedBytes::default());
         Command::Notification(NotificationChange::Add { settings, origin, url, deploys })
     };
-    let reason = refusal(20, add(true)).unwrap_or_default();
-    assert!(reason.contains("upgrade host-1"), "{reason}");
-    assert_eq!([refusal(20, add(false)), refusal(21, add(true))], [None, None]);
+    for (format, deploys) in [(MessageFormat::Telegram, false), (MessageFormat::Slack, true)] {
+        let reason = refusal(20, add(format, deploys)).unwrap_or_default();
+        assert!(reason.contains("upgrade host-1"), "{reason}");
+        assert_eq!(refusal(21, add(format, deploys)), None);
+    }
+    assert_eq!(refusal(20, add(MessageFormat::Slack, false)), None);
 }

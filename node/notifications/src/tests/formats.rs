@@ -56,3 +56,17 @@ fn large_incidents_fit_each_limit_after_escaping() {
         assert_eq!(field(&message, MessageFormat::Json, "omitted"), 900);
     }
 }
+
+#[test]
+fn telegram_gets_one_block_of_whole_entities_within_its_limit() {
+    for text in ["</pre><b>&lt;\n".repeat(100), "🐟".repeat(150)] {
+        let html = field(&message(&text, 1_000), MessageFormat::Telegram, "text");
+        let inner = html.as_str().unwrap().strip_prefix("<pre>").unwrap();
+        let inner = inner.strip_suffix("</pre>").unwrap();
+        // Each entity stands for one character.
+        let parsed = inner.replace("&lt;", "_").replace("&gt;", "_").replace("&amp;", "_");
+        assert!(!parsed.contains(['<', '>', '&']), "{inner}");
+        assert!(parsed.encode_utf16().count() <= 4_096, "{inner}");
+        assert!(parsed.contains("[flapping]") && parsed.contains("more: see"), "{inner}");
+    }
+}

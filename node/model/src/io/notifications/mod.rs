@@ -26,10 +26,11 @@ pub enum MessageFormat {
     Slack,
     Discord,
     Ntfy,
+    Telegram,
 }
 
 impl MessageFormat {
-    pub const ALL: [Self; 4] = [Self::Json, Self::Slack, Self::Discord, Self::Ntfy];
+    pub const ALL: [Self; 5] = [Self::Json, Self::Slack, Self::Discord, Self::Ntfy, Self::Telegram];
 
     pub fn name(self) -> &'static str {
         match self {
@@ -37,6 +38,7 @@ impl MessageFormat {
             Self::Slack => "slack",
             Self::Discord => "discord",
             Self::Ntfy => "ntfy",
+            Self::Telegram => "telegram",
         }
     }
 }
