@@ -241,6 +241,7 @@ find_compose() {
         lacks "Docker Compose" ci::
         lacks "Docker Compose" deploy::
         lacks "Docker Compose" example::
+        lacks "Docker Compose" hardware::a_cdi_
         lacks "Docker Compose" laptop::
         lacks "Docker Compose" releases::
         lacks "Docker Compose" same_as_compose::

@@ -3,7 +3,9 @@
 
 use anyhow::{Context, Result, ensure};
 use tests::image::BUSYBOX;
-use tests::{Testbed, require, secs, wait_for, wait_for_text, words};
+use tests::{Options, Testbed, require, secs, wait_for, wait_for_text, words};
+
+use crate::tutorial::shell_setup;
 
 #[test]
 fn devices_and_privileges_require_operator_opt_in() -> Result<()> {
@@ -122,6 +124,76 @@ fn gpu_assignment_stays_exclusive_across_a_restart() -> Result<()> {
     }
     assigned.sort();
     ensure!(assigned == ["GPU-a 2\n", "GPU-b 2\n"], "{assigned:?}");
+    bed.done()
+}
+
+const CDI_SPEC: &str = r#"{"cdiVersion": "0.5.0", "kind": "example.com/zero", "devices": [
+    {"name": "one", "containerEdits": {"deviceNodes": [{"path": "/dev/example", "hostPath": "/dev/zero"}]}}
+]}"#;
+
+const MONITOR: &str = "
+name: lab
+services:
+  monitor:
+    image: IMAGE
+    pull_policy: never
+    command: sleep 1d
+    stop_signal: SIGKILL
+    devices: [example.com/zero=one]
+    runtime: other
+    pid: host
+    scale: 2
+";
+
+#[test]
+#[allow(clippy::print_stdout, reason = "the test reports its progress")]
+fn a_cdi_device_selects_its_host_and_a_hung_job_ends_at_its_limit() -> Result<()> {
+    let mut bed = Testbed::with(Options::current(2))?;
+    let install = format!("mkdir -p /run/cdi; echo '{CDI_SPEC}' >/run/cdi/example.json");
+    bed.host(1).tool(&["sh", "-c", &install])?;
+    bed.host_mut(1).stop_engine()?;
+    bed.host_mut(1).start_engine_with(&["--add-runtime", "other=runc"])?;
+    for host in 0..2 {
+        let flags = &mut bed.host_mut(host).shoal_settings().flags;
+        flags.extend(["--allow-privileged", "true"].map(str::to_owned));
+    }
+    bed.shoal_up_all()?;
+    let create = |name: &str, flags: &str| {
+        let line = format!(
+            "service create --detach --name {name} --no-resolve-image --stop-signal SIGKILL {flags} {BUSYBOX} sleep 1d"
+        );
+        bed.host(0).docker_by_shoal_with(&Vec::from_iter(line.split(' ')))
+    };
+    println!("starting a job that hangs");
+    create("hung", "--mode replicated-job --label shoal.timeout=20s")?;
+    bed.wait_running("hung", 1, secs(60))?;
+
+    println!("deploying a service with a CDI device, a runtime and the host's processes");
+    std::fs::write(bed.directory().join("compose.yaml"), MONITOR.replace("IMAGE", BUSYBOX))?;
+    let deploy = format!("{}; shoal deploy -y", shell_setup(&bed, bed.host(0))?);
+    let output = bed.host(0).run(&["sh", "-c", &deploy], secs(180))?;
+    ensure!(output.status.success(), "the deploy failed: {}{}", output.stdout, output.error_text());
+    bed.wait_running("lab_monitor", 2, secs(60))?;
+    let script =
+        "stat -c '%t %T' /dev/example; cat /proc/[0-9]*/comm 2>/dev/null | grep -m1 -x dockerd";
+    for (host, container) in bed.running("lab_monitor").containers() {
+        ensure!(host == 1, "a replica runs on h{host}, which lacks the device");
+        let seen = bed.host(host).exec(&container.id, script)?;
+        ensure!(seen == "1 5\ndockerd\n", "the device and the host's engine appear as {seen:?}");
+        let runtime =
+            bed.host(host).docker(["inspect", "-f", "{{.HostConfig.Runtime}}", &container.id])?;
+        ensure!(runtime.trim() == "other", "the runtime is {runtime}");
+    }
+
+    println!("requesting a device that no host has");
+    create("absent", "--container-label shoal.devices=example.com/zero=two")?;
+    wait_for_text("example.com/zero=two is missing on 2 nodes", secs(60), || {
+        tasks(&bed, "absent")
+    })?;
+
+    println!("waiting for the job's time limit");
+    wait_for_text("longer than its deadline", secs(60), || tasks(&bed, "hung"))?;
+    bed.wait_running("hung", 0, secs(60))?;
     bed.done()
 }
 
