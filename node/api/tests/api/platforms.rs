@@ -1,9 +1,12 @@
 //! Services in a cluster in which only gamma is arm64. The members have the image `team/built:there` for amd64, and `built:here` for both.
 
+use std::collections::BTreeSet;
+
+use membership::id::NodeId;
 use serde_json::{Value, json};
 
 use crate::engine::with_engine_on;
-use crate::harness::{Cluster, GAMMA, profile};
+use crate::harness::{BETA, Cluster, GAMMA, profile};
 use crate::server::{Server, service_spec};
 
 const FOR_AMD64: &str = "team/built:there";
@@ -68,6 +71,44 @@ async fn a_sidecar_and_a_pod_restrict_the_architectures_too() {
     let path = "/kubernetes/apis/apps/v1/namespaces/shop/deployments";
     server.post(path, &deployment).await.expect(201);
     assert_eq!(hosts_of(&server, "shop_web"), ["alpha", "beta"]);
+}
+
+/// Waits until the only replicated volume has a single standby copy, which is on `host` and in sync.
+fn wait_for_standby(server: &Server, host: NodeId) {
+    let hosts = BTreeSet::from([host]);
+    let description = format!("a standby copy only on {}", profile(host).name);
+    server.cluster().run_until(&description, |cluster| {
+        let volumes = cluster.core().replicated_volumes();
+        volumes.iter().any(|term| term.in_sync == hosts && term.copies.keys().eq(&hosts))
+    });
+}
+
+#[tokio::test]
+async fn standby_copies_are_only_on_hosts_that_can_run_the_image() {
+    let (server, _dir) = with_engine_on(Cluster::with_arm64(GAMMA)).await;
+    let mut spec = service_spec("db", FOR_BOTH, 1);
+    spec["Labels"] = json!({"shoal.copies.data": "1"});
+    spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+        json!([{"Type": "volume", "Source": "data", "Target": "/data"}]);
+    // The pauses make alpha the writer, and gamma the standby.
+    server.set_availability("beta", "pause").await;
+    server.set_availability("gamma", "pause").await;
+    server.post("/services/create", &spec).await.expect(201);
+    server.set_availability("gamma", "active").await;
+    wait_for_standby(&server, GAMMA);
+    server.set_availability("beta", "active").await;
+    server.cluster().settle();
+    wait_for_standby(&server, GAMMA);
+
+    let change_image =
+        |spec: &mut Value| spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(FOR_AMD64);
+    server.update("/services/db", change_image).await.expect(200);
+    wait_for_standby(&server, BETA);
+
+    let add_copy = |spec: &mut Value| spec["Labels"]["shoal.copies.data"] = json!("2");
+    server.update("/services/db", add_copy).await.expect(200);
+    server.cluster().settle();
+    wait_for_standby(&server, BETA);
 }
 
 #[tokio::test]
