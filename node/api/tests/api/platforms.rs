@@ -140,4 +140,9 @@ async fn a_plan_says_if_only_one_host_can_run_an_image() {
         let seen = warnings(architecture, constraints).await;
         assert!(!seen.contains("cannot fail over"), "{seen}");
     }
+
+    server.cluster().fail(&[BETA]);
+    server.delete("/nodes/beta").await.expect(200);
+    let seen = warnings("amd64", json!([])).await;
+    assert!(seen.contains("only alpha can run its image"), "{seen}");
 }

@@ -151,7 +151,11 @@ fn lone_host_warning(view: &View, id: ServiceId, spec: &ServiceSpec) -> Option<S
     }
     let (cluster, mut request) = (view.cluster(), view.request(id, spec));
     let platforms = std::mem::take(&mut request.platforms);
-    let allowed = Vec::from_iter(cluster.hosts().filter(|host| suits(cluster, &request, host.id)));
+    let mut allowed = Vec::from_iter(cluster.hosts());
+    allowed.retain(|host| {
+        view.members().get(host.id).is_some_and(|member| member.belongs())
+            && suits(cluster, &request, host.id)
+    });
     // A member that has been down since this node started has an unknown architecture.
     let mut able = allowed.iter().filter(|host| {
         host.arch.is_empty() || platforms.iter().any(|platform| platform.fits(host))
