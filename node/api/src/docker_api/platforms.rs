@@ -123,10 +123,13 @@ async fn look_up(api: &Api, image: &str, headers: &HeaderMap) -> Option<BTreeSet
         let mut found = distribution::look_up_privately(api, image, headers).await;
         let mut architectures = BTreeSet::new();
         match image.split_once('@') {
-            // A build has no digest by which a registry or an engine would find it.
-            Some((tag, digest)) if found.is_none() => {
-                let tagged = distribution::look_up_privately(api, tag, headers).await;
-                found = tagged.filter(|tagged| tagged["Descriptor"]["digest"] == digest);
+            Some((tag, digest)) => {
+                // A build has no digest by which a registry or an engine would find it.
+                if found.is_none() {
+                    found = distribution::look_up_privately(api, tag, headers).await;
+                }
+                // A host's copy of a pulled image has another id, and is only one of the architectures that the registry may have.
+                found = found.filter(|found| found["Descriptor"]["digest"] == digest);
             }
             // Each host runs its own image of this name, if it has one.
             None if found.is_some() => {
@@ -134,7 +137,7 @@ async fn look_up(api: &Api, image: &str, headers: &HeaderMap) -> Option<BTreeSet
                     architectures.insert(copy.architecture);
                 }
             }
-            _ => {}
+            None => {}
         }
         let found = found?;
         for platform in found["Platforms"].as_array()? {

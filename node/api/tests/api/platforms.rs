@@ -50,6 +50,19 @@ async fn an_unresolved_image_runs_only_on_the_architectures_for_which_it_exists(
 }
 
 #[tokio::test]
+async fn a_pulled_copy_does_not_restrict_an_image_whose_registry_fails() {
+    let (server, _dir) = with_engine_on(Cluster::with_arm64(GAMMA)).await;
+    let pulled = format!("pulled:1@sha256:{}", "3".repeat(64));
+    let created = server.post("/services/create", &service_spec("pulled", &pulled, 0)).await;
+    assert!(created.expect(201).text().contains("cannot find out which architectures"));
+    assert_eq!(platforms_of(&server, "pulled").await, Value::Null);
+
+    let built = format!("{FOR_AMD64}@sha256:{}", "2".repeat(64));
+    server.post("/services/create", &service_spec("built", &built, 0)).await.expect(201);
+    assert_eq!(platforms_of(&server, "built").await, only("amd64"));
+}
+
+#[tokio::test]
 async fn a_sidecar_and_a_pod_restrict_the_architectures_too() {
     let (server, _dir) = with_engine_on(Cluster::with_arm64(GAMMA)).await;
     let mut spec = service_spec("web", FOR_BOTH, 0);

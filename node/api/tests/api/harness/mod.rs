@@ -277,6 +277,7 @@ impl Backend for TestNode {
             "built:here" => vec![image("b", 0x22)],
             "built:on-gamma" => vec![image("gamma", 0x22)],
             "built:twice" => vec![image("b", 0x22), image("c", 0x33)],
+            _ if name.starts_with("pulled:1@") => vec![image("b", 0x22)],
             _ => Vec::new(),
         }
     }
