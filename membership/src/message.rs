@@ -140,6 +140,19 @@ pub enum Message {
         state: ClockState,
         asks: bool,
     },
+    /// The sender wants to stop the member `slot` of a group, and asks whether the receiver's member is available. Answered by
+    /// `GrantTurn`, or not at all. Since protocol 21.
+    RequestTurn {
+        service: ServiceId,
+        slot: u32,
+        round: u64,
+    },
+    /// The sender's member `slot` is available, and does not stop without asking again. Since protocol 21.
+    GrantTurn {
+        service: ServiceId,
+        slot: u32,
+        round: u64,
+    },
 }
 
 impl Message {

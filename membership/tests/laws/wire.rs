@@ -258,6 +258,8 @@ fn messages() {
             Message::Clock { wall: Wall(300), state: ClockState::Synchronised, asks: true },
             "0101001efb2c010201",
         ),
+        (Message::RequestTurn { service: ServiceId(2), slot: 3, round: 4 }, "0101001f020304"),
+        (Message::GrantTurn { service: ServiceId(2), slot: 3, round: 4 }, "01010020020304"),
     ];
     for (message, expected) in messages {
         golden(&Envelope { cell: CellId(0), message }, expected);

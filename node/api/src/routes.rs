@@ -129,6 +129,8 @@ fn swarm_routes() -> Vec<Route> {
         post("/services/{id}/update", DEPLOYER, services::update).named("service update"),
         post("/shoal/v1/services/{id}/promote", DEPLOYER, services::promote).named("service promote"),
         post("/shoal/v1/services/{id}/resume", DEPLOYER, services::resume).named("service resume"),
+        post("/shoal/v1/services/{id}/members/{number}/replace", ADMIN, extensions::member_groups::replace).named("service replace"),
+        post("/shoal/v1/services/{id}/members/{number}/skip", DEPLOYER, extensions::member_groups::skip).named("service skip"),
         get("/services/{id}/logs", VIEWER, logs::of_service).audit(Audit::Read, "service logs"),
         get("/tasks", DISCOVERY, tasks::list),
         get("/tasks/{id}", DISCOVERY, tasks::inspect),

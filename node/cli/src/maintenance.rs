@@ -99,10 +99,19 @@ pub(crate) async fn wait_for_drain(
             &pending,
         ));
     }
+    report_staying_members(client, id).await;
     print_line(format!("{name} is safe to reboot"))?;
     let status: Status = client.get_as("/shoal/v1/status").await?;
     describe_shared_majority(&status.members, id).into_iter().for_each(note);
     Ok(())
+}
+
+/// Names the members of groups that keep running on a drained host. `shoal status` does that too, so an error is ignored.
+pub(crate) async fn report_staying_members(client: &Client, id: &str) {
+    if let Ok(steps) = client.get_as::<PendingSteps>(&format!("/shoal/v1/members/{id}/drain")).await
+    {
+        steps.notes.iter().for_each(|text| note(crate::escape::line(text)));
+    }
 }
 
 /// Warns if other drained hosts, which may be about to reboot too, are needed for the majority. That cannot block the

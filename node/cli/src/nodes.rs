@@ -460,6 +460,9 @@ async fn drain(client: &Client, flags: &DrainFlags) -> Outcome {
     try_each(&flags.nodes, async |node: &String| {
         let id = edit(client, node, change).await?;
         if !flags.wait {
+            if !flags.in_turn {
+                maintenance::report_staying_members(client, &id).await;
+            }
             return print_line(node);
         }
         wait_until_drained(client, node, &id, flags).await

@@ -1,5 +1,6 @@
 //! Finds the data that a service keeps on a host, and the changes that would separate the two.
 
+use shoal_model::spec::member_group;
 use shoal_model::spec::schema::{Mount, SubmittedSpec};
 use shoal_model::spec::volumes::COPIES;
 
@@ -135,8 +136,10 @@ impl Stack {
             let mounts = &new.container().mounts;
             let replacement =
                 mounts.iter().find(|mount| mount.target == *target && mount.source != *source);
-            let stays_on_host =
-                !is_replicated(new, source) && !self.shared_sources.contains(source);
+            let moves_with_member = member_group::is_declared(new) && source.contains(".Task.");
+            let stays_on_host = !moves_with_member
+                && !is_replicated(new, source)
+                && !self.shared_sources.contains(source);
             if let Some(other) = replacement {
                 let remedy = describe_transfer(source, other);
                 let other =

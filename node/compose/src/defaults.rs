@@ -22,6 +22,7 @@ pub(crate) fn apply(source: &Value, service: &mut Service) {
     if let Some(port) = port
         && source["deploy"]["update_config"].is_null()
         && can_overlap(&fields)
+        && !service.is_member_group()
     {
         start_first(service);
         if !has_check(&fields) {
@@ -35,6 +36,7 @@ pub(crate) fn apply(source: &Value, service: &mut Service) {
         let is_server = port.is_some()
             || ["ports", "expose"].iter().any(|key| items(&source[*key]).next().is_some())
             || has_check(&fields)
+            || service.is_member_group()
             || fields.label(SCALE_LABEL).is_some();
         set_restart_policy(service, is_server);
     }

@@ -28,7 +28,7 @@ pub(crate) fn expand(source: &Value, service: &mut Service) -> Vec<String> {
         return Vec::new();
     }
     if !settings.is_object() {
-        return vec!["x-shoal: expected {domain: NAME[:PORT]}".to_owned()];
+        return vec!["x-shoal: expected {domain: NAME[:PORT]} or {group: true}".to_owned()];
     }
     let switches = match (read_switch(settings, "compress"), read_switch(settings, "request_log")) {
         (Ok(compress), Ok(request_log)) => Switches { compress, request_log },

@@ -95,7 +95,7 @@ const TRANSLATED: &[(&str, &str)] = &[
     ("services.*.", "build cap_add cap_drop container_name devices environment extra_hosts healthcheck.disable image labels"),
     ("services.*.", "links memswap_limit network_mode platform privileged pull_policy restart scale security_opt shm_size"),
     ("services.*.", "tmpfs ulimits depends_on.*.condition depends_on.*.required networks.*.aliases networks.*.driver_opts"),
-    ("services.*.", "pid runtime x-shoal.domain x-shoal.compress x-shoal.request_log"),
+    ("services.*.", "pid runtime x-shoal.domain x-shoal.compress x-shoal.request_log x-shoal.group"),
     // The CLI reads it.
     ("", "x-shoal.build_on"),
     ("services.*.gpus.", "capabilities count device_ids driver options"),
@@ -183,7 +183,7 @@ fn check_below(known: &[&str], path: &str, value: &Value, refusals: &mut Vec<Str
                     "the top-level settings are pin, host_paths, anonymous_volumes and build_on. A domain belongs in the x-shoal of its service"
                 }
                 _ if path.ends_with(".x-shoal.") => {
-                    "a service has only the settings domain, compress and request_log. The others belong at the top level of the main file"
+                    "a service has only the settings domain, compress, request_log and group. The others belong at the top level of the main file"
                 }
                 Some((_, remedy)) => *remedy,
                 None => "remove it, or keep running this part with `docker compose`",

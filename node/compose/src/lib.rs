@@ -14,6 +14,7 @@ mod domains;
 mod hardware;
 mod json;
 mod keys;
+mod member_groups;
 mod mounts;
 mod networks;
 mod order;

@@ -6,7 +6,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::json::{entries, field, items, push, scalar, text};
 use crate::translator::Translator;
-use crate::{Service, container, domains, keys, ports};
+use crate::{Service, container, domains, keys, member_groups, ports};
 
 impl Service {
     pub fn fields(&self) -> SubmittedSpec {
@@ -87,6 +87,7 @@ impl Translator<'_> {
             set_resources(source, &mut service.spec["TaskTemplate"]["Resources"]),
             set_placement(source, &mut service),
             self.attach_networks(source, &mut service),
+            member_groups::declare(source, &mut service),
         ];
         refusals.extend(results.into_iter().filter_map(Result::err));
         refusals.extend(container::translate(source, service.container()));

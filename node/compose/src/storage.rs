@@ -26,7 +26,9 @@ impl Translator<'_> {
                 || self.environment.find_volume(&name) == Some(VolumeScope::Shared)
             {
                 self.stack.shared_sources.insert(name);
-            } else if self.needs_decision(key, &name, definition) {
+            } else if !self.assign_to_members(key, &name, definition)
+                && self.needs_decision(key, &name, definition)
+            {
                 undecided.push((key, name));
             }
         }
@@ -89,7 +91,7 @@ impl Translator<'_> {
     }
 }
 
-fn mounts(service: &Service, volume: &str) -> bool {
+pub(crate) fn mounts(service: &Service, volume: &str) -> bool {
     service.fields().task_template.volume_names().any(|name| name == volume)
 }
 

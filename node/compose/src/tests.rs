@@ -3,6 +3,7 @@
 mod defaults;
 mod domains;
 mod hardware;
+mod member_groups;
 
 use serde_json::{Value, json};
 use shoal_model::spec::files::RedactedBytes;

@@ -11,6 +11,7 @@ pub mod documents;
 mod floating;
 mod images;
 pub mod incidents;
+mod member_groups;
 pub mod networks;
 mod notifications;
 mod operations;

@@ -46,6 +46,7 @@ subsystems!(
     Notifications,
     Addresses,
     Services,
+    MemberGroups,
     Backups,
     Certificates
 );
@@ -69,6 +70,8 @@ impl Subsystem {
         match self {
             Self::Backups => describe_backups(view, host, wall),
             Self::ClientLeases => describe_client_leases(view, host, wall),
+            // While its node restarts, a member has no DNS, and is not restarted if it exits.
+            Self::MemberGroups => view.unready_members_beside(host, wall),
             // While they run, they hold a client lease.
             Self::Operations | Self::Releases => Vec::new(),
             // A stopping node hands its addresses over and extends its leases. Tasks keep running.
@@ -89,6 +92,13 @@ impl Subsystem {
             }
             Self::Backups => describe_backups(view, host, wall),
             Self::Relays => Vec::from_iter(describe_relaying(view, host)),
+            Self::MemberGroups if view.is_drain_unsettled(host, wall) => {
+                vec![
+                    "the hosts of the other members of its groups may be drained at the same time"
+                        .to_owned(),
+                ]
+            }
+            Self::MemberGroups => view.reboot_obstacles(host, wall),
             // The callers wait for these themselves, because a deletion needs more than a reboot. A task stays until its
             // successor's host has the image.
             Self::Services | Self::Volumes => Vec::new(),

@@ -7,11 +7,11 @@
 //! | `Cluster` | Odd hashes | Namespaces |
 //! | `Cluster` | Even hashes | Backup targets, notification targets, floating addresses |
 //! | `Hosts` | 0 | The provisioned hosts |
-//! | `Hosts` | From 1 to 2^64 - 1 | Silences, unfinished operations, the dismissed hint |
+//! | `Hosts` | From 1 to 2^64 - 1 | Silences, unfinished operations, the dismissed hint, skipped members of groups |
 //! | `Hosts` | A target's id in the upper half | Its request for a backup or its delivery log; with a lower half, the progress of a series |
 //! | `Hosts` | One of the two highest upper halves | Releases, and their specs |
 //! | `Hosts` | The third highest upper half | Maintenance pages |
-//! | `Volume` | Hashes | Shared volumes, writer terms, conflict copies and their removal |
+//! | `Volume` | Hashes | Shared volumes, writer terms and their generations, conflict copies and their removal |
 //! | `Config` | Hashes | Documents, beside the random ids of configs |
 //!
 //! Types within one row hash different texts, and their bodies tell them apart. All ids are stored, and must never change.
@@ -19,7 +19,7 @@
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
-use membership::id::NodeId;
+use membership::id::{NodeId, ServiceId};
 use membership::record::{Digest, Key, Kind};
 
 pub const CLUSTER_SPEC: Key = Key { kind: Kind::Cluster, id: 0 };
@@ -28,7 +28,7 @@ pub const IPV6_INGRESS: Key = Key { kind: Kind::Cluster, id: 4 };
 pub const LINEAGE: Key = Key { kind: Kind::Cluster, id: 0x6c69_6e65_6167_6500 };
 /// There is a single record, because the hook always receives the complete list.
 pub const PROVISIONED_HOSTS: Key = Key { kind: Kind::Hosts, id: 0 };
-/// The ids of silences, operations and the dismissed hint.
+/// The ids of silences, operations, the dismissed hint and skipped members.
 pub const SHORT_IDS: RangeInclusive<u128> = 1..=u64::MAX as u128;
 /// The ids of the releases of all stacks.
 pub const RELEASE_IDS: RangeInclusive<u128> = u128::MAX << 64..=u128::MAX;
@@ -77,6 +77,10 @@ pub fn dismissed_hint() -> Key {
     Key { kind: Kind::Hosts, id: short_hash("dismissed hint") }
 }
 
+pub fn skipped_member(service: ServiceId, slot: impl Display) -> Key {
+    Key { kind: Kind::Hosts, id: short_hash(&format!("skipped member {service}.{slot}")) }
+}
+
 /// A backup target's request for a backup, or a notification target's delivery log. The ids of targets are never 0.
 pub fn target_state(target: u64) -> Key {
     Key { kind: Kind::Hosts, id: u128::from(target) << 64 }
@@ -111,6 +115,11 @@ pub fn shared_volume(name: &str) -> Key {
 
 pub fn writer_term(volume: &str) -> Key {
     Key { kind: Kind::Volume, id: hash(&format!("tenure {volume}")) }
+}
+
+/// The latest writer term of a volume since its data was replaced for the `generation`th time.
+pub fn volume_generation(volume: &str, generation: u32) -> Key {
+    Key { kind: Kind::Volume, id: hash(&format!("generation {generation} {volume}")) }
 }
 
 pub fn conflict_copy(host: NodeId, name: &str) -> Key {
@@ -153,6 +162,8 @@ mod tests {
             maintenance_page("a"),
             shared_volume("a"),
             writer_term("a"),
+            volume_generation("a", 1),
+            volume_generation("a", 2),
             conflict_copy(NodeId(1), "a"),
             conflict_copy_removal(NodeId(1), "a"),
             document("a"),

@@ -2,7 +2,7 @@
 //! theirs.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use membership::time::Millis;
@@ -94,6 +94,12 @@ impl Election<'_> {
                 false => Choice::Wait(format!("volume {}: {EXTERNAL}", self.volume)),
             };
         }
+        if self.promotion.takeover == Some(Takeover::Empty) {
+            return Choice::Start {
+                origin: Origin { replaced: true, ..Origin::default() },
+                create: true,
+            };
+        }
         if self.is_current {
             let origin = Origin { base: Some(own), ..Origin::default() };
             return self.check_for_successor().unwrap_or(start(origin));
@@ -118,17 +124,40 @@ impl Election<'_> {
         if asks_writer && !writer_has_nothing {
             return self.hand_over(last, response);
         }
+        if self.policy.never_fails_over && !forced {
+            return self.wait_for_member_data(writer_has_nothing);
+        }
         self.fail_over(responses, writer_has_nothing)
+    }
+
+    /// A member that has lost writes which it had acknowledged would break its group's guarantees.
+    fn wait_for_member_data(&self, writer_has_nothing: bool) -> Choice {
+        let problem =
+            if writer_has_nothing { "is missing on its host" } else { "waits for its host" };
+        Choice::Wait(format!(
+            "volume {} {problem}. To start this member empty, use shoal service replace",
+            self.volume
+        ))
     }
 
     /// A writer that claims its slot again may be too slow to have received a successor's term. The standbys show
     /// whether there is one.
     fn check_for_successor(&self) -> Option<Choice> {
-        let PromotionRequest { epoch, takeover, peers, .. } = self.promotion;
-        if *epoch == self.epoch || takeover.is_some() || peers.is_empty() {
+        let PromotionRequest { epoch, takeover, peers, suspects, in_sync, .. } = self.promotion;
+        // A member's data is sealed only when a standby has confirmed the final round, with which it may have started.
+        let is_handed_over = self.policy.never_fails_over && self.inspection.position().is_some();
+        let successors =
+            if is_handed_over { in_sync & &(peers | suspects) } else { BTreeSet::new() };
+        if *epoch == self.epoch || takeover.is_some() || peers.is_empty() && successors.is_empty() {
             return None;
         }
         let Some(responses) = self.responses else { return Some(Choice::Poll) };
+        if successors.iter().any(|host| !matches!(responses.get(host), Some(Some(_)))) {
+            return Some(Choice::Wait(format!(
+                "volume {0} was sent to a host that does not respond, and that may have newer data. To start anyway, run shoal volume force-promote {0} on this host",
+                self.volume
+            )));
+        }
         let is_ahead = |response: &Response| match response {
             Response::Data => true,
             Response::Copy { position, .. } | Response::UndatedCopy { position } => {

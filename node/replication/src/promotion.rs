@@ -200,6 +200,17 @@ impl Group {
                 format!("waiting until the removed volume {volume} is deleted from this host");
             return self.wait(promotion, Some(reason), QUICK_RETRY, context);
         }
+        let mut local = inspection.volumes.iter().zip(&self.volumes);
+        let leftover = local
+            .find(|(state, _)| state.has_files && !state.external)
+            .map(|(_, name)| name.clone());
+        if let (Some(Takeover::Empty), Some(name)) = (&params.takeover, leftover) {
+            let reason = format!("waiting until the old data of volume {name} is a conflict copy");
+            if !inspection.any(|volume| volume.in_use) {
+                self.start_on_disk(Job::KeepAsConflict { volume: name }, context);
+            }
+            return self.wait(promotion, Some(reason), QUICK_RETRY, context);
+        }
         let wrote_last = params.last == Some(context.me);
         let copy = inspection.position().or(inspection.written());
         // A writer that has lost its data and fetched a standby's lacks its own last writes, which is a failover.

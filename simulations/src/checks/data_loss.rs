@@ -52,6 +52,8 @@ struct Replication {
     tampered: At,
     /// Until when writes have escaped the time stamps, so that a round may have missed them.
     hidden_until: At,
+    /// It belongs to the member of a group, which has a standby only while it moves.
+    is_member: bool,
 }
 
 /// Returns the times of the first and the last write up to `newest` that the host's copy lacks. Returns `None` if it
@@ -191,6 +193,9 @@ impl Check for DataLoss {
         match observation {
             Observation::Partitions(_) => {
                 for (volume, state) in &self.volumes {
+                    if state.is_member && state.standbys.is_empty() {
+                        continue;
+                    }
                     for (writer, (when, newest)) in &state.writes {
                         if at.since(*when) <= WRITING && self.is_hit(*writer, truth) {
                             state.check_lag(at, volume, (*writer, *newest), truth, findings);
@@ -212,8 +217,9 @@ impl Check for DataLoss {
                     state.hidden_until = at + IN_FLIGHT;
                 }
                 match change {
-                    VolumeChange::Wrote { entry, .. } => {
-                        _ = state.writes.insert(*host, (at, *entry))
+                    VolumeChange::Wrote { entry, task, .. } => {
+                        state.is_member |= truth.is_member(*task);
+                        state.writes.insert(*host, (at, *entry));
                     }
                     VolumeChange::Received => _ = state.standbys.insert(*host),
                     VolumeChange::StandbyEnded | VolumeChange::Removed { .. } => {

@@ -12,6 +12,7 @@
 //! - `rerouting`: traffic resumes within 3 s of the loss of a relay, and within 10 s of an address change.
 //! - `releases`: two releases exclude each other while their nodes can reach each other. A failed one leaves the last
 //!   good version unless it has a migration, and a rollback runs no migration.
+//! - `member turns`: a member that has just failed counts only once its own node can know that, and a skipped one does not.
 //! - `pods`: after healing, the model skips the rest of a backoff.
 
 use std::fmt;
@@ -140,6 +141,8 @@ invariants! {
     ScrubbedCopies: "scrubbed copies", floor(3, 90), "a running task with sized volumes moves only after a scrub of its connected standbys, and a copy that failed it does not take over";
     ReportedLag: "reported lag", floor(5, 50), "a standby copy is no further behind than its host reports";
     WaitingVolumes: "waiting", floor(5, 30), "a volume that waits for its host loses no write";
+    MemberTurns: "member turns", floor(15, 20), "planned work never takes a second member of a group down";
+    MemberData: "member data", floor(30, 40), "a member of a group starts on empty or older data only after its replacement";
     FreshBackups: "fresh backups", floor(10, 30), "a backup from a standby has every write from before it began";
     ScheduledBackups: "backups", floor(10, 100),
         "after healing the cluster state and every volume in use are backed up again";

@@ -28,6 +28,8 @@ mod limits;
 mod load;
 mod lost_tasks;
 mod make_before_break;
+mod member_data;
+mod member_turns;
 mod minority;
 mod monotonic;
 mod moves;
@@ -177,6 +179,8 @@ impl Default for Checks {
                 Box::new(volumes::Volumes::default()),
                 Box::new(data_loss::DataLoss::default()),
                 Box::new(standbys::Standbys::default()),
+                Box::new(member_data::MemberData::default()),
+                Box::new(member_turns::MemberTurns::default()),
                 Box::new(start_order::StartOrder::default()),
                 Box::new(history::History::default()),
                 Box::new(ticks::Ticks::default()),

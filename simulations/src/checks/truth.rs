@@ -31,6 +31,8 @@ pub struct Task {
     pub per_node: u64,
     /// The task must be stopped in a minority partition.
     pub fenced: bool,
+    /// It was started as the member of a group.
+    pub is_member: bool,
     /// Its container exists.
     pub created: bool,
     pub running: bool,
@@ -165,6 +167,7 @@ impl GroundTruth {
                     reservation,
                     per_node,
                     fenced,
+                    is_member: view.as_ref().is_some_and(|view| view.is_member_group),
                     created: false,
                     running: false,
                     ready: false,
@@ -251,6 +254,7 @@ impl GroundTruth {
             reservation: Resources::default(),
             per_node: 0,
             fenced: false,
+            is_member: false,
             created: false,
             running: false,
             ready: false,
@@ -320,6 +324,10 @@ impl GroundTruth {
     pub fn has_clone(&self, at: At, host: HostIx) -> bool {
         let cloned = self.last_ids.get(&host).and_then(|id| self.cloned.get(id));
         cloned.is_some_and(|(_, ended)| ended.is_none_or(|ended| at.since(ended) <= CLONE_GRACE))
+    }
+
+    pub fn is_member(&self, task: TaskId) -> bool {
+        self.tasks.get(&task).is_some_and(|task| task.is_member)
     }
 
     /// Returns the hosts on which the slot is ready.

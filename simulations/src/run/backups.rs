@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use serde_json::json;
 use shoal_model::io::backups::{BackupSource, SettingsUpdate, TargetChange, TargetSettings};
 use shoal_model::io::command::Command;
+use shoal_model::slot::Slot;
 use shoal_model::spec::backup::PATHS;
 use shoal_model::spec::files::RedactedBytes;
 
@@ -119,7 +120,12 @@ impl Run {
             return Err("the cluster state is not backed up".to_owned());
         }
         let writers = self.active_hosts().flat_map(|host| self.world.writers(host).into_values());
-        for (volumes, ..) in writers {
+        for (volumes, task, _) in writers {
+            // A group is backed up through its first member.
+            let task = self.checks.truth.tasks.get(&task);
+            if task.is_some_and(|task| task.is_member && task.slot_id.slot != Slot::Index(1)) {
+                continue;
+            }
             let has_all = |source: &&BackupSource| match source {
                 BackupSource::Volumes { names, .. } => {
                     volumes.iter().all(|name| names.contains(name))

@@ -50,7 +50,7 @@ impl Run {
         let requested = spec.reservation;
         let on_one = |host: &Host| {
             let (cpu, memory) = (host.capacity.cpu_milli, host.capacity.memory_bytes);
-            let max = if spec.max_per_node == 0 { u64::MAX } else { spec.max_per_node };
+            let max = spec.replicas_per_host().map_or(u64::MAX, u64::from);
             let fits = times(cpu, requested.cpu_milli).min(times(memory, requested.memory_bytes));
             if spec.host_ports.is_empty() { fits.min(max) } else { fits.min(1) }
         };

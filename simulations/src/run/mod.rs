@@ -15,6 +15,7 @@ mod files;
 pub mod floating;
 mod kubernetes;
 mod liveness;
+mod member_groups;
 mod networks;
 mod notifications;
 mod observers;

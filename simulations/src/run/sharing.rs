@@ -74,7 +74,8 @@ impl Run {
 
     fn can_start_anywhere(&self, service: &ServiceInfo) -> bool {
         let spec = service.spec.to_string();
-        parse(service).is_none_or(|spec| spec.constraints.is_empty() && spec.max_per_node == 0)
+        parse(service)
+            .is_none_or(|spec| spec.constraints.is_empty() && spec.replicas_per_host().is_none())
             && !self.agreed_assets().is_ok_and(|assets| Self::waits_for_files(&spec, &assets))
             && !self.agreed_networks().is_ok_and(|all| Self::waits_for_networks(&spec, &all))
     }

@@ -3,6 +3,7 @@
 
 use membership::id::{NodeId, ServiceId};
 use membership::record::Kind;
+use serde::Deserialize;
 use shoal_core::desired::writer_terms::WriterTerm;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::Mode;
@@ -26,6 +27,12 @@ const MAX_MOVES: usize = 6;
 const CALM_BEFORE_REBOOT: Span = Span::secs(31);
 /// Longer than the timeout of a shutdown.
 const REBOOT_TIMEOUT: Span = Span::secs(400);
+
+/// The record that keeps the old host of a replaced member from overwriting the writer term.
+#[derive(Deserialize)]
+struct Generation {
+    latest_term: WriterTerm,
+}
 
 impl Run {
     /// Reboots the writer of a volume in a healthy cluster. Few of the random shutdowns hit one.
@@ -51,8 +58,19 @@ impl Run {
     fn writer_terms(&self) -> impl Iterator<Item = WriterTerm> {
         let host = self.world.hosts.iter().find(|host| host.is_active());
         let records = host.into_iter().flat_map(|host| host.disk.content().records.values());
-        let bodies = records.filter(|record| record.key.kind == Kind::Volume);
-        bodies.filter_map(|record| serde_json::from_slice(record.body.as_deref()?).ok())
+        let bodies = records
+            .filter(|record| record.key.kind == Kind::Volume)
+            .filter_map(|record| record.body.as_deref());
+        let generations =
+            bodies.clone().filter_map(|body| serde_json::from_slice::<Generation>(body).ok());
+        let generations = Vec::from_iter(generations.map(|generation| generation.latest_term));
+        bodies.filter_map(move |body| {
+            let term: WriterTerm = serde_json::from_slice(body).ok()?;
+            let later = generations
+                .iter()
+                .filter(|later| later.volume == term.volume && later.generation > term.generation);
+            Some(later.max_by_key(|later| later.generation).cloned().unwrap_or(term))
+        })
     }
 
     fn writer_term(&self, volume: &str) -> Option<WriterTerm> {
@@ -89,13 +107,16 @@ impl Run {
     pub(super) fn waits_for_data(&self, spec: &str, slot_id: SlotId) -> bool {
         let Slot::Index(slot) = slot_id.slot else { return false };
         let replicated = parsed(spec).and_then(|spec| spec.replication);
+        let never_fails_over =
+            replicated.as_ref().is_some_and(|replicated| replicated.policy.never_fails_over);
         let volumes =
             replicated.and_then(|replicated| replicated.volumes(slot).ok()).unwrap_or_default();
         // Some of a group's records may have been lost with their disks.
         let Some(writer_term) = volumes.iter().find_map(|volume| self.writer_term(volume)) else {
             return false;
         };
-        let hosts = || self.world.active_hosts();
+        let is_candidate = |host: &&Host| !never_fails_over || host.id == writer_term.writer;
+        let hosts = || self.world.active_hosts().filter(is_candidate);
         let may_take =
             |host: &Host| writer_term.writer == host.id || writer_term.in_sync.contains(&host.id);
         // An operator may have deleted or changed all of it.

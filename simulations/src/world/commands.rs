@@ -3,7 +3,7 @@
 use shoal_model::io::command::{Command, CommandError, DocumentChange, Reply};
 
 use crate::models::links::HostIx;
-use crate::world::observation::RecordName;
+use crate::world::observation::{Observation, RecordName};
 
 /// Identifies a command within a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,6 +55,8 @@ pub(super) fn subject_of(command: &Command) -> u128 {
         | Command::CreateAsset { .. }
         | Command::Document { .. }
         | Command::RestartSlot { .. }
+        | Command::ReplaceMember { .. }
+        | Command::SkipMember { .. }
         | Command::Leave
         | Command::PrepareShutdown
         | Command::PrepareRestart
@@ -95,4 +97,12 @@ pub(super) fn service_spec_of(command: &Command) -> Option<&serde_json::Value> {
         },
         _ => None,
     }
+}
+
+pub(super) fn member_command(command: &Command) -> Option<Observation> {
+    let (Command::ReplaceMember { slot, .. } | Command::SkipMember { slot }) = command else {
+        return None;
+    };
+    let is_replacement = matches!(command, Command::ReplaceMember { .. });
+    Some(Observation::MemberCommand { slot_id: *slot, is_replacement })
 }

@@ -173,6 +173,7 @@ pub struct OwnView {
     /// A running slot must not be started a second time.
     pub once: bool,
     pub has_replicated_volume: bool,
+    pub is_member_group: bool,
     pub reservation: Resources,
     /// The constraint that excludes this node, if any.
     pub forbidden: Option<String>,
@@ -484,6 +485,11 @@ pub enum Observation {
         volume: String,
         change: VolumeChange,
     },
+    /// An operator has sent a command about the member of a group. It may be refused.
+    MemberCommand {
+        slot_id: SlotId,
+        is_replacement: bool,
+    },
     /// A command that removes a service was acknowledged.
     Removed {
         service: ServiceId,
@@ -579,6 +585,7 @@ impl Observation {
             | Self::Garbage { .. }
             | Self::Removed { .. }
             | Self::ContentSupplied { .. }
+            | Self::MemberCommand { .. }
             | Self::Converged { .. } => None,
         }
     }

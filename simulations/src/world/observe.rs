@@ -385,9 +385,11 @@ impl World {
                     // Two tasks would write the same volume, or break the promise of the partition policy.
                     once: spec.runs_once()
                         || spec.replication.is_some()
+                        || spec.is_member_group
                         || spec.partition == shoal_model::spec::Partition::Fenced
                             && !spec.mode.is_global(),
                     has_replicated_volume: spec.replication.is_some(),
+                    is_member_group: spec.is_member_group,
                     reservation: spec.reservation,
                     forbidden: own.and_then(broken).map(|constraint| format!("{constraint:?}")),
                     barred: hosts

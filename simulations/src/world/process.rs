@@ -16,7 +16,7 @@ use shoal_model::io::{CommandId, Effect, Input};
 
 use super::acme::ACME_RESULT;
 use super::backups::BACKUP_RESULT;
-use super::commands::{PendingCommand, service_spec_of, subject_of};
+use super::commands::{PendingCommand, member_command, service_spec_of, subject_of};
 use super::format::ShortInput;
 use super::maintenance::PREPARE;
 use super::notifications::STORE_LOG;
@@ -95,6 +95,7 @@ impl World {
             self.build(ix, image.as_str().unwrap_or_default());
         }
         self.observations.push(Observation::CommandSent { host: ix, command: number });
+        self.observations.extend(member_command(&command));
         let before = self.stored_about(ix, subject);
         self.commands
             .insert(number, PendingCommand { host: ix, subject, before, offered: Vec::new() });

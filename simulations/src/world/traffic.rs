@@ -39,6 +39,8 @@ fn kind(message: &Message) -> usize {
         | Message::Restarting
         | Message::FetchImages { .. }
         | Message::ImageStatus { .. }
+        | Message::RequestTurn { .. }
+        | Message::GrantTurn { .. }
         | Message::ListVoters
         | Message::Voters(_)
         | Message::LentBy { .. }

@@ -24,6 +24,12 @@ pub(super) fn notes(plan: &WhatIfPlan, volumes: &[ReplicatedVolume]) -> Vec<Stri
             })
             .collect();
         let left = if left.is_empty() { "no copy".to_owned() } else { left.join(" and ") };
+        if term.policy.never_fails_over {
+            return format!(
+                "volume {} would wait for {}, because it belongs to a member of a group",
+                term.volume, term.writer
+            );
+        }
         if term.policy.waits_for_host {
             return format!(
                 "volume {} would wait for {}, because it has {FAILOVER}=wait",

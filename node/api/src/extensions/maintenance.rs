@@ -14,7 +14,8 @@ type Response = Result<Json<PendingSteps>, ApiError>;
 /// Lists the steps still pending before a drained member is safe to reboot.
 pub(crate) async fn drain(api: Api, Path(reference): Path<String>) -> Response {
     let member = api.member(&reference).await?;
-    pending(&api, Maintenance::Drain(member.id)).await
+    let Json(steps) = pending(&api, Maintenance::Drain(member.id)).await?;
+    Ok(Json(PendingSteps { notes: api.backend.staying_members(member.id).await, ..steps }))
 }
 
 /// Lists the work that a restart of a member's node would interrupt.
@@ -41,5 +42,5 @@ async fn pending(api: &Api, maintenance: Maintenance) -> Response {
 
 fn respond(pending: Option<Vec<String>>) -> Response {
     let pending = pending.ok_or_else(|| ApiError::unavailable("this node is stopping"))?;
-    Ok(Json(PendingSteps { pending }))
+    Ok(Json(PendingSteps { pending, notes: Vec::new() }))
 }

@@ -18,6 +18,7 @@ mod lost_images;
 mod lost_volumes;
 pub(super) mod maintenance;
 pub(super) mod maintenance_pages;
+pub(super) mod member_groups;
 pub(super) mod namespaces;
 pub(super) mod notifications;
 pub(super) mod one_offs;

@@ -135,6 +135,11 @@ fn lost_writer(volume: &ReplicatedVolume, writer: &VolumeHost, catalog: &VolumeC
         Some(_) => ("unreachable", "Bring the host back. If it is gone for good, run"),
         None => ("no longer a member", "Run"),
     };
+    if volume.term.policy.never_fails_over && !catalog.services_of(name).is_empty() {
+        return format!(
+            "{state}, and the member of a group waits for it. {run} `shoal service replace SERVICE.NUMBER`"
+        );
+    }
     let is_usable = |(host, state): &(String, Option<CopyState>)| {
         let mut copies = volume.term.copies.iter();
         let is_recorded = copies.any(|(id, name)| name == host && volume.term.in_sync.contains(id));

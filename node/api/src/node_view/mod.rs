@@ -147,6 +147,11 @@ impl NodeView {
         self.read_as_admin(move |node| Some(node.pending(maintenance))).await
     }
 
+    /// Describes the members of groups that a drain leaves on the host.
+    pub(crate) async fn staying_members(&self, host: NodeId) -> Vec<String> {
+        self.read_as_admin(move |node| node.staying_members(host)).await
+    }
+
     pub(crate) async fn work_in_progress(&self, host: NodeId) -> Option<Vec<String>> {
         let wall = wall_now();
         self.read_as_admin(move |node| Some(node.work_in_progress(host, wall))).await

@@ -10,8 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use membership::time::{self, Millis, Wall};
-use shoal_model::io::progress::{AWAITS_PROMOTION, PREDEPLOY_RETRY, ServiceProgress};
-use shoal_model::spec::{Mode, scale, schedule};
+use shoal_model::io::progress::{
+    AWAITS_PROMOTION, AWAITS_RESUME, PREDEPLOY_RETRY, ServiceProgress,
+};
+use shoal_model::spec::{Mode, member_group, scale, schedule};
 use shoal_release::{Convergence, StartPeriod};
 
 use super::display::ProgressDisplay;
@@ -179,7 +181,24 @@ async fn watch(
         // An update is about to wake a sleeping service.
         let is_autoscaled = service.fields().label(scale::SCALE_LABEL).is_some();
         let is_waking = is_autoscaled && update == "updating" && progress.desired == 0;
-        let is_ready = progress.is_ready(global) && !is_waking;
+        let mut is_ready = progress.is_ready(global) && !is_waking;
+        // Only the node knows which members of a group are skipped, and which one an update waits for.
+        if !is_ready
+            && member_group::is_declared(&service.fields())
+            && let Some(reported) = read_reported_progress(client, id).await
+        {
+            is_ready = reported.is_converged();
+            if !reported.detail.is_empty() {
+                progress.reasons = BTreeMap::from([(reported.detail, 1)]);
+            }
+        }
+        if matches!(operation, Operation::Resume)
+            && let Some(hold) =
+                progress.reasons.keys().find(|reason| reason.contains(AWAITS_RESUME))
+        {
+            display.print_line(hold);
+            return Ok(());
+        }
         let message = service.update_status.as_ref().map_or("", |status| &status.message);
         if update == "updating"
             && !is_ready
@@ -282,7 +301,7 @@ impl HiddenReplacement {
     }
 }
 
-/// It only adds to the display, so an error, such as that of an older node, is ignored.
+/// The wait goes on without it, so an error, such as that of an older node, is ignored.
 async fn read_reported_progress(client: &Client, id: &str) -> Option<ServiceProgress> {
     let path = format!("/shoal/v1/services/{id}/progress");
     client.get_as::<Vec<ServiceProgress>>(&path).await.ok()?.pop()

@@ -22,6 +22,7 @@ mod inspect;
 mod log_lines;
 pub(crate) mod logs;
 mod ls;
+mod members;
 mod ports;
 mod ps;
 mod spec;
@@ -63,6 +64,10 @@ pub(crate) enum ServiceCommand {
         #[arg(required = true, value_name = "SERVICE")]
         services: Vec<String>,
     },
+    /// Start a lost member of a group empty on another host
+    Replace(members::ReplaceFlags),
+    /// Let updates, drains and reboots go on without an unavailable member of a group
+    Skip(members::SkipFlags),
     /// Show the logs of a service's replicas from all hosts
     Logs {
         #[command(flatten)]
@@ -97,6 +102,8 @@ impl ServiceCommand {
             Self::Update(flags) => vec![&mut flags.service],
             Self::Rollback(flags) => vec![&mut flags.service],
             Self::Promote(flags) => vec![&mut flags.service],
+            Self::Replace(flags) => vec![&mut flags.member.service],
+            Self::Skip(flags) => vec![&mut flags.member.service],
             Self::Logs { service, .. } => vec![service],
         }
     }
@@ -114,6 +121,8 @@ pub(crate) async fn run(client: &Client, command: ServiceCommand) -> Outcome {
         ServiceCommand::Rollback(flags) => change::rollback(client, &flags).await,
         ServiceCommand::Promote(flags) => change::promote(client, &flags).await,
         ServiceCommand::Resume { services } => resume(client, &services).await,
+        ServiceCommand::Replace(flags) => members::replace(client, &flags).await,
+        ServiceCommand::Skip(flags) => members::skip(client, &flags).await,
         ServiceCommand::Logs { flags, service } => logs::run(client, &flags.of(&service)).await,
         ServiceCommand::Rm { services } => remove(client, &services).await,
     }

@@ -19,6 +19,7 @@ mod inputs;
 mod interruptions;
 mod ipv6;
 mod joining;
+mod member_groups;
 mod notify;
 mod pools;
 mod profiles;

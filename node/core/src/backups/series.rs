@@ -64,8 +64,14 @@ impl<'a> Series<'a> {
             }
             // An import gives a local volume a writer, and thereby a group.
             let is_pinned = |name: &String| policy.pinned_sources().any(|source| source == name);
-            for group in
-                service.groups.values().filter(|group| !group.volumes.iter().all(is_pinned))
+            // All members of a group have the same data, and a backup freezes the one that it reads.
+            let is_backed_up = |group: &ReplicationGroup| {
+                !service.is_member_group() || is_of_first_member(service, group)
+            };
+            for group in service
+                .groups
+                .values()
+                .filter(|group| is_backed_up(group) && !group.volumes.iter().all(is_pinned))
             {
                 groups.entry(&group.volumes).or_insert((group, Vec::new())).1.push(policy.clone());
             }
@@ -130,7 +136,11 @@ impl<'a> Series<'a> {
         let of_slot = |index: u32| {
             let task = format!("{}.{index}", service.name());
             let slot_id = SlotId { service: service.id, slot: Slot::Index(index) };
-            let candidates = dump_candidates(view, slot_id, &task, hook);
+            let candidates = if spec.is_member_group && spec.replicas > 0 {
+                member_dump_candidates(view, service, hook)
+            } else {
+                dump_candidates(view, slot_id, &task, hook)
+            };
             Self {
                 subject: service.name().to_owned(),
                 created: Wall(service.created.ms),
@@ -138,7 +148,9 @@ impl<'a> Series<'a> {
                 ..Self::new(view, target, dump_series(service, index), from_ref(policy), candidates)
             }
         };
-        spec.gaps.slots(spec.replicas.clamp(1, MAX_DUMPED_REPLICAS)).map(of_slot).collect()
+        let count =
+            if spec.is_member_group { 1 } else { spec.replicas.clamp(1, MAX_DUMPED_REPLICAS) };
+        spec.gaps.slots(count).map(of_slot).collect()
     }
 
     /// The name has no host in it, so a service that starts empty on another host shows as a series that has shrunk.
@@ -195,6 +207,11 @@ impl<'a> Series<'a> {
         let after_startup = Wall(self.created.0.saturating_add(STARTUP_GRACE.0));
         self.next_tick(self.created).min(after_startup)
     }
+}
+
+fn is_of_first_member(service: &Service, group: &ReplicationGroup) -> bool {
+    let first = service.active().and_then(|spec| spec.gaps.slots(1).next());
+    first.is_some_and(|index| service.volumes_of(Slot::Index(index)) == group.volumes)
 }
 
 fn volume_series(volumes: &[String]) -> String {
@@ -263,6 +280,17 @@ fn volume_candidates(view: &View, group: &ReplicationGroup) -> Candidates {
     if group.terms.iter().any(|term| term.missing) {
         return Err(format!("its data is missing on {}", view.node_name(writer)));
     }
+    // The other members of a group go on writing without it.
+    if let Some(owner) = group.owner
+        && let Some(service) = view.services().get(owner.service)
+        && service.is_member_group()
+        && view.ready_host(owner).is_none()
+    {
+        return Err(format!(
+            "member {} is not ready, so its data may be outdated",
+            service.member_name(owner.slot)
+        ));
+    }
     let standbys = WriterTerm::in_sync_for_all(&group.terms).into_iter();
     let hosts = standbys.filter(|host| *host != writer).chain([writer]);
     let source = |is_standby| BackupSource::Volumes { names: group.volumes.clone(), is_standby };
@@ -308,6 +336,18 @@ fn dump_candidates(view: &View, slot_id: SlotId, task: &str, hook: &DumpHook) ->
         }
     }
     Err(format!("task {task} is not running"))
+}
+
+/// A group is dumped once, through any member that is ready.
+fn member_dump_candidates(view: &View, service: &Service, hook: &DumpHook) -> Candidates {
+    let of_member = |slot_id: SlotId| {
+        dump_candidates(view, slot_id, &service.member_name(slot_id.slot), hook).ok()
+    };
+    let candidates = Vec::from_iter(service.group_members().filter_map(of_member).flatten());
+    if candidates.is_empty() {
+        return Err("no member is ready".to_owned());
+    }
+    Ok(candidates)
 }
 
 fn retain_available(view: &View, mut candidates: Vec<(NodeId, BackupSource)>) -> Candidates {

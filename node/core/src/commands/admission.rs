@@ -23,6 +23,7 @@ use crate::commands::gates::check_deployment;
 use crate::commands::groups::{accept_volumes, check_sizes};
 use crate::commands::lifecycle::check_lifecycle;
 use crate::commands::limits::{check_replicas, peak_replicas};
+use crate::commands::member_groups::check_member_group;
 use crate::commands::namespaces::enforce_service_policy;
 use crate::commands::networks::allocate_endpoint;
 use crate::commands::pools::accept_pool;
@@ -96,10 +97,12 @@ pub(crate) fn check(
     })?;
     check_identity(view, old, &parsed)?;
     check_references(view, &parsed, wall)?;
+    let group_warning = check_member_group(view, old, &parsed)?;
     let allocated = old.map(|old| old.body.chosen.clone()).unwrap_or_default();
     let chosen = allocate_endpoint(view, id, &mut parsed, &allocated)?;
 
     let mut warnings = route_warnings(view, id, &parsed);
+    warnings.extend(group_warning);
     warnings.extend(check_allow_from(view, &parsed)?);
     warnings.extend(missing_zone_warning(view, &parsed));
     warnings.extend(check_controller(view, old, &parsed)?);

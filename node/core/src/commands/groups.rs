@@ -12,6 +12,7 @@ use shoal_model::spec::volume_policy::{self, VolumePolicy};
 use shoal_model::spec::volume_size::{SIZE, VolumeSizes};
 use shoal_model::spec::{PARTITION_LABEL, Partition, ServiceSpec};
 
+use crate::commands::member_groups::check_member_volumes;
 use crate::commands::require_feature;
 use crate::desired::services::{Service, ServiceBody, Services};
 use crate::view::View;
@@ -59,6 +60,7 @@ pub(super) fn accept_volumes(
     let after = services_with(view, id, parsed, spec, accepted.partition.clone());
     let Some(new) = after.get(id) else { return Ok(accepted) };
     check_global_mounts(view.services(), &after)?;
+    check_member_volumes(&after, new)?;
     let is_replicated =
         |service: &Service| service.active().is_some_and(|spec| spec.replication.is_some());
     accepted.warnings.extend(new.active().and_then(ServiceSpec::ended_replication_warning));

@@ -57,6 +57,8 @@ pub fn hold_for_restore(
         let empty = volumes_without_backup(&service, &saved);
         let next = if let Some(refused) = hold_for_spec(&mut view, &service, wall) {
             Some(refused)
+        } else if let Some(volume) = only_saved_member(&service, &saved) {
+            Some(Hold::RestoredMember(volume))
         } else if !empty.is_empty() {
             Some(Hold::EmptyVolumes(empty))
         } else if lacks_data && service.schedule().is_some() {
@@ -121,6 +123,18 @@ fn volumes_without_backup(service: &Service, saved: &BTreeSet<String>) -> Vec<St
     names.filter(|name| !saved.contains(name)).collect()
 }
 
+/// The first volume of the member through which a group of several is backed up, if all its volumes have a backup.
+fn only_saved_member(service: &Service, saved: &BTreeSet<String>) -> Option<String> {
+    let mut members = service.group_members();
+    let (first, _) = (members.next()?, members.next()?);
+    let volumes = service.volumes_of(first.slot);
+    if volumes.iter().all(|volume| saved.contains(volume)) {
+        volumes.into_iter().next()
+    } else {
+        None
+    }
+}
+
 fn hold_for_data(service: &Service) -> Option<Hold> {
     let mut empty = local_data(service);
     // A task waits for a replicated volume only if a writer was recorded before the backup.
@@ -158,12 +172,22 @@ impl Drafter<'_> {
         if let Some(since) = body.job.as_mut().and_then(|job| job.scheduled_since_ms.as_mut()) {
             *since = self.peers.schedule_time(self.env, now).0;
         }
+        Ok((self.draft_hold(&service, &body, now)?, done()))
+    }
+
+    /// Stores a body that differs from the service's in its hold.
+    pub(super) fn draft_hold(
+        &mut self,
+        service: &Service,
+        body: &ServiceBody,
+        now: Now,
+    ) -> Result<Vec<Record>, CommandError> {
         let mut records =
-            Vec::from_iter(self.draft(Kind::Service, id.0, json_body(&body)?, now)?);
+            Vec::from_iter(self.draft(Kind::Service, service.id.0, json_body(body)?, now)?);
         if body.gates.is_some() && service.rollout.is_none() && service.fallback.is_none() {
             // A gated spec that is newer than its rollout register would count as an update in progress.
-            records.extend(self.draft_noop_update(&service, now)?);
+            records.extend(self.draft_noop_update(service, now)?);
         }
-        Ok((records, done()))
+        Ok(records)
     }
 }

@@ -118,7 +118,7 @@ impl Executor<'_> {
         self.peers.set_leaving(self.commands.shutdown.is_some());
         self.commands.leave = None;
         let remaining = self.tasks.slots().len();
-        let text = match self.needed_volume().filter(|_| remaining == 0) {
+        let mut text = match self.needed_volume().filter(|_| remaining == 0) {
             Some(volume) => format!(
                 "no other host has the latest data of volume {volume} yet, so this node remains a member. Try again when `shoal volume ls` shows a standby copy in sync"
             ),
@@ -127,6 +127,9 @@ impl Executor<'_> {
                 self.env.settings.leave_timeout
             ),
         };
+        for wait in self.env.view.unready_members_beside(self.env.me, now.wall) {
+            text += &format!(". {wait}");
+        }
         let error = CommandError::new(CommandErrorKind::NotStored, text);
         self.env.out.push(Effect::Reply { id: command, result: Err(error) });
         self.peers.publish_health(self.env, self.tasks, now);

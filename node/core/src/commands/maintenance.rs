@@ -89,9 +89,13 @@ fn pending_for_drain(env: &Env, tasks: &Tasks, peers: &Peers, host: NodeId) -> V
         if spec.has_unique_replicas() && spec.replication.is_none() {
             pending.extend(describe_missing_successors(env, tasks, service, spec, host));
         }
+        let skipped = view.skipped_members(service, env.handled_wall);
         for index in service.writer_terms.keys() {
             let slot_id = SlotId { service: service.id, slot: Slot::Index(*index) };
-            if is_desired(spec, slot_id.slot) && !service.finished.contains(slot_id.slot) {
+            if is_desired(spec, slot_id.slot)
+                && !service.finished.contains(slot_id.slot)
+                && !skipped.contains(&slot_id.slot)
+            {
                 pending.extend(describe_pending_volume(view, slot_id, host));
             }
         }
@@ -146,6 +150,11 @@ fn describe_pending_task(
     let claims = view.claims().on(slot_id);
     let (_, own) =
         claims.iter().find(|(id, claim)| *id == host && claim.phase != Phase::Complete)?;
+    let service = view.services().get(slot_id.service);
+    // It is down while the host reboots. The host's duties say when the group can do without it.
+    if service.is_some_and(|service| view.is_member_staying(service, slot_id.slot, host)) {
+        return None;
+    }
     let task = task_name(view, slot_id);
     let mut others = claims.iter().filter(|(id, _)| view.members().holds_claims(*id));
     if let Some((other, claim)) = others.find(|(id, _)| *id != host) {
@@ -160,7 +169,7 @@ fn describe_pending_task(
         return Some(format!("{task} is still on {}: {wait}", view.node_name(host)));
     }
     let spec = view.services().active_spec(slot_id.service);
-    Some(match spec.and_then(|spec| why_unmovable(view, slot_id, spec)) {
+    Some(match spec.and_then(|spec| why_unmovable(view, slot_id, spec, host)) {
         Some(reason) => format!("{task} cannot move: {reason}"),
         None => {
             let cause = describe_last_failure(view, tasks, slot_id).unwrap_or_default();
@@ -169,13 +178,22 @@ fn describe_pending_task(
     })
 }
 
-fn why_unmovable(view: &View, slot_id: SlotId, spec: &ServiceSpec) -> Option<String> {
+fn why_unmovable(view: &View, slot_id: SlotId, spec: &ServiceSpec, host: NodeId) -> Option<String> {
     let Slot::Index(index) = slot_id.slot else { return None };
     if spec.runs_once() {
         return None;
     }
     let standing = view.occupancy(slot_id.service)?;
     let request = &standing.desired.request;
+    let service = view.services().get(slot_id.service)?;
+    // The data is being copied to a host that can take the slot.
+    if request.max_per_node.is_some()
+        && (spec.is_member_group
+            || spec.replication.as_ref().is_some_and(|replication| replication.copies > 0))
+        && view.move_target(service, index, host, |_| false).is_some()
+    {
+        return None;
+    }
     let plan = placement::plan_orphans(view.cluster(), request, standing.roster(), &[index]);
     plan.pending.get(&index).map(ToString::to_string)
 }

@@ -22,6 +22,7 @@ mod lifecycle;
 pub(crate) mod limits;
 mod maintenance;
 mod maintenance_pages;
+mod member_groups;
 pub(crate) mod namespaces;
 mod networks;
 mod notifications;
@@ -265,7 +266,9 @@ impl Executor<'_> {
             Command::Volume(event) => self.volume_reconciler().on_volume_report(event, now),
             Command::TakeVolume { name } => self.volume_reconciler().take_volume(&name, None, now),
             Command::PromoteVolume { name, from } => {
-                self.volume_reconciler().take_volume(&name, Some(from), now)
+                let hold = self.drafter().hold_for_member_restore(&name, now)?;
+                let (_, reply) = self.volume_reconciler().take_volume(&name, Some(from), now)?;
+                Ok((hold, reply))
             }
             Command::ConflictCopy(change) => self.drafter().change_conflict_copy(change, now),
             Command::ChangeToken { secret } => self.drafter().change_token(&secret, None, now),
@@ -301,6 +304,10 @@ impl Executor<'_> {
             Command::Access(change) => self.drafter().change_access(change, now),
             Command::Document { change, .. } => self.drafter().change_document(*change, now),
             Command::RestartSlot { slot } => self.restart_slot(slot, now),
+            Command::ReplaceMember { slot, force } => {
+                self.drafter().replace_member(slot, force, now)
+            }
+            Command::SkipMember { slot } => self.drafter().skip_member(slot, now),
             Command::ResetCluster => self.drafter().reset_cluster(now),
             Command::PrepareRestart => {
                 self.volumes.prepare_restart(self.env, self.peers, now.at);
@@ -381,6 +388,8 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         Command::CreateService { .. }
         | Command::Document { .. }
         | Command::RestartSlot { .. }
+        | Command::ReplaceMember { .. }
+        | Command::SkipMember { .. }
         | Command::Access(_)
         | Command::CreateNetwork { .. }
         | Command::AttachStandalone { .. }

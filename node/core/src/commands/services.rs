@@ -24,6 +24,7 @@ use crate::commands::start_conditions::{
 use crate::desired::rollout::{NoopUpdate, Rollout, RolloutState, UPDATING};
 use crate::desired::service_records::BODY_VERSION;
 use crate::desired::services::{ScaleBody, Service, ServiceBody};
+use crate::desired::skipped_members::{self, has_record};
 use crate::records::json_body;
 use crate::view::View;
 
@@ -240,7 +241,13 @@ impl Drafter<'_> {
         };
         require_original(&self.env.view, service)?;
         let stack = service.submitted.stack().map(str::to_owned);
+        let registers = self.env.view.registers();
+        let skipped =
+            Vec::from_iter(service.group_members().filter(|member| has_record(registers, *member)));
         let mut records = Vec::new();
+        for key in skipped.into_iter().map(skipped_members::key_of) {
+            records.extend(self.draft(key.kind, key.id, None, now)?);
+        }
         if let Some(stack) = stack {
             records.extend(self.forget_releases_with(id, &stack, now)?);
             records.extend(self.forget_maintenance_page_with(id, &stack, now)?);

@@ -6,6 +6,8 @@
 //! [`crate::Node::pending`] after each reply, and bounds the whole wait. When nothing else is pending, the reply waits for
 //! a new inspection of all copies.
 //!
+//! The member of a group is the exception: it stays, and stops when it has its [turn](crate::slots::turns).
+//!
 //! The engine stops the remaining tasks, but runs no hooks. The node therefore stops those with a stop hook itself.
 //!
 //! If the last inspection finds a copy changed or removed, the wait begins again. A change that a plain container makes
@@ -29,11 +31,11 @@ use crate::env::Env;
 use crate::slots::reconcile::others_could_run;
 use crate::tasks::Tasks;
 use crate::tasks::containers::grace_of;
+use crate::tasks::own_slot::SHUTTING_DOWN;
 use crate::view::View;
 use crate::view::occupancy::is_desired;
 use crate::volumes::Volumes;
 
-const REASON: &str = "its host is shutting down";
 /// How often peers are notified that this node no longer depends on them.
 const NOTIFY_INTERVAL: Millis = Millis(250);
 /// How long another host may take to start a replica. No data depends on it.
@@ -83,6 +85,7 @@ impl Shutdown {
     fn pending(&self, env: &Env, tasks: &Tasks, volumes: &Volumes) -> Vec<String> {
         let mut pending = unsafe_volumes(env, tasks, volumes);
         pending.extend(takeovers_under_way(env, tasks, self));
+        pending.extend(running_members(env, tasks));
         pending.extend(unfinished_stop_hooks(env, tasks));
         pending.extend(dependent_members(env, self));
         pending
@@ -104,7 +107,7 @@ impl Executor<'_> {
             callers: vec![id],
             recheck_until: None,
         });
-        self.peers.set_leaving(true);
+        self.peers.begin_shutdown();
         self.peers.publish_health(self.env, self.tasks, now);
         self.tasks.mark_all_dirty(self.env);
     }
@@ -114,12 +117,12 @@ impl Executor<'_> {
         for slot_id in slots_with_volumes(&self.env.view, self.tasks) {
             // The claim is kept until the container is gone, so that the next host starts from its last write.
             let grace = grace_of(self.env.view.services(), slot_id);
-            self.tasks.stop_next(slot_id, now, REASON, grace);
+            self.tasks.stop_next(slot_id, now, SHUTTING_DOWN, grace);
             if self.tasks.run(slot_id).is_some() {
-                self.tasks.stop(slot_id, now, REASON, grace);
+                self.tasks.stop(slot_id, now, SHUTTING_DOWN, grace);
             }
             if !self.tasks.is_stopping(slot_id) {
-                self.tasks.release(slot_id, now, REASON, grace);
+                self.tasks.release(slot_id, now, SHUTTING_DOWN, grace);
             }
             shutdown.stopped.insert(slot_id);
         }
@@ -150,12 +153,13 @@ impl Executor<'_> {
         let staying = self.tasks.slots().iter().filter(|(slot_id, own)| {
             own.runs().next().is_some()
                 && has_stop_hook(&self.env.view, **slot_id)
+                && !is_group_member(&self.env.view, **slot_id)
                 && !(expects_takeovers && own.is_ready() && can_move(self.env, **slot_id))
         });
         for slot_id in Vec::from_iter(staying.map(|(slot_id, _)| *slot_id)) {
             let grace = grace_of(self.env.view.services(), slot_id);
-            self.tasks.stop_next(slot_id, now, REASON, grace);
-            self.tasks.stop_and_retain(slot_id, now, REASON, grace);
+            self.tasks.stop_next(slot_id, now, SHUTTING_DOWN, grace);
+            self.tasks.stop_and_retain(slot_id, now, SHUTTING_DOWN, grace);
         }
     }
 
@@ -178,6 +182,29 @@ fn has_stop_hook(view: &View, slot_id: SlotId) -> bool {
     view.services().get(slot_id.service).is_some_and(Service::has_stop_hook)
 }
 
+fn is_group_member(view: &View, slot_id: SlotId) -> bool {
+    view.services().get(slot_id.service).is_some_and(Service::is_member_group)
+}
+
+fn running_members(env: &Env, tasks: &Tasks) -> Vec<String> {
+    let mut pending = Vec::new();
+    for (slot_id, own) in tasks.slots() {
+        let service = env.view.services().get(slot_id.service);
+        let Some(service) = service.filter(|service| service.is_member_group()) else { continue };
+        if !tasks.engine_ok() || !own.is_taken() && own.waits_for.is_none() {
+            continue;
+        }
+        let name = service.member_name(slot_id.slot);
+        pending.push(
+            match env.view.awaited_member(service, slot_id.slot, env.me, env.handled_wall) {
+                Some(awaited) if own.is_taken() => format!("{name} is {awaited}"),
+                _ => format!("{name} has not stopped yet"),
+            },
+        );
+    }
+    pending
+}
+
 fn unfinished_stop_hooks(env: &Env, tasks: &Tasks) -> Vec<String> {
     if !tasks.engine_ok() {
         return Vec::new();
@@ -196,7 +223,9 @@ fn slots_with_volumes(view: &View, tasks: &Tasks) -> Vec<SlotId> {
     let unfinished = tasks.slots().iter().filter(|(_, own)| own.outcome.is_none());
     unfinished
         .map(|(slot_id, _)| *slot_id)
-        .filter(|slot_id| !volumes_at(view, *slot_id).is_empty())
+        .filter(|slot_id| {
+            !volumes_at(view, *slot_id).is_empty() && !is_group_member(view, *slot_id)
+        })
         .collect()
 }
 
@@ -246,7 +275,8 @@ fn takeovers_under_way(env: &Env, tasks: &Tasks, shutdown: &Shutdown) -> Vec<Str
     let serving = tasks.slots().iter().filter(|(_, own)| own.is_ready());
     let slot_ids = shutdown.stopped.iter().copied().filter(is_written_here);
     let slot_ids = slot_ids.chain(serving.map(|(slot_id, _)| *slot_id));
-    let moving = slot_ids.filter(|slot_id| can_move(env, *slot_id));
+    let moving =
+        slot_ids.filter(|slot_id| !is_group_member(&env.view, *slot_id) && can_move(env, *slot_id));
     moving
         .map(|slot_id| {
             format!("{} has not started on another host yet", task_name(&env.view, slot_id))

@@ -12,6 +12,7 @@ use crate::desired::services::Service;
 use crate::desired::volumes::{self, SharedVolumeBody};
 use crate::desired::writer_terms::WriterTerm;
 use crate::records::json_body;
+use crate::volumes::draft_terms;
 
 impl Drafter<'_> {
     pub(crate) fn create_volume(&mut self, spec: Value, now: Now) -> Outcome {
@@ -70,14 +71,11 @@ impl Drafter<'_> {
             let text = format!("remove {name}: volume is in use by services: {}", users.join(", "));
             return Err(conflict(text));
         }
-        let (key, body) = match term {
-            Some(term) => {
-                let removed = WriterTerm { removed: true, ..term.clone() };
-                (WriterTerm::key(name), Some(removed.stored()))
-            }
-            None => (key, None),
-        };
-        let record = self.draft(key.kind, key.id, body, now)?;
+        if let Some(term) = term {
+            let removed = [WriterTerm { removed: true, ..term.clone() }];
+            return Ok((draft_terms(self.env, self.peers, self.store, &removed, now)?, done()));
+        }
+        let record = self.draft(key.kind, key.id, None, now)?;
         Ok((record.into_iter().collect(), done()))
     }
 }

@@ -24,6 +24,7 @@ pub(crate) mod service_index;
 pub(crate) mod service_records;
 mod service_volumes;
 pub(crate) mod services;
+pub(crate) mod skipped_members;
 pub(crate) mod start_order;
 pub(crate) mod trust;
 pub(crate) mod volume_index;

@@ -70,6 +70,8 @@ pub(crate) enum Hold {
         next: Option<Box<Hold>>,
     },
     Requested,
+    /// This volume of a group's member is restored, and those of the other members are not.
+    RestoredMember(String),
 }
 
 impl Hold {
@@ -94,6 +96,10 @@ impl fmt::Display for Hold {
             ),
             Self::Requested => f.write_str(
                 "the restore was run with --hold. Check that the service is safe to start",
+            ),
+            Self::RestoredMember(volume) => write!(
+                f,
+                "only the member with volume {volume} has the restored data. Replace the others with `shoal service replace`"
             ),
             Self::Schedule => {
                 f.write_str("its schedule is suspended. Restore the data that it works on")

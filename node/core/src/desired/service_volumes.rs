@@ -1,10 +1,11 @@
 //! The replicated volumes and replication groups of a service's slots.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::id::NodeId;
 use shoal_model::slot::{Slot, SlotId};
+use shoal_model::spec::ServiceSpec;
 
 use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::{Service, Services};
@@ -17,6 +18,30 @@ impl Service {
             group.policy.waits_for_host && !self.is_companion_slot(Slot::Index(*slot))
         });
         waiting.filter_map(|(slot, group)| Some((slot, group.writer()?)))
+    }
+
+    /// The recorded writer of each desired slot that owns a replicated volume.
+    pub(crate) fn slot_writers(&self) -> impl Iterator<Item = (u32, NodeId)> {
+        let owners =
+            self.grouped_slots().filter(|(slot, _)| !self.is_companion_slot(Slot::Index(*slot)));
+        owners.filter_map(|(slot, group)| Some((slot, group.writer()?)))
+    }
+
+    /// The slots whose volumes are on a host that has those of as many lower slots as it may run, in ascending order.
+    pub(crate) fn crowded_slots(&self) -> Vec<u32> {
+        let Some(limit) = self.active().and_then(ServiceSpec::replicas_per_host) else {
+            return Vec::new();
+        };
+        let mut counts: BTreeMap<NodeId, u32> = BTreeMap::new();
+        let mut crowded = Vec::new();
+        for (slot, writer) in self.slot_writers() {
+            let count = counts.entry(writer).or_default();
+            *count += 1;
+            if *count > limit {
+                crowded.push(slot);
+            }
+        }
+        crowded
     }
 
     /// The desired slots that mount a replicated volume, with their groups.

@@ -14,6 +14,7 @@ use membership::record::{Key, Kind, Record};
 use membership::registers::Registers;
 use membership::time::Wall;
 use shoal_model::access::namespace::{Namespace, Namespaces};
+use shoal_model::io::progress::AWAITS_RESUME;
 use shoal_model::spec::controller::Strategy;
 use shoal_model::spec::document::Autoscaler;
 use shoal_model::spec::json::{JsonText, LazySpec};
@@ -88,7 +89,8 @@ impl Service {
             ServiceSpec::interpret(Arc::clone(&submitted), &stored).map_err(|e| e.to_string());
         if let Ok(spec) = &mut spec {
             body.chosen.fill(&mut spec.ingress_ports);
-            let is_explicit = submitted.label(PARTITION_LABEL).is_some();
+            // A service that has become a group keeps the stored policy, for the time after it has ceased to be one.
+            let is_explicit = submitted.label(PARTITION_LABEL).is_some() || spec.is_member_group;
             let decided = if is_explicit { None } else { body.partition.as_deref() };
             spec.partition = decided.and_then(Partition::from_name).unwrap_or(spec.partition);
             spec.replicas = replicas.unwrap_or(spec.replicas);
@@ -178,10 +180,7 @@ impl Service {
         if hold.is_restore() {
             return Some(format!("held: {hold}"));
         }
-        Some(format!(
-            "held after a restore: {hold}, then run `shoal service resume {}`",
-            self.name()
-        ))
+        Some(format!("held after a restore: {hold}, {AWAITS_RESUME} {}`", self.name()))
     }
 
     /// Whether a new task may have to wait for other tasks.

@@ -11,6 +11,8 @@
 //! A copy is identified by the term's epoch and a round number. Each process adds its own 16-bit pseudorandom offset to
 //! a new epoch, so that two writers in a network partition are unlikely to choose the same one.
 
+mod generations;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::clock::Stamp;
@@ -62,6 +64,16 @@ pub struct WriterTerm {
     /// A recent failover with which an earlier term began. Every start of a task begins a term, and must not hide that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier_failover: Option<Failover>,
+    /// How often an operator has given up the data of a group's member. The term of the highest generation counts.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub generation: u32,
+    /// The member was replaced, and its next task starts on the writer with empty volumes.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub starts_empty: bool,
+}
+
+fn is_zero(number: &u32) -> bool {
+    *number == 0
 }
 
 /// How long lost writes are shown, so that an operator who was asleep still sees them.
@@ -132,11 +144,26 @@ impl WriterTerm {
             earlier_failover: before
                 .and_then(Self::last_failover)
                 .filter(|last| last.is_recent(wall)),
+            generation: before.map_or(0, |term| term.generation),
+            starts_empty: false,
         };
         term.gaps.remove(&epoch);
         term.copies.remove(&writer);
         term.in_sync.remove(&writer);
         term
+    }
+
+    /// The term in which `writer` starts with an empty volume. Every existing copy becomes a conflict copy.
+    pub(crate) fn replaced_on(&self, writer: NodeId, epoch: u64, wall: Wall) -> Self {
+        let mut term = Self::begin(Some(self), &self.volume, writer, epoch, wall);
+        term.continue_from(Some(self), Origin::default());
+        Self {
+            copies: BTreeSet::new(),
+            in_sync: BTreeSet::new(),
+            generation: self.generation.saturating_add(1),
+            starts_empty: true,
+            ..term
+        }
     }
 
     pub(crate) fn last_failover(&self) -> Option<Failover> {
@@ -230,6 +257,13 @@ impl WriterTerm {
         bytes
     }
 
+    /// The keys and bodies of all records that store this term.
+    pub(crate) fn records(&self) -> Vec<(Key, Vec<u8>)> {
+        let mut records = vec![(Self::key(&self.volume), self.stored())];
+        records.extend(generations::record_of(self));
+        records
+    }
+
     /// Whether the two volumes list each other, and have shared a term since they last joined. Volumes that are only
     /// joining a group have separate histories.
     fn is_replicated_with(&self, other: &Self) -> bool {
@@ -294,7 +328,11 @@ impl WriterTerms {
     /// Decodes a `Kind::Volume` register again after it changed.
     pub(crate) fn refresh(&mut self, id: u128, registers: &Registers) {
         let record = registers.get(&Key { kind: Kind::Volume, id });
-        self.set(id, record.and_then(|record| Some((record.stamp, WriterTerm::of(record)?))));
+        // The record of a generation belongs to the register of its volume's term.
+        let key = record.and_then(generations::decode).map(|term| WriterTerm::key(&term.volume));
+        let (id, record) = key.map_or((id, record), |key| (key.id, registers.get(&key)));
+        let stored = record.and_then(|record| Some((record.stamp, WriterTerm::of(record)?)));
+        self.set(id, stored.map(|stored| generations::latest(stored, registers)));
     }
 
     fn set(&mut self, id: u128, stored: Option<(Stamp, WriterTerm)>) {
@@ -316,8 +354,11 @@ impl WriterTerms {
         let (stamp, own) = self.stored.get(&id)?;
         let group =
             own.group.iter().filter_map(|volume| self.stored.get(&WriterTerm::key(volume).id));
-        let later = group.filter(|(other, term)| other > stamp && own.is_replicated_with(term));
-        let latest = later.max_by_key(|(stamp, _)| *stamp).map(|(_, term)| term);
+        let later = group.filter(|(other, term)| {
+            (term.generation, other) > (own.generation, stamp) && own.is_replicated_with(term)
+        });
+        let latest =
+            later.max_by_key(|(stamp, term)| (term.generation, *stamp)).map(|(_, term)| term);
         let other_term = latest.filter(|term| (term.writer, term.epoch) != (own.writer, own.epoch));
         Some(WriterTerm { volume: own.volume.clone(), ..other_term.unwrap_or(own).clone() })
     }
@@ -392,6 +433,8 @@ mod tests {
             removed: false,
             earlier_failover: None,
             loss: None,
+            generation: 0,
+            starts_empty: false,
         };
         let stored = term.stored();
         assert_eq!(serde_json::from_slice::<WriterTerm>(&stored).unwrap(), term);

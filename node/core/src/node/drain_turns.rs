@@ -9,6 +9,7 @@ use serde_json::Value;
 use shoal_model::io::answers::Availability;
 
 use crate::desired::edits;
+use crate::desired::services::Service;
 use crate::node::Node;
 use crate::view::drain_turns::{DRAIN_LABEL, DrainTurn, WINDOW_LABEL};
 use crate::what_if::{PlanChange, snapshot};
@@ -67,15 +68,20 @@ impl Node {
                     .map(|head| format!("{} comes first", view.node_name(head)))
             };
             let find_head =
-                || view.drain_queue(wall).find(|id| self.unmovable_replicas(*id).is_none());
+                || view.drain_queue(wall).find(|id| self.unmovable_replicas(*id, wall).is_none());
             view.drain_obstacle(id, wall)
                 .or_else(|| behind(head.get()?))
-                .or_else(|| self.unmovable_replicas(id))
+                .or_else(|| self.unmovable_replicas(id, wall))
                 .or_else(|| behind(head.get_or_init(find_head)))
         }
     }
 
-    fn unmovable_replicas(&self, id: NodeId) -> Option<String> {
+    /// The member of a group need not move, as long as the others are available.
+    fn unmovable_replicas(&self, id: NodeId, wall: Wall) -> Option<String> {
+        let view = &self.env.view;
+        if let Some(obstacle) = view.reboot_obstacles(id, wall).into_iter().next() {
+            return Some(obstacle);
+        }
         let plan =
             match snapshot(&self.env, &self.peers, &self.store).what_if(&[PlanChange::Drain(id)]) {
                 Ok(plan) => plan,
@@ -84,6 +90,9 @@ impl Node {
         let stuck = plan
             .services
             .iter()
+            .filter(|forecast| {
+                !view.services().get(forecast.id).is_some_and(Service::is_member_group)
+            })
             .find(|service| service.pending.iter().any(|slot| !slot.already))?;
         Some(format!("the other hosts cannot take all replicas of {}", stuck.name))
     }

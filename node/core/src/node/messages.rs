@@ -3,6 +3,7 @@
 use membership::id::NodeId;
 use membership::message::Message;
 use membership::time::Now;
+use shoal_model::slot::{Slot, SlotId};
 
 use crate::node::Node;
 use crate::records::voters::send_voters;
@@ -41,6 +42,13 @@ impl Node {
             ),
             Message::ImageStatus { service, is_fetching } => {
                 self.slots.on_image_status(&mut self.env, from, service, is_fetching)
+            }
+            Message::RequestTurn { service, slot, round } => {
+                let asking = SlotId { service, slot: Slot::Index(slot) };
+                self.reconciler().on_turn_request(from, asking, round, now)
+            }
+            Message::GrantTurn { service, slot, round } => {
+                self.reconciler().on_turn_granted(from, service, slot, round)
             }
             Message::HostLoad(milli) => self.provisioning.on_host_load(from, milli, now),
             Message::Borrow { seq, wishes, back } => {

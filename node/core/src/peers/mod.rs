@@ -405,6 +405,8 @@ impl Peers {
             | Message::Restarting
             | Message::FetchImages { .. }
             | Message::ImageStatus { .. }
+            | Message::RequestTurn { .. }
+            | Message::GrantTurn { .. }
             | Message::ListVoters
             | Message::Voters(_)
             | Message::Extend { .. }

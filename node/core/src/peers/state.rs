@@ -59,6 +59,7 @@ pub(crate) struct Peers {
     pub(super) unpublished_subnets: Option<Vec<u8>>,
     /// Whether an operator has told this node to leave the cluster.
     leaving: bool,
+    is_shutting_down: bool,
 }
 
 impl Peers {
@@ -93,6 +94,7 @@ impl Peers {
             paths: PathTracker::default(),
             unpublished_subnets: None,
             leaving: false,
+            is_shutting_down: false,
         }
     }
 
@@ -118,6 +120,15 @@ impl Peers {
 
     pub(crate) fn is_leaving(&self) -> bool {
         self.leaving
+    }
+
+    /// Whether the host is shutting down. It then also [is leaving](Self::is_leaving), but will return.
+    pub(crate) fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down
+    }
+
+    pub(crate) fn begin_shutdown(&mut self) {
+        (self.leaving, self.is_shutting_down) = (true, true);
     }
 
     pub(crate) fn set_leaving(&mut self, leaving: bool) {

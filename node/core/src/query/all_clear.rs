@@ -30,6 +30,7 @@ impl Subsystem {
             Self::Notifications => node.notification_warnings(),
             Self::Addresses => node.address_warnings(),
             Self::Services => node.spec_warnings(wall),
+            Self::MemberGroups => node.member_group_warnings(wall),
             // An expired one leaves a warning of its operation or release, or has its container removed.
             Self::ClientLeases => Vec::new(),
             // They are among the active warnings.

@@ -184,6 +184,7 @@ fn may_fence(view: &View, old: Option<&Service>, new: &ServiceSpec) -> bool {
         view.members().has_majority() || old.and_then(chosen) == Some(Partition::Fenced);
     new.submitted.label(PARTITION_LABEL).is_none()
         && new.replication.is_some()
+        && !new.is_member_group
         && !new.mode.is_job()
         && view.members().count() >= 3
         && keeps_running

@@ -13,6 +13,7 @@ use crate::desired::derived::{Derived, PredeployState};
 use crate::desired::rollout::RolloutState;
 use crate::desired::services::Service;
 use crate::node::Node;
+use crate::query::member_groups::awaited_by_update;
 use crate::slots::gates::describe_gate;
 use crate::slots::misplaced::is_forbidden;
 use crate::tasks::own_slot::{AWAITS_DOWNLOAD, UNREADY_REPLACEMENT};
@@ -47,7 +48,10 @@ impl Node {
             let serves = is_serving(task) && service.job.is_none() && !must_move(task);
             task.up_to_date && (serves || has_completed(task, spec))
         };
-        let ready = BTreeSet::from_iter(tasks.iter().filter(is_ready).map(TaskInfo::slot));
+        // A deploy succeeds without the members that an operator has chosen to do without.
+        let skipped = view.skipped_members(service, self.env.handled_wall);
+        let mut ready = BTreeSet::from_iter(tasks.iter().filter(is_ready).map(TaskInfo::slot));
+        ready.retain(|slot| !skipped.contains(slot));
         let outdated =
             tasks.iter().filter(|task| is_serving(task) && !ready.contains(&task.slot()));
         let hosts = BTreeSet::from_iter(all().filter(is_live).filter_map(|task| task.node));
@@ -62,7 +66,7 @@ impl Node {
                 true => BTreeSet::from_iter(tasks.iter().filter(is_live).map(TaskInfo::slot))
                     .union(&ready)
                     .count() as u64,
-                false => spec.replicas.into(),
+                false => u64::from(spec.replicas).saturating_sub(skipped.len() as u64),
             },
             ready: ready.len() as u64,
             outdated: outdated.filter(|task| !task.up_to_date).count() as u64,
@@ -94,10 +98,15 @@ impl Node {
             return Some(progress);
         }
         if progress.detail.is_empty() {
+            let awaited = awaited_by_update(view, service, self.env.handled_wall);
             let live = || tasks.iter().filter(is_live);
             let waiting = live().find(|task| !is_serving(task)).map(describe_wait);
             let replaced = || live().filter(|task| !task.up_to_date).find_map(describe_replacement);
-            progress.detail = match waiting.or_else(replaced) {
+            let reason = match (awaited, waiting) {
+                (Some(awaited), Some(reason)) => Some(format!("{awaited} ({reason})")),
+                (awaited, waiting) => waiting.or_else(|| awaited.as_ref().map(ToString::to_string)),
+            };
+            progress.detail = match reason.or_else(replaced) {
                 Some(reason) => reason,
                 None if live().any(must_move) => {
                     "a task runs on a host that the constraints exclude".to_owned()

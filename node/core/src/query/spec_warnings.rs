@@ -7,7 +7,9 @@ use shoal_model::spec::deployment::Deployment;
 use shoal_model::spec::lifecycle::Lifecycle;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::spec::volumes::{COPIES, is_writable};
-use shoal_model::spec::{ServiceSpec, labels, rebalance, scale, schedule, start_order};
+use shoal_model::spec::{
+    ServiceSpec, labels, member_group, rebalance, scale, schedule, start_order,
+};
 
 use std::collections::BTreeSet;
 
@@ -20,6 +22,7 @@ use crate::network::routed::route_errors;
 use crate::network::zones::missing_zone_warning;
 use crate::network::{confinement, policy};
 use crate::node::Node;
+use crate::query::member_groups::crowding_warning;
 use crate::slots::gates::describe_gate;
 use crate::tasks::refresh::STALE_FILES;
 use crate::view::View;
@@ -56,6 +59,7 @@ impl Node {
                 found.chain(schedule.and_then(|schedule| schedule.outdated_zone_warning(wall)));
             let found = found.chain(self.sharing_warnings(service));
             let found = found.chain(self.env.view.budget_warning(service));
+            let found = found.chain(crowding_warning(&self.env.view, service));
             warnings.extend(found.map(|text| format!("service {}: {text}", service.name())));
         }
         warnings.extend(violation_warnings(&self.env.view));
@@ -140,6 +144,7 @@ fn start_condition_warnings(services: &Services, service: &Service) -> Vec<Strin
     let errors = [
         start_order::parse(&spec.submitted).err(),
         rebalance::parse(&spec.submitted).err(),
+        member_group::check(spec).err(),
         schedule::parse(&spec.submitted).err(),
         Deployment::parse(&spec.submitted).err(),
         Lifecycle::parse(&spec.submitted.container().labels).err(),

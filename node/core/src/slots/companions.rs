@@ -110,6 +110,9 @@ impl Reconciler<'_> {
         if let Some(volume) =
             container.and_then(|run| unfetched_volume(self.env, pass, slot_id, run, group))
         {
+            if !self.take_turn(pass, slot_id) {
+                return;
+            }
             let reason = format!("volume {volume} must be fetched from another host first");
             return self.decide_own_slot(pass, slot_id, |_, own_slot| depart(own_slot, &reason));
         }
@@ -123,7 +126,10 @@ impl Reconciler<'_> {
         if should_join_companions(self.env, pass, slot_id, group) {
             let has_images = self.preload_on_successor(pass, slot_id);
             // The volume is prepared even without the images, so that both transfers run at the same time.
-            if self.volumes.prepare_move(self.env, self.tasks, slot_id, pass.now) && has_images {
+            if self.volumes.prepare_move(self.env, self.tasks, slot_id, pass.now)
+                && has_images
+                && self.take_turn(pass, slot_id)
+            {
                 let reason = "this node does not satisfy the constraints of a service that shares its volume";
                 self.decide_own_slot(pass, slot_id, |_, own_slot| depart(own_slot, reason));
             }

@@ -40,6 +40,10 @@ pub(super) enum Condition {
     InInitialSync,
     Leaving,
     Draining,
+    /// The host is shutting down, and the service is a group.
+    MemberShutsDown,
+    /// The task is a member of a group, and an update may not stop it yet.
+    AwaitsTurn,
     /// The service's tasks have a pre-stop hook.
     HasStopHook,
     EngineUnavailable,
@@ -171,6 +175,10 @@ impl Reconciler<'_> {
             Condition::InInitialSync => self.peers.in_initial_sync(),
             Condition::Leaving => self.peers.is_leaving(),
             Condition::Draining => members.state(self.env.me) == Some(MemberState::Draining),
+            Condition::MemberShutsDown => spec.is_member_group && self.peers.is_shutting_down(),
+            Condition::AwaitsTurn => {
+                !self.needs_repair(slot_id, now.at) && !self.has_turn(pass, slot_id)
+            }
             Condition::HasStopHook => service.has_stop_hook(),
             Condition::EngineUnavailable => !self.tasks.engine_ok(),
             Condition::InMinority => {
@@ -217,7 +225,13 @@ impl Reconciler<'_> {
             Condition::RejectedCompletion => {
                 self.store.has_rejected_completion(slot_id, spec.template, now.at)
             }
-            Condition::Permitted => service.permits_update(slot_id.slot),
+            Condition::Permitted => {
+                // A member may still be waiting for its turn when the new version fails on another.
+                let is_spared = spec.is_member_group
+                    && service.paused.is_some()
+                    && self.tasks.slots().get(&slot_id).is_some_and(OwnSlot::is_ready);
+                service.permits_update(slot_id.slot) && !is_spared
+            }
             Condition::HasNewTask => has_new_task(&self.env.view, pass),
             Condition::Held => self.is_held(pass, slot_id),
             Condition::FallbackFinished => has_finished_fallback(pass.service, slot_id),

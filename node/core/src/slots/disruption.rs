@@ -113,7 +113,12 @@ impl Reconciler<'_> {
         let at = pass.now.at;
         let is_ready = self.tasks.slots().get(&slot_id).is_some_and(OwnSlot::is_ready);
         let can_wait = self.tasks.engine_ok() && !self.peers.is_leaving();
-        if !is_ready || !can_wait || matches!(slot_id.slot, Slot::Node(_)) {
+        // The member of a group waits for its turn instead, once everything else is prepared.
+        if !is_ready
+            || !can_wait
+            || pass.spec.is_member_group
+            || matches!(slot_id.slot, Slot::Node(_))
+        {
             return true;
         }
         let Some(position) = find_position(self.env, pass, slot_id) else { return true };

@@ -129,8 +129,11 @@ impl Reconciler<'_> {
                     self.apply_step(Step::Remark(NO_HOST, false), pass, slot_id);
                 }
             }
-            return;
+            return self.release_crowded(pass);
         };
+        if spec.is_member_group && self.peers.is_shutting_down() {
+            return;
+        }
         if spec.runs_once() {
             for slot_id in self.tasks.slot_ids(service.id) {
                 // Both calls start a wait, so neither may be skipped because of the other.
@@ -197,6 +200,35 @@ impl Reconciler<'_> {
         }
     }
 
+    /// Moves a replica with a replicated volume off a host that has more than its limit, which happens when the limit is added to
+    /// a running service. Only the highest such slot moves, and only while all others are ready.
+    fn release_crowded(&mut self, pass: ServicePass) {
+        let ServicePass { service, spec, now } = pass;
+        let Some(index) = service.crowded_slots().pop() else { return };
+        let slot_id = SlotId { service: service.id, slot: Slot::Index(index) };
+        let is_written_here = service
+            .group_of(slot_id.slot)
+            .is_some_and(|group| group.is_written_by(self.env.me) && !group.is_shared);
+        if !is_written_here || !self.tasks.slots().contains_key(&slot_id) {
+            return;
+        }
+        let mut others = self.env.view.ready_slots(service);
+        others.retain(|(other, _)| *other != slot_id);
+        let are_others_ready = spec.is_member_group || others.len() + 1 >= spec.replicas as usize;
+        if !are_others_ready || !others_could_run(self.env, slot_id, spec) {
+            return;
+        }
+        // The volume is prepared even without the images, so that both transfers run at the same time.
+        let has_images = self.preload_on_successor(pass, slot_id);
+        let may_stop = self.volumes.prepare_move(self.env, self.tasks, slot_id, now)
+            && has_images
+            && self.take_turn(pass, slot_id);
+        self.decide_own_slot(pass, slot_id, |_, own_slot| match may_stop {
+            true => stop_then_release(own_slot, "runs more replicas of the service than it may"),
+            false => vec![Step::RecheckAt(now.at + RECHECK_DELAY * 5)],
+        });
+    }
+
     /// Moves misplaced slots whose task must stop before its successor starts, since both have the same data or
     /// identity. It therefore keeps running until a host with the data can take it, or until it is certain that
     /// none can. An update that no host satisfies does not stop it.
@@ -223,7 +255,12 @@ impl Reconciler<'_> {
                 continue;
             }
             let run = self.tasks.slots().get(&slot_id).and_then(|own_slot| own_slot.run.as_ref());
-            let keeps_running = is_exempt && run.is_some_and(|run| !run.is_unstarted());
+            let has_started = run.is_some_and(|run| !run.is_unstarted());
+            // Not even a constraint stops a member that no other host can take.
+            let is_needed = has_started
+                && !is_closed
+                && self.env.view.is_member_staying(service, slot_id.slot, self.env.me);
+            let keeps_running = is_exempt && has_started || is_needed;
             self.apply_step(Step::Remark(NO_HOST, keeps_running), pass, slot_id);
             if keeps_running {
                 continue;
@@ -236,14 +273,17 @@ impl Reconciler<'_> {
                 }
                 continue;
             }
-            let must_stay = waits_for_successor && !others_could_run(self.env, slot_id, spec);
+            let must_stay = (waits_for_successor || spec.is_member_group && has_started)
+                && !others_could_run(self.env, slot_id, spec);
             // The download runs alongside the other waits.
             let lacks_images = !must_stay && !self.preload_on_successor(pass, slot_id);
             let must_stay = must_stay || !self.may_stop_for_move(pass, slot_id);
             let must_stay =
                 must_stay || !self.volumes.prepare_move(self.env, self.tasks, slot_id, now);
+            let must_stay =
+                must_stay || lacks_images || !is_abandoned && !self.take_turn(pass, slot_id);
             let is_shared = service.group_of(slot_id.slot).is_some_and(|group| group.is_shared);
-            self.decide_own_slot(pass, slot_id, |_, own_slot| match must_stay || lacks_images {
+            self.decide_own_slot(pass, slot_id, |_, own_slot| match must_stay {
                 true => vec![Step::RecheckAt(now.at + RECHECK_DELAY * 5)],
                 false if is_abandoned => vec![Step::Release(format!("this node {refusal}"))],
                 false if is_shared => depart(own_slot, &format!("this node {refusal}")),

@@ -18,6 +18,7 @@ mod image_wait;
 mod job_limits;
 pub(crate) mod jobs;
 mod lingering;
+mod member_groups;
 pub(crate) mod misplaced;
 mod once;
 pub(crate) mod pending;
@@ -36,6 +37,7 @@ pub(crate) mod strategies;
 pub(crate) mod takeover;
 #[cfg(test)]
 mod tests;
+pub(crate) mod turns;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,6 +69,9 @@ pub(crate) struct Slots {
     /// When a disruption budget last kept this node from taking each slot. The takeover delays count from then.
     blocked_at: BTreeMap<SlotId, Instant>,
     move_waits: BTreeMap<SlotId, disruption::MoveWait>,
+    /// The requests of group members for their turn to stop.
+    turn_requests: BTreeMap<SlotId, turns::TurnRequest>,
+    outdated_members: BTreeMap<SlotId, member_groups::OutdatedMember>,
     image_waits: BTreeMap<SlotId, image_wait::ImageWait>,
     rollouts: BTreeMap<ServiceId, rollout::RolloutTimer>,
     /// Services that keep running here although an update excludes this node, with the stamp of the node's labels.

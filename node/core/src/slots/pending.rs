@@ -151,6 +151,12 @@ fn placement_reasons(env: &Env, service: &Service, occupancy: &Occupancy) -> Pen
             reasons.set(*index, reason);
         }
     }
+    if service.is_member_group() && !view.members().has_majority() {
+        for index in planned_slots.iter().filter(|index| !service.writer_terms.contains_key(index))
+        {
+            reasons.set(*index, "no majority: a member that has no data yet starts only while more than half of the hosts are reachable".to_owned());
+        }
+    }
     for (index, reason) in view.writer_wait_reasons(service) {
         reasons.set(index, reason);
     }

@@ -33,6 +33,8 @@ impl Slots {
         self.exempt_services.remove(&id);
         self.candidate_since.remove(&id);
         self.preempting_since.retain(|slot_id, _| slot_id.service != id);
+        self.turn_requests.retain(|slot_id, _| slot_id.service != id);
+        self.outdated_members.retain(|slot_id, _| slot_id.service != id);
         self.blocked_at.retain(|slot_id, _| slot_id.service != id);
         env.view.forget_claims(id);
         env.agenda.forget(id);
@@ -95,6 +97,7 @@ impl Reconciler<'_> {
         self.release_surplus(pass);
         self.resolve_claim_conflicts(pass);
         self.review_completions(pass);
+        self.review_members(pass);
         self.release_misplaced(pass);
         self.review_groups(pass);
         self.release_handed_over(pass);
@@ -130,7 +133,7 @@ impl Reconciler<'_> {
     /// Ensures that an owned slot has a task, and that the task is up to date.
     fn ensure_running(&mut self, pass: ServicePass, slot_id: SlotId) {
         self.tasks.mark_dirty();
-        if pass.spec.is_stateful_set() && !is_desired(pass.spec, slot_id.slot) {
+        if pass.spec.has_stable_members() && !is_desired(pass.spec, slot_id.slot) {
             // It is waiting for its turn in a scale-down.
             return;
         }
@@ -210,6 +213,11 @@ pub(crate) fn others_could_run(env: &Env, slot_id: SlotId, spec: &ServiceSpec) -
         |occupancy| occupancy.desired.request.clone(),
     );
     request.passed_over.insert((index, env.me));
-    let placement = plan(env.view.cluster(), &request, &BTreeMap::new(), &[index]);
+    // The other replicas matter only for a limit per host.
+    let holders = match occupancy {
+        Some(occupancy) if request.max_per_node.is_some() => occupancy.other_holders(index),
+        _ => BTreeMap::new(),
+    };
+    let placement = plan(env.view.cluster(), &request, &holders, &[index]);
     !placement.choices.is_empty()
 }

@@ -7,8 +7,8 @@ use shoal_model::spec::{Partition, ServiceSpec};
 
 use crate::network::addresses::AddressConflict;
 use crate::slots::context::Condition::{
-    EngineUnavailable, Forbidden, Held, InMinority, IsFallback, NoCapacity, NoCapacityAfterStops,
-    OthersCouldRun, Permitted, RollingBack, UnmetStartOrder,
+    AwaitsTurn, EngineUnavailable, Forbidden, Held, InMinority, IsFallback, NoCapacity,
+    NoCapacityAfterStops, OthersCouldRun, Permitted, RollingBack, UnmetStartOrder,
 };
 use crate::slots::context::SlotContext;
 use crate::slots::misplaced::stop_then_release;
@@ -97,6 +97,7 @@ fn readdress(
     conflict: AddressConflict,
 ) -> Vec<Step> {
     let is_exclusive = cx.spec.partition == Partition::Fenced
+        || cx.spec.is_member_group
         || cx.spec.submitted.task_template.has_writable_mounts();
     let may_overlap = can_overlap(cx.spec) && (cx.spec.update.start_first || !is_exclusive);
     if cx.at < own_slot.not_before {
@@ -135,9 +136,15 @@ fn check_capacity(cx: &SlotContext, own_slot: &OwnSlot, run: &TaskRun) -> Option
             Step::RecheckAt(cx.at + CAPACITY_RECHECK),
         ]);
     }
+    if has_started && cx.is(AwaitsTurn) {
+        return Some(vec![Step::RequestTurn]);
+    }
     let reason = "has insufficient capacity for the updated reservations";
     // The successor must not run beside this task, so the claim stays until the task has stopped.
-    let mut steps = if cx.spec.replication.is_some() || cx.spec.partition == Partition::Fenced {
+    let mut steps = if cx.spec.replication.is_some()
+        || cx.spec.partition == Partition::Fenced
+        || cx.spec.is_member_group
+    {
         stop_then_release(own_slot, reason)
     } else {
         vec![Step::Release(format!("this node {reason}"))]
@@ -160,6 +167,9 @@ fn update(
     // Stop-first waits until the new task is prepared. A task that never started is replaced immediately.
     let is_successor_prepared =
         !start_first && next.is_some_and(|next| next.stage == Stage::Prepared);
+    if is_successor_prepared && cx.is(AwaitsTurn) {
+        return vec![Step::RequestTurn];
+    }
     if run.is_unstarted() && !is_kept() || is_successor_prepared {
         return vec![
             Step::Stop("replaced by a newer task".into()),

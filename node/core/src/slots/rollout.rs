@@ -6,7 +6,7 @@
 //! which then restarts.
 //!
 //! Parallelism, delay, order, monitor, failure action and failure ratio have the same meaning as in Swarm. A Kubernetes workload
-//! also waits for `minReadySeconds`, and counts the replicas that are unavailable for other reasons than the update.
+//! also waits for `minReadySeconds`. Like a group, it counts the replicas that are unavailable for other reasons than the update.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -140,6 +140,18 @@ pub(crate) fn next_action(
         );
     }
     let has_started = !rollout.permitted.is_empty();
+    // The members of a broken group may need each other to become ready. One that fails later waits for its place, because the
+    // update may be the cause.
+    if spec.is_member_group && !has_started {
+        let mut permitted = waiting_slots.clone();
+        permitted.retain(|slot| {
+            best_claims.get(slot).is_some_and(|(_, claim)| !is_available(claim, spec, now.wall))
+        });
+        if !permitted.is_empty() {
+            timer.idle_since = None;
+            return RolloutAction::Write(Rollout { permitted, ..rollout.clone() });
+        }
+    }
     // The delay separates two batches, so it does not precede the first.
     if has_started && config.delay > Millis::ZERO {
         match idle_since {
@@ -157,8 +169,7 @@ pub(crate) fn next_action(
     } else {
         parallelism.saturating_sub(updating_slots.len())
     };
-    // A Kubernetes workload also counts the replicas that are unavailable for other reasons than the update.
-    if spec.controller.is_some() && !config.start_first && parallelism > 0 {
+    if counts_unavailable(spec) && !config.start_first && parallelism > 0 {
         let unavailable =
             best_claims.iter().filter(|(_, (_, claim))| !is_available(claim, spec, now.wall));
         let unavailable =
@@ -173,6 +184,11 @@ pub(crate) fn next_action(
     next_rollout.permitted.extend(waiting_slots.into_iter().take(free_count));
     timer.idle_since = None;
     RolloutAction::Write(next_rollout)
+}
+
+/// Whether an update also counts the replicas that are unavailable for other reasons.
+fn counts_unavailable(spec: &ServiceSpec) -> bool {
+    spec.controller.is_some() || spec.is_member_group
 }
 
 /// Returns the waiting slots that can be stopped without exceeding the limit. Those that are unavailable already come first,
@@ -320,8 +336,10 @@ impl Reconciler<'_> {
         let action = gate_action.unwrap_or_else(|| self.advance_rollout(pass, &mut timer));
         self.slots.rollouts.insert(service.id, timer);
         match action {
-            // No event marks the moment at which a replica becomes available.
-            RolloutAction::Wait(None) if spec.min_ready() > Millis::ZERO => {
+            // No event marks the moment at which a replica becomes available, or a member is skipped.
+            RolloutAction::Wait(None)
+                if spec.min_ready() > Millis::ZERO || spec.is_member_group =>
+            {
                 self.env.agenda.at(service.id, now.at + RECHECK_DELAY * 5)
             }
             RolloutAction::Wait(None) => {}
@@ -351,7 +369,7 @@ impl Reconciler<'_> {
             .occupancy(service.id)
             .into_iter()
             .flat_map(|occupancy| occupancy.best_holders());
-        let best_claims: BTreeMap<Slot, (NodeId, &Claim)> = holders
+        let mut best_claims: BTreeMap<Slot, (NodeId, &Claim)> = holders
             .filter_map(|(slot, node)| {
                 let holders = self.env.view.claims().on(SlotId { service: service.id, slot });
                 let (_, claim) = holders.iter().find(|(holder, _)| *holder == node)?;
@@ -359,25 +377,22 @@ impl Reconciler<'_> {
             })
             .collect();
         let rollout = service.rollout.as_ref();
+        let mut vacant_slots = self.vacant_slots(pass);
+        for slot in self.env.view.skipped_members(service, now.wall) {
+            best_claims.remove(&slot);
+            vacant_slots.remove(&slot);
+        }
         let latest_failure = |slot, node| {
             latest_failed_task(self.env, self.tasks, rollout?, service.id, slot, node).cloned()
         };
-        next_action(
-            spec,
-            rollout,
-            &best_claims,
-            &self.vacant_slots(pass),
-            latest_failure,
-            timer,
-            now,
-        )
+        next_action(spec, rollout, &best_claims, &vacant_slots, latest_failure, timer, now)
     }
 
-    /// The slots of a Kubernetes workload that have no host. If a broken replica stopped counting when its host failed, the
+    /// The slots of a Kubernetes workload or a group that have no host. If a broken replica stopped counting when its host failed, the
     /// update would go on to a working one.
     fn vacant_slots(&self, ServicePass { service, spec, now }: ServicePass) -> BTreeSet<Slot> {
         let view = &self.env.view;
-        let (Some(_), Some(occupancy)) = (&spec.controller, view.occupancy(service.id)) else {
+        let (true, Some(occupancy)) = (counts_unavailable(spec), view.occupancy(service.id)) else {
             return BTreeSet::new();
         };
         if !spec.mode.is_global() {

@@ -1,6 +1,6 @@
 //! Releases the slots that a lower replica count has removed.
 //!
-//! An ordered StatefulSet loses its highest member first. A surplus member keeps running until no higher slot is claimed and
+//! An ordered StatefulSet or a group loses its highest member first. A surplus member keeps running until no higher slot is claimed and
 //! the remaining members are available. It keeps its own claim until its containers are gone, as does a fenced replica, so that a
 //! scale-up does not start the slot a second time.
 //!
@@ -32,14 +32,18 @@ impl Reconciler<'_> {
             if is_desired(spec, slot_id.slot) {
                 continue;
             }
-            let is_ordered = spec.is_stateful_set() && spec.is_ordered();
-            let must_stop_first =
-                is_ordered || spec.has_unique_replicas() && spec.replication.is_none();
+            let is_ordered = spec.is_stateful_set() && spec.is_ordered()
+                || spec.is_member_group && spec.replicas > 0;
+            let must_stop_first = is_ordered
+                || spec.is_member_group
+                || spec.has_unique_replicas() && spec.replication.is_none();
             if must_stop_first {
                 self.tasks.stop_next(slot_id, now, REASON, spec.stop_grace);
+                let is_ready = self.tasks.run(slot_id).is_some_and(|run| run.is_ready());
                 if is_ordered
                     && self.is_sole_instance(pass, slot_id)
-                    && self.awaits_turn_to_stop(pass, slot_id)
+                    && (self.awaits_turn_to_stop(pass, slot_id)
+                        || is_ready && !self.take_turn(pass, slot_id))
                 {
                     self.env.agenda.at(service.id, now.at + RECHECK_DELAY * 5);
                     continue;

@@ -35,6 +35,8 @@ pub(super) enum Step {
     Remark(&'static str, bool),
     /// Stop the current task. No other task starts until it is gone.
     Stop(String),
+    /// Ask the other members of the group whether the current task may stop.
+    RequestTurn,
     /// Stop the replacement task.
     StopNext(String),
     /// Stop an outdated replacement task, unless it turns out to be the only running task of the slot.
@@ -84,6 +86,7 @@ impl Reconciler<'_> {
             Step::Edit(edit) => self.tasks.edit(slot_id, edit),
             Step::Remark(text, enabled) => self.tasks.remark(slot_id, text, enabled),
             Step::Stop(reason) => self.tasks.stop(slot_id, now, &reason, grace),
+            Step::RequestTurn => self.request_turn(pass, slot_id),
             Step::StopNext(reason) => self.tasks.stop_next(slot_id, now, &reason, grace),
             Step::SupersedeNext => self.tasks.supersede_next(slot_id, now, grace),
             Step::Release(reason) => self.tasks.release(slot_id, now, &reason, grace),

@@ -202,8 +202,16 @@ impl Reconciler<'_> {
             if self.tasks.slots().contains_key(&slot_id) {
                 continue;
             }
-            let Some(choices) = candidates(self.env, self.tasks, service, slot.index, &own_share)
-            else {
+            let choices = if !has_host && self.must_restart_here(pass, slot_id) {
+                Some(vec![self.env.me])
+            } else {
+                candidates(self.env, self.tasks, service, slot.index, &own_share)
+            };
+            if (has_host || choices.is_some()) && !self.may_claim_member(pass, slot_id) {
+                self.env.agenda.at(id, next_recheck(now.at));
+                continue;
+            }
+            let Some(choices) = choices else {
                 if let Some(candidates) = preemptions.get(&slot.index) {
                     self.preempt_when_due(pass, slot_id, slot, candidates);
                 }

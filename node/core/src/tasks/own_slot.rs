@@ -32,6 +32,8 @@ pub(crate) const AWAITS_DOWNLOAD: &str = "its update is waiting for ";
 pub(crate) const AWAITS_IMAGE: &str = "its move is waiting for its image to reach";
 /// The status message with which a ready replacement tells the previous owner why it has taken the slot.
 pub(crate) const REBALANCING: &str = "started to rebalance the load";
+/// The status message of a task that a handover has stopped.
+pub(crate) const SHUTTING_DOWN: &str = "its host is shutting down";
 /// The remarks that mean that an update is blocked.
 pub(crate) const BLOCKED_UPDATE: [&str; 3] = [NO_CAPACITY, NO_HOST, NO_DEPENDENCY];
 

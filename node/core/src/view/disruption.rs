@@ -29,7 +29,7 @@ impl View {
         holders.filter(|(slot_id, node)| self.is_ready_on(*slot_id, *node)).collect()
     }
 
-    fn is_ready_on(&self, slot_id: SlotId, host: NodeId) -> bool {
+    pub(super) fn is_ready_on(&self, slot_id: SlotId, host: NodeId) -> bool {
         self.claims.on(slot_id).iter().any(|(node, claim)| *node == host && claim.is_running())
     }
 

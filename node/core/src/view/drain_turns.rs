@@ -36,6 +36,11 @@ impl DrainTurn {
     }
 }
 
+/// Whether other hosts may not have heard of the settings yet. A stamp from a clock that is ahead must not prolong that.
+pub(super) fn is_just_changed(settings: &NodeSettings, wall: Wall) -> bool {
+    wall.since(Wall(settings.stamp.ms)) < SETTLE && wall.0 >= settings.stamp.ms
+}
+
 fn is_window_open(settings: &NodeSettings, wall: Wall) -> bool {
     settings
         .labels
@@ -53,10 +58,7 @@ impl View {
                 settings.labels.get(WINDOW_LABEL)?.escape_debug()
             ));
         }
-        // A stamp from a clock that is ahead must not postpone the turn.
-        let is_just_queued =
-            wall.since(Wall(settings.stamp.ms)) < SETTLE && wall.0 >= settings.stamp.ms;
-        if is_just_queued {
+        if is_just_changed(settings, wall) {
             return Some("it has just been queued".to_owned());
         }
         let mut members = self.members.iter().filter(|(_, member)| member.is_member());

@@ -78,6 +78,7 @@ impl DesiredSlots {
                 .iter()
                 .filter(|(slot, _)| {
                     spec.partition == Partition::Fenced
+                        || spec.is_member_group
                         || service.is_companion_slot(Slot::Index(**slot))
                 })
                 .map(|(slot, term)| (*slot, term.writer))
@@ -435,6 +436,19 @@ impl Occupancy {
     /// The desired slots, each with the node that has the best claim.
     pub(crate) fn best_holders(&self) -> impl Iterator<Item = (Slot, NodeId)> + '_ {
         self.claims.iter().filter_map(|(slot, entry)| Some((*slot, entry.best?)))
+    }
+
+    /// The holders of the numbered slots other than `index`. All count as ready, so that a plan respects their limit per host.
+    pub(crate) fn other_holders(&self, index: u32) -> BTreeMap<u32, Holder> {
+        let mut holders = BTreeMap::new();
+        for (slot, entry) in &self.claims {
+            if let (Slot::Index(other), Some(holder)) = (*slot, entry.counted)
+                && other != index
+            {
+                holders.insert(other, Holder { settled: true, ..holder });
+            }
+        }
+        holders
     }
 
     /// Whether every slot has either completed or is served by exactly one member that may keep it.

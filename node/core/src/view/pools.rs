@@ -254,6 +254,8 @@ fn is_open_to_restricted(message: &Message) -> bool {
         | Message::Restarting
         | Message::FetchImages { .. }
         | Message::ImageStatus { .. }
+        | Message::RequestTurn { .. }
+        | Message::GrantTurn { .. }
         | Message::ListVoters
         | Message::Voters(_)
         | Message::HostLoad(_)

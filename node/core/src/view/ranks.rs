@@ -68,6 +68,7 @@ impl Tenancy {
             may_preempt: derived != Some(Derived::Canary) && !service.is_companion(),
             // Such a task would leave data behind, or a migration half done.
             is_preemptible: spec.local_volumes.is_empty()
+                && !spec.is_member_group
                 && spec.replication.is_none()
                 && derived != Some(Derived::Predeploy)
                 && !spec.mode.is_global(),

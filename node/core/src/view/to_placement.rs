@@ -96,10 +96,7 @@ pub(crate) fn request(service: membership::id::ServiceId, spec: &ServiceSpec) ->
         generic: spec.generic.clone(),
         constraints: spec.constraints.clone(),
         preferences: spec.spread.iter().filter_map(|text| Preference::parse(text).ok()).collect(),
-        max_per_node: match u32::try_from(spec.max_per_node) {
-            Ok(0) | Err(_) => None,
-            Ok(max) => Some(MaxPerNode::Hard(max)),
-        },
+        max_per_node: spec.replicas_per_host().map(MaxPerNode::Hard),
         host_ports,
         platforms: spec
             .platforms

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 use membership::id::NodeId;
 use placement::{
-    Accepts, Closed, Cluster, Holder, Request, eligible, misplaced, next_stateful_move,
+    Accepts, Closed, Cluster, Holder, Pull, Request, eligible, misplaced, next_pull,
+    next_stateful_move,
 };
 use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Phase, Slot, SlotId};
@@ -68,10 +69,17 @@ pub(crate) fn require(
 
 /// Keeps a slot on its volume's writer, unless an operator has closed that host to it. While the writer is away the slot
 /// waits, so that it neither loses writes nor ends up beside another replica after a reboot.
-pub(crate) fn wait_for_writer(cluster: &Cluster, request: &mut Request, slot: u32, writer: NodeId) {
+/// A slot that `may_move`, because it is rebalanced or its host has too many, can also leave a writer that is up.
+pub(crate) fn wait_for_writer(
+    cluster: &Cluster,
+    request: &mut Request,
+    slot: u32,
+    writer: NodeId,
+    may_move: bool,
+) {
     if is_away(cluster, writer) {
         require(cluster, request, slot, |id| id == writer);
-    } else if misplaced(cluster, request, writer).is_none() {
+    } else if !may_move && misplaced(cluster, request, writer).is_none() {
         prefer(cluster, request, slot, |id| id == writer);
     }
 }
@@ -80,6 +88,23 @@ fn is_away(cluster: &Cluster, node: NodeId) -> bool {
     cluster.host(node).is_some_and(|host| {
         matches!(host.accepts, Accepts::No(Closed::Down | Closed::Unstable | Closed::Settling))
     })
+}
+
+/// The next move of a replica with a replicated volume away from `from`: one that spreads all such replicas over the hosts, or else
+/// one that spreads those of this service.
+pub(crate) fn next_volume_move(
+    cluster: &Cluster,
+    request: &Request,
+    holders: &BTreeMap<u32, Holder>,
+    from: NodeId,
+) -> Option<(NodeId, Pull)> {
+    let stateful_move = next_stateful_move(cluster, request, holders, from);
+    let count = |node: NodeId| holders.values().filter(|holder| holder.node == node).count();
+    if stateful_move.is_some() || count(from) < 2 {
+        return stateful_move;
+    }
+    let (to, pull) = next_pull(cluster, request, holders)?;
+    (pull.from == from && count(to) + 1 < count(from)).then_some((to, pull))
 }
 
 /// Explains why a companion is not running. `host` is the only host it may use, and `owner` the name of the owner's
@@ -135,8 +160,11 @@ impl View {
             // in turn.
             desired.movable &= self.companions_of(group).next().is_none();
         }
+        self.keep_members_apart(service, &mut desired.request);
+        let crowded = service.crowded_slots();
         for (slot, writer) in service.awaited_writers() {
-            wait_for_writer(&self.cluster, &mut desired.request, slot, writer);
+            let may_move = desired.movable || crowded.contains(&slot);
+            wait_for_writer(&self.cluster, &mut desired.request, slot, writer, may_move);
         }
         Some(desired)
     }
@@ -146,9 +174,20 @@ impl View {
         &self,
         service: &Service,
     ) -> impl Iterator<Item = (u32, String)> {
+        let is_group = service.is_member_group();
+        let is_absent = move |writer: NodeId| {
+            is_away(&self.cluster, writer) || is_group && !self.members.holds_claims(writer)
+        };
         let absent_writers =
-            service.awaited_writers().filter(|(_, writer)| is_away(&self.cluster, *writer));
-        absent_writers.filter_map(|(slot, writer)| {
+            service.awaited_writers().filter(move |(_, writer)| is_absent(*writer));
+        absent_writers.filter_map(move |(slot, writer)| {
+            if is_group {
+                return Some((slot, format!(
+                    "its data is on {}. If that host is gone for good, run `shoal service replace {}.{slot}`",
+                    self.node_name(writer),
+                    service.name()
+                )));
+            }
             let volume = service.group_of(Slot::Index(slot))?.volumes.first()?;
             Some((slot, format!(
                 "volume {volume} waits for {}, because it has {FAILOVER}=wait. To use a standby copy, which lacks the latest writes, run shoal volume force-promote {volume} on its host",
@@ -247,7 +286,7 @@ impl View {
                 if !needs_data {
                     self.ignore_data(service, &mut request);
                 }
-                let (to, pull) = next_stateful_move(&self.cluster, &request, &holders, from)?;
+                let (to, pull) = next_volume_move(&self.cluster, &request, &holders, from)?;
                 Some((SlotId { service: *id, slot: Slot::Index(pull.slot) }, to))
             })
         };

@@ -9,7 +9,7 @@ use membership::member::MemberState;
 use membership::time::Millis;
 use shoal_model::collections::CollectMap;
 use shoal_model::io::Effect;
-use shoal_model::io::volumes::{Labels, PromotionRequest, VolumeAssignment, VolumeRole};
+use shoal_model::io::volumes::{Labels, PromotionRequest, Takeover, VolumeAssignment, VolumeRole};
 use shoal_model::slot::SlotId;
 use shoal_model::spec::schema::TaskTemplate;
 
@@ -197,9 +197,12 @@ impl Volumes {
             }
             let group = recorded_group(&env.view, &volume);
             let labels = mount_labels(&service.task_template, &volume);
+            let starts_empty =
+                record.is_some_and(|term| term.starts_empty && term.writer == env.me);
             let promotion = PromotionRequest {
                 task: Some(task),
                 labels,
+                takeover: starts_empty.then_some(Takeover::Empty),
                 ..promotion_params(env, &group, Some(slot_id), epoch)
             };
             promotions.insert(names(&group).into_iter().next().unwrap_or(volume), promotion);

@@ -1,7 +1,7 @@
 //! Chooses the standby hosts of a replication group.
 //!
 //! A standby copy stays where it is, unless its host is paused, a host that suits the group's companions better is free, or
-//! rebalancing needs the copy on its target. A new copy goes to another zone first, then to the host with the fewest standby copies, then by the slot's hash.
+//! a move needs the copy on its target. A new copy goes to another zone first, then to the host with the fewest standby copies, then by the slot's hash.
 //!
 //! An unreachable host keeps its copy for ten minutes, unless a drain has to move a Kubernetes pod. If the copy on a
 //! drained host is damaged and no other host can take it, it is rebuilt on the drained host.
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::NodeId;
 use membership::member::MemberState;
-use membership::time::{Millis, Now};
+use membership::time::{Instant, Millis, Now};
 use placement::{Cluster, misplaced, race};
 use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::Availability;
@@ -46,16 +46,22 @@ impl Volumes {
         group.volumes.iter().all(|volume| self.may_write(view, volume, spec, now.at))
     }
 
-    /// Chooses the standby hosts for the volumes that this node writes.
+    /// Whether the host has recently had no space for a copy of the volume.
+    pub(super) fn is_full(&self, volume: &str, host: NodeId, at: Instant) -> bool {
+        self.full.get(&(volume.to_owned(), host)).is_some_and(|since| at < *since + DISK_FULL_RETRY)
+    }
+
+    /// Chooses the standby hosts for the volumes that this node writes. `target` is the host to which the slot has to move.
     pub(super) fn choose_standbys(
         &mut self,
         env: &mut Env,
         slot_id: SlotId,
         service: &Service,
-        spec: &ServiceSpec,
         term: &WriterTerm,
+        target: Option<NodeId>,
         now: Now,
     ) -> BTreeSet<NodeId> {
+        let Some(spec) = service.active() else { return BTreeSet::new() };
         let (Some(replication), Slot::Index(index)) = (&spec.replication, slot_id.slot) else {
             return BTreeSet::new();
         };
@@ -98,7 +104,7 @@ impl Volumes {
             paused: open.iter().chain(away.keys()).copied().filter(is_paused).collect(),
             drained: term.copies.iter().copied().filter(is_drained).collect(),
             unsuited: cluster.hosts().map(|host| (host.id, unsuited(host.id))).collect_map(),
-            target: rebalancing_target(env, slot_id, now),
+            target: target.or_else(|| rebalancing_target(env, slot_id, now)),
             open,
             full,
             away: away.keys().copied().collect(),
@@ -179,7 +185,7 @@ struct StandbyCandidates<'t> {
     drained: BTreeSet<NodeId>,
     /// For each host, the number of companions whose constraints it does not satisfy.
     unsuited: BTreeMap<NodeId, usize>,
-    /// See [`rebalancing_target`].
+    /// The host to which the slot has to move, or else see [`rebalancing_target`].
     target: Option<NodeId>,
     writer: NodeId,
     term: &'t WriterTerm,
@@ -261,6 +267,8 @@ mod tests {
             removed: false,
             loss: None,
             earlier_failover: None,
+            generation: 0,
+            starts_empty: false,
         }
     }
 

@@ -89,6 +89,11 @@ impl Volumes {
             if term.writer != env.me {
                 return !has_safe_holder(view, term, other_holders(term, env.me));
             }
+            // A member starts from a standby copy only while its writer confirms that the copy is complete.
+            let group = view.services().mounted_group(&term.volume);
+            if group.is_some_and(|group| group.policy.never_fails_over) {
+                return true;
+            }
             let flushed = self.standbys_with_final_changes(view, tasks, &term.volume);
             // Without an engine no final round can be sent.
             let holders =

@@ -13,6 +13,7 @@ mod copies;
 pub(crate) mod idle;
 mod leases;
 pub(crate) mod lost_writes;
+mod moves;
 mod overwritten;
 mod reports;
 mod roles;
@@ -45,9 +46,9 @@ use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::TaskRun;
 use crate::view::View;
 use crate::volumes::leases::LeaseState;
-use crate::volumes::reports::{ReportedLoss, draft_terms};
+use crate::volumes::reports::ReportedLoss;
 
-pub(crate) use self::reports::report_keys;
+pub(crate) use self::reports::{draft_terms, report_keys};
 
 /// Minimum interval at which each of two concurrent writers overwrites the other's record.
 const ASSERT_INTERVAL: Millis = Millis(2_000);
@@ -457,7 +458,7 @@ impl VolumeReconciler<'_> {
             return;
         }
         first.in_sync = WriterTerm::in_sync_for_all(&group);
-        let copies = self.volumes.choose_standbys(self.env, slot_id, service, spec, &first, now);
+        let copies = self.standbys_for(slot_id, service, &first, now);
         for term in &mut group {
             (term.in_sync, term.copies) = (&first.in_sync & &copies, copies.clone());
         }

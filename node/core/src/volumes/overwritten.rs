@@ -49,6 +49,15 @@ impl Volumes {
         })
     }
 
+    /// Whether a task of the slot has written in a term that follows the recorded one.
+    pub(crate) fn has_overwritten_term(&self, view: &View, slot_id: SlotId) -> bool {
+        self.written_terms
+            .get(&slot_id)
+            .into_iter()
+            .flatten()
+            .any(|term| is_overwritten(view, term))
+    }
+
     /// The volumes whose data must stay unchanged until their term is restored.
     pub(super) fn overwritten_volumes(&self, view: &View) -> Vec<String> {
         let terms = self.written_terms.values().flatten();

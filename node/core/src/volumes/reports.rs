@@ -208,11 +208,16 @@ impl VolumeReconciler<'_> {
             service.map_or_else(|| volumes.to_vec(), |(service, slot)| service.volumes_of(slot));
         let unused: Vec<String> =
             volumes.iter().filter(|volume| !used.contains(volume)).cloned().collect();
+        // An operator has chosen this data, so the member's former host must not displace it.
+        let group = self.env.view.services().mounted_group(&first);
+        let is_new_generation = matches!(takeover, Some(Some(_)))
+            && group.is_some_and(|group| group.policy.never_fails_over);
         let term = |volume: &String| {
             let before = recorded.iter().copied().find(|term| term.volume == *volume);
             let mut term = WriterTerm::begin(before, volume, self.env.me, epoch, now.wall);
             term.continue_from(before, origin);
             term.loss = failover_loss(before, origin).or(term.loss);
+            term.generation = term.generation.saturating_add(is_new_generation.into());
             if origin.replaced {
                 term.earlier_failover = None;
             }
@@ -274,7 +279,7 @@ fn failover_loss(before: Option<&WriterTerm>, origin: Origin) -> Option<Failover
     Some(FailoverLoss { writer: before?.writer, at_most })
 }
 
-pub(super) fn draft_terms(
+pub(crate) fn draft_terms(
     env: &Env,
     peers: &Peers,
     store: &mut Records,
@@ -283,8 +288,13 @@ pub(super) fn draft_terms(
 ) -> Result<Vec<Record>, CommandError> {
     let mut records = Vec::new();
     for term in terms {
-        let key = WriterTerm::key(&term.volume);
-        records.extend(store.draft(env, peers, key.kind, key.id, Some(term.stored()), now)?);
+        // A volume that is created again after its removal must not lose against the record of an earlier generation.
+        let latest = env.view.writer_terms().latest(WriterTerm::key(&term.volume).id);
+        let removed = latest.filter(|latest| latest.removed).map_or(0, |latest| latest.generation);
+        let term = WriterTerm { generation: term.generation.max(removed), ..term.clone() };
+        for (key, body) in term.records() {
+            records.extend(store.draft(env, peers, key.kind, key.id, Some(body), now)?);
+        }
     }
     Ok(records)
 }

@@ -51,8 +51,7 @@ impl VolumeReconciler<'_> {
                 continue;
             }
             let slot_id = SlotId { service: service.id, slot };
-            let copies =
-                self.volumes.choose_standbys(self.env, slot_id, service, spec, &first, now);
+            let copies = self.standbys_for(slot_id, service, &first, now);
             let mut terms = before.clone();
             for term in &mut terms {
                 term.missing = is_missing;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::{NodeId, ServiceId};
 use placement::{
     Cluster, Holder, PlannedChanges, RebalanceMove, Refusal, ReplicaClaims, Request, ServiceLayout,
-    misplaced, next_stateful_move, plan_what_if,
+    misplaced, plan_what_if,
 };
 use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Slot, SlotId};
@@ -15,7 +15,7 @@ use crate::desired::services::Service;
 use crate::view::View;
 use crate::view::ranks::Ranks;
 use crate::view::volume_placement::{
-    companion_wait_reason, prefer, require, suits, wait_for_writer,
+    companion_wait_reason, next_volume_move, prefer, require, suits, wait_for_writer,
 };
 use crate::what_if::sharing::Victims;
 use crate::what_if::{DesiredService, Snapshot};
@@ -33,6 +33,8 @@ pub struct VolumeRoles {
     pub is_pinned: bool,
     /// The slots that wait for their volume's writer instead of failing over.
     pub awaited_writers: BTreeMap<u32, NodeId>,
+    /// The slots that no standby could take, with their writers. If they have to move, their data is first copied to a host that can.
+    pub copied_on_demand: BTreeMap<u32, NodeId>,
 }
 
 /// The role of a slot in its replication group.
@@ -66,7 +68,26 @@ pub(super) fn snapshot_volume_roles(view: &View, service: &Service) -> VolumeRol
         is_pinned: !roles.is_empty() && !moves,
         roles,
         awaited_writers: service.awaited_writers().collect(),
+        copied_on_demand: copied_on_demand(view, service),
     }
+}
+
+fn copied_on_demand(view: &View, service: &Service) -> BTreeMap<u32, NodeId> {
+    let mut slots = BTreeMap::new();
+    let occupancy = view.occupancy(service.id);
+    if occupancy.is_none_or(|occupancy| occupancy.desired.request.max_per_node.is_none()) {
+        return slots;
+    }
+    for (index, writer) in service.slot_writers() {
+        let Some(group) = service.group_of(Slot::Index(index)) else { continue };
+        let is_standby = |host: NodeId| group.terms.iter().all(|term| term.has_data_on(host));
+        if (group.copies > 0 || service.is_member_group())
+            && !view.move_target(service, index, writer, |_| false).is_some_and(is_standby)
+        {
+            slots.insert(index, writer);
+        }
+    }
+    slots
 }
 
 /// The host that holds a slot in a planned state.
@@ -111,6 +132,11 @@ impl Snapshot {
         desired: &DesiredService,
         request: &mut Request,
     ) {
+        for (index, writer) in &desired.volume_roles.copied_on_demand {
+            if misplaced(cluster, request, *writer).is_some() {
+                request.passed_over.retain(|(slot, _)| slot != index);
+            }
+        }
         for (index, role) in &desired.volume_roles.roles {
             let GroupRole::Owner { companions } = role else { continue };
             let companions = companions.iter().filter_map(|id| self.desired(*id));
@@ -119,7 +145,7 @@ impl Snapshot {
             }
         }
         for (index, writer) in &desired.volume_roles.awaited_writers {
-            wait_for_writer(cluster, request, *index, *writer);
+            wait_for_writer(cluster, request, *index, *writer, desired.may_rebalance());
         }
     }
 
@@ -255,7 +281,7 @@ impl Snapshot {
                 let hosts: BTreeSet<NodeId> = held.values().map(|holder| holder.node).collect();
                 let mut hosts = hosts.into_iter();
                 let (to, pull) =
-                    hosts.find_map(|from| next_stateful_move(cluster, &request, &held, from))?;
+                    hosts.find_map(|from| next_volume_move(cluster, &request, &held, from))?;
                 Some(RebalanceMove { service: *id, slot: pull.slot, from: pull.from, to })
             })
     }

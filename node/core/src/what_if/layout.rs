@@ -57,9 +57,13 @@ impl DesiredService {
 
     /// Whether a task that must leave its host for this reason is stopped even if no other host can take it.
     pub(super) fn stops_anyway(&self, refusal: &Refusal) -> bool {
+        self.stops_in_drain() || !matches!(refusal, Refusal::Closed(_)) && !self.is_member_group
+    }
+
+    /// Whether a drain stops a task that no other host can take.
+    fn stops_in_drain(&self) -> bool {
         let waits_for_copy = !self.replicated_volumes.is_empty() && self.job.is_none();
         self.stop_first && !waits_for_copy && !self.has_unique_replicas
-            || !matches!(refusal, Refusal::Closed(_))
     }
 
     /// Whether the claim is live and stands for a running task rather than a finished one.
@@ -103,7 +107,7 @@ impl Snapshot {
                 seats,
                 may_start: majority || desired.partition == Partition::Available,
                 may_pull: desired.may_rebalance(),
-                breaks_first: desired.stop_first,
+                breaks_first: desired.stops_in_drain(),
             })
         };
         let layouts = self.services.iter();

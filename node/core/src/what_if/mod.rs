@@ -148,6 +148,7 @@ pub struct DesiredService {
     /// Whether a slot never runs twice at once: a task that must leave its host stops before its replacement starts.
     pub stop_first: bool,
     pub has_unique_replicas: bool,
+    pub is_member_group: bool,
     /// Named host-local volumes. A service is not rebalanced if any of them is unreplicated.
     pub local_volumes: Vec<String>,
     /// The replicated subset of `local_volumes`.
@@ -270,11 +271,12 @@ fn snapshot_service(
         rebalancing: spec.rebalancing(),
         stop_first: spec.moves_stop_first(),
         has_unique_replicas: spec.has_unique_replicas(),
+        is_member_group: spec.is_member_group,
         local_volumes: spec.local_volumes.clone(),
         replicated_volumes: spec
             .replication
             .as_ref()
-            .filter(|follows| follows.copies > 0)
+            .filter(|follows| follows.copies > 0 || spec.is_member_group)
             .map(|follows| follows.names.clone())
             .unwrap_or_default(),
         volume_roles: snapshot_volume_roles(&env.view, service),

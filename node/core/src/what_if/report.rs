@@ -397,6 +397,8 @@ impl Comparison<'_> {
             forecast
                 .remarks
                 .push(format!("it shares volume {volume} with {owners}, and moves with it"));
+        } else if !volume.is_empty() && !forecast.moves.is_empty() && desired.is_member_group {
+            forecast.remarks.push(format!("the data of volume {volume} moves with its member"));
         } else if !volume.is_empty() && !forecast.moves.is_empty() {
             forecast.remarks.push(format!(
                 "the data of volume {volume} moves with its replica; if the host is lost, the last few seconds of writes are missing"

@@ -89,6 +89,7 @@ pub(super) fn wants(id: u128, replicas: u32) -> DesiredService {
         rebalancing: Rebalancing::UnlessOnlyReplica,
         stop_first: false,
         has_unique_replicas: false,
+        is_member_group: false,
         local_volumes: Vec::new(),
         replicated_volumes: Vec::new(),
         volume_roles: VolumeRoles::default(),

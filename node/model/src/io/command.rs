@@ -210,6 +210,15 @@ pub enum Command {
     RestartSlot {
         slot: SlotId,
     },
+    /// Give up the data of a group's member, and start the member empty. Without `force`, its host must be down.
+    ReplaceMember {
+        slot: SlotId,
+        force: bool,
+    },
+    /// Let planned work on the other members of its group go on while this member is unavailable.
+    SkipMember {
+        slot: SlotId,
+    },
 }
 
 /// An object that a namespace can own.
@@ -234,7 +243,9 @@ impl Command {
             | Self::PromoteService { id, .. }
             | Self::ResumeService { id }
             | Self::RemoveService { id } => Subject::Service(*id),
-            Self::RestartSlot { slot } => Subject::Service(slot.service),
+            Self::RestartSlot { slot }
+            | Self::ReplaceMember { slot, .. }
+            | Self::SkipMember { slot } => Subject::Service(slot.service),
             Self::UpdateAsset { kind, id, .. } | Self::RemoveAsset { kind, id } => {
                 Subject::Asset(*kind, *id)
             }

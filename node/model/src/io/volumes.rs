@@ -192,6 +192,8 @@ pub enum Takeover {
     Local,
     /// Replace the content of `volume` with that of the local volume `from`.
     Restore { volume: String, from: String },
+    /// Start with empty volumes, because an operator has replaced the group's member. Local files become conflict copies.
+    Empty,
 }
 
 /// Where the data of a new term comes from.

@@ -173,7 +173,12 @@ impl ServiceSpec {
     /// Whether two tasks of one slot must not overlap, even if they share no volume.
     pub fn has_unique_replicas(&self) -> bool {
         let is_fenced = self.partition == Partition::Fenced && self.mode == Mode::Replicated;
-        self.is_stateful_set() || is_fenced && !self.runs_once()
+        self.has_stable_members() || is_fenced && !self.runs_once()
+    }
+
+    /// Whether each replica has an identity that the others rely on: it is a member of a StatefulSet or of a group.
+    pub fn has_stable_members(&self) -> bool {
+        self.is_stateful_set() || self.is_member_group
     }
 
     pub fn job_rules(&self) -> Option<JobRules> {

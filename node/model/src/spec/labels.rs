@@ -10,8 +10,8 @@ use super::pool::POOL_LABEL;
 use super::volumes::COPIES;
 use super::{
     PARTITION_LABEL, SpecError, SubmittedSpec, backup, deployment, endpoints, invalid, lifecycle,
-    one_off, private_ports, proxy_protocol, rebalance, scale, schedule, sharing, start_order,
-    timeout, volume_policy,
+    member_group, one_off, private_ports, proxy_protocol, rebalance, scale, schedule, sharing,
+    start_order, timeout, volume_policy,
 };
 
 const PREFIX: &str = "shoal.";
@@ -112,6 +112,11 @@ fn ineffective(spec: &SubmittedSpec) -> Vec<Ineffective> {
         for (name, value) in
             labels.iter().filter(|(name, _)| name.to_ascii_lowercase().starts_with(PREFIX))
         {
+            // The container label of this name has a number as its value.
+            let is_switch = matches!(value.as_str(), "true" | "false");
+            if *owner == Owner::Service && name == member_group::LABEL && is_switch {
+                continue;
+            }
             let reason = match problem(name, *owner, &volumes) {
                 Some(reason) => reason,
                 None if name == schedule::ZONE_LABEL && runs_at_once => {

@@ -22,6 +22,7 @@ pub mod json;
 pub mod labels;
 pub mod lifecycle;
 pub mod logs;
+pub mod member_group;
 pub mod network_policy;
 pub mod networks;
 pub mod objects;
@@ -208,6 +209,8 @@ pub struct ServiceSpec {
     pub deployment: Option<Arc<Deployment>>,
     /// `None` unless the service follows the rules of a Kubernetes controller.
     pub controller: Option<Arc<Controller>>,
+    /// Whether the replicas are the members of a [group](member_group).
+    pub is_member_group: bool,
     /// For a canary: its tasks serve the published ports and HTTP routes of another service.
     pub joins_routing_mesh: bool,
     pub partition: Partition,
@@ -262,6 +265,14 @@ impl ServiceSpec {
         self.mode.is_job() || self.restart.condition == RestartCondition::Never
     }
 
+    /// The largest number of replicas that placement gives one host, if there is a limit.
+    pub fn replicas_per_host(&self) -> Option<u32> {
+        if self.is_member_group {
+            return Some(1);
+        }
+        u32::try_from(self.max_per_node).ok().filter(|max| *max > 0)
+    }
+
     /// Parses Docker's `ServiceSpec` JSON.
     ///
     /// # Errors
@@ -309,6 +320,7 @@ impl ServiceSpec {
             timeout: timeout::parse(&spec).unwrap_or_default(),
             deployment: Deployment::parse(&spec).unwrap_or_default().map(Arc::new),
             controller: Controller::parse(&spec).unwrap_or_default().map(Arc::new),
+            is_member_group: false,
             joins_routing_mesh: false,
             partition: partition::parse(&spec)?,
             reservation: task.reservation()?,
@@ -343,6 +355,7 @@ impl ServiceSpec {
         // The runtimes reject a task whose labels are malformed.
         let requested = hardware::Hardware::of(&parsed.submitted.container().labels);
         parsed.constraints.extend(requested.unwrap_or_default().constraints());
+        member_group::apply(&mut parsed);
         pool::check(&parsed)?;
         let in_pool = parsed.submitted.pool().and_then(|name| pool::constraint(Some(name)));
         parsed.constraints.extend(in_pool);

@@ -4,7 +4,7 @@ use membership::time::Millis;
 
 use super::schema::SubmittedSpec;
 use super::volume_size::SIZE;
-use super::{SpecError, invalid};
+use super::{SpecError, invalid, member_group};
 use crate::units::parse_duration;
 
 /// Volume label: `auto` (the default), or `wait` to
@@ -27,6 +27,9 @@ const DEFAULT_MAX_FREEZE: Millis = Millis(2_000);
 pub struct VolumePolicy {
     /// A task waits for a lost writer instead of starting from a standby copy.
     pub waits_for_host: bool,
+    /// The volumes belong to a member of a group. No task starts from a copy that may lack a write, even if the writer's host was
+    /// removed or has lost its data.
+    pub never_fails_over: bool,
     max_lag: Option<Millis>,
     max_freeze: Option<Millis>,
 }
@@ -51,7 +54,10 @@ impl VolumePolicy {
         };
         let of_service = spec.labels.iter().filter(|(label, _)| !is_count(label));
         let of_volumes = task.volume_mounts().flat_map(|mount| &mount.volume_options.labels);
-        of_service.chain(of_volumes).try_fold(Self::default(), |policy, (label, value)| {
+        let is_member = member_group::is_declared(spec);
+        let default =
+            Self { waits_for_host: is_member, never_fails_over: is_member, ..Self::default() };
+        of_service.chain(of_volumes).try_fold(default, |policy, (label, value)| {
             Ok(policy.strictest(Self::from_label(label, value)?))
         })
     }
@@ -81,6 +87,7 @@ impl VolumePolicy {
     pub fn strictest(self, other: Self) -> Self {
         Self {
             waits_for_host: self.waits_for_host || other.waits_for_host,
+            never_fails_over: self.never_fails_over || other.never_fails_over,
             max_lag: self.max_lag.into_iter().chain(other.max_lag).min(),
             max_freeze: self.max_freeze.into_iter().chain(other.max_freeze).min(),
         }

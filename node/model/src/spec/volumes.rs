@@ -190,6 +190,9 @@ impl ServiceSpec {
 
     /// A warning about volumes that have a writer record, but no label that asks for standby copies or declines them.
     pub fn ended_replication_warning(&self) -> Option<String> {
+        if self.is_member_group {
+            return None;
+        }
         let names = &self.replication.as_ref().filter(|replication| replication.copies == 0)?.names;
         let is_exposed = |name: &&str| {
             !self.has_copies_label(name) && is_writable(&self.submitted.task_template, name)

@@ -11,6 +11,16 @@ use super::{HostLoad, MaintenancePage};
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
 pub struct PendingSteps {
     pub pending: Vec<String>,
+    /// Describes the members of groups that stay on a drained host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notes: Vec<String>,
+}
+
+/// Says where a replaced member of a group starts, and where its old data is kept.
+#[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
+pub struct ReplacedMember {
+    pub notes: Vec<String>,
 }
 
 responses! {

@@ -51,6 +51,8 @@ use crate::models::node_factory;
 
 /// `DropsProbeAcks` starts dropping acks after this delay, so that it first sees its peers alive.
 const DROP_ACKS_AFTER: Millis = Millis(60_000);
+/// `AssumesTurns` does not know which member a host has, and makes up the grants of this many.
+const MAX_MEMBERS: u32 = 5;
 
 #[derive(Debug)]
 struct Mutant {
@@ -271,6 +273,16 @@ impl Mutant {
             (Mutation::AcceptsRemovedNodes, Effect::Refuse(nodes)) => nodes.clear(),
             (Mutation::DiscardsConflicts, Effect::Persist { records, .. }) => {
                 records.retain(|record| record.key.kind != Kind::Conflict);
+            }
+            (
+                Mutation::AssumesTurns,
+                Effect::Send { to, message: Message::RequestTurn { service, round, .. } },
+            ) => {
+                for slot in 1..=MAX_MEMBERS {
+                    let message = Message::GrantTurn { service: *service, slot, round: *round };
+                    self.injected.push_back(Input::Message { from: *to, message });
+                }
+                return None;
             }
             (_, Effect::Send { message, .. }) => match (self.mutation, message) {
                 // Do not send the discarded conflicts either: that would be a different bug.

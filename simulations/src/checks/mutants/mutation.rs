@@ -235,4 +235,8 @@ pub enum Mutation {
     FailsAbandonedStarts,
     /// Keeps its timer due while its engine is lost.
     SpinsWithoutEngine,
+    /// Stops a member of a group without the agreement of the others.
+    AssumesTurns,
+    /// Starts every task of a member as if it had been replaced.
+    StartsMembersEmpty,
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use shoal_core::Effect;
 use shoal_model::io::command::{Command, Reply};
-use shoal_model::io::volumes::{VolumeAssignments, VolumeReport, VolumeRole};
+use shoal_model::io::volumes::{Takeover, VolumeAssignments, VolumeReport, VolumeRole};
 use shoal_model::io::{CommandId, Input};
 
 use super::Mutation;
@@ -37,6 +37,11 @@ pub(super) fn mutate_assignments(
                 begins.writer_alive = false;
                 begins.peers.clear();
                 begins.suspects.clear();
+            }
+            (VolumeRole::Promoting(begins), Mutation::StartsMembersEmpty)
+                if assignment.policy.never_fails_over =>
+            {
+                begins.takeover = Some(Takeover::Empty);
             }
             (VolumeRole::Secondary { .. }, Mutation::KeepsNoStandbyCopies) => {
                 assignment.role = VolumeRole::Idle { redundant: true };

@@ -108,6 +108,10 @@ impl Shutdowns {
     ) {
         let is_shutting_down = self.began.contains_key(&host);
         match (change, self.writers.get_mut(volume)) {
+            // The member of a group waits for its host, so it loses nothing by staying there.
+            (VolumeChange::Wrote { task, .. }, _) if truth.is_member(*task) => {
+                _ = self.writers.remove(volume)
+            }
             (VolumeChange::Wrote { entry, .. }, _) => {
                 self.writers
                     .insert(volume.to_owned(), Writer { host, latest: *entry, handed_over: None });

@@ -34,6 +34,8 @@ impl fmt::Display for OperatorAction {
             Self::RollBackStack => write!(f, "roll the stack back"),
             Self::Kubectl(request) => write!(f, "kubectl {request:?}"),
             Self::QueueDrain { host } => write!(f, "queue h{host} to drain"),
+            Self::ReplaceMember { service, member, .. } => write!(f, "replace s{service}.{member}"),
+            Self::SkipMember { service, member } => write!(f, "skip s{service}.{member}"),
             Self::Drain { host } => write!(f, "drain h{host}"),
             Self::Activate { host } => write!(f, "activate h{host}"),
             Self::Rename { service, to, .. } => write!(f, "rename s{service} to s{to}"),
@@ -104,6 +106,9 @@ pub struct ServiceParams {
     /// The number of copies of each replica's replicated volume; 0 for no volume.
     #[serde(default, skip_serializing_if = "is_default")]
     pub copies: u8,
+    /// Its replicas are the members of a group, each with a volume.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_group: bool,
     /// It writes a second replicated volume too.
     #[serde(default, skip_serializing_if = "is_default")]
     pub with_log: bool,
@@ -224,6 +229,9 @@ impl ServiceParams {
 
     /// Caps the replicas at the number that `hosts` hosts can run.
     pub fn fit(&mut self, hosts: u64) {
+        if self.is_group {
+            self.replicas = self.replicas.min(hosts);
+        }
         if self.per_node > 0 {
             self.replicas = self.replicas.min(self.per_node * hosts);
         }
@@ -262,7 +270,7 @@ impl ServiceParams {
             spec["Mode"] = json!({ "Global": {} });
             spec["TaskTemplate"]["Placement"] = json!({});
         }
-        if self.copies > 0 {
+        if self.copies > 0 || self.is_group {
             mount(&mut spec, self.copies.into());
             if let Some(old) = self.renames {
                 let source = format!("{}-{{{{.Task.Slot}}}}", super::name_of(old));
@@ -295,6 +303,9 @@ impl ServiceParams {
         }
         if self.prefers_zone {
             spec["Labels"]["shoal.network.prefer"] = "zone".into();
+        }
+        if self.is_group {
+            spec["Labels"]["shoal.group"] = "true".into();
         }
         if self.rebalance {
             spec["Labels"]["shoal.rebalance"] = "true".into();
@@ -357,6 +368,17 @@ pub enum OperatorAction {
     /// Queues a host to drain in turn.
     QueueDrain {
         host: u32,
+    },
+    /// Starts a member of a group empty.
+    ReplaceMember {
+        service: u32,
+        member: u32,
+        force: bool,
+    },
+    /// Lets planned work go on without a member of a group.
+    SkipMember {
+        service: u32,
+        member: u32,
     },
     /// Promotes a canary, or retries a failed predeploy job.
     ContinueRelease {

@@ -19,6 +19,7 @@ use shoal_core::view::drain_turns::DRAIN_LABEL;
 use shoal_model::access::namespace::Share;
 use shoal_model::io::answers::{Availability, MemberInfo};
 use shoal_model::io::command::{Command, Reply};
+use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::files::RedactedBytes;
 use shoal_model::spec::registry_auth::AuthChange;
@@ -311,6 +312,14 @@ impl Operators {
             OperatorAction::QueueDrain { host } => {
                 self.set_label(world, on, HostIx(*host), (DRAIN_LABEL, Some("queued")))
             }
+            OperatorAction::ReplaceMember { service, member, force } => known(service).map(|id| {
+                let slot = SlotId { service: id, slot: Slot::Index(*member) };
+                self.command(world, on, Command::ReplaceMember { slot, force: *force })
+            }),
+            OperatorAction::SkipMember { service, member } => known(service).map(|id| {
+                let slot = SlotId { service: id, slot: Slot::Index(*member) };
+                self.command(world, on, Command::SkipMember { slot })
+            }),
             OperatorAction::Share { service, change } => {
                 Some(self.share(world, on, &name_of(*service), *change))
             }

@@ -9,6 +9,7 @@ mod draw;
 mod faults;
 mod file;
 mod kubernetes;
+mod member_groups;
 mod nat;
 mod profile;
 mod sharing;
@@ -112,6 +113,9 @@ pub struct Schedule {
     /// Whether claims are deleted after healing, and must then start empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub claims: bool,
+    /// Whether the lost members of groups are replaced after healing, and the groups must then complete an update.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub member_groups: bool,
     /// Whether an inadmissible rollback is tried after healing.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rollback: bool,
@@ -203,6 +207,7 @@ impl Schedule {
             Workload::Kubernetes => self.draw_kubernetes(rng),
             Workload::Claims => self.draw_claims(rng),
             Workload::Workers => self.draw_workers(rng),
+            Workload::MemberGroups => self.draw_member_group(rng),
             Workload::Sharing => self.draw_sharing(rng),
             Workload::Migrations => self.draw_migrations(rng),
             Workload::Nat => self.draw_nat(rng),
@@ -348,6 +353,9 @@ impl Schedule {
         }
         if let Some(host) = self.misses_revocation {
             run.revoke_user_token(HostIx(host));
+        }
+        if self.member_groups {
+            run.require_member_groups();
         }
         if self.deployments {
             run.require_releases();

@@ -84,6 +84,8 @@ pub enum Workload {
     LaggingEngines,
     /// A second cluster with a database that elects its primary.
     Primary,
+    /// A group that is updated, scaled, drained and rebooted, and whose members are skipped and replaced.
+    MemberGroups,
 }
 
 /// The number of runs in a thousand that have each workload.
@@ -128,6 +130,7 @@ const SHARES: &[(Workload, u32)] = &[
     (Workload::ShiftingMajority, 100),
     (Workload::LaggingEngines, 120),
     (Workload::Primary, 50),
+    (Workload::MemberGroups, 120),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -312,6 +312,11 @@ impl World {
                     self.observe_standby(ix, volume, StandbyEvent::TakesOverDamaged);
                 }
                 self.note_corruption(ix, volume, origin.source.is_some());
+                // Only a member that an operator has replaced starts its task on other data.
+                if task.is_some() && origin.replaced {
+                    let (volume, change) = (volume.clone(), VolumeChange::TakenOver);
+                    self.observations.push(Observation::Volume { host: ix, volume, change });
+                }
                 let change = match task {
                     Some(_) => VolumeChange::TermBegins {
                         epoch: *epoch,

@@ -41,7 +41,15 @@ pub(super) fn respond(request: &str, earlier: &[Exchange]) -> Option<Vec<u8>> {
         }
         "POST /shoal/v1/backup-targets/nas/prune" => json!([{"id": "1"}]),
         "POST /shoal/v1/shutdown" | "POST /shoal/v1/leave" => json!({"pending": []}),
-        _ if is_change(&["/volumes/", "/conflict", "/promote", "/a/resume", "/b/resume"]) => {
+        _ if is_change(&[
+            "/volumes/",
+            "/conflict",
+            "/promote",
+            "/a/resume",
+            "/b/resume",
+            "/1/replace",
+        ]) =>
+        {
             json!({})
         }
         _ => return None,

@@ -1,0 +1,239 @@
+//! The admission rules of [groups](shoal_model::spec::member_group), and the commands that concern one of their members.
+
+use std::sync::Arc;
+
+use membership::feature::Feature;
+use membership::id::NodeId;
+use membership::record::Record;
+use membership::time::{Now, Wall};
+use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, done, invalid, not_found};
+use shoal_model::io::event::{Event, EventKind};
+use shoal_model::slot::{Slot, SlotId};
+use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::member_group::{self, LABEL};
+use shoal_model::spec::schema::Mount;
+use shoal_model::spec::volumes::{VolumeReplication, is_writable};
+
+use crate::commands::drafter::Drafter;
+use crate::commands::require_feature;
+use crate::desired::service_records::Hold;
+use crate::desired::services::{Service, ServiceBody, Services};
+use crate::desired::skipped_members::{self, SKIP_DURATION, SkipBody};
+use crate::desired::volumes;
+use crate::records::json_body;
+use crate::slots::misplaced::is_forbidden;
+use crate::view::View;
+use crate::volumes::draft_terms;
+
+/// A stopped group has no slots, so a volume is compared with the names of this many.
+const MAX_SEARCHED_SLOTS: u32 = 64;
+
+/// Returns a warning about update settings that a group ignores.
+///
+/// # Errors
+/// The spec cannot be a group, or would take the data of a group or of a future group away from its replicas.
+pub(super) fn check_member_group(
+    view: &View,
+    old: Option<&Service>,
+    new: &ServiceSpec,
+) -> Result<Option<String>, CommandError> {
+    member_group::check(new)?;
+    let old = old.and_then(Service::active);
+    let was_group = old.is_some_and(|old| old.is_member_group);
+    if let (Some(old), true) = (old, was_group || new.is_member_group) {
+        check_kept_volumes(old, new)?;
+    }
+    if !new.is_member_group {
+        return Ok(None);
+    }
+    if !was_group {
+        require_feature(view, Feature::MemberGroups, &format!("a group ({LABEL})"))?;
+    }
+    let plain = new.plain_volumes();
+    let common = new.persistent_volumes().find(|name| {
+        plain.contains(&name.as_str())
+            && is_writable(&new.submitted.task_template, name)
+            && volumes::read(view.registers(), name).is_none()
+    });
+    if let Some(name) = common {
+        return Err(invalid(format!(
+            "label {LABEL}: each member needs a volume of its own. Use source={name}-{{{{.Task.Slot}}}}, which `shoal deploy` does by itself"
+        )));
+    }
+    let mut configs = new.submitted.update_config.iter().chain([&new.submitted.rollback_config]);
+    let is_ignored = configs.any(|config| {
+        config.order == "start-first" || config.parallelism.is_some_and(|count| count != 1)
+    });
+    Ok(is_ignored.then(|| "the members of a group are replaced one at a time and stop-first, whatever the order and the parallelism say".to_owned()))
+}
+
+/// The replicas would start empty one after another, and a group may take that for its new state.
+fn check_kept_volumes(old: &ServiceSpec, new: &ServiceSpec) -> Result<(), CommandError> {
+    let names = VolumeReplication::new(&new.submitted, Vec::new(), 0);
+    let is_same = |one: &Mount, other: &Mount| {
+        let mut slots = old.gaps.slots(old.replicas.max(1));
+        slots.all(|slot| names.expand(&one.source, slot) == names.expand(&other.source, slot))
+    };
+    let mounts = &new.submitted.container().mounts;
+    for before in &old.submitted.container().mounts {
+        let has_data =
+            !before.read_only && old.persistent_volumes().any(|name| *name == before.source);
+        if has_data
+            && !mounts.iter().any(|after| is_same(before, after))
+            && let Some(after) = mounts.iter().find(|after| after.target == before.target)
+        {
+            return Err(invalid(format!(
+                "{} would change from volume {} to {}, so the replicas would start empty. Keep the volume's name. To move the data, remove the service, which keeps its volumes, and use `shoal volume export` and `shoal volume import`",
+                before.target, before.source, after.source
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Refuses a change after which a member shares its volume with another long-running service. That service's policy and
+/// constraints would apply to the member.
+pub(super) fn check_member_volumes(after: &Services, new: &Service) -> Result<(), CommandError> {
+    for group in new.groups.values().filter(|group| group.is_shared) {
+        let users = group.services.iter().filter_map(|id| after.get(*id));
+        let users = Vec::from_iter(users.filter(|service| service.job.is_none()));
+        let Some(member) = users.iter().find(|service| service.is_member_group()) else { continue };
+        let is_common =
+            member.group_members().any(|slot_id| member.is_companion_slot(slot_id.slot));
+        if users.len() > 1 || is_common {
+            return Err(invalid(format!(
+                "volume {} belongs to a member of the group {}, and no other service or member can mount it. Use a sidecar",
+                group.name(),
+                member.name()
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the group, and the member's number.
+fn find_member(view: &View, slot_id: SlotId) -> Result<(Arc<Service>, u32), CommandError> {
+    let service = view.services().snapshot(slot_id.service);
+    let service =
+        service.ok_or_else(|| not_found(format!("service {} not found", slot_id.service)))?;
+    if !service.is_member_group() {
+        return Err(invalid(format!(
+            "service {} is not a group: it lacks the label {LABEL}=true",
+            service.name()
+        )));
+    }
+    let is_member = service.group_members().any(|member| member == slot_id);
+    match slot_id.slot {
+        Slot::Index(index) if is_member => Ok((service, index)),
+        slot => Err(not_found(format!("the group has no member {}", service.member_name(slot)))),
+    }
+}
+
+/// Returns the reason, if any, to doubt that a member's host is lost.
+fn find_doubt(view: &View, name: &str, host: NodeId) -> Option<String> {
+    let host_name = view.node_name(host);
+    if view.members().holds_claims(host) {
+        Some(format!(
+            "the host of {name}, {host_name}, is not down. A drain moves the member with its data"
+        ))
+    } else if !view.members().has_majority() {
+        Some(format!("this node cannot reach a majority, so {name} may be running on {host_name}"))
+    } else {
+        None
+    }
+}
+
+impl Drafter<'_> {
+    /// Begins a new generation of the member's volumes. It names the new host at once, so that no data is given up for a
+    /// member that could not start.
+    pub(super) fn replace_member(&mut self, slot_id: SlotId, force: bool, now: Now) -> Outcome {
+        let view = &self.env.view;
+        let (service, index) = find_member(view, slot_id)?;
+        let name = service.member_name(slot_id.slot);
+        let group = service.group_of(slot_id.slot);
+        let Some((group, latest)) = group.and_then(|group| Some((group, group.term()?))) else {
+            return Err(conflict(format!(
+                "{name} has no data, so any host can start it. Nothing was changed"
+            )));
+        };
+        let old_host = latest.writer;
+        if !force && let Some(doubt) = find_doubt(view, &name, old_host) {
+            return Err(conflict(format!(
+                "{doubt}. To start it empty anyway, use --force. Nothing was changed"
+            )));
+        }
+        let can_stay =
+            view.members().holds_claims(old_host) && !is_forbidden(view, &service, old_host);
+        let host = match view.move_target(&service, index, old_host, |_| false) {
+            Some(host) => host,
+            None if can_stay => old_host,
+            None => {
+                return Err(conflict(format!(
+                    "no other host can take {name}, because each member needs one of its own. Add a host with `shoal node add`, or check `shoal node ls` and the service's constraints. Nothing was changed"
+                )));
+            }
+        };
+        let (from, to) = (view.node_name(old_host), view.node_name(host));
+        let text = format!(
+            "{name} starts empty on {to}. Its old data is kept as a conflict copy on {from}, if that host is up or returns"
+        );
+        let epoch = self.store.next_term_epoch(self.env, self.peers, latest.epoch, now);
+        let terms =
+            Vec::from_iter(group.terms.iter().map(|term| term.replaced_on(host, epoch, now.wall)));
+        let records = draft_terms(self.env, self.peers, self.store, &terms, now)?;
+        let source = format!("{name} {epoch}");
+        let event = Event::new(source, now.wall, EventKind::ObjectUpdated, service.name(), &text);
+        self.env.record(event, None);
+        Ok((records, Reply::Done { warnings: vec![text] }))
+    }
+
+    pub(super) fn skip_member(&mut self, slot_id: SlotId, now: Now) -> Outcome {
+        find_member(&self.env.view, slot_id)?;
+        let skipped_until = Wall(now.wall.0.saturating_add(SKIP_DURATION.0));
+        let key = skipped_members::key_of(slot_id);
+        let record =
+            self.draft(key.kind, key.id, json_body(&SkipBody { v: 1, skipped_until })?, now)?;
+        Ok((record.into_iter().collect(), done()))
+    }
+
+    /// Holds the group, if any, of the member whose volume gets other data. The data of the other members would undo the restore,
+    /// or contradict it.
+    ///
+    /// # Errors
+    /// The group is running.
+    pub(super) fn hold_for_member_restore(
+        &mut self,
+        volume: &str,
+        now: Now,
+    ) -> Result<Vec<Record>, CommandError> {
+        let view = &self.env.view;
+        let volumes_by_slot = |service: &Service| {
+            let replicas = service.active().map_or(0, |spec| spec.replicas);
+            let slots = (1..=replicas.max(MAX_SEARCHED_SLOTS)).map(Slot::Index);
+            Vec::from_iter(slots.map(|slot| service.volumes_of(slot)))
+        };
+        let is_own = |volumes: &Vec<String>| volumes.iter().any(|name| name == volume);
+        let found = view.services().volume_users().find(|service| {
+            service.is_member_group() && volumes_by_slot(service).iter().any(is_own)
+        });
+        let Some(service) = found.and_then(|service| view.services().snapshot(service.id)) else {
+            return Ok(Vec::new());
+        };
+        if service.body.hold.is_some() {
+            return Ok(Vec::new());
+        }
+        if service.group_members().next().is_some() {
+            return Err(conflict(format!(
+                "volume {volume} belongs to a member of the group {0}, which must not join the others with older data. To restore the whole group, run `shoal service scale {0}=0` first. For one lost member, use `shoal service replace`. Nothing was changed",
+                service.name()
+            )));
+        }
+        let mut others =
+            volumes_by_slot(&service).into_iter().filter(|volumes| !is_own(volumes)).flatten();
+        if !others.any(|name| view.writer_terms().get(&name).is_some()) {
+            return Ok(Vec::new());
+        }
+        let hold = Some(Hold::RestoredMember(volume.to_owned()));
+        self.draft_hold(&service, &ServiceBody { hold, ..service.body.clone() }, now)
+    }
+}
