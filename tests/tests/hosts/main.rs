@@ -45,6 +45,7 @@ mod large_volumes;
 mod lifecycle;
 mod logins;
 mod machines;
+mod member_groups;
 mod migrate;
 mod mounts;
 mod network;
