@@ -163,7 +163,8 @@ fn print(Notifications { targets, silences }: Notifications) -> Outcome {
             None => "active",
         };
         problems.extend(target.error.map(|error| format!("{name}: {error}")));
-        let format = format.name().to_owned() + if target.deploys { ", deploys" } else { "" };
+        let format = if target.format.is_empty() { format.name() } else { target.format.as_str() };
+        let format = format.to_owned() + if target.deploys { ", deploys" } else { "" };
         rows.push(vec![
             name,
             heartbeat_secs.map_or(format, |secs| format!("heartbeat {secs}s")),

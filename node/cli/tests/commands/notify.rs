@@ -4,6 +4,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::sync::mpsc;
 
+use serde_json::Value;
+
 use crate::real_node::{RealNode, wait_for};
 
 /// Writes the receiver's URL to the node's file `url`. Every request gets this status line, and a body that quotes the path.
@@ -85,6 +87,8 @@ fn telegram_gets_its_chat_in_the_body_and_its_refusal_is_shown_without_the_token
         assert!(request.contains(part), "{request}");
     }
     assert!(node.ok("notify ls").contains("telegram, deploys"));
+    let listed: Value = serde_json::from_str(&node.ok("notify ls --format json")).unwrap();
+    assert_eq!(listed["targets"][0]["settings"]["format"], "json", "older clients must read it");
 
     let refusal = r#"{"ok":false,"error_code":400,"description":"no chat for 12:hunter2"}"#;
     let _requests = start_receiver_at(&node, path, "200 OK", refusal);

@@ -27,7 +27,10 @@ responses! {
     }
 
     pub struct NotificationTarget {
+        /// Its `format` is `json` for Telegram, because a client of 0.5.0 cannot read a list with a format that it lacks.
         pub settings: NotificationSettings,
+        /// The name of the target's true format. Empty from an older daemon.
+        pub format: String,
         pub origin: String,
         pub deploys: bool,
         pub paused: bool,
