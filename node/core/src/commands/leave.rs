@@ -119,9 +119,15 @@ impl Executor<'_> {
         self.commands.leave = None;
         let remaining = self.tasks.slots().len();
         let mut text = match self.needed_volume().filter(|_| remaining == 0) {
-            Some(volume) => format!(
-                "no other host has the latest data of volume {volume} yet, so this node remains a member. Try again when `shoal volume ls` shows a standby copy in sync"
-            ),
+            Some(volume) => match self.env.view.services().member_group_with(&volume) {
+                Some(group) => format!(
+                    "volume {volume} belongs to the group {}, and moves only with a running member, so this node stays in the cluster. If its member was scaled away, scale the group up first, or give the data up with `shoal volume rm {volume}`",
+                    group.name()
+                ),
+                None => format!(
+                    "no other host has the latest data of volume {volume} yet, so this node remains a member. Try again when `shoal volume ls` shows a standby copy in sync"
+                ),
+            },
             None => format!(
                 "{remaining} replicas could not be handed over within {}: this node remains a member and keeps running them; `shoal service ps` shows why no other node takes them",
                 self.env.settings.leave_timeout

@@ -25,9 +25,6 @@ use crate::slots::misplaced::is_forbidden;
 use crate::view::View;
 use crate::volumes::draft_terms;
 
-/// A stopped group has no slots, so a volume is compared with the names of this many.
-const MAX_SEARCHED_SLOTS: u32 = 64;
-
 /// Returns a warning about update settings that a group ignores.
 ///
 /// # Errors
@@ -207,15 +204,7 @@ impl Drafter<'_> {
         now: Now,
     ) -> Result<Vec<Record>, CommandError> {
         let view = &self.env.view;
-        let volumes_by_slot = |service: &Service| {
-            let replicas = service.active().map_or(0, |spec| spec.replicas);
-            let slots = (1..=replicas.max(MAX_SEARCHED_SLOTS)).map(Slot::Index);
-            Vec::from_iter(slots.map(|slot| service.volumes_of(slot)))
-        };
-        let is_own = |volumes: &Vec<String>| volumes.iter().any(|name| name == volume);
-        let found = view.services().volume_users().find(|service| {
-            service.is_member_group() && volumes_by_slot(service).iter().any(is_own)
-        });
+        let found = view.services().member_group_with(volume);
         let Some(service) = found.and_then(|service| view.services().snapshot(service.id)) else {
             return Ok(Vec::new());
         };
@@ -228,8 +217,9 @@ impl Drafter<'_> {
                 service.name()
             )));
         }
+        let is_own = |volumes: &Vec<String>| volumes.iter().any(|name| name == volume);
         let mut others =
-            volumes_by_slot(&service).into_iter().filter(|volumes| !is_own(volumes)).flatten();
+            service.volumes_by_member().into_iter().filter(|volumes| !is_own(volumes)).flatten();
         if !others.any(|name| view.writer_terms().get(&name).is_some()) {
             return Ok(Vec::new());
         }

@@ -11,6 +11,9 @@ use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::{Service, Services};
 use crate::desired::writer_terms::WriterTerm;
 
+/// A group does not record the members that were scaled away, so a volume is compared with the names of at least this many.
+const MIN_SEARCHED_SLOTS: u32 = 64;
+
 impl Service {
     /// The slots that wait for their volume's writer instead of failing over, with that writer.
     pub(crate) fn awaited_writers(&self) -> impl Iterator<Item = (u32, NodeId)> {
@@ -76,6 +79,13 @@ impl Service {
         volumes.into_iter().collect()
     }
 
+    /// The volumes of each member of a group, including the members that a scale-up would add.
+    pub(crate) fn volumes_by_member(&self) -> Vec<Vec<String>> {
+        let replicas = self.active().map_or(0, |spec| spec.replicas);
+        let indexes = 1..=replicas.max(MIN_SEARCHED_SLOTS);
+        indexes.map(|index| self.volumes_of(Slot::Index(index))).collect()
+    }
+
     /// Whether a slot mounts a replicated volume and is not the owner of its group.
     pub(crate) fn is_companion_slot(&self, slot: Slot) -> bool {
         let slot_id = SlotId { service: self.id, slot };
@@ -99,6 +109,14 @@ impl Services {
     pub(crate) fn mounted_group(&self, volume: &str) -> Option<&Arc<ReplicationGroup>> {
         let mut users = self.index().volumes.possible_users(WriterTerm::key(volume).id);
         users.find_map(|id| self.get(id)?.groups.get(volume))
+    }
+
+    /// The group to whose member the volume belongs, even if that member is scaled away.
+    pub(crate) fn member_group_with(&self, volume: &str) -> Option<&Service> {
+        self.volume_users().find(|service| {
+            service.is_member_group()
+                && service.volumes_by_member().iter().flatten().any(|name| name == volume)
+        })
     }
 
     /// The global services that mount a replicated volume, as pairs of service name and volume name.

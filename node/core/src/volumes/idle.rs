@@ -2,7 +2,7 @@
 //!
 //! Hosts are replaced over time, and the last one with the data would take it away. The writer therefore replaces
 //! standbys that have left, and a standby succeeds a writer that has left. A host that is only down is waited for, because
-//! it may have begun a later term.
+//! it may have begun a later term. The copy of a group's member never succeeds its writer, because it may lack the last writes.
 
 use std::collections::BTreeSet;
 
@@ -47,6 +47,7 @@ impl VolumeReconciler<'_> {
             } else if has_left(view, term.writer)
                 && term.in_sync.iter().find(|id| is_reachable(view, **id)) == Some(&me)
                 && is_idle(view, &term.volume)
+                && view.services().member_group_with(&term.volume).is_none()
             {
                 self.fail_over_without_task(&term, now);
             }
@@ -90,8 +91,7 @@ impl Volumes {
                 return !has_safe_holder(view, term, other_holders(term, env.me));
             }
             // A member starts from a standby copy only while its writer confirms that the copy is complete.
-            let group = view.services().mounted_group(&term.volume);
-            if group.is_some_and(|group| group.policy.never_fails_over) {
+            if view.services().member_group_with(&term.volume).is_some() {
                 return true;
             }
             let flushed = self.standbys_with_final_changes(view, tasks, &term.volume);

@@ -209,9 +209,8 @@ impl VolumeReconciler<'_> {
         let unused: Vec<String> =
             volumes.iter().filter(|volume| !used.contains(volume)).cloned().collect();
         // An operator has chosen this data, so the member's former host must not displace it.
-        let group = self.env.view.services().mounted_group(&first);
         let is_new_generation = matches!(takeover, Some(Some(_)))
-            && group.is_some_and(|group| group.policy.never_fails_over);
+            && self.env.view.services().member_group_with(&first).is_some();
         let term = |volume: &String| {
             let before = recorded.iter().copied().find(|term| term.volume == *volume);
             let mut term = WriterTerm::begin(before, volume, self.env.me, epoch, now.wall);

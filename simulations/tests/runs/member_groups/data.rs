@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
 use shoal_model::io::command::Command;
+use simulations::checks::Invariant;
 use simulations::models::links::HostIx;
 use simulations::models::volumes::{Entry, NOTHING};
 use simulations::run::RunSpec;
@@ -25,6 +26,14 @@ impl Group {
     /// Whether data that ends with `last` includes the entry.
     fn includes(&self, last: Entry, entry: Entry) -> bool {
         self.script.run.checks.truth.entries.beyond(entry, last).is_some()
+    }
+
+    fn leave(&mut self, host: HostIx) -> Result<(), String> {
+        let run = &mut self.script.run;
+        let number = run.operators.command(&mut run.world, host, Command::Leave);
+        self.script.wait("the reply", 130, |script| script.run.replies.contains_key(&number));
+        let reply = self.script.run.replies.remove(&number).unwrap();
+        reply.map(drop).map_err(|error| error.message)
     }
 
     fn has_conflict_copy(&self, host: HostIx, entry: Entry) -> bool {
@@ -223,4 +232,53 @@ fn a_backup_reads_one_member() {
     let volumes = BTreeSet::from_iter(series.filter(|name| name.starts_with("volume/")));
     assert_eq!(volumes, BTreeSet::from(["volume/db-1"]));
     group.script.done();
+}
+
+#[test]
+fn the_copy_of_an_unfinished_move_does_not_succeed_a_member_that_was_scaled_away() {
+    let mut group = Group::on(5);
+    let ([first, second, third], id) = (group.hosts(), group.id);
+    group.script.availability(second, third, "drain");
+    // The copy is made, but the member gets no turn to stop.
+    group.script.crash(first);
+    group.script.pass(60);
+    assert_eq!((group.find_host(3), group.hosts_with("db-3").len()), (Some(third), 2));
+    group.script.crash(third);
+    group.script.boot(first);
+    group.script.pass(90);
+    group.script.scale(second, id, 2).unwrap();
+    let removal =
+        Command::RemoveNode { id: group.script.id(third), force: true, allow_partition: true };
+    group.script.command(second, removal).unwrap();
+    group.script.pass(400);
+    group.script.scale(second, id, 3).unwrap();
+    group.script.pass(120);
+    assert_eq!(group.find_host(3), None);
+}
+
+#[test]
+fn a_host_leaves_only_after_its_member_has_moved_with_its_data() {
+    let mut group = Group::on(4);
+    let [old, second, third] = group.hosts();
+    let written = group.last_entry(old, "db-1");
+    group.leave(old).unwrap();
+    group.wait_with_majority("the move", 60, |group| group.find_host(1).is_some());
+    let [new, ..] = group.hosts();
+    assert!(new != old && group.includes(group.last_entry(new, "db-1"), written));
+
+    let tasks = group.script.running(third);
+    let refusal = group.leave(third).unwrap_err();
+    assert!(refusal.contains("could not be handed over"), "{refusal}");
+    assert_eq!(group.script.running(third), tasks);
+
+    group.script.scale(second, group.id, 2).unwrap();
+    group.script.wait_converged(120);
+    let refusal = group.leave(third).unwrap_err();
+    assert!(refusal.contains("volume db-3 belongs to the group db"), "{refusal}");
+
+    // A leave is refused only after its timeout, so the check for ordinary commands reports each of the two as late and as
+    // rejected. Nothing else may be reported.
+    let violations = group.script.run.finish().violations;
+    let checks = Vec::from_iter(violations.iter().map(|violation| violation.check));
+    assert_eq!(checks, [Invariant::CommandResponses; 4], "{violations:#?}");
 }
