@@ -14,6 +14,7 @@ use crate::desired::skipped_members::is_skipped;
 use crate::node::Node;
 use crate::view::View;
 use crate::view::member_groups::{AwaitedMember, Departure};
+use crate::view::occupancy::is_desired;
 
 impl Node {
     pub(super) fn member_group_warnings(&self, wall: Wall) -> Vec<String> {
@@ -135,10 +136,24 @@ fn describe_planned_work(view: &View, service: &Service, wall: Wall) -> Vec<Stri
             lines.push(format!("the move of {name} is {awaited}"));
         }
     }
+    lines.extend(describe_scale_down(view, service, wall));
     lines.extend(
         awaited_by_update(view, service, wall).map(|awaited| format!("its update is {awaited}")),
     );
     lines
+}
+
+/// The highest surplus member stops first, so only its wait is described.
+fn describe_scale_down(view: &View, service: &Service, wall: Wall) -> Option<String> {
+    let spec = service.active()?;
+    let (slot, holders) = view.claims().slots(service.id).max_by_key(|(slot, _)| *slot)?;
+    if is_desired(spec, slot) {
+        return None;
+    }
+    let mut running = holders.iter().filter(|(_, claim)| claim.is_running());
+    let (host, _) = running.find(|(host, _)| view.members().holds_claims(*host))?;
+    let awaited = view.awaited_member(service, slot, *host, wall)?;
+    Some(format!("the removal of {} is {awaited}", service.member_name(slot)))
 }
 
 /// The member that keeps an update of a group from going on, if an outdated one is waiting.

@@ -95,7 +95,9 @@ impl Reconciler<'_> {
             return true;
         }
         // A surplus member cannot move, so on a drained host it does not wait for one that may never be ready.
-        self.tasks.run(slot_id).is_some_and(|run| run.is_ready())
+        // The member of a group asks for a turn instead, which respects skipped members.
+        !pass.spec.is_member_group
+            && self.tasks.run(slot_id).is_some_and(|run| run.is_ready())
             && !must_release(view, slot_id.service, self.env.me)
             && first_unready_slot(view, pass).is_some()
     }

@@ -253,3 +253,18 @@ fn random_planned_work_passes_and_a_member_that_starts_empty_is_detected() {
     let violations = schedule.run(false, mutated(Mutation::StartsMembersEmpty)).violations;
     assert_detected(check_names(&violations), "member data");
 }
+
+#[test]
+fn a_scale_down_names_the_member_that_it_waits_for_and_goes_on_when_that_is_skipped() {
+    let mut group = Group::on(3);
+    let [lost, other, _] = group.hosts();
+    group.script.crash(lost);
+    group.script.pass(60);
+    group.script.scale(other, group.id, 2).unwrap();
+    group.keep_majority(60);
+    group.assert_warning(other, "the removal of db.3 is waiting for db.1");
+    group.script.command(other, Command::SkipMember { slot: group.member(1) }).unwrap();
+    group.script.pass(60);
+    assert_eq!(group.find_host(3), None);
+    group.done();
+}
