@@ -42,6 +42,8 @@ const NOTIFY_INTERVAL: Millis = Millis(250);
 const TAKEOVER_TIMEOUT: Millis = Millis(30_000);
 /// How long a reply waits for the inspections. After that, the periodic ones count.
 const RECHECK_TIMEOUT: Millis = Millis(30_000);
+/// How long a member of a group waits for its turn before the operator is warned. The caller does not tell when it gives up.
+const TURN_WARNING_DELAY: Millis = Millis(60_000);
 
 #[derive(Debug)]
 pub(crate) struct Shutdown {
@@ -57,6 +59,7 @@ pub(crate) struct Shutdown {
     callers: Vec<CommandId>,
     /// The deadline of the recheck that they wait for.
     recheck_until: Option<Instant>,
+    has_warned_of_turns: bool,
 }
 
 impl CommandState {
@@ -106,6 +109,7 @@ impl Executor<'_> {
             finished: BTreeSet::new(),
             callers: vec![id],
             recheck_until: None,
+            has_warned_of_turns: false,
         });
         self.peers.begin_shutdown();
         self.peers.publish_health(self.env, self.tasks, now);
@@ -130,6 +134,14 @@ impl Executor<'_> {
             shutdown.last_writer = now.at;
         }
         self.run_stop_hooks(&shutdown, now);
+        if !shutdown.has_warned_of_turns && now.at >= shutdown.since + TURN_WARNING_DELAY {
+            for wait in running_members(self.env, self.tasks) {
+                shutdown.has_warned_of_turns = true;
+                self.env.warn(format!(
+                    "this host is shutting down, which stops the member of a group even without its turn if the wait times out: {wait}"
+                ));
+            }
+        }
         if now.at >= shutdown.notify_at {
             shutdown.notify_at = now.at + NOTIFY_INTERVAL;
             if unsafe_volumes(self.env, self.tasks, self.volumes).is_empty() {

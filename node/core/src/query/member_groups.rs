@@ -50,7 +50,7 @@ impl Node {
 
 fn describe_stay(view: &View, service: &Service, slot: Slot, host: NodeId) -> String {
     format!(
-        "{} keeps running on the drained host {}, because no other host can take it",
+        "{} keeps running on the drained host {}, because no other host can take it. Planned work on the other members waits until that host is active again",
         service.member_name(slot),
         view.node_name(host)
     )
@@ -127,6 +127,15 @@ fn describe_planned_work(view: &View, service: &Service, wall: Wall) -> Vec<Stri
             lines.push(format!("planned work does not wait for {name}, because it was skipped"));
         }
         let host = view.occupancy(service.id).and_then(|occupancy| occupancy.best(member.slot));
+        if let Some(host) = view.ready_host(member)
+            && view.departure(host) == Departure::Leaving
+            && let Some(awaited) = view.awaited_member(service, member.slot, host, wall)
+        {
+            lines.push(format!(
+                "{} is shutting down or leaving, and {name} is {awaited}",
+                view.node_name(host)
+            ));
+        }
         let Some(host) = host.filter(|host| view.departure(*host) == Departure::Drained) else {
             continue;
         };

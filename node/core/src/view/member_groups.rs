@@ -110,7 +110,10 @@ impl View {
                 }
                 _ if is_skipped(&self.registers, other, wall) => continue,
                 Some((host, Departure::Drained)) => {
-                    format!("whose host {} is drained", self.node_name(host))
+                    format!(
+                        "whose host {0} is drained and may be rebooted. If it will not be, run `shoal node update --availability active {0}`",
+                        self.node_name(host)
+                    )
                 }
                 Some((host, _)) => format!("whose host {} is going away", self.node_name(host)),
                 None => "which is not ready".to_owned(),

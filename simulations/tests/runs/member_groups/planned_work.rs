@@ -268,3 +268,14 @@ fn a_scale_down_names_the_member_that_it_waits_for_and_goes_on_when_that_is_skip
     assert_eq!(group.find_host(3), None);
     group.done();
 }
+
+#[test]
+fn other_hosts_report_a_shutdown_that_waits_for_its_turn() {
+    let mut group = Group::on(3);
+    let [lost, stopping, other] = group.hosts();
+    group.script.crash(lost);
+    group.script.pass(30);
+    group.shut_down(stopping);
+    group.keep_majority(90);
+    group.assert_warning(other, "is shutting down or leaving, and db.2 is waiting for db.1");
+}
