@@ -97,12 +97,12 @@ pub(crate) fn check(
     })?;
     check_identity(view, old, &parsed)?;
     check_references(view, &parsed, wall)?;
-    let group_warning = check_member_group(view, old, &parsed)?;
+    let group_warnings = check_member_group(view, old, &parsed)?;
     let allocated = old.map(|old| old.body.chosen.clone()).unwrap_or_default();
     let chosen = allocate_endpoint(view, id, &mut parsed, &allocated)?;
 
     let mut warnings = route_warnings(view, id, &parsed);
-    warnings.extend(group_warning);
+    warnings.extend(group_warnings);
     warnings.extend(check_allow_from(view, &parsed)?);
     warnings.extend(missing_zone_warning(view, &parsed));
     warnings.extend(check_controller(view, old, &parsed)?);

@@ -25,7 +25,7 @@ use crate::slots::misplaced::is_forbidden;
 use crate::view::View;
 use crate::volumes::draft_terms;
 
-/// Returns a warning about update settings that a group ignores.
+/// Returns warnings about update settings that a group ignores, and about data that it does not keep.
 ///
 /// # Errors
 /// The spec cannot be a group, or would take the data of a group or of a future group away from its replicas.
@@ -33,7 +33,7 @@ pub(super) fn check_member_group(
     view: &View,
     old: Option<&Service>,
     new: &ServiceSpec,
-) -> Result<Option<String>, CommandError> {
+) -> Result<Vec<String>, CommandError> {
     member_group::check(new)?;
     let old = old.and_then(Service::active);
     let was_group = old.is_some_and(|old| old.is_member_group);
@@ -41,7 +41,7 @@ pub(super) fn check_member_group(
         check_kept_volumes(old, new)?;
     }
     if !new.is_member_group {
-        return Ok(None);
+        return Ok(Vec::new());
     }
     if !was_group {
         require_feature(view, Feature::MemberGroups, &format!("a group ({LABEL})"))?;
@@ -61,7 +61,14 @@ pub(super) fn check_member_group(
     let is_ignored = configs.any(|config| {
         config.order == "start-first" || config.parallelism.is_some_and(|count| count != 1)
     });
-    Ok(is_ignored.then(|| "the members of a group are replaced one at a time and stop-first, whatever the order and the parallelism say".to_owned()))
+    let mut warnings = Vec::new();
+    if is_ignored {
+        warnings.push("the members of a group are replaced one at a time and stop-first, whatever the order and the parallelism say".to_owned());
+    }
+    if new.replication.is_none() {
+        warnings.push("the members have no local volume of their own, so after a crash or a drain one starts on another host without its local data. Keep that data in a named volume".to_owned());
+    }
+    Ok(warnings)
 }
 
 /// The replicas would start empty one after another, and a group may take that for its new state.

@@ -282,3 +282,11 @@ fn a_host_leaves_only_after_its_member_has_moved_with_its_data() {
     let checks = Vec::from_iter(violations.iter().map(|violation| violation.check));
     assert_eq!(checks, [Invariant::CommandResponses; 4], "{violations:#?}");
 }
+
+#[test]
+fn a_group_without_volumes_is_warned_of() {
+    let mut spec = group_spec("sim/web");
+    spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([]);
+    let reply = format!("{:?}", Script::of(10_212, 3).try_create(h(0), spec));
+    assert!(reply.contains("no local volume of their own"), "{reply}");
+}
