@@ -147,6 +147,19 @@ fn the_state_follows_a_frequent_dump_without_using_up_its_retention() {
 }
 
 #[test]
+fn a_group_is_dumped_once() {
+    let labels = json!({ "shoal.group": "true", "shoal.backup.dump": "pg_dumpall" });
+    let mut host = Host::new(&json!({
+        "Name": "db", "Labels": labels, "Mode": { "Replicated": { "Replicas": 3 } },
+        "TaskTemplate": { "ContainerSpec": { "Image": "db" } },
+    }));
+    host.command(add_target());
+    assert_eq!(complete_series(&mut host).len(), 2);
+    // The members that have no host would each have a series that cannot be taken.
+    assert_eq!(host.node.backup_series(now(host.at).wall).len(), 2);
+}
+
+#[test]
 fn neither_a_request_nor_a_companion_shortens_the_history_of_a_volume() {
     let mut host = host_with_target(&json!({}));
     let mut spec =

@@ -67,7 +67,12 @@ fn a_restore_from_a_target_holds_every_service_and_then_only_those_that_could_do
     let wall = now(DAY).wall;
     let mut opted_out = spec("Replicated", replicated("db"));
     opted_out["Labels"] = json!({ "shoal.backup": "none" });
+    let per_member = json!([{ "Type": "volume", "Source": "db-{{.Task.Slot}}", "Target": "/d" }]);
+    let mut group = spec("Replicated", per_member);
+    group["Labels"] = json!({ "shoal.group": "true" });
+    group["Mode"]["Replicated"]["Replicas"] = json!(3);
     for (spec, keeps_holds, reason) in [
+        (group, false, "only the member with volume db-1"),
         (opted_out, false, "volume db may be empty"),
         (spec("Replicated", Value::Null), false, ""),
         (spec("Replicated", Value::Null), true, "--hold"),
@@ -78,7 +83,11 @@ fn a_restore_from_a_target_holds_every_service_and_then_only_those_that_could_do
     ] {
         let mut old = Host::new(&spec);
         let mut records = Vec::from_iter(old.disk.values().cloned());
-        let plan = RestorePlan { until: wall, volumes: ["db".to_owned()].into(), keeps_holds };
+        let plan = RestorePlan {
+            until: wall,
+            volumes: ["db", "db-1"].map(str::to_owned).into(),
+            keeps_holds,
+        };
         hold_for_restore(&mut records, &plan, wall).unwrap();
         old.disk = records.into_iter().map(|record| (record.key, record)).collect();
         let mut host = restore(old);

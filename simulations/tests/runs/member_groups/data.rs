@@ -9,6 +9,7 @@ use simulations::models::links::HostIx;
 use simulations::models::volumes::{Entry, NOTHING};
 use simulations::run::RunSpec;
 use simulations::workloads::script::{Script, h};
+use simulations::world::volumes::VolumeAct;
 
 use super::{Group, group_spec};
 
@@ -289,4 +290,29 @@ fn a_group_without_volumes_is_warned_of() {
     spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([]);
     let reply = format!("{:?}", Script::of(10_212, 3).try_create(h(0), spec));
     assert!(reply.contains("no local volume of their own"), "{reply}");
+}
+
+/// The checks take restored data for a loss, so this run does not end with their verdict.
+#[test]
+fn a_restored_group_is_held_until_its_other_members_are_replaced() {
+    let mut group = Group::on(3);
+    let ([first, second, _], id) = (group.hosts(), group.id);
+    group.script.scale(first, id, 0).unwrap();
+    group.script.wait_converged(120);
+    group.script.pass(30);
+    let newer = group.last_entry(second, "db-2");
+    let import = group.script.run.world.tamper(first, "db-1", VolumeAct::Import).unwrap();
+    group.script.command(first, import).unwrap();
+    group.script.pass(30);
+    group.script.scale(first, id, 3).unwrap();
+    group.script.pass(120);
+    assert_eq!(group.script.ready(id), 0);
+
+    for number in [2, 3] {
+        group.replace(first, number, true).unwrap();
+    }
+    group.script.command(first, Command::ResumeService { id }).unwrap();
+    group.script.wait("all members are ready", 240, |script| script.ready(id) == 3);
+    assert_eq!(group.find_host(1), Some(first));
+    assert!(group.has_conflict_copy(second, newer));
 }
