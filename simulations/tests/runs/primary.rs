@@ -1,7 +1,5 @@
 //! The name of a service's primary, and how nodes report it.
 
-use std::collections::BTreeSet;
-
 use serde_json::json;
 use shoal_model::io::answers::PRIMARY_MESSAGE;
 use simulations::checks::mutants::Mutation;
@@ -33,7 +31,7 @@ fn nodes_show_the_primary_and_report_a_service_that_has_none() {
     let back = network(&mut script, h(0), "back", None);
     let mut spec = on(service("db", "sim/web", 2), &[back]);
     spec["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({ "shoal.probe.primary": "tcp://:80" });
-    let id = script.create(h(0), spec);
+    script.create(h(0), spec);
     script.wait_converged(60);
     let outages = |script: &Script| {
         let wall = script.run.world.hosts[2].now(script.now()).wall;
@@ -47,14 +45,13 @@ fn nodes_show_the_primary_and_report_a_service_that_has_none() {
     });
 
     let elected = script.run.world.containers().find(|container| container.is_ready());
-    let (task, slot) = elected.map(|container| (container.task, container.slot)).unwrap();
+    let task = elected.unwrap().task;
     script.run.world.hosts.iter_mut().for_each(|host| host.engine.elect(Some(task)));
     script.wait("the primary", 10, |script| {
-        script.run.core(h(2)).node().primary_slots(id) == BTreeSet::from([slot])
+        let marked =
+            script.tasks(h(2)).into_iter().filter(|task| task.status.message == PRIMARY_MESSAGE);
+        marked.map(|task| task.id()).eq([task])
     });
-    let marked =
-        script.tasks(h(2)).into_iter().filter(|task| task.status.message == PRIMARY_MESSAGE);
-    assert_eq!(Vec::from_iter(marked.map(|task| task.id())), [task]);
     assert!(outages(&script).is_empty(), "{:?}", outages(&script));
     script.done();
 }

@@ -1,10 +1,7 @@
 //! The primaries of services, and the services that lack one.
 
-use std::collections::BTreeSet;
-
 use membership::id::ServiceId;
 use membership::time::Millis;
-use shoal_model::slot::Slot;
 use shoal_model::spec::lifecycle::PRIMARY;
 
 use super::outages::{Outage, OutageKind, duration};
@@ -14,11 +11,6 @@ use crate::node::Node;
 const ELECTION_GRACE: Millis = Millis::from_secs(30);
 
 impl Node {
-    /// The slots of a service whose tasks pass its primary probe. Empty if it has no such probe.
-    pub fn primary_slots(&self, id: ServiceId) -> BTreeSet<Slot> {
-        self.env.view.primary_slots(id)
-    }
-
     pub(super) fn primary_outages(&self) -> Vec<Outage> {
         let outage = |(id, lasted): (ServiceId, Millis)| {
             let service = self.env.view.services().get(id)?;

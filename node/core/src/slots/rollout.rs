@@ -46,14 +46,22 @@ pub(crate) enum RolloutAction {
     RollBack(String),
 }
 
+/// The slots that affect the pace and the order of a rollout, apart from their claims.
+#[derive(Debug, Default)]
+pub(crate) struct NotableSlots {
+    /// The unclaimed slots that count as unavailable.
+    vacant_slots: BTreeSet<Slot>,
+    /// The slots whose tasks pass the primary probe.
+    primary_slots: BTreeSet<Slot>,
+}
+
 /// Decides the next step of a rollout. `best_claims` has the best claim on each desired slot that is claimed.
 /// `latest_failure` returns the latest failed task of this rollout in a slot, as reported by the slot's owner.
-/// `vacant_slots` are the unclaimed slots that count as unavailable.
 pub(crate) fn next_action(
     spec: &ServiceSpec,
     rollout: Option<&Rollout>,
     best_claims: &BTreeMap<Slot, (NodeId, &Claim)>,
-    vacant_slots: &BTreeSet<Slot>,
+    NotableSlots { vacant_slots, primary_slots }: &NotableSlots,
     latest_failure: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
     timer: &mut RolloutTimer,
     now: Now,
@@ -130,6 +138,14 @@ pub(crate) fn next_action(
     // As in Kubernetes, the highest slot is updated first.
     if waits_on_failure {
         waiting_slots.reverse();
+    }
+    // If the primary went earlier, its role could pass to an outdated member, and would have to move again.
+    if spec.is_member_group {
+        let primaries = Vec::from_iter(
+            waiting_slots.iter().copied().filter(|slot| primary_slots.contains(slot)),
+        );
+        waiting_slots.retain(|slot| !primary_slots.contains(slot));
+        waiting_slots.extend(primaries);
     }
     if waiting_slots.is_empty() {
         return finish(
@@ -385,7 +401,9 @@ impl Reconciler<'_> {
         let latest_failure = |slot, node| {
             latest_failed_task(self.env, self.tasks, rollout?, service.id, slot, node).cloned()
         };
-        next_action(spec, rollout, &best_claims, &vacant_slots, latest_failure, timer, now)
+        let slots =
+            NotableSlots { vacant_slots, primary_slots: self.env.view.primary_slots(service.id) };
+        next_action(spec, rollout, &best_claims, &slots, latest_failure, timer, now)
     }
 
     /// The slots of a Kubernetes workload or a group that have no host. If a broken replica stopped counting when its host failed, the
@@ -476,7 +494,7 @@ mod tests {
             &spec,
             Some(&rollout),
             &best,
-            &BTreeSet::new(),
+            &NotableSlots::default(),
             |_, _| None,
             &mut RolloutTimer::default(),
             now,

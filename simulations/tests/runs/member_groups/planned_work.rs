@@ -15,6 +15,7 @@ use simulations::world::observation::Observation;
 
 use super::{Group, group_spec};
 use crate::harness::{NONE, assert_detected, check_names, formed_cluster, mutated, real};
+use crate::networks::{network, on};
 
 impl Group {
     fn shut_down(&mut self, host: HostIx) {
@@ -54,6 +55,32 @@ fn an_update_and_its_rollback_take_one_member_at_a_time_whatever_the_parallelism
         group.count_with("V=2") == 0 && group.script.ready(group.id) == 3
     });
     assert_eq!(group.hosts(), hosts);
+    group.done();
+}
+
+#[test]
+fn an_update_takes_the_primary_last() {
+    let mut script = Script::of(10_230, 3);
+    let back = network(&mut script, h(0), "back", None);
+    let mut spec = on(group_spec("sim/web"), &[back]);
+    spec["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({ "shoal.probe.primary": "tcp://:80" });
+    let mut group = Group::start(script, spec);
+    // The second member is last neither in ascending nor in descending order.
+    let [_, host, _] = group.hosts();
+    let engine = &mut group.script.run.world.hosts[host.i()].engine;
+    let primary = engine.containers().find(|container| container.is_ready()).unwrap().task;
+    engine.elect(Some(primary));
+    group.script.pass(10);
+    group.set_variable(h(0), "V=2");
+    group.wait_with_majority("two updated members", 240, |group| group.count_with("V=2") == 2);
+    let is_running = group
+        .script
+        .run
+        .world
+        .containers()
+        .any(|container| container.task == primary && container.is_ready());
+    assert!(is_running, "the primary was stopped before another member");
+    group.wait_with_majority("the primary's update", 240, |group| group.count_with("V=2") == 3);
     group.done();
 }
 
