@@ -193,6 +193,16 @@ impl Engine {
         }
     }
 
+    /// Removes one object. It is no error if the engine does not have it.
+    pub(crate) async fn remove(&self, path: &str) -> Result<(), EngineError> {
+        let client = self.client.as_ref().ok_or(EngineError::None)?;
+        match client.json(Method::DELETE, path, None).await {
+            Ok((status, _)) if status.is_success() || status == StatusCode::NOT_FOUND => Ok(()),
+            Ok((status, _)) => Err(self.unresponsive(format!("{path} returned {status}"))),
+            Err(reason) => Err(self.unresponsive(reason)),
+        }
+    }
+
     /// Sends a POST without a body that triggers work, and parses the JSON response.
     pub(crate) async fn post_json(&self, path: &str) -> Result<Value, EngineError> {
         self.json(Method::POST, path, None).await

@@ -15,7 +15,6 @@
 mod archive;
 mod backup;
 mod cache;
-mod cached_config;
 mod client_uploads;
 mod engine;
 mod failover;

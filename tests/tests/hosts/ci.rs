@@ -192,6 +192,8 @@ fn check_refusals(runner: &Runner) -> Result<()> {
     runner.expect("shoal deploy --build-on h1 --yes", 1, "needs the role admin")?;
     // The first server has unpacked the base layer from another copy, so its engine reports no configuration for this image.
     runner.deploy("echo VOLUME /data >>Dockerfile", 1, "web: /data")?;
+    let left = admin.docker(["ps", "--all", "--quiet", "--filter=name=shoal-image-check"])?;
+    ensure!(left.trim().is_empty(), "the check of the image has left the containers {left}");
 
     // The server has all these layers, but not from this namespace.
     admin.shoal(["user", "grant", "ci", "deployer:bank"])?;

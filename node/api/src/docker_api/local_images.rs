@@ -8,10 +8,12 @@ use axum::extract::Request;
 use axum::http::{HeaderMap, Method};
 use axum::response::Response;
 use http_body_util::BodyExt;
-use serde_json::Value;
+use serde_json::{Value, json};
 use shoal_core::images::ImageDigest;
 use shoal_images::{FetchOrPull, is_valid_name, local_tag};
+use shoal_model::io::runtime::label;
 use shoal_model::spec::schema::SubmittedSpec;
+use shoal_system::task::spawn_task;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::docker_api::passthrough;
@@ -61,14 +63,41 @@ pub(crate) async fn inspect(
     let mut found = Box::pin(obtain(api, spec, headers)).await.map_err(|reason| {
         ApiError::unavailable(format!("the node's host cannot get the image {image}: {reason}"))
     })?;
-    // The containerd store describes an image without its configuration if it has skipped a layer.
-    if found["Architecture"].as_str().is_none_or(str::is_empty)
-        && let Some(images) = api.node.images()
-        && let Some(config) = images.read_config(image).await
-    {
-        found["Config"] = config["config"].clone();
+    if found["Architecture"].as_str().is_none_or(str::is_empty) {
+        // The task removes its container even if the client disconnects.
+        let read = spawn_task(read_hidden_config(api.clone(), found["Id"].clone())).await;
+        found["Config"] =
+            read.unwrap_or_else(|error| Err(error.to_string())).map_err(|reason| {
+                ApiError::unavailable(format!(
+                    "cannot read the settings of the image {image}: {reason}"
+                ))
+            })?;
     }
     Ok(found)
+}
+
+/// Reads an image's configuration from a container that is never started.
+///
+/// The containerd store skips the layers that it has unpacked from a differently compressed copy, and then describes the image
+/// without its configuration (moby issue 51566). An upload has that effect on every later image with the same base.
+async fn read_hidden_config(api: Api, image_id: Value) -> Result<Value, String> {
+    let name = format!("shoal-image-check-{:016x}", rand::random::<u64>());
+    let container = json!({
+        "Image": image_id,
+        "Entrypoint": ["none"],
+        // The image's own labels must not make the container pass for a task.
+        "Labels": { label::NODE: "" },
+        "HostConfig": { "NetworkMode": "none" },
+    });
+    let create = format!("/containers/create?name={name}");
+    let inspected = match Box::pin(api.engine.post_body(&create, &container)).await {
+        Ok(()) => Box::pin(api.engine.get_json(&format!("/containers/{name}/json"))).await,
+        Err(error) => Err(error),
+    };
+    if let Err(error) = Box::pin(api.engine.remove(&format!("/containers/{name}?v=true"))).await {
+        tracing::warn!(name, %error, "cannot remove a temporary container");
+    }
+    inspected.map(|details| details["Config"].clone()).map_err(|error| error.to_string())
 }
 
 /// Tries the same sources as the start of a task.
@@ -181,7 +210,6 @@ async fn follow_pull(response: impl Future<Output = Response>) -> Result<(), Str
 mod tests {
     use axum::body::Body;
     use futures_util::{StreamExt, stream};
-    use serde_json::json;
 
     use super::*;
 

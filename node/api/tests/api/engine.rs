@@ -54,7 +54,15 @@ async fn serve(stream: UnixStream, node: Arc<TestNode>, is_pulled: Arc<AtomicBoo
         is_pulled.store(true, Ordering::SeqCst);
         stream.write_all(json_response(json!({"status": "Downloaded"})).as_bytes()).await.unwrap();
     } else if first.contains("/images/served@") && is_pulled.load(Ordering::SeqCst) {
-        let response = json!({"Id": "sha256:5e", "Config": {"Volumes": {"/db": {}}}});
+        let response =
+            json!({"Id": "sha256:5e", "Architecture": "amd64", "Config": {"Volumes": {"/db": {}}}});
+        stream.write_all(json_response(response).as_bytes()).await.unwrap();
+    } else if first.contains("/images/partial:1@") {
+        // The containerd store describes an image like this if it has skipped a layer.
+        let response = json!({"Id": "sha256:9a", "Architecture": "", "Config": {"Volumes": null}});
+        stream.write_all(json_response(response).as_bytes()).await.unwrap();
+    } else if first.contains("shoal-image-check-") {
+        let response = json!({"Id": "c0", "Config": {"Volumes": {"/hidden": {}}}});
         stream.write_all(json_response(response).as_bytes()).await.unwrap();
     } else if first.starts_with("GET") && first.contains("/images/") && first.contains("/json") {
         stream.write_all(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n").await.unwrap();

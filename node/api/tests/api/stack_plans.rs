@@ -144,6 +144,7 @@ async fn an_image_is_pulled_to_find_its_volumes() {
             .await
     };
     assert_eq!(ask("served").await.expect(200).json(), json!(["/db"]));
+    assert_eq!(ask("partial").await.expect(200).json(), json!(["/hidden"]));
     ask("absent").await.expect_error(503, "cannot get the image");
     ask("../containers/a").await.expect(400);
 }
