@@ -174,6 +174,10 @@ fn a_build_leaves_the_writer_of_a_volume_and_then_stays_with_its_cache() -> Resu
 
     let (builder, third) = (tagged[0], 3 - writer - tagged[0]);
     expect(third, "shoal diff", &format!("building on h{builder}"))?;
+
+    expect(writer, &format!("echo v3 >page; shoal deploy -y --build-on h{writer}"), "1 to update")?;
+    let tagged = list_tagged("shop-web")?;
+    ensure!(tagged == [writer], "the build has returned to h{writer}, but {tagged:?} have its tag");
     let left = list_tagged("shoal.invalid/build")?;
     ensure!(left.is_empty(), "temporary tags were left on {left:?}");
     bed.done()

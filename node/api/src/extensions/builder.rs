@@ -49,11 +49,15 @@ pub(crate) async fn choose(
         for image in &request.images {
             check_name(&api, &stack, image)?;
         }
-        return Ok(Json(BuilderChoice { host: None, tagged: Vec::new(), may_tag: is_admin }));
+    }
+    if !is_admin {
+        return Ok(Json(BuilderChoice { host: None, tagged: Vec::new(), may_tag: false }));
     }
     let members = api.node.members().await;
     let builds = Box::pin(find_builds(&api, &members, &request.images)).await;
     let chosen = match &request.host {
+        // The uploads and their tags go to this node.
+        _ if request.is_local => None,
         Some(name) => Some(find_named(&members, name)?.id),
         None => {
             let volumes = api.node.volume_catalog().await;
@@ -71,6 +75,9 @@ pub(crate) async fn choose(
     }
     if choice.host.is_none() {
         return Err(ApiError::unavailable("this node is not a member of a cluster: use another"));
+    }
+    if request.is_local {
+        choice.host = None;
     }
     Ok(Json(choice))
 }

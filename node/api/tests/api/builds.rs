@@ -32,6 +32,15 @@ async fn a_build_stays_with_its_cache_and_avoids_the_writer_of_a_volume() {
 }
 
 #[tokio::test]
+async fn an_admin_who_builds_locally_learns_which_hosts_have_an_earlier_build() {
+    let server = Server::start().await;
+    let request = json!({"images": ["built:on-gamma"], "is_local": true});
+    let choice = server.post(BUILDER, &request).await.expect(200).json();
+    assert_eq!((&choice["host"], &choice["may_tag"]), (&Value::Null, &json!(true)));
+    assert_eq!(choice["tagged"][0]["name"], "gamma");
+}
+
+#[tokio::test]
 async fn the_node_builds_while_a_member_is_older() {
     let server = Server::new(Cluster::with_older(GAMMA), None).await;
     assert_eq!(choose(&server, json!({"images": ["built:on-gamma"]})).await, ["alpha", "gamma"]);

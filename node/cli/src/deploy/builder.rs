@@ -22,23 +22,22 @@ pub(super) enum Builder {
     /// The engine of the node that the client talks to.
     #[default]
     Node,
-    Member {
-        engine: MemberEngine,
-        /// The other hosts that have one of the project's tags.
-        tagged: Vec<BuildHost>,
-    },
+    Member(MemberEngine),
     /// The images are uploaded to the node.
-    Local { engine: LocalEngine, may_tag: bool },
+    Local {
+        engine: LocalEngine,
+        may_tag: bool,
+    },
 }
 
 impl Builder {
-    /// `images` are the tags that the build produces.
+    /// `images` are the tags that the build produces. Also returns the other hosts that have one of them.
     pub(super) async fn choose(
         client: &Client,
         project: &Project<'_>,
         flags: &ProjectFlags,
         images: Vec<String>,
-    ) -> Result<Self, Failure> {
+    ) -> Result<(Self, Vec<BuildHost>), Failure> {
         let in_file = text(&project.model["x-shoal"]["build_on"]);
         let wanted = non_empty(flags.build_on.as_deref().unwrap_or(in_file));
         let request = BuilderRequest {
@@ -49,22 +48,22 @@ impl Builder {
         let path = format!("{}{ROUTE}", stack_path(&project.stack.name));
         let choice: BuilderChoice = match client.post_as(&path, &request).await {
             Ok(choice) => choice,
-            Err(error) => return Self::without_choice(error, wanted.is_some()),
+            Err(error) => return Ok((Self::without_choice(error, wanted.is_some())?, Vec::new())),
         };
         let Some(host) = choice.host else {
             let engine = LocalEngine::find(client).await?;
             note(format!("building on this machine for {}", engine.platform));
-            return Ok(Self::Local { engine, may_tag: choice.may_tag });
+            return Ok((Self::Local { engine, may_tag: choice.may_tag }, choice.tagged));
         };
         if host.is_me {
-            return Ok(Self::Node);
+            return Ok((Self::Node, choice.tagged));
         }
         note(format!("building on {}", host.name));
         let engine = MemberEngine::connect(client, &host).await.map_err(|failure| {
             failure
                 .with_state("Nothing was changed. Try again, or name another host with --build-on")
         })?;
-        Ok(Self::Member { engine, tagged: choice.tagged })
+        Ok((Self::Member(engine), choice.tagged))
     }
 
     /// An older node lacks the route, and builds for admins on its own engine.
@@ -88,7 +87,7 @@ impl Builder {
     /// The client for the host that has the images once they are built and pinned.
     pub(super) fn host<'a>(&'a self, node: &'a Client) -> &'a Client {
         match self {
-            Self::Member { engine, .. } => &engine.client,
+            Self::Member(engine) => &engine.client,
             Self::Node | Self::Local { .. } => node,
         }
     }
@@ -97,7 +96,7 @@ impl Builder {
     pub(super) fn configure(&self, command: &mut Command, target: &Target) {
         match self {
             Self::Node => target.configure(command),
-            Self::Member { engine, .. } => engine.configure(command),
+            Self::Member(engine) => engine.configure(command),
             Self::Local { engine, .. } => engine.configure(command),
         }
     }

@@ -30,6 +30,8 @@ pub(super) struct Builds {
     pub(super) builder: Builder,
     /// By the image's name in the file.
     pub(super) images: BTreeMap<String, Build>,
+    /// The hosts that have one of the file's tags, apart from the one that gets the builds.
+    tagged: Vec<BuildHost>,
 }
 
 pub(super) struct Build {
@@ -55,8 +57,10 @@ impl Builds {
         if flags.no_build || images.is_empty() {
             return Ok(Self::default());
         }
-        let mut builds = Self { builder: Builder::Node, images };
-        builds.builder = Box::pin(Builder::choose(client, project, flags, builds.tags())).await?;
+        let mut builds = Self { builder: Builder::Node, images, tagged: Vec::new() };
+        let tags = builds.tags();
+        (builds.builder, builds.tagged) =
+            Box::pin(Builder::choose(client, project, flags, tags)).await?;
         Ok(builds)
     }
 
@@ -176,14 +180,12 @@ impl Builds {
                 add_tag(client, deployed, tag).await.map_err(failed)?;
             }
         }
-        if let Builder::Member { tagged, .. } = &self.builder {
-            for host in tagged {
-                if let Err(failure) = Box::pin(self.remove_tags_from(node, host)).await {
-                    note(format!(
-                        "warning: {} keeps the tags of an earlier build, which --no-build may use: {failure}",
-                        host.name
-                    ));
-                }
+        for host in &self.tagged {
+            if let Err(failure) = Box::pin(self.remove_tags_from(node, host)).await {
+                note(format!(
+                    "warning: {} keeps the tags of an earlier build, which --no-build may use: {failure}",
+                    host.name
+                ));
             }
         }
         Ok(())

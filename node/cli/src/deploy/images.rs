@@ -273,7 +273,7 @@ async fn pin_build(
             let mut found = inspect_pinned(client, &reference).await;
             let id = found.as_ref().and_then(id_of);
             // A host that builds for the first time may never have run the service.
-            if found.is_none() && matches!(builder, Builder::Member { .. }) {
+            if found.is_none() && matches!(builder, Builder::Member(_)) {
                 found = inspect_pinned(node, &reference).await;
             }
             let is_same = found.is_some_and(|found| content_of(&found) == content_of(&new));
