@@ -196,7 +196,13 @@ impl Builds {
         let member = if host.is_me { None } else { Some(MemberEngine::connect(node, host).await?) };
         let client = member.as_ref().map_or(node, |member| &member.client);
         for tag in self.tags() {
-            match replace_tag(client, &tag, &tag).await {
+            let outcome = match inspect(client, &tag).await {
+                // The engine would drop the registry's digest with the tag, and another stack may be pinned to it.
+                Ok(found) if has_registry_digest(&found, &tag) => Ok(()),
+                Ok(_) => replace_tag(client, &tag, &tag).await,
+                Err(error) => Err(error),
+            };
+            match outcome {
                 Err(error) if error.is_not_found() => {}
                 outcome => outcome?,
             }
@@ -228,6 +234,13 @@ async fn replace_tag(client: &Client, name: &str, tag: &str) -> Result<(), Clien
         id_of(&found).ok_or_else(|| ClientError::Malformed("the image has no id".to_owned()))?;
     add_tag(client, id, &local_tag(name, id)).await?;
     client.delete(&format!("/images/{}", encode(tag))).await.map(drop)
+}
+
+/// Whether an image was pulled from the repository of `tag`, or pushed there. The containerd store also lists a build's own id.
+fn has_registry_digest(image: &Image, tag: &str) -> bool {
+    let repository = tag.rsplit_once(':').map_or(tag, |(repository, _)| repository);
+    let mut digests = image.repo_digests.iter().filter_map(|name| name.split_once('@'));
+    digests.any(|(source, digest)| source == repository && digest != image.id)
 }
 
 /// Returns the id of an inspected image.
@@ -317,6 +330,17 @@ fn rewrite_dockerfile(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_digest_from_the_tags_registry_protects_the_tag() {
+        let is_protected = |digest: &str| {
+            let (id, repo_digests) = ("sha256:1d".to_owned(), vec![digest.to_owned()]);
+            has_registry_digest(&Image { id, repo_digests, ..Image::default() }, "r:5000/app:1")
+        };
+        assert!(is_protected("r:5000/app@sha256:ab"));
+        assert!(!is_protected("r:5000/app@sha256:1d"));
+        assert!(!is_protected("127.0.0.1:7947/images@sha256:ab"));
+    }
 
     #[test]
     fn a_dockerfile_gets_the_new_build_of_its_base_unless_a_stage_has_that_name() {
