@@ -190,6 +190,9 @@ fn check_refusals(runner: &Runner) -> Result<()> {
     let admin = runner.bed.host(0);
     runner.deploy("IMAGE=bank/web", 1, "belongs to namespace bank")?;
     runner.expect("shoal deploy --build-on h1 --yes", 1, "needs the role admin")?;
+    runner.expect("IMAGE=shop/other shoal diff", 3, "differs from the project")?;
+    let added = admin.docker(["images", "--quiet", "cluster.shoal/other"])?;
+    ensure!(added.trim().is_empty(), "a repeated upload has added a tag to {added}");
     // The first server has unpacked the base layer from another copy, so its engine reports no configuration for this image.
     runner.deploy("echo VOLUME /data >>Dockerfile", 1, "web: /data")?;
     let left = admin.docker(["ps", "--all", "--quiet", "--filter=name=shoal-image-check"])?;

@@ -128,7 +128,10 @@ impl Images {
         if let Some(same) = same
             && self.cache_upload(&same).await.is_some()
         {
-            return self.record_upload(&owner.name, name, same, stored).await;
+            // It gets no further tag, because tags do not count against the limit.
+            let id = same.id;
+            self.record_upload(&owner.name, same, stored).await?;
+            return Ok(UploadProgress::Complete(id));
         }
         let found = self.find_layers(&config.diff_ids, pending, &stored).await;
         let (mut layers, mut missing) = (Vec::new(), Vec::new());
@@ -154,10 +157,15 @@ impl Images {
             return Err(UploadError::OverLimit);
         }
         stored.pop();
-        image.id = self.load_upload(config, &layers).await?;
+        let id = self.load_upload(config, &layers).await?;
+        image.id = id;
         pending.retain(|diff_id, _| !config.diff_ids.contains(diff_id));
-        info!(image = %image.id, name, owner = %owner.name, "received an image from a client");
-        self.record_upload(&owner.name, name, image, stored).await
+        info!(image = %id, name, owner = %owner.name, "received an image from a client");
+        self.record_upload(&owner.name, image, stored).await?;
+        // An old version expires sooner if it is tagged like a fetched image.
+        let tag = local_tag(name, id);
+        self.engine.tag(id, repository(&tag), &id.hex()).await.map_err(UploadError::Failed)?;
+        Ok(UploadProgress::Complete(id))
     }
 
     /// Forgets the pending layers that the cache has evicted, and returns the owner's images that the engine still has.
@@ -236,21 +244,16 @@ impl Images {
         Ok(id)
     }
 
-    /// Stores `image` as the latest of the owner's images, and tags it like a fetched one.
+    /// Stores `image` as the latest of the owner's images.
     async fn record_upload(
         &self,
         owner: &str,
-        name: &str,
         image: UploadedImage,
         mut stored: Vec<UploadedImage>,
-    ) -> UploadResult<UploadProgress> {
-        let id = image.id;
-        stored.retain(|other| other.id != id);
+    ) -> io::Result<()> {
+        stored.retain(|other| other.id != image.id);
         stored.push(UploadedImage { uploaded_ms: wall_now().0, ..image });
-        self.ledger.replace(owner, stored).await?;
-        let tag = local_tag(name, id);
-        self.engine.tag(id, repository(&tag), &id.hex()).await.map_err(UploadError::Failed)?;
-        Ok(UploadProgress::Complete(id))
+        self.ledger.replace(owner, stored).await
     }
 }
 
