@@ -193,6 +193,8 @@ pub struct ProcessStatus {
     pub timing_profile: &'static str,
     /// The settings that a new member should get too, by their keys in the configuration file.
     pub shared_settings: BTreeMap<String, String>,
+    /// The setting `advertise`, if it is an interface or a range.
+    pub advertised_network: Option<String>,
     pub runtime: &'static str,
     pub failover_suspension: Option<FailoverSuspension>,
     pub warnings: Vec<String>,

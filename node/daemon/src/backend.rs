@@ -172,6 +172,11 @@ impl Backend for LocalNode {
             data_dir: status.settings.data_dir.clone(),
             timing_profile: status.settings.profile.name(),
             shared_settings: status.settings.shared.clone(),
+            advertised_network: status
+                .settings
+                .advertise_rule
+                .as_ref()
+                .and_then(|rule| rule.network()),
             runtime: self.runtime.name(),
             failover_suspension: status.failover_suspension.clone(),
             warnings: status

@@ -159,6 +159,15 @@ impl Settings {
 }
 
 impl AddressRule {
+    /// The interface or the range that the setting names, which can be the same on other hosts.
+    pub fn network(&self) -> Option<String> {
+        match &self.selector {
+            Selector::Auto => None,
+            Selector::Interface(name) => Some(name.clone()),
+            Selector::Range(range) => Some(range.to_string()),
+        }
+    }
+
     /// Returns the address to advertise now, if it differs from `advertised`.
     ///
     /// An address that still exists is kept when the host gains others, such as a second network or a tunnel. The

@@ -272,8 +272,9 @@ pub(crate) async fn inspect_member(
 pub(crate) async fn token(api: Api) -> Result<Json<v1::JoinToken>, ApiError> {
     let join = api.backend.cluster().await.my_addr;
     let token = api.backend.as_admin()?.token();
-    let settings = Some(api.backend.as_admin()?.process_status().shared_settings);
-    Ok(Json(v1::JoinToken { token, join, minutes: None, settings }))
+    let process = api.backend.as_admin()?.process_status();
+    let (settings, advertise) = (Some(process.shared_settings), process.advertised_network);
+    Ok(Json(v1::JoinToken { token, join, minutes: None, settings, advertise }))
 }
 
 /// Rotates the join token and returns the new one.
@@ -304,6 +305,7 @@ async fn issue_ticket(api: &Api, pool: Option<String>) -> Result<Json<v1::JoinTo
         join: api.backend.cluster().await.my_addr,
         minutes,
         settings: None,
+        advertise: None,
     }))
 }
 

@@ -52,7 +52,7 @@ pub(crate) struct AddFlags {
     /// Serve ports 80 and 443 with certificates from Let's Encrypt, and accept its terms of service; also applies to listed members
     #[arg(long, value_name = "EMAIL", conflicts_with = "config", value_parser = mail::parse)]
     letsencrypt: Option<String>,
-    /// Let the hosts reach each other through this interface or address range, such as eth1 or 10.0.0.0/16; also applies to listed members [default: the address of the default route]
+    /// Let the hosts reach each other through this interface or address range, such as eth1 or 10.0.0.0/16; also applies to listed members [default: that of the cluster, or else the address of the default route]
     #[arg(long, value_name = "INTERFACE|RANGE", value_parser = Advertise::parse)]
     advertise: Option<Advertise>,
     /// A release directory with SHA256SUMS, or one archive or binary, for hosts without shoal [default: this binary, unless it is only a client]
@@ -91,6 +91,7 @@ struct Cluster {
     id: String,
     members: Vec<Member>,
     settings: SharedSettings,
+    advertise: Option<Advertise>,
 }
 
 impl Cluster {
@@ -102,7 +103,7 @@ impl Cluster {
                 status.node.name
             )));
         }
-        let JoinToken { settings, .. } = client.get_as(TOKEN_PATH).await?;
+        let JoinToken { settings, advertise, .. } = client.get_as(TOKEN_PATH).await?;
         if settings.is_none() && flags.config.is_none() {
             note(format!(
                 "warning: {} runs an older shoal, so its settings are not copied. Pass --config if it has any",
@@ -117,7 +118,8 @@ impl Cluster {
                 "the cluster uses the CA {ca}, which --letsencrypt does not replace: leave the option out, or change `acme` in {DEFAULT_CONFIG} on each host"
             )));
         }
-        Ok(Self { client, id: status.cluster.id, members: status.members, settings })
+        let advertise = advertise.and_then(|text| Advertise::parse(&text).ok());
+        Ok(Self { client, id: status.cluster.id, members: status.members, settings, advertise })
     }
 
     /// Any member may order a certificate, so a wrong address must be corrected on all of them.
@@ -296,6 +298,7 @@ impl<'a> Installer<'a> {
             });
         }
         let members = match &self.cluster {
+            Some(Cluster { advertise: Some(_), .. }) => return Ok(()),
             Some(cluster) => Vec::from_iter(cluster.members.iter().map(|one| one.addr.as_str())),
             None => Vec::from_iter(reached.iter().flat_map(|(_, probe)| probe.member_addresses())),
         };
@@ -370,13 +373,14 @@ impl<'a> Installer<'a> {
         };
         // An unmet prerequisite explains more than a failure to read the configuration.
         probe.steps(&local)?;
+        let corrections =
+            if is_member { self.corrections.clone() } else { self.inherit_network(login, probe) };
         let config = match &self.config {
             Some(text) if !is_member => {
-                Some(self.corrections.apply(text)?.config.unwrap_or_else(|| text.clone()))
+                Some(corrections.apply(text)?.config.unwrap_or_else(|| text.clone()))
             }
             _ => {
-                merge_settings(login, probe, &self.wanted_settings(is_member), &self.corrections)
-                    .await?
+                merge_settings(login, probe, &self.wanted_settings(is_member), &corrections).await?
             }
         };
         local.configures = config.is_some();
@@ -426,6 +430,24 @@ impl<'a> Installer<'a> {
         restart.finish(client).await.map_err(|reason| with_backup(reason, &done))?;
         self.restarting = None;
         Ok(done)
+    }
+
+    /// Adds the cluster's `advertise` to the corrections for a new host, unless the command or the host's file has a value.
+    fn inherit_network(&self, login: &SshTarget, probe: &HostProbe) -> Corrections {
+        let (host, mut corrections) = (&login.destination, self.corrections.clone());
+        let keeps_own = self.config.is_none() && probe.fact("advertise") == "set";
+        if let Some(Cluster { advertise: Some(advertise), .. }) = &self.cluster
+            && corrections.advertise.is_none()
+            && !keeps_own
+        {
+            match advertise.check(probe) {
+                Ok(()) => corrections.advertise = Some(advertise.clone()),
+                Err(reason) => note(format!(
+                    "warning: {host}: the cluster uses the network {advertise}, but {reason}. It advertises the address of its default route, unless you repeat this command with --advertise"
+                )),
+            }
+        }
+        corrections
     }
 
     /// A member gets only the settings for HTTPS, and only on request. The cluster's values take precedence over the defaults,

@@ -46,7 +46,7 @@ pub(super) struct Merge {
 }
 
 /// The settings that the command names, and that therefore replace a host's own.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Corrections {
     /// The address for Let's Encrypt.
     pub(super) mail: Option<String>,

@@ -5,8 +5,9 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 
 use serde_json::{Value, json};
 
+use crate::harness::BETA;
 use crate::real_node::RealNode;
-use crate::run::Output;
+use crate::run::{Output, Server, output_of};
 
 /// The beginning of each stand-in for OpenSSH. It logs the calls that would log in, and leaves the remote command in `$command`.
 const OPENSSH: &str = r#"#!/bin/sh
@@ -97,6 +98,37 @@ fn node_add_names_the_private_network_and_refuses_one_that_a_host_lacks() {
     let (output, _) = run(&node, "node add --advertise eth2 a b");
     assert!(output.code == 1 && output.err.contains("10.0.0.1 on eth1"), "{output:?}");
     assert!(!node.path("changes").exists(), "{output:?}");
+}
+
+/// Hosts that answer the probe from a file, and keep the configuration that they get. It is not OpenSSH.
+const NEW_HOSTS: &str = r#"
+case "$3" in
+"sh -s") cat "probe-$2" ;;
+*"echo config="*) echo config= ;;
+*"is incomplete"*) cat >"config-$2" ;;
+esac"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_later_host_inherits_the_network_of_the_cluster_or_gets_a_warning() {
+    let server = Server::start().await;
+    server.node.calls().advertised_network = Some("eth1".to_owned());
+    fs::write(server.dir().join("ssh"), NEW_HOSTS).unwrap();
+    // With this id, the cluster lists the host as soon as it has joined.
+    let node = json!({"node": {"id": BETA.to_string()}});
+    for (host, device, own) in [("a", "eth1", ""), ("b", "eth0", ""), ("c", "eth1", "set")] {
+        let facts = format!(
+            "root=yes\nsystem=Linux\nengine=yes\nunit=yes\nprogram=shoal 9.0.0 (commit 1a2b3c4, protocol 21)\naddresses=3: {device} inet 10.0.0.2/16\nadvertise={own}\nnode={node}\n"
+        );
+        fs::write(server.dir().join(format!("probe-{host}")), facts).unwrap();
+    }
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_shoal"));
+    command.current_dir(server.dir()).arg("--host").arg(&server.socket);
+    let output = output_of(command.args(["node", "add", "--ssh", "sh ssh", "a", "b", "c"])).await;
+    let warning = "warning: b: the cluster uses the network eth1, but none of its addresses";
+    assert!(output.code == 0 && output.err.contains(warning), "{output:?}");
+    let configs = ["a", "b", "c"]
+        .map(|host| fs::read_to_string(server.dir().join(format!("config-{host}"))).ok());
+    assert_eq!(configs, [Some("advertise = \"eth1\"\n".to_owned()), None, None]);
 }
 
 #[test]

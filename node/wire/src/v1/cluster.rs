@@ -178,6 +178,10 @@ responses! {
         /// With the join token: this node's settings that a new member should get too. `None` from an older daemon.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub settings: Option<BTreeMap<String, String>>,
+        /// With the join token: the interface or the range that this node advertises. It is not among the `settings`, because an
+        /// older CLI would pass it to a node that does not start with it.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        pub advertise: Option<String>,
     }
 
     pub struct Provisioning {

@@ -46,6 +46,7 @@ pub(crate) struct Calls {
     pub(crate) sessions: Vec<NodeId>,
     /// Each with the member that holds it.
     pub(crate) saved_logs: Vec<(NodeId, SavedLog)>,
+    pub(crate) advertised_network: Option<String>,
 }
 
 pub(crate) struct TestNode {
@@ -137,6 +138,7 @@ impl Backend for TestNode {
             data_dir: PathBuf::from("/var/lib/shoal"),
             timing_profile: "lan",
             shared_settings: [].into(),
+            advertised_network: self.calls().advertised_network.clone(),
             runtime: if self.engine.is_some() { "docker" } else { "process" },
             failover_suspension: None,
             warnings: Vec::new(),
