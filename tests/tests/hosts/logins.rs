@@ -118,7 +118,8 @@ fn a_sudo_user_builds_and_uses_a_cluster_with_one_login_for_each_command() -> Re
     for (index, address) in ["192.168.77.2:7946", "192.168.77.1:7946"].into_iter().enumerate() {
         bed.wait_output(index, &["status", "--format", "json"], address, secs(30))?;
     }
-    let repeated = expect(&bed, correct, 0, 3, "server1: is already a member\n")?;
+    let repeated = expect(&bed, correct, 0, 3, "server1: is already a member")?;
+    ensure!(!repeated.contains("configured"), "a member has restarted again:\n{repeated}");
     ensure!(!repeated.contains("has not checked it"), "doctor has not run:\n{repeated}");
 
     expect(&bed, "shoal deploy -y", 0, 1, "release 1")?;

@@ -151,7 +151,7 @@ struct Installer<'a> {
     cluster: Option<Cluster>,
     /// A member whose restart has begun and not succeeded. No other member restarts meanwhile.
     restarting: Option<String>,
-    /// The hosts whose engine has failed its check.
+    /// The hosts that `doctor` has found unable to serve.
     unusable: Vec<String>,
 }
 
@@ -203,7 +203,7 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
     }
     if !installer.unusable.is_empty() {
         problems.push(format!(
-            "these hosts are members, but their engine has failed its check: {}. Correct that, and run the same command again",
+            "these hosts are members, but cannot serve: {}. Correct their failed checks, and run the same command again",
             installer.unusable.join(", ")
         ));
     }
@@ -324,7 +324,7 @@ impl<'a> Installer<'a> {
             let done = self.set_up(&login, probe).await;
             let mut done = done.map_err(|reason| not_started(format!("{first}: {reason}")))?;
             done.push("runs a new cluster".to_owned());
-            self.check_host(&login, probe).await;
+            done.extend(self.check_host(&login, probe).await);
             print_line(format!("{first}: {}", done.join(", ")))?;
             hosts.retain(|(host, _)| *host != first);
         }
@@ -342,17 +342,20 @@ impl<'a> Installer<'a> {
     async fn add(&mut self, client: &Client, login: &SshTarget) -> Result<Vec<String>, String> {
         // The earlier hosts may have taken long, or may have been this one under another name.
         let before = probe(login).await?;
-        let done = self.set_up(login, &before).await?;
+        let mut done = self.set_up(login, &before).await?;
         let admitted = wait_for_admission(client, login, before.clone()).await;
         admitted.map_err(|reason| with_steps(reason, &done))?;
-        self.check_host(login, &before).await;
+        done.extend(self.check_host(login, &before).await);
         Ok(done)
     }
 
-    async fn check_host(&mut self, login: &SshTarget, probe: &HostProbe) {
-        if !checkup::run(login, probe).await {
+    /// Returns a remark for the host's result line.
+    async fn check_host(&mut self, login: &SshTarget, probe: &HostProbe) -> Option<String> {
+        let verdict = checkup::run(login, probe).await;
+        if !verdict.can_serve {
             self.unusable.push(login.destination.clone());
         }
+        verdict.remark
     }
 
     /// Runs the missing setup steps on one host, and describes them.

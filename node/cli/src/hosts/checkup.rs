@@ -1,7 +1,9 @@
 //! Runs `shoal doctor` on a host that `shoal node add` has set up, and shows what it has found.
 //!
-//! Only a failure of the engine's check fails the command, because the host then cannot run tasks as it should. A host is of use
-//! despite the others: scripts often open ports and load modules after the installation, and some checks depend on the peers.
+//! A failed check fails the command if the host cannot run tasks or take requests with it. A warning does not, because scripts often
+//! open ports after the installation, and a rule that `doctor` does not recognise may already admit the traffic.
+
+use std::collections::BTreeSet;
 
 use shoal_settings::DEFAULT_API;
 use shoal_wire::v1::Check;
@@ -12,12 +14,21 @@ use super::shell_quote;
 use super::ssh::SshTarget;
 use crate::output::note;
 
-const ESSENTIAL_SUBJECT: &str = "engine";
+/// A host serves despite a failure of these. Any other counts, including those that only a newer shoal has.
+const TOLERATED_SUBJECTS: [&str; 3] = ["clock", "disk", "restic"];
+/// Their warnings mean that ports are probably blocked.
+const PORT_SUBJECTS: [&str; 2] = ["firewall", "ingress"];
 /// These are the same on every host, and the command itself causes them while members join and restart.
 const CLUSTER_SUBJECTS: [&str; 2] = ["cluster", "members"];
 
-/// Returns false if the essential check has failed. A host that cannot be checked, such as one with an old shoal, gets a warning.
-pub(super) async fn run(login: &SshTarget, probe: &HostProbe) -> bool {
+pub(super) struct Verdict {
+    pub(super) can_serve: bool,
+    /// The end of the host's result line, unless that may report a plain success.
+    pub(super) remark: Option<String>,
+}
+
+/// A host that cannot be checked, such as one with an old shoal, gets a warning.
+pub(super) async fn run(login: &SshTarget, probe: &HostProbe) -> Verdict {
     let (host, binary) = (&login.destination, shell_quote(probe.path().unwrap_or(INSTALL_PATH)));
     // Any finding is an exit code other than 0.
     let line =
@@ -26,19 +37,28 @@ pub(super) async fn run(login: &SshTarget, probe: &HostProbe) -> bool {
         Ok(checks) => checks,
         Err(reason) => {
             note(format!("warning: {host}: `shoal doctor` has not checked it: {reason}"));
-            return true;
+            return Verdict { can_serve: true, remark: Some("not checked".to_owned()) };
         }
     };
-    let mut is_usable = true;
+    let (mut can_serve, mut subjects) = (true, BTreeSet::new());
     for Check { subject, result, text } in checks {
         if result == Check::FAILED {
             note(format!("{host}: the {subject} check has failed: {text}"));
-            is_usable &= subject != ESSENTIAL_SUBJECT;
+            can_serve &= TOLERATED_SUBJECTS.contains(&subject.as_str());
+            subjects.insert(subject);
         } else if result != Check::OK && !CLUSTER_SUBJECTS.contains(&subject.as_str()) {
             note(format!("warning: {host}: {subject}: {text}"));
+            if PORT_SUBJECTS.contains(&subject.as_str()) {
+                subjects.insert(subject);
+            }
         }
     }
-    is_usable
+    let subjects = Vec::from_iter(subjects).join(", ");
+    let state = if can_serve { "needs attention" } else { "cannot serve" };
+    Verdict {
+        can_serve,
+        remark: (!subjects.is_empty()).then(|| format!("but {state} ({subjects})")),
+    }
 }
 
 /// A login script may print lines before the list, and the verdict follows it. The error is the whole output.

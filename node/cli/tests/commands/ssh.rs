@@ -134,17 +134,26 @@ async fn a_later_host_inherits_the_network_of_the_cluster_or_gets_a_warning() {
 #[test]
 fn node_add_shows_the_findings_of_doctor_and_fails_only_for_an_unusable_host() {
     let node = start_hosts(&json!([
-        check("firewall", "failed"),
+        check("ingress", "warning"),
         check("clock", "warning"),
         check("members", "warning"),
         check("engine", "ok"),
     ]));
     let (output, _) = run(&node, "node add a");
-    let is_shown = ["firewall", "clock", "members", "engine"]
+    let is_shown = ["ingress", "clock", "members", "engine"]
         .map(|subject| output.err.contains(&format!("repair the {subject}")));
     assert!(output.code == 0 && is_shown == [true, true, false, false], "{output:?}");
+    assert_eq!(output.out, "a: is already a member, but needs attention (ingress)\n");
 
-    fs::write(node.path("doctor"), format!("{:#}", json!([check("engine", "failed")]))).unwrap();
-    let (output, _) = run(&node, "node add a");
-    assert!(output.code == 1 && output.err.contains("repair the engine"), "{output:?}");
+    for (subject, code, state) in [
+        ("engine", 1, "cannot serve"),
+        ("selinux", 1, "cannot serve"),
+        ("firewall", 1, "cannot serve"),
+        ("restic", 0, "needs attention"),
+    ] {
+        fs::write(node.path("doctor"), format!("{:#}", json!([check(subject, "failed")]))).unwrap();
+        let (output, _) = run(&node, "node add a");
+        let has_remark = output.out.ends_with(&format!("but {state} ({subject})\n"));
+        assert!(output.code == code && has_remark, "{output:?}");
+    }
 }
