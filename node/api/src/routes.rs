@@ -283,6 +283,7 @@ fn own_routes() -> Vec<Route> {
         get("/shoal/v1/ipv6", CLUSTER_VIEWER, extensions::ipv6::inspect),
         post("/shoal/v1/ipv6", ADMIN, extensions::ipv6::enable).change("ipv6 on"),
         delete("/shoal/v1/ipv6", ADMIN, extensions::ipv6::disable).change("ipv6 off"),
+        post("/shoal/v1/cluster-name", ADMIN, extensions::cluster_name::set).change("cluster name").on_members(),
         get("/shoal/v1/uncovered-volumes", VIEWER, backup_targets::uncovered).on_members(),
         // Released names. The CLI uses them, because older daemons have no others.
         post("/shoal/v1/ticket", ADMIN, extensions::single_use_token).change("token create").on_members(),

@@ -6,6 +6,7 @@ pub(super) mod backup;
 pub(super) mod backup_targets;
 pub(super) mod builder;
 pub(super) mod cluster_backup;
+pub(super) mod cluster_name;
 pub(super) mod dashboard;
 pub(super) mod events;
 pub(super) mod image_copies;
@@ -86,6 +87,7 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
         api.backend.outages(),
         api.backend.host_reports(),
     );
+    let name = api.backend.cluster_identity().await.name;
     outages.extend(unprotected::outages(&replicated));
     outages.extend(unprotected::image_outages(&replicated));
     let certificates = status.certificates.into_iter().map(|certificate| v1::Certificate {
@@ -96,7 +98,11 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
         error: certificate.error,
     });
     Json(v1::Status {
-        cluster: v1::Cluster { id: cluster.id.to_string(), created: from_wall(cluster.created) },
+        cluster: v1::Cluster {
+            id: cluster.id.to_string(),
+            name,
+            created: from_wall(cluster.created),
+        },
         node: v1::LocalNode {
             id: cluster.me.to_string(),
             name: status.name,

@@ -183,14 +183,20 @@ pub(crate) async fn login(api: Api) -> Result<Json<v1::WhoAmI>, ApiError> {
     change(&api, redeem).await?;
     let access = api.access();
     let permissions = access.authenticate(certificate, wall_now()).map(|login| login.permissions);
-    Ok(describe(&api, permissions.unwrap_or_default().grants()))
+    let cluster = api.backend.cluster_identity().await;
+    Ok(describe(&api, cluster, permissions.unwrap_or_default().grants()))
 }
 
 pub(crate) async fn whoami(api: Api) -> Json<v1::WhoAmI> {
-    describe(&api, api.caller.permissions.grants())
+    let cluster = api.backend.cluster_identity().await;
+    describe(&api, cluster, api.caller.permissions.grants())
 }
 
-fn describe<'g>(api: &Api, grants: impl IntoIterator<Item = &'g Grant>) -> Json<v1::WhoAmI> {
+fn describe<'g>(
+    api: &Api,
+    cluster: v1::ClusterIdentity,
+    grants: impl IntoIterator<Item = &'g Grant>,
+) -> Json<v1::WhoAmI> {
     Json(v1::WhoAmI {
         user: api.caller.name().to_owned(),
         grants: grants.into_iter().map(Grant::to_string).collect(),
@@ -200,5 +206,6 @@ fn describe<'g>(api: &Api, grants: impl IntoIterator<Item = &'g Grant>) -> Json<
             .authorities()
             .last()
             .map(|authority| to_pem("CERTIFICATE", &authority.certificate)),
+        cluster: Some(cluster),
     })
 }

@@ -45,9 +45,11 @@ use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
 use shoal_system::clock::wall_now;
 
-use crate::backend::{Backend, ClusterInfo, Handles, INGRESS_REMOVED, StatusInfo, TaskQuery};
+use crate::backend::{
+    Backend, CLUSTER_NAME, ClusterInfo, Handles, INGRESS_REMOVED, StatusInfo, TaskQuery,
+};
 use crate::scope::Scope;
-use crate::v1::TLS_API_LABEL;
+use crate::v1::{ClusterIdentity, TLS_API_LABEL};
 
 pub(crate) const NO_TLS_ON_RESTRICTED_HOST: &str = "TLS clients are refused, because a restricted host knows no users: remove api_tls from its settings, and connect to a member";
 
@@ -400,6 +402,19 @@ impl NodeView {
             spec: if self.scope.is_restricted() { None } else { spec.map(Arc::unwrap_or_clone) },
             pristine,
         }
+    }
+
+    /// Every caller may read it.
+    pub(crate) async fn cluster_identity(&self) -> ClusterIdentity {
+        let query = |node: &Node| (node.cluster_id(), node.cluster_spec().1, node.lineage());
+        let (id, spec, mut lineage) = self.read(query).await;
+        let (spec, lineage) =
+            (spec.unwrap_or_default(), lineage.restores.pop().unwrap_or_default());
+        let stored = &spec[CLUSTER_NAME];
+        let name = stored["Name"].as_str().map(str::to_owned);
+        let (name, restored_from) =
+            if stored["Lineage"] == lineage { (name, None) } else { (None, name) };
+        ClusterIdentity { id: id.to_string(), lineage: Some(lineage), name, restored_from }
     }
 
     /// `explain` and `queue` render only services that the caller has found, and `plan` needs a role in the whole cluster.

@@ -10,7 +10,7 @@ use shoal_core::desired::address_pools::{self, SubnetPools};
 use shoal_model::io::answers::MemberInfo;
 use shoal_model::rfc3339;
 
-use crate::backend::{ClusterInfo, INGRESS_REMOVED};
+use crate::backend::{CLUSTER_NAME, ClusterInfo, INGRESS_REMOVED};
 
 /// Number of finished tasks kept per slot; Swarm's default.
 pub(crate) const TASK_HISTORY: u64 = 5;
@@ -25,6 +25,7 @@ pub(crate) fn cluster(view: &ClusterInfo) -> Value {
     if let Some(spec) = spec.as_object_mut() {
         spec.shift_remove(address_pools::KEY);
         spec.shift_remove(INGRESS_REMOVED);
+        spec.shift_remove(CLUSTER_NAME);
     }
     let (ranges, size) = SubnetPools::to_api_fields(pools.as_ref());
     json!({

@@ -6,7 +6,7 @@ use shoal_model::access::role::Grant;
 use shoal_model::access::users::CredentialKind;
 pub use shoal_model::io::floating::TLS_API_LABEL;
 
-use super::AuditEntry;
+use super::{AuditEntry, ClusterIdentity};
 
 /// The path below which every listener serves the Kubernetes API.
 pub const KUBERNETES_PATH: &str = "/kubernetes";
@@ -101,6 +101,8 @@ responses! {
         pub user: String,
         pub grants: Vec<String>,
         pub ca: Option<String>,
+        /// `None` from an older daemon.
+        pub cluster: Option<ClusterIdentity>,
     }
 
     pub struct Namespace {

@@ -46,6 +46,7 @@ responses! {
 
     pub struct Cluster {
         pub id: String,
+        pub name: Option<String>,
         pub created: String,
     }
 
