@@ -13,10 +13,12 @@ use crate::client_only::{
     self, IgnoredFlags as DemoFlags, IgnoredFlags as LockFlags, IgnoredFlags as UpFlags,
 };
 use crate::exit::{Failure, Outcome};
+use crate::host::Failover;
 use crate::interrupt::run_until_stopped;
 use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
 use crate::stacks::{self, StackCommand};
+use crate::volumes::VolumeCommand;
 use crate::{
     SHOAL_VERSION, assets, backup, conflicts, dashboard, deploy, doctor, exec, explain, host,
     import, join, leave, networks, nodes, one_off, plan, port_forward, sharing, simulate, status,
@@ -42,6 +44,7 @@ Exit codes:
 
 The node's address comes from --host, SHOAL_HOST, --context or DOCKER_HOST, in that order, and defaults to unix:///run/shoal/docker.sock.
 A machine without a node remembers the first ssh:// address of --host, and `shoal login ssh://HOST` replaces it.
+If that host does not respond, another member is used, unless --host names it or the command is about one host.
 Without a context, a tcp:// address needs ca.pem in DOCKER_CERT_PATH, and either cert.pem and key.pem there or a token in SHOAL_API_TOKEN.
 The docker CLI also works: docker -H unix:///run/shoal/docker.sock service ls";
 
@@ -167,7 +170,7 @@ enum Command {
     Network(networks::NetworkCommand),
     /// List, back up and restore replicated volumes, and manage their conflict copies
     #[command(subcommand)]
-    Volume(volumes::VolumeCommand),
+    Volume(VolumeCommand),
     /// Preview how replicas would move if hosts failed, were drained or added, or services were scaled
     Plan(Box<plan::PlanFlags>),
     /// Explain the placement of a replica, or why it is pending
@@ -202,14 +205,43 @@ enum Command {
     },
 }
 
+impl Command {
+    fn failover(&self) -> Failover {
+        match self {
+            Self::Leave(_)
+            | Self::Join(_)
+            | Self::Unlock(_)
+            | Self::Restore(_)
+            | Self::Doctor(_) => Failover::Never,
+            Self::Deploy(flags) if flags.adopts() => Failover::Never,
+            // Without --node, these may use the data of the node that gets the request.
+            Self::Volume(
+                VolumeCommand::Export { node: None, .. }
+                | VolumeCommand::Import { node: None, .. }
+                | VolumeCommand::ForcePromote { node: None, .. },
+            ) => Failover::Never,
+            Self::Deploy(_)
+            | Self::Diff(_)
+            | Self::Rollback(_)
+            | Self::Down(_)
+            | Self::Restart(_)
+            | Self::Stack(_)
+            | Self::Service(_)
+            | Self::Dashboard(_) => Failover::Always,
+            _ => Failover::AtStart,
+        }
+    }
+}
+
 pub(crate) async fn run(line: Cli) -> Outcome {
     let (selection, context) = (&line.selection, line.selection.context());
-    let client = || selection.connect();
-    let target = || deploy::Target::connect(selection);
+    let failover = line.command.failover();
+    let target = async || deploy::Target::connect(selection, failover).await;
+    let client = async || Ok::<_, Failure>(target().await?.client);
     let project = deploy::StackFlag::default();
     // Connects, and replaces the short names of the services of this directory's project.
     let expand = async |stack: deploy::StackFlag, services: Vec<&mut String>| {
-        let target = target()?;
+        let target = target().await?;
         Box::pin(stack.expand_short_names(&target, services)).await?;
         Ok::<_, Failure>(target.client)
     };
@@ -226,54 +258,58 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Demo(_) => Err(client_only::explain(client_only::DEMO)),
         #[cfg(not(feature = "node"))]
         Command::Lock(_) => Err(client_only::explain(client_only::LOCK)),
-        Command::Leave(flags) => leave::run(&client()?, &flags).await,
-        Command::Status(flags) => status::run(&client()?, flags).await,
-        Command::Doctor(flags) => doctor::run(&client()?, &flags).await,
-        Command::Top(flags) => top::run(&client()?, &flags).await,
-        Command::Dashboard(flags) => run_until_stopped(dashboard::run(&client()?, &flags)).await,
-        Command::Token(flags) => token::run(&client()?, &flags).await,
-        Command::Trust(command) => trust::run(&client()?, command).await,
-        Command::User(command) => users::run(&client()?, command).await,
-        Command::Namespace(command) => namespaces::run(&client()?, command).await,
+        Command::Leave(flags) => leave::run(&client().await?, &flags).await,
+        Command::Status(flags) => status::run(&client().await?, flags).await,
+        Command::Doctor(flags) => doctor::run(&client().await?, &flags).await,
+        Command::Top(flags) => top::run(&client().await?, &flags).await,
+        Command::Dashboard(flags) => {
+            run_until_stopped(dashboard::run(&client().await?, &flags)).await
+        }
+        Command::Token(flags) => token::run(&client().await?, &flags).await,
+        Command::Trust(command) => trust::run(&client().await?, command).await,
+        Command::User(command) => users::run(&client().await?, command).await,
+        Command::Namespace(command) => namespaces::run(&client().await?, command).await,
         Command::Login(flags) => login::run(context, &flags).await,
-        Command::Kubeconfig(flags) => kubeconfig::run(context, client, &flags).await,
-        Command::Whoami(flags) => login::whoami(&client()?, flags.format).await,
+        Command::Kubeconfig(flags) => kubeconfig::run(context, client(), &flags).await,
+        Command::Whoami(flags) => login::whoami(&client().await?, flags.format).await,
         Command::Events(mut flags) => {
             let client = expand(project.read_only(), flags.service.iter_mut().collect()).await?;
             crate::events::run(&client, &flags).await
         }
-        Command::Jobs(flags) => crate::jobs::list(&client()?, flags.format).await,
-        Command::Audit(flags) => audit::run(&client()?, &flags).await,
-        Command::Unlock(flags) => lock::unlock(&client()?, &flags).await,
-        Command::Backup(flags) => Box::pin(backup::run(&client()?, *flags)).await,
-        Command::Restore(flags) => Box::pin(backup::restore(&client()?, &flags)).await,
-        Command::Address(command) => Box::pin(crate::addresses::run(&client()?, command)).await,
-        Command::Notify(command) => Box::pin(crate::notify::run(&client()?, command)).await,
-        Command::Join(flags) => join::run(&client()?, &flags).await,
+        Command::Jobs(flags) => crate::jobs::list(&client().await?, flags.format).await,
+        Command::Audit(flags) => audit::run(&client().await?, &flags).await,
+        Command::Unlock(flags) => lock::unlock(&client().await?, &flags).await,
+        Command::Backup(flags) => Box::pin(backup::run(&client().await?, *flags)).await,
+        Command::Restore(flags) => Box::pin(backup::restore(&client().await?, &flags)).await,
+        Command::Address(command) => {
+            Box::pin(crate::addresses::run(&client().await?, command)).await
+        }
+        Command::Notify(command) => Box::pin(crate::notify::run(&client().await?, command)).await,
+        Command::Join(flags) => join::run(&client().await?, &flags).await,
         Command::Host(command) => nodes::run(selection, command.into()).await,
         Command::Node(command) => nodes::run(selection, command).await,
-        Command::Deploy(flags) => Box::pin(deploy::deploy(&target()?, &flags)).await,
-        Command::Releases(flags) => Box::pin(deploy::history::list(&target()?, &flags)).await,
-        Command::Rollback(flags) => Box::pin(deploy::rollback::run(&target()?, &flags)).await,
+        Command::Deploy(flags) => Box::pin(deploy::deploy(&target().await?, &flags)).await,
+        Command::Releases(flags) => Box::pin(deploy::history::list(&target().await?, &flags)).await,
+        Command::Rollback(flags) => Box::pin(deploy::rollback::run(&target().await?, &flags)).await,
         Command::Maintenance(command) => {
-            Box::pin(deploy::maintenance_page::run(&target()?, command)).await
+            Box::pin(deploy::maintenance_page::run(&target().await?, command)).await
         }
-        Command::Diff(flags) => Box::pin(deploy::diff(&target()?, &flags)).await,
+        Command::Diff(flags) => Box::pin(deploy::diff(&target().await?, &flags)).await,
         Command::Service(mut command) => {
             let stack = if command.is_read_only() { project.read_only() } else { project };
             service::run(&expand(stack, command.services_mut()).await?, command).await
         }
-        Command::Stack(command) => Box::pin(stacks::run(&target()?, command)).await,
-        Command::Ps(flags) => stacks::list_tasks(&target()?, &flags).await,
-        Command::Logs(flags) => stacks::show_logs(&target()?, &flags).await,
-        Command::Exec(flags) => exec::run(&target()?, &flags).await,
-        Command::Run(flags) => Box::pin(one_off::run(&target()?, &flags)).await,
-        Command::Restart(flags) => Box::pin(deploy::restart::run(&target()?, &flags)).await,
-        Command::PortForward(flags) => port_forward::run(&target()?, &flags).await,
-        Command::Down(flags) => Box::pin(deploy::down::run(&target()?, &flags)).await,
-        Command::Secret(command) => assets::run(&client()?, AssetKind::Secret, command).await,
-        Command::Network(command) => networks::run(&client()?, command).await,
-        Command::Volume(command) => volumes::run(&client()?, command).await,
+        Command::Stack(command) => Box::pin(stacks::run(&target().await?, command)).await,
+        Command::Ps(flags) => stacks::list_tasks(&target().await?, &flags).await,
+        Command::Logs(flags) => stacks::show_logs(&target().await?, &flags).await,
+        Command::Exec(flags) => exec::run(&target().await?, &flags).await,
+        Command::Run(flags) => Box::pin(one_off::run(&target().await?, &flags)).await,
+        Command::Restart(flags) => Box::pin(deploy::restart::run(&target().await?, &flags)).await,
+        Command::PortForward(flags) => port_forward::run(&target().await?, &flags).await,
+        Command::Down(flags) => Box::pin(deploy::down::run(&target().await?, &flags)).await,
+        Command::Secret(command) => assets::run(&client().await?, AssetKind::Secret, command).await,
+        Command::Network(command) => networks::run(&client().await?, command).await,
+        Command::Volume(command) => volumes::run(&client().await?, command).await,
         Command::Plan(mut flags) => {
             let services = flags.scale.iter_mut().map(|(service, _)| service).collect();
             plan::run(&expand(project.read_only(), services).await?, &flags).await
@@ -282,10 +318,10 @@ pub(crate) async fn run(line: Cli) -> Outcome {
             let client = expand(project.read_only(), vec![&mut flags.target]).await?;
             explain::run(&client, &flags).await
         }
-        Command::Queue(flags) => sharing::queue(&client()?, flags).await,
-        Command::Config(command) => assets::run_for_configs(&client()?, command).await,
-        Command::Import(command) => import::run(&client()?, command).await,
-        Command::Conflicts(command) => conflicts::run(&client()?, command).await,
+        Command::Queue(flags) => sharing::queue(&client().await?, flags).await,
+        Command::Config(command) => assets::run_for_configs(&client().await?, command).await,
+        Command::Import(command) => import::run(&client().await?, command).await,
+        Command::Conflicts(command) => conflicts::run(&client().await?, command).await,
         Command::Simulate(flags) => simulate::run(selection, flags).await,
         Command::Version => print_line(Cli::command().render_version().trim_end()),
         Command::Completion { shell } => {

@@ -19,7 +19,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use shoal_wire::v1::{DASHBOARD_PATH, DashboardRequest, SessionToken};
 use tokio::net::TcpListener;
 
-use crate::client::{Client, Filters};
+use crate::client::{Client, Endpoint, Filters};
 use crate::exit::{Failure, Outcome};
 use crate::output::{note, print_wrapped, stream_line};
 
@@ -91,7 +91,7 @@ pub(crate) async fn run(client: &Client, flags: &DashboardFlags) -> Outcome {
 }
 
 async fn print_login_link(client: &Client) -> Outcome {
-    let Client::Remote(remote) = client else {
+    let Endpoint::Remote(remote) = client.endpoint() else {
         return Err(Failure::usage(
             "--login needs a user of the TLS API: run `shoal login HOST`, and then add `--context shoal`",
         ));

@@ -94,6 +94,7 @@ impl From<ClientError> for Failure {
             ClientError::Unreachable { .. }
             | ClientError::UnreachableTls { .. }
             | ClientError::UnreachableSsh { .. }
+            | ClientError::OtherCluster(_)
             | ClientError::Denied(_) => Code::Unreachable,
             ClientError::Cancelled | ClientError::Abandoned => Code::Interrupted,
             _ => Code::Failed,

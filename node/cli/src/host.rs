@@ -9,14 +9,26 @@ use clap::Args;
 use nix::unistd::{User, geteuid};
 use shoal_settings::DEFAULT_DATA_DIR;
 
-use crate::client::Client;
+use crate::client::{Client, Dialer, Roster, Search, Start};
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
-use crate::remote::{Context, TlsFiles, connect_tls, create_parent};
+use crate::remote::{Context, TlsFiles, configure_tls, create_parent};
+use crate::rosters::{self, RosterFile};
 use crate::tunnel::DEFAULT_SOCKET;
 
 pub(crate) const DEFAULT_HOST: &str = "unix:///run/shoal/docker.sock";
 const MAX_ADDRESS_BYTES: u64 = 4_096;
+
+/// When a command may use another member than the one at its address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Failover {
+    /// It is about that host.
+    Never,
+    /// Once it has begun, it depends on its node, restarts it, or has streams that cannot move.
+    AtStart,
+    /// All its state is in the cluster's records.
+    Always,
+}
 
 /// The flags that name a node.
 #[derive(Args, Clone, Debug)]
@@ -54,15 +66,62 @@ impl Selection {
         }
     }
 
+    /// Whether the address is an argument of this command, and does not come from the environment.
+    fn is_typed(&self) -> bool {
+        self.host().is_some() && self.host() != variable("SHOAL_HOST").as_deref()
+    }
+
     /// Returns a client for a context, an `ssh://` address, a `tcp://` address with the files in DOCKER_CERT_PATH, or a socket.
-    pub(crate) fn connect(&self) -> Result<Client, Failure> {
-        self.connect_with(&["ssh".to_owned()])
+    pub(crate) async fn connect(&self, failover: Failover) -> Result<Client, Failure> {
+        Box::pin(self.connect_with(&["ssh".to_owned()], failover)).await
     }
 
     /// Like [`Self::connect`], with another ssh program or options.
-    pub(crate) fn connect_with(&self, ssh: &[String]) -> Result<Client, Failure> {
-        let remote =
-            |address: &str, files| connect_tls(address, &files, variable("SHOAL_API_TOKEN"));
+    pub(crate) async fn connect_with(
+        &self,
+        ssh: &[String],
+        failover: Failover,
+    ) -> Result<Client, Failure> {
+        let Some(dialer) = self.find_dialer(ssh)? else {
+            if self.is_default() && io::stderr().is_terminal() {
+                warn_of_hidden_cluster();
+            }
+            return socket(self.host(), variable("DOCKER_HOST").as_deref()).map(Client::new);
+        };
+        let address = dialer.address();
+        let (client, roster) = if failover == Failover::Never {
+            (dialer.connect()?, Roster::unknown(&address))
+        } else {
+            let (start, file) = self.find_roster(&address)?;
+            let (roster, destinations) = (file.read(&address), rosters::read_destinations());
+            let search = Search { dialer, roster, destinations, report: |text| note(text) };
+            let (client, roster) =
+                Box::pin(search.connect(start, failover == Failover::Always)).await?;
+            file.write(&roster);
+            (client, roster)
+        };
+        if self.is_typed() && address.starts_with("ssh://") && remember(&address) {
+            RosterFile::for_remembered_address().write(&roster);
+        }
+        Ok(client)
+    }
+
+    /// Stores the members of the selected cluster, after a command has changed them.
+    pub(crate) async fn refresh_roster(&self, client: &Client) -> Outcome {
+        if let Some(address) = self.find_dialer(&[])?.as_ref().map(Dialer::address) {
+            let (_, file) = self.find_roster(&address)?;
+            file.refresh(client, &address).await;
+        }
+        Ok(())
+    }
+
+    /// Returns `None` for a socket on this machine.
+    fn find_dialer(&self, ssh: &[String]) -> Result<Option<Dialer>, Failure> {
+        let over_tls = |address: &str, files: &TlsFiles| {
+            configure_tls(address, files, variable("SHOAL_API_TOKEN")).map(Dialer::Tls).map(Some)
+        };
+        let over_ssh =
+            |address: &str| Dialer::Ssh { ssh: ssh.to_vec(), address: address.to_owned() };
         if let Some(name) = self.context() {
             if self.host().is_some_and(|host| !host.starts_with("tcp://")) {
                 return Err(Failure::usage(
@@ -70,24 +129,27 @@ impl Selection {
                 ));
             }
             let context = Context::load(name)?;
-            return remote(self.host().unwrap_or(&context.address), context.files);
+            return over_tls(self.host().unwrap_or(&context.address), &context.files);
         }
-        let address = self.address()?;
-        if address.is_none() && io::stderr().is_terminal() {
-            warn_of_hidden_cluster();
-        }
-        let address = address.unwrap_or_default();
+        let address = self.address()?.unwrap_or_default();
         match (address.split_once("://"), variable("DOCKER_CERT_PATH")) {
-            (Some(("ssh", destination)), _) => {
-                let client = Client::over_ssh(ssh, destination)?;
-                if self.host().is_some() && self.host() != variable("SHOAL_HOST").as_deref() {
-                    remember(&client.address());
-                }
-                Ok(client)
-            }
-            (Some(("tcp", _)), Some(dir)) => remote(&address, TlsFiles::read(dir.as_ref())?),
-            _ => socket(self.host(), variable("DOCKER_HOST").as_deref()).map(Client::new),
+            (Some(("ssh", destination)), _) => Ok(Some(over_ssh(destination))),
+            (Some(("tcp", _)), Some(dir)) => over_tls(&address, &TlsFiles::read(dir.as_ref())?),
+            _ => Ok(None),
         }
+    }
+
+    /// An address in an argument names a host. One in a variable names whichever cluster is there. A context or the remembered
+    /// address names the cluster that was there when it was stored.
+    fn find_roster(&self, address: &str) -> Result<(Start, RosterFile), Failure> {
+        Ok(match (self.host(), self.context()) {
+            _ if self.is_typed() => (Start::Exactly, RosterFile::NONE),
+            (None, Some(name)) => (Start::Anywhere, RosterFile::for_context(name)?),
+            (None, None) if variable("DOCKER_HOST").is_none() => {
+                (Start::Anywhere, RosterFile::for_remembered_address())
+            }
+            _ => (Start::Preferably, RosterFile::for_address(address)),
+        })
     }
 }
 
@@ -97,8 +159,13 @@ pub(crate) fn has_local_node() -> bool {
 }
 
 fn remembered_path() -> Option<PathBuf> {
+    config_path("host")
+}
+
+/// The path of a file in the user's directory for shoal.
+pub(crate) fn config_path(name: &str) -> Option<PathBuf> {
     let home = || Some(Path::new(&variable("HOME")?).join(".config"));
-    Some(variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home)?.join("shoal/host"))
+    Some(variable("XDG_CONFIG_HOME").map(PathBuf::from).or_else(home)?.join("shoal").join(name))
 }
 
 /// Whether a node with these paths takes the place of the remembered cluster. Only root can create them.
@@ -145,14 +212,17 @@ fn read_address(path: &Path) -> Result<Option<String>, Failure> {
     )))
 }
 
-/// Makes an `ssh://` address the default, unless this machine already has one.
-pub(crate) fn remember(address: &str) {
+/// Makes an `ssh://` address the default, unless this machine already has one. Returns whether it has done so.
+pub(crate) fn remember(address: &str) -> bool {
     if has_local_node() {
-        return;
+        return false;
     }
     match read_remembered() {
         Ok(None) => match set_default(address) {
-            Ok(()) => note(describe_new_default(address)),
+            Ok(()) => {
+                note(describe_new_default(address));
+                return true;
+            }
             Err(failure) => note(format!("warning: {failure}")),
         },
         Ok(Some(default)) if default != address && io::stderr().is_terminal() => note(format!(
@@ -160,6 +230,7 @@ pub(crate) fn remember(address: &str) {
         )),
         _ => {}
     }
+    false
 }
 
 /// Says that an address was remembered, and whether a variable takes precedence over it.

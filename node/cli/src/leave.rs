@@ -7,7 +7,7 @@ use clap::Args;
 use serde_json::json;
 use shoal_wire::v1::{Member, Status};
 
-use crate::client::{Client, ClientError};
+use crate::client::{Client, ClientError, Endpoint};
 use crate::exit::{Failure, Outcome};
 use crate::interrupt;
 use crate::output::{note, print_line};
@@ -30,7 +30,7 @@ pub(crate) struct LeaveFlags {
 
 pub(crate) async fn run(client: &Client, flags: &LeaveFlags) -> Outcome {
     // On a laptop, the command can be mistaken for the opposite of `shoal login`.
-    if matches!(client, Client::Ssh(_)) && std::io::stdin().is_terminal() {
+    if matches!(client.endpoint(), Endpoint::Ssh(_)) && std::io::stdin().is_terminal() {
         let question = format!("Take the host {} out of its cluster?", client.address());
         crate::prompt::ask(&question, "nothing was changed")?;
     }

@@ -60,6 +60,7 @@ mod plan_table;
 mod port_forward;
 mod prompt;
 mod remote;
+mod rosters;
 mod secret_input;
 mod service;
 mod session;

@@ -15,7 +15,7 @@ use shoal_wire::v1::{Member, MemberPath};
 use crate::client::docker::{Receipt, parse};
 use crate::client::{Client, ClientError, Filters, Refusal, url_encode};
 use crate::exit::{Failure, Outcome};
-use crate::host::Selection;
+use crate::host::{Failover, Selection};
 use crate::output::{self, Colour, Palette, cores, print_line, short_id};
 use crate::service::{FormatFlag, label, print_tasks, timeout, try_each, value_name};
 use crate::{age, escape, hosts, maintenance, prompt, trust};
@@ -97,6 +97,22 @@ pub(crate) enum MemberCommand {
     },
     /// List the tasks on nodes
     Ps(PsFlags),
+}
+
+impl MemberCommand {
+    /// `self` must not come to mean another host.
+    fn failover(&self) -> Failover {
+        let nodes: &[String] = match self {
+            Self::Handover { .. } => return Failover::Never,
+            Self::Update(flags) => std::slice::from_ref(&flags.node),
+            Self::Inspect { nodes }
+            | Self::Approve { nodes }
+            | Self::Drain(DrainFlags { nodes, .. })
+            | Self::Rm(RemoveFlags { nodes, .. })
+            | Self::Ps(PsFlags { nodes, .. }) => nodes,
+        };
+        if nodes.iter().any(|node| node == "self") { Failover::Never } else { Failover::AtStart }
+    }
 }
 
 #[derive(Args, Clone, Debug)]
@@ -189,19 +205,20 @@ enum Role {
 pub(crate) async fn run(selection: &Selection, command: NodeCommand) -> Outcome {
     match command {
         NodeCommand::Ls { format, provisioned: true, .. } => {
-            hosts::list_provisioned(&selection.connect()?, format).await
+            hosts::list_provisioned(&selection.connect(Failover::AtStart).await?, format).await
         }
         NodeCommand::Ls { format, paths: true, .. } => {
-            let paths = selection.connect()?.get("/shoal/v1/paths").await?;
+            let paths = selection.connect(Failover::Never).await?.get("/shoal/v1/paths").await?;
             output::show(format.format, paths, path_table)
         }
         NodeCommand::Ls { format, .. } => {
-            let members = selection.connect()?.get("/shoal/v1/members").await?;
+            let members =
+                selection.connect(Failover::AtStart).await?.get("/shoal/v1/members").await?;
             output::show(format.format, members, |members: Vec<_>| table(&members, &[]))
         }
         NodeCommand::Other(NodeAction::Setup(command)) => hosts::run(selection, command).await,
         NodeCommand::Other(NodeAction::Member(command)) => {
-            run_for_members(&selection.connect()?, command).await
+            run_for_members(&selection.connect(command.failover()).await?, command).await
         }
     }
 }

@@ -61,12 +61,20 @@ pub(crate) fn connect_tls(
     files: &TlsFiles,
     token: Option<String>,
 ) -> Result<Client, Failure> {
+    configure_tls(address, files, token).map(Client::over_tls)
+}
+
+pub(crate) fn configure_tls(
+    address: &str,
+    files: &TlsFiles,
+    token: Option<String>,
+) -> Result<Remote, Failure> {
     let (address, name) = parse_address(address)?;
     let config = client_config(files).map_err(|error| {
         Failure::usage(format!("cannot use the TLS files for {address}: {error}"))
     })?;
     let token = token.map(|token| clean_token(&Zeroizing::new(token))).transpose()?;
-    Ok(Client::Remote(Remote::new(address, name, config, token)))
+    Ok(Remote::new(address, name, config, token))
 }
 
 /// A token that was read from a file may have a byte order mark and a carriage return.

@@ -15,7 +15,7 @@ use membership::wire::PROTOCOL_VERSION;
 
 use crate::SHOAL_VERSION;
 use crate::exit::{Failure, Outcome};
-use crate::host::Selection;
+use crate::host::{Failover, Selection};
 
 pub(crate) const SIMULATOR: &str = "shoal-simulate";
 /// For shell completion only.
@@ -39,7 +39,7 @@ pub(crate) struct SimulateFlags {
 /// Does not return if the simulator starts. It inherits the terminal and the process id, and so receives all signals.
 pub(crate) async fn run(selection: &Selection, flags: SimulateFlags) -> Outcome {
     if let Some(path) = flags.query {
-        let response = selection.connect()?.get(&path).await?;
+        let response = selection.connect(Failover::AtStart).await?.get(&path).await?;
         // `print_line` would escape characters for a terminal.
         return writeln!(std::io::stdout(), "{response}")
             .map_err(|error| Failure::from_output_error(&error));

@@ -20,7 +20,16 @@ pub enum ClientError {
     #[error("cannot reach a shoal node at tcp://{address}: {reason}")]
     UnreachableTls { address: String, reason: String },
     #[error("cannot reach a shoal node at ssh://{address}: {reason}")]
-    UnreachableSsh { address: String, reason: String },
+    UnreachableSsh {
+        address: String,
+        reason: String,
+        /// The host has refused the user's key or password.
+        is_denied: bool,
+    },
+    #[error(
+        "{0} belongs to another cluster than before, and no member of that one responds. If the new cluster replaces it, run `shoal login` for this address again. To use it once, name it with --host"
+    )]
+    OtherCluster(String),
     #[error(
         "cannot use unix://{}: permission denied. Use sudo, or add this user to the group docker", .0.display()
     )]
@@ -33,6 +42,11 @@ pub enum ClientError {
     Interrupted(String),
     #[error("the node did not respond within {} s. A change that it was asked for may or may not have been made; check before you retry", .0.as_secs())]
     Timeout(Duration),
+    /// The client has lost the member with this id during a change, and is connected again.
+    #[error(
+        "{address} has stopped responding. A change that it was asked for may or may not have been made; check before you retry"
+    )]
+    Unconfirmed { address: String, member: String },
     #[error("cannot read the node's response: {0}. Check that this is the socket of a shoal node")]
     Malformed(String),
     /// The request has changed nothing.
@@ -136,6 +150,7 @@ impl ClientError {
             Self::Unreachable { .. }
                 | Self::UnreachableTls { .. }
                 | Self::UnreachableSsh { .. }
+                | Self::OtherCluster(_)
                 | Self::Denied(_)
                 | Self::Cancelled
         )

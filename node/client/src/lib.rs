@@ -1,16 +1,20 @@
 //! A client for a node's API, over its Unix socket, an ssh [`tunnel`] or TLS. It builds on Linux and macOS.
 //!
 //! [`Client`] has a method for each common request, [`docker`] has the types of the responses, and [`Refusal`] says why a node has
-//! refused a request. A process that calls [`interrupt::install`] sends no further request after a signal.
+//! refused a request. A [`Search`] finds a member of a cluster that responds. A process that calls [`interrupt::install`] sends no
+//! further request after a signal.
 
 pub mod children;
 pub mod docker;
 mod error;
+mod failover;
 pub mod interrupt;
 pub mod login;
 pub mod relay;
 mod remote;
 mod requests;
+mod roster;
+mod search;
 mod terminal;
 mod transport;
 pub mod tunnel;
@@ -18,5 +22,9 @@ pub mod tunnel;
 pub use error::{ClientError, Refusal};
 pub use remote::Remote;
 pub use requests::{ConfigUpdate, Filters, ReplicaContainer, Rollback, VolumeImport};
+pub use roster::{Destinations, KnownMember, Roster};
+pub use search::{Dialer, Search, Start};
 pub use terminal::TerminalMode;
-pub use transport::{Attachment, BoxError, Client, RequestBody, decode, next_chunk, url_encode};
+pub use transport::{
+    Attachment, BoxError, Client, Endpoint, RequestBody, decode, next_chunk, url_encode,
+};

@@ -32,12 +32,26 @@ const IGNORE_SIGNALS: &str = r#"trap '' INT TERM HUP; exec "$@""#;
 const MAX_DIRECTORY_BYTES: usize = 103 - 21;
 /// This includes the time in which the user answers prompts.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(900);
+/// A host or a node that has said nothing for this long counts as silent, if another can take its place.
+pub(crate) const SILENCE: Duration = Duration::from_secs(4);
 /// How long the last messages of an ssh that has failed may take to be shown.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How much of the server's output an error quotes.
 const MAX_QUOTED_LINES: usize = 10;
 const SESSION_OPTIONS: [&str; 4] =
     ["-T", "-oRemoteCommand=none", "-oConnectTimeout=30", "-oServerAliveInterval=15"];
+
+/// How a login treats prompts and silence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Attempt {
+    /// It prompts, and shows the messages of ssh.
+    Patient,
+    /// The same, but the server must greet the client within [`SILENCE`], which precedes any prompt. That does not apply behind a
+    /// proxy, which may prompt before the greeting.
+    Quick,
+    /// It neither prompts nor shows messages.
+    Unattended,
+}
 
 /// Why a remote command has not started.
 #[derive(Debug, thiserror::Error)]
@@ -46,11 +60,14 @@ pub enum LoginError {
     Io(#[from] io::Error),
     #[error("ssh has failed; its message is above")]
     Failed,
+    /// The server has refused the user's key or password.
+    #[error("ssh has failed; its message is above")]
+    Denied,
     /// The standard output of the server, such as that of a forced command.
     #[error("the server has ended the session, and said: {0}")]
     Refused(String),
-    #[error("the host did not respond within {} s", LOGIN_TIMEOUT.as_secs())]
-    Timeout,
+    #[error("the host did not respond within {} s", .0.as_secs())]
+    Timeout(Duration),
 }
 
 /// A running ssh with a remote command. Dropping it ends ssh.
@@ -66,8 +83,8 @@ pub struct Login {
     pub(crate) process: Child,
     /// The remote command's standard input and output.
     pub(crate) stream: UnixStream,
-    /// Disconnects when all messages of ssh have been shown.
-    messages: mpsc::Receiver<()>,
+    /// When all messages of ssh have been shown, this says whether the server has refused the user.
+    messages: mpsc::Receiver<bool>,
     _parent: mpsc::Sender<()>,
     _directory: TempDir,
 }
@@ -76,30 +93,37 @@ impl Login {
     /// Logs in only for the sake of further [sessions](Self::session). `ssh` is the program and its options.
     pub fn hold(ssh: &[String], destination: &str) -> Result<Self, LoginError> {
         let command = format!("echo {MARKER}ready; exec cat");
-        let (login, _) = Self::open(ssh, destination, None, &command, true)?;
+        let (login, _) = Self::open(ssh, destination, None, &command, Attempt::Patient)?;
         children::spare(&login.process);
         Ok(login)
     }
 
     /// Starts `command`, and returns the first state that it reports. It must exit at the end of its input, so that ssh also exits
-    /// if this process is killed. `forward` is a value for `-L`. Only an interactive login prompts, and shows the messages of ssh.
+    /// if this process is killed. `forward` is a value for `-L`.
     pub(crate) fn open(
         ssh: &[String],
         destination: &str,
         forward: Option<String>,
         command: &str,
-        is_interactive: bool,
+        attempt: Attempt,
     ) -> Result<(Self, String), LoginError> {
+        let (is_quick, is_interactive) =
+            (attempt == Attempt::Quick, attempt != Attempt::Unattended);
         let directory = create_socket_directory(&std::env::temp_dir())?;
-        let users_master = find_running_master(ssh, destination);
+        let configuration = read_configuration(ssh, destination);
+        let users_master = find_running_master(&configuration);
         let is_borrowed = users_master.is_some();
         let own_master = || directory.path().join("ssh").display().to_string();
         // ssh expands tokens such as %h in this path.
         let control_path = users_master.unwrap_or_else(own_master).replace('%', "%%");
 
         let mut launch = Command::new("sh");
-        launch.args(["-c", IGNORE_SIGNALS, "shoal"]).args(ssh).args(SESSION_OPTIONS);
-        launch.args(["-S", &control_path]);
+        launch.args(["-c", IGNORE_SIGNALS, "shoal"]).args(ssh);
+        // ssh uses the first value of an option.
+        if is_quick && !has_proxy(&configuration) {
+            launch.arg(format!("-oConnectTimeout={}", SILENCE.as_secs()));
+        }
+        launch.args(SESSION_OPTIONS).args(["-S", &control_path]);
         if is_borrowed {
             // The client of a master does not keep signals ignored, but it needs no terminal either.
             launch.arg("-oControlMaster=no").process_group(0);
@@ -115,15 +139,19 @@ impl Login {
         launch.args(destination_arguments(destination)).arg(command);
         launch.stderr(if is_interactive { Stdio::piped() } else { Stdio::null() });
         let stream = connect_standard_streams(&mut launch)?;
-        stream.set_read_timeout(Some(LOGIN_TIMEOUT))?;
+        // A running master needs no prompt, and waits for a dead host without a timeout.
+        stream.set_read_timeout(Some(if is_quick && is_borrowed {
+            SILENCE
+        } else {
+            LOGIN_TIMEOUT
+        }))?;
 
         let terminal = TerminalMode::read();
         let (mut process, _parent) = spawn_dependent(launch)?;
         let (showing, messages) = mpsc::channel();
         if let Some(errors) = process.stderr.take() {
             thread::spawn(move || {
-                copy_messages(errors, io::stderr());
-                drop(showing);
+                let _ = showing.send(copy_messages(errors, io::stderr()));
             });
         }
         let login = Self {
@@ -138,6 +166,8 @@ impl Login {
             _directory: directory,
         };
         let state = login.read_state();
+        // This can fail only if ssh has exited, and then no read waits.
+        let _ = login.stream.set_read_timeout(Some(LOGIN_TIMEOUT));
         // ssh may have been killed while it was asking for a passphrase.
         if is_interactive && state.is_err() && interrupt::signal().is_some() {
             terminal.restore();
@@ -171,7 +201,9 @@ impl Login {
             let line = match line {
                 Ok(bytes) => String::from_utf8_lossy(&bytes).trim().to_owned(),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    return Err(LoginError::Timeout);
+                    return Err(LoginError::Timeout(
+                        self.stream.read_timeout()?.unwrap_or_default(),
+                    ));
                 }
                 Err(_) => break,
             };
@@ -183,7 +215,9 @@ impl Login {
             }
             output.push_back(line);
         }
-        let _ = self.messages.recv_timeout(MESSAGE_TIMEOUT);
+        if self.messages.recv_timeout(MESSAGE_TIMEOUT) == Ok(true) {
+            return Err(LoginError::Denied);
+        }
         let output = Vec::from(output).join("\n").trim().to_owned();
         Err(if output.is_empty() { LoginError::Failed } else { LoginError::Refused(output) })
     }
@@ -236,26 +270,39 @@ fn run_locally(ssh: &[String], options: &[&str], destination: &[String]) -> Opti
     Command::new(program).args(own_options).args(options).args(destination).output().ok()
 }
 
+/// Returns the user's options for a destination, each on a line of its own.
+fn read_configuration(ssh: &[String], destination: &str) -> String {
+    let output = run_locally(ssh, &["-G"], &destination_arguments(destination));
+    output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default()
+}
+
+fn has_proxy(configuration: &str) -> bool {
+    let mut lines = configuration.lines();
+    lines.any(|line| line.starts_with("proxyjump ") || line.starts_with("proxycommand "))
+}
+
 /// Returns the control socket in the user's configuration, if a master listens on it.
-fn find_running_master(ssh: &[String], destination: &str) -> Option<String> {
-    let output = run_locally(ssh, &["-G"], &destination_arguments(destination))?;
-    let configuration = String::from_utf8_lossy(&output.stdout);
+fn find_running_master(configuration: &str) -> Option<String> {
     let path = configuration.lines().find_map(|line| line.strip_prefix("controlpath "))?;
     UnixStream::connect(path).is_ok().then(|| path.to_owned())
 }
 
 /// Copies the messages of ssh, except those about a refused forward, which the caller replaces with a relay or reports itself.
-fn copy_messages(mut errors: impl Read, mut output: impl Write) {
+/// Returns whether the server has refused the user.
+fn copy_messages(mut errors: impl Read, mut output: impl Write) -> bool {
     // ssh writes each message at once. A proxy's prompt has no line end to wait for.
-    let mut buffer = [0; 4096];
+    let (mut buffer, mut is_denied) = ([0; 4096], false);
     while let Ok(length @ 1..) = errors.read(&mut buffer) {
         for line in buffer[..length].split_inclusive(|byte| *byte == b'\n') {
             let text = String::from_utf8_lossy(line);
+            is_denied |=
+                text.contains("Permission denied (") || text.contains("authentication failures");
             if !(text.starts_with("channel ") && text.contains(": open failed")) {
                 let _ = output.write_all(line);
             }
         }
     }
+    is_denied
 }
 
 /// Returns the other end of the command's standard input and output. It sees their end only after `command` has been dropped.
@@ -344,7 +391,7 @@ mod tests {
         ));
         let calls = || {
             std::fs::write(&log, "").unwrap();
-            Login::open(&ssh, "host", Some("a:b".to_owned()), "true", true).unwrap();
+            Login::open(&ssh, "host", Some("a:b".to_owned()), "true", Attempt::Patient).unwrap();
             std::fs::read_to_string(&log).unwrap()
         };
         let borrowed = format!("-S {} ", master.display());
@@ -357,6 +404,21 @@ mod tests {
         let shared = calls();
         assert!(shared.contains(&format!("{borrowed}-oControlMaster=no")), "{shared}");
         assert!(shared.ends_with(&format!("{borrowed}-O cancel -L a:b -- host\n")), "{shared}");
+    }
+
+    #[test]
+    fn only_the_greeting_has_a_short_timeout_and_only_without_a_proxy() {
+        for (attempt, option, expected) in [
+            (Attempt::Quick, "proxyusefdpass no", "-oConnectTimeout=4"),
+            (Attempt::Quick, "proxyjump bastion", "-T"),
+            (Attempt::Patient, "proxyusefdpass no", "-T"),
+        ] {
+            let ssh = fake_ssh(&format!(
+                r#"if [ "$1" = -G ]; then echo {option}; else echo "{MARKER}$1"; fi"#
+            ));
+            let (_, first_option) = Login::open(&ssh, "host", None, "true", attempt).unwrap();
+            assert_eq!(first_option, expected);
+        }
     }
 
     #[test]

@@ -12,6 +12,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use zeroize::Zeroizing;
 
+use crate::roster::split_around_host;
+
 /// The same as for ssh.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -40,6 +42,13 @@ impl Remote {
         token: Option<Zeroizing<String>>,
     ) -> Self {
         Self { address, name, config: Arc::new(config), token }
+    }
+
+    /// Returns the same credentials for another `HOST:PORT`, unless no certificate can have that host.
+    pub(crate) fn redirect(&self, address: &str) -> Option<Self> {
+        let (_, host, _) = split_around_host(address);
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).ok()?;
+        Some(Self { address: address.to_owned(), name, ..self.clone() })
     }
 
     pub(crate) async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {

@@ -4,6 +4,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,10 +22,14 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
 use crate::error::{ClientError, error_from_response};
-use crate::interrupt;
+use crate::failover::Failover;
+use crate::login::{Attempt, SILENCE};
 use crate::remote::Remote;
-use crate::tunnel::Tunnel;
+use crate::roster::Roster;
+use crate::tunnel::{Tunnel, TunnelError};
+use crate::{interrupt, search};
 
+pub(crate) const PING: &str = "/_ping";
 /// Timeout for the node to accept the connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node that has just started asks the other members for revocations first.
@@ -41,6 +46,9 @@ pub trait RequestBody: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'stati
 impl<B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static> RequestBody for B {}
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+pub(crate) type PendingResponse<'a> =
+    Pin<Box<dyn Future<Output = Result<Response<Incoming>, ClientError>> + Send + 'a>>;
+
 /// A connection to the input and output of a process in a container.
 #[derive(Debug)]
 pub struct Attachment {
@@ -49,41 +57,84 @@ pub struct Attachment {
     pub is_chunked: bool,
 }
 
-/// A client for one node's API.
+/// The way to one node's API.
 #[derive(Clone, Debug)]
-pub enum Client {
+pub enum Endpoint {
     Local(PathBuf),
     Ssh(Arc<Tunnel>),
     Remote(Remote),
 }
 
+/// A request that can be sent more than once.
+pub(crate) struct Call<'a> {
+    pub(crate) method: Method,
+    path: &'a str,
+    body: Bytes,
+    /// The credentials for an image's registry.
+    auth: Option<&'a str>,
+}
+
+impl<'a> Call<'a> {
+    pub(crate) fn get(path: &'a str) -> Self {
+        Self { method: Method::GET, path, body: Bytes::new(), auth: None }
+    }
+}
+
+/// A client for a node's API.
+#[derive(Clone, Debug)]
+pub struct Client(pub(crate) Route);
+
+#[derive(Clone, Debug)]
+pub(crate) enum Route {
+    Fixed(Endpoint),
+    /// Streams and transfers use the current node, and end with it.
+    Failover(Arc<Failover>),
+}
+
 impl Client {
     pub fn new(socket: PathBuf) -> Self {
-        Self::Local(socket)
+        Self(Route::Fixed(Endpoint::Local(socket)))
     }
 
     /// `ssh` is the program and its options, and `address` is `[USER@]HOST[:PORT][/SOCKET]`.
     pub fn over_ssh(ssh: &[String], address: &str) -> Result<Self, ClientError> {
-        match Tunnel::open(ssh, address) {
-            Ok(tunnel) => Ok(Self::Ssh(Arc::new(tunnel))),
-            Err(reason) => {
-                interrupt::check()?;
-                Err(ClientError::UnreachableSsh { address: address.to_owned(), reason })
-            }
+        Ok(Self(Route::Fixed(Endpoint::open_tunnel(ssh, address, Attempt::Patient)?)))
+    }
+
+    pub fn over_tls(remote: Remote) -> Self {
+        Self(Route::Fixed(Endpoint::Remote(remote)))
+    }
+
+    /// The node that gets the next request.
+    pub fn endpoint(&self) -> Endpoint {
+        match &self.0 {
+            Route::Fixed(endpoint) => endpoint.clone(),
+            Route::Failover(failover) => failover.current().endpoint,
         }
     }
 
     /// Whether this machine is the node's host.
     pub fn is_local(&self) -> bool {
-        matches!(self, Self::Local(_))
+        matches!(self.endpoint(), Endpoint::Local(_))
     }
 
     /// The node's address, in the form of `--host`.
     pub fn address(&self) -> String {
-        match self {
-            Self::Local(socket) => format!("unix://{}", socket.display()),
-            Self::Ssh(tunnel) => format!("ssh://{}", tunnel.address),
-            Self::Remote(remote) => format!("tcp://{}", remote.address),
+        self.endpoint().address()
+    }
+
+    /// Returns `None` if the node is no member, is locked, or refuses the user.
+    pub async fn read_roster(&self) -> Result<Option<Roster>, ClientError> {
+        let endpoint = self.endpoint();
+        Box::pin(search::read_roster(&endpoint)).await
+    }
+
+    /// Whether the cluster has given up the member of an [unconfirmed](ClientError::Unconfirmed) change, which then cannot complete
+    /// it any more.
+    pub async fn is_down(&self, member: &str) -> bool {
+        match &self.0 {
+            Route::Fixed(_) => false,
+            Route::Failover(failover) => failover.is_down(member).await,
         }
     }
 
@@ -203,15 +254,10 @@ impl Client {
         body: Option<&Value>,
         auth: Option<&str>,
     ) -> Result<Value, ClientError> {
-        let mut request =
-            Request::builder().method(method).uri(path).header("Content-Type", "application/json");
-        if let Some(auth) = auth {
-            request = request.header("X-Registry-Auth", auth);
-        }
-        let body = Full::<Bytes>::from(body.map(Value::to_string).unwrap_or_default());
+        let body = Bytes::from(body.map(Value::to_string).unwrap_or_default());
         // The node may first pull the image, which takes as long as the link needs. It gives up itself if the pull stalls.
-        let ping = || self.forward(Method::GET, "/_ping", Bytes::new());
-        let response = while_responsive(self.send_request(request, body), ping).await?;
+        let ping = || self.forward(Method::GET, PING, Bytes::new());
+        let response = while_responsive(self.send(Call { method, path, body, auth }), ping).await?;
         Self::json(check(response, StatusCode::is_success).await?).await
     }
 
@@ -235,9 +281,67 @@ impl Client {
         path: &str,
         bytes: Bytes,
     ) -> Result<Response<Incoming>, ClientError> {
-        let request = Request::builder().method(method).uri(path);
-        self.send_request(request.header("Content-Type", "application/json"), Full::new(bytes))
-            .await
+        self.send(Call { method, path, body: bytes, auth: None }).await
+    }
+
+    async fn send(&self, call: Call<'_>) -> Result<Response<Incoming>, ClientError> {
+        match &self.0 {
+            Route::Fixed(endpoint) => endpoint.send(&call).await,
+            Route::Failover(failover) => failover.send(&call).await,
+        }
+    }
+
+    async fn send_request(
+        &self,
+        request: hyper::http::request::Builder,
+        body: impl RequestBody,
+    ) -> Result<Response<Incoming>, ClientError> {
+        let endpoint = self.endpoint();
+        Box::pin(endpoint.send_request(request, body)).await
+    }
+}
+
+impl Endpoint {
+    pub(crate) fn open_tunnel(
+        ssh: &[String],
+        address: &str,
+        attempt: Attempt,
+    ) -> Result<Self, ClientError> {
+        match Tunnel::open(ssh, address, attempt) {
+            Ok(tunnel) => Ok(Self::Ssh(Arc::new(tunnel))),
+            Err(TunnelError { reason, is_denied }) => {
+                interrupt::check()?;
+                Err(ClientError::UnreachableSsh { address: address.to_owned(), reason, is_denied })
+            }
+        }
+    }
+
+    pub(crate) fn address(&self) -> String {
+        match self {
+            Self::Local(socket) => format!("unix://{}", socket.display()),
+            Self::Ssh(tunnel) => format!("ssh://{}", tunnel.address),
+            Self::Remote(remote) => format!("tcp://{}", remote.address),
+        }
+    }
+
+    /// Returns `None` if the node is silent. A response with any status counts as a success.
+    pub(crate) async fn ping(&self) -> Option<Result<(), ClientError>> {
+        let response = tokio::time::timeout(SILENCE, self.send(&Call::get(PING))).await;
+        Some(response.ok()?.map(drop))
+    }
+
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, ClientError> {
+        let response = with_timeout(self.send(&Call::get(path))).await?;
+        decode(Client::json(check(response, StatusCode::is_success).await?).await?)
+    }
+
+    pub(crate) fn send(&self, call: &Call<'_>) -> PendingResponse<'_> {
+        let mut request = Request::builder().method(call.method.clone()).uri(call.path);
+        request = request.header("Content-Type", "application/json");
+        if let Some(auth) = call.auth {
+            request = request.header("X-Registry-Auth", auth);
+        }
+        Box::pin(self.send_request(request, Full::new(call.body.clone())))
     }
 
     async fn send_request(
@@ -277,8 +381,11 @@ async fn connect_local(socket: &Path) -> Result<UnixStream, ClientError> {
 }
 
 async fn connect_tunnel(tunnel: &Tunnel) -> Result<UnixStream, ClientError> {
-    let unreachable =
-        |reason| ClientError::UnreachableSsh { address: tunnel.address.clone(), reason };
+    let unreachable = |reason| ClientError::UnreachableSsh {
+        address: tunnel.address.clone(),
+        reason,
+        is_denied: false,
+    };
     tunnel.reopen_if_ended().await.map_err(unreachable)?;
     let connected = connect_local(tunnel.socket()).await;
     connected.map_err(|_| unreachable("the ssh connection has ended".to_owned()))

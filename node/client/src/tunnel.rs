@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::sync::{Mutex, oneshot};
 
 use crate::children;
-use crate::login::{Login, LoginError, MARKER, create_socket_directory};
+use crate::login::{Attempt, Login, LoginError, MARKER, SILENCE, create_socket_directory};
 use crate::relay::{self, Carrier, Relay};
 
 pub const DEFAULT_SOCKET: &str = "/run/shoal/docker.sock";
@@ -23,7 +23,33 @@ const PING_TIMEOUT: Duration = Duration::from_secs(60);
 const EXTEND_PATH: &str = r#"PATH="$PATH:/usr/local/bin""#;
 const START_NODE: &str =
     "Start it with `systemctl start shoal` on that host, or name another member with --host";
-const NOT_RESPONDING: &str = "the node does not respond; name another member with --host";
+const NOT_RESPONDING: &str = "the node does not respond. Name another member with --host";
+
+#[derive(Debug)]
+pub(crate) struct TunnelError {
+    /// Why the node cannot be reached.
+    pub(crate) reason: String,
+    /// The host has refused the user's key or password.
+    pub(crate) is_denied: bool,
+}
+
+impl From<String> for TunnelError {
+    fn from(reason: String) -> Self {
+        Self { reason, is_denied: false }
+    }
+}
+
+impl From<LoginError> for TunnelError {
+    fn from(error: LoginError) -> Self {
+        let reason = match error {
+            LoginError::Failed | LoginError::Timeout(_) => {
+                format!("{error}. If that host is down, name another member with --host")
+            }
+            _ => error.to_string(),
+        };
+        Self { reason, is_denied: matches!(error, LoginError::Denied) }
+    }
+}
 
 #[derive(Debug)]
 pub struct Tunnel {
@@ -38,13 +64,17 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
-    /// `ssh` is the program and its options. The error is the reason why the node cannot be reached.
-    pub(crate) fn open(ssh: &[String], address: &str) -> Result<Self, String> {
+    /// `ssh` is the program and its options.
+    pub(crate) fn open(
+        ssh: &[String],
+        address: &str,
+        attempt: Attempt,
+    ) -> Result<Self, TunnelError> {
         let address = address.trim_end_matches('/');
         let directory =
             create_socket_directory(&std::env::temp_dir()).map_err(|error| error.to_string())?;
         let socket = directory.path().join("shoal.sock");
-        let connection = Connection::open(ssh, address, &socket, true)?;
+        let connection = Connection::open(ssh, address, &socket, attempt)?;
         Ok(Self {
             address: address.to_owned(),
             ssh: ssh.to_vec(),
@@ -72,7 +102,7 @@ impl Tunnel {
             *connection = None;
             let _ = std::fs::remove_file(&socket);
             // Nobody expects a prompt in the middle of a command, whose input may also be in use.
-            let opened = Connection::open(&ssh, &address, &socket, false);
+            let opened = Connection::open(&ssh, &address, &socket, Attempt::Unattended);
             let _ = sender.send(opened.map(|opened| *connection = Some(opened)));
         });
         reopened.await.ok().and_then(Result::ok).ok_or_else(|| {
@@ -93,30 +123,31 @@ impl Connection {
         ssh: &[String],
         address: &str,
         socket: &Path,
-        is_interactive: bool,
-    ) -> Result<Self, String> {
+        attempt: Attempt,
+    ) -> Result<Self, TunnelError> {
         let (destination, remote) =
             address.find('/').map_or((address, DEFAULT_SOCKET), |at| address.split_at(at));
         if destination.is_empty() || remote.contains(['\'', '"', '\\', '$', '`', ':', '\n']) {
-            return Err("use the form ssh://[USER@]HOST[:PORT][/SOCKET]".to_owned());
+            return Err("use the form ssh://[USER@]HOST[:PORT][/SOCKET]".to_owned().into());
         }
         let (destination, command) = (format!("ssh://{destination}"), remote_command(remote));
         let forward = Some(format!("{}:{remote}", socket.display()));
-        let (login, state) = Login::open(ssh, &destination, forward, &command, is_interactive)
-            .map_err(describe_failure)?;
+        let (login, state) = Login::open(ssh, &destination, forward, &command, attempt)?;
+        let limit = if attempt == Attempt::Quick { SILENCE } else { PING_TIMEOUT };
         let relay = match state.as_str() {
-            "ready" if responds(socket)? => None,
-            "ready" => Some(start_relay(&login, socket, remote, "")?),
-            "sudo" => Some(start_relay(&login, socket, remote, "sudo -n ")?),
+            "ready" if responds(socket, limit)? => None,
+            "ready" => Some(start_relay(&login, socket, remote, "", limit)?),
+            "sudo" => Some(start_relay(&login, socket, remote, "sudo -n ", limit)?),
             "missing" => {
                 return Err(format!(
                     "no node runs there, because {remote} does not exist. {START_NODE}"
-                ));
+                )
+                .into());
             }
             _ => {
                 return Err(format!(
                     "this user may not use {remote}, and cannot run sudo without a password. Log in as root, or run `sudo usermod -aG docker $USER` on that host"
-                ));
+                ).into());
             }
         };
         children::spare(&login.process);
@@ -128,22 +159,13 @@ impl Connection {
     }
 }
 
-fn describe_failure(error: LoginError) -> String {
-    match error {
-        LoginError::Failed => {
-            format!("{error}. If that host is down, name another member with --host")
-        }
-        _ => error.to_string(),
-    }
-}
-
 /// Whether a request reaches the node. ssh accepts a connection before it asks the server, and closes it after a refusal.
 ///
 /// # Errors
 /// The connection stays open, but without a response.
-fn responds(socket: &Path) -> Result<bool, String> {
+fn responds(socket: &Path, limit: Duration) -> Result<bool, String> {
     let pinged = UnixStream::connect(socket).and_then(|mut stream| {
-        stream.set_read_timeout(Some(PING_TIMEOUT))?;
+        stream.set_read_timeout(Some(limit))?;
         stream.write_all(b"HEAD /_ping HTTP/1.0\r\n\r\n")?;
         stream.read_exact(&mut [0])
     });
@@ -154,30 +176,42 @@ fn responds(socket: &Path) -> Result<bool, String> {
 }
 
 /// Asks the [`remote_command`] for a relay, which takes the place of the forward at `socket`. `sudo` is the prefix of commands
-/// that use the `remote` socket.
-fn start_relay(login: &Login, socket: &Path, remote: &str, sudo: &str) -> Result<Relay, String> {
+/// that use the `remote` socket. The node must respond within `limit`.
+fn start_relay(
+    login: &Login,
+    socket: &Path,
+    remote: &str,
+    sudo: &str,
+    mut limit: Duration,
+) -> Result<Relay, TunnelError> {
     let failed = |error: io::Error| format!("cannot start the relay: {error}");
     // If ssh has ended, reading says why.
     let _ = (&login.stream).write_all(b"\n");
-    let carrier = match login.read_state().map_err(describe_failure)?.as_str() {
+    let carrier = match login.read_state()?.as_str() {
         "relay" => Carrier::Multiplexed(login.stream.try_clone().map_err(failed)?),
         "docker" => {
             let mut words = login.session(&["-oBatchMode=yes"]);
             words.push(format!(
                 r#"sh -c '{EXTEND_PATH}; echo {MARKER}ready; exec {sudo}"$(command -v docker)" -H "unix://{remote}" system dial-stdio'"#
             ));
+            // Each session runs the login scripts, which may be slow.
+            limit = PING_TIMEOUT;
             Carrier::Sessions(words)
         }
         _ => {
             return Err(format!(
                 "ssh cannot forward {remote}, and that host has neither the docker CLI nor a shoal after 0.5.0 to relay it. Check that the node is running, and install the docker CLI there"
-            ));
+            ).into());
         }
     };
     // ssh has not created it if its configuration sets ClearAllForwardings.
     let _ = std::fs::remove_file(socket);
     let relay = Relay::start(socket, carrier).map_err(failed)?;
-    if responds(socket)? { Ok(relay) } else { Err(format!("the node has stopped. {START_NODE}")) }
+    if responds(socket, limit)? {
+        Ok(relay)
+    } else {
+        Err(format!("the node has stopped. {START_NODE}").into())
+    }
 }
 
 /// Reports the state of the socket, and waits. After a line of input it becomes the relay, or reports what the host has instead.
@@ -211,7 +245,8 @@ mod tests {
 
     fn open(ssh: &str, address: &str) -> Result<Tunnel, String> {
         let script = format!(r#"[ "$1" != -G ] || exit; {ssh}"#);
-        Tunnel::open(&["sh", "-c", &script, "ssh"].map(String::from), address)
+        let ssh = ["sh", "-c", &script, "ssh"].map(String::from);
+        Tunnel::open(&ssh, address, Attempt::Patient).map_err(|error| error.reason)
     }
 
     /// Returns the address of a node that responds to one connection.

@@ -121,7 +121,7 @@ pub(super) fn refresh(old: &Context, new: &Context) {
 
 pub(crate) async fn run(
     context: Option<&str>,
-    client: impl FnOnce() -> Result<Client, Failure>,
+    client: impl Future<Output = Result<Client, Failure>>,
     flags: &KubeconfigFlags,
 ) -> Outcome {
     let destination = flags.out.as_deref().map(Destination::open).transpose()?;
@@ -131,7 +131,7 @@ pub(crate) async fn run(
         destination.map_or_else(|| print_secret(text), |file| file.write(text))
     };
     if let Some(name) = &flags.user {
-        let client = client()?;
+        let client = client.await?;
         let users: Vec<User> = client.get_as(users::PATH).await?;
         let (context, id) = users::issue_key(&client, name, flags.ttl, address).await?;
         let text = render(

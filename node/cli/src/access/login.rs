@@ -13,6 +13,7 @@ use crate::client::{Client, ClientError, decode};
 use crate::exit::{Failure, Outcome};
 use crate::output::{self, Format, note, print_line};
 use crate::remote::{Context, TlsFiles, connect_tls, create_parent, parse_address};
+use crate::rosters::RosterFile;
 use crate::{host, secret_input};
 
 pub(super) const DEFAULT_CONTEXT: &str = "shoal";
@@ -80,6 +81,8 @@ pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
             failure.with_state(format!("The invitation is used. {NEW_INVITATION}"))
         }
     })?;
+    let client = connect_tls(&context.address, &context.files, None)?;
+    RosterFile::for_context(name)?.refresh(&client, &client.address()).await;
     print_line(format!("logged in as {}", describe(&user)))?;
     note(format!("\nUse `docker --context {name}` and `shoal --context {name}`."));
     if let Some(previous) = previous {
@@ -99,6 +102,7 @@ async fn choose_default(address: &str) -> Outcome {
     let client = Client::over_ssh(&["ssh".to_owned()], address)?;
     client.get(WHOAMI).await?;
     host::set_default(&client.address())?;
+    RosterFile::for_remembered_address().refresh(&client, &client.address()).await;
     print_line(host::describe_new_default(&client.address()))
 }
 

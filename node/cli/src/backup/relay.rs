@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use serde_json::json;
 use shoal_backups::{Location, ReadRequest, Relay, Repository, Target};
 
-use crate::client::Client;
+use crate::client::{Client, Endpoint};
 use crate::exit::Failure;
 
 /// For one object of up to 8 MiB, including the node's own retries.
@@ -30,8 +30,8 @@ impl Relay for NodeRelay {
 
 /// Opens one of the cluster's targets.
 pub(super) async fn open(client: &Client, target: &Target) -> Result<Repository, Failure> {
-    Ok(match client {
-        Client::Ssh(_) if !target.location.is_restic() => {
+    Ok(match client.endpoint() {
+        Endpoint::Ssh(_) if !target.location.is_restic() => {
             Repository::open_through(target, Box::new(NodeRelay(client.clone()))).await?
         }
         _ => Repository::open(target).await?,

@@ -154,6 +154,10 @@ pub(crate) struct DeployFlags {
 }
 
 impl DeployFlags {
+    pub(crate) fn adopts(&self) -> bool {
+        self.adopt
+    }
+
     fn options(&self) -> apply::Options {
         apply::Options::new(self.timeout, self.detach, self.project.with_registry_auth)
     }

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::client::Client;
+use crate::client::{Client, Endpoint};
 use crate::exit::Failure;
-use crate::host::Selection;
+use crate::host::{Failover, Selection};
 use crate::remote::Context;
 
 pub(crate) struct Target {
@@ -15,20 +15,23 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    pub(crate) fn connect(selection: &Selection) -> Result<Self, Failure> {
+    pub(crate) async fn connect(
+        selection: &Selection,
+        failover: Failover,
+    ) -> Result<Self, Failure> {
         let certificates = selection.context().map(Context::paths).transpose()?.map(|(_, tls)| tls);
-        Ok(Self { client: selection.connect()?, certificates })
+        Ok(Self { client: selection.connect(failover).await?, certificates })
     }
 
     /// Makes a Docker client talk to the node.
     pub(super) fn configure(&self, command: &mut Command) {
         command.env_remove("DOCKER_CONTEXT").env_remove("DOCKER_TLS_VERIFY");
-        match &self.client {
-            Client::Local(_) => command.env("DOCKER_HOST", self.client.address()),
-            Client::Ssh(tunnel) => {
+        match self.client.endpoint() {
+            Endpoint::Local(_) => command.env("DOCKER_HOST", self.client.address()),
+            Endpoint::Ssh(tunnel) => {
                 command.env("DOCKER_HOST", format!("unix://{}", tunnel.socket().display()))
             }
-            Client::Remote(_) => {
+            Endpoint::Remote(_) => {
                 command.env("DOCKER_HOST", self.client.address()).env("DOCKER_TLS_VERIFY", "1")
             }
         };

@@ -22,8 +22,9 @@ use super::ssh::{Ssh, SshTarget};
 use super::{PROBE_SCRIPT, checkup, first_host, is_current, mail, release, shell_quote};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::host::{self, Selection};
+use crate::host::{self, Failover, Selection};
 use crate::output::{note, print_line};
+use crate::rosters::remember_destination;
 use crate::status::find_removal;
 
 const MAX_CONFIG_BYTES: u64 = 1 << 20;
@@ -158,7 +159,7 @@ struct Installer<'a> {
 pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
     let mut installer = Installer::new(flags)?;
     if !selection.is_default() || host::has_local_node() {
-        let client = selection.connect_with(&installer.ssh.command)?;
+        let client = selection.connect_with(&installer.ssh.command, Failover::AtStart).await?;
         installer.cluster = Some(Cluster::read(client, flags).await?);
     }
     let mut hosts: Vec<ProbedHost<'_>> = Vec::new();
@@ -168,7 +169,13 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
     installer.check_network(&hosts)?;
     let cluster = match installer.cluster.take() {
         Some(cluster) => cluster,
-        None => Cluster::read(Box::pin(installer.find_cluster(&mut hosts)).await?, flags).await?,
+        None => {
+            let client = Box::pin(installer.find_cluster(&mut hosts)).await?;
+            if let Some(roster) = client.read_roster().await? {
+                remember_destination(&roster.member, &roster.address);
+            }
+            Cluster::read(client, flags).await?
+        }
     };
     if let Some(mail) = &flags.letsencrypt {
         cluster.warn_of_old_mail(mail, &hosts);
@@ -194,6 +201,7 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
             }
         }
     }
+    selection.refresh_roster(&client).await?;
     let mut problems = Vec::new();
     if failed > 0 {
         problems.push(format!(
@@ -228,6 +236,9 @@ async fn wait_for_admission(
             .await
             .map_err(|error| format!("cannot check that it has joined: {error}"))?;
         let checked = check_admission(&members, host.node_id());
+        if checked.is_ok() {
+            remember_destination(host.node_id(), &login.destination);
+        }
         if checked.is_ok() || Instant::now() >= deadline {
             return checked;
         }

@@ -26,7 +26,7 @@ use super::{PROBE_SCRIPT, read_file, upgrade_command};
 use crate::client::Client;
 use crate::escape;
 use crate::exit::{Failure, Outcome};
-use crate::host::Selection;
+use crate::host::{Failover, Selection};
 use crate::interrupt;
 use crate::nodes::list_behind_nat;
 use crate::output::{note, print_line};
@@ -156,7 +156,7 @@ impl Host {
 pub(super) async fn run(selection: &Selection, flags: &UpgradeFlags) -> Outcome {
     release::choose_source(flags.from.as_deref()).map_err(Failure::usage)?;
     let ssh = Ssh::new(&flags.ssh);
-    let client = &selection.connect_with(&ssh.command)?;
+    let client = &selection.connect_with(&ssh.command, Failover::AtStart).await?;
     release::check_source(flags.from.as_deref())?;
     let (status, known) = check_start(client, flags).await?;
     if flags.hosts.is_empty()

@@ -122,7 +122,8 @@ async fn a_later_host_inherits_the_network_of_the_cluster_or_gets_a_warning() {
         fs::write(server.dir().join(format!("probe-{host}")), facts).unwrap();
     }
     let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_shoal"));
-    command.current_dir(server.dir()).arg("--host").arg(&server.socket);
+    command.current_dir(server.dir()).env("XDG_CONFIG_HOME", server.dir());
+    command.arg("--host").arg(&server.socket);
     let output = output_of(command.args(["node", "add", "--ssh", "sh ssh", "a", "b", "c"])).await;
     let warning = "warning: b: the cluster uses the network eth1, but none of its addresses";
     assert!(output.code == 0 && output.err.contains(warning), "{output:?}");

@@ -102,7 +102,7 @@ async fn a_deploy_goes_back_over_ssh_after_a_signal_to_its_process_group() {
     project["services"]["web"]["deploy"] =
         json!({"placement": {"constraints": ["node.hostname==none"]}});
     let mut command = deploy::command_without_host(server, &project);
-    command.args(words("deploy -y")).process_group(0);
+    command.args(words("deploy -y")).process_group(0).env("XDG_CONFIG_HOME", server.dir());
     command.env("SHOAL_HOST", format!("ssh://host{}", server.socket.display()));
     command.env("PATH", format!("{}:/usr/bin:/bin", server.dir().display()));
     let child =
