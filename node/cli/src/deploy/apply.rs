@@ -18,6 +18,7 @@ use super::driver::{self, Driver, Finished, Written};
 use super::plan::{Plan, Purpose};
 use super::release::{self, Release, stack_path};
 use super::steps::steps_of;
+use super::unconfirmed::{self, Fate};
 use super::{history, registry};
 use crate::client::docker::{Document, Receipt, Service, Task};
 use crate::client::{Client, ClientError, Filters, Refusal, Rollback};
@@ -107,11 +108,16 @@ pub(super) async fn run(
 ) -> Result<Finished, Failure> {
     let query = release.map(|release| format!("?release={}", release.record.id));
     let path = format!("{}/progress{}", stack_path(&plan.stack.name), query.unwrap_or_default());
-    let write = |action| write(client, plan, options, release, action).boxed_local();
+    let write =
+        |action| write_through_failover(client, plan, options, release, action).boxed_local();
     let driver = Driver { client, path, is_quiet: false, write: &write };
     let is_rollback = plan.purpose == Purpose::Rollback;
     let rollout = shoal_release::Options { is_rollback, ..options.rollout };
+    let first_address = client.address();
     let finished = driver.run(steps_of(plan), rollout).await?;
+    if finished.verdict == Verdict::Succeeded && client.address() != first_address {
+        crate::interrupt::shield(unconfirmed::check_arrival(client, plan)).await?;
+    }
     // The lock is still held, so no other deploy has a version that it is about to use.
     if release.is_some()
         && finished.verdict == Verdict::Succeeded
@@ -138,6 +144,31 @@ pub(super) async fn check(client: &Client, plan: &Plan, options: &Options) -> Ou
         note(history::describe_serving(&history));
     }
     Ok(())
+}
+
+async fn write_through_failover(
+    client: &Client,
+    plan: &Plan,
+    options: &Options,
+    release: Option<&Release>,
+    action: Action,
+) -> Written {
+    loop {
+        let written = Box::pin(write(client, plan, options, release, action.clone())).await;
+        let Err(ClientError::Unconfirmed { address, member }) = &written else { return written };
+        let name = action.service().unwrap_or("the release");
+        note(format!("checking whether {address} has stored the change to {name}"));
+        // The way back depends on the result, so a signal must not end this.
+        let fate =
+            crate::interrupt::shield(unconfirmed::find_fate(client, plan, &action, member)).await;
+        match fate {
+            Fate::Stored => return Ok(Vec::new()),
+            Fate::Lost => {
+                note(format!("{address} is down, and has not passed it on: sending it again"))
+            }
+            Fate::Unknown => return written,
+        }
+    }
 }
 
 async fn write(

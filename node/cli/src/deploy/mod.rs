@@ -43,11 +43,14 @@ mod stack_flag;
 mod steps;
 mod successors;
 mod target;
+mod unconfirmed;
 mod upload;
 mod volumes;
 
+use std::cell::Cell;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -173,6 +176,8 @@ struct Project<'a> {
     cluster: Cluster,
     /// It is read before `cluster`, so a release that follows it is noticed.
     history: ReleaseHistory,
+    /// Set once a failure must end the command, because the user has declined or services may have changed.
+    is_failure_final: Rc<Cell<bool>>,
 }
 
 impl<'a> Project<'a> {
@@ -218,7 +223,15 @@ impl<'a> Project<'a> {
             );
             refuse_all([Err(refusal), anonymous::refuse_undecided(&images.await.0)])?;
         }
-        Ok(Self { compose, checkout, model, stack, cluster, history })
+        Ok(Self {
+            compose,
+            checkout,
+            model,
+            stack,
+            cluster,
+            history,
+            is_failure_final: Rc::default(),
+        })
     }
 
     async fn plan(&self, client: &Client, prune: bool, fencing: Fencing) -> Result<Plan, Failure> {
@@ -290,15 +303,28 @@ enum Attempt {
 
 pub(crate) async fn deploy(target: &Target, flags: &DeployFlags) -> Outcome {
     let (client, deadline) = (&target.client, flags.options().lock_deadline());
+    let mut may_start_over = true;
     loop {
         let project = Project::load(target, &flags.project).await?;
         if project.history.releases.iter().any(|release| release.state == "running") {
             release::wait_until_free(client, &project.stack.name, deadline).await?;
             continue;
         }
-        let Attempt::Outdated(reason) = Box::pin(deploy_if_new(client, project, flags)).await?
-        else {
-            return Ok(());
+        let (address, is_final) = (client.address(), Rc::clone(&project.is_failure_final));
+        let reason = match Box::pin(deploy_if_new(client, project, flags)).await {
+            Ok(Attempt::Done) => return Ok(()),
+            Ok(Attempt::Outdated(reason)) => reason,
+            // The builds may be gone with that host. The new plan finds the networks, secrets and configs that were stored.
+            Err(failure) if client.address() != address && !is_final.get() && may_start_over => {
+                note(format!("warning: {failure}"));
+                crate::interrupt::check()?;
+                note(format!(
+                    "{address} was lost before any service had changed: making a new plan"
+                ));
+                may_start_over = false;
+                continue;
+            }
+            Err(failure) => return Err(failure),
         };
         if Instant::now() >= deadline {
             return Err(Failure::failed(format!("{reason}. Nothing was changed")));
@@ -378,7 +404,9 @@ async fn plan_and_apply(
         return apply::check(client, &plan, &options).await.map(|()| Attempt::Done);
     }
     if has_changes && !flags.yes {
-        prompt::confirm("\nDeploy?", "nothing was changed", "--yes")?;
+        let answer = prompt::confirm("\nDeploy?", "nothing was changed", "--yes");
+        project.is_failure_final.set(answer.is_err());
+        answer?;
     }
     image_copies::secure_all(client, &plan, options.rollout.timeout).await;
     let (after, origin) =
@@ -403,6 +431,7 @@ async fn plan_and_apply(
         builds.publish(client).await?;
         let plan = apply::prepare(client, plan).await?;
         origins.save(client).await;
+        project.is_failure_final.set(true);
         adopt::abandon(client, &plan).await?;
         apply::run(client, &plan, &options, Some(&release)).await
     };

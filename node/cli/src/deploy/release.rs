@@ -103,7 +103,18 @@ impl Release {
     }
 
     async fn store_outcome(&self, outcome: ReleaseOutcome) -> Outcome {
-        match self.update(&ReleaseUpdate::End { outcome }).await {
+        let end = ReleaseUpdate::End { outcome };
+        let mut written = self.update(&end).await;
+        if matches!(written, Err(ClientError::Unconfirmed { .. })) {
+            let history = interrupt::shield(history::read(&self.client, &self.stack)).await?;
+            let is_open = history.releases.iter().any(|release| {
+                release.id == self.record.id
+                    && matches!(release.state.as_str(), "running" | "abandoned")
+            });
+            // A node refuses to end a release twice.
+            written = if is_open { self.update(&end).await } else { Ok(Vec::new()) };
+        }
+        match written {
             Ok(warnings) => warnings.iter().for_each(|text| note(format!("warning: {text}"))),
             Err(error) => {
                 let number = self.record.number;
