@@ -8,6 +8,7 @@ use membership::wire::PROTOCOL_VERSION;
 use shoal_model::spec::files::AssetKind;
 
 use crate::access::{audit, kubeconfig, lock, login, namespaces, users};
+use crate::assets::{AssetCommand, ConfigCommand};
 #[cfg(not(feature = "node"))]
 use crate::client_only::{
     self, IgnoredFlags as DemoFlags, IgnoredFlags as LockFlags, IgnoredFlags as UpFlags,
@@ -15,14 +16,15 @@ use crate::client_only::{
 use crate::exit::{Failure, Outcome};
 use crate::host::Failover;
 use crate::interrupt::run_until_stopped;
+use crate::networks::NetworkCommand;
 use crate::output::print_line;
 use crate::service::{self, ServiceCommand};
 use crate::stacks::{self, StackCommand};
 use crate::volumes::VolumeCommand;
 use crate::{
-    SHOAL_VERSION, assets, backup, conflicts, dashboard, deploy, doctor, exec, explain, host,
-    import, join, leave, networks, nodes, one_off, plan, port_forward, sharing, simulate, status,
-    token, top, trust, volumes,
+    SHOAL_VERSION, assets, backup, clusters, conflicts, dashboard, deploy, doctor, exec, explain,
+    host, import, join, leave, networks, nodes, one_off, plan, port_forward, sharing, simulate,
+    status, token, top, trust, volumes,
 };
 #[cfg(feature = "node")]
 use crate::{access::lock::LockFlags, demo::DemoFlags, up::UpFlags};
@@ -43,7 +45,7 @@ Exit codes:
   4  no shoal node could be reached
 
 The node's address comes from --host, SHOAL_HOST, --context or DOCKER_HOST, in that order, and defaults to unix:///run/shoal/docker.sock.
-A machine without a node remembers the first ssh:// address of --host, and `shoal login ssh://HOST` replaces it.
+A machine without a node remembers the first ssh:// address of --host, and `shoal login ssh://HOST` or `shoal cluster use` replaces it.
 If that host does not respond, another member is used, unless --host names it or the command is about one host.
 Without a context, a tcp:// address needs ca.pem in DOCKER_CERT_PATH, and either cert.pem and key.pem there or a token in SHOAL_API_TOKEN.
 The docker CLI also works: docker -H unix:///run/shoal/docker.sock service ls";
@@ -95,6 +97,9 @@ enum Command {
     /// Manage namespaces, what their services may do, and their shares of the cluster
     #[command(subcommand)]
     Namespace(namespaces::NamespaceCommand),
+    /// Name a cluster, list those that this machine knows, and select the default
+    #[command(subcommand)]
+    Cluster(clusters::ClusterCommand),
     /// Remember a cluster's ssh address, or exchange an invitation for a key and store it as a docker context
     Login(login::LoginFlags),
     /// Print a configuration for kubectl and helm
@@ -164,10 +169,10 @@ enum Command {
     Down(deploy::down::DownFlags),
     /// Create, list and remove secrets
     #[command(subcommand)]
-    Secret(assets::AssetCommand),
+    Secret(AssetCommand),
     /// Create, list and remove overlay networks
     #[command(subcommand)]
-    Network(networks::NetworkCommand),
+    Network(NetworkCommand),
     /// List, back up and restore replicated volumes, and manage their conflict copies
     #[command(subcommand)]
     Volume(VolumeCommand),
@@ -179,7 +184,7 @@ enum Command {
     Queue(service::FormatFlag),
     /// Create, list, update and remove configs
     #[command(subcommand)]
-    Config(assets::ConfigCommand),
+    Config(ConfigCommand),
     /// Import services from another orchestrator
     #[command(subcommand)]
     Import(import::ImportCommand),
@@ -231,12 +236,43 @@ impl Command {
             _ => Failover::AtStart,
         }
     }
+
+    /// Whether it may change or enter the project in the working directory. A deploy checks the files that it is given.
+    fn changes_project(&self) -> bool {
+        match self {
+            Self::Rollback(_)
+            | Self::Down(_)
+            | Self::Restart(_)
+            | Self::Run(_)
+            | Self::Exec(_)
+            | Self::PortForward(_) => true,
+            Self::Service(command) => !command.is_read_only(),
+            Self::Stack(command) => matches!(command, StackCommand::Rm { .. }),
+            Self::Secret(command) | Self::Config(ConfigCommand::Common(command)) => {
+                !matches!(command, AssetCommand::Ls(_))
+            }
+            Self::Config(ConfigCommand::Update { .. }) => true,
+            Self::Network(command) => {
+                matches!(command, NetworkCommand::Create(_) | NetworkCommand::Rm { .. })
+            }
+            Self::Volume(command) => {
+                !matches!(command, VolumeCommand::Ls { .. } | VolumeCommand::Export { .. })
+            }
+            _ => false,
+        }
+    }
 }
 
 pub(crate) async fn run(line: Cli) -> Outcome {
-    let (selection, context) = (&line.selection, line.selection.context());
-    let failover = line.command.failover();
-    let target = async || deploy::Target::connect(selection, failover).await;
+    let selection = &line.selection;
+    let (failover, changes_project) = (line.command.failover(), line.command.changes_project());
+    let target = async || {
+        let target = deploy::Target::connect(selection, failover).await?;
+        if changes_project {
+            Box::pin(deploy::required_cluster::check_directory(&target)).await?;
+        }
+        Ok::<_, Failure>(target)
+    };
     let client = async || Ok::<_, Failure>(target().await?.client);
     let project = deploy::StackFlag::default();
     // Connects, and replaces the short names of the services of this directory's project.
@@ -269,8 +305,12 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Trust(command) => trust::run(&client().await?, command).await,
         Command::User(command) => users::run(&client().await?, command).await,
         Command::Namespace(command) => namespaces::run(&client().await?, command).await,
-        Command::Login(flags) => login::run(context, &flags).await,
-        Command::Kubeconfig(flags) => kubeconfig::run(context, client(), &flags).await,
+        Command::Login(flags) => login::run(selection, &flags).await,
+        Command::Kubeconfig(flags) => {
+            let context = selection.find_tls_context()?;
+            kubeconfig::run(context.as_deref(), client(), &flags).await
+        }
+        Command::Cluster(command) => Box::pin(clusters::run(selection, command)).await,
         Command::Whoami(flags) => login::whoami(&client().await?, flags.format).await,
         Command::Events(mut flags) => {
             let client = expand(project.read_only(), flags.service.iter_mut().collect()).await?;

@@ -15,7 +15,7 @@ const GROUPS: [(&str, &str); 7] = [
     ("Monitor and troubleshoot", "events top dashboard notify explain queue doctor conflicts"),
     ("Protect data", "volume restore"),
     ("Manage hosts", "node up join token address leave"),
-    ("Control access", "login whoami kubeconfig user namespace audit trust lock unlock"),
+    ("Control access", "login cluster whoami kubeconfig user namespace audit trust lock unlock"),
     ("Try things out", "demo plan simulate"),
 ];
 
@@ -61,7 +61,7 @@ const EQUIVALENTS: [(&str, &str); 15] = [
 
 /// The commands that may be suggested: running one by mistake stops, removes and replaces nothing. A new command is not
 /// suggested until it is listed.
-const HARMLESS: &str = "add address audit backup ca completion config conflicts create dashboard demo diff doctor events exec explain \
+const HARMLESS: &str = "add address audit backup ca cluster completion config conflicts create dashboard demo diff doctor events exec explain \
     export help host inspect jobs kubeconfig list login logs ls namespace network node notify plan port-forward ps \
     queue releases secret service show simulate stack status target token top trust user verify version volume whoami";
 const DESTRUCTIVE_FLAGS: [&str; 3] = ["--force", "--revoke", "--rollback"];

@@ -10,6 +10,7 @@ use nix::unistd::{User, geteuid};
 use shoal_settings::DEFAULT_DATA_DIR;
 
 use crate::client::{Client, Dialer, Roster, Search, Start};
+use crate::contexts;
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
 use crate::remote::{Context, TlsFiles, configure_tls, create_parent};
@@ -36,7 +37,7 @@ pub(crate) struct Selection {
     /// API of the node, as ssh://[USER@]HOST[:PORT], unix:///path or tcp://HOST:PORT
     #[arg(long, short = 'H', global = true, env = "SHOAL_HOST", value_name = "ADDRESS")]
     host: Option<String>,
-    /// Use the address and the key of this docker context, as created by `shoal login`
+    /// Use the cluster of this docker context, as listed by `shoal cluster ls`
     #[arg(long, global = true, env = "SHOAL_CONTEXT", value_name = "NAME")]
     context: Option<String>,
 }
@@ -54,9 +55,32 @@ impl Selection {
         self.context.as_deref().filter(|name| !name.is_empty())
     }
 
+    /// Whether a flag or a variable has an address.
+    pub(crate) fn has_address(&self) -> bool {
+        self.host().is_some() || variable("DOCKER_HOST").is_some()
+    }
+
+    /// The context that is named, or else the selected one if nothing takes precedence over it.
+    pub(crate) fn find_context(&self) -> Result<Option<String>, Failure> {
+        match self.context() {
+            Some(name) => Ok(Some(name.to_owned())),
+            None if self.has_address() || has_local_node() => Ok(None),
+            None => contexts::read_selected(),
+        }
+    }
+
+    /// Like [`Self::find_context`], except that a selected context counts only if it has a key.
+    pub(crate) fn find_tls_context(&self) -> Result<Option<String>, Failure> {
+        match self.find_context()? {
+            Some(name) if self.context().is_none() && Context::load(&name).is_err() => Ok(None),
+            found => Ok(found),
+        }
+    }
+
     /// Whether no cluster is named or remembered.
     pub(crate) fn is_default(&self) -> bool {
-        self.context().is_none() && self.address().is_ok_and(|address| address.is_none())
+        self.find_context().is_ok_and(|context| context.is_none())
+            && self.address().is_ok_and(|address| address.is_none())
     }
 
     fn address(&self) -> Result<Option<String>, Failure> {
@@ -122,13 +146,18 @@ impl Selection {
         };
         let over_ssh =
             |address: &str| Dialer::Ssh { ssh: ssh.to_vec(), address: address.to_owned() };
-        if let Some(name) = self.context() {
+        if let Some(name) = self.find_context()? {
             if self.host().is_some_and(|host| !host.starts_with("tcp://")) {
                 return Err(Failure::usage(
                     "both a context and a socket are given: leave out --context or --host",
                 ));
             }
-            let context = Context::load(name)?;
+            if self.host().is_none()
+                && let Some(destination) = contexts::read_address(&name)?.strip_prefix("ssh://")
+            {
+                return Ok(Some(over_ssh(destination)));
+            }
+            let context = Context::load(&name)?;
             return over_tls(self.host().unwrap_or(&context.address), &context.files);
         }
         let address = self.address()?.unwrap_or_default();
@@ -142,10 +171,10 @@ impl Selection {
     /// An address in an argument names a host. One in a variable names whichever cluster is there. A context or the remembered
     /// address names the cluster that was there when it was stored.
     fn find_roster(&self, address: &str) -> Result<(Start, RosterFile), Failure> {
-        Ok(match (self.host(), self.context()) {
+        Ok(match (self.host(), self.find_context()?) {
             _ if self.is_typed() => (Start::Exactly, RosterFile::NONE),
-            (None, Some(name)) => (Start::Anywhere, RosterFile::for_context(name)?),
-            (None, None) if variable("DOCKER_HOST").is_none() => {
+            (None, Some(name)) => (Start::Anywhere, RosterFile::for_context(&name)?),
+            (None, None) if !self.has_address() => {
                 (Start::Anywhere, RosterFile::for_remembered_address())
             }
             _ => (Start::Preferably, RosterFile::for_address(address)),
@@ -156,6 +185,16 @@ impl Selection {
 /// A node that is stopped counts, so that its commands fail instead of reaching another cluster.
 pub(crate) fn has_local_node() -> bool {
     Path::new(DEFAULT_SOCKET).exists() || Path::new(DEFAULT_DATA_DIR).exists()
+}
+
+/// For a command that would change the default cluster.
+pub(crate) fn refuse_beside_local_node() -> Outcome {
+    if has_local_node() {
+        return Err(Failure::usage(format!(
+            "this machine has its own node, which stays the default: use --host, --context or their variables. If you started that node by mistake, stop it and remove {DEFAULT_DATA_DIR}"
+        )));
+    }
+    Ok(())
 }
 
 fn remembered_path() -> Option<PathBuf> {
@@ -193,7 +232,7 @@ fn describe_hidden_cluster(path: &Path) -> Option<String> {
     ))
 }
 
-fn read_remembered() -> Result<Option<String>, Failure> {
+pub(crate) fn read_remembered() -> Result<Option<String>, Failure> {
     remembered_path().map_or(Ok(None), |path| read_address(&path))
 }
 
@@ -214,7 +253,7 @@ fn read_address(path: &Path) -> Result<Option<String>, Failure> {
 
 /// Makes an `ssh://` address the default, unless this machine already has one. Returns whether it has done so.
 pub(crate) fn remember(address: &str) -> bool {
-    if has_local_node() {
+    if has_local_node() || contexts::read_selected() != Ok(None) {
         return false;
     }
     match read_remembered() {
@@ -235,7 +274,7 @@ pub(crate) fn remember(address: &str) -> bool {
 
 /// Says that an address was remembered, and whether a variable takes precedence over it.
 pub(crate) fn describe_new_default(address: &str) -> String {
-    let mut variables = ["SHOAL_HOST", "DOCKER_HOST"].into_iter();
+    let mut variables = ["SHOAL_CONTEXT", "SHOAL_HOST", "DOCKER_HOST"].into_iter();
     match variables.find_map(|name| Some((name, variable(name)?))) {
         Some((name, value)) if value != address => format!(
             "Remembered {address}, but {name} takes precedence: commands without --host use {value} until you unset it."

@@ -32,7 +32,7 @@ pub(crate) async fn run(client: &Client, flags: &LeaveFlags) -> Outcome {
     // On a laptop, the command can be mistaken for the opposite of `shoal login`.
     if matches!(client.endpoint(), Endpoint::Ssh(_)) && std::io::stdin().is_terminal() {
         let question = format!("Take the host {} out of its cluster?", client.address());
-        crate::prompt::ask(&question, "nothing was changed")?;
+        crate::prompt::ask(client, &question, "nothing was changed").await?;
     }
     let limit = Duration::from_nanos(u64::try_from(flags.timeout).unwrap_or(0));
     if flags.detach {

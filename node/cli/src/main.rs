@@ -21,8 +21,10 @@ mod backup;
 mod cli_reference;
 #[cfg(not(feature = "node"))]
 mod client_only;
+mod clusters;
 mod command_line;
 mod conflicts;
+mod contexts;
 mod dashboard;
 #[cfg(feature = "node")]
 mod demo;

@@ -265,7 +265,7 @@ async fn confirm_losses(client: &Client, nodes: &[String]) -> Outcome {
     output::note(
         "To keep that data, run `shoal node drain --wait` or `shoal volume export` while the host is up.",
     );
-    prompt::confirm("Give up this data?", "nothing was removed", "--yes")
+    prompt::confirm(client, "Give up this data?", "nothing was removed", "--yes").await
 }
 
 async fn remove(client: &Client, flags: &RemoveFlags) -> Outcome {

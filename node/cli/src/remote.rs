@@ -18,6 +18,8 @@ use crate::exit::Failure;
 /// Docker's port for TLS.
 const DEFAULT_PORT: u16 = 2376;
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
+/// Marks the contexts that shoal has created.
+pub(crate) const DESCRIPTION: &str = "shoal";
 
 /// The content of `ca.pem`, and optionally of `cert.pem` and `key.pem`.
 #[derive(Clone)]
@@ -34,7 +36,7 @@ impl TlsFiles {
 
     pub(crate) fn read(dir: &Path) -> Result<Self, Failure> {
         let read =
-            |path: &Path| read(path).map(|text| shoal_files::unindent(&Zeroizing::new(text)));
+            |path: &Path| read_file(path).map(|text| shoal_files::unindent(&Zeroizing::new(text)));
         let has_client = dir.join("cert.pem").exists() || dir.join("key.pem").exists();
         let client =
             || Ok::<_, Failure>((read(&dir.join("cert.pem"))?, read(&dir.join("key.pem"))?.into()));
@@ -50,7 +52,7 @@ impl TlsFiles {
     }
 }
 
-fn read(path: &Path) -> Result<String, Failure> {
+pub(crate) fn read_file(path: &Path) -> Result<String, Failure> {
     shoal_files::read_text(path, MAX_FILE_BYTES)
         .map_err(|error| Failure::usage(format!("cannot read {}: {error}", path.display())))
 }
@@ -125,7 +127,7 @@ fn client_config(files: &TlsFiles) -> Result<ClientConfig, Box<dyn std::error::E
     Ok(builder.with_client_auth_cert(vec![certificate], key)?)
 }
 
-/// A context of the docker CLI.
+/// A context of the docker CLI for the TLS API.
 pub(crate) struct Context {
     pub(crate) name: String,
     /// `HOST:PORT`.
@@ -142,56 +144,57 @@ impl Context {
         if !is_valid || name.len() < 2 || name == "default" {
             return Err(Failure::usage(format!("'{name}' cannot be the name of a context")));
         }
-        let variable =
-            |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let root = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
-        let root = root
-            .ok_or_else(|| Failure::usage("neither DOCKER_CONFIG nor HOME is set"))?
-            .join("contexts");
-        let id = credentials::hash(name.as_bytes()).0;
+        let (root, id) = (Self::root()?, credentials::hash(name.as_bytes()).0);
         Ok((
             root.join("meta").join(&id).join("meta.json"),
             root.join("tls").join(id).join("docker"),
         ))
     }
 
-    pub(crate) fn load(name: &str) -> Result<Self, Failure> {
-        let (metadata, tls) = Self::paths(name)?;
+    /// The directory of all contexts.
+    pub(crate) fn root() -> Result<PathBuf, Failure> {
+        let variable =
+            |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let root = variable("DOCKER_CONFIG").or_else(|| Some(variable("HOME")?.join(".docker")));
+        Ok(root
+            .ok_or_else(|| Failure::usage("neither DOCKER_CONFIG nor HOME is set"))?
+            .join("contexts"))
+    }
+
+    /// Returns the endpoint of a context of any kind.
+    pub(crate) fn read_url(name: &str) -> Result<String, Failure> {
+        let (metadata, _) = Self::paths(name)?;
         if !metadata.exists() {
             return Err(Failure::usage(format!(
                 "context {name} not found: create it with `shoal login`"
             )));
         }
-        let json: Value = serde_json::from_str(&read(&metadata)?).map_err(|error| {
+        let json: Value = serde_json::from_str(&read_file(&metadata)?).map_err(|error| {
             Failure::usage(format!("cannot read {}: {error}", metadata.display()))
         })?;
-        let host =
-            json["Endpoints"]["docker"]["Host"].as_str().and_then(|url| url.strip_prefix("tcp://"));
-        let address =
-            host.ok_or_else(|| Failure::usage(format!("context {name} has no tcp:// address")))?;
+        Ok(json["Endpoints"]["docker"]["Host"].as_str().unwrap_or_default().to_owned())
+    }
+
+    pub(crate) fn load(name: &str) -> Result<Self, Failure> {
+        let url = Self::read_url(name)?;
+        let address = url
+            .strip_prefix("tcp://")
+            .ok_or_else(|| Failure::usage(format!("context {name} has no tcp:// address")))?;
         Ok(Self {
             name: name.to_owned(),
             address: address.to_owned(),
-            files: TlsFiles::read(&tls)?,
+            files: TlsFiles::read(&Self::paths(name)?.1)?,
         })
     }
 
     fn metadata(&self) -> String {
-        let endpoint = json!({ "Host": format!("tcp://{}", self.address), "SkipTLSVerify": false });
-        json!({ "Name": self.name, "Metadata": { "Description": "shoal" }, "Endpoints": { "docker": endpoint } })
-            .to_string()
+        format_metadata(&self.name, &format!("tcp://{}", self.address))
     }
 
     pub(crate) fn save(&self) -> Result<(), Failure> {
         let ((metadata, tls), text) = (Self::paths(&self.name)?, self.metadata());
         let files = self.files.by_name().into_iter().map(|(name, text)| (tls.join(name), text));
-        files.chain([(metadata, &*text)]).try_for_each(|(path, text)| {
-            create_parent(&path)
-                .and_then(|()| shoal_files::write_atomic(&path, text.as_bytes()))
-                .map_err(|error| {
-                    Failure::failed(format!("cannot write {}: {error}", path.display()))
-                })
-        })
+        files.chain([(metadata, &*text)]).try_for_each(|(path, text)| write_file(&path, text))
     }
 
     /// The archive that `docker context import` reads.
@@ -210,6 +213,18 @@ impl Context {
         }
         archive.into_inner().map(Zeroizing::new)
     }
+}
+
+pub(crate) fn format_metadata(name: &str, url: &str) -> String {
+    let endpoint = json!({ "Host": url, "SkipTLSVerify": false });
+    json!({ "Name": name, "Metadata": { "Description": DESCRIPTION }, "Endpoints": { "docker": endpoint } })
+        .to_string()
+}
+
+pub(crate) fn write_file(path: &Path, text: &str) -> Result<(), Failure> {
+    create_parent(path)
+        .and_then(|()| shoal_files::write_atomic(path, text.as_bytes()))
+        .map_err(|error| Failure::failed(format!("cannot write {}: {error}", path.display())))
 }
 
 pub(crate) fn create_parent(path: &Path) -> io::Result<()> {

@@ -126,7 +126,10 @@ fn summary(status: &Status) -> [(&'static str, String); 5] {
         status.outages.iter().flatten().filter(|outage| outage.kind == "frozen").count() as u64;
     let running = services.running;
     let frozen = if frozen > 0 { format!(", {frozen} frozen") } else { String::new() };
-    let cluster = short_id(&status.cluster.id);
+    let cluster = match (&status.cluster.name, short_id(&status.cluster.id)) {
+        (Some(name), id) => format!("{name} ({id})"),
+        (None, id) => id,
+    };
     [
         ("Node", format!("{} at {}, started {}", node.name, node.addr, age::ago(&node.started))),
         ("Software", format!("shoal {}, {engine}, profile {}", node.shoal_version, node.profile)),

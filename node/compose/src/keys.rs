@@ -96,8 +96,8 @@ const TRANSLATED: &[(&str, &str)] = &[
     ("services.*.", "links memswap_limit network_mode platform privileged pull_policy restart scale security_opt shm_size"),
     ("services.*.", "tmpfs ulimits depends_on.*.condition depends_on.*.required networks.*.aliases networks.*.driver_opts"),
     ("services.*.", "pid runtime x-shoal.domain x-shoal.compress x-shoal.request_log x-shoal.group"),
-    // The CLI reads it.
-    ("", "x-shoal.build_on"),
+    // The CLI reads these.
+    ("", "x-shoal.build_on x-shoal.cluster"),
     ("services.*.gpus.", "capabilities count device_ids driver options"),
     ("services.*.deploy.resources.reservations.devices.", "capabilities count device_ids driver options"),
     ("services.*.deploy.", "labels mode replicas placement.preferences.spread resources.reservations.generic_resources"),
@@ -180,7 +180,7 @@ fn check_below(known: &[&str], path: &str, value: &Value, refusals: &mut Vec<Str
                 REMEDIES.iter().find(|(keys, _)| keys.split(' ').any(|listed| listed == key));
             let remedy = match remedy {
                 _ if path == "x-shoal." => {
-                    "the top-level settings are pin, host_paths, anonymous_volumes and build_on. A domain belongs in the x-shoal of its service"
+                    "the top-level settings are pin, host_paths, anonymous_volumes, build_on and cluster. A domain belongs in the x-shoal of its service"
                 }
                 _ if path.ends_with(".x-shoal.") => {
                     "a service has only the settings domain, compress, request_log and group. The others belong at the top level of the main file"

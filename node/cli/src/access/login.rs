@@ -5,16 +5,16 @@ use std::path::PathBuf;
 use clap::Args;
 use serde_json::json;
 use shoal_secrets::credentials::{Invitation, KeyWithCertificate, to_pem};
-use shoal_settings::DEFAULT_DATA_DIR;
 use shoal_wire::v1::WhoAmI;
 
 use super::kubeconfig::{self, Destination};
-use crate::client::{Client, ClientError, decode};
+use crate::client::{Client, ClientError, Roster, decode};
 use crate::exit::{Failure, Outcome};
+use crate::host::Selection;
 use crate::output::{self, Format, note, print_line};
 use crate::remote::{Context, TlsFiles, connect_tls, create_parent, parse_address};
 use crate::rosters::RosterFile;
-use crate::{host, secret_input};
+use crate::{contexts, host, secret_input};
 
 pub(super) const DEFAULT_CONTEXT: &str = "shoal";
 pub(super) const WHOAMI: &str = "/shoal/v1/whoami";
@@ -25,7 +25,8 @@ const NEW_INVITATION: &str =
 #[command(after_help = "\
 An admin gets the invitation from `shoal user add` or `shoal user invite`. The context is named shoal, unless --context is given.
 
-With an ssh:// address, nothing is exchanged: commands without --host use that address from then on.
+With an ssh:// address, nothing is exchanged: commands without --host use that cluster from then on.
+If the cluster has a name, it also gets a context of that name. With --context, only that context is stored.
 
 Examples:
   shoal login ssh://root@host-a
@@ -49,16 +50,17 @@ pub(crate) struct LoginFlags {
     kubeconfig: Option<PathBuf>,
 }
 
-pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
+pub(crate) async fn run(selection: &Selection, flags: &LoginFlags) -> Outcome {
     if let Some(address) = flags.address.as_deref().and_then(|text| text.strip_prefix("ssh://")) {
-        if context.is_some() || flags.refresh || flags.kubeconfig.is_some() {
+        if flags.refresh || flags.kubeconfig.is_some() {
             return Err(Failure::usage(
-                "--context, --refresh and --kubeconfig are for the TLS API, not for an ssh:// address",
+                "--refresh and --kubeconfig are for the TLS API, not for an ssh:// address",
             ));
         }
-        return choose_default(address).await;
+        return log_in_over_ssh(address, selection.context(), flags.force).await;
     }
-    let name = context.unwrap_or(DEFAULT_CONTEXT);
+    let selected = if flags.refresh { selection.find_tls_context()? } else { None };
+    let name = selection.context().or(selected.as_deref()).unwrap_or(DEFAULT_CONTEXT);
     let address =
         flags.address.as_deref().map(parse_address).transpose()?.map(|(address, _)| address);
     let destination = flags.kubeconfig.as_deref().map(Destination::open).transpose()?;
@@ -93,17 +95,26 @@ pub(crate) async fn run(context: Option<&str>, flags: &LoginFlags) -> Outcome {
     file.write(&kubeconfig::render(&context, &user.user, &user.grants))
 }
 
-async fn choose_default(address: &str) -> Outcome {
-    if host::has_local_node() {
-        return Err(Failure::usage(format!(
-            "this machine has its own node, which stays the default: use --host or SHOAL_HOST. If you started that node by mistake, stop it and remove {DEFAULT_DATA_DIR}"
-        )));
+/// Stores a context with the given name. Without one, it replaces the default, and a cluster with a name also gets a context.
+async fn log_in_over_ssh(address: &str, context: Option<&str>, force: bool) -> Outcome {
+    if context.is_none() {
+        host::refuse_beside_local_node()?;
     }
     let client = Client::over_ssh(&["ssh".to_owned()], address)?;
     client.get(WHOAMI).await?;
-    host::set_default(&client.address())?;
-    RosterFile::for_remembered_address().refresh(&client, &client.address()).await;
-    print_line(host::describe_new_default(&client.address()))
+    let address = client.address();
+    let roster = client.read_roster().await?.unwrap_or_else(|| Roster::unknown(&address));
+    if let Some(name) = context {
+        contexts::save_ssh(name, roster, force)?;
+        return print_line(format!("Use `shoal --context {name}`, or `shoal cluster use {name}`."));
+    }
+    if let Some(name) = &roster.cluster.name {
+        contexts::save_ssh(name, roster.clone(), force)?;
+    }
+    host::set_default(&address)?;
+    RosterFile::for_remembered_address().write(&roster);
+    contexts::select(roster.cluster.name.as_deref().unwrap_or(contexts::UNNAMED))?;
+    print_line(host::describe_new_default(&address))
 }
 
 async fn redeem(

@@ -44,7 +44,13 @@ pub(super) async fn run(client: &Client, flags: PruneFlags) -> Outcome {
     if confirm.is_none() {
         if count > 0 {
             let question = format!("Delete these backups ({count})?");
-            prompt::confirm(&question, "nothing was deleted", &format!("--confirm {count}"))?;
+            prompt::confirm(
+                client,
+                &question,
+                "nothing was deleted",
+                &format!("--confirm {count}"),
+            )
+            .await?;
         }
         request.confirm = Some(count);
         client.post_and_wait(&path, &json!(request)).await?;

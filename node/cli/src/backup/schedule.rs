@@ -221,7 +221,7 @@ async fn remove(client: &Client, name: &str) -> Outcome {
         note(format!(
             "The cluster forgets the key of {name}, without which nobody can read its backups. `shoal backup target key {name}` prints it."
         ));
-        prompt::ask("Have you saved the key?", "nothing was removed")?;
+        prompt::ask(client, "Have you saved the key?", "nothing was removed").await?;
     }
     client.delete(&target_path(name)).await?;
     note("The cluster has forgotten the key. The backups remain, and need your copy of it.");

@@ -123,10 +123,14 @@ impl<'a> Compose<'a> {
         self.unset_variables.get().map(Vec::as_slice).unwrap_or_default()
     }
 
-    /// The name of the project, even if its variables are not set.
-    pub(super) fn read_name(&self) -> Result<String, Failure> {
+    /// Compose's description of the project, even if its variables are not set.
+    pub(super) fn read_model(&self) -> Result<Value, Failure> {
         let (output, _) = run(self.command().args(["config", "--format", "json"]))?;
-        Ok(crate::json::text(&parse(&output)?["name"]).to_owned())
+        parse(&output)
+    }
+
+    pub(super) fn read_name(&self) -> Result<String, Failure> {
+        Ok(crate::json::text(&self.read_model()?["name"]).to_owned())
     }
 
     /// The names of the volumes that the project declares as external, in any profile.
@@ -273,6 +277,18 @@ pub(super) fn is_in_project() -> bool {
     std::env::var_os("COMPOSE_FILE").is_some()
         || std::fs::read_to_string(".env").is_ok_and(names_file)
         || std::env::current_dir().is_ok_and(|start| start.ancestors().any(has_file))
+}
+
+/// Whether a YAML file in the directory of the project contains all these words.
+pub(super) fn has_file_with(words: &[&str]) -> bool {
+    let start = std::env::current_dir().unwrap_or_default();
+    let directory = find_project_directory(&start, &ProjectFlags::default()).unwrap_or(start);
+    std::fs::read_dir(directory).into_iter().flatten().flatten().any(|entry| {
+        let path = entry.path();
+        path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml")
+            && std::fs::read_to_string(&path)
+                .is_ok_and(|text| words.iter().all(|word| text.contains(word)))
+    })
 }
 
 fn find_project_directory(start: &Path, flags: &ProjectFlags) -> Result<PathBuf, Failure> {

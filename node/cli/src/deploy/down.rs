@@ -26,7 +26,7 @@ use crate::exit::{Code, Failure, Outcome};
 use crate::output::{note, print_line};
 use crate::volumes::found::FoundVolumes;
 use crate::volumes::removal;
-use crate::{prompt, stacks};
+use crate::{clusters, prompt, stacks};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -130,13 +130,16 @@ pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -
         report_kept(stack, &plan);
         return Ok(());
     }
+    if let Some(cluster) = clusters::read_name(client).await? {
+        print_line(format!("Stack {stack} on cluster {cluster}:"))?;
+    }
     plan.describe().iter().try_for_each(print_line)?;
     plan.volumes.print(flags.volumes)?;
     if !flags.yes {
         let data =
             if flags.volumes && !plan.volumes.is_empty() { " and delete its data" } else { "" };
         let question = format!("\nRemove stack {stack} from {}{data}?", client.address());
-        prompt::confirm(&question, "nothing was changed", "--yes")?;
+        prompt::confirm(client, &question, "nothing was changed", "--yes").await?;
     }
     let deadline = Instant::now() + flags.timeout;
     let removed = remove_services(client, stack, &plan, after).await;

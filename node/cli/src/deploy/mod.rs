@@ -36,6 +36,7 @@ pub(crate) mod pull;
 mod registry;
 mod release;
 mod report;
+pub(crate) mod required_cluster;
 pub(crate) mod restart;
 pub(crate) mod rollback;
 mod routes;
@@ -188,6 +189,7 @@ impl<'a> Project<'a> {
         };
         let compose = Compose::find(target, flags, checkout.as_ref())?;
         let model = compose.load()?;
+        required_cluster::check(&target.client, &model).await?;
         let history = history::read(&target.client, crate::json::text(&model["name"])).await?;
         let count = model["services"].as_object().map_or(0, serde_json::Map::len);
         if count > MAX_PLANNED_SERVICES {
@@ -260,6 +262,7 @@ async fn show_difference(target: &Target, project: &Project<'_>, flags: &DiffFla
     let volumes = Survey::take(&target.client, &plan.stack).await?;
     if flags.format == Format::Json {
         let mut document = json!(plan.changes);
+        document["cluster"] = json!(plan.cluster.name);
         document["orphans"] = json!(plan.cluster.orphans);
         document["data_left_behind"] = json!(plan.data_left_behind());
         document["added_volumes"] = json!(volumes.added_volumes(&plan.stack));
@@ -404,7 +407,7 @@ async fn plan_and_apply(
         return apply::check(client, &plan, &options).await.map(|()| Attempt::Done);
     }
     if has_changes && !flags.yes {
-        let answer = prompt::confirm("\nDeploy?", "nothing was changed", "--yes");
+        let answer = prompt::confirm(client, "\nDeploy?", "nothing was changed", "--yes").await;
         project.is_failure_final.set(answer.is_err());
         answer?;
     }

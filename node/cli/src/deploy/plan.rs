@@ -21,6 +21,7 @@ use crate::exit::{Failure, Outcome};
 /// The stored services of a stack.
 #[derive(Clone)]
 pub(super) struct Cluster {
+    pub(super) name: Option<String>,
     pub(super) services: BTreeMap<String, docker::Service>,
     /// The services that no profile of the project has.
     pub(super) orphans: Vec<String>,
@@ -52,7 +53,8 @@ impl Cluster {
         let mut services = BTreeMap::new();
         services.extend(listed.into_iter().map(|service| (service.name().to_owned(), service)));
         let progress = client.get_as(&format!("{}/progress", stack_path(stack))).await?;
-        Ok(Self { services, orphans: Vec::new(), progress })
+        let name = crate::clusters::read_name(client).await?;
+        Ok(Self { name, services, orphans: Vec::new(), progress })
     }
 
     /// The names of the services that lack replicas, have a paused update, or are jobs that have not succeeded.

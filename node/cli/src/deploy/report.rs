@@ -66,8 +66,9 @@ pub(super) fn print(plan: &Plan, volumes: &Survey) -> Outcome {
     {
         print_wrapped("warning: ", &escape::line(&warning))?;
     }
+    let name = describe_stack(&plan.stack.name, plan.cluster.name.as_deref());
     if plan.is_empty() {
-        let (name, unready) = (&plan.stack.name, plan.cluster.unready());
+        let unready = plan.cluster.unready();
         return print_line(match unready[..] {
             [] => format!("Stack {name} is up to date"),
             _ => format!("Stack {name} is up to date, but not ready: {}", unready.join(", ")),
@@ -76,14 +77,17 @@ pub(super) fn print(plan: &Plan, volumes: &Survey) -> Outcome {
     let count =
         |list: fn(&ServiceChange) -> usize| plan.changes.services.iter().map(list).sum::<usize>();
     print_line(format!(
-        "Stack {}: {} to create, {} to update, {} to remove, {} unchanged; tasks to restart: {}",
-        plan.stack.name,
+        "Stack {name}: {} to create, {} to update, {} to remove, {} unchanged; tasks to restart: {}",
         count(|change| change.version.is_none().into()),
         count(|change| (change.is_changed && change.version.is_some()).into()),
         plan.removals.len(),
         count(|change| (!change.is_changed).into()),
         count(|change| change.restarts.len()),
     ))
+}
+
+fn describe_stack(stack: &str, cluster: Option<&str>) -> String {
+    cluster.map_or_else(|| stack.to_owned(), |cluster| format!("{stack} on cluster {cluster}"))
 }
 
 fn heading(colour: Colour, text: &str) -> Outcome {

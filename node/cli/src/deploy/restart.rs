@@ -49,7 +49,7 @@ pub(crate) async fn run(target: &Target, flags: &RestartFlags) -> Outcome {
         }
     }
     if loses_data && !flags.yes {
-        prompt::confirm("Restart?", "nothing was changed", "--yes")?;
+        prompt::confirm(client, "Restart?", "nothing was changed", "--yes").await?;
     }
     for (index, service) in services.iter().enumerate() {
         let rest = Vec::from_iter(services[index + 1..].iter().map(Service::name)).join(", ");

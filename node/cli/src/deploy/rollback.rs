@@ -86,7 +86,7 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
         return apply::check(client, &plan, &options).await;
     }
     if !plan.is_empty() && !flags.yes {
-        prompt::confirm("\nRoll back?", "nothing was changed", "--yes")?;
+        prompt::confirm(client, "\nRoll back?", "nothing was changed", "--yes").await?;
     }
     let (after, origin) = (history::latest_number(&history), origin::describe_user());
     let request = NewRelease { after, origin, returns_to: Some(number) };

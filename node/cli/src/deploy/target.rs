@@ -19,8 +19,12 @@ impl Target {
         selection: &Selection,
         failover: Failover,
     ) -> Result<Self, Failure> {
-        let certificates = selection.context().map(Context::paths).transpose()?.map(|(_, tls)| tls);
-        Ok(Self { client: selection.connect(failover).await?, certificates })
+        let client = selection.connect(failover).await?;
+        let certificates = match (client.endpoint(), selection.find_context()?) {
+            (Endpoint::Remote(_), Some(name)) => Some(Context::paths(&name)?.1),
+            _ => None,
+        };
+        Ok(Self { client, certificates })
     }
 
     /// Makes a Docker client talk to the node.

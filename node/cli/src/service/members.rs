@@ -59,7 +59,7 @@ pub(super) async fn replace(client: &Client, flags: &ReplaceFlags) -> Outcome {
         let question = format!(
             "Start {service}.{number} with empty volumes? It has to get its data from the other members."
         );
-        prompt::confirm(&question, "nothing was changed", "--yes")?;
+        prompt::confirm(client, &question, "nothing was changed", "--yes").await?;
     }
     let path = format!("{}?force={}", flags.member.path("replace"), flags.force);
     let replaced: ReplacedMember = decode(client.post(&path, &Value::Null).await?)?;

@@ -120,7 +120,7 @@ pub(super) async fn remove(client: &Client, names: &[String], force: bool) -> Ou
     let chosen: Vec<_> = names.iter().map(|name| find(&copies, name)).collect::<Result<_, _>>()?;
     if !force && must_confirm_removal(&chosen, io::stdin().is_terminal()) {
         chosen.iter().filter(|copy| copy.needed).for_each(|copy| note(explain_need(copy)));
-        confirm(&chosen)?;
+        confirm(client, &chosen).await?;
     }
     delete(client, chosen).await
 }
@@ -164,17 +164,17 @@ pub(super) async fn prune(
         return if needed.is_empty() { print_line("no conflict copies match") } else { Ok(()) };
     }
     if !force {
-        confirm(&chosen)?;
+        confirm(client, &chosen).await?;
     }
     delete(client, chosen).await
 }
 
-fn confirm(chosen: &[&ConflictCopy]) -> Outcome {
+async fn confirm(client: &Client, chosen: &[&ConflictCopy]) -> Outcome {
     table(chosen)?;
     let bytes = chosen.iter().filter_map(|copy| copy.bytes).fold(0, u64::saturating_add);
     let bound = if chosen.iter().all(|copy| copy.bytes.is_some()) { "" } else { "at least " };
     let question = format!("No other host has this data. Delete {bound}{}?", format_size(bytes));
-    prompt::confirm(&question, "nothing was deleted", "--yes")
+    prompt::confirm(client, &question, "nothing was deleted", "--yes").await
 }
 
 /// Records the removals, and waits until the reachable hosts have deleted the data.

@@ -153,7 +153,7 @@ pub(super) async fn remove(client: &Client, names: &[String], is_confirmed: bool
     }
     found.print(true)?;
     if !is_confirmed {
-        prompt::confirm("\nDelete this data?", "nothing was deleted", "--yes")?;
+        prompt::confirm(client, "\nDelete this data?", "nothing was deleted", "--yes").await?;
     }
     found.delete(client).await
 }
