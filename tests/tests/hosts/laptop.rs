@@ -45,6 +45,27 @@ secrets:
   password: { external: true }
 "#;
 
+/// The second service is created only after the test has made the first one healthy.
+const GATED_COMPOSE: &str = r#"
+x-shoal: { cluster: production }
+services:
+  first: &service
+    image: shoal/busybox:1
+    command: sleep 1000
+    stop_signal: SIGKILL
+    restart: always
+    healthcheck: { test: test -e /open, interval: 1s, retries: 300 }
+    deploy: { placement: { constraints: [node.hostname==h1] } }
+  second:
+    <<: *service
+    healthcheck: { test: "true", interval: 1s }
+    depends_on: { first: { condition: service_healthy } }
+"#;
+
+/// The laptop's commands get only these variables.
+const ENVIRONMENT: [&str; 5] =
+    ["env", "-i", "HOME=/root", "PATH=/usr/local/bin:/usr/bin:/bin", "DOCKER_BUILDKIT=0"];
+
 /// Leaves the laptop without Docker, and logs each ssh connection. `$0` is the testbed's directory.
 const SET_UP_LAPTOP: &str = r#"
     systemctl stop docker.socket docker.service
@@ -56,7 +77,7 @@ const SET_UP_LAPTOP: &str = r#"
     install -m 600 "$0/key" /root/.ssh/key
     cp "$0/ssh_config" /root/.ssh/config
     cd /root/shop
-    cp "$0/compose.yaml" "$0/shoal.toml" "$0/preview.sh" .
+    cp "$0/compose.yaml" "$0/gated.yaml" "$0/shoal.toml" "$0/preview.sh" .
     printf 'FROM shoal/busybox:1\nCOPY index.html /www/\n' >Dockerfile
     echo v1 >index.html"#;
 
@@ -103,6 +124,7 @@ impl Laptop {
         let common = "Host *\n  User root\n  IdentityFile ~/.ssh/key\n  StrictHostKeyChecking accept-new\n  LogLevel ERROR\n  PermitLocalCommand yes\n  LocalCommand echo >>~/connections\n";
         fs::write(dir.join("ssh_config"), SERVERS.map(alias).concat() + common)?;
         fs::write(dir.join("compose.yaml"), COMPOSE)?;
+        fs::write(dir.join("gated.yaml"), GATED_COMPOSE)?;
         let recipe =
             section(include_str!("../../../docs/guides/deploy.md"), "A preview for each branch")?;
         fs::write(dir.join("preview.sh"), blocks(recipe, "sh").next().context("no recipe")?)?;
@@ -128,12 +150,10 @@ impl Laptop {
     /// Runs a script in the project's directory, and checks its exit code and a part of its output.
     fn expect(&self, script: &str, code: u8, text: &str) -> Result<()> {
         let line = format!("cd ~/shop; ({script}) 2>&1; echo exit=$?");
-        let env =
-            ["env", "-i", "HOME=/root", "PATH=/usr/local/bin:/usr/bin:/bin", "DOCKER_BUILDKIT=0"];
         let output = self
             .bed
             .host(LAPTOP)
-            .run(&[&env[..], &["bash", "-c", &line]].concat(), secs(300))?
+            .run(&[&ENVIRONMENT[..], &["bash", "-c", &line]].concat(), secs(300))?
             .stdout;
         let is_expected =
             output.contains(text) && output.trim_end().ends_with(&format!("exit={code}"));
@@ -178,7 +198,7 @@ fn query(sql: &str) -> String {
 
 #[test]
 fn a_cluster_is_built_used_and_cleared_from_a_laptop() -> Result<()> {
-    let laptop = Laptop::set_up()?;
+    let mut laptop = Laptop::set_up()?;
     laptop.expect("shoal status", 4, "cannot reach")?;
     laptop.expect("shoal node add server0", 1, "pass --from DIRECTORY")?;
     laptop.expect(
@@ -219,7 +239,36 @@ fn a_cluster_is_built_used_and_cleared_from_a_laptop() -> Result<()> {
     laptop.wait_until_gone("-run-")?;
     deploy_and_remove_a_preview(&laptop)?;
     remove_the_stack(&laptop)?;
+    lose_the_first_server(&mut laptop)?;
     laptop.bed.done()
+}
+
+/// The client has used server0 so far. It dies during a deploy, and the next command still takes it to be up.
+fn lose_the_first_server(laptop: &mut Laptop) -> Result<()> {
+    let deploy = "shoal deploy -f gated.yaml -p gated";
+    laptop.expect("shoal cluster name production", 0, "production")?;
+    let declined = format!("echo n | script -qec '{deploy}' /dev/null");
+    laptop.expect(&declined, 1, "Deploy? (cluster production)")?;
+    let script = format!("cd ~/shop; {deploy} -y >/tmp/deploy 2>&1; echo status=$? >>/tmp/deploy");
+    let words = ENVIRONMENT.into_iter().chain(["bash", "-c", script.as_str()]);
+    laptop.bed.host(LAPTOP).spawn("deploy", &Vec::from_iter(words.map(str::to_owned)), &[])?;
+    let find_first =
+        |bed: &Testbed| bed.host(1).docker(["ps", "-q", "--filter", "name=gated_first"]);
+    wait_for("the first service of the deploy", secs(90), || {
+        let output = laptop.bed.host(LAPTOP).tool(&["cat", "/tmp/deploy"])?;
+        require(!find_first(&laptop.bed)?.trim().is_empty(), output)
+    })?;
+
+    laptop.bed.crash(0)?;
+    laptop.expect("shoal ps -p gated", 0, "using ssh://server")?;
+    laptop.bed.host(1).docker(["exec", find_first(&laptop.bed)?.trim(), "touch", "/open"])?;
+    laptop.wait_for("cat /tmp/deploy", "status=")?;
+    for text in ["status=0", "using ssh://server", "deployed stack gated"] {
+        laptop.expect("cat /tmp/deploy", 0, text)?;
+    }
+    let containers = laptop.bed.host(1).docker(["ps", "-aq", "--filter", "name=gated_second"])?;
+    ensure!(containers.lines().count() == 1, "containers of the second service: {containers:?}");
+    Ok(())
 }
 
 fn run_consoles(laptop: &Laptop) -> Result<()> {

@@ -85,8 +85,17 @@ fn a_drill_does_not_take_over_a_target_in_use_and_its_backups_are_not_mistaken()
     wait_for("the node to accept the target", || {
         old.run(&format!("backup target add nas {location} --schedule @yearly")).code == 0
     });
+    old.ok("cluster name production");
     old.ok("backup run");
     drill.ok(&format!("restore --from {location}"));
+    let [original, restored] = [&old, &drill].map(|node| {
+        serde_json::from_str::<Value>(&node.ok("whoami --format json")).unwrap()["cluster"].take()
+    });
+    assert!(original["name"] == "production" && restored["name"].is_null(), "{restored}");
+    assert_eq!(restored["restored_from"], "production");
+    assert_ne!(restored["lineage"], original["lineage"]);
+    drill.ok("cluster name drill");
+    assert!(drill.ok("status").contains("Cluster   drill ("));
     old.ok("backup run");
     drill.refuses("backup target resume nas", "is using this target");
     drill.refuses("backup prune nas", "is paused");

@@ -1,0 +1,73 @@
+//! Several clusters on one machine, and a project that names its cluster.
+
+use std::fs;
+
+use serde_json::{Value, json};
+
+use crate::deploy::{self, changes};
+use crate::laptop::Laptop;
+use crate::run::Server;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_project_is_deployed_to_two_clusters_and_refused_where_the_names_disagree() {
+    let (production, staging) = (Server::start().await, Server::start().await);
+    let laptop = Laptop::new(production.dir());
+    laptop.link("p0", &production.socket);
+    laptop.link("s0", &staging.socket);
+    fs::write(laptop.path("compose.yaml"), "").unwrap();
+    let project = |cluster: &str| json!({"name": "shop", "x-shoal": {"cluster": cluster}, "services": {"web": {"image": "web"}}});
+    let expect = async |line: &str, cluster: &str, code: i32, text: &str| {
+        let command = deploy::command_without_host(&production, &project(cluster));
+        let output = laptop.run_with(command, line).await;
+        let has_text = output.out.contains(text) || output.err.contains(text);
+        assert!(output.code == code && has_text, "{line}: {output:#?}");
+    };
+
+    laptop.expect("login ssh://me@p0", 0, "now use ssh://me@p0").await;
+    expect("deploy -yd", "production", 1, "is in a cluster without a name").await;
+    laptop.expect("cluster name production", 0, "production").await;
+    laptop.expect("cluster name staging", 1, "is named production, and was not renamed").await;
+    laptop.expect("--host ssh://me@s0 cluster name staging", 0, "staging").await;
+    let listed = laptop.expect("cluster ls --format json", 0, "").await.json();
+    let rows = listed.as_array().unwrap().iter();
+    let rows =
+        rows.map(|row| json!([row["context"], row["cluster"], row["address"], row["is_default"]]));
+    assert_eq!(
+        Value::from_iter(rows),
+        json!([
+            ["production", "production", "ssh://me@p0", true],
+            ["staging", "staging", "ssh://me@s0", false],
+        ])
+    );
+
+    expect("deploy -yd", "production", 0, "Stack shop on cluster production: 1 to create").await;
+    expect("--context staging deploy -yd", "staging", 0, "on cluster staging: 1 to create").await;
+    expect("deploy -yd", "", 1, "x-shoal.cluster is \"\"").await;
+
+    laptop.expect("cluster use staging", 0, "now use ssh://me@s0").await;
+    let before = changes(&staging).len();
+    for line in [
+        "deploy -yd",
+        "diff",
+        "rollback -y",
+        "down -y",
+        "down -y -p shop",
+        "stack rm -y shop",
+        "restart -d",
+        "run web true",
+        "exec web true",
+        "service scale -d shop_web=0",
+        "service rm shop_web",
+        "secret rm key",
+        "volume rm -y --data shop_data",
+    ] {
+        let refusal = "belongs to cluster production, but ssh://me@s0 is in cluster staging";
+        expect(line, "production", 1, refusal).await;
+    }
+    // This machine has no contexts, as in CI.
+    deploy::expect(&staging, "deploy -yd", &project("production"), 1, "is in cluster staging")
+        .await;
+    assert_eq!(changes(&staging).len(), before);
+    expect("ps", "production", 0, "shop_web.1").await;
+    expect("service scale -d shop_web=2", "staging", 0, "").await;
+}
