@@ -243,6 +243,7 @@ impl Command {
             Self::Rollback(_)
             | Self::Down(_)
             | Self::Restart(_)
+            | Self::Maintenance(_)
             | Self::Run(_)
             | Self::Exec(_)
             | Self::PortForward(_) => true,

@@ -5,8 +5,10 @@ use serde_json::{Value, json};
 use shoal_wire::v1::{NewMaintenancePage, Warnings};
 
 use super::release::stack_path;
+use super::report::describe_stack;
 use super::{StackFlag, Target};
 use crate::client::{ClientError, decode};
+use crate::clusters;
 use crate::exit::{Failure, Outcome};
 use crate::output::{note, print_line};
 
@@ -29,18 +31,21 @@ pub(crate) enum MaintenanceCommand {
 
 pub(crate) async fn run(target: &Target, command: MaintenanceCommand) -> Outcome {
     let path = |stack: &str| format!("{}/maintenance", stack_path(stack));
+    let cluster = clusters::read_name(&target.client).await?;
     match command {
         MaintenanceCommand::On { stack, message } => {
             let stack = stack.resolve(target).await?;
             let page = json!(NewMaintenancePage { message: message.unwrap_or_default() });
             print_warnings(target.client.post(&path(&stack), &page).await)?;
             print_line(format!(
-                "stack {stack} shows its maintenance page until you run `shoal maintenance off -p {stack}`"
+                "stack {} shows its maintenance page until you run `shoal maintenance off -p {stack}`",
+                describe_stack(&stack, cluster.as_deref())
             ))
         }
         MaintenanceCommand::Off { stack } => {
             let stack = stack.resolve(target).await?;
             print_warnings(target.client.delete(&path(&stack)).await)?;
+            let stack = describe_stack(&stack, cluster.as_deref());
             print_line(format!("stack {stack} shows no maintenance page"))
         }
     }

@@ -86,7 +86,7 @@ pub(super) fn print(plan: &Plan, volumes: &Survey) -> Outcome {
     ))
 }
 
-fn describe_stack(stack: &str, cluster: Option<&str>) -> String {
+pub(super) fn describe_stack(stack: &str, cluster: Option<&str>) -> String {
     cluster.map_or_else(|| stack.to_owned(), |cluster| format!("{stack} on cluster {cluster}"))
 }
 

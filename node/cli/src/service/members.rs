@@ -7,7 +7,7 @@ use shoal_wire::v1::ReplacedMember;
 use crate::client::{Client, decode, url_encode};
 use crate::exit::Outcome;
 use crate::output::{note, print_line};
-use crate::prompt;
+use crate::{clusters, escape, prompt};
 
 #[derive(Clone, Debug)]
 pub(crate) struct MemberName {
@@ -69,9 +69,12 @@ pub(super) async fn replace(client: &Client, flags: &ReplaceFlags) -> Outcome {
 
 pub(super) async fn skip(client: &Client, flags: &SkipFlags) -> Outcome {
     let MemberName { service, number } = &flags.member;
+    let cluster = clusters::read_name(client).await?;
+    let place =
+        cluster.map(|name| format!(" on cluster {}", escape::line(&name))).unwrap_or_default();
     client.post(&flags.member.path("skip"), &Value::Null).await?;
     note(format!(
-        "Planned work may stop another member while {service}.{number} is unavailable. That ends when it is available again, or in an hour"
+        "Planned work may stop another member while {service}.{number} is unavailable{place}. That ends when it is available again, or in an hour"
     ));
     print_line(format!("{service}.{number}"))
 }

@@ -58,6 +58,10 @@ async fn a_project_is_deployed_to_two_clusters_and_refused_where_the_names_disag
         "exec web true",
         "service scale -d shop_web=0",
         "service rm shop_web",
+        "service replace -y shop_web.1",
+        "service skip shop_web.1",
+        "maintenance on",
+        "maintenance off -p shop",
         "secret rm key",
         "volume rm -y --data shop_data",
     ] {
@@ -68,6 +72,7 @@ async fn a_project_is_deployed_to_two_clusters_and_refused_where_the_names_disag
     deploy::expect(&staging, "deploy -yd", &project("production"), 1, "is in cluster staging")
         .await;
     assert_eq!(changes(&staging).len(), before);
+    expect("maintenance off -p shop", "staging", 0, "stack shop on cluster staging shows").await;
     expect("ps", "production", 0, "shop_web.1").await;
     expect("service scale -d shop_web=2", "staging", 0, "").await;
 }
