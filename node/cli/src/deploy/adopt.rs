@@ -13,6 +13,7 @@ use shoal_wire::containers::{InspectedContainer, ListedContainer, RestartPolicy}
 
 use super::Project;
 use super::apply::{self, Options};
+use super::builds::Builds;
 use super::driver::Finished;
 use super::environment::list_containers;
 use super::old_project::{OldProject, describe_own_files, is_pinned};
@@ -66,7 +67,7 @@ pub(super) async fn run(
 }
 
 async fn roll_out(client: &Client, plan: &Plan, options: &Options, release: &Release) -> Outcome {
-    match apply::run(client, plan, options, Some(release)).await? {
+    match apply::run(client, plan, options, Some(release), &Builds::default()).await? {
         Finished { verdict: Verdict::Failed(failure), code } => {
             Err(Failure::new(code, describe_failure(&failure)))
         }

@@ -14,6 +14,7 @@ use shoal_model::spec::{is_equivalent, scale, with_replicas};
 use shoal_release::{Action, Timeout, Verdict};
 use shoal_wire::v1::{ReleaseUpdate, VERSION_OF_LABEL};
 
+use super::builds::Builds;
 use super::driver::{self, Driver, Finished, Written};
 use super::plan::{Plan, Purpose};
 use super::release::{self, Release, stack_path};
@@ -105,11 +106,12 @@ pub(super) async fn run(
     plan: &Plan,
     options: &Options,
     release: Option<&Release>,
+    builds: &Builds,
 ) -> Result<Finished, Failure> {
     let query = release.map(|release| format!("?release={}", release.record.id));
     let path = format!("{}/progress{}", stack_path(&plan.stack.name), query.unwrap_or_default());
     let write =
-        |action| write_through_failover(client, plan, options, release, action).boxed_local();
+        |action| write_with_upload(client, plan, options, release, builds, action).boxed_local();
     let driver = Driver { client, path, is_quiet: false, write: &write };
     let is_rollback = plan.purpose == Purpose::Rollback;
     let rollout = shoal_release::Options { is_rollback, ..options.rollout };
@@ -131,7 +133,7 @@ pub(super) async fn run(
 /// Waits until the services of an empty plan work. This stores nothing.
 pub(super) async fn check(client: &Client, plan: &Plan, options: &Options) -> Outcome {
     let (Finished { verdict, code }, stack) =
-        (run(client, plan, options, None).await?, &plan.stack.name);
+        (run(client, plan, options, None, &Builds::default()).await?, &plan.stack.name);
     let history = crate::interrupt::shield(history::read(client, stack)).await?;
     if let Verdict::Failed(failure) = verdict {
         let advice = release::advise(&history, stack, None);
@@ -144,6 +146,42 @@ pub(super) async fn check(client: &Client, plan: &Plan, options: &Options) -> Ou
         note(history::describe_serving(&history));
     }
     Ok(())
+}
+
+/// Until the release has ended, only the node that has received a deployer's image accepts it. After a failover, the new node
+/// therefore gets it too.
+async fn write_with_upload(
+    client: &Client,
+    plan: &Plan,
+    options: &Options,
+    release: Option<&Release>,
+    builds: &Builds,
+    action: Action,
+) -> Written {
+    let send = || Box::pin(write_through_failover(client, plan, options, release, action.clone()));
+    let written = send().await;
+    let (
+        Action::Submit(name),
+        Err(ClientError::Refused { reason: Refusal::Forbidden { .. }, message }),
+    ) = (&action, &written)
+    else {
+        return written;
+    };
+    let Some((service, _)) = plan.changed().find(|(service, _)| service.name == *name) else {
+        return written;
+    };
+    let image = service.fields().container().image.clone();
+    if !message.contains(&image) {
+        return written;
+    }
+    match builds.upload_again(client, &plan.stack.name, &image).await {
+        Ok(true) => send().await,
+        Ok(false) => written,
+        Err(failure) => {
+            crate::interrupt::check()?;
+            Err(refusal(format!("cannot upload the image {image} again: {failure}. Deploy again")))
+        }
+    }
 }
 
 async fn write_through_failover(

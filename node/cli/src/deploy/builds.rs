@@ -16,7 +16,7 @@ use shoal_wire::v1::BuildHost;
 use super::builder::Builder;
 use super::images::{encode, familiar_image, inspect};
 use super::member_engine::MemberEngine;
-use super::{Project, ProjectFlags};
+use super::{Project, ProjectFlags, upload};
 use crate::client::docker::Image;
 use crate::client::{Client, ClientError, url_encode};
 use crate::exit::{Failure, Outcome};
@@ -155,6 +155,27 @@ impl Builds {
         let found =
             builds.find(|(name, build)| **name == image || build.extra_tags.contains(&image));
         found.map(|(_, build)| build.temporary_tag.as_str())
+    }
+
+    /// Sends the pinned `image` to the client's current node. Returns false if this command has not uploaded it before.
+    pub(super) async fn upload_again(
+        &self,
+        client: &Client,
+        stack: &str,
+        image: &str,
+    ) -> Result<bool, Failure> {
+        let Builder::Local { engine, .. } = &self.builder else { return Ok(false) };
+        let name = image.split('@').next().unwrap_or_default();
+        let Some(build) = self.images.get(name) else { return Ok(false) };
+        let address = client.address();
+        note(format!("{address} has not received the image {name}: uploading it again"));
+        let uploaded =
+            Box::pin(upload::save_and_send(client, engine, stack, name, &build.temporary_tag))
+                .await?;
+        if build.deployed != Some(uploaded.id) {
+            return Err(Failure::failed(format!("the engine of {address} gives it another id")));
+        }
+        Ok(true)
     }
 
     /// Moves the file's tags to the images that are deployed.

@@ -436,7 +436,7 @@ async fn plan_and_apply(
         origins.save(client).await;
         project.is_failure_final.set(true);
         adopt::abandon(client, &plan).await?;
-        apply::run(client, &plan, &options, Some(&release)).await
+        apply::run(client, &plan, &options, Some(&release), builds).await
     };
     let finished = Box::pin(finished).await;
     access.narrow_to(&finished);

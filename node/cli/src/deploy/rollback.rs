@@ -15,6 +15,7 @@ use shoal_release::ReplicaCounts;
 use shoal_wire::v1::{self, NewRelease, ReleaseHistory, ReleaseSpecs};
 
 use super::access::WiderAccess;
+use super::builds::Builds;
 use super::history;
 use super::plan::{Cluster, Fencing, Plan, Purpose};
 use super::release::{self, Release, stack_path};
@@ -94,7 +95,7 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
     let release = Release::begin(client, &stack, &request).await?;
     let release =
         release.map_err(|reason| Failure::failed(format!("{reason}. Nothing was changed")))?;
-    let finished = apply::run(client, &plan, &options, Some(&release)).await;
+    let finished = apply::run(client, &plan, &options, Some(&release), &Builds::default()).await;
     access.narrow_to(&finished);
     access.conclude(release.end(finished).await)
 }

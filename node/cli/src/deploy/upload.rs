@@ -79,7 +79,7 @@ pub(super) async fn run(
     })
 }
 
-async fn save_and_send(
+pub(super) async fn save_and_send(
     client: &Client,
     engine: &LocalEngine,
     stack: &str,
