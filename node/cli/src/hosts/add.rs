@@ -4,16 +4,17 @@
 //! partial failure. All logins start from this machine, so the hosts need no ssh access to each other.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::Args;
-use shoal_settings::{DEFAULT_CONFIG, DEFAULT_DATA_DIR, SettingsFile, SharedSettings};
+use shoal_settings::{DEFAULT_CONFIG, DEFAULT_DATA_DIR, SharedSettings};
 use shoal_wire::v1::{JoinToken, Member, Status};
 use tokio::time::{Instant, sleep};
 
 use super::advertise::{Advertise, describe_unused_network};
+use super::config_file::read_config;
 use super::probe::{HostProbe, LocalInfo, SetupStep};
 use super::restart::Restart;
 use super::settings::{self, Corrections, Merge};
@@ -27,7 +28,6 @@ use crate::output::{note, print_line};
 use crate::rosters::remember_destination;
 use crate::status::find_removal;
 
-const MAX_CONFIG_BYTES: u64 = 1 << 20;
 /// How long a host may take to appear among the cluster's members.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -65,25 +65,6 @@ pub(crate) struct AddFlags {
     /// SSH command and its options, separated by spaces
     #[arg(long, value_name = "COMMAND", default_value = "ssh")]
     ssh: String,
-}
-
-/// Reads a configuration file that is meant for several hosts. Returns its text, and its value of `advertise`.
-fn read_config(path: &Path) -> Result<(String, Option<Advertise>), String> {
-    let text = shoal_files::read_text(path, MAX_CONFIG_BYTES)
-        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
-    let file = SettingsFile::parse(path, &text).map_err(|error| error.to_string())?;
-    let settings = file.settings();
-    let invalid = |key: &str, reason: &str| format!("{key} in {}: {reason}", path.display());
-    if settings.name.is_some() {
-        return Err(invalid("name", "it must differ between hosts: set it on each host instead"));
-    }
-    if let Some(address) = &settings.acme_mail
-        && settings.acme.as_ref().is_some_and(|ca| ca.starts_with("letsencrypt"))
-    {
-        mail::check(address).map_err(|reason| invalid("acme_mail", &reason))?;
-    }
-    let advertise = settings.advertise.as_deref().map(Advertise::parse).transpose();
-    Ok((text, advertise.map_err(|reason| invalid("advertise", &reason))?))
 }
 
 /// The cluster that the hosts join.
@@ -550,22 +531,6 @@ async fn merge_settings(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn config_with_a_typo_or_a_setting_for_one_host_is_refused() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        for (text, cause) in [
-            ("htp = ':80'", "htp"),
-            ("name = 'h0'", "differ between hosts"),
-            ("advertise = '10.0.0.1'", "differ between hosts"),
-            ("acme = 'letsencrypt'\nacme_mail = 'you@example.org'", "your own email address"),
-        ] {
-            std::fs::write(file.path(), text).unwrap();
-            assert!(read_config(file.path()).unwrap_err().contains(cause), "{text}");
-        }
-        std::fs::write(file.path(), "advertise = 'eth1'").unwrap();
-        assert_eq!(read_config(file.path()).unwrap().1, Some(Advertise::Interface("eth1".into())));
-    }
 
     #[test]
     fn a_host_is_added_only_once_the_cluster_lists_it_as_a_member() {

@@ -3,6 +3,7 @@
 mod add;
 mod advertise;
 mod checkup;
+mod config_file;
 mod first_host;
 mod health;
 mod mail;
