@@ -35,7 +35,7 @@ pub(crate) enum ClusterCommand {
     },
 }
 
-fn parse_name(text: &str) -> Result<String, String> {
+pub(crate) fn parse_name(text: &str) -> Result<String, String> {
     check_cluster_name(text).map(|()| text.to_owned())
 }
 

@@ -20,7 +20,9 @@ use super::restart::Restart;
 use super::settings::{self, Corrections, Merge};
 use super::setup::{CONFIGURED, HostSetup, INSTALL_PATH, STARTED};
 use super::ssh::{Ssh, SshTarget};
-use super::{PROBE_SCRIPT, checkup, first_host, is_current, mail, release, shell_quote};
+use super::{
+    PROBE_SCRIPT, checkup, first_host, is_current, mail, new_cluster, release, shell_quote,
+};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::host::{self, Failover, Selection};
@@ -44,6 +46,9 @@ pub(crate) struct AddFlags {
     /// SSH destinations; the user must be root or have passwordless sudo
     #[arg(required = true, value_name = "[USER@]HOST")]
     hosts: Vec<String>,
+    /// Start a separate cluster with this name and store a context for it, whichever cluster other commands use
+    #[arg(long, value_name = "NAME", conflicts_with = "join", value_parser = crate::clusters::parse_name)]
+    new_cluster: Option<String>,
     /// The member that the new hosts join [default: this node]
     #[arg(long, value_name = "HOST[:PORT]")]
     join: Option<String>,
@@ -139,13 +144,17 @@ struct Installer<'a> {
 
 pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
     let mut installer = Installer::new(flags)?;
-    if !selection.is_default() || host::has_local_node() {
+    if flags.new_cluster.is_none() && (!selection.is_default() || host::has_local_node()) {
         let client = selection.connect_with(&installer.ssh.command, Failover::AtStart).await?;
-        installer.cluster = Some(Cluster::read(client, flags).await?);
+        installer.cluster = Some(Cluster::read(client.clone(), flags).await?);
+        new_cluster::announce_existing(&client).await?;
     }
     let mut hosts: Vec<ProbedHost<'_>> = Vec::new();
     for host in &flags.hosts {
         hosts.push((host.as_str(), probe(&SshTarget::new(&installer.ssh, host)).await));
+    }
+    if let Some(name) = &flags.new_cluster {
+        new_cluster::check(name, &hosts)?;
     }
     installer.check_network(&hosts)?;
     let cluster = match installer.cluster.take() {
@@ -154,6 +163,9 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
             let client = Box::pin(installer.find_cluster(&mut hosts)).await?;
             if let Some(roster) = client.read_roster().await? {
                 remember_destination(&roster.member, &roster.address);
+            }
+            if let Some(name) = &flags.new_cluster {
+                new_cluster::set_name(&client, name).await?;
             }
             Cluster::read(client, flags).await?
         }
@@ -182,7 +194,10 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
             }
         }
     }
-    selection.refresh_roster(&client).await?;
+    match &flags.new_cluster {
+        Some(name) => new_cluster::save_context(&client, name).await?,
+        None => selection.refresh_roster(&client).await?,
+    }
     let mut problems = Vec::new();
     if failed > 0 {
         problems.push(format!(

@@ -7,6 +7,7 @@ mod config_file;
 mod first_host;
 mod health;
 mod mail;
+mod new_cluster;
 mod probe;
 mod release;
 mod restart;

@@ -14,7 +14,7 @@ const NEEDS_ROOT: &str =
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct NodeStatus {
-    cluster: Identified,
+    cluster: NodeCluster,
     node: Identified,
     members: Vec<Addressed>,
     services: ServiceCount,
@@ -25,6 +25,13 @@ struct NodeStatus {
 #[serde(default)]
 struct Identified {
     id: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+struct NodeCluster {
+    id: String,
+    name: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -164,6 +171,10 @@ impl HostProbe {
 
     pub(crate) fn node_id(&self) -> &str {
         self.node.as_ref().map_or("", |status| &status.node.id)
+    }
+
+    pub(crate) fn cluster_name(&self) -> Option<&str> {
+        self.node.as_ref()?.cluster.name.as_deref()
     }
 
     /// The `IP:PORT` of each member that its node knows of.
