@@ -24,7 +24,7 @@ services:
       - -c
       - |
         echo VERSION >>/data/log; httpd -h /data
-        reach() { wget -q -T 1 -O /dev/null http://$$1.db/log; }
+        reach() { timeout 1 wget -q -O /dev/null http://$$1.db/log; }
         until [ -e /data/formed ] || { reach 1 && reach 2 && reach 3; }; do sleep 0.5; done
         touch /data/formed; exec sleep 1d
     healthcheck: { test: "test -e /data/formed", interval: 1s, start_period: 3m }
