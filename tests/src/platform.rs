@@ -62,7 +62,7 @@ const SUDO_USER: &str = r#"
     echo "$1 ALL=(ALL) NOPASSWD:ALL" >/etc/sudoers
     chmod 440 /etc/sudoers"#;
 
-fn unpacked(name: &str) -> Result<String> {
+pub(crate) fn unpacked(name: &str) -> Result<String> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let cache =
         cache.or_else(|| Some(std::env::home_dir()?.join(".cache"))).context("HOME is not set")?;
