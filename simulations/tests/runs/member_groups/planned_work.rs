@@ -64,6 +64,8 @@ fn an_update_takes_the_primary_last() {
     let back = network(&mut script, h(0), "back", None);
     let mut spec = on(group_spec("sim/web"), &[back]);
     spec["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({ "shoal.probe.primary": "tcp://:80" });
+    // The simulated engine models either probes or a health check.
+    spec["TaskTemplate"]["ContainerSpec"].as_object_mut().unwrap().remove("Healthcheck");
     let mut group = Group::start(script, spec);
     // The second member is last neither in ascending nor in descending order.
     let [_, host, _] = group.hosts();
