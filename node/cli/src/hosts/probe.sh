@@ -30,7 +30,7 @@ if command -v dockerd >/dev/null 2>&1 || [ -e /snap/bin/docker ]; then fact dock
 if command -v docker >/dev/null 2>&1; then
     fact swarm "$($as_root docker -H unix:///var/run/docker.sock info --format '{{.Swarm.LocalNodeState}}' 2>/dev/null)"
 fi
-process="/proc/$(systemctl show --property MainPID --value shoal.service 2>/dev/null)/exe"
+process="/proc/$($as_root systemctl show --property MainPID --value shoal.service 2>/dev/null)/exe"
 if running="$($as_root readlink "$process" 2>/dev/null)"; then
     running="${running% (deleted)}"
     fact running_at "$running"
@@ -40,7 +40,7 @@ if running="$($as_root readlink "$process" 2>/dev/null)"; then
 fi
 if at="$(command -v shoal)"; then
     fact at "$at"
-    if systemctl cat shoal.service >/dev/null 2>&1; then fact unit yes; fi
+    if $as_root systemctl cat shoal.service >/dev/null 2>&1; then fact unit yes; fi
     if version="$("$at" --version 2>/dev/null)" && [ -n "$version" ]; then
         fact program "$version"
         fact node "$($as_root "$at" --host unix:///run/shoal/docker.sock status --format json 2>/dev/null | tr -d '\n')"
