@@ -38,7 +38,7 @@ impl fmt::Display for AwaitedMember {
         let Self { name, cause } = self;
         write!(
             f,
-            "waiting for {name}, {cause}. To go on without it, run `shoal service skip {name}`"
+            "waiting for {name}, {cause}. Only if that is going to last, run `shoal service skip {name}`, which may cost the group its majority"
         )
     }
 }
