@@ -74,7 +74,10 @@ fn read_file(path: &Path) -> Result<Vec<u8>, String> {
 
 /// Returns the command line that runs a verb of `upgrade.sh` for the binary at `path`.
 fn upgrade_command(sudo: &str, verb: &str, path: &str, arguments: &[&str]) -> String {
-    let command = ["sh", "-c", UPGRADE_SCRIPT, "sh", verb, path];
+    // Dropbear closes the connection on a command of more than 9,000 bytes, so comments and indentation are left out.
+    let lines = UPGRADE_SCRIPT.lines().map(str::trim_start).filter(|line| !line.starts_with('#'));
+    let script = Vec::from_iter(lines).join("\n");
+    let command = ["sh", "-c", &script, "sh", verb, path];
     let words = Vec::from_iter(command.iter().chain(arguments).map(|word| shell_quote(word)));
     format!("{sudo}{}", words.join(" "))
 }
@@ -82,4 +85,13 @@ fn upgrade_command(sudo: &str, verb: &str, path: &str, arguments: &[&str]) -> St
 /// Quotes any string as a single word for the remote shell.
 fn shell_quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', "'\\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_upgrade_script_fits_into_a_command_for_dropbear() {
+        let line = super::upgrade_command("sudo -n ", "configure", "/usr/local/bin/shoal", &[]);
+        assert!(line.len() < 8_500, "{} bytes leave no room for the arguments", line.len());
+    }
 }

@@ -120,7 +120,8 @@ impl SshTarget {
         }
         let printed = quote_output(&output.stdout, &output.stderr);
         Err(if printed.is_empty() {
-            format!("`{line}` failed ({})", output.status)
+            // The command may be a whole script.
+            format!("`{:.80}` failed ({})", line.lines().next().unwrap_or_default(), output.status)
         } else {
             printed
         })
