@@ -99,7 +99,9 @@ pub(super) fn describe_unused_network(
                 continue 'ranges;
             }
             // A further address on the public interface, such as DigitalOcean's anchor, does not reach other hosts.
-            let is_default = word_after(probe.fact("default_route"), "dev") == Some(network.device);
+            // Without a default route, a node uses its only address, or refuses to start.
+            let default_device = word_after(probe.fact("default_route"), "dev");
+            let is_default = default_device.is_none_or(|device| device == network.device);
             let is_chosen = probe.fact("advertise") == "set" || members.contains(&network.address);
             if !is_default && !is_chosen {
                 bypassing.push(*host);

@@ -68,7 +68,7 @@ fn start_hosts(checks: &Value) -> RealNode {
     let status = node.ok("status --format json").replace('\n', "");
     for (host, number) in [("a", 1), ("b", 2)] {
         let facts = format!(
-            "root=yes\nsystem=Linux\nunit=yes\naddresses=3: eth1 inet 10.0.0.{number}/16\nroutes=10.0.0.0/16 dev eth1\nnode={status}\n"
+            "root=yes\nsystem=Linux\nunit=yes\naddresses=3: eth1 inet 10.0.0.{number}/16\nroutes=10.0.0.0/16 dev eth1\ndefault_route=192.0.2.1 dev eth0\nnode={status}\n"
         );
         fs::write(node.path(&format!("probe-{host}")), facts).unwrap();
     }
