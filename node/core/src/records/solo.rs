@@ -7,6 +7,7 @@ use membership::id::ServiceId;
 use membership::record::Record;
 use membership::time::Instant;
 use shoal_model::io::command::Reply;
+use shoal_model::record_keys::volume_generation;
 
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
@@ -43,7 +44,9 @@ impl Records {
             return Vec::new();
         }
         let is_solo = |term: &WriterTerm| {
-            solo.iter().any(|record| record.key == WriterTerm::key(&term.volume))
+            let keys =
+                [WriterTerm::key(&term.volume), volume_generation(&term.volume, term.generation)];
+            solo.iter().any(|record| keys.contains(&record.key))
         };
         let waiting = env
             .view
@@ -53,18 +56,25 @@ impl Records {
         waiting.map(|service| service.id).collect()
     }
 
-    /// Resends the current version of each unconfirmed record until a member confirms it.
+    /// Resends the current version of each unconfirmed record until a member confirms it. A term that has lost is dropped: no
+    /// member confirms it, and no task starts in it.
     pub(super) fn resend_single_disk_records(&mut self, env: &mut Env, peers: &Peers, at: Instant) {
-        let solo = &mut self.solo;
-        let is_due = !solo.records.is_empty() && solo.resend_at <= at;
+        let is_due = !self.solo.records.is_empty() && self.solo.resend_at <= at;
         if !is_due || env.view.members().other_live(env.me).next().is_none() {
             return;
         }
-        solo.resend_at = at + RESEND_INTERVAL;
+        self.solo.resend_at = at + RESEND_INTERVAL;
         let present =
-            solo.records.iter().filter_map(|record| env.view.registers().get(&record.key));
-        let records: Vec<Record> = present.cloned().collect();
-        solo.records.clone_from(&records);
-        peers.push_records(env, &records, true, None);
+            self.solo.records.iter().filter_map(|record| env.view.registers().get(&record.key));
+        let mut records: Vec<Record> = present.cloned().collect();
+        records.retain(|record| !env.view.writer_terms().is_superseded(record));
+        if records.len() < self.solo.records.len() {
+            let waiting = self.services_awaiting_second_disk(env);
+            env.agenda.mark_dirty(waiting);
+        }
+        if !records.is_empty() {
+            peers.push_records(env, &records, true, None);
+        }
+        self.solo.records = records;
     }
 }
