@@ -65,7 +65,7 @@ pub struct GroundTruth {
     /// The index of each active host's partition.
     pub partition_of: BTreeMap<HostIx, usize>,
     /// Keys shared by two hosts because a disk was cloned: the clone, and when it stopped being one.
-    cloned: BTreeMap<NodeId, (HostIx, Option<At>)>,
+    pub cloned: BTreeMap<NodeId, (HostIx, Option<At>)>,
     pub partition_sizes: Vec<usize>,
     pub partitions_since: At,
     /// When the last fault began or ended.

@@ -119,11 +119,15 @@ impl Run {
         let hosts = || self.world.active_hosts().filter(is_candidate);
         let may_take =
             |host: &Host| writer_term.writer == host.id || writer_term.in_sync.contains(&host.id);
+        // A member's latest term may have been written by a clone of its host, whose disk is gone.
+        let was_cloned =
+            never_fails_over && self.checks.truth.cloned.contains_key(&writer_term.writer);
+        let oldest_usable = if was_cloned { writer_term.epoch } else { 0 };
         // An operator may have deleted or changed all of it.
         let has = |host: &Host| {
             host.volumes.local.get(&writer_term.volume).is_some_and(|volume| {
                 let wrote = writer_term.writer == host.id
-                    && matches!(volume.mark, Some(VolumeMark::Written { .. }));
+                    && matches!(volume.mark, Some(VolumeMark::Written { epoch }) if epoch >= oldest_usable);
                 wrote || volume.seal == Some(volume.fingerprint)
             })
         };
