@@ -18,6 +18,7 @@ use shoal_model::spec::backup::{BackupPolicy, PinnedData, is_directory};
 
 use crate::commands::admission::{Operation, admit};
 use crate::commands::drafter::Drafter;
+use crate::commands::member_groups::check_resume;
 use crate::desired::service_records::Hold;
 use crate::desired::services::{Service, ServiceBody};
 use crate::records::json_body;
@@ -58,7 +59,7 @@ pub fn hold_for_restore(
         let next = if let Some(refused) = hold_for_spec(&mut view, &service, wall) {
             Some(refused)
         } else if let Some(volume) = only_saved_member(&service, &saved) {
-            Some(Hold::RestoredMember(volume))
+            Some(Hold::RestoredMembers(vec![volume]))
         } else if !empty.is_empty() {
             Some(Hold::EmptyVolumes(empty))
         } else if lacks_data && service.schedule().is_some() {
@@ -163,6 +164,7 @@ impl Drafter<'_> {
         let Some(service) = services.snapshot(id) else {
             return Err(not_found(format!("service {id} not found")));
         };
+        check_resume(&self.env.view, &service)?;
         let mut body = service.body.clone();
         body.hold = match body.hold {
             None => return Ok((Vec::new(), done())),

@@ -115,6 +115,31 @@ pub(super) fn check_member_volumes(after: &Services, new: &Service) -> Result<()
     Ok(())
 }
 
+/// Refuses to start a restored group while a member could undo the restore with its own data. That includes the members that a
+/// scale-up would bring back.
+pub(super) fn check_resume(view: &View, service: &Service) -> Result<(), CommandError> {
+    let Some(Hold::RestoredMembers(restored)) = &service.body.hold else { return Ok(()) };
+    let has_data = |volume: &String| {
+        view.writer_terms().get(volume).is_some_and(|term| {
+            !term.starts_empty
+                && view.members().get(term.writer).is_some_and(|member| member.is_member())
+        })
+    };
+    let mut left = Vec::new();
+    for (index, volumes) in (1..).zip(service.volumes_by_member()) {
+        if volumes.iter().any(has_data) && !volumes.iter().any(|name| restored.contains(name)) {
+            left.push(service.member_name(Slot::Index(index)));
+        }
+    }
+    if left.is_empty() {
+        return Ok(());
+    }
+    Err(conflict(format!(
+        "the data of {} is not restored, and could undo the restore. Run `shoal service replace --force` for each, after scaling the group up if it lacks them. Nothing was changed",
+        left.join(", ")
+    )))
+}
+
 /// Returns the group, and the member's number.
 fn find_member(view: &View, slot_id: SlotId) -> Result<(Arc<Service>, u32), CommandError> {
     let service = view.services().snapshot(slot_id.service);
@@ -154,6 +179,11 @@ impl Drafter<'_> {
         let view = &self.env.view;
         let (service, index) = find_member(view, slot_id)?;
         let name = service.member_name(slot_id.slot);
+        if service.is_restored_member(slot_id.slot) {
+            return Err(conflict(format!(
+                "{name} has the restored data, from which the group is to start. Replace the other members instead. If its host is lost, restore its volumes on another. Nothing was changed"
+            )));
+        }
         let group = service.group_of(slot_id.slot);
         let Some((group, latest)) = group.and_then(|group| Some((group, group.term()?))) else {
             return Err(conflict(format!(
@@ -215,6 +245,14 @@ impl Drafter<'_> {
         let Some(service) = found.and_then(|service| view.services().snapshot(service.id)) else {
             return Ok(Vec::new());
         };
+        if let Some(Hold::RestoredMembers(restored)) = &service.body.hold
+            && !restored.iter().any(|name| name == volume)
+        {
+            let mut restored = restored.clone();
+            restored.push(volume.to_owned());
+            let hold = Some(Hold::RestoredMembers(restored));
+            return self.draft_hold(&service, &ServiceBody { hold, ..service.body.clone() }, now);
+        }
         if service.body.hold.is_some() {
             return Ok(Vec::new());
         }
@@ -230,7 +268,7 @@ impl Drafter<'_> {
         if !others.any(|name| view.writer_terms().get(&name).is_some()) {
             return Ok(Vec::new());
         }
-        let hold = Some(Hold::RestoredMember(volume.to_owned()));
+        let hold = Some(Hold::RestoredMembers(vec![volume.to_owned()]));
         self.draft_hold(&service, &ServiceBody { hold, ..service.body.clone() }, now)
     }
 }

@@ -70,8 +70,8 @@ pub(crate) enum Hold {
         next: Option<Box<Hold>>,
     },
     Requested,
-    /// This volume of a group's member is restored, and those of the other members are not.
-    RestoredMember(String),
+    /// These volumes of a group's members are restored, and those of the other members are not.
+    RestoredMembers(Vec<String>),
 }
 
 impl Hold {
@@ -97,10 +97,10 @@ impl fmt::Display for Hold {
             Self::Requested => f.write_str(
                 "the restore was run with --hold. Check that the service is safe to start",
             ),
-            Self::RestoredMember(volume) => write!(
-                f,
-                "only the member with volume {volume} has the restored data. Replace the others with `shoal service replace`"
-            ),
+            Self::RestoredMembers(volumes) => {
+                let names = volumes.join(" or ");
+                write!(f, "only the member with volume {names} has the restored data")
+            }
             Self::Schedule => {
                 f.write_str("its schedule is suspended. Restore the data that it works on")
             }

@@ -180,7 +180,8 @@ impl Service {
         if hold.is_restore() {
             return Some(format!("held: {hold}"));
         }
-        Some(format!("held after a restore: {hold}, {AWAITS_RESUME} {}`", self.name()))
+        let steps = self.describe_replacements().unwrap_or_default();
+        Some(format!("held after a restore: {hold}{steps}, {AWAITS_RESUME} {}`", self.name()))
     }
 
     /// Whether a new task may have to wait for other tasks.

@@ -10,6 +10,7 @@ use membership::time::Wall;
 use shoal_model::io::answers::Availability;
 use shoal_model::slot::{Slot, SlotId};
 
+use crate::desired::service_records::Hold;
 use crate::desired::services::Service;
 use crate::desired::skipped_members::is_skipped;
 use crate::view::View;
@@ -57,6 +58,31 @@ impl Service {
 
     pub(crate) fn member_name(&self, slot: Slot) -> String {
         format!("{}.{slot}", self.name())
+    }
+
+    /// Whether the group is held after a restore of one of this member's volumes.
+    pub(crate) fn is_restored_member(&self, slot: Slot) -> bool {
+        let Some(Hold::RestoredMembers(restored)) = &self.body.hold else { return false };
+        self.volumes_of(slot).iter().any(|volume| restored.contains(volume))
+    }
+
+    /// Continues the description of a restored group's hold with the members that are left to replace.
+    pub(crate) fn describe_replacements(&self) -> Option<String> {
+        if !matches!(self.body.hold, Some(Hold::RestoredMembers(_))) {
+            return None;
+        }
+        let left = self.group_members().filter(|member| {
+            let term = self.group_of(member.slot).and_then(|group| group.term());
+            term.is_some_and(|term| !term.starts_empty) && !self.is_restored_member(member.slot)
+        });
+        let left = Vec::from_iter(left.map(|member| self.member_name(member.slot)));
+        Some(if !left.is_empty() {
+            format!(". Replace {} with `shoal service replace --force`", left.join(", "))
+        } else if self.group_members().count() < 2 {
+            ". Scale the group up, and replace the other members".to_owned()
+        } else {
+            ". No member is left to replace. Check that the group has its full size".to_owned()
+        })
     }
 }
 

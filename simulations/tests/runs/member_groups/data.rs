@@ -308,7 +308,13 @@ fn a_restored_group_is_held_until_its_other_members_are_replaced() {
     group.script.pass(120);
     assert_eq!(group.script.ready(id), 0);
 
-    for number in [2, 3] {
+    let refusal = group.replace(first, 1, true).unwrap_err();
+    assert!(refusal.contains("db.1 has the restored data"), "{refusal}");
+    for (number, left) in [(2, "db.2, db.3"), (3, "db.3")] {
+        let refusal = group.script.command(first, Command::ResumeService { id }).unwrap_err();
+        assert!(refusal.message.contains(&format!("the data of {left} is not")), "{refusal:?}");
+        let reply = format!("{:?}", group.script.scale(first, id, 3));
+        assert!(reply.contains(&format!("Replace {left} with")), "{reply}");
         group.replace(first, number, true).unwrap();
     }
     group.script.command(first, Command::ResumeService { id }).unwrap();
