@@ -31,15 +31,18 @@ impl Drafter<'_> {
                     since_ms: now.wall.0,
                 };
                 let key = ConflictCopyRecord::key(self.env.me, &copy.name);
-                vec![(key, Some(copy.stored_with(Measurements::default())))]
+                let imported = Measurements { is_imported: true, ..Measurements::default() };
+                vec![(key, Some(copy.stored_with(imported)))]
             }
             ConflictCopyChange::Measured { id, bytes, expires } => {
                 let (copy, _) = conflict_copy(&self.env.view, id)?;
-                let measured = Measurements { bytes, expires_ms: expires.map(|wall| wall.0) };
-                vec![(
-                    ConflictCopyRecord::key(copy.host, &copy.name),
-                    Some(copy.stored_with(measured)),
-                )]
+                let key = ConflictCopyRecord::key(copy.host, &copy.name);
+                let measured = Measurements {
+                    bytes,
+                    expires_ms: expires.map(|wall| wall.0),
+                    ..Measurements::read(self.env.view.registers(), key.id)
+                };
+                vec![(key, Some(copy.stored_with(measured)))]
             }
             ConflictCopyChange::Discard { id } => discard_conflict_copy(&self.env.view, id)?,
             ConflictCopyChange::Deleted { id } => forget_conflict_copy(&self.env.view, id)?,

@@ -16,6 +16,7 @@ use shoal_model::spec::volumes::{VolumeReplication, is_writable};
 
 use crate::commands::drafter::Drafter;
 use crate::commands::require_feature;
+use crate::desired::conflict_copies::{ConflictCopyRecord, Measurements};
 use crate::desired::service_records::Hold;
 use crate::desired::services::{Service, ServiceBody, Services};
 use crate::desired::skipped_members::{self, SKIP_DURATION, SkipBody};
@@ -172,6 +173,14 @@ fn find_doubt(view: &View, name: &str, host: NodeId) -> Option<String> {
     }
 }
 
+/// Whether the promotion of the conflict copy `from` on `host` gives a replaced member its own data back.
+fn undoes_replacement(view: &View, volume: &str, host: NodeId, from: &str) -> bool {
+    let key = ConflictCopyRecord::key(host, from);
+    view.writer_terms().get(volume).is_some_and(|term| term.is_replacement())
+        && view.registers().get(&key).is_some_and(|record| !record.is_tombstone())
+        && !Measurements::read(view.registers(), key.id).is_imported
+}
+
 impl Drafter<'_> {
     /// Begins a new generation of the member's volumes. It names the new host at once, so that no data is given up for a
     /// member that could not start.
@@ -231,13 +240,14 @@ impl Drafter<'_> {
     }
 
     /// Holds the group, if any, of the member whose volume gets other data. The data of the other members would undo the restore,
-    /// or contradict it.
+    /// or contradict it. A member that only gets back the data from before its replacement rejoins the others.
     ///
     /// # Errors
     /// The group is running.
     pub(super) fn hold_for_member_restore(
         &mut self,
         volume: &str,
+        from: &str,
         now: Now,
     ) -> Result<Vec<Record>, CommandError> {
         let view = &self.env.view;
@@ -245,7 +255,9 @@ impl Drafter<'_> {
         let Some(service) = found.and_then(|service| view.services().snapshot(service.id)) else {
             return Ok(Vec::new());
         };
+        let is_undo = undoes_replacement(view, volume, self.env.me, from);
         if let Some(Hold::RestoredMembers(restored)) = &service.body.hold
+            && !is_undo
             && !restored.iter().any(|name| name == volume)
         {
             let mut restored = restored.clone();
@@ -265,7 +277,7 @@ impl Drafter<'_> {
         let is_own = |volumes: &Vec<String>| volumes.iter().any(|name| name == volume);
         let mut others =
             service.volumes_by_member().into_iter().filter(|volumes| !is_own(volumes)).flatten();
-        if !others.any(|name| view.writer_terms().get(&name).is_some()) {
+        if is_undo || !others.any(|name| view.writer_terms().get(&name).is_some()) {
             return Ok(Vec::new());
         }
         let hold = Some(Hold::RestoredMembers(vec![volume.to_owned()]));

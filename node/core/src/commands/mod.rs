@@ -266,7 +266,7 @@ impl Executor<'_> {
             Command::Volume(event) => self.volume_reconciler().on_volume_report(event, now),
             Command::TakeVolume { name } => self.volume_reconciler().take_volume(&name, None, now),
             Command::PromoteVolume { name, from } => {
-                let hold = self.drafter().hold_for_member_restore(&name, now)?;
+                let hold = self.drafter().hold_for_member_restore(&name, &from, now)?;
                 let (_, reply) = self.volume_reconciler().take_volume(&name, Some(from), now)?;
                 Ok((hold, reply))
             }

@@ -59,6 +59,9 @@ impl ConflictCopyRecord {
 pub(crate) struct Measurements {
     pub(crate) bytes: Option<u64>,
     pub(crate) expires_ms: Option<u64>,
+    /// The data comes from an archive or a backup, and not from the volume.
+    #[serde(rename = "imported", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_imported: bool,
 }
 
 impl Measurements {
@@ -156,7 +159,7 @@ mod tests {
         };
         let host = serde_json::to_string(&host).unwrap();
         let keys = format!(r#""v":1,"of":"db","kept":"db.kept-1","host":{host},"since_ms":9"#);
-        let measured = copy.stored_with(Measurements { bytes: Some(5), expires_ms: None });
+        let measured = copy.stored_with(Measurements { bytes: Some(5), ..Measurements::default() });
         assert_eq!(measured, format!(r#"{{{keys},"bytes":5,"expires_ms":null}} "#).as_bytes());
         assert_eq!(serde_json::from_slice::<ConflictCopyRecord>(&measured).unwrap(), copy);
         let released = serde_json::from_str::<Measurements>(&format!("{{{keys}}}"));

@@ -70,6 +70,9 @@ pub struct WriterTerm {
     /// The member was replaced, and its next task starts on the writer with empty volumes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starts_empty: bool,
+    /// The data goes back to the empty volumes of a replaced member, and nothing has been restored or promoted since.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub follows_replacement: bool,
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -146,6 +149,7 @@ impl WriterTerm {
                 .filter(|last| last.is_recent(wall)),
             generation: before.map_or(0, |term| term.generation),
             starts_empty: false,
+            follows_replacement: before.is_some_and(Self::is_replacement),
         };
         term.gaps.remove(&epoch);
         term.copies.remove(&writer);
@@ -164,6 +168,11 @@ impl WriterTerm {
             starts_empty: true,
             ..term
         }
+    }
+
+    /// Whether the volume's data was last given up by the replacement of its member.
+    pub(crate) fn is_replacement(&self) -> bool {
+        self.starts_empty || self.follows_replacement
     }
 
     pub(crate) fn last_failover(&self) -> Option<Failover> {
@@ -435,6 +444,7 @@ mod tests {
             loss: None,
             generation: 0,
             starts_empty: false,
+            follows_replacement: false,
         };
         let stored = term.stored();
         assert_eq!(serde_json::from_slice::<WriterTerm>(&stored).unwrap(), term);

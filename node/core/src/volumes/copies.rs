@@ -269,6 +269,7 @@ mod tests {
             earlier_failover: None,
             generation: 0,
             starts_empty: false,
+            follows_replacement: false,
         }
     }
 

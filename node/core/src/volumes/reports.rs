@@ -211,12 +211,14 @@ impl VolumeReconciler<'_> {
         // An operator has chosen this data, so the member's former host must not displace it.
         let is_new_generation = matches!(takeover, Some(Some(_)))
             && self.env.view.services().member_group_with(&first).is_some();
+        let is_restore = matches!(takeover, Some(Some(Takeover::Restore { .. })));
         let term = |volume: &String| {
             let before = recorded.iter().copied().find(|term| term.volume == *volume);
             let mut term = WriterTerm::begin(before, volume, self.env.me, epoch, now.wall);
             term.continue_from(before, origin);
             term.loss = failover_loss(before, origin).or(term.loss);
             term.generation = term.generation.saturating_add(is_new_generation.into());
+            term.follows_replacement &= !is_restore;
             if origin.replaced {
                 term.earlier_failover = None;
             }

@@ -322,3 +322,24 @@ fn a_restored_group_is_held_until_its_other_members_are_replaced() {
     assert_eq!(group.find_host(1), Some(first));
     assert!(group.has_conflict_copy(second, newer));
 }
+
+/// Like a restore, this run does not end with the verdict of the checks.
+#[test]
+fn the_undo_of_a_replacement_does_not_hold_the_group() {
+    let mut group = Group::on(3);
+    let ([first, _, third], id) = (group.hosts(), group.id);
+    let written = group.last_entry(first, "db-1");
+    group.replace(third, 1, true).unwrap();
+    group.wait_with_majority("the replacement", 240, |group| {
+        group.has_conflict_copy(first, written) && group.find_host(1) == Some(first)
+    });
+    group.script.scale(first, id, 0).unwrap();
+    group.script.wait_converged(120);
+    group.script.pass(120);
+    let copies = &group.script.run.world.hosts[first.i()].volumes.conflict_copies;
+    let from = copies.keys().next().unwrap().clone();
+    group.script.command(first, Command::PromoteVolume { name: "db-1".to_owned(), from }).unwrap();
+    group.script.pass(30);
+    let reply = format!("{:?}", group.script.scale(first, id, 3).unwrap());
+    assert!(!reply.contains("held after"), "{reply}");
+}
