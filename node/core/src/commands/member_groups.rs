@@ -10,6 +10,7 @@ use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, done, inv
 use shoal_model::io::event::{Event, EventKind};
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::ServiceSpec;
+use shoal_model::spec::lifecycle::Lifecycle;
 use shoal_model::spec::member_group::{self, LABEL};
 use shoal_model::spec::schema::Mount;
 use shoal_model::spec::volumes::{VolumeReplication, is_writable};
@@ -66,10 +67,21 @@ pub(super) fn check_member_group(
     if is_ignored {
         warnings.push("the members of a group are replaced one at a time and stop-first, whatever the order and the parallelism say".to_owned());
     }
+    if !has_readiness_check(new) {
+        warnings.push("the members have no readiness probe or health check. Unless the image has one, planned work stops the next member soon after the last has started, even if that has not caught up. Add a health check, or the container label shoal.probe.ready".to_owned());
+    }
     if new.replication.is_none() {
         warnings.push("the members have no local volume of their own, so after a crash or a drain one starts on another host without its local data. Keep that data in a named volume".to_owned());
     }
     Ok(warnings)
+}
+
+fn has_readiness_check(spec: &ServiceSpec) -> bool {
+    let container = spec.submitted.container();
+    let test = container.healthcheck.as_ref().and_then(|check| check.test.first());
+    let lifecycle = Lifecycle::parse(&container.labels).ok().flatten();
+    test.is_some_and(|kind| kind != "NONE")
+        || lifecycle.is_some_and(|probes| probes.readiness.is_some() || probes.startup.is_some())
 }
 
 /// The replicas would start empty one after another, and a group may take that for its new state.

@@ -292,6 +292,16 @@ fn a_group_without_volumes_is_warned_of() {
     assert!(reply.contains("no local volume of their own"), "{reply}");
 }
 
+#[test]
+fn a_group_without_a_readiness_check_is_warned_of() {
+    for (test, is_warned) in [(json!(["NONE"]), true), (json!(["CMD", "true"]), false)] {
+        let mut spec = group_spec("sim/web");
+        spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"]["Test"] = test;
+        let reply = format!("{:?}", Script::of(10_212, 3).try_create(h(0), spec));
+        assert_eq!(reply.contains("no readiness probe"), is_warned, "{reply}");
+    }
+}
+
 /// The checks take restored data for a loss, so this run does not end with their verdict.
 #[test]
 fn a_restored_group_is_held_until_its_other_members_are_replaced() {
