@@ -23,7 +23,7 @@ use crate::commands::gates::check_deployment;
 use crate::commands::groups::{accept_volumes, check_sizes};
 use crate::commands::lifecycle::check_lifecycle;
 use crate::commands::limits::{check_replicas, peak_replicas};
-use crate::commands::member_groups::check_member_group;
+use crate::commands::member_groups::{check_member_group, scale_down_warning};
 use crate::commands::namespaces::enforce_service_policy;
 use crate::commands::networks::allocate_endpoint;
 use crate::commands::pools::accept_pool;
@@ -103,6 +103,9 @@ pub(crate) fn check(
 
     let mut warnings = route_warnings(view, id, &parsed);
     warnings.extend(group_warnings);
+    if let Operation::Update(service) = operation {
+        warnings.extend(scale_down_warning(service, &parsed));
+    }
     warnings.extend(check_allow_from(view, &parsed)?);
     warnings.extend(missing_zone_warning(view, &parsed));
     warnings.extend(check_controller(view, old, &parsed)?);

@@ -76,6 +76,16 @@ pub(super) fn check_member_group(
     Ok(warnings)
 }
 
+/// Warns if the members that a scale-down leaves are no majority of the present ones. A count of 0 only stops the group.
+pub(super) fn scale_down_warning(old: &Service, new: &ServiceSpec) -> Option<String> {
+    let (before, after) = (old.active()?.replicas, new.replicas);
+    (old.is_member_group() && after > 0 && after <= before / 2).then(|| {
+        format!(
+            "scaling from {before} to {after} leaves no majority of the members. A program that needs one, such as etcd, stops working unless the others are first removed from its own list of members. Their volumes are kept, so scaling up brings them back"
+        )
+    })
+}
+
 fn has_readiness_check(spec: &ServiceSpec) -> bool {
     let container = spec.submitted.container();
     let test = container.healthcheck.as_ref().and_then(|check| check.test.first());

@@ -175,7 +175,8 @@ fn a_scale_down_keeps_the_volumes_and_a_scale_up_finds_them() {
     let (hosts, id) = (group.hosts(), group.id);
     let written = group.last_entry(hosts[2], "db-3");
     for replicas in [1, 0] {
-        group.script.scale(h(0), id, replicas).unwrap();
+        let reply = format!("{:?}", group.script.scale(h(0), id, replicas).unwrap());
+        assert_eq!(reply.contains("leaves no majority"), replicas == 1, "{reply}");
         group.script.wait_converged(120);
         group.script.pass(700);
     }
