@@ -135,9 +135,11 @@ fn lost_writer(volume: &ReplicatedVolume, writer: &VolumeHost, catalog: &VolumeC
         Some(_) => ("unreachable", "Bring the host back. If it is gone for good, run"),
         None => ("no longer a member", "Run"),
     };
-    if volume.term.policy.never_fails_over && !catalog.services_of(name).is_empty() {
+    if volume.term.policy.never_fails_over
+        && let Some(group) = catalog.services_of(name).first()
+    {
         return format!(
-            "{state}, and the member of a group waits for it. {run} `shoal service replace SERVICE.NUMBER`"
+            "{state}, and a member of the group {group} waits for it. {run} `shoal service replace` for that member. `shoal service ps --no-trunc {group}` shows the whole command"
         );
     }
     let is_usable = |(host, state): &(String, Option<CopyState>)| {
