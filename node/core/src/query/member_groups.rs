@@ -56,9 +56,19 @@ fn describe_stay(view: &View, service: &Service, slot: Slot, host: NodeId) -> St
     )
 }
 
+/// The number of members that a scale-down has not stopped yet.
+fn count_surplus_members(view: &View, service: &Service) -> usize {
+    let Some(spec) = service.active().filter(|spec| spec.replicas > 0) else { return 0 };
+    let surplus = view.claims().slots(service.id).filter(|(slot, _)| !is_desired(spec, *slot));
+    let running = surplus.filter(|(_, holders)| {
+        holders.iter().any(|(host, claim)| claim.is_running() && view.members().holds_claims(*host))
+    });
+    running.count()
+}
+
 /// Assumes that the group needs more than half of its members.
 fn describe_availability(view: &View, service: &Service) -> Option<String> {
-    let all = service.group_members().count();
+    let all = service.group_members().count() + count_surplus_members(view, service);
     let down = service.group_members().filter(|member| view.ready_host(*member).is_none());
     let down = Vec::from_iter(down.map(|member| service.member_name(member.slot)));
     let (ready, majority) = (all - down.len(), all / 2 + 1);

@@ -292,6 +292,7 @@ fn a_scale_down_names_the_member_that_it_waits_for_and_goes_on_when_that_is_skip
     group.script.scale(other, group.id, 2).unwrap();
     group.keep_majority(60);
     group.assert_warning(other, "the removal of db.3 is waiting for db.1");
+    group.assert_warning(other, "with 2 of 3 members, it tolerates no further failure");
     group.script.command(other, Command::SkipMember { slot: group.member(1) }).unwrap();
     group.script.pass(60);
     assert_eq!(group.find_host(3), None);
