@@ -22,6 +22,8 @@ jobs:
   deploy:
     # For arm64 servers, use ubuntu-24.04-arm.
     runs-on: ubuntu-24.04
+    # A run that hangs would block the later ones.
+    timeout-minutes: 30
     env:
       SHOAL_HOST: ${{ vars.SHOAL_HOST }}
     steps:
