@@ -3,6 +3,8 @@
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -15,6 +17,8 @@ use serde_json::{Value, json};
 use shoal_model::images::ImageDigest;
 use shoal_model::units::format_size;
 use shoal_wire::v1::{ImageOffer, ImageUpload};
+use tokio::sync::Notify;
+use tokio::time::timeout;
 
 use super::local_engine::LocalEngine;
 use super::release::stack_path;
@@ -27,6 +31,8 @@ use crate::output::note;
 /// A node that restarts, or whose cache is full, loses layers that it has received.
 const MAX_ROUNDS: usize = 3;
 const CHUNK_BYTES: u64 = 128 * 1024;
+/// TCP's keepalive does not notice a dead host while data waits to be sent.
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
@@ -136,10 +142,28 @@ async fn send_layers(
     note(format!("uploading {name}: {count} of {total} layers, {}", format_size(bytes)));
     for (digest, file) in layers {
         let path = format!("{}/image-layers/{}", stack_path(stack), url_encode(digest));
-        let mut content = open_compressed(file).map_err(cannot_read)?;
-        let chunks = std::iter::from_fn(move || read_chunk(&mut content).transpose());
-        client.transfer(Method::POST, &path, StreamBody::new(stream::iter(chunks))).await?;
+        send_layer(client, &path, open_compressed(file).map_err(cannot_read)?).await?;
     }
+    Ok(())
+}
+
+async fn send_layer(client: &Client, path: &str, mut content: Box<dyn Read + Send>) -> Outcome {
+    let progress = Arc::new(Notify::new());
+    let reporter = Arc::clone(&progress);
+    let chunks = std::iter::from_fn(move || {
+        reporter.notify_one();
+        read_chunk(&mut content).transpose()
+    });
+    let transfer = client.transfer(Method::POST, path, StreamBody::new(stream::iter(chunks)));
+    let stall = async { while timeout(STALL_TIMEOUT, progress.notified()).await.is_ok() {} };
+    tokio::select! {
+        response = transfer => response?,
+        () = stall => return Err(Failure::failed(format!(
+            "{} has taken no data for {} s. Run the command again",
+            client.address(),
+            STALL_TIMEOUT.as_secs()
+        ))),
+    };
     Ok(())
 }
 
