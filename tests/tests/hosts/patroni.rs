@@ -130,6 +130,7 @@ impl Run {
         let bed = Testbed::cluster_with(Options { power_cuts: true, ..Options::hosts(5) })?;
         recipe_image::load(&bed)?;
         write_project(&bed, 0)?;
+        shell(&bed, "mkdir backups; shoal backup target add nas \"$PWD/backups\" >backup.key")?;
         println!("{}", shell(&bed, "cd ha; export ETCD_STATE=new; shoal deploy -y 2>&1")?);
         let log = CommitLog::start(&bed, "ha_default", "primary.pg", PASSWORD)?;
         Ok(Self { bed, log, crash_pauses: Vec::new(), lost_commits: 0, violations: Vec::new() })
@@ -318,7 +319,6 @@ impl Run {
         println!("backing up");
         self.log.wait_for_commit()?;
         let bed = &self.bed;
-        shell(bed, "mkdir backups; shoal backup target add nas \"$PWD/backups\" >backup.key")?;
         shell(bed, "shoal backup run")?;
         shell(bed, from_guide("shoal backup fetch --dump ha_pg.1 -o db.sql")?)?;
         bed.host(0).docker_by_shoal(["service", "rm", commit_log::SERVICE, "ha_pg", "ha_etcd"])?;
