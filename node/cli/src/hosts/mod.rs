@@ -36,7 +36,7 @@ const UPGRADE_SCRIPT: &str = include_str!("upgrade.sh");
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum SetupCommand {
     /// Install and start shoal on hosts over ssh, and join them to the cluster; without a cluster, the first host starts one
-    Add(add::AddFlags),
+    Add(Box<add::AddFlags>),
     /// Upgrade shoal over ssh, one host at a time, and stop at the first failure; containers keep running
     Upgrade(upgrade::UpgradeFlags),
 }
