@@ -3,8 +3,9 @@
 //! A round may carry the digest of one slice of its snapshot. The standby hashes the same slice after applying the round. Both
 //! use ordinary reads, so the result does not depend on change tracking, and no snapshot is held for a whole pass.
 //!
-//! A slice has 32 MiB or 2,000 files. Before a planned move stops the task, a whole pass runs in slices of 512 MiB,
-//! without pauses between the rounds. Up to six more rounds follow, until one takes less than a second.
+//! In five seconds the scrub reads 32 MiB or 2,000 files, so more frequent rounds have smaller slices. Before a planned move
+//! stops the task, a whole pass runs in slices of 512 MiB, without pauses between the rounds. Up to six more rounds follow,
+//! until one takes less than a second.
 //!
 //! Nothing is scrubbed while no task runs. If the task has been stopped for over a minute and there is no recent pass,
 //! the new writer receives the final round, and then reconnects with the hashes of all its pages before it starts the
@@ -33,8 +34,13 @@ use crate::tree::{FileKind, TreeEntry};
 
 /// The pause between two passes over a volume.
 const PASS_INTERVAL: Duration = Duration::from_secs(6 * 3_600);
-/// The bytes of a slice: in the background, and while a planned move waits for the pass.
-pub(super) const BACKGROUND_BYTES: u64 = 32 << 20;
+/// In the background, the scrub reads this many bytes in each `BACKGROUND_PERIOD`, and at most that in one slice.
+const BACKGROUND_BYTES: u64 = 32 << 20;
+pub(super) const BACKGROUND_PERIOD: Duration = Duration::from_secs(5);
+/// An unchanged volume gets a round for the scrub alone if it has had no slice for this long. That is less than the usual
+/// interval of rounds, so that none of those is skipped.
+pub(super) const SLICE_INTERVAL: Duration = Duration::from_secs(4);
+/// The bytes of a slice while a planned move waits for the pass.
 pub(super) const URGENT_BYTES: u64 = 512 << 20;
 /// Each entry counts as this many bytes, in addition to its data.
 const ENTRY_BYTES: u64 = 16 << 10;
@@ -78,6 +84,12 @@ impl Progress {
         }
         Ok(Slice { from, to, digest })
     }
+}
+
+/// The bytes of a background slice that begins `elapsed` after the previous one. Every slice makes progress.
+pub(super) fn background_bytes(elapsed: Duration) -> u64 {
+    let elapsed_ms = elapsed.min(BACKGROUND_PERIOD).as_millis() as u64;
+    (BACKGROUND_BYTES * elapsed_ms / BACKGROUND_PERIOD.as_millis() as u64).max(1)
 }
 
 /// Fails with [`Error::Differs`] unless a standby copy has the writer's content in this slice.
@@ -180,6 +192,13 @@ mod tests {
     use std::os::unix::fs::FileExt;
 
     use super::*;
+
+    #[test]
+    fn the_background_rate_does_not_depend_on_the_interval_of_rounds() {
+        let bytes = |ms| background_bytes(Duration::from_millis(ms));
+        assert_eq!([8 * bytes(625), bytes(5_000), bytes(60_000)], [32 << 20; 3]);
+        assert!(bytes(0) > 0);
+    }
 
     #[test]
     fn every_part_of_a_volume_is_in_exactly_one_slice() {

@@ -2,14 +2,14 @@
 
 use std::io::{Read, Write};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use membership::id::NodeId;
 use nix::time::{ClockId, clock_gettime};
 
 use super::difference;
 use super::encoder::Encoder;
-use super::scrub::{BACKGROUND_BYTES, Progress, URGENT_BYTES};
+use super::scrub::{BACKGROUND_PERIOD, Progress, SLICE_INTERVAL, URGENT_BYTES, background_bytes};
 use super::store::{Snapshot, Store, current_snapshot};
 use crate::inventory::InventoryReader;
 use crate::packing::{self, BlockWriter, StreamKind};
@@ -72,6 +72,8 @@ pub struct SnapshotSource {
     peer: NodeId,
     volumes: Vec<Volume>,
     is_verifying: bool,
+    /// When the last round began that could have a slice of the scrub.
+    sliced_at: Option<Instant>,
 }
 
 /// The state of a group at one moment.
@@ -80,7 +82,7 @@ pub struct Capture {
     snapshots: Vec<Snapshot>,
     /// It has everything that was written until this long before it was requested.
     pub age: Duration,
-    /// The standby already has this state, and no scrub is due.
+    /// The standby already has this state, and no slice of the scrub is due.
     pub is_redundant: bool,
 }
 
@@ -129,12 +131,16 @@ impl SnapshotSource {
             };
             volumes.push(Volume { data, base, after, scrub });
         }
-        Ok(Self { peer, volumes, is_verifying: verify })
+        Ok(Self { peer, volumes, is_verifying: verify, sliced_at: None })
     }
 
     /// Whether the requested verification needs further rounds.
     pub fn is_verifying(&self) -> bool {
         self.is_verifying
+    }
+
+    fn since_last_slice(&self) -> Duration {
+        self.sliced_at.map_or(BACKGROUND_PERIOD, |at| at.elapsed())
     }
 
     /// Captures the current state. A snapshot is atomic, so `pause` is used only for a group of several volumes.
@@ -162,6 +168,7 @@ impl SnapshotSource {
         } else {
             (take_snapshots(&mut stores, pause)?, now)
         };
+        let wants_slice = self.is_verifying || self.since_last_slice() >= SLICE_INTERVAL;
         let mut is_redundant = true;
         for ((store, volume), snapshot) in stores.iter_mut().zip(&self.volumes).zip(&snapshots) {
             if matches!(&volume.base, Base::Snapshot(base) if base.subvolume != snapshot.subvolume)
@@ -174,7 +181,8 @@ impl SnapshotSource {
             }
             store.retain_for(self.peer.0, snapshot, volume.scrub.clone());
             store.save()?;
-            is_redundant &= !volume.lacks(snapshot) && !volume.scrub.is_due();
+            let is_slice_due = wants_slice && volume.scrub.is_due();
+            is_redundant &= !volume.lacks(snapshot) && !is_slice_due;
         }
         Ok(Capture { snapshots, age: now.saturating_sub(at), is_redundant })
     }
@@ -189,8 +197,15 @@ impl SnapshotSource {
         may_scrub: bool,
         out: &mut dyn Write,
     ) -> Result<SentRound, Error> {
-        let budget =
-            may_scrub.then_some(if self.is_verifying { URGENT_BYTES } else { BACKGROUND_BYTES });
+        let bytes = if self.is_verifying {
+            URGENT_BYTES
+        } else {
+            background_bytes(self.since_last_slice())
+        };
+        let budget = may_scrub.then_some(bytes);
+        if may_scrub {
+            self.sliced_at = Some(Instant::now());
+        }
         let mut sent = SentRound::default();
         packing::write_all(StreamKind::Difference, out, false, &|| false, |writer| {
             let mut parts = self.volumes.iter_mut().zip(capture.snapshots);

@@ -5,14 +5,15 @@
 //! meanwhile.
 //!
 //! The writer keeps the snapshots of the last three rounds to each standby, and a standby those of the last three that
-//! it received. They survive restarts. An outdated one holds the blocks that were overwritten or deleted since. It is
+//! it received. If rounds are frequent, up to 15 are kept, which reach back 11 s from the newest.
+//! They survive restarts. An outdated one holds the blocks that were overwritten or deleted since. It is
 //! deleted after 30 minutes, or after 30 s if less than a quarter of the volume is free. A stream that has held one for
 //! 30 s is ended when the volume's free space has halved and is below 10%.
 //!
 //! A new stream offers the writer's ids, and the standby names the one that its copy equals. Standbys share a round's
 //! snapshot of a single volume, so after a failover one can fetch from a newer one in the same way. Without a common
 //! snapshot, both hosts read all data. That adds to the downtime if a failover has to fetch from another standby, and
-//! the two are more than two rounds apart or the group has several volumes.
+//! the two are further apart than the retained snapshots reach, or the group has several volumes.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
@@ -38,6 +39,9 @@ const DIRECTORY: &str = "snapshots";
 const INDEX: &str = "index";
 /// A stream that breaks may lose its last two rounds, so the one before them is kept too.
 const KEPT_PER_PEER: usize = 3;
+/// Frequent rounds are kept for as long as three usual ones cover, because another standby may be that far behind.
+const KEPT_SPAN: Duration = Duration::from_secs(11);
+const MAX_KEPT_PER_PEER: usize = 15;
 const MAX_PEERS: usize = 16;
 /// The key in [`Index::peers`] for the rounds that this host has received.
 const RECEIVED: u128 = 0;
@@ -84,6 +88,16 @@ struct Peer {
     /// The names of the snapshots of the latest rounds, newest first.
     snapshots: Vec<u64>,
     scrub: Progress,
+}
+
+impl Peer {
+    fn add_snapshot(&mut self, newest: u64) {
+        self.snapshots.insert(0, newest);
+        self.snapshots.dedup();
+        let is_recent = |name: &&u64| Duration::from_nanos(newest.abs_diff(**name)) <= KEPT_SPAN;
+        let recent = self.snapshots.iter().take_while(is_recent).count();
+        self.snapshots.truncate(recent.clamp(KEPT_PER_PEER, MAX_KEPT_PER_PEER));
+    }
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -298,9 +312,7 @@ impl Store {
             peers.retain(|_, peer| Some(peer.snapshots.first().copied()) != oldest);
         }
         let peer = peers.entry(peer).or_default();
-        peer.snapshots.insert(0, snapshot.record.name);
-        peer.snapshots.dedup();
-        peer.snapshots.truncate(KEPT_PER_PEER);
+        peer.add_snapshot(snapshot.record.name);
         peer.scrub = scrub;
     }
 
@@ -373,6 +385,16 @@ impl Store {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn snapshots_are_retained_by_number_and_by_age() {
+        let retained = |interval_ms: u64| {
+            let mut peer = Peer::default();
+            (0..100).for_each(|round| peer.add_snapshot(round * interval_ms * 1_000_000));
+            peer.snapshots.len()
+        };
+        assert_eq!([60_000, 5_000, 800, 10].map(retained), [3, 3, 14, 15]);
+    }
 
     #[test]
     fn disk_format_is_stable() {

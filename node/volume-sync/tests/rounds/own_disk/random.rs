@@ -123,7 +123,8 @@ fn copy_equals_the_volume_after_random_changes() {
         }
         drop(link);
         for volume in [&writer, &standby] {
-            assert!(count_snapshots(volume) <= 8, "seed {seed}");
+            // A volume has sent and received rounds, and retains up to 15 of each.
+            assert!(count_snapshots(volume) <= 32, "seed {seed}");
             let updated = peek(volume).unwrap().fingerprint;
             release_snapshots(&volume.data).unwrap();
             assert_eq!(peek(volume).unwrap().fingerprint, updated, "seed {seed}: a walk disagrees");

@@ -128,6 +128,20 @@ fn standbys_continue_from_each_other_after_a_failover() {
 }
 
 #[test]
+fn frequent_rounds_leave_a_limited_number_of_snapshots() {
+    let disk = Disk::new("");
+    let (writer, standby, mut link) = start(&disk);
+    for count in 0..25 {
+        run(&writer.data, &format!("echo {count} >note"));
+        link.round();
+    }
+    for volume in [&writer, &standby] {
+        let count = count_snapshots(volume);
+        assert!((3..=16).contains(&count), "{volume:?}: {count}");
+    }
+}
+
+#[test]
 fn the_scrub_finds_a_damaged_block_and_the_next_stream_repairs_it() {
     let (disk, other) = (Disk::new(""), Disk::new(""));
     let (writer, standby) = (disk.volume("a"), other.volume("b"));
