@@ -75,9 +75,16 @@ pub enum Job {
     CatchUp { stream: StreamId },
     /// Compute a point-in-time difference and keep it for [`Job::SendRound`]: [`Outcome::Snapshot`]. With
     /// `fingerprints`, no container may be writing and the volumes must match them. Otherwise writing containers are
-    /// frozen for at most `max_freeze`. `force` keeps an empty difference too.
-    Snapshot { stream: StreamId, force: bool, fingerprints: Option<Vec<u64>>, max_freeze: Millis },
-    /// Send the kept difference, after the response that announces it.
+    /// frozen for at most `max_freeze`. `force` keeps an empty difference too. A file system snapshot that was taken for another
+    /// standby may be used if it is younger than `max_age`.
+    Snapshot {
+        stream: StreamId,
+        force: bool,
+        fingerprints: Option<Vec<u64>>,
+        max_freeze: Millis,
+        max_age: Millis,
+    },
+    /// Send the kept difference, after the response that announces it: [`Outcome::Filled`].
     SendRound { stream: StreamId, header: Response },
     /// Send a response and keep the stream open.
     Send { stream: StreamId, response: Response },

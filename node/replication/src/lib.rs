@@ -16,11 +16,13 @@
 //! | --- | --- |
 //! | `primary`, `in_sync` | the writer's host: marks the volume, tracks which standbys are in sync, describes its data to other hosts |
 //! | `sender`, `pacing` | one outgoing stream: verification, fills and catch-ups, rounds and their freezes |
+//! | `budget` | the limit on the quick rounds of all streams of a host |
 //! | `standby`, `freshness` | one incoming stream, and the age of its copy |
 //! | `promotion`, `election` | before a task starts: finds the newest data, fetches it, reports it |
 //! | `recheck` | before a shutdown: inspects the copies that the writer relies on |
 //! | `cleanup` | conflict copies, and copies that are no longer needed |
 
+mod budget;
 mod cleanup;
 mod disk;
 mod election;
@@ -45,14 +47,16 @@ use membership::id::{Incarnation, NodeId};
 use membership::time::{Instant, Millis, Now};
 use shoal_model::io::volumes::{Position, VolumeAssignments};
 
+use self::budget::Budget;
 use self::cleanup::ConflictListing;
 use self::group::Group;
+use self::pacing::{COMPARISON_SPACING, ROUND_SPACING};
 
 pub use self::disk::{Inspection, VolumeState};
 pub use self::group::Status;
 pub use self::job::{Action, Failure, Job, JobId, JobResult, Outcome, Snapshot, StreamId};
 pub use self::message::{DatedRound, Request, Response, TAG};
-pub use self::pacing::ROUND_INTERVAL;
+pub use self::pacing::{ROUND_INTERVAL, max_loss_of_cheap_rounds};
 
 /// Delay before a failed step is retried.
 const RETRY: Millis = Millis(3_000);
@@ -92,7 +96,7 @@ enum Owner {
     Detached,
 }
 
-/// State shared by all groups: the time, and the jobs in flight.
+/// State shared by all groups: the time, the jobs in flight, and the budgets.
 #[derive(Debug)]
 struct Context {
     me: NodeId,
@@ -108,6 +112,8 @@ struct Context {
     locked: BTreeSet<String>,
     /// The earliest wakeup requested by the group that is being advanced.
     wake: Option<Instant>,
+    round_budget: Budget,
+    comparison_budget: Budget,
 }
 
 impl Context {
@@ -167,6 +173,8 @@ impl Replicator {
             jobs: BTreeMap::new(),
             locked: BTreeSet::new(),
             wake: None,
+            round_budget: Budget::new(ROUND_SPACING),
+            comparison_budget: Budget::new(COMPARISON_SPACING),
         };
         Self { groups: BTreeMap::new(), conflicts: ConflictListing::new(now.at), context }
     }

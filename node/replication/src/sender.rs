@@ -1,4 +1,4 @@
-//! One outgoing stream: compares the content of both sides, sends the bulk of the changes, then a round every few seconds.
+//! One outgoing stream: compares the content of both sides, sends the bulk of the changes, then rounds at the interval of [`Pacing`].
 //!
 //! A round is read while the writing containers are frozen, so it is a point-in-time state. They are frozen only if
 //! something was written. When all writers have stopped, a round marked as final is sent.
@@ -120,6 +120,8 @@ pub(super) struct Sender {
     retry_at: Instant,
     /// `None` while a heartbeat is in flight.
     heartbeat_at: Option<Instant>,
+    /// A comparison has found nothing, and a heartbeat is to say so at once.
+    has_news: bool,
     failed_freezes: u32,
 }
 
@@ -148,6 +150,9 @@ impl Sender {
         group: &Group,
         context: &mut Context,
     ) {
+        if !self.is_unconfirmed {
+            self.pacing.note_confirmed(context.now.at, &mut context.round_budget);
+        }
         // After a final round or a change of term the position has to change, even if the files have not.
         let is_forced = self.preparation.is_some()
             || self.sent.is_none_or(|(sent, last)| last || sent.epoch != group.epoch());
@@ -170,9 +175,10 @@ impl Sender {
             let attempt =
                 Attempt { since: self.clock.advance_to(context.now.at), position, max_freeze };
             let force = is_forced || position.is_some();
+            let max_age = if force { Millis::ZERO } else { self.pacing.interval() };
             self.begin(
                 Step::Snapshotting(attempt),
-                Job::Snapshot { stream, force, fingerprints, max_freeze },
+                Job::Snapshot { stream, force, fingerprints, max_freeze, max_age },
             );
         }
     }
@@ -199,10 +205,11 @@ impl Sender {
         let is_transmitting = matches!(self.step, Step::SendingBulk { .. } | Step::Sending);
         // A member that has got nothing, and will get nothing for now, should time out and look for another source.
         let is_silent = self.sent.is_none() && (self.is_older || offer == Some(&Offer::Later));
-        if is_transmitting || is_silent || !context.is_due(self.heartbeat_at?) {
+        let due_at = self.heartbeat_at?;
+        if is_transmitting || is_silent || !(self.has_news || context.is_due(due_at)) {
             return None;
         }
-        self.heartbeat_at = None;
+        (self.heartbeat_at, self.has_news) = (None, false);
         let Some((position, _)) = self.sent else { return Some(Response::Heartbeat(None)) };
         let last = offer.is_some_and(|offer| self.has_sent_final(offer));
         if last {
@@ -279,6 +286,7 @@ impl Group {
             pacing: Pacing::default(),
             retry_at: at,
             heartbeat_at: Some(at + HEARTBEAT),
+            has_news: false,
             failed_freezes: 0,
         };
         self.senders.insert(stream, sender);
@@ -383,7 +391,7 @@ impl Group {
         if sender.preparation.is_some() {
             self.primary.extend_verification(context.now.at);
         }
-        sender.heartbeat_at = Some(context.now.at + HEARTBEAT);
+        sender.heartbeat_at = Some(context.now.at + sender.pacing.heartbeat_interval());
         if result.is_err() {
             self.senders.remove(&stream);
             context.close(stream);
@@ -424,6 +432,7 @@ impl Group {
             {
                 sender.send_bulk(stream, passes + 1);
             }
+            (Step::Sending, Ok(Outcome::Filled { bytes })) => sender.pacing.note_sent(bytes),
             (Step::Snapshotting(attempt), Ok(Outcome::Snapshot(snapshot))) => {
                 if let Err(reason) =
                     self.finish_snapshot(stream, &mut sender, attempt, snapshot, context)
@@ -462,7 +471,7 @@ impl Group {
             Snapshot::Taken { .. } | Snapshot::Captured { .. } | Snapshot::Unchanged
         ) {
             sender.compared = since.rewind(age);
-            sender.pacing.note_comparison(at, age);
+            sender.pacing.note_comparison(since.local, at, age);
             self.primary.read_problem = None;
         }
         match snapshot {
@@ -476,11 +485,14 @@ impl Group {
                     return Err("that host is no longer the writer");
                 }
                 sender.pacing.note_freeze(frozen, standbys, at);
-                sender.pacing.note_round(frozen);
+                let freezes = matches!(snapshot, Snapshot::Taken { .. }) || frozen > Millis::ZERO;
+                sender.pacing.note_round(freezes.then_some(frozen));
                 let next = position.unwrap_or_else(|| context.next_position(self.epoch()));
                 sender.send_round(stream, next, position.is_some());
             }
-            Snapshot::Unchanged => {}
+            Snapshot::Unchanged => {
+                sender.has_news |= sender.pacing.note_unchanged(at, &mut context.comparison_budget);
+            }
             Snapshot::TooLarge => {
                 sender.pacing.note_freeze(max_freeze, standbys, at);
                 sender.needs_bulk = true;

@@ -2,6 +2,9 @@
 //!
 //! A round is confirmed only while inspections find the copy intact. A copy that was removed or changed ends the stream; the next
 //! stream keeps any changed data as a conflict copy and rebuilds the standby copy.
+//!
+//! The source sends no round before the last one is confirmed. A host that is beyond its [budget](super::budget) therefore
+//! withholds the confirmation until the usual interval has passed.
 
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
@@ -14,7 +17,7 @@ use super::group::Group;
 use super::job::{Failure, Job, JobResult, Outcome, StreamId};
 use super::message::{DatedRound, Request, Response};
 use super::primary::EXTERNAL;
-use super::{Context, Owner, QUICK_RETRY, RETRY};
+use super::{Context, Owner, QUICK_RETRY, RETRY, ROUND_INTERVAL};
 
 /// A stream that is idle for this long is considered broken.
 const IDLE_TIMEOUT: Millis = Millis(20_000);
@@ -89,6 +92,9 @@ struct Link {
     is_live: bool,
     /// The source's request for the inventory, while it waits for the disk.
     inventory: Option<(StreamId, Ticket, Vec<u64>)>,
+    /// The round that the source has yet to be told of, and the earliest time for that.
+    unconfirmed: Option<DatedRound>,
+    confirm_at: Instant,
 }
 
 impl Link {
@@ -267,6 +273,7 @@ impl Group {
             standby.compare_content(context);
             return self.connect(source, context);
         }
+        self.send_confirmation(source, context);
         self.send_inventory(context);
         self.apply(context);
     }
@@ -320,6 +327,8 @@ impl Group {
             scrubbed_at: None,
             is_live: false,
             inventory: None,
+            unconfirmed: None,
+            confirm_at: context.now.at,
         });
         context.start(
             &self.volumes,
@@ -472,6 +481,11 @@ impl Group {
         }
         let confirmed = match (link.step, response) {
             (Step::Applying(Transfer::Round(round)), _) => {
+                // A move or a new copy waits for the confirmation of a final or a first round.
+                let is_prompt =
+                    context.round_budget.spend(at) || round.last || link.verified_at.is_none();
+                let usual_at = at.min(Instant(round.as_of_ms)) + ROUND_INTERVAL;
+                link.confirm_at = if is_prompt { at } else { usual_at };
                 link.verified_at.get_or_insert(at);
                 if link.is_live || !round.last {
                     standby.live_at = Some(at);
@@ -529,8 +543,9 @@ impl Group {
     /// Records that the local copy is at this round, and tells the source.
     fn confirm_round(&mut self, source: NodeId, round: DatedRound, context: &mut Context) {
         let DatedRound { position, last, as_of_ms } = round;
-        let (at, volume) = (context.now.at, self.name());
+        let at = context.now.at;
         let Some(link) = &mut self.standby.link else { return };
+        link.unconfirmed = Some(round);
         if last
             && !link.complete
             && let Some(promotion) = &mut self.promotion
@@ -550,6 +565,17 @@ impl Group {
             // A writer that has lost its term's data offers older data, whose age it does not know.
             self.standby.freshness = (position.epoch >= self.epoch()).then_some(freshness);
         }
+        self.send_confirmation(source, context);
+    }
+
+    fn send_confirmation(&mut self, source: NodeId, context: &mut Context) {
+        let Some(link) = &mut self.standby.link else { return };
+        let Some(DatedRound { position, last, .. }) = link.unconfirmed else { return };
+        if !context.is_due(link.confirm_at) {
+            return;
+        }
+        link.unconfirmed = None;
+        let (at, volume) = (context.now.at, self.name());
         let request = if self.is_older(source) {
             Request::Confirm { volume, position, last }
         } else {

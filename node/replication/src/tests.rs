@@ -9,6 +9,7 @@ use shoal_model::spec::volume_policy::VolumePolicy;
 use super::election::{Choice, Election};
 use super::*;
 
+mod intervals;
 mod member_groups;
 mod slow_hosts;
 

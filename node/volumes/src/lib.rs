@@ -150,14 +150,15 @@ impl JobContext {
             Job::CatchUp { .. } => {
                 self.catch_up(stream).await.map(|bytes| Outcome::Filled { bytes })
             }
-            Job::Snapshot { force, fingerprints, max_freeze, .. } => self
-                .snapshot(volumes, stream, force, fingerprints, max_freeze)
+            Job::Snapshot { force, fingerprints, max_freeze, max_age, .. } => self
+                .snapshot(volumes, stream, force, fingerprints, max_freeze, max_age)
                 .await
                 .inspect(|snapshot| self.local.sized.record_freeze(volumes, snapshot))
                 .map(Outcome::Snapshot),
-            Job::SendRound { header, .. } => {
-                self.send_round(volumes, stream, &header).await.map(done)
-            }
+            Job::SendRound { header, .. } => self
+                .send_round(volumes, stream, &header)
+                .await
+                .map(|bytes| Outcome::Filled { bytes }),
             Job::Send { response, .. } => stream.send(&response).await.map(done),
             Job::Report(report) => {
                 let reply = self.core.command_without_timeout(Command::Volume(report)).await;

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use shoal_model::spec::volume_size::SIZE;
-use shoal_replication::{Failure, ROUND_INTERVAL, Snapshot};
+use shoal_replication::{Failure, Snapshot};
 use shoal_volume_sync::{
     Capture, Dirs, Error, FreezeError, SentRound, SnapshotSource, release_snapshots,
 };
@@ -86,8 +86,8 @@ impl SnapshotSender {
         cgroups: &[PathBuf],
         force: bool,
         limit: Duration,
+        max_age: Duration,
     ) -> Result<Snapshot, Failure> {
-        let max_age = if force { Duration::ZERO } else { Duration::from_millis(ROUND_INTERVAL.0) };
         let mut frozen = Duration::ZERO;
         let captured = self.source.capture(max_age, &mut |take| {
             if cgroups.is_empty() {

@@ -375,6 +375,7 @@ impl JobContext {
         force: bool,
         fingerprints: Option<Vec<u64>>,
         max_freeze: Millis,
+        max_age: Millis,
     ) -> Result<Snapshot, Failure> {
         let is_final = fingerprints.is_some();
         let prescan = stream.with_sending(move |SenderState { group, sender }| match sender {
@@ -398,9 +399,12 @@ impl JobContext {
         let freezer = self.freezer.clone();
         let taken = stream.with_sending(move |sending| {
             let limit = Duration::from_millis(max_freeze.0);
+            let max_age = Duration::from_millis(max_age.0);
             let snapshot = match &mut sending.sender {
                 Sender::Scan(sender) => sender.snapshot(&freezer, &cgroups, force, limit)?,
-                Sender::Snapshots(sender) => sender.capture(&freezer, &cgroups, force, limit)?,
+                Sender::Snapshots(sender) => {
+                    sender.capture(&freezer, &cgroups, force, limit, max_age)?
+                }
             };
             if matches!(snapshot, Snapshot::Taken { .. } | Snapshot::Captured { .. }) {
                 require_undamaged(&sending.group)?;
@@ -438,12 +442,13 @@ impl JobContext {
         Ok(pids)
     }
 
+    /// Returns how many bytes differed.
     pub(super) async fn send_round(
         &self,
         volumes: &[String],
         stream: &Stream,
         header: &Response,
-    ) -> Result<(), Failure> {
+    ) -> Result<u64, Failure> {
         let mut sending = stream.sending.lock().await;
         let Sender::Scan(ScanSender { source, round, .. }) =
             &mut sending.as_mut().ok_or(BROKEN)?.sender
@@ -453,12 +458,14 @@ impl JobContext {
         };
         let (bytes, difference) = round.take().ok_or("there is no snapshot to send")?;
         debug!(?header, bytes = bytes.len(), stood = ?difference.frozen_for, read = difference.read, "sending a replication round");
+        let changed_bytes = difference.changed_bytes;
         source.accept(difference);
         stream.send(header).await?;
         let mut writer = stream.writer.lock().await;
         let writer = writer.as_mut().ok_or(BROKEN)?;
         pipe::send(writer, &bytes, &self.rate).await?;
-        writer.send(&[]).await.map_err(failure)
+        writer.send(&[]).await.map_err(failure)?;
+        Ok(changed_bytes)
     }
 
     /// Sends a round while it is read from its snapshots.
@@ -467,7 +474,7 @@ impl JobContext {
         volumes: &[String],
         stream: &Stream,
         header: &Response,
-    ) -> Result<(), Failure> {
+    ) -> Result<u64, Failure> {
         let is_final = matches!(header, Response::DatedRound(round) if round.last);
         let (status, names) = (self.local.status.clone(), volumes.to_vec());
         let sending = self.send_bulk(stream, header, move |sender, out| {
@@ -478,7 +485,7 @@ impl JobContext {
             }
             Ok(sent.changed_bytes)
         });
-        sending.await.map(drop)
+        sending.await
     }
 }
 

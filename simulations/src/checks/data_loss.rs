@@ -6,6 +6,9 @@
 //!
 //! A case is also exempt if the volume has no standby yet, or if a new writer term or an operator's edit has followed
 //! the standby's last round.
+//!
+//! Where rounds are cheap, the product's tighter bound applies. Few crashes hit such a volume, so that is checked after every write.
+//! These samples do not count as cases, because they would hide a lack of crashes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,10 +20,10 @@ use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 use crate::models::volumes::{Entry, NOTHING};
 use crate::world::impairments::Component;
-use crate::world::observation::{Observation, VolumeChange};
+use crate::world::observation::{Observation, StandbyEvent, VolumeChange};
 use crate::world::volumes::IN_FLIGHT;
 
-/// The most that a crash may lose: the writes of the five seconds since the last round, plus those during a round.
+/// The most that a crash may lose of a busy volume: the writes of the five seconds since the last round, plus those during a round.
 const MAX_LOSS: Span = Span::secs(10);
 /// How long replication may take to resume after a fault, or in a new writer term.
 const RECOVERY: Span = Span::secs(30);
@@ -118,6 +121,31 @@ impl Replication {
             }
         }
         findings.applies(Invariant::LostData, is_judged);
+    }
+
+    /// Checks what a crash of the writer would lose now, although its rounds are cheap.
+    fn check_light_load(
+        &self,
+        at: At,
+        volume: &str,
+        (writer, standby): (HostIx, HostIx),
+        max_loss: Span,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        let since = at - RECOVERY;
+        if let Some((_, newest)) = self.writes.get(&writer)
+            && let Some((first, last)) = missing_writes(truth, standby, volume, *newest)
+            && last.since(first) > max_loss
+            && self.term_began.max(self.tampered) <= since
+            && truth.health.is_pair_calm((writer, standby), NEEDED, since..at)
+        {
+            let lag = last.since(first);
+            let text = format!(
+                "{standby} lacks {lag} of {volume}, although its rounds from {writer} are cheap"
+            );
+            findings.push(at, Invariant::LostData, text);
+        }
     }
 
     /// Checks the writes that a new writer leaves behind.
@@ -220,6 +248,16 @@ impl Check for DataLoss {
                     VolumeChange::Wrote { entry, task, .. } => {
                         state.is_member |= truth.is_member(*task);
                         state.writes.insert(*host, (at, *entry));
+                    }
+                    VolumeChange::Standby(StandbyEvent::FollowsLightLoad { writer, max_loss }) => {
+                        state.check_light_load(
+                            at,
+                            volume,
+                            (*writer, *host),
+                            *max_loss,
+                            truth,
+                            findings,
+                        );
                     }
                     VolumeChange::Received => _ = state.standbys.insert(*host),
                     VolumeChange::StandbyEnded | VolumeChange::Removed { .. } => {

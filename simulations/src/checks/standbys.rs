@@ -62,6 +62,8 @@ impl Standbys {
                     findings.push(at, Invariant::ScrubbedCopies, text);
                 }
             }
+            // The check of lost data judges this.
+            StandbyEvent::FollowsLightLoad { .. } => {}
             StandbyEvent::TakesOverDamaged => {
                 findings.judge(Invariant::ScrubbedCopies);
                 let text = format!("{host} takes {volume} over although its scrub has failed");

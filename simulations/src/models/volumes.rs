@@ -85,8 +85,8 @@ pub struct Volumes {
     pub local: BTreeMap<String, Volume>,
     /// Conflict copies, by their current names.
     pub conflict_copies: BTreeMap<String, ConflictCopy>,
-    /// The retained snapshots of each volume, newest first.
-    pub snapshots: BTreeMap<String, Vec<Entry>>,
+    /// The retained snapshots of each volume with their times, newest first.
+    pub snapshots: BTreeMap<String, Vec<(Entry, At)>>,
     /// The latest snapshots that were taken for a round, by the first volume of the group.
     pub latest_rounds: BTreeMap<String, (Vec<Volume>, At)>,
     /// When a round of each sized volume was last attempted for a running task.

@@ -140,6 +140,8 @@ pub enum StandbyEvent {
     BulkReceived { is_still_valid: bool },
     /// The host shows operators that its copy is at most this far behind.
     ReportsLag { writer: HostIx, lag: Span },
+    /// The host's rounds from `writer` are cheap, so a crash there may lose at most `max_loss` now.
+    FollowsLightLoad { writer: HostIx, max_loss: Span },
     /// The host takes the snapshot for a backup that began `job_age` ago.
     BacksUp { writer: HostIx, job_age: Span },
     /// The host succeeds `writer`, which may be itself, on a volume that waits for its host.

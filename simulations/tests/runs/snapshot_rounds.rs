@@ -6,7 +6,7 @@ use serde_json::json;
 use shoal_model::io::command::Command;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
-use simulations::models::volumes::{Volume, mount};
+use simulations::models::volumes::{ReadCost, Volume, mount};
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
 use simulations::world::volumes::{VolumeAct, VolumeBug};
@@ -70,11 +70,25 @@ fn a_drain_waits_until_the_scrub_has_repaired_the_copies() {
 }
 
 #[test]
+fn the_standbys_of_a_lightly_loaded_volume_stay_within_the_bound_for_cheap_rounds() {
+    let follow = |bug| {
+        let (mut script, _, writer) = start(bug);
+        script.run.world.hosts[writer.i()].volumes.read_cost = ReadCost::default();
+        script.pass(90);
+        violations(script)
+    };
+    assert_eq!(follow(None), [""; 0]);
+    assert_eq!(follow(Some(VolumeBug::OverstatesRounds)), ["lost data"]);
+}
+
+#[test]
 fn a_shared_snapshot_counts_with_its_age() {
     let follow = |bug| {
         let (mut script, _, writer) = start(bug);
         // A slow standby falls out of step, and gets snapshots that were taken for the other.
-        let slow = (0..3).map(h).find(|host| *host != writer).unwrap();
+        let [slow, other] = standbys(writer);
+        // Quick rounds to the other would keep those snapshots too young for a hidden age to show.
+        script.run.world.hosts[other.i()].volumes.read_cost.scan = Span::secs(1);
         script.run.world.hosts[slow.i()].volumes.read_cost.scan = Span::secs(7);
         script.pass(90);
         let last = |host: HostIx| script.run.world.hosts[host.i()].volumes.local["db-1"].last;

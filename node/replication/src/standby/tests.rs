@@ -15,6 +15,8 @@ fn verified_link(at: Instant) -> Link {
         scrubbed_at: None,
         is_live: false,
         inventory: None,
+        unconfirmed: None,
+        confirm_at: Instant(0),
     }
 }
 

@@ -5,6 +5,7 @@ use shoal_model::io::volumes::VolumeRole;
 use shoal_replication::{Failure, Job, Snapshot};
 
 use super::World;
+use super::light_load::is_routine;
 use crate::kernel::time::Span;
 use crate::models::disk::DiskBehavior;
 use crate::models::links::HostIx;
@@ -31,8 +32,11 @@ impl World {
     }
 
     pub(super) fn duration_of(&mut self, ix: HostIx, job: &Job) -> Span {
+        let is_light = self.is_light_job(ix, job);
         let rng = &mut self.rngs.volumes;
         let usual = match job {
+            Job::Snapshot { .. } if is_light => rng.long_tailed(Span::ms(1), Span::ms(20)),
+            Job::SendRound { .. } if is_light => rng.long_tailed(Span::ms(5), Span::ms(100)),
             Job::Receive { .. } | Job::Report(_) | Job::Send { .. } => Span::ZERO,
             Job::Fill { .. } => rng.long_tailed(Span::ms(200), Span::secs(12)),
             Job::SendInventory { .. } | Job::SendRound { .. } => {
@@ -40,12 +44,16 @@ impl World {
             }
             _ => rng.long_tailed(Span::ms(1), Span::ms(100)),
         };
-        match job {
+        let scan = match job {
             Job::SendInventory { .. } | Job::Snapshot { .. } | Job::Apply { .. } => {
-                usual + self.read_cost(ix).scan
+                self.read_cost(ix).scan
             }
-            _ => usual,
+            _ => Span::ZERO,
+        };
+        if scan > Span::ZERO || !is_routine(job) {
+            self.note_disturbance(ix, usual + scan);
         }
+        usual + scan
     }
 
     /// The result of reading the changes of running containers, in a freeze of at most `limit`.

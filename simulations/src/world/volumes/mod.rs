@@ -7,6 +7,7 @@
 mod costs;
 mod disk;
 mod keeper;
+mod light_load;
 mod snapshots;
 mod standbys;
 mod tamper;
@@ -79,6 +80,8 @@ pub enum VolumeBug {
     HidesSnapshotAge,
     /// A copy that has failed its scrub is treated as intact, and is not repaired.
     ForgetsDamage,
+    /// Every round is reported as large, so that none is followed by a quick one.
+    OverstatesRounds,
 }
 
 /// The replication state of one process.
@@ -93,6 +96,8 @@ pub struct Driver {
     /// The conflict copies that this process has made.
     conflicts: BTreeSet<String>,
     poll_at: Option<At>,
+    /// See [`World::note_disturbance`].
+    disturbed_until: At,
 }
 
 #[derive(Clone, Debug)]
@@ -148,6 +153,9 @@ impl World {
         self.replicate(ix, |replicator, now| replicator.set_assignments(now, &given));
         let Some(driver) = self.driver(ix) else { return };
         let before = std::mem::replace(&mut driver.assignments, Arc::clone(&assignments));
+        if before != assignments {
+            self.note_disturbance(ix, Span::ZERO);
+        }
         for (name, assignment) in assignments.iter() {
             let was_standby = before
                 .get(name)
@@ -180,6 +188,7 @@ impl World {
         };
         if process.frozen {
             process.volumes.poll_at = None;
+            self.note_disturbance(ix, POLL);
             return self.plan_volume_poll(ix, now + POLL);
         }
         self.take_actions(ix);
@@ -252,6 +261,8 @@ impl World {
         };
         if let Some(result) = result {
             self.finish_job(ix, id, result);
+        } else if !matches!(running.job, Job::Receive { .. } | Job::Report(_)) {
+            self.note_disturbance(ix, POLL);
         }
     }
 
@@ -260,6 +271,7 @@ impl World {
             return;
         };
         if let Err(failure) = &result {
+            self.note_disturbance(ix, Span::ZERO);
             let (volumes, job) = (&running.volumes, &running.job);
             self.trace.record(
                 self.now,

@@ -3,7 +3,7 @@
 //! A snapshot's id is its last entry. The background scrub is not modelled, because its pause is longer than a run.
 
 use membership::time::Millis;
-use shoal_replication::{Failure, ROUND_INTERVAL, Snapshot, StreamId};
+use shoal_replication::{Failure, Snapshot, StreamId};
 
 use super::{VolumeBug, World};
 use crate::kernel::time::{At, Span};
@@ -11,8 +11,9 @@ use crate::models::links::HostIx;
 use crate::models::volumes::{Entry, Volume};
 use crate::world::observation::StandbyEvent;
 
-/// The number of snapshots that a host retains of each volume.
+/// A host retains at least this many snapshots of each volume, and all that are at most `RETAINED_SPAN` older than the newest.
 const RETAINED: usize = 4;
+const RETAINED_SPAN: Span = Span::secs(11);
 /// The number of rounds of a scrub. Damage is always in the last slice.
 const SLICES: u32 = 8;
 
@@ -30,6 +31,14 @@ impl SnapshotStream {
         let slices_left = if verifies_since.is_some() { SLICES } else { 0 };
         Self { volumes: volumes.to_vec(), verifies_since, slices_left }
     }
+
+    /// The stream's volume, if its rounds need neither a freeze nor a slice of the scrub.
+    pub(super) fn light_volume(&self) -> Option<&str> {
+        match &self.volumes[..] {
+            [volume] if self.slices_left == 0 => Some(volume.as_str()),
+            _ => None,
+        }
+    }
 }
 
 impl World {
@@ -41,14 +50,17 @@ impl World {
             return None;
         }
         let retained = &self.hosts[ix.i()].volumes.snapshots;
-        Some(volumes.iter().filter_map(|name| retained.get(name)).flatten().copied().collect())
+        let all = volumes.iter().filter_map(|name| retained.get(name)).flatten();
+        Some(all.map(|(last, _)| *last).collect())
     }
 
     pub(super) fn retain_snapshot(&mut self, ix: HostIx, volume: &str, last: Entry) {
+        let now = self.now;
         let retained = self.hosts[ix.i()].volumes.snapshots.entry(volume.to_owned()).or_default();
-        retained.insert(0, last);
-        retained.dedup();
-        retained.truncate(RETAINED);
+        retained.insert(0, (last, now));
+        retained.dedup_by_key(|(last, _)| *last);
+        let recent = retained.iter().take_while(|(_, at)| now.since(*at) <= RETAINED_SPAN).count();
+        retained.truncate(recent.max(RETAINED));
     }
 
     /// Captures a round, given the `current` state of the volumes.
@@ -59,7 +71,7 @@ impl World {
         volumes: &[String],
         current: Vec<Volume>,
         force: bool,
-        max_freeze: Millis,
+        (max_freeze, max_age): (Millis, Millis),
     ) -> Result<Snapshot, Failure> {
         self.require_space(ix)?;
         let (now, bug) = (self.now, self.volume_bug);
@@ -84,7 +96,7 @@ impl World {
         if force
             || volumes.len() > 1
             || latest.1 <= base_at
-            || now.since(latest.1) >= Span::from(ROUND_INTERVAL)
+            || now.since(latest.1) >= Span::from(max_age)
         {
             *latest = (current, now);
         }

@@ -221,18 +221,23 @@ impl World {
                 }
                 Ok(Some(Outcome::Done))
             }
-            Job::Snapshot { stream, force, fingerprints, max_freeze } => {
+            Job::Snapshot { stream, force, fingerprints, max_freeze, max_age } => {
                 let snapshot = self.snapshot(
                     ix,
                     *stream,
                     volumes,
                     *force,
                     fingerprints.as_deref(),
-                    *max_freeze,
+                    (*max_freeze, *max_age),
                 )?;
                 Ok(Some(Outcome::Snapshot(snapshot)))
             }
-            Job::SendRound { stream, header } => self.send_difference(ix, *stream, header.clone()),
+            Job::SendRound { stream, header } => {
+                let is_overstated = self.volume_bug == Some(VolumeBug::OverstatesRounds);
+                let bytes = if is_overstated { u64::MAX } else { 0 };
+                let sent = self.send_difference(ix, *stream, header.clone())?;
+                Ok(sent.map(|_| Outcome::Filled { bytes }))
+            }
             Job::Apply { stream, position, .. } => self.apply(ix, *stream, volumes, *position),
             _ => Err("this job needs no stream".into()),
         }
@@ -343,7 +348,7 @@ impl World {
         volumes: &[String],
         force: bool,
         expected: Option<&[u64]>,
-        max_freeze: Millis,
+        (max_freeze, max_age): (Millis, Millis),
     ) -> Result<Snapshot, Failure> {
         let (now, bug) = (self.now, self.volume_bug);
         if bug == Some(VolumeBug::RestoresDuringWrites) && expected.is_none() {
@@ -373,7 +378,7 @@ impl World {
                 let live_at = &mut self.hosts[ix.i()].volumes.live_at;
                 live_at.extend(volumes.iter().map(|name| (name.clone(), now)));
             }
-            return self.capture(ix, stream, volumes, current, force, max_freeze);
+            return self.capture(ix, stream, volumes, current, force, (max_freeze, max_age));
         }
         let unchanged = endpoint.snapshot.as_ref().is_some_and(|(before, at)| match bug {
             Some(VolumeBug::DetectsSpuriousChanges) => false,

@@ -10,6 +10,7 @@ use shoal_model::spec::PARTITION_LABEL;
 
 use super::keeper::Keeper;
 use super::{VolumeBug, World};
+use crate::kernel::time::Span;
 use crate::models::links::HostIx;
 use crate::models::volumes::{Entry, mounted};
 use crate::world::observation::{Observation, VolumeChange};
@@ -108,6 +109,7 @@ impl World {
         for ix in self.hosts.iter().map(|host| host.ix).collect::<Vec<_>>() {
             let writers = self.writers(ix);
             writers.values().for_each(|writer| self.write_entries(ix, writer));
+            self.observe_light_load(ix);
         }
     }
 
@@ -119,6 +121,8 @@ impl World {
         {
             let fenced = self.is_fenced(*service);
             volumes.iter().for_each(|name| self.write_entry(ix, name, *task, fenced));
+        } else {
+            self.note_disturbance(ix, Span::ZERO);
         }
     }
 

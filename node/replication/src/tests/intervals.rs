@@ -1,0 +1,222 @@
+//! How the interval of rounds follows their cost, and the budget of a host.
+
+use super::*;
+
+const PEER: NodeId = NodeId(2);
+const SIZED: Snapshot =
+    Snapshot::Captured { frozen: Millis::ZERO, age: Millis::ZERO, is_verifying: false };
+
+/// The behaviour of every volume of a writer, and of its standby. Times are in milliseconds.
+#[derive(Clone, Copy)]
+struct Load {
+    volumes: usize,
+    /// The time between two writes.
+    period: u64,
+    /// The result of a comparison that finds changes.
+    snapshot: Snapshot,
+    comparison: u64,
+    /// From the snapshot to the confirmation.
+    transfer: u64,
+    bytes: u64,
+}
+
+const LIGHT: Load =
+    Load { volumes: 1, period: 10, snapshot: SIZED, comparison: 10, transfer: 100, bytes: 50_000 };
+const PLAIN: Load = Load { snapshot: Snapshot::Taken { frozen: Millis(5) }, ..LIGHT };
+
+/// The times at which a writer's jobs have begun.
+#[derive(Default)]
+struct Log {
+    comparisons: Vec<u64>,
+    rounds: Vec<u64>,
+    /// Each with the time of the state that it reports.
+    heartbeats: Vec<(u64, u64)>,
+    /// The longest time from a write to the confirmation of its round.
+    max_loss: u64,
+}
+
+fn gaps(times: &[u64]) -> Vec<u64> {
+    times.windows(2).map(|pair| pair[1] - pair[0]).collect()
+}
+
+fn last_gap(times: &[u64]) -> u64 {
+    *gaps(times).last().unwrap()
+}
+
+fn assign_many(count: usize, role: &VolumeRole) -> VolumeAssignments {
+    let assignment = assign_in_term(role.clone()).remove("db").unwrap();
+    let named = |index| {
+        let (name, mut assignment) = (format!("db{index}"), assignment.clone());
+        assignment.volumes[0].name.clone_from(&name);
+        (name, assignment)
+    };
+    (0..count).map(named).collect()
+}
+
+/// Runs a writer whose clock equals that of its standby.
+fn run_writer(load: Load, until: u64) -> Log {
+    let (copies, in_sync) = ([PEER].into(), [PEER].into());
+    let role = VolumeRole::Primary { copies, in_sync, running: true, moving: false, recheck: None };
+    let assignments = assign_many(load.volumes, &role);
+    let mut host = Host::new(&assignments, disk_with(VolumeMark::Written { epoch: 5 }));
+    // By stream: its volume, and when the comparison began that led to its last round.
+    let mut streams = BTreeMap::new();
+    for name in assignments.keys() {
+        let volumes = vec![name.clone()];
+        let request =
+            Request::Subscribe { volumes, has_valid_copy: true, adopting: false, clock_ms: 0 };
+        streams.insert(host.replicator.accept(now(0), PEER, request), (name.clone(), 0));
+    }
+    let mut log = Log::default();
+    let mut results = Vec::<(u64, JobId, Outcome)>::new();
+    let mut confirmations = Vec::<(u64, Request)>::new();
+    for at in (0..until).step_by(10) {
+        for (_, id, outcome) in results.extract_if(.., |(due, ..)| *due <= at) {
+            host.replicator.finish(now(at), id, Ok(outcome));
+        }
+        for (_, request) in confirmations.extract_if(.., |(due, _)| *due <= at) {
+            host.replicator.accept(now(at), PEER, request);
+        }
+        for (id, job) in host.jobs_at(at) {
+            let (duration, outcome) = match job {
+                Job::Snapshot { stream, force, .. } => {
+                    log.comparisons.push(at);
+                    let (_, read_at) = streams.get_mut(&stream).unwrap();
+                    let written_at = (*read_at / load.period + 1) * load.period;
+                    let mut snapshot = Snapshot::Unchanged;
+                    if force || written_at <= at {
+                        let confirmed_at = at + load.comparison + load.transfer;
+                        log.max_loss = log.max_loss.max(confirmed_at.saturating_sub(written_at));
+                        log.rounds.push(at);
+                        (*read_at, snapshot) = (at, load.snapshot);
+                    }
+                    (load.comparison, Outcome::Snapshot(snapshot))
+                }
+                Job::SendRound { stream, header: Response::DatedRound(round) } => {
+                    let (volume, position) = (streams[&stream].0.clone(), round.position);
+                    confirmations.push((
+                        at + load.transfer,
+                        Request::Confirm { volume, position, last: false },
+                    ));
+                    (0, Outcome::Filled { bytes: load.bytes })
+                }
+                Job::Send { response: Response::Heartbeat(Some(round)), .. } => {
+                    log.heartbeats.push((at, round.as_of_ms));
+                    (0, Outcome::Done)
+                }
+                _ => (0, Outcome::Done),
+            };
+            results.push((at + duration, id, outcome));
+        }
+    }
+    log
+}
+
+#[test]
+fn a_light_load_stays_within_the_bound_on_a_slow_machine_too() {
+    let bound = max_loss_of_cheap_rounds(6).unwrap().0;
+    assert_eq!((bound, max_loss_of_cheap_rounds(7)), (1_500, None));
+    let slow = Load { comparison: 150, transfer: 350, ..LIGHT };
+    let occasional = [1_730, 7_310, 290_170].map(|period| Load { period, ..PLAIN });
+    for load in [LIGHT, slow, Load { volumes: 6, ..LIGHT }].into_iter().chain(occasional) {
+        let log = run_writer(load, 300_000);
+        assert!(log.rounds.len() > 1 && log.max_loss <= bound, "{}: {}", load.period, log.max_loss);
+    }
+}
+
+#[test]
+fn a_busy_or_large_volume_keeps_the_usual_interval() {
+    let long_freeze = Snapshot::Taken { frozen: Millis(80) };
+    for load in [
+        Load { transfer: 600, ..LIGHT },
+        Load { bytes: 20 << 20, ..LIGHT },
+        PLAIN,
+        Load { period: 1_000, ..PLAIN },
+        Load { period: 3_000, snapshot: long_freeze, ..LIGHT },
+    ] {
+        let rounds = run_writer(load, 120_000).rounds;
+        assert!(gaps(&rounds)[8..].iter().all(|gap| *gap >= ROUND_INTERVAL.0), "{rounds:?}");
+    }
+}
+
+#[test]
+fn comparisons_slow_down_if_they_are_costly_or_the_volume_is_idle() {
+    let idle = Load { period: 10_000_000, ..PLAIN };
+    assert_eq!(last_gap(&run_writer(idle, 590_000).comparisons), 800);
+    assert_eq!(last_gap(&run_writer(idle, 620_000).comparisons), 5_010);
+    assert_eq!(last_gap(&run_writer(Load { comparison: 100, ..idle }, 20_000).comparisons), 5_100);
+    let woken = run_writer(Load { period: 700_000, ..PLAIN }, 720_000);
+    assert_eq!(last_gap(&woken.comparisons), 800);
+}
+
+#[test]
+fn an_unchanged_comparison_is_reported_at_once_without_more_heartbeats_on_a_quiet_volume() {
+    let log = run_writer(Load { period: 10_000_000, ..PLAIN }, 800_000);
+    let is_reported = |at: &u64| log.heartbeats.contains(&(*at + PLAIN.comparison, *at));
+    let early_or_idle =
+        |at: &&u64| (1_000..59_000).contains(*at) || (610_000..790_000).contains(*at);
+    assert!(log.comparisons.iter().filter(early_or_idle).all(is_reported));
+    for period in [100_000..200_000, 700_000..800_000] {
+        let count = log.heartbeats.iter().filter(|(at, _)| period.contains(at)).count();
+        assert!((30..=50).contains(&count), "{period:?}: {count}");
+    }
+}
+
+#[test]
+fn fifty_volumes_get_no_more_rounds_or_comparisons_than_at_the_usual_interval() {
+    for period in [10, 10_000_000] {
+        let log = run_writer(Load { volumes: 50, period, ..LIGHT }, 120_000);
+        let count = log.comparisons.iter().filter(|at| **at >= 60_000).count();
+        assert!((550..=700).contains(&count), "{period}: {count}");
+    }
+}
+
+/// Lets a standby apply a first round of each volume at 0 s, and a second at 1 s. Returns when it confirms the second ones.
+fn confirmation_times(volumes: usize, last: bool) -> Vec<u64> {
+    let round = |round, as_of_ms, last| DatedRound {
+        position: Position { epoch: 5, round },
+        last,
+        as_of_ms,
+    };
+    let rounds = [round(1, 0, false), round(2, 1_000, last)];
+    let assignments = assign_many(volumes, &VolumeRole::Secondary { writer: PEER });
+    let mut host = Host::new(&assignments, disk_with(VolumeMark::Copy(rounds[0].position)));
+    let (mut receiving, mut times) = (Vec::new(), Vec::new());
+    for at in (0..10_000).step_by(500) {
+        let mut jobs = host.jobs_at(at);
+        let mut due = rounds.into_iter().find(|round| round.as_of_ms == at);
+        while !jobs.is_empty() || due.is_some() {
+            if jobs.is_empty()
+                && let Some(round) = due.take()
+            {
+                for id in std::mem::take(&mut receiving) {
+                    host.replicator.finish(
+                        now(at),
+                        id,
+                        Ok(Outcome::Response(Response::DatedRound(round))),
+                    );
+                }
+            }
+            for (id, job) in jobs {
+                match job {
+                    Job::Receive { .. } => receiving.push(id),
+                    Job::Notify { request: Request::Acknowledge { position, .. }, .. }
+                        if position == rounds[1].position =>
+                    {
+                        times.push(at)
+                    }
+                    _ => host.replicator.finish(now(at), id, Ok(Outcome::Done)),
+                }
+            }
+            jobs = host.jobs_at(at);
+        }
+    }
+    times
+}
+
+#[test]
+fn a_standby_beyond_its_budget_confirms_after_the_usual_interval_unless_the_round_is_final() {
+    assert_eq!(confirmation_times(6, false), [1_000; 6]);
+    assert_eq!(confirmation_times(50, false), [6_000; 50]);
+    assert_eq!(confirmation_times(50, true), [1_000; 50]);
+}
