@@ -31,6 +31,7 @@ pub(super) struct ActionLimiter {
     starts: Arc<Semaphore>,
     stops: Arc<Semaphore>,
     removals: Semaphore,
+    checks: Semaphore,
     lists: Arc<Semaphore>,
 }
 
@@ -42,6 +43,7 @@ impl ActionLimiter {
             stops: Arc::new(Semaphore::new(MAX_CONCURRENT_STOPS)),
             // Removals load the engine as much as starts do, but starts matter more.
             removals: Semaphore::new(max_concurrent_starts().div_ceil(2)),
+            checks: Semaphore::new(max_concurrent_starts().div_ceil(2)),
             lists: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)),
         }
     }
@@ -75,6 +77,12 @@ impl ActionLimiter {
     pub(super) async fn acquire_removal(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
         self.removals.acquire().await.ok()
     }
+
+    /// Waits for a permit for an optional health check. Returns `None` while the engine runs as many starts as it may.
+    pub(super) async fn acquire_check(&self) -> Option<tokio::sync::SemaphorePermit<'_>> {
+        let permit = self.checks.acquire().await.ok()?;
+        (self.starts.available_permits() > 0).then_some(permit)
+    }
 }
 
 /// Returns the failure result for an action rejected because the queue is full.
@@ -93,5 +101,23 @@ pub(super) fn queue_full_result(action: &RuntimeAction) -> shoal_model::io::runt
         RuntimeAction::Refresh { .. } => ActionResult::RefreshFailed { message },
         RuntimeAction::List => ActionResult::ListFailed { message },
         RuntimeAction::Networks { .. } => ActionResult::NetworksFailed { message },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn optional_checks_give_way_to_a_burst_of_starts() {
+        let limiter = ActionLimiter::new();
+        let mut starts = Vec::new();
+        for _ in 0..max_concurrent_starts() {
+            assert!(limiter.acquire_check().await.is_some());
+            starts.push(limiter.acquire_start().await);
+        }
+        assert!(limiter.acquire_check().await.is_none());
+        drop(starts);
+        assert!(limiter.acquire_check().await.is_some());
     }
 }

@@ -34,6 +34,7 @@ pub(super) struct Engine {
     liveness: watch::Sender<Liveness>,
     features: Mutex<EngineFeatures>,
     refresh_failed: AtomicBool,
+    is_slow: AtomicBool,
 }
 
 impl Engine {
@@ -43,6 +44,7 @@ impl Engine {
             liveness: watch::Sender::new(Liveness::Unknown),
             features: Mutex::default(),
             refresh_failed: AtomicBool::new(false),
+            is_slow: AtomicBool::new(false),
         }
     }
 
@@ -75,6 +77,15 @@ impl Engine {
             *before = liveness;
             changed
         })
+    }
+
+    /// Records whether the heartbeat finds the engine slow. Returns whether that changed.
+    pub(super) fn set_slow(&self, is_slow: bool) -> bool {
+        self.is_slow.swap(is_slow, Ordering::Relaxed) != is_slow
+    }
+
+    pub(super) fn is_slow(&self) -> bool {
+        self.is_slow.load(Ordering::Relaxed)
     }
 
     /// Waits until the engine is lost and returns the reason.

@@ -24,7 +24,6 @@ pub(super) async fn run(shared: &RuntimeState) {
     let mut pings = FuturesUnordered::new();
     let mut ping_errors = 0;
     let mut responses = calls.responses();
-    let mut was_slow = false;
     while !shared.reports.is_closed() {
         tokio::select! {
             biased;
@@ -71,7 +70,7 @@ pub(super) async fn run(shared: &RuntimeState) {
             calls.set_silence(None);
         }
         let is_slow = responsiveness == Responsiveness::Slow && ping_errors < MAX_PING_ERRORS;
-        if std::mem::replace(&mut was_slow, is_slow) != is_slow {
+        if shared.engine.set_slow(is_slow) {
             shared.reports.event(RuntimeEvent::EngineSlow(is_slow)).await;
         }
     }

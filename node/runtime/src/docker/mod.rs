@@ -39,6 +39,7 @@ mod auxiliary;
 mod composition;
 mod confinement;
 mod create;
+mod eager_health;
 mod engine;
 pub mod engine_local;
 mod health;
@@ -86,6 +87,7 @@ struct RuntimeState {
     /// Set if containers get default log limits.
     log_rotation: OnceLock<log_rotation::LogRotation>,
     health_checks: HealthCheckCache,
+    eager_checks: eager_health::EagerChecks,
     cache: ContainerCache,
     lifecycles: lifecycle::Lifecycles,
     pods: pod::Pods,
@@ -156,6 +158,7 @@ impl DockerRuntime {
             pulls: Pulls::new(),
             log_rotation: OnceLock::new(),
             health_checks: HealthCheckCache::default(),
+            eager_checks: eager_health::EagerChecks::default(),
             cache: ContainerCache::default(),
             stop_signals: interruption::StopSignals::default(),
             current_run: interruption::CurrentRun::new(),

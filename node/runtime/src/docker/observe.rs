@@ -25,7 +25,7 @@ use shoal_model::slot::{PortStatus, Protocol};
 use shoal_system::lock::locked;
 use shoal_volumes::Fence;
 
-use super::{RuntimeState, auxiliary, health, interruption, lifecycle, pod};
+use super::{RuntimeState, auxiliary, eager_health, health, interruption, lifecycle, pod};
 use crate::{Owner, ownership};
 
 /// No engine executes a start this late. The task may have been given up without a stop, which would remove its files.
@@ -181,6 +181,7 @@ pub(super) async fn current_state(
 
 async fn removed(shared: &RuntimeState, container: &str, task: TaskId) {
     shared.lifecycles.forget(task);
+    shared.eager_checks.forget(container);
     let container = container.to_owned();
     shared.reports.event(RuntimeEvent::Removed { task, container }).await;
 }
@@ -217,6 +218,7 @@ pub(super) async fn inspect(
 }
 
 /// Like [`parse_container`], and determines whether an exit or a failed health check was the container's own doing.
+/// Adds the verdict of the [eager checks](eager_health).
 pub(super) async fn interpret(
     shared: &RuntimeState,
     inspected: &ContainerInspectResponse,
@@ -224,6 +226,7 @@ pub(super) async fn interpret(
     let mut found = parse_container(shared.owner, inspected.clone());
     let mut is_excused = false;
     if let Some(found) = &mut found {
+        eager_health::summarize(shared, inspected, found);
         match &mut found.state {
             ContainerState::Exited { .. } => {
                 found.interrupted = interruption::was_interrupted(shared, inspected).await?;
@@ -320,6 +323,7 @@ async fn inspect_all(shared: &RuntimeState) -> Result<Vec<ObservedContainer>, Ca
     let filters = HashMap::from([("label", owner_filter(shared.owner))]);
     let summaries = shared.engine.list_containers("list containers", &filters).await?;
     shared.cache.retain_listed(&summaries);
+    shared.eager_checks.retain_listed(&summaries);
     if let Some((fence, tasks)) = registered {
         update_fence(fence, tasks, &summaries);
     }

@@ -27,8 +27,8 @@ use super::networks::{self, EngineNetworkError};
 use super::started::CreateParams;
 use super::subpaths::Staged;
 use super::{
-    RuntimeState, create, engine_local, host_paths, launch, observe, one_off, pod, resolver,
-    secret_driver, stop,
+    RuntimeState, create, eager_health, engine_local, host_paths, launch, observe, one_off, pod,
+    resolver, secret_driver, stop,
 };
 use crate::{FilesError, ownership};
 
@@ -213,6 +213,8 @@ async fn run(
     };
     let files = shared.files.write(task.task, &task.files).await?;
     let mut body = create::request(shared.owner, task, &files).map_err(bad_spec)?;
+    let health_check = task.task_template.container().healthcheck.as_ref();
+    eager_health::save_start_interval(&shared.files, task.task, health_check);
     let composer = match &task.files.composition {
         Some(composition) => {
             let documents = shared.files.write_directories(task.task, &task.files).await?;

@@ -70,6 +70,7 @@ async fn stop_container(
     let mut grace = Duration::from_millis(grace.0);
     let mut log_delay = REMOVAL_DELAY;
     if is_running(&found) {
+        shared.eager_checks.forget(&found.container);
         grace = lifecycle::prepare_stop(shared, &found, grace).await;
         match signal_and_wait(shared, container, grace).await {
             Ok(()) => {}

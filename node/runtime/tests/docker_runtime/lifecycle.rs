@@ -2,6 +2,8 @@
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::path::Path;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use membership::id::TaskId;
@@ -14,7 +16,7 @@ use shoal_model::slot::{PortStatus, Protocol};
 use shoal_runtime::Runtime;
 
 use crate::harness::{
-    FOLLOW_ALL, Harness, IMAGE, RUNNING, TIMEOUT, docker, inspect, task, task_of,
+    FOLLOW_ALL, Harness, IMAGE, RUNNING, SOCKET, TIMEOUT, docker, inspect, task, task_of,
 };
 
 #[tokio::test]
@@ -99,8 +101,51 @@ async fn health_is_reported_from_starting_to_unhealthy() {
     assert!(health(ContainerHealth::Starting)(found.state), "{:?}", found.state);
     docker(&["exec", &found.container, "touch", "/tmp/well"]);
     harness.state(task.task, health(ContainerHealth::Healthy)).await;
+    // The start period ends only when one of the engine's own checks has passed.
+    let engine_agrees = async {
+        while inspect(&found.container, "{{.State.Health.Status}}") != "healthy" {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, engine_agrees).await.unwrap();
     docker(&["exec", &found.container, "rm", "/tmp/well"]);
     harness.state(task.task, health(ContainerHealth::Unhealthy)).await;
+}
+
+#[tokio::test]
+async fn a_task_is_healthy_before_the_first_check_of_the_engine_and_also_after_a_restart() {
+    let mut harness = Harness::new();
+    let hour = 3_600_000_000_000u64;
+    let task = task_of(json!({"ContainerSpec": {
+        "Image": IMAGE,
+        "Command": ["sleep", "1000"],
+        "Healthcheck": {"Test": ["CMD-SHELL", "test -f /tmp/well"], "Interval": hour, "Retries": 1}
+    }}));
+    let found = harness.start(&task).await;
+    let healthy = ContainerState::Running { health: ContainerHealth::Healthy };
+    docker(&["exec", &found.container, "touch", "/tmp/well"]);
+    harness.state(task.task, |state| state == healthy).await;
+    assert_eq!(inspect(&found.container, "{{.State.Health.Status}}"), "starting");
+    docker(&["exec", &found.container, "rm", "/tmp/well"]);
+    let mut successor = Harness::at(Path::new(SOCKET), harness.owner);
+    assert_eq!(successor.list().await[0].state, healthy);
+}
+
+#[tokio::test]
+async fn an_early_pass_is_withdrawn_if_the_checks_of_the_engine_fail_in_the_start_period() {
+    let mut harness = Harness::new();
+    let second = 1_000_000_000u64;
+    // Only the first check passes, and the engine's comes five seconds after the runtime's.
+    let task = task_of(json!({"ContainerSpec": {
+        "Image": IMAGE,
+        "Command": ["sleep", "1000"],
+        "Healthcheck": {"Test": ["CMD", "mkdir", "/tmp/once"], "Interval": 5 * second, "Retries": 1,
+                        "StartPeriod": 600 * second}
+    }}));
+    harness.start(&task).await;
+    for health in [ContainerHealth::Healthy, ContainerHealth::Unready] {
+        harness.state(task.task, |state| state == ContainerState::Running { health }).await;
+    }
 }
 
 #[tokio::test]

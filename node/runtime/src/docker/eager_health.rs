@@ -1,0 +1,231 @@
+//! Runs the health check of a starting container until it first passes, so that the task need not wait for the engine's interval.
+//!
+//! The engine's `StartInterval` is no substitute: it needs Docker 25 and a start period, has no backoff, and keeps its pace on an
+//! overloaded host. These checks only make a task ready sooner. Their failures do not count, and they end with the engine's
+//! first verdict.
+//!
+//! The engine does not know of the pass, so it ignores its own failures for the whole start period. A pass is therefore
+//! [withdrawn](health::has_failed_since) after as many of them as would have made the container unhealthy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use bollard::models::{ContainerConfig, ContainerInspectResponse, ContainerSummary};
+use membership::id::TaskId;
+use membership::time::Wall;
+use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
+use shoal_model::lifecycle::Problem;
+use shoal_model::lifecycle::probing::Outcome;
+use shoal_model::spec::schema::HealthCheck;
+use shoal_system::clock::wall_now;
+use shoal_system::lock::locked;
+use shoal_system::task::spawn_task;
+use tokio::time::{Instant, sleep};
+
+use super::probes::ContainerTarget;
+use super::{RuntimeState, auxiliary, health};
+use crate::MemoryFiles;
+use crate::probes::Target;
+
+/// The names under which a task's pass and its `start_interval` are saved for the next shoal process.
+const SAVED_PASS: &str = "health-pass";
+const SAVED_START_INTERVAL: &str = "health-start-interval";
+/// The engine's default for `interval` and `timeout`.
+const DEFAULT_DURATION: Duration = Duration::from_secs(30);
+/// As with a command probe, the pause between two checks is an eighth of the time so far, and at least this long.
+const MIN_PAUSE: Duration = Duration::from_millis(200);
+const AGE_DIVISOR: u32 = 8;
+/// A pause is also this many times as long as the last check, so that an expensive one does not slow the start down.
+const COST_FACTOR: u32 = 2;
+/// The shortest interval at which the engine's results are read after a pass. It sends no events for them.
+const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const WITHDRAWN: &str = "its health check has passed once, but fails again";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    Pending,
+    Passed(Wall),
+    Withdrawn,
+}
+
+/// The containers that the engine has no verdict on, by id. When one is removed here, its check in progress still completes,
+/// because a command that is abandoned is not killed at its timeout.
+#[derive(Debug, Default)]
+pub(super) struct EagerChecks(Mutex<BTreeMap<String, Arc<Mutex<Verdict>>>>);
+
+impl EagerChecks {
+    pub(super) fn forget(&self, container: &str) {
+        locked(&self.0).remove(container);
+    }
+
+    pub(super) fn retain_listed(&self, listed: &[ContainerSummary]) {
+        let ids: BTreeSet<&str> = listed.iter().filter_map(|one| one.id.as_deref()).collect();
+        locked(&self.0).retain(|id, _| ids.contains(id.as_str()));
+    }
+}
+
+/// Saves the `start_interval` of a task that is about to start, because an engine before Docker 25 drops it.
+pub(super) fn save_start_interval(files: &MemoryFiles, task: TaskId, check: Option<&HealthCheck>) {
+    if let Some(check) = check.filter(|check| check.start_interval > 0) {
+        files.save(task, SAVED_START_INTERVAL, &check.start_interval);
+    }
+}
+
+/// Keeps the checks running while the engine has no verdict, and adds theirs to the report. `found` has the engine's state.
+pub(super) fn summarize(
+    shared: &RuntimeState,
+    inspected: &ContainerInspectResponse,
+    found: &mut ObservedContainer,
+) {
+    let is_starting = found.state == ContainerState::Running { health: ContainerHealth::Starting };
+    let config = match &inspected.config {
+        Some(config) if is_starting && !found.stopping => config,
+        _ => return shared.eager_checks.forget(&found.container),
+    };
+    // Only the health of a pod's main container counts.
+    if auxiliary::main_of(config.labels.as_ref()).is_some() {
+        return;
+    }
+    let mut all = locked(&shared.eager_checks.0);
+    let entry = all.entry(found.container.clone()).or_insert_with(|| start(shared, config, found));
+    let mut verdict = locked(entry);
+    if let Verdict::Passed(at) = *verdict
+        && health::has_failed_since(inspected, at, !found.volumes.is_empty())
+    {
+        *verdict = Verdict::Withdrawn;
+    }
+    match *verdict {
+        Verdict::Pending => {}
+        Verdict::Passed(_) => {
+            found.state = ContainerState::Running { health: ContainerHealth::Healthy };
+        }
+        Verdict::Withdrawn => Problem::Unready(WITHDRAWN.to_owned()).apply(found),
+    }
+}
+
+/// Starts the checks of a container, or continues from the pass that an earlier shoal process has saved.
+fn start(
+    shared: &RuntimeState,
+    config: &ContainerConfig,
+    found: &ObservedContainer,
+) -> Arc<Mutex<Verdict>> {
+    // The main container of a pod may have been replaced since.
+    let saved: Option<(String, Wall)> = shared.files.load(found.task, SAVED_PASS);
+    let saved = saved.filter(|(container, _)| *container == found.container);
+    let verdict =
+        Arc::new(Mutex::new(saved.map_or(Verdict::Pending, |(_, at)| Verdict::Passed(at))));
+    if let Some(plan) = Plan::of(config, shared.files.load(found.task, SAVED_START_INTERVAL)) {
+        let target = ContainerTarget::new(shared, found, None);
+        let verdict = Arc::downgrade(&verdict);
+        spawn_task(async move {
+            let (check, report) = (|| check_once(&target, &plan), || target.report());
+            run(&plan, &verdict, check, report).await;
+        });
+    }
+    verdict
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Plan {
+    argv: Vec<String>,
+    timeout: Duration,
+    /// The time between the engine's own checks.
+    interval: Duration,
+    start_interval: Option<Duration>,
+}
+
+impl Plan {
+    /// `config` has the check in which the engine has merged those of the spec and the image, and `start_interval` is the
+    /// spec's, in nanoseconds. Returns `None` if there is no check, or if the engine runs it at the user's `start_interval`.
+    fn of(config: &ContainerConfig, start_interval: Option<i64>) -> Option<Self> {
+        let duration = |nanos: Option<i64>| {
+            nanos.filter(|nanos| *nanos > 0).map(|nanos| Duration::from_nanos(nanos.unsigned_abs()))
+        };
+        let check = config.healthcheck.as_ref()?;
+        if duration(check.start_interval).is_some() && duration(check.start_period).is_some() {
+            return None;
+        }
+        let (kind, arguments) = check.test.as_ref()?.split_first()?;
+        let mut argv = match (kind.as_str(), &config.shell) {
+            ("CMD", _) => Vec::new(),
+            ("CMD-SHELL", Some(shell)) if !shell.is_empty() => shell.clone(),
+            ("CMD-SHELL", _) => vec!["/bin/sh".to_owned(), "-c".to_owned()],
+            _ => return None,
+        };
+        argv.extend_from_slice(arguments);
+        (!arguments.is_empty()).then_some(Self {
+            argv,
+            timeout: duration(check.timeout).unwrap_or(DEFAULT_DURATION),
+            interval: duration(check.interval).unwrap_or(DEFAULT_DURATION),
+            start_interval: duration(check.start_interval).or(duration(start_interval)),
+        })
+    }
+
+    /// The pause after a check that has not passed. `None` if the engine checks as often by itself.
+    fn pause(&self, age: Duration, cost: Duration) -> Option<Duration> {
+        let pause = self.start_interval.unwrap_or(MIN_PAUSE.max(age / AGE_DIVISOR));
+        Some(pause.max(cost * COST_FACTOR)).filter(|pause| *pause < self.interval)
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Attempt {
+    Passed(Wall),
+    /// It has failed after this time, or was not run.
+    Inconclusive(Duration),
+}
+
+/// Runs the check unless the engine has better things to do, and saves a pass before anyone learns of it.
+async fn check_once(target: &ContainerTarget, plan: &Plan) -> Attempt {
+    let not_run = Attempt::Inconclusive(Duration::ZERO);
+    let Some(shared) = target.shared.upgrade() else { return not_run };
+    let Some(_permit) = shared.limiter.acquire_check().await else { return not_run };
+    if shared.engine.is_slow() || target.is_suspended() {
+        return not_run;
+    }
+    let began = Instant::now();
+    if target.exec(&plan.argv, plan.timeout).await != Outcome::Passed {
+        return Attempt::Inconclusive(began.elapsed());
+    }
+    let at = wall_now();
+    shared.files.save(target.task, SAVED_PASS, &(&target.container, at));
+    Attempt::Passed(at)
+}
+
+/// Checks while there is no pass, and has the container inspected while there is one. Ends when `verdict` is dropped.
+async fn run<C: Future<Output = Attempt>, R: Future<Output = ()>>(
+    plan: &Plan,
+    verdict: &Weak<Mutex<Verdict>>,
+    check: impl Fn() -> C,
+    report: impl Fn() -> R,
+) {
+    let read = || verdict.upgrade().map(|verdict| *locked(&verdict));
+    let mut since = Instant::now();
+    if let Some(first_pause) = plan.start_interval {
+        sleep(first_pause.min(plan.interval)).await;
+    }
+    while let Some(current) = read() {
+        if matches!(current, Verdict::Passed(_)) {
+            report().await;
+            if read() == Some(current) {
+                sleep(plan.interval.max(MIN_POLL_INTERVAL)).await;
+            }
+            since = Instant::now();
+            continue;
+        }
+        match check().await {
+            Attempt::Passed(at) => {
+                let Some(verdict) = verdict.upgrade() else { return };
+                *locked(&verdict) = Verdict::Passed(at);
+            }
+            Attempt::Inconclusive(cost) => {
+                let Some(pause) = plan.pause(since.elapsed(), cost) else { return };
+                sleep(pause).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
