@@ -14,6 +14,7 @@ use super::message::{Request, Response};
 use super::primary::Primary;
 use super::promotion::Promotion;
 use super::sender::{Sender, Subscription};
+use super::silence::Silence;
 use super::standby::Standby;
 use super::{Context, Owner};
 
@@ -47,6 +48,7 @@ pub(super) struct Group {
     pub(super) primary: Primary,
     pub(super) senders: BTreeMap<StreamId, Sender>,
     pub(super) standby: Standby,
+    pub(super) silence: Silence,
     pub(super) promotion: Option<Promotion>,
     /// A promotion's report awaits the core's reply. The core may still start the task, even if the promotion has been
     /// replaced since, so the data must stay as it was reported.
@@ -123,6 +125,7 @@ impl Group {
             self.cleanup = Cleanup::new(context.now.at);
         }
         self.update_primary(before.as_ref(), context);
+        self.update_silence(context);
         self.update_promotion(context);
     }
 
@@ -181,6 +184,9 @@ impl Group {
             Owner::Promotion(number) => self.finish_ready_report(number, result.is_ok(), context),
             Owner::Primary => self.primary.finish_report(result.is_ok(), context.now.at),
             Owner::Recheck(number, member) => self.finish_recheck(number, member, result),
+            Owner::Suspect(number, host) => {
+                self.finish_suspect_request(number, host, &result, context)
+            }
             Owner::Conflicts | Owner::Detached => {}
         }
     }

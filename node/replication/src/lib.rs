@@ -19,6 +19,7 @@
 //! | `budget` | the limit on the quick rounds of all streams of a host |
 //! | `standby`, `freshness` | one incoming stream, and the age of its copy |
 //! | `promotion`, `election` | before a task starts: finds the newest data, fetches it, reports it |
+//! | `silence` | while a task waits for its lease: asks the hosts that are believed to be down |
 //! | `recheck` | before a shutdown: inspects the copies that the writer relies on |
 //! | `cleanup` | conflict copies, and copies that are no longer needed |
 
@@ -37,6 +38,7 @@ mod primary;
 mod promotion;
 mod recheck;
 mod sender;
+mod silence;
 mod standby;
 #[cfg(test)]
 mod tests;
@@ -91,6 +93,8 @@ enum Owner {
     Primary,
     /// A `Describe` request of the numbered recheck.
     Recheck(u64, NodeId),
+    /// The numbered `Describe` request to a host that is believed to be down, before a promotion.
+    Suspect(u64, NodeId),
     Conflicts,
     /// The result is ignored.
     Detached,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
+use shoal_model::collections::CollectMap;
 use shoal_model::io::volumes::{
     GroupVolume, Loss, Origin, PromotionRequest, Takeover, VolumeMark, VolumeReport, VolumeRole,
 };
@@ -14,6 +15,7 @@ use super::election::{Choice, Election, Responses};
 use super::group::Group;
 use super::job::{Failure, Job, JobResult, Outcome};
 use super::message::Request;
+use super::silence::SUSPECT_TIMEOUT;
 use super::{Context, Owner, QUICK_RETRY, RETRY};
 
 /// The shortest poll timeout for a live host. A response needs an inspection, which takes much longer on a slow host, so each poll
@@ -21,8 +23,6 @@ use super::{Context, Owner, QUICK_RETRY, RETRY};
 const POLL_TIMEOUT: Millis = Millis(5_000);
 /// The longest poll timeout for any host but the writer, without whose response a planned move cannot complete.
 const MAX_POLL_TIMEOUT: Millis = Millis(120_000);
-/// Poll timeout for a host that is believed to be down. Every failover waits this long.
-const SUSPECT_TIMEOUT: Millis = Millis(400);
 /// Interval between elections while data is being fetched.
 const FETCH_INTERVAL: Millis = Millis(1_000);
 
@@ -262,7 +262,9 @@ impl Group {
         };
         match choice {
             Choice::Poll => {
-                let started = self.poll(params, at.since(promotion.since), context);
+                let silent = &self.silence.take(at) & &params.suspects;
+                let started = self.poll(params, &silent, at.since(promotion.since), context);
+                promotion.slow.extend(silent);
                 let finished = started.pending.is_empty();
                 *poll = Some(started);
                 promotion.polled_at = at;
@@ -316,7 +318,14 @@ impl Group {
         }
     }
 
-    fn poll(&self, params: &PromotionRequest, waited: Millis, context: &mut Context) -> Poll {
+    /// The requests to the `silent` hosts have just timed out, so they are not repeated.
+    fn poll(
+        &self,
+        params: &PromotionRequest,
+        silent: &BTreeSet<NodeId>,
+        waited: Millis,
+        context: &mut Context,
+    ) -> Poll {
         let writer = live_writer(params);
         // With the writer's final round here, only the writer's confirmation is missing.
         let handover = writer.is_some()
@@ -325,7 +334,7 @@ impl Group {
             && self.standby.is_from(writer);
         let mut pending: BTreeSet<NodeId> = writer.into_iter().collect();
         if !handover {
-            pending.extend(params.peers.iter().chain(&params.suspects));
+            pending.extend(params.peers.iter().chain(params.suspects.difference(silent)));
         }
         let number = context.next_id();
         for &to in &pending {
@@ -340,7 +349,7 @@ impl Group {
             let ask = Job::Ask { to, request, timeout };
             context.start(&self.volumes, Owner::Poll(number, to), ask);
         }
-        Poll { number, pending, responses: Responses::new() }
+        Poll { number, pending, responses: silent.iter().map(|host| (*host, None)).collect_map() }
     }
 
     /// Delays the promotion and reports the reason. Without a reason, the task is waiting for data that is being

@@ -11,6 +11,7 @@ use super::*;
 
 mod intervals;
 mod member_groups;
+mod silence;
 mod slow_hosts;
 
 fn now(ms: u64) -> Now {
@@ -27,6 +28,7 @@ fn assign(role: VolumeRole) -> VolumeAssignments {
         removed: None,
         policy: VolumePolicy::default(),
         older_members: BTreeSet::new(),
+        suspects: BTreeSet::new(),
     };
     [("db".into(), assignment)].into()
 }

@@ -89,6 +89,41 @@ fn joining_the_only_host_does_not_freeze_its_database() {
     }
 }
 
+/// Whether a host asks those that it believes to be down while it waits for a lease.
+fn asks_suspects(host: &Host) -> bool {
+    let mut assignments =
+        host.process.iter().flat_map(|process| process.volumes.assignments.values());
+    assignments.any(|assignment| !assignment.suspects.is_empty())
+}
+
+#[test]
+fn a_successor_asks_the_lost_writer_while_it_waits_and_gets_the_lease_when_the_grants_expire() {
+    for seed in 1..=5 {
+        let mut run = Run::new(&RunSpec::plain(seed, 3), real());
+        create_database(&mut run);
+        let writer = hosts_of(&run, "db")[0];
+        let expiry = *run.world.hosts[writer.i()].leases.values().min().unwrap();
+        run.crash(writer);
+        let mut has_asked = false;
+        loop {
+            run.pass(Span::ms(10));
+            let now = run.world.now;
+            // Grants last two seconds longer than their holder relies on them.
+            assert!(now < expiry + Span::ms(2_080), "seed {seed}: the lease is late");
+            has_asked |= run.world.hosts.iter().any(asks_suspects);
+            let mut leases = (0..3)
+                .filter(|i| h(*i) != writer)
+                .flat_map(|i| run.world.hosts[h(i).i()].leases.values());
+            if leases.any(|until| *until > now) {
+                assert!(now > expiry + Span::ms(1_980), "seed {seed}: the lease is early");
+                break;
+            }
+        }
+        assert!(has_asked, "seed {seed}");
+        assert_eq!(heal_and_check(run), NONE, "seed {seed}");
+    }
+}
+
 /// Returns a cluster of three hosts with one fenced replica, and the hosts, beginning with the replica's.
 fn fenced_worker(factory: CoreFactory) -> (Run, [HostIx; 3]) {
     let mut run = formed_cluster(1, 3, factory);

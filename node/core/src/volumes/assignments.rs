@@ -121,7 +121,35 @@ impl Volumes {
                 .map(|volume| (volume.clone(), self.last_recheck))
                 .collect_map(),
             promotions,
+            suspects: self.suspects_before_lease(env, tasks),
         }
+    }
+
+    /// The hosts that can be asked while a task waits for its lease. Their silence means nothing if this node may be cut off.
+    fn suspects_before_lease(
+        &self,
+        env: &Env,
+        tasks: &Tasks,
+    ) -> BTreeMap<String, BTreeSet<NodeId>> {
+        let mut suspects = BTreeMap::new();
+        if !self.leases.waits_with_majority {
+            return suspects;
+        }
+        for (slot_id, own) in tasks.slots() {
+            let Some(service) = env.view.services().get(slot_id.service) else { continue };
+            if !own.run.as_ref().is_some_and(|run| run.is_unstarted()) {
+                continue;
+            }
+            for volume in service.volumes_of(slot_id.slot) {
+                let group = recorded_group(&env.view, &volume);
+                if let Some(first) = names(&group).into_iter().next()
+                    && self.has_lease(&env.view, &volume, env.handled) == Some(false)
+                {
+                    suspects.insert(first, suspects_of(env, &group));
+                }
+            }
+        }
+        suspects
     }
 
     /// The volumes that a container on this host mounts, or may mount at any moment.
@@ -224,10 +252,6 @@ pub(super) fn promotion_params(
     let reached = |id: &NodeId| *id != env.me && members.holds_claims(*id);
     let mut ask: BTreeSet<NodeId> =
         group.iter().flat_map(|term| &term.copies | &term.in_sync).collect();
-    let is_down = |id: &NodeId| {
-        *id != env.me && !reached(id) && members.get(*id).is_some_and(|member| member.is_member())
-    };
-    let suspects = ask.iter().copied().chain(last).filter(is_down).collect();
     match slot_id.filter(|_| last.is_some()) {
         Some(slot_id) => ask.extend(likely_former_standbys(env, slot_id, &ask)),
         None => ask.extend(members.other_live(env.me)),
@@ -245,11 +269,23 @@ pub(super) fn promotion_params(
         writer_alive: reached,
         writer_left: last.is_some_and(|id| members.state(id) == Some(MemberState::Left)),
         peers: ask,
-        suspects,
+        suspects: suspects_of(env, group),
         in_sync: WriterTerm::in_sync_for_all(group.iter().copied()),
         takeover: None,
         labels: Labels::new(),
     }
+}
+
+/// The group's writer and standbys that this node believes to be down.
+fn suspects_of(env: &Env, group: &[&WriterTerm]) -> BTreeSet<NodeId> {
+    let members = env.view.members();
+    let is_down = |id: &NodeId| {
+        *id != env.me
+            && !members.holds_claims(*id)
+            && members.get(*id).is_some_and(|member| member.is_member())
+    };
+    let standbys = group.iter().flat_map(|term| &term.copies | &term.in_sync);
+    standbys.chain(group.first().map(|term| term.writer)).filter(is_down).collect()
 }
 
 /// The labels that the engine would give the volume if the task created it.

@@ -45,6 +45,11 @@ use crate::volumes::{VolumeReconciler, Volumes};
 
 /// A node that is waiting for a lease requests it this many times as often as the holder.
 const WAITING_RATE_FACTOR: u64 = 4;
+/// A waiting node also requests a lease this long after its own grant to the previous holder has expired. The other members
+/// received that holder's last request at about the same time.
+const EXPIRY_SPREAD: Millis = Millis(10);
+/// How long a response to a request shows that its sender can be reached.
+const CONTACT_TIME: Millis = Millis(500);
 /// How long a grant excludes older claims after it has expired. Its holder may have begun a term that has not reached
 /// this node. The time is limited, because the holder may also be lost, and the older claim the only one left.
 const PROMISE_TIME: Millis = Millis(60_000);
@@ -72,6 +77,10 @@ pub(crate) struct LeaseState {
     /// The last expiry of each lease that a majority had granted. A host that joins can invalidate that majority, and
     /// grants only renewals at first, so a request counts as a renewal until this time.
     held_until: BTreeMap<u128, Instant>,
+    /// When each member last responded to a request, with or without a grant.
+    responded: BTreeMap<NodeId, Instant>,
+    /// As of the last request, a lease was missing although a majority had just responded.
+    pub(super) waits_with_majority: bool,
     /// When to send the next request.
     pub(crate) wake: Option<Instant>,
     last_reported: Arc<Leases>,
@@ -147,6 +156,7 @@ impl Volumes {
         if !env.view.members().get(from).is_none_or(is_original) {
             return;
         }
+        self.leases.responded.insert(from, env.handled);
         for volume in volumes {
             let before = self.lease_expiry(&env.view, *volume);
             if let Some(received) = self.leases.received.get_mut(volume) {
@@ -197,6 +207,26 @@ impl Volumes {
         leases.last_seq += 1;
         leases.requests.insert(leases.last_seq, until);
         leases.last_seq
+    }
+
+    /// The next time at which another node's lease on one of the volumes has just expired.
+    fn next_release(
+        &self,
+        me: NodeId,
+        desired: &BTreeMap<u128, u64>,
+        at: Instant,
+    ) -> Option<Instant> {
+        let grants = desired.keys().filter_map(|id| self.leases.granted.get(id));
+        let ends =
+            grants.filter(|(holder, _)| *holder != me).map(|(_, until)| *until + EXPIRY_SPREAD);
+        ends.filter(|end| *end > at).min()
+    }
+
+    fn update_majority_contact(&mut self, view: &View, is_waiting: bool, at: Instant) {
+        let leases = &mut self.leases;
+        leases.responded.retain(|_, responded| at.since(*responded) < CONTACT_TIME);
+        let waits = is_waiting && view.members().is_majority(leases.responded.keys().copied());
+        self.stale |= std::mem::replace(&mut leases.waits_with_majority, waits) != waits;
     }
 
     pub(crate) fn set_stop_deadline(&mut self, deadline: Option<Instant>) {
@@ -396,7 +426,10 @@ impl VolumeReconciler<'_> {
         let waits = desired.keys().any(|id| self.volumes.lease_expiry(&self.env.view, *id) <= at);
         let is_eager = waits || self.volumes.is_preparing_restart(self.env, at);
         let pause = if is_eager { Millis(every.0 / WAITING_RATE_FACTOR) } else { every };
-        self.volumes.leases.wake = (!requests.is_empty()).then(|| at + pause);
+        let release = self.volumes.next_release(self.env.me, desired, at);
+        let wake = release.map_or(at + pause, |release| release.min(at + pause));
+        self.volumes.leases.wake = (!requests.is_empty()).then_some(wake);
+        self.volumes.update_majority_contact(&self.env.view, waits, at);
         self.volumes.leases.requests.retain(|_, until| *until > at);
         let seq = self.volumes.register_request(at + self.env.view.shortest_timeouts().lease_hold);
         for peer in peers_with(

@@ -37,6 +37,8 @@ pub(super) struct RoleInputs {
     pub rechecks: BTreeMap<String, u64>,
     /// By the group's first volume.
     pub promotions: BTreeMap<String, PromotionRequest>,
+    /// By the group's first volume. See [`VolumeAssignment::suspects`].
+    pub suspects: BTreeMap<String, BTreeSet<NodeId>>,
 }
 
 impl RoleInputs {
@@ -63,6 +65,11 @@ impl RoleInputs {
                 None => new_assignment(volume, role),
             };
             assignments.insert(volume.clone(), assignment);
+        }
+        for (volume, suspects) in &self.suspects {
+            if let Some(assignment) = assignments.get_mut(volume) {
+                assignment.suspects.clone_from(suspects);
+            }
         }
         assignments.values_mut().for_each(|assignment| self.add_settings(services, assignment));
         assignments
@@ -142,5 +149,6 @@ fn new_assignment(volume: &str, role: VolumeRole) -> VolumeAssignment {
         removed: None,
         policy: VolumePolicy::default(),
         older_members: BTreeSet::new(),
+        suspects: BTreeSet::new(),
     }
 }

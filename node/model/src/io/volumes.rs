@@ -60,6 +60,9 @@ pub struct VolumeAssignment {
     pub policy: VolumePolicy,
     /// The members that run a protocol before 17.
     pub older_members: BTreeSet<NodeId>,
+    /// While a task here waits for the lease and a majority responds to the requests for it: the writer and standbys that this
+    /// node believes to be down.
+    pub suspects: BTreeSet<NodeId>,
 }
 
 /// One volume of a replication group.
