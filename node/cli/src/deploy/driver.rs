@@ -18,9 +18,11 @@ use crate::output::note;
 use crate::service::flags::WaitFlags;
 use crate::service::logs::{self, LogFlags};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The share of the time that a node may spend on the queries of one rollout is the inverse of this.
 const POLL_BACKOFF: u32 = 4;
+/// A query that takes longer than this does not lengthen the pause further.
+const SLOW_QUERY: Duration = Duration::from_millis(500);
 const MAX_BATCH_TIME: Duration = Duration::from_secs(2);
 const LOG_LINES: u64 = 20;
 
@@ -116,7 +118,7 @@ impl Driver<'_> {
             sleep(pause).await;
             let asked = Instant::now();
             let progress = self.read_progress().await?;
-            pause = POLL_INTERVAL.max(asked.elapsed().min(POLL_INTERVAL * 5) * POLL_BACKOFF);
+            pause = POLL_INTERVAL.max(asked.elapsed().min(SLOW_QUERY) * POLL_BACKOFF);
             rollout.observe(now(), progress);
             display.show(&rollout.describe(), false);
         }
