@@ -305,6 +305,11 @@ impl BlobWriter {
         self.file.write_all(bytes).await
     }
 
+    /// Waits until readers of the file can see all bytes that were written so far.
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
+        self.file.flush().await
+    }
+
     /// Returns the digest of the bytes that were written so far.
     pub(super) fn digest(&self) -> ImageDigest {
         let mut content = [0; 32];

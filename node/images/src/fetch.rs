@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{Stream, StreamExt};
 use gossip::CallReader;
 use membership::id::NodeId;
@@ -27,6 +28,7 @@ use tracing::{debug, info};
 
 use super::engine::is_in_registry;
 use super::fetch_state::FetchState;
+use super::layer_transfer::{Chunks, LayerSource, LayerTransfer};
 use super::manifest::{MAX_MANIFEST_BYTES, Manifest};
 use super::protocol::{Availability, BlobHeader, BlobRequest, ImageQuery};
 use super::registry::REPOSITORY;
@@ -98,6 +100,36 @@ impl Download {
             }
         }
         (body.len() as u64 == self.size).then(|| body.into())
+    }
+}
+
+/// The members that a fetch has not excluded, as the source of one of its layers.
+struct Members<'a> {
+    images: &'a Images,
+    fetch: &'a FetchState,
+    part: ImageDigest,
+}
+
+impl LayerSource for Members<'_> {
+    fn open(&self, offset: u64) -> BoxFuture<'_, Result<Chunks<'_>, String>> {
+        let Self { images, fetch, part } = *self;
+        Box::pin(async move {
+            let blob_request = BlobRequest::Part { image: fetch.image, part, from: offset };
+            let excluded = fetch.excluded();
+            let download = images.open_download(&blob_request, &excluded, None).await;
+            let download = download.map_err(|reason| match reason {
+                FetchError::NotFound => {
+                    "the hosts that had the image are no longer available".to_owned()
+                }
+                FetchError::Failed(reason) => reason,
+            })?;
+            let source = download.source.clone();
+            let bytes = futures_util::stream::unfold(download, move |mut download| async move {
+                let next = download.next(images).await?;
+                Some((next, download))
+            });
+            Ok(Chunks { source, bytes: bytes.boxed() })
+        })
     }
 }
 
@@ -274,7 +306,18 @@ impl Images {
         let (out, reader) = mpsc::channel(BUFFERED_FRAMES);
         let images = Arc::clone(self);
         spawn_task(async move {
-            if let Err(reason) = images.download_layer(&fetch, part, size, from, &out).await {
+            images.turns().0.on_downloading(part);
+            let source = Members { images: &images, fetch: &fetch, part };
+            let transfer = LayerTransfer {
+                cache: &images.cache,
+                downloads: &images.downloads,
+                source: &source,
+                fetch: &fetch,
+                layer: part,
+                size,
+                out: &out,
+            };
+            if let Err(reason) = Box::pin(transfer.run(from)).await {
                 // Abort before the engine sees the error, because it would retry for a minute.
                 fetch.abort(reason.clone());
                 let _ = out.send(Err(io::Error::other(reason))).await;
@@ -284,63 +327,6 @@ impl Images {
             let next = reader.recv().await?;
             Some((next, reader))
         })
-    }
-
-    async fn download_layer(
-        &self,
-        fetch: &FetchState,
-        part: ImageDigest,
-        size: u64,
-        from: u64,
-        out: &mpsc::Sender<io::Result<Bytes>>,
-    ) -> Result<(), String> {
-        self.turns().0.on_downloading(part);
-        // Cache the layer to serve it to other members. If the cache is full, only stream it through.
-        let mut cache_writer = if from == 0 { self.cache.begin().await.ok() } else { None };
-        let (mut offset, mut sources) = (from, BTreeSet::new());
-        while offset < size {
-            let blob_request = BlobRequest::Part { image: fetch.image, part, from: offset };
-            let excluded = fetch.excluded();
-            let download = tokio::select! {
-                download = self.open_download(&blob_request, &excluded, None) => download,
-                () = out.closed() => return Ok(()),
-            };
-            let mut download = download.map_err(|reason| match reason {
-                FetchError::NotFound => {
-                    "the hosts that had the image are no longer available".to_owned()
-                }
-                FetchError::Failed(reason) => reason,
-            })?;
-            let before = offset;
-            while let Some(bytes) = download.next(self).await {
-                offset += bytes.len() as u64;
-                if offset > size {
-                    break;
-                }
-                fetch.record_received(bytes.len(), &download.source);
-                if let Some(writer) = &mut cache_writer
-                    && let Err(error) = writer.write(&bytes).await
-                {
-                    debug!(%error, "cannot cache a layer for other hosts");
-                    cache_writer = None;
-                }
-                if out.send(Ok(bytes)).await.is_err() {
-                    return Ok(());
-                }
-            }
-            if offset == before || offset > size {
-                fetch.exclude([download.source.id]);
-            }
-            sources.insert(download.source.id);
-        }
-        if let Some(cache_writer) = cache_writer
-            && let Err(error) = cache_writer.finish(part).await
-            && error.kind() == io::ErrorKind::InvalidData
-        {
-            fetch.exclude(sources);
-            return Err(error.to_string());
-        }
-        Ok(())
     }
 
     /// Finds a member that can serve the request now, and opens the download. Slow members are not waited for if a

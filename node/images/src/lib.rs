@@ -20,6 +20,7 @@ mod engine;
 mod failover;
 mod fetch;
 mod fetch_state;
+mod layer_transfer;
 mod loopback;
 mod manifest;
 mod protocol;
@@ -63,6 +64,7 @@ use self::archive::Archive;
 use self::cache::LayerCache;
 use self::client_uploads::Ledger;
 use self::engine::{ImageEngine, ImageInfo};
+use self::layer_transfer::ActiveDownloads;
 use self::loopback::{LoopbackRegistry, RegistryGuard};
 use self::pull_once::ActivePulls;
 use self::pulled::PulledImages;
@@ -110,6 +112,7 @@ pub struct Images {
     engine: Arc<ImageEngine>,
     lookups: OpenLookups,
     cache: Arc<LayerCache>,
+    downloads: ActiveDownloads,
     archive: Archive,
     loopback: Arc<LoopbackRegistry>,
     registry_state: RegistryState,
@@ -154,6 +157,7 @@ impl Images {
             engine: Arc::new(ImageEngine::new(docker)),
             lookups: OpenLookups::default(),
             cache: Arc::new(LayerCache::empty(data.join(CACHE_DIR))?),
+            downloads: ActiveDownloads::default(),
             archive: Archive::open(data.join(BACKUP_DIR)),
             loopback: Arc::new(LoopbackRegistry::new()),
             registry_state: RegistryState::default(),
