@@ -269,6 +269,11 @@ async fn run_jobs(
     let mut replicator = Replicator::new(context.gossip.node(), incarnation, clocks.now());
     let (context, streams, jobs) = (Arc::new(context), BTreeMap::new(), JoinSet::new());
     let mut driver = ReplicationDriver { context, assignments: assignments.clone(), streams, jobs };
+    let status = driver.context.local.status.clone();
+    let publish_status = |replicator: &Replicator| {
+        let at = clocks.now().at;
+        status.publish(replicator.status(at), clocks.since_boot(at));
+    };
     let mut publish = interval(PUBLISH_INTERVAL);
     publish.set_missed_tick_behavior(MissedTickBehavior::Delay);
     assignments.mark_changed();
@@ -285,7 +290,7 @@ async fn run_jobs(
                 replicator.set_assignments(clocks.now(), &latest);
                 driver.forget_unassigned(&previous);
                 previous = latest;
-                driver.context.local.status.publish(replicator.status(clocks.now().at));
+                publish_status(&replicator);
             }
             call = calls.recv() => {
                 let Some(BlobCall { from, request, response }) = call else { return };
@@ -306,9 +311,12 @@ async fn run_jobs(
             }
             () = sleep_until(wake.unwrap_or_else(tokio::time::Instant::now)), if wake.is_some() => replicator.tick(clocks.now()),
             _ = publish.tick(), if has_volumes => {
-                driver.context.local.status.publish(replicator.status(clocks.now().at));
+                publish_status(&replicator);
             }
         }
         replicator.take_actions().into_iter().for_each(|action| driver.dispatch(action));
+        if status.has_subscribers() {
+            publish_status(&replicator);
+        }
     }
 }

@@ -5,10 +5,13 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use membership::time::Millis;
+use shoal_files::since_boot;
+use shoal_model::io::backups::has_caught_up;
 use shoal_model::io::volume_status::{HostVolumes, ReplicationState, RoundMethod, RoundStats};
 use shoal_replication::{Snapshot, Status};
 use shoal_system::lock::locked;
 use shoal_volume_sync::{Error, Target};
+use tokio::sync::watch;
 use tracing::{error, info};
 
 /// How long a stream that was ended for lack of space is reported. The next one may fail in the same way.
@@ -19,12 +22,16 @@ const SPACE_PROBLEM_LIFETIME: Duration = Duration::from_secs(15 * 60);
 pub struct SharedStatus {
     states: Arc<Mutex<BTreeMap<String, ReplicationState>>>,
     observed: Arc<Mutex<BTreeMap<String, Observations>>>,
+    /// The time that `states` describes. Like all such times, it is a reading of [`since_boot`], which counts a suspension.
+    published_at: watch::Sender<Duration>,
 }
 
 /// The facts about a volume that only its jobs know.
 #[derive(Debug, Default)]
 struct Observations {
     rounds: RoundStats,
+    /// When this host last applied a round.
+    applied_at: Option<Duration>,
     /// For a standby that receives snapshots: when the last round came, and how long before that the scrub was complete.
     scrubbed: Option<(Instant, Option<Duration>)>,
     scrub_problem: Option<String>,
@@ -43,8 +50,32 @@ impl SharedStatus {
         HostVolumes(locked(&self.states).clone())
     }
 
-    /// Replaces the state of all volumes, and logs problems when they begin.
-    pub(super) fn publish(&self, all: BTreeMap<String, Status>) {
+    /// Signals each publication. While the result exists, the driver publishes after every event.
+    pub(super) fn subscribe(&self) -> watch::Receiver<Duration> {
+        self.published_at.subscribe()
+    }
+
+    pub(super) fn has_subscribers(&self) -> bool {
+        self.published_at.receiver_count() > 0
+    }
+
+    /// Whether the standby copies have everything that was written before `moment`. A lag is compared with the time of its
+    /// publication, so an outdated status cannot make a copy look newer.
+    pub(super) fn has_writes_before(&self, volumes: &[String], moment: Duration) -> bool {
+        let states = locked(&self.states);
+        let age = crate::millis(self.published_at.borrow().saturating_sub(moment));
+        let lag = |volume: &String| states.get(volume)?.behind_ms.map(Millis);
+        volumes.iter().all(|volume| has_caught_up(lag(volume), age))
+    }
+
+    /// When this process last applied a round to one of the volumes.
+    pub(super) fn applied_at(&self, volumes: &[String]) -> Option<Duration> {
+        let observed = locked(&self.observed);
+        volumes.iter().filter_map(|volume| observed.get(volume)?.applied_at).max()
+    }
+
+    /// Replaces the state of all volumes with that at the time `at`, and logs problems when they begin.
+    pub(super) fn publish(&self, all: BTreeMap<String, Status>, at: Duration) {
         let mut states = locked(&self.states);
         let before = std::mem::take(&mut *states);
         let mut observed = locked(&self.observed);
@@ -90,6 +121,7 @@ impl SharedStatus {
                 },
             );
         }
+        self.published_at.send_replace(at);
     }
 
     fn observe(&self, volumes: &[String], update: impl Fn(&mut Observations)) {
@@ -137,6 +169,10 @@ impl SharedStatus {
         self.observe(volumes, |observed| observed.scrub_problem.clone_from(&problem));
     }
 
+    pub(super) fn record_round(&self, volumes: &[String], at: Duration) {
+        self.observe(volumes, |observed| observed.applied_at = Some(at));
+    }
+
     /// Records the result of a round on a standby.
     pub(super) fn record_applied(
         &self,
@@ -144,6 +180,7 @@ impl SharedStatus {
         target: &Target,
         result: &Result<(), Error>,
     ) {
+        self.record_round(volumes, since_boot());
         match result {
             Ok(()) => self.observe(volumes, |observed| {
                 (observed.rounds.latest, observed.scrub_problem) = (None, None);

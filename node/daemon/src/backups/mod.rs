@@ -21,6 +21,7 @@ use shoal_api::backup_repository::{
 };
 use shoal_backups::state::ClusterState;
 use shoal_backups::{Repository, StreamKind, restic_version};
+use shoal_files::since_boot;
 use shoal_model::io::backups::{BackupJob, BackupSource, MAX_DURATION, StoredBackup};
 use shoal_model::io::command::Command;
 use shoal_system::clock::wall_now;
@@ -108,6 +109,8 @@ async fn take(
     job: &BackupJob,
     source_lock: &Mutex<()>,
 ) -> Result<StoredBackup, BackupError> {
+    // A standby copy catches up with this moment while the repository is opened.
+    let began = since_boot();
     let target = decrypt_target(&node.vault, &job.target, &job.credentials)?;
     if target.location.is_restic() {
         restic_version().await?;
@@ -122,7 +125,8 @@ async fn take(
         let series = stored_series_name(&job.series);
         let mut upload = repository.begin(&identity, series, job.tick).await?;
         let sender = Sender::acquire(&mut upload, source_lock).await;
-        let Err(error) = Box::pin(write_source(node, &job.source, form, sender)).await else {
+        let Err(error) = Box::pin(write_source(node, &job.source, form, began, sender)).await
+        else {
             break upload.finish().await?;
         };
         upload.abort().await;
@@ -155,6 +159,7 @@ async fn write_source(
     node: &LocalNode,
     source: &BackupSource,
     form: VolumeForm,
+    began: Duration,
     mut upload: Sender<'_>,
 ) -> Result<(), BackupError> {
     match source {
@@ -165,7 +170,7 @@ async fn write_source(
         }
         BackupSource::Volumes { names, is_standby } => {
             let admin = node.volume_admin.as_ref().ok_or(NO_ENGINE)?;
-            let mut archives = admin.archive_group(names, *is_standby, form).await?;
+            let mut archives = admin.archive_group(names, *is_standby, form, began).await?;
             let written = write_volumes(&mut archives, &mut upload).await;
             written.map_err(|error| {
                 if archives.has_changed { VolumeChanged(error).into() } else { error }

@@ -11,12 +11,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use membership::time::Millis;
-use shoal_model::io::backups::{catch_up_timeout, has_caught_up};
+use shoal_files::since_boot;
+use shoal_model::io::backups::catch_up_timeout;
 use shoal_model::io::volumes::VolumeRole;
 use shoal_system::task::spawn_task;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use super::VolumeAdmin;
 use super::export::Purpose;
@@ -25,8 +26,11 @@ use super::transfers::Event;
 use crate::{PUBLISH_INTERVAL, SharedStatus};
 
 const QUEUED_CHUNKS: usize = 4;
-/// The published lag can be this much out of date.
-const STATUS_AGE: Duration = Duration::from_secs(2);
+/// A backup is dated by its upload, so a job that was held up for longer than this also waits for later writes.
+const MAX_HEAD_START: Duration = Duration::from_secs(10);
+/// A writer usually compares its volumes and reports the result within this time. If its rounds are rarer, they are
+/// unlikely to disturb a backup.
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How a backup reads a volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -104,7 +108,7 @@ impl GroupArchives {
 }
 
 impl VolumeAdmin {
-    /// Takes a snapshot of a group that has every write from before the call.
+    /// Takes a snapshot of a group that has every write from before `began`, which is a reading of [`since_boot`].
     ///
     /// # Errors
     /// This host does not have the expected role throughout, or its standby copy does not catch up.
@@ -113,8 +117,9 @@ impl VolumeAdmin {
         names: &'a [String],
         is_standby: bool,
         form: VolumeForm,
+        began: Duration,
     ) -> BoxFuture<'a, Result<GroupArchives, String>> {
-        Box::pin(self.start_archive(names, is_standby, form))
+        Box::pin(self.start_archive(names, is_standby, form, began))
     }
 
     async fn start_archive(
@@ -122,6 +127,7 @@ impl VolumeAdmin {
         names: &[String],
         is_standby: bool,
         form: VolumeForm,
+        began: Duration,
     ) -> Result<GroupArchives, String> {
         let epoch = self.epoch_in_role(names, is_standby);
         if epoch.is_none() {
@@ -131,7 +137,8 @@ impl VolumeAdmin {
             let group =
                 names.first().and_then(|first| self.assignments.borrow().get(first).cloned());
             let max_lag = group.map(|group| group.policy).unwrap_or_default().max_lag();
-            wait_until_caught_up(&self.status, names, max_lag).await?;
+            let moment = began.max(since_boot().saturating_sub(MAX_HEAD_START));
+            wait_until_caught_up(&self.status, names, moment, max_lag).await?;
         }
         let was_empty = self.are_empty(names).await?;
         let (sender, mut events) = mpsc::channel(QUEUED_CHUNKS);
@@ -182,61 +189,111 @@ impl VolumeAdmin {
 async fn wait_until_caught_up(
     status: &SharedStatus,
     names: &[String],
+    moment: Duration,
     max_lag: Millis,
 ) -> Result<(), String> {
-    let started = Instant::now();
-    loop {
-        let age = crate::millis(started.elapsed().saturating_sub(STATUS_AGE));
+    let (started, mut publications) = (Instant::now(), status.subscribe());
+    while !status.has_writes_before(names, moment) {
         let states = status.all().0;
-        let lag = |name: &String| states.get(name)?.behind_ms.map(Millis);
-        if names.iter().all(|name| has_caught_up(lag(name), age)) {
-            return Ok(());
-        }
         let is_replicating = |name: &String| {
             states
                 .get(name)
                 .is_some_and(|state| state.behind_ms.is_some() && state.reason.is_empty())
         };
         let limit = catch_up_timeout(max_lag, names.iter().all(is_replicating));
-        if age > limit {
+        if crate::millis(started.elapsed()) > limit {
             return Err(format!(
                 "the standby copy did not catch up within {limit}: `shoal volume ls` shows why"
             ));
         }
-        sleep(PUBLISH_INTERVAL).await;
+        let _ = timeout(PUBLISH_INTERVAL, publications.changed()).await;
     }
+    Ok(())
+}
+
+/// Waits for the writer's first comparison after the latest round, which either finds no change or brings another round.
+pub(super) async fn wait_until_compared(status: &SharedStatus, names: &[String]) {
+    let mut publications = status.subscribe();
+    let Some(applied_at) = status.applied_at(names) else { return };
+    let compared = async {
+        while !status.has_writes_before(names, applied_at)
+            && status.applied_at(names) == Some(applied_at)
+        {
+            let _ = publications.changed().await;
+        }
+    };
+    let _ = timeout(COMPARISON_TIMEOUT, compared).await;
 }
 
 #[cfg(test)]
 mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
     use shoal_replication::Status;
+    use tokio::time::sleep;
 
     use super::*;
+
+    fn secs(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    /// `at` and `behind` are in seconds.
+    fn publish(status: &SharedStatus, at: u64, behind: u64, problem: Option<&str>) {
+        let state = Status {
+            behind: Some(Millis::from_secs(behind)),
+            problem: problem.map(str::to_owned),
+            ..Status::default()
+        };
+        status.publish([("db".to_owned(), state)].into(), secs(at));
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_backup_waits_for_a_rare_round_only_while_replication_works() {
         let succeeds = async |round_after: u64, problem: Option<&str>| {
             let (status, names) = (SharedStatus::default(), ["db".to_owned()]);
-            let publish = |behind, problem: Option<&str>| {
-                let state = Status {
-                    behind: Some(behind),
-                    problem: problem.map(str::to_owned),
-                    ..Status::default()
-                };
-                status.publish([("db".to_owned(), state)].into());
-            };
-            publish(Millis::from_secs(3_600), problem);
+            publish(&status, 5_000, 3_600, problem);
             let round = async {
-                sleep(Duration::from_secs(round_after)).await;
-                publish(Millis::ZERO, None);
+                sleep(secs(round_after)).await;
+                publish(&status, 5_000 + round_after, 0, None);
             };
-            tokio::join!(wait_until_caught_up(&status, &names, Millis::from_secs(600)), round)
-                .0
-                .is_ok()
+            let wait = wait_until_caught_up(&status, &names, secs(5_000), Millis::from_secs(600));
+            tokio::join!(wait, round).0.is_ok()
         };
         assert!(succeeds(500, None).await);
         assert!(!succeeds(700, None).await);
         assert!(succeeds(50, Some("the connection broke")).await);
         assert!(!succeeds(500, Some("the connection broke")).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_comparison_after_the_start_of_a_backup_ends_its_wait() {
+        let (status, names) = (SharedStatus::default(), ["db".to_owned()]);
+        publish(&status, 99, 0, None);
+        let mut wait = pin!(wait_until_caught_up(&status, &names, secs(100), Millis::ZERO));
+        assert!(timeout(secs(30), &mut wait).await.is_err(), "an outdated status has counted");
+        publish(&status, 130, 31, None);
+        assert_eq!(wait.as_mut().now_or_never(), None);
+        publish(&status, 131, 30, None);
+        assert_eq!(wait.now_or_never(), Some(Ok(())));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_copy_is_judged_after_the_first_comparison_that_follows_its_latest_round() {
+        for is_written in [false, true] {
+            let (status, names) = (SharedStatus::default(), ["db".to_owned()]);
+            status.record_round(&names, secs(100));
+            publish(&status, 101, 2, None);
+            let mut wait = pin!(wait_until_compared(&status, &names));
+            assert_eq!(wait.as_mut().now_or_never(), None);
+            if is_written {
+                status.record_round(&names, secs(103));
+            }
+            publish(&status, 103, 1, None);
+            assert_eq!(wait.now_or_never(), Some(()));
+            let again = wait_until_compared(&status, &names).now_or_never();
+            assert_eq!(again.is_none(), is_written);
+        }
     }
 }

@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-use super::backup::{VolumeFiles, VolumeForm};
+use super::backup::{VolumeFiles, VolumeForm, wait_until_compared};
 use super::messages::{Failure, FailureKind, Status};
 use super::transfers::{CHUNK_BYTES, Event};
 use super::{VolumeAdmin, blocking};
@@ -39,8 +39,6 @@ const SEAL_CHECKS: usize = 20;
 const SEAL_INTERVAL: Duration = Duration::from_millis(250);
 /// Replication to a standby pauses for at most this long, and for at most half of the volume's allowed lag.
 const MAX_PAUSE: Duration = Duration::from_secs(150);
-/// A standby copy that does not change for this long is worth reading in place.
-const QUIET_PERIOD: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Purpose {
@@ -217,9 +215,14 @@ impl Export {
         if self.purpose != Purpose::Backup(VolumeForm::FilesInPlace) || self.are_images() {
             return false;
         }
-        std::thread::sleep(QUIET_PERIOD);
+        let (status, names) = (self.admin.status.clone(), self.names());
+        let compared = wait_on(&self.runtime, async move {
+            wait_until_compared(&status, &names).await;
+            Ok(())
+        });
         let fingerprint = |found: &Inspection| found.fingerprint;
-        self.inspect()
+        compared
+            .and_then(|()| self.inspect())
             .is_ok_and(|after| after.iter().map(fingerprint).eq(before.iter().map(fingerprint)))
     }
 

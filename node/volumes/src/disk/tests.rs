@@ -181,7 +181,10 @@ async fn skipped_data_is_a_problem_until_it_is_gone() {
     let engine = engine_with("data").await;
     let inspect = async || {
         let has_skipped = engine.local.inspect(&db()).await.unwrap().volumes[0].has_skipped;
-        engine.local.status.publish([("db".to_owned(), Status::default())].into());
+        engine
+            .local
+            .status
+            .publish([("db".to_owned(), Status::default())].into(), std::time::Duration::ZERO);
         (has_skipped, engine.local.status.all().0["db"].reason.contains("no copy or backup has it"))
     };
     std::os::unix::net::UnixListener::bind(engine.dirs("db").data.join("socket")).unwrap();
