@@ -99,6 +99,7 @@ impl Repository {
             Err(error) => return (None, Err(error)),
         };
         pruning.backups.retain(|backup| backup.position <= completed.id.position());
+        let stored = pruning.state.clone();
         let (released, mut findings) = pruning.state.advance(&pruning.backups, rules);
         if self.is_append_only() {
             findings.surplus = 0;
@@ -106,7 +107,10 @@ impl Repository {
             pruning.released = released;
         }
         let deleting = async {
-            pruning.execute(on_delete).await?;
+            // Storing the state takes a run of restic. Without it, the next backup only compares the same sizes again.
+            if !pruning.released.is_empty() || !pruning.state.keeps_same_as(&stored) {
+                pruning.execute(on_delete).await?;
+            }
             let (attempts, complete) = self.list_attempts(series).await?;
             self.delete_abandoned(&attempts, &complete).await
         };

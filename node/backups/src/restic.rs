@@ -16,6 +16,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use futures_util::future::join;
 use serde::Deserialize;
 use shoal_model::spec::backup::is_directory;
 use shoal_secrets::secret_key::SecretKey;
@@ -119,6 +120,14 @@ fn unique_file(stem: &str) -> Result<String, Error> {
     Ok(format!("{stem}-{:016x}", u64::from_be_bytes(random_bytes()?)))
 }
 
+fn find_omitted(ids: &BTreeSet<String>, snapshots: &[Snapshot]) -> BTreeSet<String> {
+    let mut omitted = ids.clone();
+    for snapshot in snapshots {
+        omitted.remove(&snapshot.id);
+    }
+    omitted
+}
+
 impl Restic {
     pub(crate) fn new(
         location: &ResticLocation,
@@ -208,19 +217,26 @@ impl Restic {
 
     /// restic leaves out the snapshots that it cannot load, even after a transient error, and still reports success.
     async fn load_catalog(&self) -> Result<Catalog, Error> {
-        let mut unreadable = self.list_ids("snapshots").await?;
-        let json = self.query(&["snapshots", "--json"]).await?;
-        let snapshots: Option<Vec<Snapshot>> =
-            serde_json::from_slice(&json).map_err(|error| self.launcher.error("list", error))?;
-        let snapshots = snapshots.unwrap_or_default();
-        for snapshot in &snapshots {
-            unreadable.remove(&snapshot.id);
+        let (ids, snapshots) =
+            join(Box::pin(self.list_ids("snapshots")), Box::pin(self.read_snapshots())).await;
+        let (ids, mut snapshots) = (ids?, snapshots?);
+        if !find_omitted(&ids, &snapshots).is_empty() {
+            // Another host may have added them after the snapshots were read.
+            snapshots = self.read_snapshots().await?;
         }
+        let mut unreadable = find_omitted(&ids, &snapshots);
         if !unreadable.is_empty() {
             // Another host may have removed them meanwhile.
             unreadable = &unreadable & &self.list_ids("snapshots").await?;
         }
         Ok(Catalog { unreadable, ..Catalog::new(&snapshots) })
+    }
+
+    async fn read_snapshots(&self) -> Result<Vec<Snapshot>, Error> {
+        let json = self.query(&["snapshots", "--json"]).await?;
+        let snapshots: Option<Vec<Snapshot>> =
+            serde_json::from_slice(&json).map_err(|error| self.launcher.error("list", error))?;
+        Ok(snapshots.unwrap_or_default())
     }
 
     async fn invalidate_catalog(&self) {

@@ -270,6 +270,35 @@ async fn only_changes_are_read_and_uploaded_even_if_size_and_time_stay() {
 }
 
 #[tokio::test]
+async fn the_retention_runs_restic_only_if_it_has_something_to_store() {
+    let fixture = Fixture::new(false).await;
+    let log = fixture.path("log");
+    let script = format!(r#"echo "$@" >>{}; exec restic "$@""#, log.display());
+    let repository = fixture.open_with(&script).await;
+    for (tick, keep, runs) in [(1, 5, 1), (2, 5, 0), (3, 9, 1)] {
+        let backup = store_dump(&repository, &owner(), tick, b"rows").await;
+        fs::write(&log, "").unwrap();
+        prune(&repository, &backup, keep).await;
+        assert_eq!(fs::read_to_string(&log).unwrap().lines().count(), runs, "tick {tick}");
+    }
+}
+
+#[tokio::test]
+async fn a_snapshot_that_appears_during_a_listing_is_not_taken_for_unreadable() {
+    let fixture = Fixture::new(false).await;
+    fixture.back_up(1).await;
+    let seen = fixture.path("seen").display().to_string();
+    let script = format!(
+        r#"case "$*" in *"snapshots --json") [ -e {seen} ] || {{ touch {seen}; echo null; exit; }};; esac; exec restic "$@""#
+    );
+    let repository = fixture.open_with(&script).await;
+    // An upload makes it list the snapshots again.
+    store_dump(&repository, &owner(), 2, b"rows").await;
+    assert!(fixture.path("seen").exists());
+    assert!(repository.list().await.unwrap().unreadable.is_empty());
+}
+
+#[tokio::test]
 async fn a_partial_snapshot_is_no_backup() {
     let fixture = Fixture::new(false).await;
     // Not even root can read this file.

@@ -190,6 +190,11 @@ impl RetentionState {
         self.select_surplus(backups, rules)
     }
 
+    /// Whether both states keep the same backups. They may differ in which sizes they have yet to compare.
+    pub fn keeps_same_as(&self, other: &Self) -> bool {
+        self.rules == other.rules && self.large == other.large
+    }
+
     /// The backups of another cluster fill up the history, but displace none of this cluster's.
     fn select_surplus(&self, backups: &[Backup], rules: &[Rule]) -> Positions {
         let kept = select_kept(&own_backups(backups), rules);
