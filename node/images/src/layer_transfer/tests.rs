@@ -25,7 +25,7 @@ enum Fault {
 /// Sends the layer byte by byte.
 #[derive(Default)]
 struct Member {
-    id: u64,
+    id: u128,
     fault: Option<Fault>,
     /// How long it is busy before it accepts a download.
     delay: Duration,
