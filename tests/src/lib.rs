@@ -43,7 +43,7 @@ pub mod image;
 pub mod kubernetes;
 pub mod link;
 pub mod load;
-mod loaded_database;
+pub mod loaded_database;
 mod local_image;
 mod logs;
 pub mod loopback;

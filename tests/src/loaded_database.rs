@@ -21,7 +21,7 @@ const TIMEOUT: Duration = secs(180);
 pub(crate) const CRASH_WINDOW: Duration = secs(15);
 
 #[derive(Debug)]
-pub(crate) struct LoadedDatabase {
+pub struct LoadedDatabase {
     pub dbms: &'static Dbms,
     pub service: String,
     /// Precedes the names of the service and the volumes, so that a cluster can have several databases.
@@ -30,53 +30,60 @@ pub(crate) struct LoadedDatabase {
 }
 
 impl LoadedDatabase {
-    pub(crate) fn new(bed: &Testbed, dbms: &'static Dbms, prefix: &'static str) -> Result<Self> {
+    pub fn new(bed: &Testbed, dbms: &'static Dbms, prefix: &'static str) -> Result<Self> {
         let log_directory = bed.directory().join(format!("{prefix}clients"));
         fs::create_dir_all(&log_directory)?;
         Ok(Self { dbms, service: format!("{prefix}db"), prefix, log_directory })
     }
 
     /// Creates the service, with one standby copy and `rate` transactions per second.
-    pub(crate) fn create_service(&self, bed: &Testbed, rate: u32, flags: &str) -> Result<()> {
+    pub fn create_service(&self, bed: &Testbed, rate: u32, flags: &str) -> Result<()> {
+        self.create_service_with(bed, &words(&format!("--env RATE={rate} {flags}"), &[]))
+    }
+
+    /// Creates the service, with one standby copy. Its container has no client, unless the flags set `RATE`.
+    pub fn create_service_with(&self, bed: &Testbed, flags: &[&str]) -> Result<()> {
         let Self { service, prefix, .. } = self;
-        let mut line = format!(
-            "service create --detach --name {service} --env RATE={rate} {flags} --mount type=bind,source={},target=/log",
-            self.log_directory.display()
-        );
+        let mut line =
+            format!("service create --detach --name {service} --mount {}", self.log_mount());
         for (volume, target) in self.dbms.volumes {
             line += &format!(
                 " --mount source={prefix}{volume},target={target},volume-label=shoal.copies=1"
             );
         }
-        bed.host(0).docker_by_shoal_with(&words(&(line + " {}"), &[self.dbms.image])).map(drop)
+        let mut arguments = words(&line, &[]);
+        arguments.extend_from_slice(flags);
+        arguments.push(self.dbms.image);
+        bed.host(0).docker_by_shoal_with(&arguments).map(drop)
     }
 
-    pub(crate) fn main_volume(&self) -> String {
+    /// The value of `--mount` that puts the logs at `/log`.
+    pub fn log_mount(&self) -> String {
+        format!("type=bind,source={},target=/log", self.log_directory.display())
+    }
+
+    pub fn main_volume(&self) -> String {
         format!("{}{}", self.prefix, self.dbms.volumes[0].0)
     }
 
-    pub(crate) fn database<'a>(&'a self, bed: &'a Testbed) -> Database<'a> {
+    pub fn database<'a>(&'a self, bed: &'a Testbed) -> Database<'a> {
         Database::of(bed, &self.service, self.dbms)
     }
 
     /// The times of the acknowledged transactions.
-    pub(crate) fn acknowledged_since(&self, since: Duration) -> Result<BTreeSet<Duration>> {
+    pub fn acknowledged_since(&self, since: Duration) -> Result<BTreeSet<Duration>> {
         let times = read_times(&self.log_directory.join("acknowledged"))?;
         Ok(times.into_iter().filter(|time| *time >= since).collect())
     }
 
     /// Returns the time of the first acknowledged transaction from `since` on.
-    pub(crate) fn wait_acknowledged(&self, since: Duration) -> Result<Duration> {
+    pub fn wait_acknowledged(&self, since: Duration) -> Result<Duration> {
         let first = || self.acknowledged_since(since)?.first().copied().context("there is none");
         wait_for(&format!("a new transaction of {}", self.service), TIMEOUT, first)
     }
 
     /// The acknowledged transactions that the database lacks.
-    pub(crate) fn missing_since(
-        &self,
-        bed: &Testbed,
-        since: Duration,
-    ) -> Result<BTreeSet<Duration>> {
+    pub fn missing_since(&self, bed: &Testbed, since: Duration) -> Result<BTreeSet<Duration>> {
         let acknowledged = self.acknowledged_since(since)?;
         Ok(&acknowledged - &self.database(bed).history_since(since - secs(1))?)
     }
@@ -95,7 +102,7 @@ impl LoadedDatabase {
     }
 
     /// A slow freeze postpones the next round by twenty times its length, so even a copy that is in sync can be old.
-    pub(crate) fn wait_recent_copy(&self, observer: &Host) -> Result<()> {
+    pub fn wait_recent_copy(&self, observer: &Host) -> Result<()> {
         wait_for("a recent standby copy", TIMEOUT, || {
             let volumes = observer.shoal_json(["volume", "ls"])?;
             let mut listed = volumes.as_array().into_iter().flatten();

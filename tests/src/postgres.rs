@@ -16,7 +16,8 @@ use crate::testbed::Testbed;
 
 const IMAGE: &str = "shoal/postgres:1";
 
-/// PostgreSQL with built-in clients that run `RATE` transactions per second, or none if that variable is unset.
+/// PostgreSQL with built-in clients that run `RATE` transactions per second, or none if that variable is unset. It accepts
+/// TCP connections only if `LISTEN` has an address.
 pub static POSTGRES: Dbms = Dbms {
     image: IMAGE,
     load_image,
@@ -37,7 +38,8 @@ as_postgres() { su -s /bin/sh postgres -c "$*"; }
 chmod 1777 /tmp; mkdir -p /data/pg && chown postgres /data/pg && chmod 700 /data/pg || exit 1
 if ! [ -e /data/pg/ready ]; then
     rm -rf /data/pg/*
-    as_postgres initdb -N -D /data/pg --locale=C -E UTF8 -A trust && as_postgres touch /data/pg/ready || exit 1
+    as_postgres initdb -N -D /data/pg --locale=C -E UTF8 -A trust || exit 1
+    echo 'host all all all trust' >>/data/pg/pg_hba.conf && as_postgres touch /data/pg/ready || exit 1
 fi
 own_log=/log/writer-$(hostname)-$(date +%s)
 [ -z "$RATE" ] || while :; do
@@ -50,7 +52,7 @@ done &
         psql -U postgres -h /tmp -XAtq -v ON_ERROR_STOP=1 2>/dev/null | tee -a $own_log >>/log/acknowledged
     sleep 0.1
 done &
-exec su -s /bin/sh postgres -c 'exec postgres -D /data/pg -k /tmp -c listen_addresses= -c jit=off -c max_wal_size=512MB'
+exec su -s /bin/sh postgres -c 'exec postgres -D /data/pg -k /tmp -c listen_addresses=$LISTEN -c jit=off -c max_wal_size=512MB'
 "#;
 
 /// Returns the `bin` directory of the newest installed PostgreSQL.

@@ -14,6 +14,7 @@ use crate::testbed::Testbed;
 const IMAGE: &str = "shoal/sqlite:1";
 
 /// SQLite with a built-in client that runs about `RATE` transactions per second, or none if that variable is unset.
+/// `PAUSE` replaces the regular pause between them with a shell expression in microseconds.
 pub static SQLITE: Dbms = Dbms {
     image: IMAGE,
     load_image,
@@ -44,7 +45,7 @@ own_log=/log/writer-$(hostname)-$(date +%s)
                 where id = (select delta from h.history where rowid = last_insert_rowid());
             commit;
             select mtime from h.history where rowid = last_insert_rowid();" || break
-        usleep $((1000000 / RATE))
+        usleep $((${PAUSE:-1000000 / RATE}))
     done | /ask 2>/dev/null | tee -a $own_log >>/log/acknowledged
     sleep 0.1
 done &

@@ -4,9 +4,12 @@
 mod api;
 mod backups;
 mod cluster;
+mod crashes;
 mod database;
+mod deploys;
 mod files;
 mod hosts;
+mod idle_volumes;
 mod images;
 mod ingress;
 mod kubernetes;
@@ -39,9 +42,12 @@ enum Benchmark {
     Api(api::Arguments),
     Backups(backups::Arguments),
     Cluster(cluster::Arguments),
+    Crashes(crashes::Arguments),
     Database(database::Arguments),
+    Deploys(deploys::Arguments),
     Files(files::Arguments),
     Hosts(hosts::Arguments),
+    IdleVolumes(idle_volumes::Arguments),
     Images(images::Arguments),
     Ingress(ingress::Arguments),
     Kubernetes(kubernetes::Arguments),
@@ -61,9 +67,12 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Api(arguments) => api::run(arguments, &setup),
         Benchmark::Backups(arguments) => backups::run(arguments, &setup),
         Benchmark::Cluster(arguments) => cluster::run(arguments, &setup),
+        Benchmark::Crashes(arguments) => crashes::run(arguments, &setup),
         Benchmark::Database(arguments) => database::run(arguments, &setup),
+        Benchmark::Deploys(arguments) => deploys::run(arguments, &setup),
         Benchmark::Files(arguments) => files::run(arguments, &setup),
         Benchmark::Hosts(arguments) => hosts::run(arguments, &setup),
+        Benchmark::IdleVolumes(arguments) => idle_volumes::run(arguments, &setup),
         Benchmark::Images(arguments) => images::run(arguments, &setup),
         Benchmark::Ingress(arguments) => ingress::run(arguments, &setup),
         Benchmark::Kubernetes(arguments) => kubernetes::run(arguments, &setup),
