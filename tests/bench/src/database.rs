@@ -27,7 +27,7 @@ pub(crate) struct Arguments {
     /// The database's size in 10^6 bytes
     #[arg(long, default_value_t = 10_000)]
     megabytes: u64,
-    /// The volume's size. The disk must hold two such images and a plain copy of the database
+    /// The volume's size. The disk must hold three such images and a plain copy of the database
     #[arg(long, default_value = "20g")]
     volume_size: String,
     /// How full the tables' pages are, in percent. With a low value, a large database is quick to load and check
@@ -36,9 +36,12 @@ pub(crate) struct Arguments {
     /// The phases to run. Their order is fixed
     #[arg(long, value_delimiter = ',', default_value = "load,drain,crash,restore")]
     phases: Vec<Phase>,
-    /// The length of each of the load phase's six pgbench runs
-    #[arg(long, default_value_t = 30)]
+    /// The length of each pgbench run of the load phase
+    #[arg(long, default_value_t = 60)]
     seconds: u64,
+    /// The load phase's pgbench runs on each of its three volumes
+    #[arg(long, default_value_t = 3)]
+    rounds: usize,
     /// Transactions per second in the other phases
     #[arg(long, default_value_t = 100)]
     rate: u32,
@@ -53,7 +56,7 @@ pub(crate) struct Arguments {
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Phase {
-    /// Lag, freezes, and throughput relative to a volume that is not replicated
+    /// Lag, freezes, and throughput with and without a standby, relative to a volume that is not replicated
     Load,
     Drain,
     Crash,
@@ -77,6 +80,10 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     let has = |phase| arguments.phases.contains(&phase);
     if has(Phase::Load) {
         measure_load(&bed, &arguments)?;
+        if arguments.phases == [Phase::Load] {
+            return bed.done();
+        }
+        remove_references(&bed)?;
     }
     docker(&bed, &format!("service update --detach --env-add RATE={} db", arguments.rate))?;
     wait_for_commit(&bed, now())?;
@@ -112,32 +119,52 @@ fn create(bed: &Testbed, name: &str, flags: &str, arguments: &Arguments) -> Resu
     Ok(())
 }
 
+/// Compares three databases on one host: `plain` is not replicated, `single` has a sized volume without a standby, and `db` has both.
 fn measure_load(bed: &Testbed, arguments: &Arguments) -> Result<()> {
     let writer = bed.host(bed.wait_host_of("db", TIMEOUT)?);
-    create(bed, "plain", &format!("--constraint node.hostname=={}", writer.name()), arguments)?;
+    let constraint = format!("--constraint node.hostname=={}", writer.name());
+    create(bed, "plain", &constraint, arguments)?;
+    // The constraint leaves no host for the standby.
+    let size = &arguments.volume_size;
+    let flags =
+        format!("{constraint} --label shoal.copies.single=1 --label shoal.copies.size={size}");
+    create(bed, "single", &flags, arguments)?;
+    for name in ["single", "db"] {
+        let volume = writer.directory().join("docker/volumes").join(name).display().to_string();
+        let kind = writer.tool(&["stat", "-f", "-c", "%T", &volume])?;
+        ensure!(kind.trim() == "btrfs", "the volume {name} is not sized, but on {kind}");
+    }
     wait_caught_up(bed)?;
+    let volumes = bed.host(OBSERVER).shoal_json(["volume", "ls"])?;
+    let listed = volumes.as_array().into_iter().flatten();
+    let copied = listed.filter(|volume| volume["copies"][0]["behind_ms"].is_u64()).count();
+    ensure!(copied == 1, "only db may have a standby: {volumes}");
     println!("load: the standby has caught up");
     let log_start = fs::read_to_string(writer.log("shoal"))?.lines().count();
-    let pgbench = |service| -> Result<f64> {
-        let output = exec(bed, service, &format!("pgbench -n -c 4 -T {}", arguments.seconds))?;
-        let rate = output
-            .lines()
-            .find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());
-        rate.context(output)
-    };
     let (mut ratios, mut lags) = (Vec::new(), Vec::new());
-    for _ in 0..3 {
-        let plain = pgbench("plain")?;
-        // One database's deferred work must not slow down the other.
-        query(bed, "plain", "checkpoint")?;
-        let sized = sample_lag(bed, &mut lags, || pgbench("db"))?;
-        sample_lag(bed, &mut lags, || {
-            query(bed, "db", "checkpoint").and_then(|_| wait_caught_up(bed))
-        })?;
-        println!("load: {sized:.0} transactions per second, and {plain:.0} on a plain volume");
-        ratios.push(sized / plain);
+    for round in 0..arguments.rounds {
+        let mut rates = [0.0; 3];
+        for index in (round..round + 3).map(|turn| turn % 3) {
+            let (service, mut samples) = (["plain", "single", "db"][index], Vec::new());
+            // Sampling takes CPU time, so it runs beside all three.
+            rates[index] =
+                sample_lag(bed, &mut samples, || measure_rate(bed, service, arguments.seconds))?;
+            if service == "db" {
+                sample_lag(bed, &mut samples, || wait_caught_up(bed))?;
+                lags.extend(samples);
+            }
+        }
+        let [plain, single, sized] = rates;
+        println!(
+            "load: {sized:.0} transactions per second, {single:.0} without a standby, and {plain:.0} on a plain volume"
+        );
+        ratios.push((sized / plain, single / plain));
     }
-    println!("load: relative throughput {:.2} (median)", median(ratios.into_iter()));
+    println!(
+        "load: relative throughput {:.2}, and {:.2} without a standby (medians)",
+        median(ratios.iter().map(|(sized, _)| *sized)),
+        median(ratios.iter().map(|(_, single)| *single))
+    );
     println!("load: lag in s: {}", summarise(lags));
     let log = fs::read_to_string(writer.log("shoal"))?;
     println!(
@@ -147,9 +174,27 @@ fn measure_load(bed: &Testbed, arguments: &Arguments) -> Result<()> {
     let image = writer.directory().join("docker/volumes/db").display().to_string();
     let used = writer.tool(&["df", "--block-size=MB", "--output=used", &image])?;
     println!("load: the image holds {}", used.lines().last().unwrap_or_default().trim());
-    docker(bed, "service rm plain")?;
-    poll("the plain volume to be removed", || {
-        writer.docker(["volume", "rm", "--force", "plain"]).map(drop)
+    Ok(())
+}
+
+/// Returns the transactions per second. The time includes a final checkpoint, so that no volume gains from deferred writes.
+fn measure_rate(bed: &Testbed, service: &str, seconds: u64) -> Result<f64> {
+    let started = Instant::now();
+    let script = format!("pgbench -n -c 4 -T {seconds} && psql -c checkpoint");
+    let output = exec(bed, service, &script)?;
+    let count = output.lines().find_map(|line| {
+        line.strip_prefix("number of transactions actually processed: ")?.parse::<f64>().ok()
+    });
+    Ok(count.context(output)? / started.elapsed().as_secs_f64())
+}
+
+/// Removes the databases with which the load phase has compared `db`.
+fn remove_references(bed: &Testbed) -> Result<()> {
+    let writer = bed.host(bed.wait_host_of("db", TIMEOUT)?);
+    docker(bed, "service rm plain single")?;
+    poll("the plain volume to be removed", || writer.docker(["volume", "rm", "--force", "plain"]))?;
+    poll("the sized volume to be removed", || {
+        writer.docker_by_shoal(["volume", "rm", "--force", "single"]).map(drop)
     })
 }
 
@@ -262,7 +307,10 @@ fn check(bed: &Testbed) -> Result<()> {
 /// The standby's own upper bound in seconds, which is infinite without a valid copy.
 fn lag(bed: &Testbed) -> Result<f64> {
     let volumes = bed.host(OBSERVER).shoal_json(["volume", "ls"])?;
-    Ok(volumes[0]["copies"][0]["behind_ms"].as_f64().map_or(f64::INFINITY, |lag| lag / 1e3))
+    // Only one volume has a standby.
+    let mut listed = volumes.as_array().into_iter().flatten();
+    let lag = listed.find_map(|volume| volume["copies"][0]["behind_ms"].as_f64());
+    Ok(lag.map_or(f64::INFINITY, |lag| lag / 1e3))
 }
 
 /// Waits until the standby has everything that was written before the call.
