@@ -57,6 +57,7 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     let first = timed(&bed, "create --name one --constraint node.hostname==h1 app:dev", || {
         bed.wait_running_on(&[1], "one", 1, TIMEOUT)
     })?;
+    let compressed = compressed_size(&dir)?;
     write_random(&dir.join("last"), CHANGE)?;
     build(&bed, &dir)?;
     let before = bed.running("one").ids();
@@ -74,7 +75,12 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     })?;
     let copy = first.received[1];
     println!("{} MB in {LAYERS} layers, {} Mbit/s", arguments.megabytes, arguments.wire);
-    println!("first copy: {:.1} s, {:.1} MB", first.took, copy / 1e6);
+    println!(
+        "first copy: {:.1} s, {:.1} MB, which is {:.2} times its compressed size",
+        first.took,
+        copy / 1e6,
+        copy / compressed
+    );
     let carried = changed.received[1] / 1e6;
     println!("{} MB changed: {:.1} s, {carried:.1} MB", CHANGE / 1_000_000, changed.took);
     let busiest = all.sent.iter().copied().fold(0.0, f64::max) / copy;
@@ -88,7 +94,7 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     bed.done()
 }
 
-/// The duration of one command and the traffic on each host's link during it.
+/// The duration of one command and the traffic on each host's link during it and just after it.
 struct Step {
     took: f64,
     sent: Vec<f64>,
@@ -105,6 +111,8 @@ fn timed(bed: &Testbed, line: &str, done: impl Fn() -> Result<()>) -> Result<Ste
     docker(bed, &args)?;
     done()?;
     let took = start.elapsed().as_secs_f64();
+    // A backup of the image may still be under way.
+    std::thread::sleep(secs(5));
     let after = count()?;
     let since = |direction: fn(&Traffic) -> f64| {
         before
@@ -130,6 +138,13 @@ fn fill(dir: &std::path::Path, bytes: u64) -> Result<()> {
         file.flush()?;
     }
     write_random(&dir.join("last"), CHANGE)
+}
+
+/// Returns the bytes of the layers' files after gzip, with which the engine compresses them too.
+fn compressed_size(dir: &std::path::Path) -> Result<f64> {
+    let mut command = Command::new("sh");
+    command.current_dir(dir).args(["-c", "gzip -c layer* last | wc -c"]);
+    Ok(run::succeed(&mut command, b"", TIMEOUT)?.trim().parse()?)
 }
 
 fn write_random(path: &std::path::Path, bytes: u64) -> Result<()> {

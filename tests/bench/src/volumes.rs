@@ -261,6 +261,8 @@ fn throughput(bed: &Testbed, arguments: &Arguments) -> Result<()> {
         median(read).unwrap_or_default().0 / 1e6,
         frozen.1
     );
+    let freezes = Vec::from_iter(rounds().filter_map(frozen_ms).filter(|ms| *ms > 0.0));
+    println!("{} freezes, {:.0} ms in total", freezes.len(), freezes.iter().sum::<f64>());
     Ok(())
 }
 
