@@ -25,6 +25,7 @@ mod inputs;
 mod job_runs;
 mod kubernetes;
 mod large_volumes;
+mod leaks;
 mod maintenance;
 mod member_groups;
 mod membership;

@@ -24,6 +24,14 @@ fn slow() -> Settings {
     }
 }
 
+/// A cluster whose periodic work is rare enough for days of virtual time.
+pub(crate) fn slow_cluster(seed: u64, hosts: usize) -> Script {
+    let mut spec = RunSpec::plain(seed, hosts);
+    spec.gossip =
+        Fidelity::Modelled(GossipTiming { interval: Span::secs(30), ..GossipTiming::default() });
+    Script::with_settings(&spec, slow())
+}
+
 /// Counts the tombstones and the live records on a host's disk.
 fn on_disk(script: &Script, host: u32) -> (usize, usize) {
     let records = &script.run.world.hosts[host as usize].disk.content().records;
@@ -33,10 +41,7 @@ fn on_disk(script: &Script, host: u32) -> (usize, usize) {
 
 #[test]
 fn tombstones_are_collected_and_a_long_absent_node_resurrects_nothing() {
-    let mut spec = RunSpec::plain(71, 3);
-    spec.gossip =
-        Fidelity::Modelled(GossipTiming { interval: Span::secs(30), ..GossipTiming::default() });
-    let mut script = Script::with_settings(&spec, slow());
+    let mut script = slow_cluster(71, 3);
     let web = script.create_web(3);
     let other = script.create(h(1), service("other", "sim/web", 3));
     script.wait_converged(60);

@@ -45,7 +45,7 @@ pub(crate) struct PublishedFacts {
 
 impl std::fmt::Debug for PublishedFacts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PublishedFacts").field("facts", &self.facts.len()).finish_non_exhaustive()
+        f.debug_struct("PublishedFacts").field("facts", &self.facts.keys()).finish_non_exhaustive()
     }
 }
 
