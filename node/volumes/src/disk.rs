@@ -57,7 +57,14 @@ impl Disks {
     /// Replication does not touch the group's directories while the result exists.
     pub(super) async fn lock(&self, group: &[String]) -> OwnedMutexGuard<Option<Target>> {
         let first = group.first().cloned().unwrap_or_default();
-        let target = Arc::clone(locked(&self.targets).entry(first).or_default());
+        let target = {
+            let mut targets = locked(&self.targets);
+            // Unused entries would add up, because each conflict copy has a new name.
+            targets.retain(|_, target| {
+                Arc::strong_count(target) > 1 || target.try_lock().is_ok_and(|open| open.is_some())
+            });
+            Arc::clone(targets.entry(first).or_default())
+        };
         target.lock_owned().await
     }
 }
