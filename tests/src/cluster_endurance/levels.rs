@@ -7,7 +7,6 @@ use anyhow::{Context, Result, ensure};
 use super::MEMBERS;
 use super::judges::ConflictCopies;
 use crate::host::Host;
-use crate::run;
 use crate::testbed::Testbed;
 
 struct Resource {
@@ -96,13 +95,16 @@ fn measure_on(host: &Host, script: &str) -> Result<u64> {
     Ok(host.tool(&["sh", "-c", &script, &pid])?.trim().parse()?)
 }
 
-/// Finds the conflict copies on the disks. From outside the hosts, a sized one has the size of its image.
+/// Finds the conflict copies on the members' disks. Without the mounted images, a sized one has the size of its file.
 pub(super) fn find_conflict_copies(bed: &Testbed) -> Result<ConflictCopies> {
-    let script = "find \"$0\"/h*/docker/volumes -maxdepth 1 -name '*.kept-*' -exec du -sB1 {} +";
+    let script = "mount --bind \"$0\"/docker/volumes /mnt && find /mnt -maxdepth 1 -name '*.kept-*' -exec du -sB1 {} +";
     let mut copies = ConflictCopies::default();
-    for line in run::tool(["sh", "-c", script, &bed.directory().to_string_lossy()])?.lines() {
-        copies.count += 1;
-        copies.bytes += line.split('\t').next().unwrap_or_default().parse::<u64>()?;
+    for host in &bed.hosts()[..MEMBERS] {
+        let directory = host.directory().to_string_lossy();
+        for line in host.tool(&["unshare", "-m", "sh", "-c", script, &directory])?.lines() {
+            copies.count += 1;
+            copies.bytes += line.split('\t').next().unwrap_or_default().parse::<u64>()?;
+        }
     }
     Ok(copies)
 }

@@ -5,6 +5,7 @@
 //! step or check is a finding: it is printed with the cluster's status, the cluster is repaired, and the run goes on.
 
 mod alerts;
+mod group;
 mod judges;
 mod levels;
 mod operations;
@@ -30,6 +31,8 @@ const MEMBERS: usize = 3;
 const ALL_MEMBERS: [usize; MEMBERS] = [0, 1, 2];
 /// The host that is not a member, and never fails.
 const CLIENT: usize = MEMBERS;
+/// After the power cycle of all hosts, this one's shoal is never restarted, because that would hide its leaks.
+const LONG_LIVED: usize = 0;
 const TIMEOUT: Duration = secs(180);
 /// The least time between a recovery and the next step.
 const PAUSE: Duration = secs(20);
@@ -140,6 +143,10 @@ impl Run {
         for index in 0..self.lost.len() {
             let result = self.check_database(index, since, &tolerance);
             results.extend(self.record(&self.cluster.databases[index].service.clone(), result));
+        }
+        if let Some(group) = &mut self.cluster.group {
+            let result = group.check_losses(&self.cluster.bed);
+            self.record("group", result);
         }
         let result = self.check_alerts(host, &tolerance);
         results.extend(self.record("alerts", result));

@@ -3,22 +3,25 @@
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
+use super::group::Group;
 use super::judges::Tolerance;
 use super::schedule::{POSTGRES, SQLITE, Step, Target};
 use super::workloads::Cluster;
-use super::{ALL_MEMBERS, CLIENT, TIMEOUT, alerts};
+use super::{ALL_MEMBERS, CLIENT, LONG_LIVED, TIMEOUT, alerts};
+use crate::engine_proxy::EngineFault;
 use crate::loaded_database::CRASH_WINDOW;
-use crate::wait::{secs, wait_for};
+use crate::wait::{require, secs, wait_for};
 use crate::watch::now;
 
-/// After the power cycle of all hosts, this one's shoal is never restarted, because that would hide its leaks.
-const LONG_LIVED: usize = 0;
 /// How long requests may fail after a fault: the failover, and the timeout of a request that began before it.
 const FAILOVER_WINDOW: Duration = secs(40);
 /// How long a lasting fault lasts at least. That is longer than the delay of an alert.
 const FAULT_DURATION: Duration = secs(45);
+/// Long enough for shoal to report the engine as slow.
+const ENGINE_DELAY: Duration = secs(4);
+const SLOW_ENGINE_WARNING: &str = "engine is slow";
 /// The age of the latest backup, if one of those that are scheduled every five minutes was delayed.
 const MAX_BACKUP_AGE: Duration = secs(600);
 /// A host keeps its copy of a volume for about a minute after a move. That must not count towards the level of the resources.
@@ -34,6 +37,7 @@ impl Cluster {
         };
         Ok(match step {
             Step::Upgrade(host) => Some(host),
+            Step::SlowEngine => Some(LONG_LIVED),
             Step::Drain(target) | Step::Partition(target) | Step::RestartEngine(target) => {
                 Some(find(target)?)
             }
@@ -74,6 +78,11 @@ impl Cluster {
                 self.wait_served_by(&others)?;
                 self.set_availability(host, "active")
             }
+            (Step::SlowEngine, _) => {
+                // It may cause alerts, but no request may fail and no database may restart.
+                tolerance.is_fault = true;
+                self.release_with_slow_engine()
+            }
             (_, Some(host)) => self.fail_host(step, host, &others, tolerance),
             (_, None) => self.perform_on_cluster(step, tolerance),
         }
@@ -81,6 +90,11 @@ impl Cluster {
 
     fn perform_on_cluster(&mut self, step: Step, tolerance: &mut Tolerance) -> Result<()> {
         match step {
+            Step::CreateGroup => {
+                self.group = Some(Group::create(&self.bed)?);
+                Ok(())
+            }
+            Step::UpdateGroup => self.group.as_ref().context("there is no group")?.update(&self.bed),
             Step::Release => self.release(),
             Step::FailedRelease => {
                 let deploy = self.prepare_release("false")?;
@@ -125,6 +139,17 @@ impl Cluster {
             }
             _ => anyhow::bail!("{step:?} needs a host"),
         }
+    }
+
+    fn release_with_slow_engine(&mut self) -> Result<()> {
+        self.proxy.set_faults(&[("HTTP", EngineFault::Delay(ENGINE_DELAY))]);
+        self.bed.wait_output(LONG_LIVED, &["status"], SLOW_ENGINE_WARNING, TIMEOUT)?;
+        self.release()?;
+        self.proxy.set_faults(&[]);
+        wait_for("the warning about the engine to end", TIMEOUT, || {
+            let status = self.bed.host(LONG_LIVED).shoal(["status"])?;
+            require(!status.contains(SLOW_ENGINE_WARNING), status)
+        })
     }
 
     fn fail_host(

@@ -22,6 +22,9 @@ pub(super) enum Target {
 pub(super) enum Step {
     /// shoal is restarted on this host, with the binary under test.
     Upgrade(usize),
+    /// The older version has no groups, so this follows the upgrade.
+    CreateGroup,
+    UpdateGroup,
     Release,
     /// The new version exits at once, so the deploy has to go back.
     FailedRelease,
@@ -37,13 +40,15 @@ pub(super) enum Step {
     Reboot(Target),
     KillShoal(Target),
     RestartEngine(Target),
-    /// The host is off until that has been announced.
+    /// The host loses power, and is off until that has been announced.
     Crash(Target),
     /// Like a crash, with a release while the host is off.
     CrashAndRelease(Target),
     /// The host is cut off from the members and the client until that has been announced.
     Partition(Target),
     PacketLoss,
+    /// A release while one host's engine answers every request seconds late.
+    SlowEngine,
     /// All members crash.
     Outage,
     /// The conflict copies are deleted, and the resources must return to their level.
@@ -58,6 +63,7 @@ pub(super) fn draw(seed: u64) -> impl Iterator<Item = Step> {
         Step::Drain(Target::Postgres),
         Step::Upgrade(0),
         Step::Upgrade(2),
+        Step::CreateGroup,
         Step::Release,
         Step::HelmUpgrade,
         Step::Outage,
@@ -76,6 +82,8 @@ fn draw_round(round: usize, random: &mut ChaCha8Rng) -> Vec<Step> {
         Step::Backup,
         Step::Restore([POSTGRES, SQLITE][round % 2]),
         Step::PacketLoss,
+        Step::SlowEngine,
+        Step::UpdateGroup,
     ];
     let groups: [&[TargetedStep]; 3] = [
         &[Step::Crash, Step::CrashAndRelease, Step::Partition],
@@ -112,12 +120,12 @@ mod tests {
     }
 
     #[test]
-    fn every_round_has_every_kind_of_step_but_the_upgrade_and_the_outage() {
+    fn every_round_has_every_kind_of_step_but_those_of_the_beginning() {
         let steps = first_steps(3);
         let outage = steps.iter().position(|step| *step == Step::Outage).expect("it is early");
         assert!((0..3).all(|host| steps[..outage].contains(&Step::Upgrade(host))));
         let rounds = steps[outage + 1..].split(|step| *step == Step::Audit);
         let kinds = rounds.map(|round| round.iter().map(discriminant).collect::<HashSet<_>>());
-        assert_eq!(Vec::from_iter(kinds.take(4).map(|kinds| kinds.len())), [15; 4]);
+        assert_eq!(Vec::from_iter(kinds.take(4).map(|kinds| kinds.len())), [17; 4]);
     }
 }

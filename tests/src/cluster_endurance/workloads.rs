@@ -9,7 +9,9 @@ use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
 use super::alerts::{self, Notice};
-use super::{ALL_MEMBERS, CLIENT, MEMBERS, TIMEOUT};
+use super::group::Group;
+use super::{ALL_MEMBERS, CLIENT, LONG_LIVED, MEMBERS, TIMEOUT};
+use crate::engine_proxy::EngineProxy;
 use crate::host::Power;
 use crate::kubernetes::Workstation;
 use crate::load::{self, Load};
@@ -55,6 +57,9 @@ pub(super) struct Cluster {
     pub bed: Testbed,
     pub workstation: Workstation,
     pub databases: [LoadedDatabase; 2],
+    pub group: Option<Group>,
+    /// Between shoal and the engine of the long-lived host.
+    pub proxy: EngineProxy,
     /// The floating address, through which all requests go.
     pub address: IpAddr,
     /// The number of the web application's latest build, and of the one that should be serving.
@@ -66,8 +71,14 @@ pub(super) struct Cluster {
 impl Cluster {
     pub(super) fn start(binary: &Path) -> Result<Self> {
         let shoal = Some(binary.to_owned());
-        let options = Options { shoal, engines_in_memory: true, ..Options::hosts(MEMBERS + 1) };
+        let options = Options {
+            shoal,
+            engines_in_memory: true,
+            power_cuts: true,
+            ..Options::hosts(MEMBERS + 1)
+        };
         let mut bed = Testbed::with(options)?;
+        let proxy = EngineProxy::install(bed.host_mut(LONG_LIVED))?;
         let workstation = Workstation::set_up_on(&mut bed, MEMBERS)?;
         let databases = [
             LoadedDatabase::new(&bed, &postgres::POSTGRES, "postgres-")?,
@@ -86,8 +97,17 @@ impl Cluster {
         workstation.play(&bed, SET_UP)?;
         let receiver = Receiver::start(bed.host(CLIENT), bed.host(0))?;
         let address = address.parse()?;
-        let mut cluster =
-            Self { bed, workstation, databases, address, built: 0, serving: 0, receiver };
+        let mut cluster = Self {
+            bed,
+            workstation,
+            databases,
+            group: None,
+            proxy,
+            address,
+            built: 0,
+            serving: 0,
+            receiver,
+        };
         cluster.release()?;
         cluster.wait_healthy()?;
         wait_for("the job to run", TIMEOUT, || require(!cluster.job_runs()?.is_empty(), "no run"))?;
@@ -170,6 +190,9 @@ impl Cluster {
             let writer = self.bed.wait_host_of(&loaded.service, TIMEOUT)?;
             self.bed.wait_standby(&loaded.main_volume(), writer, TIMEOUT)?;
         }
+        if let Some(group) = &self.group {
+            group.wait_writing(&self.bed)?;
+        }
         wait_for("a status without outages", TIMEOUT, || {
             let outages = &self.status()?["outages"];
             require(outages.as_array().is_some_and(Vec::is_empty), outages)
@@ -179,6 +202,7 @@ impl Cluster {
     /// Undoes whatever a failed step may have left, so that the run can go on.
     pub(super) fn repair(&mut self) -> Result<()> {
         self.bed.heal()?;
+        self.proxy.set_faults(&[]);
         for index in ALL_MEMBERS {
             let host = self.bed.host(index);
             let is_on = host.power() == Power::On;
