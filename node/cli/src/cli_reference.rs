@@ -1,9 +1,11 @@
-//! Generates the command index and the table of settings in the manual from the clap definitions, and checks that the
-//! committed pages are current.
+//! Generates the reference tables of the manual from the code, and checks that the committed pages are current.
 //!
-//! They are built from clap's model instead of its help output, which depends on the terminal width and on the values
-//! of environment variables. [`sources`] generates the tables of labels and metrics.
+//! The table of settings and the page of [`options`] are built from clap's model instead of its help output, which depends on
+//! the terminal width and on the values of environment variables. [`sources`] generates the tables of labels and metrics, and
+//! [`compose_keys`] those of Compose's keys.
 
+mod compose_keys;
+mod options;
 mod sources;
 
 use std::path::Path;
@@ -23,27 +25,19 @@ fn visible_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set())
 }
 
-/// Returns the paths of all commands below `command` that have no subcommands themselves, such as `target add`.
-fn leaf_paths(command: &Command) -> Vec<String> {
-    let mut paths = Vec::new();
-    for subcommand in visible_subcommands(command) {
-        let name = subcommand.get_name();
-        let below = leaf_paths(subcommand);
-        if below.is_empty() {
-            paths.push(name.to_owned());
-        }
-        paths.extend(below.iter().map(|path| format!("{name} {path}")));
-    }
-    paths
-}
-
-/// Renders a two-column table.
-fn table(heading: &str, rows: impl Iterator<Item = (String, String)>) -> String {
-    let mut text = format!("\n| {heading} | Description |\n| --- | --- |\n");
-    for (name, description) in rows {
-        text += &format!("| `{name}` | {} |\n", description.replace('|', "\\|"));
+/// Renders a two-column table whose cells are Markdown.
+fn table_with_columns(headings: [&str; 2], rows: impl Iterator<Item = (String, String)>) -> String {
+    let mut text = format!("\n| {} |\n| --- | --- |\n", headings.join(" | "));
+    for (first, second) in rows {
+        text += &format!("| {} | {} |\n", first.replace('|', "\\|"), second.replace('|', "\\|"));
     }
     text
+}
+
+/// Renders a table of names and their descriptions.
+fn table(heading: &str, rows: impl Iterator<Item = (String, String)>) -> String {
+    let rows = rows.map(|(name, description)| (format!("`{name}`"), description));
+    table_with_columns([heading, "Description"], rows)
 }
 
 fn one_line(text: Option<&StyledStr>) -> String {
@@ -70,20 +64,6 @@ fn assert_current(page: &str, tables: &[String]) {
              `{UPDATE}=1 cargo test --workspace --bin shoal cli_reference`"
         );
     }
-}
-
-#[test]
-fn the_command_index_matches_the_clap_definitions() {
-    let shoal = Cli::command();
-    let rows = visible_subcommands(&shoal).map(|command| {
-        let mut description = one_line(command.get_about());
-        let subcommands = leaf_paths(command);
-        if !subcommands.is_empty() {
-            description += &format!(". Subcommands: `{}`", subcommands.join("`, `"));
-        }
-        (command.get_name().to_owned(), description)
-    });
-    assert_current("cli.md", &[table("Command", rows)]);
 }
 
 #[test]

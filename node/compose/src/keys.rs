@@ -112,15 +112,19 @@ const TRANSLATED: &[(&str, &str)] = &[
     ("configs.*.", "name external file environment content labels template_driver"),
 ];
 
-/// The keys that only document something, that Compose has already applied, or that concern its other commands.
+/// The keys that Compose has already applied, or that only supply a default for another key.
+const INDIRECT: &[(&str, &str)] = &[("services.*.", "expose label_file profiles")];
+
+/// The keys that are accepted and ignored, each with the reason.
 #[rustfmt::skip]
 const WITHOUT_EFFECT: &[(&str, &str)] = &[
-    ("", "version"),
-    ("services.*.", "attach develop expose label_file profiles ports.name ports.app_protocol"),
-    // A dependency keeps its virtual IP through an update.
-    ("services.*.", "depends_on.*.restart"),
-    // A task fails if the path is missing, so that a database does not start empty on the wrong host.
-    ("services.*.", "volumes.bind.create_host_path"),
+    ("version", "Compose ignores it too"),
+    ("services.*.attach", "it concerns `docker compose up`"),
+    ("services.*.develop", "it concerns `docker compose watch`"),
+    ("services.*.ports.name", "it only documents the port"),
+    ("services.*.ports.app_protocol", "it only documents the port"),
+    ("services.*.depends_on.*.restart", "a dependency keeps its virtual IP through an update"),
+    ("services.*.volumes.bind.create_host_path", "a task fails if the path is missing, so that a database does not start empty on the wrong host"),
 ];
 
 /// The remedies for refused keys, by their last segment.
@@ -147,7 +151,7 @@ fn paths(table: &[(&str, &str)]) -> Vec<String> {
     all
 }
 
-/// The paths of all keys that have an effect, such as `services.*.ports.target`.
+/// The paths of all keys that are translated, such as `services.*.ports.target`.
 pub fn honoured_keys() -> Vec<String> {
     let mut all = paths(TRANSLATED);
     for (prefix, _, fields) in COPIED {
@@ -156,10 +160,21 @@ pub fn honoured_keys() -> Vec<String> {
     all
 }
 
+/// The paths of all keys that a file may have. Those that are ignored have a reason.
+pub fn accepted_keys() -> Vec<(String, Option<&'static str>)> {
+    let honoured = honoured_keys().into_iter().chain(paths(INDIRECT)).map(|path| (path, None));
+    let ignored = WITHOUT_EFFECT.iter().map(|&(path, reason)| (path.to_owned(), Some(reason)));
+    honoured.chain(ignored).collect()
+}
+
+/// The last segments of the refused keys that have a remedy of their own, with that remedy.
+pub fn refused_keys() -> impl Iterator<Item = (&'static str, &'static str)> {
+    REMEDIES.iter().flat_map(|&(keys, remedy)| keys.split(' ').map(move |key| (key, remedy)))
+}
+
 /// Returns a message for each key of the project that is refused.
 pub(crate) fn check(project: &Value) -> Vec<String> {
-    let known = honoured_keys().into_iter().chain(paths(WITHOUT_EFFECT));
-    let known = Vec::from_iter(known.map(|path| path + "."));
+    let known = Vec::from_iter(accepted_keys().into_iter().map(|(path, _)| path + "."));
     let mut refusals = Vec::new();
     check_below(&Vec::from_iter(known.iter().map(String::as_str)), "", project, &mut refusals);
     refusals
@@ -176,16 +191,14 @@ fn check_below(known: &[&str], path: &str, value: &Value, refusals: &mut Vec<Str
         let is_extension = key.starts_with("x-") && key != "x-shoal";
         let is_default = key == "enable_ipv6" && *inner == false;
         if below.is_empty() && !is_extension && !is_default {
-            let remedy =
-                REMEDIES.iter().find(|(keys, _)| keys.split(' ').any(|listed| listed == key));
-            let remedy = match remedy {
+            let remedy = match refused_keys().find(|(listed, _)| *listed == key.as_str()) {
                 _ if path == "x-shoal." => {
                     "the top-level settings are pin, host_paths, anonymous_volumes, build_on and cluster. A domain belongs in the x-shoal of its service"
                 }
                 _ if path.ends_with(".x-shoal.") => {
                     "a service has only the settings domain, compress, request_log and group. The others belong at the top level of the main file"
                 }
-                Some((_, remedy)) => *remedy,
+                Some((_, remedy)) => remedy,
                 None => "remove it, or keep running this part with `docker compose`",
             };
             refusals.push(format!("{path}{key}: not supported: {remedy}"));

@@ -34,7 +34,7 @@ use serde_json::Value;
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 
 pub use additions::Addition;
-pub use keys::honoured_keys;
+pub use keys::{accepted_keys, honoured_keys, refused_keys};
 pub use storage::REPLICATION_NOTE;
 pub use translator::{translate, translate_partially};
 pub use update::set_image;
