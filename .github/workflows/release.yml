@@ -1,4 +1,4 @@
-# A tag such as v0.5.0 builds the release files and attaches them to a draft release.
+# A tag such as v0.5.0 builds the release files, and publishes them if all tests pass.
 name: release
 
 on:
@@ -6,7 +6,7 @@ on:
     tags: ["v*"]
 
 permissions:
-  contents: write
+  contents: read
 
 jobs:
   parts:
@@ -17,8 +17,32 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - name: Check that the tag is the version in Cargo.toml and in the changelog
+        run: |
+          grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
+          grep -Fx "## ${GITHUB_REF_NAME#v}" CHANGELOG.md
       - id: list
         run: echo "list=$(tests/run --parts | jq -Rcn '[inputs]')" >>"$GITHUB_OUTPUT"
+
+  gate:
+    needs: parts
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1-bookworm
+      # The test hosts need namespaces, loop devices, and a /tmp that is not an overlay.
+      options: --privileged --volume /dev:/dev --volume /tmp
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: |
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          apt-get update
+          tests/run
 
   # Each part leaves a file that shows build-release which tree it has passed on.
   long:
@@ -30,7 +54,6 @@ jobs:
         part: ${{ fromJSON(needs.parts.outputs.list) }}
     container:
       image: rust:1-bookworm
-      # The test hosts need namespaces, loop devices, and a /tmp that is not an overlay.
       options: --privileged --volume /dev:/dev --volume /tmp
     # The part `machines` builds a release for two architectures first.
     timeout-minutes: ${{ matrix.part == 'machines' && 360 || 120 }}
@@ -59,8 +82,8 @@ jobs:
           name: long-${{ matrix.part }}
           path: target/long
 
-  release:
-    needs: long
+  build:
+    needs: [gate, long]
     runs-on: ubuntu-24.04
     # The WireGuard test gets its kernel from Debian's mirror.
     container: rust:1-bookworm
@@ -69,13 +92,11 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Check that the tag is the version in Cargo.toml
-        run: grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - name: Install the tools
         run: |
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
-          apt-get install -y --no-install-recommends dpkg-dev busybox-static cpio iproute2 iptables nftables qemu-system-x86 gh python3-venv \
+          apt-get install -y --no-install-recommends dpkg-dev busybox-static cpio iproute2 iptables nftables qemu-system-x86 python3-venv \
             crossbuild-essential-arm64 qemu-user
           rustup target add aarch64-unknown-linux-gnu aarch64-apple-darwin x86_64-apple-darwin
           python3 -m venv /opt/zig
@@ -92,33 +113,31 @@ jobs:
         run: |
           sh target/dist/install.sh --client "$RUNNER_TEMP/bin" target/dist
           "$RUNNER_TEMP/bin/shoal" simulate run --gossip real --hosts 6 --replicas 12 --twice
-      - name: Create the draft release
-        env:
-          GH_TOKEN: ${{ github.token }}
-        run: gh release create "$GITHUB_REF_NAME" --draft --verify-tag --notes "See CHANGELOG.md." target/dist/*
+      - name: Add the Homebrew formula
+        run: |
+          url="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/releases/download/$GITHUB_REF_NAME"
+          node/cli/packaging/build-formula target/dist "$url" >target/dist/shoal.rb
+          cd target/dist
+          sha256sum shoal.rb >>SHA256SUMS
       - uses: actions/upload-artifact@v4
         with:
-          name: macos
-          path: |
-            target/dist/install.sh
-            target/dist/SHA256SUMS
-            target/dist/*-macos.tar.gz
+          name: dist
+          path: target/dist
+          if-no-files-found: error
 
-  # The clients were linked on Linux, so this is their first run. Publish the draft only after it has passed.
+  # The clients were linked on Linux, so this is their first run.
   macos:
-    needs: release
+    needs: build
     strategy:
       fail-fast: false
       matrix:
         runner: [macos-15, macos-15-intel]
     runs-on: ${{ matrix.runner }}
-    permissions:
-      contents: read
     timeout-minutes: 15
     steps:
       - uses: actions/download-artifact@v5
         with:
-          name: macos
+          name: dist
           path: dist
       - name: Install the client
         run: |
@@ -139,3 +158,32 @@ jobs:
           expect 2 node upgrade
           expect 4 status
           expect 4 --host ssh://host.invalid status
+      # The files are not published yet, so this copy of the formula reads them from the disk.
+      - name: Try the Homebrew formula
+        run: |
+          brew tap-new --no-git local/shoal
+          sed "s|https://.*/shoal-client|file://$PWD/dist/shoal-client|" dist/shoal.rb >"$(brew --repository local/shoal)/Formula/shoal.rb"
+          brew install local/shoal/shoal
+          brew test local/shoal/shoal
+
+  publish:
+    needs: macos
+    runs-on: ubuntu-24.04
+    permissions:
+      contents: write
+    timeout-minutes: 15
+    steps:
+      - uses: actions/download-artifact@v5
+        with:
+          name: dist
+          path: dist
+      - name: Verify the checksums
+        working-directory: dist
+        run: sha256sum --check --strict SHA256SUMS
+      - name: Publish the release
+        env:
+          GH_TOKEN: ${{ github.token }}
+          GH_REPO: ${{ github.repository }}
+        run: |
+          changelog="$GITHUB_SERVER_URL/$GITHUB_REPOSITORY/blob/$GITHUB_REF_NAME/CHANGELOG.md"
+          gh release create "$GITHUB_REF_NAME" --verify-tag --notes "See the [changelog]($changelog)." dist/*

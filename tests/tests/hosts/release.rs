@@ -1,4 +1,5 @@
-//! The release script and the install script, with shell scripts in place of the binaries and the build tools. No host is started.
+//! The scripts for a release, its formula and its installation, with shell scripts in place of the binaries and the build tools.
+//! No host is started.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -101,6 +102,7 @@ fn a_release_is_installed_from_a_server_unless_it_is_damaged() -> Result<()> {
     // `shoal node upgrade` selects a host's archive by this ending.
     ensure!(checksums.matches(&format!("{ARCHITECTURE}.tar.gz")).count() == 1, "{checksums}");
     install_on_macs(dir.path(), &release)?;
+    check_formula(&release, &checksums)?;
 
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let (url, served) = (format!("http://{}/", listener.local_addr()?), release.clone());
@@ -146,6 +148,37 @@ fn install_on_macs(dir: &Path, release: &Path) -> Result<()> {
         run::succeed(&mut command, b"", secs(60))?;
         ensure!(fs::read(destination.join("shoal"))? == fs::read(dir.join(expected))?);
         ensure!(fs::read_dir(&destination)?.count() == 1, "more than the client was installed");
+    }
+    Ok(())
+}
+
+/// Leaves the client for amd64 damaged.
+fn check_formula(release: &Path, checksums: &str) -> Result<()> {
+    const URL: &str = "https://example.org/v9.9.9";
+    let generate = |url: &str| {
+        let mut command = Command::new(format!("{PACKAGING}/build-formula"));
+        run::run(command.arg(release).arg(url), b"", secs(60))
+    };
+    let output = generate(&format!("{URL}/"))?;
+    ensure!(output.status.success() && output.stdout.contains("version \"9.9.9\""), "{output:?}");
+    for (block, architecture) in [("on_arm", "arm64"), ("on_intel", "amd64")] {
+        let archive = format!("shoal-client-9.9.9-{architecture}-macos.tar.gz");
+        let line = checksums.lines().find(|line| line.ends_with(&archive));
+        let checksum = &line.context("the client has no checksum")?[..64];
+        let expected =
+            format!("{block} do\n    url \"{URL}/{archive}\"\n    sha256 \"{checksum}\"");
+        ensure!(output.stdout.contains(&expected), "{output:?}");
+    }
+
+    fs::write(release.join("shoal-client-9.9.9-amd64-macos.tar.gz"), "damaged")?;
+    for (url, cause) in [
+        ("http://example.org", "does not begin with https://"),
+        ("https://example.org/#{version}", "must be percent-encoded"),
+        (URL, "does not match its checksum"),
+    ] {
+        let output = generate(url)?;
+        ensure!(!output.status.success() && output.stderr.contains(cause), "{output:?}");
+        ensure!(output.stdout.is_empty(), "{output:?}");
     }
     Ok(())
 }
