@@ -158,19 +158,22 @@ fn recover(bed: &mut Testbed, host: usize) -> Result<()> {
     wait_replicated(bed)
 }
 
-/// Waits until a standby copy has all writes so far. Replication is asynchronous, so an earlier crash can lose a migration.
 pub(crate) fn wait_replicated(bed: &Testbed) -> Result<()> {
+    wait_volume_replicated(bed, "shop_db", "shop_data")
+}
+
+/// Waits until a standby copy has all writes so far. Replication is asynchronous, so an earlier crash can lose a migration.
+pub(crate) fn wait_volume_replicated(bed: &Testbed, service: &str, volume: &str) -> Result<()> {
     let mark = format!("mark-{}", UNIX_EPOCH.elapsed()?.as_nanos());
     let run_on_mark = |command: &str, host: usize| -> Result<String> {
         let host = bed.host(host);
-        let data =
-            host.docker(["volume", "inspect", "--format", "{{.Mountpoint}}", "shop_data"])?;
+        let data = host.docker(["volume", "inspect", "--format", "{{.Mountpoint}}", volume])?;
         host.tool(&[command, &format!("{}/{mark}", data.trim())])
     };
-    let writer = bed.wait_host_of("shop_db", TIMEOUT)?;
+    let writer = bed.wait_host_of(service, TIMEOUT)?;
     run_on_mark("touch", writer)?;
     wait_for("the standby copy to catch up", TIMEOUT, || {
-        run_on_mark("ls", bed.wait_standby("shop_data", writer, TIMEOUT)?)
+        run_on_mark("ls", bed.wait_standby(volume, writer, TIMEOUT)?)
     })
     .map(drop)
 }
