@@ -2,7 +2,7 @@
 //!
 //! The engine's `StartInterval` is no substitute: it needs Docker 25 and a start period, has no backoff, and keeps its pace on an
 //! overloaded host. These checks only make a task ready sooner. Their failures do not count, and they end with the engine's
-//! first verdict.
+//! first verdict. A container on [fresh storage](super::fresh_storage) gets none, because they could pass too early.
 //!
 //! The engine does not know of the pass, so it ignores its own failures for the whole start period. A pass is therefore
 //! [withdrawn](health::has_failed_since) after as many of them as would have made the container unhealthy.
@@ -23,6 +23,7 @@ use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
 use tokio::time::{Instant, sleep};
 
+use super::fresh_storage::Storage;
 use super::probes::ContainerTarget;
 use super::{RuntimeState, auxiliary, health};
 use crate::MemoryFiles;
@@ -88,7 +89,9 @@ pub(super) fn summarize(
         return;
     }
     let mut all = locked(&shared.eager_checks.0);
-    let entry = all.entry(found.container.clone()).or_insert_with(|| start(shared, config, found));
+    let entry = all
+        .entry(found.container.clone())
+        .or_insert_with(|| start(shared, config, Storage::of(inspected), found));
     let mut verdict = locked(entry);
     if let Verdict::Passed(at) = *verdict
         && health::has_failed_since(inspected, at, !found.volumes.is_empty())
@@ -108,17 +111,22 @@ pub(super) fn summarize(
 fn start(
     shared: &RuntimeState,
     config: &ContainerConfig,
+    storage: Storage,
     found: &ObservedContainer,
 ) -> Arc<Mutex<Verdict>> {
     // The main container of a pod may have been replaced since.
     let saved: Option<(String, Wall)> = shared.files.load(found.task, SAVED_PASS);
     let saved = saved.filter(|(container, _)| *container == found.container);
+    let has_passed = saved.is_some();
     let verdict =
         Arc::new(Mutex::new(saved.map_or(Verdict::Pending, |(_, at)| Verdict::Passed(at))));
     if let Some(plan) = Plan::of(config, shared.files.load(found.task, SAVED_START_INTERVAL)) {
         let target = ContainerTarget::new(shared, found, None);
         let verdict = Arc::downgrade(&verdict);
         spawn_task(async move {
+            if !has_passed && storage.lacks_data().await {
+                return;
+            }
             let (check, report) = (|| check_once(&target, &plan), || target.report());
             run(&plan, &verdict, check, report).await;
         });

@@ -42,6 +42,7 @@ mod create;
 mod eager_health;
 mod engine;
 pub mod engine_local;
+mod fresh_storage;
 mod health;
 mod heartbeat;
 mod host;

@@ -132,6 +132,21 @@ async fn a_task_is_healthy_before_the_first_check_of_the_engine_and_also_after_a
 }
 
 #[tokio::test]
+async fn a_task_with_an_empty_volume_waits_for_the_check_of_the_engine() {
+    let mut harness = Harness::new();
+    let task = task_of(json!({"ContainerSpec": {
+        "Image": IMAGE,
+        "Command": ["sh", "-c", "echo rows >/data/table; exec sleep 1000"],
+        "Mounts": [{"Type": "volume", "Target": "/data"}],
+        "Healthcheck": {"Test": ["CMD", "true"], "Interval": 5_000_000_000u64}
+    }}));
+    let found = harness.start(&task).await;
+    let healthy = ContainerState::Running { health: ContainerHealth::Healthy };
+    harness.state(task.task, |state| state == healthy).await;
+    assert_eq!(inspect(&found.container, "{{.State.Health.Status}}"), "healthy");
+}
+
+#[tokio::test]
 async fn an_early_pass_is_withdrawn_if_the_checks_of_the_engine_fail_in_the_start_period() {
     let mut harness = Harness::new();
     let second = 1_000_000_000u64;
