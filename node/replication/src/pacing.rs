@@ -33,8 +33,11 @@ const CHEAP_FREEZE: Millis = Millis(25);
 const CHEAP_COMPARISON: Millis = Millis(25);
 /// Rounds or comparisons count as costly when this many in a row were not cheap. Fewer may only have waited for the disk.
 const COSTLY_STREAK: u32 = 3;
-/// A volume is busy when this many comparisons in a row have ended in a freeze. One write per second suffices for that.
-const BUSY_STREAK: u32 = 4;
+/// A volume is busy when this many comparisons in a row have ended in a freeze. A burst of five seconds is too short for that.
+const BUSY_STREAK: u32 = 8;
+/// At the usual interval, occasional writes look like constant ones. One in this many cheap rounds of a busy volume is therefore
+/// followed by an early comparison, which adds less than 8% to its freezes.
+const PROBE_PERIOD: u32 = 12;
 /// A volume without a round for this long is idle.
 const IDLE_AFTER: Millis = Millis(600_000);
 /// For this long after a round, the standby hears of every comparison. Later ones replace heartbeats, but add none.
@@ -173,7 +176,8 @@ impl Pacing {
         let costly = self.costly_rounds.record(is_costly);
         let freezes = self.freezes.record(frozen.is_some());
         let is_within_budget = rounds.spend(at);
-        if costly < COSTLY_STREAK && freezes < BUSY_STREAK && is_within_budget {
+        let is_busy = freezes >= BUSY_STREAK && !freezes.is_multiple_of(PROBE_PERIOD);
+        if costly < COSTLY_STREAK && !is_busy && is_within_budget {
             self.shorten_interval();
         }
     }

@@ -12,6 +12,8 @@ struct Load {
     volumes: usize,
     /// The time between two writes.
     period: u64,
+    /// Until this time, the writes are constant instead.
+    burst: u64,
     /// The result of a comparison that finds changes.
     snapshot: Snapshot,
     comparison: u64,
@@ -20,8 +22,15 @@ struct Load {
     bytes: u64,
 }
 
-const LIGHT: Load =
-    Load { volumes: 1, period: 10, snapshot: SIZED, comparison: 10, transfer: 100, bytes: 50_000 };
+const LIGHT: Load = Load {
+    volumes: 1,
+    period: 10,
+    burst: 0,
+    snapshot: SIZED,
+    comparison: 10,
+    transfer: 100,
+    bytes: 50_000,
+};
 const PLAIN: Load = Load { snapshot: Snapshot::Taken { frozen: Millis(5) }, ..LIGHT };
 
 /// The times at which a writer's jobs have begun.
@@ -82,7 +91,8 @@ fn run_writer(load: Load, until: u64) -> Log {
                 Job::Snapshot { stream, force, .. } => {
                     log.comparisons.push(at);
                     let (_, read_at) = streams.get_mut(&stream).unwrap();
-                    let written_at = (*read_at / load.period + 1) * load.period;
+                    let period = if *read_at < load.burst { 10 } else { load.period };
+                    let written_at = (*read_at / period + 1) * period;
                     let mut snapshot = Snapshot::Unchanged;
                     if force || written_at <= at {
                         let confirmed_at = at + load.comparison + load.transfer;
@@ -117,7 +127,7 @@ fn a_light_load_stays_within_the_bound_on_a_slow_machine_too() {
     let bound = max_loss_of_cheap_rounds(6).unwrap().0;
     assert_eq!((bound, max_loss_of_cheap_rounds(7)), (1_500, None));
     let slow = Load { comparison: 150, transfer: 350, ..LIGHT };
-    let occasional = [1_730, 7_310, 290_170].map(|period| Load { period, ..PLAIN });
+    let occasional = [1_000, 1_730, 7_310, 290_170].map(|period| Load { period, ..PLAIN });
     for load in [LIGHT, slow, Load { volumes: 6, ..LIGHT }].into_iter().chain(occasional) {
         let log = run_writer(load, 300_000);
         assert!(log.rounds.len() > 1 && log.max_loss <= bound, "{}: {}", load.period, log.max_loss);
@@ -130,13 +140,27 @@ fn a_busy_or_large_volume_keeps_the_usual_interval() {
     for load in [
         Load { transfer: 600, ..LIGHT },
         Load { bytes: 20 << 20, ..LIGHT },
-        PLAIN,
-        Load { period: 1_000, ..PLAIN },
         Load { period: 3_000, snapshot: long_freeze, ..LIGHT },
     ] {
         let rounds = run_writer(load, 120_000).rounds;
         assert!(gaps(&rounds)[8..].iter().all(|gap| *gap >= ROUND_INTERVAL.0), "{rounds:?}");
     }
+}
+
+#[test]
+fn constant_writes_cause_less_than_a_tenth_more_freezes_than_at_the_usual_interval() {
+    let count = run_writer(PLAIN, 600_000).rounds.iter().filter(|at| **at >= 20_000).count();
+    let usual = 580_000 / ROUND_INTERVAL.0 as usize;
+    assert!((usual..usual + usual / 10).contains(&count), "{count}");
+}
+
+#[test]
+fn occasional_writes_keep_their_quick_rounds_in_a_short_burst_and_regain_them_after_a_long_one() {
+    let occasional = Load { period: 3_000, ..PLAIN };
+    let max_loss = run_writer(Load { burst: 4_000, ..occasional }, 60_000).max_loss;
+    assert!(max_loss <= max_loss_of_cheap_rounds(1).unwrap().0, "{max_loss}");
+    let rounds = run_writer(Load { burst: 30_000, ..occasional }, 300_000).rounds;
+    assert!(rounds.iter().rev().take(20).all(|at| at % occasional.period <= 800), "{rounds:?}");
 }
 
 #[test]
