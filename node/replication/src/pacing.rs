@@ -170,14 +170,16 @@ impl Pacing {
     pub(super) fn note_confirmed(&mut self, at: Instant, rounds: &mut Budget) {
         let Some(Round { frozen, bytes }) = self.round.take() else { return };
         let max_bytes = CHEAP_RATE * self.covered.clamp(QUICK_INTERVAL, ROUND_INTERVAL).0 / 1_000;
-        let is_costly = at.since(self.began_at) > CHEAP_ROUND
-            || bytes > max_bytes
-            || frozen.is_some_and(|frozen| frozen > CHEAP_FREEZE);
-        let costly = self.costly_rounds.record(is_costly);
+        let is_large = bytes > max_bytes;
+        let has_long_freeze = frozen.is_some_and(|frozen| frozen > CHEAP_FREEZE);
+        let is_slow = at.since(self.began_at) > CHEAP_ROUND;
+        let costly = self.costly_rounds.record(is_slow || is_large || has_long_freeze);
+        // A long freeze for many changes was no chance delay, and the next one would be as long.
+        let is_costly = costly >= COSTLY_STREAK || is_large && has_long_freeze;
         let freezes = self.freezes.record(frozen.is_some());
         let is_within_budget = rounds.spend(at);
         let is_busy = freezes >= BUSY_STREAK && !freezes.is_multiple_of(PROBE_PERIOD);
-        if costly < COSTLY_STREAK && !is_busy && is_within_budget {
+        if !is_costly && !is_busy && is_within_budget {
             self.shorten_interval();
         }
     }

@@ -148,6 +148,13 @@ fn a_busy_or_large_volume_keeps_the_usual_interval() {
 }
 
 #[test]
+fn a_long_freeze_for_many_changes_is_never_followed_by_a_quick_round() {
+    let snapshot = Snapshot::Taken { frozen: Millis(80) };
+    let rounds = run_writer(Load { snapshot, bytes: 20 << 20, ..LIGHT }, 20_000).rounds;
+    assert_eq!(gaps(&rounds), [5_010; 3]);
+}
+
+#[test]
 fn constant_writes_cause_less_than_a_tenth_more_freezes_than_at_the_usual_interval() {
     let count = run_writer(PLAIN, 600_000).rounds.iter().filter(|at| **at >= 20_000).count();
     let usual = 580_000 / ROUND_INTERVAL.0 as usize;
