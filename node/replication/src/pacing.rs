@@ -38,10 +38,11 @@ const BUSY_STREAK: u32 = 8;
 /// At the usual interval, occasional writes look like constant ones. One in this many cheap rounds of a busy volume is therefore
 /// followed by an early comparison, which adds less than 8% to its freezes.
 const PROBE_PERIOD: u32 = 12;
-/// A volume without a round for this long is idle.
-const IDLE_AFTER: Millis = Millis(600_000);
-/// For this long after a round, the standby hears of every comparison. Later ones replace heartbeats, but add none.
-const REPORTS_ALL_FOR: Millis = Millis(60_000);
+/// A time without a round counts as a pause from this length on. Until then, the standby hears of every comparison. Later ones
+/// replace heartbeats, but add none.
+const MIN_PAUSE: Millis = Millis(60_000);
+/// A volume is idle during a pause. If its previous pause was shorter than this, it is idle only after this time.
+const RECURRING_PAUSE: Millis = Millis(600_000);
 /// The interval of heartbeats between reported comparisons: longer than three quick intervals, and than half of the usual one.
 const QUIET_HEARTBEAT: Millis = Millis(3_000);
 /// The budget of a host for the rounds that it sends and receives, each of which syncs its disk several times: 8 per second.
@@ -95,7 +96,9 @@ pub(super) struct Pacing {
     covered: Millis,
     round: Option<Round>,
     /// When the last comparison began that led to a round.
-    changed_at: Instant,
+    changed_at: Option<Instant>,
+    /// The last pause was shorter than [`RECURRING_PAUSE`].
+    has_recurring_writes: bool,
     /// When the standby was last told of a comparison that found nothing. `None` if a round has followed.
     reported_at: Option<Instant>,
     costly_rounds: Streak,
@@ -140,12 +143,13 @@ impl Pacing {
     /// The comparison has found nothing. Returns whether the standby is to be told at once.
     pub(super) fn note_unchanged(&mut self, at: Instant, comparisons: &mut Budget) -> bool {
         self.freezes = Streak::default();
-        let quiet_for = at.since(self.changed_at);
+        let quiet_for = self.quiet_for(at);
+        let idle_after = if self.has_recurring_writes { RECURRING_PAUSE } else { MIN_PAUSE };
         let costly = self.costly_comparisons.record(at.since(self.began_at) > CHEAP_COMPARISON);
-        if costly < COSTLY_STREAK && quiet_for < IDLE_AFTER && comparisons.spend(at) {
+        if costly < COSTLY_STREAK && quiet_for < idle_after && comparisons.spend(at) {
             self.shorten_interval();
         }
-        let is_reported = self.is_quick && quiet_for < REPORTS_ALL_FOR
+        let is_reported = self.is_quick && quiet_for < MIN_PAUSE
             || self.reported_at.is_none_or(|last| at.since(last) >= HEARTBEAT);
         if is_reported {
             self.reported_at = Some(at);
@@ -157,7 +161,11 @@ impl Pacing {
     pub(super) fn note_round(&mut self, frozen: Option<Millis>) {
         self.last_freeze = Some(frozen.unwrap_or_default());
         self.round = Some(Round { frozen, bytes: 0 });
-        (self.changed_at, self.reported_at) = (self.began_at, None);
+        let pause = self.quiet_for(self.began_at);
+        if pause >= MIN_PAUSE {
+            self.has_recurring_writes = pause < RECURRING_PAUSE;
+        }
+        (self.changed_at, self.reported_at) = (Some(self.began_at), None);
     }
 
     pub(super) fn note_sent(&mut self, bytes: u64) {
@@ -191,6 +199,10 @@ impl Pacing {
 
     pub(super) fn note_freeze(&mut self, frozen: Millis, standbys: u64, at: Instant) {
         self.freeze_at = at + frozen * (FREEZE_SHARE * standbys);
+    }
+
+    fn quiet_for(&self, at: Instant) -> Millis {
+        self.changed_at.map_or(Millis::ZERO, |changed_at| at.since(changed_at))
     }
 
     fn shorten_interval(&mut self) {

@@ -127,7 +127,7 @@ fn a_light_load_stays_within_the_bound_on_a_slow_machine_too() {
     let bound = max_loss_of_cheap_rounds(6).unwrap().0;
     assert_eq!((bound, max_loss_of_cheap_rounds(7)), (1_500, None));
     let slow = Load { comparison: 150, transfer: 350, ..LIGHT };
-    let occasional = [1_000, 1_730, 7_310, 290_170].map(|period| Load { period, ..PLAIN });
+    let occasional = [1_000, 1_730, 7_310, 50_170].map(|period| Load { period, ..PLAIN });
     for load in [LIGHT, slow, Load { volumes: 6, ..LIGHT }].into_iter().chain(occasional) {
         let log = run_writer(load, 300_000);
         assert!(log.rounds.len() > 1 && log.max_loss <= bound, "{}: {}", load.period, log.max_loss);
@@ -173,11 +173,22 @@ fn occasional_writes_keep_their_quick_rounds_in_a_short_burst_and_regain_them_af
 #[test]
 fn comparisons_slow_down_if_they_are_costly_or_the_volume_is_idle() {
     let idle = Load { period: 10_000_000, ..PLAIN };
-    assert_eq!(last_gap(&run_writer(idle, 590_000).comparisons), 800);
-    assert_eq!(last_gap(&run_writer(idle, 620_000).comparisons), 5_010);
+    assert_eq!(last_gap(&run_writer(idle, 59_000).comparisons), 800);
+    assert_eq!(last_gap(&run_writer(idle, 70_000).comparisons), 5_010);
     assert_eq!(last_gap(&run_writer(Load { comparison: 100, ..idle }, 20_000).comparisons), 5_100);
-    let woken = run_writer(Load { period: 700_000, ..PLAIN }, 720_000);
-    assert_eq!(last_gap(&woken.comparisons), 800);
+    let rare = Load { period: 700_000, ..PLAIN };
+    assert_eq!(last_gap(&run_writer(rare, 720_000).comparisons), 800);
+    assert_eq!(last_gap(&run_writer(rare, 780_000).comparisons), 5_010);
+}
+
+#[test]
+fn writes_that_recur_within_ten_minutes_are_found_quickly_without_more_heartbeats() {
+    let period = 290_170;
+    let Log { rounds, heartbeats, .. } = run_writer(Load { period, ..PLAIN }, 900_000);
+    assert_eq!(rounds.len(), 4);
+    assert!(rounds[2..].iter().all(|at| at % period <= 800), "{rounds:?}");
+    let count = heartbeats.iter().filter(|(at, _)| (400_000..500_000).contains(at)).count();
+    assert!((30..=50).contains(&count), "{count}");
 }
 
 #[test]
@@ -196,9 +207,9 @@ fn an_unchanged_comparison_is_reported_at_once_without_more_heartbeats_on_a_quie
 #[test]
 fn fifty_volumes_get_no_more_rounds_or_comparisons_than_at_the_usual_interval() {
     for period in [10, 10_000_000] {
-        let log = run_writer(Load { volumes: 50, period, ..LIGHT }, 120_000);
-        let count = log.comparisons.iter().filter(|at| **at >= 60_000).count();
-        assert!((550..=700).contains(&count), "{period}: {count}");
+        let log = run_writer(Load { volumes: 50, period, ..LIGHT }, 60_000);
+        let count = log.comparisons.iter().filter(|at| **at >= 20_000).count();
+        assert!((350..=470).contains(&count), "{period}: {count}");
     }
 }
 
