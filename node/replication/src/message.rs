@@ -80,7 +80,8 @@ pub enum Response {
     CatchUp,
     /// `Round` with its time. Since protocol 17.
     DatedRound(DatedRound),
-    /// The latest round, or `None` while the first one is being prepared. Since protocol 17.
+    /// The latest round, or `None` while the first one is being prepared. After a round, `None` asks for its confirmation
+    /// without delay. Since protocol 17.
     Heartbeat(Option<DatedRound>),
 }
 

@@ -122,6 +122,8 @@ pub(super) struct Sender {
     heartbeat_at: Option<Instant>,
     /// A comparison has found nothing, and a heartbeat is to say so at once.
     has_news: bool,
+    /// The latest round prepares a move, and an empty heartbeat is to ask for its prompt confirmation.
+    is_urgent: bool,
     failed_freezes: u32,
 }
 
@@ -206,10 +208,14 @@ impl Sender {
         // A member that has got nothing, and will get nothing for now, should time out and look for another source.
         let is_silent = self.sent.is_none() && (self.is_older || offer == Some(&Offer::Later));
         let due_at = self.heartbeat_at?;
-        if is_transmitting || is_silent || !(self.has_news || context.is_due(due_at)) {
+        let is_early = self.has_news || self.is_urgent;
+        if is_transmitting || is_silent || !(is_early || context.is_due(due_at)) {
             return None;
         }
         (self.heartbeat_at, self.has_news) = (None, false);
+        if std::mem::take(&mut self.is_urgent) {
+            return Some(Response::Heartbeat(None));
+        }
         let Some((position, _)) = self.sent else { return Some(Response::Heartbeat(None)) };
         let last = offer.is_some_and(|offer| self.has_sent_final(offer));
         if last {
@@ -234,6 +240,7 @@ impl Sender {
         self.sent = Some((position, last));
         self.has_valid_copy = true;
         self.is_unconfirmed = true;
+        self.is_urgent = self.preparation.is_some();
         let header = if self.is_older {
             Response::Round { position, last }
         } else {
@@ -287,6 +294,7 @@ impl Group {
             retry_at: at,
             heartbeat_at: Some(at + HEARTBEAT),
             has_news: false,
+            is_urgent: false,
             failed_freezes: 0,
         };
         self.senders.insert(stream, sender);

@@ -4,7 +4,7 @@
 //! stream keeps any changed data as a conflict copy and rebuilds the standby copy.
 //!
 //! The source sends no round before the last one is confirmed. A host that is beyond its [budget](super::budget) therefore
-//! withholds the confirmation until the usual interval has passed.
+//! withholds the confirmation until the usual interval has passed, or the source asks for it with an empty heartbeat.
 
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
@@ -494,7 +494,11 @@ impl Group {
                 standby.needs_comparison = false;
                 Some(round)
             }
-            (_, None | Some(Response::Heartbeat(None))) => None,
+            (_, None) => None,
+            (_, Some(Response::Heartbeat(None))) => {
+                link.confirm_at = at;
+                None
+            }
             (_, Some(Response::Fill)) => {
                 (link.position, link.complete, standby.problem) = (None, false, None);
                 link.step = Step::Announced(Transfer::Fill);

@@ -20,6 +20,7 @@ struct Load {
     /// From the snapshot to the confirmation.
     transfer: u64,
     bytes: u64,
+    is_moving: bool,
 }
 
 const LIGHT: Load = Load {
@@ -30,6 +31,7 @@ const LIGHT: Load = Load {
     comparison: 10,
     transfer: 100,
     bytes: 50_000,
+    is_moving: false,
 };
 const PLAIN: Load = Load { snapshot: Snapshot::Taken { frozen: Millis(5) }, ..LIGHT };
 
@@ -42,6 +44,7 @@ struct Log {
     heartbeats: Vec<(u64, u64)>,
     /// The longest time from a write to the confirmation of its round.
     max_loss: u64,
+    empty_heartbeats: usize,
 }
 
 fn gaps(times: &[u64]) -> Vec<u64> {
@@ -65,7 +68,13 @@ fn assign_many(count: usize, role: &VolumeRole) -> VolumeAssignments {
 /// Runs a writer whose clock equals that of its standby.
 fn run_writer(load: Load, until: u64) -> Log {
     let (copies, in_sync) = ([PEER].into(), [PEER].into());
-    let role = VolumeRole::Primary { copies, in_sync, running: true, moving: false, recheck: None };
+    let role = VolumeRole::Primary {
+        copies,
+        in_sync,
+        running: true,
+        moving: load.is_moving,
+        recheck: None,
+    };
     let assignments = assign_many(load.volumes, &role);
     let mut host = Host::new(&assignments, disk_with(VolumeMark::Written { epoch: 5 }));
     // By stream: its volume, and when the comparison began that led to its last round.
@@ -114,6 +123,11 @@ fn run_writer(load: Load, until: u64) -> Log {
                     log.heartbeats.push((at, round.as_of_ms));
                     (0, Outcome::Done)
                 }
+                Job::Send { response: Response::Heartbeat(None), .. } => {
+                    log.empty_heartbeats += 1;
+                    (0, Outcome::Done)
+                }
+                Job::FetchInventory { verify: true, .. } => (0, Outcome::UsesSnapshots),
                 _ => (0, Outcome::Done),
             };
             results.push((at + duration, id, outcome));
@@ -214,7 +228,8 @@ fn fifty_volumes_get_no_more_rounds_or_comparisons_than_at_the_usual_interval() 
 }
 
 /// Lets a standby apply a first round of each volume at 0 s, and a second at 1 s. Returns when it confirms the second ones.
-fn confirmation_times(volumes: usize, last: bool) -> Vec<u64> {
+/// An empty heartbeat follows at `urged_at`.
+fn confirmation_times(volumes: usize, last: bool, urged_at: Option<u64>) -> Vec<u64> {
     let round = |round, as_of_ms, last| DatedRound {
         position: Position { epoch: 5, round },
         last,
@@ -226,17 +241,15 @@ fn confirmation_times(volumes: usize, last: bool) -> Vec<u64> {
     let (mut receiving, mut times) = (Vec::new(), Vec::new());
     for at in (0..10_000).step_by(500) {
         let mut jobs = host.jobs_at(at);
-        let mut due = rounds.into_iter().find(|round| round.as_of_ms == at);
+        let round = rounds.into_iter().find(|round| round.as_of_ms == at);
+        let heartbeat = (urged_at == Some(at)).then_some(Response::Heartbeat(None));
+        let mut due = round.map(Response::DatedRound).or(heartbeat);
         while !jobs.is_empty() || due.is_some() {
             if jobs.is_empty()
-                && let Some(round) = due.take()
+                && let Some(response) = due.take()
             {
                 for id in std::mem::take(&mut receiving) {
-                    host.replicator.finish(
-                        now(at),
-                        id,
-                        Ok(Outcome::Response(Response::DatedRound(round))),
-                    );
+                    host.replicator.finish(now(at), id, Ok(Outcome::Response(response.clone())));
                 }
             }
             for (id, job) in jobs {
@@ -258,7 +271,18 @@ fn confirmation_times(volumes: usize, last: bool) -> Vec<u64> {
 
 #[test]
 fn a_standby_beyond_its_budget_confirms_after_the_usual_interval_unless_the_round_is_final() {
-    assert_eq!(confirmation_times(6, false), [1_000; 6]);
-    assert_eq!(confirmation_times(50, false), [6_000; 50]);
-    assert_eq!(confirmation_times(50, true), [1_000; 50]);
+    assert_eq!(confirmation_times(6, false, None), [1_000; 6]);
+    assert_eq!(confirmation_times(50, false, None), [6_000; 50]);
+    assert_eq!(confirmation_times(50, true, None), [1_000; 50]);
+}
+
+#[test]
+fn the_rounds_that_prepare_a_move_are_confirmed_at_once_beyond_the_budget_too() {
+    let snapshot =
+        Snapshot::Captured { frozen: Millis::ZERO, age: Millis::ZERO, is_verifying: true };
+    let Log { rounds, empty_heartbeats, .. } =
+        run_writer(Load { is_moving: true, snapshot, ..LIGHT }, 5_000);
+    assert!(rounds.len() > 10 && rounds.len().abs_diff(empty_heartbeats) <= 1, "{rounds:?}");
+    assert_eq!(run_writer(LIGHT, 5_000).empty_heartbeats, 0);
+    assert_eq!(confirmation_times(50, false, Some(1_500)), [1_500; 50]);
 }
