@@ -108,9 +108,9 @@ impl<'a> Compose<'a> {
         // Only the YAML output has nested extensions.
         let (yaml, warnings) = run(self.command().arg("config"))?;
         warnings.lines().filter(|line| !line.contains(UNSET_WARNING)).for_each(note);
-        for (section, key, settings) in find_nested_settings(&yaml) {
+        for (section, key, settings) in find_nested_settings(&yaml)? {
             if let Some(Value::Object(entry)) =
-                model.get_mut(section).and_then(|all| all.get_mut(key))
+                model.get_mut(&section).and_then(|all| all.get_mut(&key))
             {
                 entry.insert("x-shoal".to_owned(), settings);
             }
@@ -227,7 +227,7 @@ fn resolve_model(command: impl Fn() -> Command) -> Result<(Value, Vec<String>), 
             other.is_ok_and(|other| sections.iter().all(|key| other[*key] == model[*key]));
         let nested = |command: &mut Command| {
             let (yaml, _) = run(command.arg("config")).ok()?;
-            Some(Vec::from_iter(find_nested_settings(&yaml).into_iter().map(|(.., value)| value)))
+            find_nested_settings(&yaml).ok()
         };
         let is_unused = has_no_effect && nested(&mut command()) == nested(command().env(name, "1"));
         !is_unused

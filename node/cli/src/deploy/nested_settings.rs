@@ -1,59 +1,45 @@
 //! Reads the `x-shoal` entries of services and other definitions, which Compose prints only in its YAML output.
 //!
-//! That output is normalised, and a valid entry has only strings, lists of strings and maps of those. Any other shape is read as
-//! a value or a key that the translation refuses.
+//! Numbers and booleans are read as strings, which they also are when a variable sets them.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
+use yaml_serde::Value as Yaml;
+
+use crate::exit::Failure;
 
 /// Returns the section, the key and the settings of each definition that has `x-shoal`.
-pub(super) fn find_nested_settings(yaml: &str) -> Vec<(&str, &str, Value)> {
-    let (mut section, mut key, mut found) = ("", "", Vec::new());
-    let mut lines = yaml.lines();
-    while let Some(line) = lines.next() {
-        let Some((name, inline)) = line.trim_start().split_once(':') else { continue };
-        match indent(line) {
-            0 => section = name,
-            2 => key = unquote(name),
-            4 if name == "x-shoal" && !section.starts_with("x-") => {
-                let settings = match inline.trim() {
-                    "" | "{}" => read_block(&Vec::from_iter(
-                        lines.clone().take_while(|line| indent(line) > 4),
-                    )),
-                    other => json!(other),
-                };
-                found.push((section, key, settings));
+pub(super) fn find_nested_settings(output: &str) -> Result<Vec<(String, String, Value)>, Failure> {
+    // The output is a Compose file again, so every dollar sign in it is doubled.
+    let project: Yaml = yaml_serde::from_str(&output.replace("$$", "$")).map_err(|error| {
+        Failure::failed(format!("cannot read Compose's output as YAML: {error}. Upgrade Compose"))
+    })?;
+    let mut found = Vec::new();
+    for (section, definitions) in entries(&project).filter(|(name, _)| !name.starts_with("x-")) {
+        for (key, definition) in entries(definitions) {
+            if let Some(settings) = definition.get("x-shoal") {
+                found.push((section.clone(), key, to_json(settings)));
             }
-            _ => {}
         }
     }
-    found
+    Ok(found)
 }
 
-fn read_block(mut lines: &[&str]) -> Value {
-    let mut settings = Map::new();
-    while let Some((first, rest)) = lines.split_first() {
-        let length = rest.iter().take_while(|line| indent(line) > indent(first)).count();
-        let (nested, following) = rest.split_at(length);
-        let (name, inline) = first.split_once(':').unwrap_or((first, ""));
-        let items: Option<Vec<&str>> =
-            nested.iter().map(|line| line.trim().strip_prefix("- ").map(unquote)).collect();
-        let value = match (inline.trim(), items) {
-            ("" | "[]", Some(items)) => json!(items),
-            ("" | "{}", _) => read_block(nested),
-            (text, _) => json!(unquote(text)),
-        };
-        settings.insert(name.trim().to_owned(), value);
-        lines = following;
+fn entries(value: &Yaml) -> impl Iterator<Item = (String, &Yaml)> {
+    let pairs = value.as_mapping().into_iter().flatten();
+    pairs.map(|(key, value)| (crate::json::text(&to_json(key)).to_owned(), value))
+}
+
+fn to_json(value: &Yaml) -> Value {
+    match value {
+        // An entry whose value was forgotten must not pass for one that is absent.
+        Yaml::Null => json!("null"),
+        Yaml::Bool(flag) => json!(flag.to_string()),
+        Yaml::Number(number) => json!(number.to_string()),
+        Yaml::String(text) => json!(text),
+        Yaml::Sequence(items) => items.iter().map(to_json).collect(),
+        Yaml::Mapping(_) => entries(value).map(|(key, value)| (key, to_json(value))).collect(),
+        Yaml::Tagged(tagged) => to_json(&tagged.value),
     }
-    Value::Object(settings)
-}
-
-fn indent(line: &str) -> usize {
-    line.len() - line.trim_start().len()
-}
-
-fn unquote(text: &str) -> &str {
-    text.trim_matches(['"', '\''])
 }
 
 #[cfg(test)]
@@ -91,6 +77,33 @@ x-shoal:
             ),
             ("services", "c", json!("c.example")),
         ];
-        assert_eq!(find_nested_settings(yaml), expected);
+        let expected = expected.map(|(section, key, value)| (section.into(), key.into(), value));
+        assert_eq!(find_nested_settings(yaml).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_command_keeps_its_quotes_lines_and_dollar_signs() {
+        let yaml = r#"
+services:
+  a:
+    x-shoal:
+      plain: exec:role | grep -q '^master'
+      folded: 'exec:test "$$A" = ''a: b'' &&
+        test -e /primary'
+      block: |
+        exec:one
+
+        two: 2
+      escaped: "exec:a\tb"
+      flag: true
+"#;
+        let expected = json!({
+            "plain": "exec:role | grep -q '^master'",
+            "folded": r#"exec:test "$A" = 'a: b' && test -e /primary"#,
+            "block": "exec:one\n\ntwo: 2\n",
+            "escaped": "exec:a\tb",
+            "flag": "true",
+        });
+        assert_eq!(find_nested_settings(yaml).unwrap()[0].2, expected);
     }
 }
