@@ -114,7 +114,8 @@ fn a_handover_waits_again_after_either_copy_has_changed() {
             db.script.run.pass(Span::ms(5));
             !is_safe(&db.script.run)
         });
-        db.script.wait("the next final round", 10, |script| is_safe(&script.run));
+        // Filling a changed copy again can take 12 s by itself.
+        db.script.wait("the next final round", 20, |script| is_safe(&script.run));
         let last = |host: HostIx| db.script.run.world.hosts[host.i()].volumes.local["data"].last;
         waits && last(standby) == last(writer)
     };
