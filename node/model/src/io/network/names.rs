@@ -291,6 +291,10 @@ fn on_network(network: &Network, name: &str, client: Option<TaskId>) -> Option<V
     // `2.db` is slot 2 of the service or alias `db`. Unlike `db.2`, it is a valid host name in a URL.
     let by_slot =
         name.split_once('.').filter(|(slot, _)| slot.bytes().all(|byte| byte.is_ascii_digit()));
+    // A lookup of a replica that is down must not wait for the host's resolvers. Sentinel, for one, does no failover meanwhile.
+    if by_slot.is_some_and(|(_, name)| network.services.values().any(|one| has_name(one, name))) {
+        known = Some(Vec::new());
+    }
     // A single replica, by slot name, container name or hostname. It is returned even if it is not ready, because no
     // other replica can take its place.
     let replicas = network

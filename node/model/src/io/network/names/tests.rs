@@ -156,7 +156,10 @@ fn known_name_without_addresses_gets_an_empty_answer() {
     for service in back.services.values_mut() {
         service.backends.clear();
     }
-    assert_eq!(addresses(&config, BACK, at("10.2.4.9"), "rows", 7), Some(Vec::new()));
+    for name in ["rows", "2.rows", "2.rows-alias.back"] {
+        assert_eq!(addresses(&config, BACK, at("10.2.4.9"), name, 7), Some(Vec::new()), "{name}");
+    }
+    assert_eq!(addresses(&config, BACK, at("10.2.4.9"), "2.other", 7), None);
 }
 
 #[test]
