@@ -93,6 +93,8 @@ pub(crate) struct CoreLoop {
     pub(crate) gossip: GossipHandle,
     /// The addresses to join through, without those that have turned out to be this node's own.
     pub(super) seeds: Vec<String>,
+    /// Those of the setting `join`. The others were stored when the node joined, and the operator cannot change them.
+    pub(super) configured_seeds: Vec<String>,
     pub(crate) runtime: Arc<dyn Runtime>,
     pub(crate) images: Option<Arc<Images>>,
     pub(crate) store: Arc<Store>,
@@ -301,9 +303,12 @@ impl CoreLoop {
 
     fn report_seed_failure(&self, seed: &str, error: &DialError) {
         let about = format!("joining at {seed}");
-        // A seed that is down is reported as a member, and one that was removed no longer matters.
+        // A seed that is down is reported as a member, and one that was removed no longer matters. Neither does a stored one that
+        // has moved to another address, once the node knows other members.
+        let is_configured = self.configured_seeds.iter().any(|other| other == seed);
         if let DialError::Unreachable { addr } = error
-            && self.node.is_known_address(*addr)
+            && (self.node.is_known_address(*addr)
+                || !is_configured && self.node.members().len() > 1)
         {
             let cleared = Notice::Problems { about, texts: Vec::new() };
             let mut status = self.local_status.lock().unwrap_or_else(PoisonError::into_inner);

@@ -204,6 +204,7 @@ impl RunningNode {
             clocks,
             gossip: gossip.clone(),
             seeds,
+            configured_seeds: settings.join.clone(),
             runtime: Arc::clone(&runtime),
             images: local.images.clone(),
             store: Arc::clone(store),
