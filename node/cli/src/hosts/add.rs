@@ -21,7 +21,8 @@ use super::settings::{self, Corrections, Merge};
 use super::setup::{CONFIGURED, HostSetup, INSTALL_PATH, STARTED};
 use super::ssh::{Ssh, SshTarget};
 use super::{
-    PROBE_SCRIPT, checkup, first_host, is_current, mail, new_cluster, release, shell_quote,
+    PROBE_SCRIPT, checkup, first_host, is_current, mail, new_cluster, readdress, release,
+    shell_quote,
 };
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
@@ -138,6 +139,8 @@ struct Installer<'a> {
     cluster: Option<Cluster>,
     /// A member whose restart has begun and not succeeded. No other member restarts meanwhile.
     restarting: Option<String>,
+    /// When a member last restarted with what may be a new address.
+    moved_at: Option<Instant>,
     /// The hosts that `doctor` has found unable to serve.
     unusable: Vec<String>,
 }
@@ -156,7 +159,7 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
     if let Some(name) = &flags.new_cluster {
         new_cluster::check(name, &hosts)?;
     }
-    installer.check_network(&hosts)?;
+    installer.check_network(&hosts).await?;
     let cluster = match installer.cluster.take() {
         Some(cluster) => cluster,
         None => {
@@ -289,20 +292,23 @@ impl<'a> Installer<'a> {
             corrections,
             cluster: None,
             restarting: None,
+            moved_at: None,
             unusable: Vec::new(),
         })
     }
 
     /// Refuses a value of `advertise` that does not fit a host. Without one, warns of a private network that is not used.
-    fn check_network(&self, hosts: &[ProbedHost<'_>]) -> Outcome {
+    async fn check_network(&self, hosts: &[ProbedHost<'_>]) -> Outcome {
         let reached = hosts.iter().filter_map(|(host, probe)| Some((*host, probe.as_ref().ok()?)));
         let reached = Vec::from_iter(reached);
         if let Some(advertise) = &self.corrections.advertise {
-            return reached.iter().try_for_each(|(host, probe)| {
-                advertise.check(probe).map_err(|reason| {
-                    Failure::failed(format!("{host}: {reason}\nNo host was changed"))
-                })
-            });
+            let refuse = |reason| Failure::failed(format!("{reason}\nNo host was changed"));
+            for (host, probe) in &reached {
+                advertise.check(probe).map_err(|reason| refuse(format!("{host}: {reason}")))?;
+            }
+            return readdress::check_reachable(&self.ssh, advertise, &reached)
+                .await
+                .map_err(refuse);
         }
         let members = match &self.cluster {
             Some(Cluster { advertise: Some(_), .. }) => return Ok(()),
@@ -434,9 +440,14 @@ impl<'a> Installer<'a> {
                 "its settings were not changed, because the restart of {other} has failed"
             ));
         }
+        if let Some(moved_at) = self.moved_at {
+            let profile = cluster.and_then(|cluster| cluster.settings.get("profile"));
+            readdress::wait_for_leases(client, profile.map(String::as_str), moved_at).await?;
+        }
         let restart = Restart::prepare(client, probe.node_id()).await?;
         self.restarting = Some(login.destination.clone());
         let done = run_steps(&setup, &steps, done).await?;
+        self.moved_at = corrections.advertise.is_some().then(Instant::now);
         restart.finish(client).await.map_err(|reason| with_backup(reason, &done))?;
         self.restarting = None;
         Ok(done)

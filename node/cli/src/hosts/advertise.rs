@@ -51,12 +51,8 @@ impl Advertise {
             ));
         }
         let addresses = list_addresses(probe);
-        let matches = |(device, address): &(&str, IpAddr)| match self {
-            Self::Interface(name) => name.as_str() == *device,
-            Self::Range(range) => range.contains(*address),
-        };
         // Without the program `ip`, only the node can tell.
-        if addresses.is_empty() || addresses.iter().any(matches) {
+        if addresses.is_empty() || self.find_address(probe).is_some() {
             return Ok(());
         }
         let found = addresses.iter().map(|(device, address)| format!("{address} on {device}"));
@@ -64,6 +60,15 @@ impl Advertise {
             "none of its addresses matches {self}. It has {}",
             Vec::from_iter(found).join(", ")
         ))
+    }
+
+    /// The host's first address in this network.
+    pub(super) fn find_address(&self, probe: &HostProbe) -> Option<IpAddr> {
+        let matches = |(device, address): &(&str, IpAddr)| match self {
+            Self::Interface(name) => name.as_str() == *device,
+            Self::Range(range) => range.contains(*address),
+        };
+        list_addresses(probe).into_iter().find(matches).map(|(_, address)| address)
     }
 }
 

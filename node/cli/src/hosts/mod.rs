@@ -9,6 +9,7 @@ mod health;
 mod mail;
 mod new_cluster;
 mod probe;
+mod readdress;
 mod release;
 mod restart;
 mod settings;

@@ -37,6 +37,7 @@ struct NodeCluster {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 struct Addressed {
+    is_me: bool,
     addr: String,
 }
 
@@ -180,6 +181,12 @@ impl HostProbe {
     /// The `IP:PORT` of each member that its node knows of.
     pub(crate) fn member_addresses(&self) -> impl Iterator<Item = &str> {
         self.node.iter().flat_map(|status| &status.members).map(|member| member.addr.as_str())
+    }
+
+    /// The port at which its running node listens for other members.
+    pub(crate) fn cluster_port(&self) -> Option<u16> {
+        let own = self.node.as_ref()?.members.iter().find(|member| member.is_me)?;
+        own.addr.rsplit(':').next()?.parse().ok()
     }
 
     /// Fails if its node knows that it was removed from its cluster.

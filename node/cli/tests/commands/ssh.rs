@@ -23,6 +23,7 @@ root@*) echo 'Please login as the user "ubuntu"'; exit 142 ;;
 *"exec cat") exec sh -c "$command" ;;
 *"sh -s") cat "probe-$host" ;;
 *doctor*) cat doctor ;;
+*/dev/tcp/*) exec sh -c "$command" ;;
 *) echo "$command" >>changes ;;
 esac"#;
 
@@ -98,6 +99,23 @@ fn node_add_names_the_private_network_and_refuses_one_that_a_host_lacks() {
     let (output, _) = run(&node, "node add --advertise eth2 a b");
     assert!(output.code == 1 && output.err.contains("10.0.0.1 on eth1"), "{output:?}");
     assert!(!node.path("changes").exists(), "{output:?}");
+}
+
+#[test]
+fn node_add_moves_no_member_to_a_network_whose_ports_are_closed() {
+    let node = start_hosts(&json!([check("engine", "ok")]));
+    for (attempt, is_closed) in [
+        ("exit 124", true),
+        ("echo 'bash: connect: No route to host' >&2; exit 1", true),
+        ("echo 'bash: connect: Connection refused' >&2; exit 1", false),
+        ("exit 127", false),
+        ("exit 0", false),
+    ] {
+        write_script(&node, "timeout", &format!("#!/bin/sh\n{attempt}"));
+        let (output, _) = run(&node, "node add --advertise eth1 a b");
+        let is_refused = output.err.contains("a cannot reach b at TCP 10.0.0.2:");
+        assert_eq!(is_refused, is_closed, "{attempt}: {output:?}");
+    }
 }
 
 /// Hosts that answer the probe from a file, and keep the configuration that they get. It is not OpenSSH.
