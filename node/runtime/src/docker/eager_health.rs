@@ -1,11 +1,12 @@
-//! Runs the health check of a starting container until it first passes, so that the task need not wait for the engine's interval.
+//! Runs the health check of a starting container until the engine has a verdict, so that the task need not wait for the engine's interval.
 //!
 //! The engine's `StartInterval` is no substitute: it needs Docker 25 and a start period, has no backoff, and keeps its pace on an
 //! overloaded host. These checks only make a task ready sooner. Their failures do not count, and they end with the engine's
 //! first verdict. A container on [fresh storage](super::fresh_storage) gets none, because they could pass too early.
 //!
-//! The engine does not know of the pass, so it ignores its own failures for the whole start period. A pass is therefore
-//! [withdrawn](health::has_failed_since) after as many of them as would have made the container unhealthy.
+//! A pass is provisional: the checks go on, and a failure withdraws it. Otherwise an update would replace all replicas with a version
+//! that works only for its first seconds. The engine does not know of the pass, so it ignores its own failures for the whole start
+//! period. A pass is therefore also [withdrawn](health::has_failed_since) after as many of them as would have made the container unhealthy.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
@@ -39,7 +40,7 @@ const MIN_PAUSE: Duration = Duration::from_millis(200);
 const AGE_DIVISOR: u32 = 8;
 /// A pause is also this many times as long as the last check, so that an expensive one does not slow the start down.
 const COST_FACTOR: u32 = 2;
-/// The shortest interval at which the engine's results are read after a pass. It sends no events for them.
+/// The shortest interval at which a pass is checked again, and the engine's results are read. It sends no events for them.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const WITHDRAWN: &str = "its health check has passed once, but fails again";
 
@@ -170,7 +171,7 @@ impl Plan {
         })
     }
 
-    /// The pause after a check that has not passed. `None` if the engine checks as often by itself.
+    /// The pause after a check. `None` if the engine checks as often by itself.
     fn pause(&self, age: Duration, cost: Duration) -> Option<Duration> {
         let pause = self.start_interval.unwrap_or(MIN_PAUSE.max(age / AGE_DIVISOR));
         Some(pause.max(cost * COST_FACTOR)).filter(|pause| *pause < self.interval)
@@ -180,28 +181,30 @@ impl Plan {
 #[derive(Clone, Copy, Debug)]
 enum Attempt {
     Passed(Wall),
-    /// It has failed after this time, or was not run.
-    Inconclusive(Duration),
+    /// It has failed after this time.
+    Failed(Duration),
+    NotRun,
 }
 
 /// Runs the check unless the engine has better things to do, and saves a pass before anyone learns of it.
 async fn check_once(target: &ContainerTarget, plan: &Plan) -> Attempt {
-    let not_run = Attempt::Inconclusive(Duration::ZERO);
-    let Some(shared) = target.shared.upgrade() else { return not_run };
-    let Some(_permit) = shared.limiter.acquire_check().await else { return not_run };
+    let Some(shared) = target.shared.upgrade() else { return Attempt::NotRun };
+    let Some(_permit) = shared.limiter.acquire_check().await else { return Attempt::NotRun };
     if shared.engine.is_slow() || target.is_suspended() {
-        return not_run;
+        return Attempt::NotRun;
     }
     let began = Instant::now();
-    if target.exec(&plan.argv, plan.timeout).await != Outcome::Passed {
-        return Attempt::Inconclusive(began.elapsed());
+    match target.exec(&plan.argv, plan.timeout).await {
+        Outcome::Passed => {}
+        Outcome::Failed(_) if !target.is_suspended() => return Attempt::Failed(began.elapsed()),
+        _ => return Attempt::NotRun,
     }
     let at = wall_now();
     shared.files.save(target.task, SAVED_PASS, &(&target.container, at));
     Attempt::Passed(at)
 }
 
-/// Checks while there is no pass, and has the container inspected while there is one. Ends when `verdict` is dropped.
+/// Repeats the check, and has the container inspected while there is a pass and when it is withdrawn. Ends when `verdict` is dropped.
 async fn run<C: Future<Output = Attempt>, R: Future<Output = ()>>(
     plan: &Plan,
     verdict: &Weak<Mutex<Verdict>>,
@@ -209,28 +212,32 @@ async fn run<C: Future<Output = Attempt>, R: Future<Output = ()>>(
     report: impl Fn() -> R,
 ) {
     let read = || verdict.upgrade().map(|verdict| *locked(&verdict));
-    let mut since = Instant::now();
+    let write = |new: Verdict| verdict.upgrade().map(|verdict| *locked(&verdict) = new);
+    let since = Instant::now();
     if let Some(first_pause) = plan.start_interval {
         sleep(first_pause.min(plan.interval)).await;
     }
-    while let Some(current) = read() {
-        if matches!(current, Verdict::Passed(_)) {
-            report().await;
-            if read() == Some(current) {
-                sleep(plan.interval.max(MIN_POLL_INTERVAL)).await;
-            }
-            since = Instant::now();
-            continue;
+    while let Some(before) = read() {
+        let (had_passed, began) = (matches!(before, Verdict::Passed(_)), Instant::now());
+        let (after, cost) = match check().await {
+            Attempt::Passed(at) => (Verdict::Passed(at), began.elapsed()),
+            Attempt::Failed(cost) if had_passed => (Verdict::Withdrawn, cost),
+            Attempt::Failed(cost) => (before, cost),
+            Attempt::NotRun => (before, Duration::ZERO),
+        };
+        if after != before {
+            write(after);
         }
-        match check().await {
-            Attempt::Passed(at) => {
-                let Some(verdict) = verdict.upgrade() else { return };
-                *locked(&verdict) = Verdict::Passed(at);
+        let has_passed = matches!(after, Verdict::Passed(_));
+        if had_passed || has_passed {
+            report().await;
+        }
+        match plan.pause(since.elapsed(), cost) {
+            pause if has_passed => {
+                sleep(pause.unwrap_or(plan.interval).max(MIN_POLL_INTERVAL)).await
             }
-            Attempt::Inconclusive(cost) => {
-                let Some(pause) = plan.pause(since.elapsed(), cost) else { return };
-                sleep(pause).await;
-            }
+            Some(pause) => sleep(pause).await,
+            None => return,
         }
     }
 }

@@ -126,7 +126,6 @@ async fn a_task_is_healthy_before_the_first_check_of_the_engine_and_also_after_a
     docker(&["exec", &found.container, "touch", "/tmp/well"]);
     harness.state(task.task, |state| state == healthy).await;
     assert_eq!(inspect(&found.container, "{{.State.Health.Status}}"), "starting");
-    docker(&["exec", &found.container, "rm", "/tmp/well"]);
     let mut successor = Harness::at(Path::new(SOCKET), harness.owner);
     assert_eq!(successor.list().await[0].state, healthy);
 }
@@ -147,15 +146,14 @@ async fn a_task_with_an_empty_volume_waits_for_the_check_of_the_engine() {
 }
 
 #[tokio::test]
-async fn an_early_pass_is_withdrawn_if_the_checks_of_the_engine_fail_in_the_start_period() {
+async fn an_early_pass_is_withdrawn_if_the_check_fails_before_the_engine_has_run_it() {
     let mut harness = Harness::new();
     let second = 1_000_000_000u64;
-    // Only the first check passes, and the engine's comes five seconds after the runtime's.
+    // Only the first check passes.
     let task = task_of(json!({"ContainerSpec": {
         "Image": IMAGE,
         "Command": ["sleep", "1000"],
-        "Healthcheck": {"Test": ["CMD", "mkdir", "/tmp/once"], "Interval": 5 * second, "Retries": 1,
-                        "StartPeriod": 600 * second}
+        "Healthcheck": {"Test": ["CMD", "mkdir", "/tmp/once"], "Interval": 3_600 * second}
     }}));
     harness.start(&task).await;
     for health in [ContainerHealth::Healthy, ContainerHealth::Unready] {

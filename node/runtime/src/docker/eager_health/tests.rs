@@ -22,7 +22,7 @@ async fn failing_checks(plan: &Plan, cost: Duration) -> Vec<u128> {
     let verdict = Arc::new(Mutex::new(Verdict::Pending));
     let check = || {
         times.borrow_mut().push(began.elapsed().as_millis());
-        ready(Attempt::Inconclusive(cost))
+        ready(Attempt::Failed(cost))
     };
     let reports = Cell::new(0);
     let report = || {
@@ -80,28 +80,28 @@ async fn a_start_interval_that_the_engine_has_dropped_sets_the_pace() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn checks_pause_while_a_pass_is_valid_and_end_with_the_verdict_of_the_engine() {
+async fn a_failure_withdraws_a_pass_and_the_checks_end_with_the_verdict_of_the_engine() {
     let verdict = Arc::new(Mutex::new(Verdict::Pending));
     let weak = Arc::downgrade(&verdict);
     let (owner, began) = (RefCell::new(Some(verdict)), Instant::now());
-    let events = RefCell::new(Vec::new());
-    let note = |event: &str| {
-        let seconds = began.elapsed().as_secs();
-        events.borrow_mut().push(format!("{event} {seconds}"));
-        seconds
-    };
-    let check = || ready(Attempt::Passed(Wall(note("check"))));
+    let (failed, passed) = (Attempt::Failed(Duration::ZERO), |at| Attempt::Passed(Wall(at)));
+    let attempts =
+        RefCell::new([passed(1), Attempt::NotRun, failed, failed, passed(2)].into_iter());
+    let check =
+        || ready(attempts.borrow_mut().next().expect("no check after the engine's verdict"));
+    let reports = RefCell::new(Vec::new());
     let report = || {
-        let seconds = note("report");
-        let verdict = weak.upgrade().unwrap();
-        if seconds == 5 && *locked(&verdict) == Verdict::Passed(Wall(0)) {
-            *locked(&verdict) = Verdict::Withdrawn;
-        } else if seconds == 10 {
+        let verdict = *locked(&weak.upgrade().unwrap());
+        reports.borrow_mut().push((began.elapsed().as_secs(), verdict));
+        if verdict == Verdict::Passed(Wall(2)) {
             *owner.borrow_mut() = None;
         }
         ready(())
     };
     run(&plan(5, None), &weak, check, report).await;
-    let expected = ["check 0", "report 0", "report 5", "check 5", "report 5", "report 10"];
-    assert_eq!(events.into_inner(), expected);
+    let [first, second] = [1, 2].map(|at| Verdict::Passed(Wall(at)));
+    assert_eq!(
+        reports.into_inner(),
+        [(0, first), (1, first), (2, Verdict::Withdrawn), (2, second)]
+    );
 }
