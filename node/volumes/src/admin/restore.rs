@@ -10,6 +10,7 @@ use std::time::Duration;
 use membership::id::NodeId;
 use serde_json::json;
 use shoal_core::Node;
+use shoal_model::io::answers::ServiceInfo;
 use shoal_model::io::command::{Command, CommandErrorKind, ConflictCopyChange};
 use shoal_model::io::runtime::label;
 use shoal_model::rfc3339;
@@ -28,7 +29,7 @@ use crate::{disk_space, pipe};
 
 /// Internal label: On a staging volume of `shoal volume import`: the node's id.
 const STAGING_LABEL: &str = "shoal.import";
-/// How long the tasks of a service that was scaled to 0 may take to stop.
+/// How long the tasks of a service that was scaled to 0 may take to stop, beyond their grace period.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -43,6 +44,12 @@ impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         locked(&self.admin.reserved).remove(&self.name);
     }
+}
+
+fn stop_grace(service: &ServiceInfo) -> Duration {
+    let container = service.spec.fields().task_template.container_spec.as_ref();
+    let nanos = container.and_then(|container| container.stop_grace_period);
+    Duration::from_nanos(nanos.and_then(|nanos| nanos.try_into().ok()).unwrap_or(0))
 }
 
 impl VolumeAdmin {
@@ -116,11 +123,14 @@ impl VolumeAdmin {
 
     /// Fails if a container on this host can write to the volume. Tasks that are already stopping are waited for.
     pub(super) async fn check_idle(&self, volume: &str) -> Result<(), Failure> {
-        let deadline = Instant::now() + STOP_TIMEOUT;
+        let started = Instant::now();
         loop {
             let writers = self.engine.writers(volume).await?;
             let Some(writer) = writers.first() else { return Ok(()) };
-            let active = self.active_services(volume).await;
+            let services = self.services_of(volume).await;
+            let active = services.iter().filter(|service| service.desired > 0);
+            let active = Vec::from_iter(active.map(|service| service.name.as_str()));
+            let grace = services.iter().map(stop_grace).max().unwrap_or_default();
             let is_task =
                 writer.labels.as_ref().is_some_and(|labels| labels.contains_key(label::NODE));
             let remedy = if is_task && !active.is_empty() {
@@ -128,7 +138,7 @@ impl VolumeAdmin {
                     "stop the service first, with `docker service scale {}=0`",
                     active.join("=0 ")
                 )
-            } else if is_task && Instant::now() < deadline {
+            } else if is_task && started.elapsed() < STOP_TIMEOUT + grace {
                 sleep(POLL_INTERVAL).await;
                 continue;
             } else {
@@ -141,13 +151,13 @@ impl VolumeAdmin {
         }
     }
 
-    /// The services that mount the volume and are not scaled to 0.
-    async fn active_services(&self, volume: &str) -> Vec<String> {
+    /// The services that mount the volume.
+    async fn services_of(&self, volume: &str) -> Vec<ServiceInfo> {
         let (catalog, mut services) =
             tokio::join!(self.core.volume_catalog(), self.core.services());
         let users = catalog.services_of(volume);
-        services.retain(|service| service.desired > 0 && users.contains(&service.name.as_str()));
-        services.into_iter().map(|service| service.name).collect()
+        services.retain(|service| users.contains(&service.name.as_str()));
+        services
     }
 
     pub(super) fn reserve(&self, name: &str) -> Option<Reservation<'_>> {
@@ -250,7 +260,7 @@ impl VolumeAdmin {
             // The core learns a little later than the engine that the last task has stopped.
             let is_transient =
                 error.kind == CommandErrorKind::Conflict && Instant::now() < deadline;
-            if !is_transient || !self.active_services(volume).await.is_empty() {
+            if !is_transient || self.services_of(volume).await.iter().any(|one| one.desired > 0) {
                 return Err(error.into());
             }
             sleep(POLL_INTERVAL).await;
