@@ -72,7 +72,8 @@ finish_database_root() (
     cd "$1" || exit
     rm -rf usr/share/{doc,i18n,locale,man,perl} usr/lib/*/{libLLVM*,libz3*,perl} usr/lib/postgresql/*/lib/{bitcode,llvmjit*}
     ln -s redis-check-rdb usr/bin/redis-server
-    chroot . /usr/bin/python3 -m compileall -q /usr/lib/python3 /usr/lib/python3.11
+    ln -s usr/lib* .
+    chroot . /usr/bin/python3 -m compileall -q /usr/lib/python3 /usr/lib/python3.13
 )
 
 # Unpacks ufw, firewalld, sshd, sudo, buildx, databases, and the newest of Debian's engines that runs with this machine's libraries. See tests/src/platform.rs.
@@ -114,10 +115,10 @@ unpack_host_software() (
         mv "$work/buildx/root/usr/libexec/docker/cli-plugins" "$cache/buildx"
     fi
     # The programs of docs/examples/patroni and sentinel, for an image. Installing them would start servers, and hide a newer etcd.
-    if [ ! -d "$cache/databases" ]; then
-        unpack_system "$work/databases" bookworm "$(dpkg --print-architecture)" \
-            postgresql-15 patroni python3-etcd etcd-server etcd-client redis-tools &&
-            finish_database_root "$work/databases/root" && mv "$work/databases/root" "$cache/databases"
+    if [ ! -d "$cache/databases-13" ]; then
+        unpack_system "$work/databases" trixie "$(dpkg --print-architecture)" \
+            postgresql-17 patroni python3-etcd etcd-server etcd-client redis-tools &&
+            finish_database_root "$work/databases/root" && mv "$work/databases/root" "$cache/databases-13"
     fi
     [ -d "$cache/engine" ]
 )

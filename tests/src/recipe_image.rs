@@ -1,4 +1,4 @@
-//! Images of Debian 12's packages, which stand in for the images of the recipes in docs/examples. Their entry points and
+//! Images of Debian's packages, which stand in for the images of the recipes in docs/examples. Their entry points and
 //! configuration are in tests/images.
 
 use std::fs;
@@ -40,9 +40,9 @@ struct Contents<'a> {
 
 /// Builds [`IMAGE`] from the packages that tests/run has unpacked, and loads it into all engines.
 pub fn load(bed: &Testbed) -> Result<()> {
-    let path = "PATH=/usr/lib/postgresql/15/bin:/usr/bin:/bin";
+    let path = "PATH=/usr/lib/postgresql/17/bin:/usr/bin:/bin";
     let config = json!({ "Cmd": ["sh"], "Env": [path], "User": "postgres" });
-    let packages = platform::unpacked("databases")?;
+    let packages = platform::unpacked("databases-13")?;
     Contents { name: IMAGE, packages, files: None, config }.load(bed, bed.hosts())
 }
 

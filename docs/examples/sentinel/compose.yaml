@@ -5,7 +5,7 @@
 name: cache
 
 x-member: &member
-  image: redis:7
+  image: redis:8
   user: redis
   environment: { SLOT: "{{.Task.Slot}}" }
   deploy: { replicas: 3 }

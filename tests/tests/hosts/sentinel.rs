@@ -36,7 +36,7 @@ fn the_primarys_name_follows_a_restart_and_a_failover() -> Result<()> {
     recipe_image::load(&bed)?;
     let directory = bed.directory().join("cache");
     fs::create_dir(&directory)?;
-    let compose = COMPOSE.replace("image: redis:7", &format!("image: {IMAGE}"));
+    let compose = COMPOSE.replace("image: redis:8", &format!("image: {IMAGE}"));
     fs::write(directory.join("compose.yaml"), compose)?;
     println!("{}", shell(&bed, "cd cache; shoal deploy -y 2>&1")?);
     wait_for_replies(&bed, "set first 1\nwait 2 1000", "OK 2")?;
