@@ -2,8 +2,8 @@
 
 use crate::slots::context::Condition::{
     Draining, ExceedsQuota, FallbackFinished, Forbidden, HasStopHook, Held, InInitialSync,
-    InMinority, Leaving, MayMissCompletions, MayRunElsewhere, MemberShutsDown,
-    NoCapacityAfterStops, OthersCouldRun, Permitted, RejectedCompletion,
+    InMinority, Leaving, MayMissCompletions, MayRunElsewhere, NoCapacityAfterStops, OthersCouldRun,
+    Permitted, RejectedCompletion, StoppedByShutdown,
 };
 use crate::slots::context::{SlotContext, next_recheck};
 use crate::slots::step::Step;
@@ -64,7 +64,7 @@ pub(super) fn attempt(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
     // If this node is forbidden, either another node takes the slot or this node releases it.
     if may_repeat_finished_work
         || cx.any(&[InInitialSync, InMinority, RejectedCompletion, Forbidden, MayRunElsewhere])
-        || cx.is(MemberShutsDown)
+        || cx.is(StoppedByShutdown)
     {
         steps.push(wait);
     } else if let Some(reason) = give_up_reason(cx, failures) {

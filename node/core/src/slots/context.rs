@@ -40,8 +40,8 @@ pub(super) enum Condition {
     InInitialSync,
     Leaving,
     Draining,
-    /// The host is shutting down, and the service is a group.
-    MemberShutsDown,
+    /// The host is shutting down, and would stop a new task at once: a member of a group, or one with a replicated volume.
+    StoppedByShutdown,
     /// The task is a member of a group, and an update may not stop it yet.
     AwaitsTurn,
     /// The service's tasks have a pre-stop hook.
@@ -175,7 +175,10 @@ impl Reconciler<'_> {
             Condition::InInitialSync => self.peers.in_initial_sync(),
             Condition::Leaving => self.peers.is_leaving(),
             Condition::Draining => members.state(self.env.me) == Some(MemberState::Draining),
-            Condition::MemberShutsDown => spec.is_member_group && self.peers.is_shutting_down(),
+            Condition::StoppedByShutdown => {
+                self.peers.is_shutting_down()
+                    && (spec.is_member_group || !service.volumes_of(slot_id.slot).is_empty())
+            }
             Condition::AwaitsTurn => {
                 !self.needs_repair(slot_id, now.at) && !self.has_turn(pass, slot_id)
             }
