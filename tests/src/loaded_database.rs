@@ -17,7 +17,7 @@ use crate::testbed::Testbed;
 use crate::wait::{require, secs, wait_for};
 
 const TIMEOUT: Duration = secs(180);
-/// The most that a crash may lose: the five seconds between rounds, one round, and the delays of a busy machine.
+/// The most that a crash may lose: up to five seconds between rounds, one round, and the delays of a busy machine.
 pub(crate) const CRASH_WINDOW: Duration = secs(15);
 
 #[derive(Debug)]
