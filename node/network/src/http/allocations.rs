@@ -16,6 +16,8 @@
 //! | tokio | 8% |
 //! | routing, retries, timeouts and metrics | 7% |
 //! | the standard library and the rest | 8% |
+//!
+//! h2 flushes after each data frame, but collecting the responses of a connection into fewer TLS records does not raise the request rate.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
