@@ -100,7 +100,17 @@ async fn a_container_that_is_created_late_keeps_its_files_and_is_adopted() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     relay.take_requests();
-    let found = harness.start(&late).await;
+    // The engine lists the container shortly before it responds, and until then the start fails as before.
+    let found = loop {
+        let id = harness.act(RuntimeAction::Start(Box::new(late.clone())));
+        match harness.done(id).await {
+            ActionResult::Started(found) => break found,
+            ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, .. }
+                if Instant::now() < deadline => {}
+            other => panic!("not started: {other:?}"),
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    };
     assert!(!relay.take_requests().1.iter().any(|call| call.ends_with("/create")));
     assert_eq!(harness.containers(), [found.container.as_str()]);
     assert_eq!(docker(&["exec", &found.container, "cat", "/run/secrets/password"]), "hunter2");
