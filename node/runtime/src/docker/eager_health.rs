@@ -4,7 +4,7 @@
 //! overloaded host. These checks only make a task ready sooner. Their failures do not count, and they end with the engine's
 //! first verdict. A container on [fresh storage](super::fresh_storage) gets none, because they could pass too early.
 //!
-//! A pass is provisional: the checks go on, and a failure withdraws it. Otherwise an update would replace all replicas with a version
+//! A pass is provisional: the checks go on, and a failure withdraws it. An update that is still being monitored thus notices a version
 //! that works only for its first seconds. The engine does not know of the pass, so it ignores its own failures for the whole start
 //! period. A pass is therefore also [withdrawn](health::has_failed_since) after as many of them as would have made the container unhealthy.
 
