@@ -37,7 +37,7 @@ pub(super) trait LayerSource: Sync {
     fn open(&self, offset: u64) -> BoxFuture<'_, Result<Chunks<'_>, String>>;
 }
 
-/// What one member sends. It ends early after an error or a timeout.
+/// The stream from one member. It ends early after an error or a timeout.
 pub(super) struct Chunks<'a> {
     pub(super) source: ImagePeer,
     pub(super) bytes: BoxStream<'a, Bytes>,

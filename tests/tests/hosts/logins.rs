@@ -30,7 +30,7 @@ const SET_UP_SERVER: &str = r#"
     systemd-run --quiet --unit strict-sshd --service-type notify \
         /usr/sbin/sshd -D -f /dev/null -h /etc/ssh/key -p 2222 -o AllowStreamLocalForwarding=no"#;
 
-/// What cloud-init does to root's key, without its delay.
+/// Restricts root's key as cloud-init does, without its delay.
 const FORCE_COMMAND: &str = r#"sed -i 's/^/command="echo Please login as the user ubuntu; exit 142" /' /root/.ssh/authorized_keys"#;
 
 /// `$0` is the testbed's directory.

@@ -24,7 +24,7 @@ use crate::view::occupancy::is_desired;
 /// or a first health check, during which a working member is not ready either.
 const REPAIR_DELAY: Millis = Millis::from_secs(15);
 
-/// What this node has seen of a member's task since an update made it outdated.
+/// This node's observations of a member's task since an update made it outdated.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OutdatedMember {
     task: TaskId,

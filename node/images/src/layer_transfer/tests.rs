@@ -64,7 +64,7 @@ impl LayerSource for Member {
     }
 }
 
-/// What one caller has got.
+/// The result for one caller.
 struct Outcome {
     result: Result<(), String>,
     bytes: Vec<u8>,
