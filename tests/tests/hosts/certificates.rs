@@ -189,7 +189,7 @@ fn restart_near_expiry(bed: &mut Testbed, hosts: &[usize]) -> Result<()> {
 }
 
 /// Returns the path of libfaketime.
-pub(crate) fn faketime_library() -> Result<String> {
+fn faketime_library() -> Result<String> {
     let dirs = std::fs::read_dir("/usr/lib")?.flatten().map(|entry| entry.path());
     let found = dirs.map(|dir| dir.join("faketime/libfaketime.so.1"));
     let found = found.into_iter().find(|path| Path::exists(path));

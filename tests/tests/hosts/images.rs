@@ -25,7 +25,7 @@ fn locally_built_image_runs_on_all_hosts() -> Result<()> {
     same_tag_on_another_host_is_not_used(&bed)?;
     unsupported_platform_stays_pending(&bed)?;
     receiver_serves_image_to_other_hosts(&mut bed)?;
-    unused_image_is_removed_after_a_day(&mut bed)?;
+    unused_image_is_removed_after_its_expiry(&mut bed)?;
     bed.done()
 }
 
@@ -134,33 +134,18 @@ fn receiver_serves_image_to_other_hosts(bed: &mut Testbed) -> Result<()> {
     bed.wait_running_on(&[2], "moves", 1, TRANSFER_TIMEOUT)
 }
 
-/// Advances one node's clock by several days.
-fn unused_image_is_removed_after_a_day(bed: &mut Testbed) -> Result<()> {
-    let time = bed.directory().join("time");
-    std::fs::write(&time, "+0")?;
-    let library = crate::certificates::faketime_library()?;
+/// Shortens the expiry instead of advancing the clock, because a node looks for no unused images while it syncs after a jump.
+fn unused_image_is_removed_after_its_expiry(bed: &mut Testbed) -> Result<()> {
+    let kept = bed.host(2).docker(["images", "--quiet", "cluster.shoal/same"])?;
+    ensure!(!kept.is_empty(), "the image was removed too early");
     let host = bed.host_mut(2);
     host.stop_shoal()?;
-    let clock = [
-        ("LD_PRELOAD", library),
-        ("FAKETIME_TIMESTAMP_FILE", time.display().to_string()),
-        ("FAKETIME_CACHE_DURATION", "1".to_owned()),
-    ];
-    host.shoal_settings().env = clock.map(|(name, value)| (name.to_owned(), value)).to_vec();
+    host.shoal_settings().flags.push("--image-expiry=2s".to_owned());
     host.start_shoal()?;
     let host = bed.host(2);
     let from_members =
         |name: &str| host.docker(["images", "--quiet", &format!("cluster.shoal/{name}")]);
-    ensure!(!from_members("same")?.is_empty(), "the image was removed too early");
-    let mut hours = 0;
     wait_for("the image to be removed", TRANSFER_TIMEOUT, || {
-        // An image's one-day timer starts when it is first seen unused, so keep advancing the clock.
-        hours += 25;
-        // The node must never read an empty file.
-        let next = time.with_extension("next");
-        std::fs::write(&next, format!("+{hours}h"))?;
-        std::fs::rename(&next, &time)?;
-        std::thread::sleep(secs(2));
         let left = from_members("same")?;
         require(left.is_empty(), left)
     })?;
