@@ -289,6 +289,7 @@ impl Rollout {
                 let mut watch = Watch::new(now, step, progress);
                 watch.period =
                     if step.work == Work::Predeploy { STOP_REPORT_TIME } else { Millis::ZERO };
+                watch.min_age = Millis::ZERO;
                 if let Err(error) = result {
                     watch.health = Health::Failed(error.message);
                 }

@@ -30,6 +30,8 @@ pub struct Step {
     pub delay: Millis,
     /// How long new tasks must keep running before they count as working.
     pub watch: Millis,
+    /// How long its first new task must have run in any case. A health check may pass at once, and fail a moment later.
+    pub min_age: Millis,
     /// What makes a task ready, as a noun phrase. `None` if it is ready as soon as it runs.
     pub check: Option<String>,
 }
@@ -101,10 +103,21 @@ impl Step {
             start_period: StartPeriod::of(spec),
             delay: Millis::from_nanos(spec.update_config.as_ref().map_or(0, |config| config.delay)),
             watch,
+            min_age: if watch == Millis::ZERO { first_check_delay(spec) } else { Millis::ZERO },
             check,
             ..Self::default()
         }
     }
+}
+
+/// The time after which the engine first runs the health check of a service's task, up to [`STABLE_TIME`].
+fn first_check_delay(spec: &SubmittedSpec) -> Millis {
+    let Some(check) = spec.container().healthcheck.as_ref() else { return Millis::ZERO };
+    if spec.mode.kind().is_job() || check.test.first().is_none_or(|kind| kind == "NONE") {
+        return Millis::ZERO;
+    }
+    let interval = [check.start_interval, check.interval].into_iter().find(|nanos| *nanos > 0);
+    interval.map_or(STABLE_TIME, |nanos| Millis::from_nanos(nanos).min(STABLE_TIME))
 }
 
 fn awaited_port(spec: &SubmittedSpec) -> Option<&str> {

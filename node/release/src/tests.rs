@@ -310,7 +310,7 @@ fn an_unchecked_task_must_stay_up_and_a_crash_loop_fails() {
 }
 
 #[test]
-fn only_a_task_without_a_check_is_watched() {
+fn only_a_task_without_a_check_is_watched_after_it_is_ready() {
     let watch = |container, update| {
         let spec = json!({"Name": "a", "TaskTemplate": {"ContainerSpec": container}, "UpdateConfig": update});
         Step::new(&SubmittedSpec::of(&spec), Change::Update, true, false).watch
@@ -328,6 +328,44 @@ fn only_a_task_without_a_check_is_watched() {
 
 fn spec_with(container: serde_json::Value) -> SubmittedSpec {
     SubmittedSpec::of(&json!({"Name": "db", "TaskTemplate": {"ContainerSpec": container}}))
+}
+
+fn checked_every(seconds: u64) -> Step {
+    let check = json!({"Test": ["CMD", "true"], "Interval": seconds * 1_000_000_000});
+    Step::new(&spec_with(json!({"Healthcheck": check})), Change::Update, true, false)
+}
+
+#[test]
+fn an_early_pass_counts_only_from_the_time_of_the_engines_first_check() {
+    // The interval, the time until the check passes, and the time until the deploy succeeds.
+    for (interval, passes_at, succeeds_at) in [(2, 0, 2), (30, 1, 5), (5, 4, 5), (5, 9, 9)] {
+        let mut cluster = Cluster::new(vec![checked_every(interval)]);
+        cluster.pass(Millis(0));
+        cluster.pass(Millis::from_secs(60));
+        (cluster.service("db").is_starting, cluster.service("db").start_steps) = (true, 3);
+        cluster.pass(Millis(0));
+        let mut seconds = 0;
+        while cluster.rollout.verdict().is_none() {
+            seconds += 1;
+            if seconds >= passes_at {
+                cluster.set("db", ProgressState::Ready);
+            }
+            cluster.pass(Millis::from_secs(1));
+        }
+        assert_eq!((cluster.rollout.verdict(), seconds), (Some(Verdict::Succeeded), succeeds_at));
+    }
+}
+
+#[test]
+fn a_version_that_is_healthy_only_at_first_is_undone() {
+    let mut cluster = Cluster::new(vec![checked_every(5)]);
+    cluster.pass(Millis(0));
+    cluster.then("db", ProgressState::Ready);
+    cluster.pass(Millis::from_secs(2));
+    cluster.then("db", ProgressState::Converging);
+    cluster.pass(Millis::from_secs(15));
+    assert_eq!(cluster.rollout.verdict(), None);
+    assert_eq!(cluster.then("db", ProgressState::Failed), "restore db");
 }
 
 /// A database whose crash recovery may take an hour.

@@ -28,6 +28,7 @@ pub(crate) enum Health {
 pub(crate) struct Watch {
     pub(crate) health: Health,
     pub(crate) period: Millis,
+    pub(crate) min_age: Millis,
     /// Its predeploy job has succeeded since the change.
     pub(crate) has_migrated: bool,
     start_period: StartPeriod,
@@ -35,6 +36,8 @@ pub(crate) struct Watch {
     stall: StallTimer,
     /// The number of ready replicas when the tasks that are starting now were first seen, and that time.
     starting: Option<(u64, Instant)>,
+    /// When the first new task was last seen on its way to starting, and the number of start steps then.
+    first_start: (Instant, u64),
     /// The service before the change.
     before: Option<ServiceProgress>,
     /// The template that was first seen after the change.
@@ -50,11 +53,13 @@ impl Watch {
         Self {
             health: Health::Starting,
             period: step.watch,
+            min_age: step.min_age,
             has_migrated: false,
             start_period: step.start_period,
             delay: step.delay,
             stall: StallTimer::new(now),
             starting: None,
+            first_start: (now, 0),
             before,
             template: None,
             since: now,
@@ -141,6 +146,10 @@ impl Watch {
         {
             self.starting = Some((progress.ready, now));
         }
+        let is_preparing = self.starting.is_none() || progress.is_migrating;
+        if progress.ready == 0 && (is_preparing || progress.start_steps != self.first_start.1) {
+            self.first_start = (now, progress.start_steps);
+        }
         let health = match progress.state {
             ProgressState::Failed => return Health::Failed(describe_failure(progress)),
             ProgressState::Completed | ProgressState::AwaitsPromotion => Health::Works,
@@ -171,7 +180,9 @@ impl Watch {
             }
         };
         let separator = if progress.detail.is_empty() { "" } else { ": " };
-        (elapsed > limit + self.period).then(|| {
+        let min_age =
+            if progress.state == ProgressState::Ready { self.min_age } else { Millis::ZERO };
+        (elapsed > limit + self.period + min_age).then(|| {
             format!(
                 "it is not ready after {} s{suffix}{separator}{}",
                 limit.0 / 1_000,
@@ -191,7 +202,8 @@ impl Watch {
             return Health::Works;
         }
         let remaining = self.convergence.observe_ready(now, progress.ready_since, self.period);
-        if remaining > Millis::ZERO { Health::Watched } else { Health::Works }
+        let is_young = now.since(self.first_start.0) < self.min_age;
+        if remaining > Millis::ZERO || is_young { Health::Watched } else { Health::Works }
     }
 }
 

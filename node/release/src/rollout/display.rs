@@ -64,8 +64,8 @@ fn describe_watch(step: &Step, watch: &Watch, progress: &ServiceProgress, now: I
         text += &format!(" on {}", hosts.join(", "));
     }
     if watch.health == Health::Watched {
-        text +=
-            &format!(", watched for {} s to see that it stays up", watch.period.0.div_ceil(1_000));
+        let seconds = watch.period.max(watch.min_age).0.div_ceil(1_000);
+        text += &format!(", watched for {seconds} s to see that it stays up");
     } else if !detail.is_empty() {
         let period = watch.describe_start_period(now).map(|period| format!(", {period}"));
         text += &format!(" ({detail}{})", period.unwrap_or_default());
