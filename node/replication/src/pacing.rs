@@ -182,8 +182,8 @@ impl Pacing {
         let has_long_freeze = frozen.is_some_and(|frozen| frozen > CHEAP_FREEZE);
         let is_slow = at.since(self.began_at) > CHEAP_ROUND;
         let costly = self.costly_rounds.record(is_slow || is_large || has_long_freeze);
-        // A long freeze for many changes was no chance delay, and the next one would be as long.
-        let is_costly = costly >= COSTLY_STREAK || is_large && has_long_freeze;
+        // Many changes are no chance delay, so the next comparison would end in another freeze.
+        let is_costly = costly >= COSTLY_STREAK || is_large && frozen.is_some();
         let freezes = self.freezes.record(frozen.is_some());
         let is_within_budget = rounds.spend(at);
         let is_busy = freezes >= BUSY_STREAK && !freezes.is_multiple_of(PROBE_PERIOD);
