@@ -118,7 +118,9 @@ impl Executor<'_> {
         self.peers.set_leaving(self.commands.shutdown.is_some());
         self.commands.leave = None;
         let remaining = self.tasks.slots().len();
-        let mut text = match self.needed_volume().filter(|_| remaining == 0) {
+        // Replicas that are still here are the more direct reason.
+        let needed_volume = if remaining == 0 { self.needed_volume() } else { None };
+        let mut text = match needed_volume {
             Some(volume) => match self.env.view.services().member_group_with(&volume) {
                 Some(group) => format!(
                     "volume {volume} belongs to the group {}, and moves only with a running member, so this node stays in the cluster. If its member was scaled away, scale the group up first, or give the data up with `shoal volume rm {volume}`",

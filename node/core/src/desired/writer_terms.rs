@@ -73,6 +73,9 @@ pub struct WriterTerm {
     /// The data goes back to the empty volumes of a replaced member, and nothing has been restored or promoted since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_replacement: bool,
+    /// A group's member has written in this term, and a standby may lack some of that. This outlasts the removal of the service.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_member_writes: bool,
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -150,6 +153,7 @@ impl WriterTerm {
             generation: before.map_or(0, |term| term.generation),
             starts_empty: false,
             follows_replacement: before.is_some_and(Self::is_replacement),
+            has_member_writes: false,
         };
         term.gaps.remove(&epoch);
         term.copies.remove(&writer);
@@ -445,6 +449,7 @@ mod tests {
             generation: 0,
             starts_empty: false,
             follows_replacement: false,
+            has_member_writes: false,
         };
         let stored = term.stored();
         assert_eq!(serde_json::from_slice::<WriterTerm>(&stored).unwrap(), term);

@@ -270,6 +270,7 @@ mod tests {
             generation: 0,
             starts_empty: false,
             follows_replacement: false,
+            has_member_writes: false,
         }
     }
 

@@ -42,17 +42,41 @@ impl VolumeReconciler<'_> {
             if !term.copies.iter().all(|id| is_reachable(view, *id) || has_left(view, *id)) {
                 continue;
             }
-            if term.writer == me {
+            if term.writer == me && self.has_sent_member_writes(&term) {
+                self.record_sent_member_writes(&term, now);
+            } else if term.writer == me {
                 self.replace_standbys(&term, now);
             } else if has_left(view, term.writer)
                 && term.in_sync.iter().find(|id| is_reachable(view, **id)) == Some(&me)
                 && is_idle(view, &term.volume)
-                && view.services().member_group_with(&term.volume).is_none()
+                && !belongs_to_member(view, &term)
             {
                 self.fail_over_without_task(&term, now);
             }
         }
         self.undo_stale_removals(now);
+    }
+
+    /// Whether the standbys have everything that the member of a removed group has written.
+    fn has_sent_member_writes(&self, term: &WriterTerm) -> bool {
+        let (view, volume) = (&self.env.view, &term.volume);
+        term.has_member_writes
+            && view.services().member_group_with(volume).is_none()
+            && term
+                .in_sync
+                .is_subset(&self.volumes.standbys_with_final_changes(view, self.tasks, volume))
+    }
+
+    fn record_sent_member_writes(&mut self, first: &WriterTerm, now: Now) {
+        let group = recorded_group(&self.env.view, &first.volume).into_iter();
+        let terms = Vec::from_iter(
+            group.map(|term| WriterTerm { has_member_writes: false, ..term.clone() }),
+        );
+        if self.is_term_current(&first.volume, now)
+            && let Ok(records) = draft_terms(self.env, self.peers, self.store, &terms, now)
+        {
+            self.store.push_own(records);
+        }
     }
 
     fn replace_standbys(&mut self, first: &WriterTerm, now: Now) {
@@ -91,7 +115,7 @@ impl Volumes {
                 return !has_safe_holder(view, term, other_holders(term, env.me));
             }
             // A member starts from a standby copy only while its writer confirms that the copy is complete.
-            if view.services().member_group_with(&term.volume).is_some() {
+            if belongs_to_member(view, term) {
                 return true;
             }
             let flushed = self.standbys_with_final_changes(view, tasks, &term.volume);
@@ -103,6 +127,12 @@ impl Volumes {
         };
         groups_on(view, env.me).find(is_needed).map(|term| term.volume)
     }
+}
+
+/// Whether the volume is that of a group's member, or was so until the group was removed.
+fn belongs_to_member(view: &View, term: &WriterTerm) -> bool {
+    view.services().member_group_with(&term.volume).is_some()
+        || term.has_member_writes && slots_using(view, &term.volume).next().is_none()
 }
 
 /// The groups whose data the cluster would lose with this host.

@@ -292,7 +292,8 @@ pub(crate) fn draft_terms(
         // A volume that is created again after its removal must not lose against the record of an earlier generation.
         let latest = env.view.writer_terms().latest(WriterTerm::key(&term.volume).id);
         let removed = latest.filter(|latest| latest.removed).map_or(0, |latest| latest.generation);
-        let term = WriterTerm { generation: term.generation.max(removed), ..term.clone() };
+        let mut term = WriterTerm { generation: term.generation.max(removed), ..term.clone() };
+        term.has_member_writes |= env.view.services().member_group_with(&term.volume).is_some();
         for (key, body) in term.records() {
             records.extend(store.draft(env, peers, key.kind, key.id, Some(body), now)?);
         }

@@ -236,10 +236,9 @@ fn a_backup_reads_one_member() {
     group.script.done();
 }
 
-#[test]
-fn the_copy_of_an_unfinished_move_does_not_succeed_a_member_that_was_scaled_away() {
-    let mut group = Group::on(5);
-    let ([first, second, third], id) = (group.hosts(), group.id);
+/// Crashes the host of member 3 while a spare host has a copy of its volume, and returns a host that is up and the crashed one.
+fn crash_during_a_move(group: &mut Group) -> (HostIx, HostIx) {
+    let [first, second, third] = group.hosts();
     group.script.availability(second, third, "drain");
     // The copy is made, but the member gets no turn to stop.
     group.script.crash(first);
@@ -248,14 +247,53 @@ fn the_copy_of_an_unfinished_move_does_not_succeed_a_member_that_was_scaled_away
     group.script.crash(third);
     group.script.boot(first);
     group.script.pass(90);
-    group.script.scale(second, id, 2).unwrap();
-    let removal =
-        Command::RemoveNode { id: group.script.id(third), force: true, allow_partition: true };
-    group.script.command(second, removal).unwrap();
+    (second, third)
+}
+
+fn remove_host(group: &mut Group, on: HostIx, host: HostIx) {
+    let id = group.script.id(host);
+    group
+        .script
+        .command(on, Command::RemoveNode { id, force: true, allow_partition: true })
+        .unwrap();
     group.script.pass(400);
-    group.script.scale(second, id, 3).unwrap();
+}
+
+#[test]
+fn the_copy_of_an_unfinished_move_does_not_succeed_a_member_that_was_scaled_away() {
+    let mut group = Group::on(5);
+    let (other, lost) = crash_during_a_move(&mut group);
+    group.script.scale(other, group.id, 2).unwrap();
+    remove_host(&mut group, other, lost);
+    group.script.scale(other, group.id, 3).unwrap();
     group.script.pass(120);
     assert_eq!(group.find_host(3), None);
+}
+
+#[test]
+fn the_copy_of_an_unfinished_move_does_not_succeed_a_member_of_a_removed_group() {
+    let mut group = Group::on(5);
+    let (other, lost) = crash_during_a_move(&mut group);
+    group.script.remove(other, group.id).unwrap();
+    remove_host(&mut group, other, lost);
+    group.id = group.script.create(other, group_spec("sim/web"));
+    group.script.pass(180);
+    assert_eq!([1, 2, 3].map(|number| group.find_host(number).is_some()), [true, true, false]);
+}
+
+#[test]
+fn a_host_leaves_with_the_volume_of_a_removed_group_once_another_has_all_of_it() {
+    let mut group = Group::on(4);
+    let [old, other, _] = group.hosts();
+    let written = group.last_entry(old, "db-1");
+    group.script.remove(other, group.id).unwrap();
+    group.script.pass(120);
+    group.leave(old).unwrap();
+    group.script.pass(120);
+    group.id = group.script.create(other, group_spec("sim/web"));
+    group.script.wait_converged(240);
+    let [new, ..] = group.hosts();
+    assert!(new != old && group.includes(group.last_entry(new, "db-1"), written));
 }
 
 #[test]
