@@ -1,4 +1,4 @@
-# A tag such as v0.5.0 builds the release files, and publishes them if all tests pass.
+# A tag such as v0.6.0 builds the release files, and publishes them if all tests pass.
 name: release
 
 on:
