@@ -166,6 +166,10 @@ impl Group {
                 self.confirm(from, position, last, Some(clock_ms), context);
                 context.close(stream);
             }
+            Request::Compare { .. } => {
+                self.hasten_comparison(from);
+                context.close(stream);
+            }
             Request::NoSpace { volume } => {
                 let report = Job::Report(VolumeReport::Full { volume, member: from });
                 context.start(&self.volumes, Owner::Detached, report);

@@ -47,7 +47,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{Incarnation, NodeId};
 use membership::time::{Instant, Millis, Now};
-use shoal_model::io::volumes::{Position, VolumeAssignments};
+use shoal_model::io::volumes::{Position, VolumeAssignments, VolumeRole};
 
 use self::budget::Budget;
 use self::cleanup::ConflictListing;
@@ -233,6 +233,21 @@ impl Replicator {
         group.accept(stream, from, request, &mut self.context);
         self.advance(&name);
         stream
+    }
+
+    /// Asks the writer of a standby copy for an early comparison, because a backup waits for one. `volume` is the first of its group.
+    pub fn request_comparison(&mut self, now: Now, volume: &str) {
+        self.context.now = now;
+        if let Some(group) = self.groups.get(volume)
+            && let Some(&VolumeRole::Secondary { writer }) = group.role()
+        {
+            let request = Request::Compare { volume: volume.to_owned() };
+            self.context.start(
+                &group.volumes,
+                Owner::Detached,
+                Job::Notify { to: writer, request },
+            );
+        }
     }
 
     /// Handles the result of a job. The driver reports every job exactly once, even if its stream was closed.

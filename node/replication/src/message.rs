@@ -32,6 +32,8 @@ pub enum Request {
     Acknowledge { volume: String, position: Position, last: bool, clock_ms: u64 },
     /// `Inventory` from a host that has the snapshots `bases`. A copy that equals one is not read. Since protocol 17.
     Resume { volume: String, bases: Vec<u64> },
+    /// Compare the volume with the sender's copy without waiting for the interval. No response. A member before protocol 21 drops it.
+    Compare { volume: String },
 }
 
 impl Versioned for Request {
@@ -50,6 +52,7 @@ impl Request {
             | Self::Acknowledge { volume, .. }
             | Self::Describe { volume }
             | Self::NoSpace { volume }
+            | Self::Compare { volume }
             | Self::Adopt { volume, .. } => volume,
             Self::FollowGroup { volumes, .. } | Self::Subscribe { volumes, .. } => {
                 volumes.first().map_or("", String::as_str)
@@ -118,6 +121,7 @@ mod tests {
             (Request::Confirm { volume: db(), position, last: true }, "660102026462050701"),
             (Request::Describe { volume: db() }, "660103026462"),
             (Request::NoSpace { volume: db() }, "660104026462"),
+            (Request::Compare { volume: db() }, "66010a026462"),
             (Request::FollowGroup { volumes: vec![db()], whole: true }, "6601050102646201"),
             (Request::Adopt { volume: db(), whole: false }, "66010602646200"),
             (

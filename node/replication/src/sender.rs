@@ -77,6 +77,7 @@ struct Attempt {
     /// The position of a final round.
     position: Option<Position>,
     max_freeze: Millis,
+    is_awaited: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,6 +125,8 @@ pub(super) struct Sender {
     has_news: bool,
     /// The latest round prepares a move, and an empty heartbeat is to ask for its prompt confirmation.
     is_urgent: bool,
+    /// The member waits for a comparison that has not begun yet.
+    is_awaited: bool,
     failed_freezes: u32,
 }
 
@@ -158,12 +161,9 @@ impl Sender {
         // After a final round or a change of term the position has to change, even if the files have not.
         let is_forced = self.preparation.is_some()
             || self.sent.is_none_or(|(sent, last)| last || sent.epoch != group.epoch());
+        let due_at = self.pacing.next_round(is_forced || self.is_awaited);
         let (position, fingerprints) = match offer {
-            Offer::Live
-                if !self.is_unconfirmed && context.is_due(self.pacing.next_round(is_forced)) =>
-            {
-                (None, None)
-            }
+            Offer::Live if !self.is_unconfirmed && context.is_due(due_at) => (None, None),
             Offer::Final(position, files) if !self.has_sent_final(offer) => {
                 (Some(*position), Some(files.clone()))
             }
@@ -174,10 +174,11 @@ impl Sender {
         }
         if self.step == Step::Idle && context.is_due(self.retry_at) {
             let max_freeze = self.pacing.limit(group.policy().max_freeze());
-            let attempt =
-                Attempt { since: self.clock.advance_to(context.now.at), position, max_freeze };
+            let (since, is_awaited) =
+                (self.clock.advance_to(context.now.at), std::mem::take(&mut self.is_awaited));
+            let attempt = Attempt { since, position, max_freeze, is_awaited };
             let force = is_forced || position.is_some();
-            let max_age = if force { Millis::ZERO } else { self.pacing.interval() };
+            let max_age = if force || is_awaited { Millis::ZERO } else { self.pacing.interval() };
             self.begin(
                 Step::Snapshotting(attempt),
                 Job::Snapshot { stream, force, fingerprints, max_freeze, max_age },
@@ -295,9 +296,17 @@ impl Group {
             heartbeat_at: Some(at + HEARTBEAT),
             has_news: false,
             is_urgent: false,
+            is_awaited: false,
             failed_freezes: 0,
         };
         self.senders.insert(stream, sender);
+    }
+
+    /// Lets the next comparison for the member begin as soon as the limit on freezes allows.
+    pub(super) fn hasten_comparison(&mut self, member: NodeId) {
+        for sender in self.senders.values_mut().filter(|sender| sender.member == member) {
+            sender.is_awaited = true;
+        }
     }
 
     pub(super) fn is_sending_to(&self, member: NodeId) -> bool {
@@ -459,7 +468,7 @@ impl Group {
         &mut self,
         stream: StreamId,
         sender: &mut Sender,
-        Attempt { since, position, max_freeze }: Attempt,
+        Attempt { since, position, max_freeze, is_awaited }: Attempt,
         snapshot: Snapshot,
         context: &mut Context,
     ) -> Result<(), &'static str> {
@@ -499,7 +508,8 @@ impl Group {
                 sender.send_round(stream, next, position.is_some());
             }
             Snapshot::Unchanged => {
-                sender.has_news |= sender.pacing.note_unchanged(at, &mut context.comparison_budget);
+                let is_news = sender.pacing.note_unchanged(at, &mut context.comparison_budget);
+                sender.has_news |= is_news || is_awaited;
             }
             Snapshot::TooLarge => {
                 sender.pacing.note_freeze(max_freeze, standbys, at);

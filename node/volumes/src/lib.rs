@@ -302,6 +302,9 @@ async fn run_jobs(
                     Err(error) => debug!(%from, %error, "cannot decode a replication request"),
                 }
             }
+            volumes = status.take_comparison_requests() => {
+                volumes.iter().for_each(|volume| replicator.request_comparison(clocks.now(), volume));
+            }
             Some(ended) = driver.jobs.join_next() => {
                 // The state machine would wait forever for a job that panicked. The supervisor stops the node instead.
                 let Ok(ended) = ended else { return };

@@ -1,6 +1,6 @@
 //! The replication status of each volume on this host, for the API and for peers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -24,6 +24,8 @@ pub struct SharedStatus {
     observed: Arc<Mutex<BTreeMap<String, Observations>>>,
     /// The time that `states` describes. Like all such times, it is a reading of [`since_boot`], which counts a suspension.
     published_at: watch::Sender<Duration>,
+    /// The groups whose writer is to be asked for an early comparison, each by its first volume.
+    awaited: watch::Sender<BTreeSet<String>>,
 }
 
 /// The facts about a volume that only its jobs know.
@@ -53,6 +55,17 @@ impl SharedStatus {
     /// Signals each publication. While the result exists, the driver publishes after every event.
     pub(super) fn subscribe(&self) -> watch::Receiver<Duration> {
         self.published_at.subscribe()
+    }
+
+    pub(super) fn request_comparison(&self, names: &[String]) {
+        self.awaited.send_modify(|awaited| awaited.extend(names.first().cloned()));
+    }
+
+    /// Waits for calls of [`Self::request_comparison`], and returns their groups. It is safe to cancel.
+    pub(super) async fn take_comparison_requests(&self) -> BTreeSet<String> {
+        // The sender lives as long as `self`.
+        drop(self.awaited.subscribe().wait_for(|awaited| !awaited.is_empty()).await);
+        self.awaited.send_replace(BTreeSet::new())
     }
 
     pub(super) fn has_subscribers(&self) -> bool {

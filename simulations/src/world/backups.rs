@@ -104,6 +104,11 @@ impl World {
         } else if let BackupSource::Volumes { names, is_standby: true } = &attempt.job.source
             && self.snapshot_standby(host, names, age).is_none()
         {
+            if let Some(first) = names.first()
+                && age <= POLL
+            {
+                self.replicate(host, |replicator, now| replicator.request_comparison(now, first));
+            }
             if age.as_ms() > self.catch_up_timeout(host, names).0 {
                 self.finish_backup(attempt, Some("the standby copy did not catch up"));
             } else {

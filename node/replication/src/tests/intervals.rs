@@ -21,6 +21,8 @@ struct Load {
     transfer: u64,
     bytes: u64,
     is_moving: bool,
+    /// When the standby asks for a comparison.
+    asked_at: Option<u64>,
 }
 
 const LIGHT: Load = Load {
@@ -32,6 +34,7 @@ const LIGHT: Load = Load {
     transfer: 100,
     bytes: 50_000,
     is_moving: false,
+    asked_at: None,
 };
 const PLAIN: Load = Load { snapshot: Snapshot::Taken { frozen: Millis(5) }, ..LIGHT };
 
@@ -94,6 +97,9 @@ fn run_writer(load: Load, until: u64) -> Log {
         }
         for (_, request) in confirmations.extract_if(.., |(due, _)| *due <= at) {
             host.replicator.accept(now(at), PEER, request);
+        }
+        if load.asked_at == Some(at) {
+            host.replicator.accept(now(at), PEER, Request::Compare { volume: "db0".to_owned() });
         }
         for (id, job) in host.jobs_at(at) {
             let (duration, outcome) = match job {
@@ -215,6 +221,21 @@ fn an_unchanged_comparison_is_reported_at_once_without_more_heartbeats_on_a_quie
         let count = log.heartbeats.iter().filter(|(at, _)| period.contains(at)).count();
         assert!((30..=50).contains(&count), "{period:?}: {count}");
     }
+}
+
+#[test]
+fn a_requested_comparison_begins_and_is_reported_at_once_unless_a_freeze_was_too_recent() {
+    let idle = Load { period: 10_000_000, ..PLAIN };
+    let usual = *run_writer(idle, 100_000).comparisons.last().unwrap();
+    let at = usual + 1_000;
+    let log = run_writer(Load { asked_at: Some(at), ..idle }, at + 6_000);
+    assert!(log.comparisons.ends_with(&[usual, at, at + 5_010]), "{:?}", log.comparisons);
+    assert!(log.heartbeats.contains(&(at + idle.comparison, at)), "{:?}", log.heartbeats);
+
+    let busy = Load { snapshot: Snapshot::Taken { frozen: Millis(100) }, bytes: 20 << 20, ..LIGHT };
+    let first = run_writer(busy, 1_000).rounds[0];
+    let log = run_writer(Load { asked_at: Some(first + 500), ..busy }, 4_000);
+    assert_eq!(gaps(&log.rounds), [2_010]);
 }
 
 #[test]

@@ -206,6 +206,9 @@ async fn wait_until_caught_up(
     max_lag: Millis,
 ) -> Result<(), String> {
     let (started, mut publications) = (Instant::now(), status.subscribe());
+    if !status.has_writes_before(names, moment) {
+        status.request_comparison(names);
+    }
     while !status.has_writes_before(names, moment) {
         let states = status.all().0;
         let is_replicating = |name: &String| {
@@ -228,6 +231,9 @@ async fn wait_until_caught_up(
 pub(super) async fn wait_until_compared(status: &SharedStatus, names: &[String]) {
     let mut publications = status.subscribe();
     let Some(applied_at) = status.applied_at(names) else { return };
+    if !status.has_writes_before(names, applied_at) {
+        status.request_comparison(names);
+    }
     let compared = async {
         while !status.has_writes_before(names, applied_at)
             && status.applied_at(names) == Some(applied_at)

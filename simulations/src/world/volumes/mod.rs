@@ -123,7 +123,7 @@ impl World {
     }
 
     /// Calls the host's state machine. Its actions are executed in the next poll.
-    fn replicate<T>(
+    pub(super) fn replicate<T>(
         &mut self,
         ix: HostIx,
         call: impl FnOnce(&mut Replicator, membership::time::Now) -> T,
