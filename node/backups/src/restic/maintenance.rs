@@ -36,6 +36,8 @@ const STALE_AGE: Millis = Millis::from_secs(1_800);
 const REFRESH_WAIT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 360 });
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 300 });
 const MAX_LOCK_PAUSE: Duration = Duration::from_secs(30);
+/// A lock that has not been read after this time is looked up again.
+const FIRST_RELEASE_CHECK: Duration = Duration::from_millis(1_500);
 /// The object that holds the time of the last prune.
 const PRUNED: &str = "pruned";
 /// Less than a day, so that each daily backup prunes. A prune reads all directories of all snapshots.
@@ -122,9 +124,24 @@ impl Restic {
         launcher.start(action, arguments, Input::None).await?.finish().await.map(drop)
     }
 
-    /// A lock that has just been released or refreshed cannot be read.
+    /// A lock that has just been released or refreshed cannot be read, and restic would retry that for most of a minute.
     async fn read_lock(&self, id: &str) -> Option<Lock> {
-        serde_json::from_slice(&self.query(&["cat", "lock", id]).await.ok()?).ok()
+        let (arguments, released) = (["cat", "lock", id], self.wait_for_release(id));
+        tokio::select! {
+            json = Box::pin(self.query(&arguments)) => serde_json::from_slice(&json.ok()?).ok(),
+            () = Box::pin(released) => None,
+        }
+    }
+
+    async fn wait_for_release(&self, id: &str) {
+        let mut pause = FIRST_RELEASE_CHECK;
+        loop {
+            sleep(pause).await;
+            if self.list_ids("locks").await.is_ok_and(|ids| !ids.contains(id)) {
+                return;
+            }
+            pause = (pause * 2).min(MAX_LOCK_PAUSE);
+        }
     }
 
     /// Removes the locks if all of them are stale, and returns whether it did. `restic unlock` alone would also remove the

@@ -432,6 +432,20 @@ async fn an_old_lock_stays_while_its_holder_refreshes_it() {
 }
 
 #[tokio::test]
+async fn a_lock_that_was_just_released_is_not_read_until_restic_gives_up() {
+    let fixture = Fixture::new(true).await;
+    let [listed, gave_up] = ["listed", "gave-up"].map(|name| fixture.path(name));
+    let script = format!(
+        r#"case "$*" in
+        *"list locks"*) mkdir {listed:?} 2>/dev/null && echo released; exit 0;;
+        *"cat lock"*) for _ in $(seq 450); do sleep 0.1; done; touch {gave_up:?}; exit 1;;
+        esac; exec restic "$@""#
+    );
+    fixture.open_with(&script).await.free_space(Wall(0)).await.unwrap();
+    assert!(listed.exists() && !gave_up.exists());
+}
+
+#[tokio::test]
 async fn a_target_that_forbids_the_deletion_of_locks_is_refused() {
     let fixture = Fixture::new(true).await;
     let probe = async |repository: Repository, name: &str| {
