@@ -103,7 +103,11 @@ impl Step {
             start_period: StartPeriod::of(spec),
             delay: Millis::from_nanos(spec.update_config.as_ref().map_or(0, |config| config.delay)),
             watch,
-            min_age: if watch == Millis::ZERO { first_check_delay(spec) } else { Millis::ZERO },
+            min_age: if starts_tasks && watch == Millis::ZERO {
+                first_check_delay(spec)
+            } else {
+                Millis::ZERO
+            },
             check,
             ..Self::default()
         }
@@ -116,7 +120,8 @@ fn first_check_delay(spec: &SubmittedSpec) -> Millis {
     if spec.mode.kind().is_job() || check.test.first().is_none_or(|kind| kind == "NONE") {
         return Millis::ZERO;
     }
-    let interval = [check.start_interval, check.interval].into_iter().find(|nanos| *nanos > 0);
+    let start_interval = if check.start_period > 0 { check.start_interval } else { 0 };
+    let interval = [start_interval, check.interval].into_iter().find(|nanos| *nanos > 0);
     interval.map_or(STABLE_TIME, |nanos| Millis::from_nanos(nanos).min(STABLE_TIME))
 }
 

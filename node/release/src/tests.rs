@@ -357,6 +357,31 @@ fn an_early_pass_counts_only_from_the_time_of_the_engines_first_check() {
 }
 
 #[test]
+fn the_wait_of_a_replacement_is_not_its_age() {
+    let mut cluster = Cluster::new(vec![checked_every(5)]);
+    cluster.pass(Millis(0));
+    cluster.service("db").is_starting = true;
+    cluster.service("db").detail = "its update is delayed: waiting for a volume".to_owned();
+    cluster.pass(Millis::from_secs(60));
+    cluster.then("db", ProgressState::Ready);
+    assert_eq!(cluster.rollout.verdict(), None);
+    cluster.pass(STABLE_TIME);
+    assert_eq!(cluster.rollout.verdict(), Some(Verdict::Succeeded));
+}
+
+#[test]
+fn the_age_is_required_only_of_new_tasks_and_follows_the_engines_intervals() {
+    let min_age = |start_period: u64, starts_tasks| {
+        let check = json!({"Test": ["CMD", "true"], "StartInterval": 1_000_000_000, "StartPeriod": start_period});
+        Step::new(&spec_with(json!({"Healthcheck": check})), Change::Update, starts_tasks, false)
+            .min_age
+    };
+    assert_eq!(min_age(0, true), STABLE_TIME);
+    assert_eq!(min_age(60_000_000_000, true), Millis::from_secs(1));
+    assert_eq!(min_age(0, false), Millis::ZERO);
+}
+
+#[test]
 fn a_version_that_is_healthy_only_at_first_is_undone() {
     let mut cluster = Cluster::new(vec![checked_every(5)]);
     cluster.pass(Millis(0));
