@@ -231,9 +231,6 @@ async fn wait_until_caught_up(
 pub(super) async fn wait_until_compared(status: &SharedStatus, names: &[String]) {
     let mut publications = status.subscribe();
     let Some(applied_at) = status.applied_at(names) else { return };
-    if !status.has_writes_before(names, applied_at) {
-        status.request_comparison(names);
-    }
     let compared = async {
         while !status.has_writes_before(names, applied_at)
             && status.applied_at(names) == Some(applied_at)
