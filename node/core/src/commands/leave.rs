@@ -114,6 +114,11 @@ impl Executor<'_> {
         }
     }
 
+    fn has_only_copy_of_removed_member(&self, volume: &str) -> bool {
+        let term = self.env.view.writer_terms().get(volume);
+        term.is_some_and(|term| term.has_member_writes && term.writer != self.env.me)
+    }
+
     fn abort_leave(&mut self, command: CommandId, now: Now) {
         self.peers.set_leaving(self.commands.shutdown.is_some());
         self.commands.leave = None;
@@ -125,6 +130,9 @@ impl Executor<'_> {
                 Some(group) => format!(
                     "volume {volume} belongs to the group {}, and moves only with a running member, so this node stays in the cluster. If its member was scaled away, scale the group up first, or give the data up with `shoal volume rm {volume}`",
                     group.name()
+                ),
+                None if self.has_only_copy_of_removed_member(&volume) => format!(
+                    "this node has the last copy of volume {volume}, which may lack the last writes of a group's member, so it stays in the cluster. Keep the copy with `shoal volume force-promote {volume}`, or give it up with `shoal volume rm {volume}`"
                 ),
                 None => format!(
                     "no other host has the latest data of volume {volume} yet, so this node remains a member. Try again when `shoal volume ls` shows a standby copy in sync"

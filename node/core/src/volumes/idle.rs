@@ -57,14 +57,15 @@ impl VolumeReconciler<'_> {
         self.undo_stale_removals(now);
     }
 
-    /// Whether the standbys have everything that the member of a removed group has written.
+    /// Whether the standbys have everything that the member of a removed group has written. One that is not in sync yet may
+    /// still confirm an earlier round.
     fn has_sent_member_writes(&self, term: &WriterTerm) -> bool {
         let (view, volume) = (&self.env.view, &term.volume);
-        term.has_member_writes
-            && view.services().member_group_with(volume).is_none()
-            && term
-                .in_sync
-                .is_subset(&self.volumes.standbys_with_final_changes(view, self.tasks, volume))
+        if !term.has_member_writes || view.services().member_group_with(volume).is_some() {
+            return false;
+        }
+        let complete = self.volumes.standbys_with_final_changes(view, self.tasks, volume);
+        term.copies.union(&term.in_sync).all(|id| complete.contains(id) || has_left(view, *id))
     }
 
     fn record_sent_member_writes(&mut self, first: &WriterTerm, now: Now) {

@@ -276,6 +276,9 @@ fn the_copy_of_an_unfinished_move_does_not_succeed_a_member_of_a_removed_group()
     let (other, lost) = crash_during_a_move(&mut group);
     group.script.remove(other, group.id).unwrap();
     remove_host(&mut group, other, lost);
+    let spare = group.hosts_with("db-3").into_iter().find(|host| *host != lost).unwrap();
+    let refusal = group.leave(spare).unwrap_err();
+    assert!(refusal.contains("`shoal volume force-promote db-3`"), "{refusal}");
     group.id = group.script.create(other, group_spec("sim/web"));
     group.script.pass(180);
     assert_eq!([1, 2, 3].map(|number| group.find_host(number).is_some()), [true, true, false]);
