@@ -387,6 +387,7 @@ fn a_version_that_is_healthy_only_at_first_is_undone() {
     cluster.pass(Millis(0));
     cluster.then("db", ProgressState::Ready);
     cluster.pass(Millis::from_secs(2));
+    assert_eq!(cluster.rollout.verdict(), None);
     cluster.then("db", ProgressState::Converging);
     cluster.pass(Millis::from_secs(15));
     assert_eq!(cluster.rollout.verdict(), None);
