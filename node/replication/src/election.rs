@@ -335,7 +335,9 @@ impl Election<'_> {
             };
         };
         if let Some(wait) = self.wait_for_term_of(best.position) {
-            return wait;
+            // The term may instead have lost against the recorded one after a partition. Its writer then has the rest of it.
+            let writer = responses.iter().find(|(_, response)| **response == Some(Response::Data));
+            return writer.map_or(wait, |(host, _)| Choice::Fetch(*host));
         }
         if !forced
             && !is_gone

@@ -366,7 +366,10 @@ impl Group {
             && state.position == position
         {
             state.confirmed = true;
-            self.standby.note_handover(position, context.now.at);
+            // The data of an overruled term lacks what the recorded writer has written, so it is not fresh.
+            if position.epoch <= self.epoch() {
+                self.standby.note_handover(position, context.now.at);
+            }
         }
     }
 
@@ -424,7 +427,7 @@ impl Group {
     }
 
     /// Like [`Self::offer`]. A writer that has only older data left offers it to its successor, which may have found no
-    /// better copy.
+    /// better copy. So does one whose term was overruled.
     pub(super) fn offer_to(
         &mut self,
         member: NodeId,
@@ -434,15 +437,21 @@ impl Group {
         let offer = self.offer(adopting, context);
         let is_idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
         if matches!(offer, Offer::Refused(_))
-            && is_idle
             && !adopting
             && self.primary.successor == Some(member)
             && let Some(inspection) = self.disk.current()
+            && (is_idle || self.has_overruled_writes(&inspection))
             && let Some(position) = self.older_position(&inspection, context)
         {
             return Offer::Final(position, inspection.fingerprints());
         }
         offer
+    }
+
+    /// Whether this host has written the files in a later term than the recorded one, whose record has won nevertheless.
+    fn has_overruled_writes(&self, inspection: &Inspection) -> bool {
+        matches!(self.role(), Some(VolumeRole::Secondary { .. } | VolumeRole::Idle { .. }))
+            && inspection.written().is_some_and(|written| written.epoch > self.epoch())
     }
 
     /// The position of the data that a writer has in place of its term's: a copy, or its own writes of an earlier term.
@@ -535,6 +544,9 @@ impl Group {
             inspection.any(|volume| volume.in_use || volume.is_damaged || self.is_removed(volume));
         let valid = if is_unusable { None } else { inspection.position() };
         let Some(position) = valid else {
+            if self.has_overruled_writes(inspection) {
+                self.primary.successor = Some(to);
+            }
             return match self.has_adoptable_data(inspection) {
                 true => Response::Data,
                 false => Response::Refused("that host has no copy".to_owned()),
