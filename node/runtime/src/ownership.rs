@@ -163,6 +163,7 @@ mod tests {
             name_servers: Vec::new(),
             confined_in: None,
             awaits_policies: false,
+            is_new_version: false,
             priority: 0,
         }
     }

@@ -13,12 +13,10 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bollard::models::{ContainerConfig, ContainerInspectResponse, ContainerSummary};
-use membership::id::TaskId;
 use membership::time::Wall;
-use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
+use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
 use shoal_model::lifecycle::Problem;
 use shoal_model::lifecycle::probing::Outcome;
-use shoal_model::spec::schema::HealthCheck;
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
@@ -30,9 +28,13 @@ use super::{RuntimeState, auxiliary, health};
 use crate::MemoryFiles;
 use crate::probes::Target;
 
-/// The names under which a task's pass and its `start_interval` are saved for the next shoal process.
+/// The names under which a task's pass and the timing of its checks are saved for the next shoal process.
 const SAVED_PASS: &str = "health-pass";
 const SAVED_START_INTERVAL: &str = "health-start-interval";
+const SAVED_NEW_VERSION: &str = "health-new-version";
+/// The delay of the first check of a version that an update introduces. If that works only for its first moments, it must not replace
+/// the other replicas meanwhile. It is a little shorter than the common interval of 5 s, which makes up for the time to report the pass.
+const NEW_VERSION_DELAY: Duration = Duration::from_secs(4);
 /// The engine's default for `interval` and `timeout`.
 const DEFAULT_DURATION: Duration = Duration::from_secs(30);
 /// As with a command probe, the pause between two checks is an eighth of the time so far, and at least this long.
@@ -67,10 +69,14 @@ impl EagerChecks {
     }
 }
 
-/// Saves the `start_interval` of a task that is about to start, because an engine before Docker 25 drops it.
-pub(super) fn save_start_interval(files: &MemoryFiles, task: TaskId, check: Option<&HealthCheck>) {
+/// Saves what the container of a task that is about to start will not show. An engine before Docker 25 drops `start_interval`.
+pub(super) fn save_timing(files: &MemoryFiles, task: &StartTask) {
+    let check = task.task_template.container().healthcheck.as_ref();
     if let Some(check) = check.filter(|check| check.start_interval > 0) {
-        files.save(task, SAVED_START_INTERVAL, &check.start_interval);
+        files.save(task.task, SAVED_START_INTERVAL, &check.start_interval);
+    }
+    if task.is_new_version {
+        files.save(task.task, SAVED_NEW_VERSION, &true);
     }
 }
 
@@ -124,6 +130,9 @@ fn start(
     if let Some(plan) = Plan::of(config, shared.files.load(found.task, SAVED_START_INTERVAL)) {
         let target = ContainerTarget::new(shared, found, None);
         let verdict = Arc::downgrade(&verdict);
+        let is_new_version =
+            !has_passed && shared.files.load(found.task, SAVED_NEW_VERSION) == Some(true);
+        let plan = if is_new_version { plan.for_new_version() } else { plan };
         spawn_task(async move {
             if !has_passed && storage.lacks_data().await {
                 return;
@@ -142,6 +151,7 @@ struct Plan {
     /// The time between the engine's own checks.
     interval: Duration,
     start_interval: Option<Duration>,
+    first_pause: Option<Duration>,
 }
 
 impl Plan {
@@ -163,12 +173,18 @@ impl Plan {
             _ => return None,
         };
         argv.extend_from_slice(arguments);
+        let start_interval = duration(check.start_interval).or(duration(start_interval));
         (!arguments.is_empty()).then_some(Self {
             argv,
             timeout: duration(check.timeout).unwrap_or(DEFAULT_DURATION),
             interval: duration(check.interval).unwrap_or(DEFAULT_DURATION),
-            start_interval: duration(check.start_interval).or(duration(start_interval)),
+            start_interval,
+            first_pause: start_interval,
         })
+    }
+
+    fn for_new_version(self) -> Self {
+        Self { first_pause: self.start_interval.or(Some(NEW_VERSION_DELAY)), ..self }
     }
 
     /// The pause after a check. `None` if the engine checks as often by itself.
@@ -214,7 +230,7 @@ async fn run<C: Future<Output = Attempt>, R: Future<Output = ()>>(
     let read = || verdict.upgrade().map(|verdict| *locked(&verdict));
     let write = |new: Verdict| verdict.upgrade().map(|verdict| *locked(&verdict) = new);
     let since = Instant::now();
-    if let Some(first_pause) = plan.start_interval {
+    if let Some(first_pause) = plan.first_pause {
         sleep(first_pause.min(plan.interval)).await;
     }
     while let Some(before) = read() {

@@ -213,8 +213,7 @@ async fn run(
     };
     let files = shared.files.write(task.task, &task.files).await?;
     let mut body = create::request(shared.owner, task, &files).map_err(bad_spec)?;
-    let health_check = task.task_template.container().healthcheck.as_ref();
-    eager_health::save_start_interval(&shared.files, task.task, health_check);
+    eager_health::save_timing(&shared.files, task);
     let composer = match &task.files.composition {
         Some(composition) => {
             let documents = shared.files.write_directories(task.task, &task.files).await?;

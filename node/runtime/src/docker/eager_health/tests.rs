@@ -80,6 +80,14 @@ async fn a_start_interval_that_the_engine_has_dropped_sets_the_pace() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_version_is_first_checked_late_unless_the_user_has_set_the_pace() {
+    let times = failing_checks(&plan(30, None).for_new_version(), Duration::ZERO).await;
+    assert_eq!(times[..2], [4_000, 4_500]);
+    let times = failing_checks(&plan(30, Some(SECOND)).for_new_version(), Duration::ZERO).await;
+    assert_eq!(times[..2], [1_000, 2_000]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_failure_withdraws_a_pass_and_the_checks_end_with_the_verdict_of_the_engine() {
     let verdict = Arc::new(Mutex::new(Verdict::Pending));
     let weak = Arc::downgrade(&verdict);
