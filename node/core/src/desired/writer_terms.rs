@@ -129,7 +129,10 @@ impl WriterTerm {
         epoch: u64,
         wall: Wall,
     ) -> Self {
-        if let Some(same) = before.filter(|term| (term.writer, term.epoch) == (writer, epoch)) {
+        // The task of a replaced member may get the epoch of the replacement, and must still end its order to start empty.
+        let is_same =
+            |term: &&Self| (term.writer, term.epoch) == (writer, epoch) && !term.starts_empty;
+        if let Some(same) = before.filter(is_same) {
             return same.clone();
         }
         let mut term = Self {

@@ -70,6 +70,15 @@ mod tests {
     }
 
     #[test]
+    fn the_first_task_ends_the_empty_start_even_with_the_epoch_of_the_replacement() {
+        let replacement = first_term().replaced_on(NodeId(2), 7, Wall(0));
+        for epoch in [7, 8] {
+            let term = WriterTerm::begin(Some(&replacement), "db-1", NodeId(2), epoch, Wall(1));
+            assert!(!term.starts_empty && term.follows_replacement && term.generation == 1);
+        }
+    }
+
+    #[test]
     fn a_later_term_of_a_replaced_host_does_not_displace_the_replacement() {
         let second = first_term().replaced_on(NodeId(2), 7, Wall(0));
         let third = second.replaced_on(NodeId(3), 9, Wall(0));
