@@ -196,7 +196,10 @@ impl Rollout {
             if let Stage::Forward(Watch {
                 health: Health::Failed(why) | Health::Replaced(why), ..
             }) = stage
-                && (step.change != Change::Keep || is_sent || step.migrates())
+                && (step.change != Change::Keep
+                    || is_sent
+                    || step.migrates()
+                    || self.holds_up_a_change(&step.name))
             {
                 failures.push((step.name.clone(), why.clone()));
             }
@@ -204,6 +207,15 @@ impl Rollout {
         if let Some((service, reason)) = failures.into_iter().next() {
             self.fail(Some(service), reason);
         }
+    }
+
+    /// Whether a change has been stored that depends on the service, and is not ready. Those after it would wait in vain.
+    fn holds_up_a_change(&self, name: &str) -> bool {
+        self.entries.iter().any(|entry| {
+            entry.step.change != Change::Keep
+                && entry.step.after.contains(name)
+                && entry.watch().is_some_and(|watch| watch.health == Health::Starting)
+        })
     }
 
     /// While an old task serves, its host does not report the new one, so an empty detail also stands for a starting task.

@@ -286,6 +286,19 @@ fn a_service_that_was_broken_before_fails_the_release_but_keeps_its_changes() {
 }
 
 #[test]
+fn an_unchanged_service_that_holds_up_a_migration_fails_the_rollout() {
+    let worker = Step { migrations: ["web".to_owned()].into(), ..stateless("worker", &["db"]) };
+    let mut cluster = Cluster::new(vec![
+        step("db", Change::Keep, Work::None, &[]),
+        step("web", Change::Create, Work::Predeploy, &["db"]),
+        worker,
+    ]);
+    assert_eq!(cluster.pass(Millis(0)), "submit web");
+    cluster.then("db", ProgressState::Failed);
+    assert_eq!(cluster.failure().service.as_deref(), Some("db"));
+}
+
+#[test]
 fn an_unchecked_task_must_stay_up_and_a_crash_loop_fails() {
     let new = Step { watch: STABLE_TIME, ..step("worker", Change::Create, Work::None, &[]) };
     let mut cluster = Cluster::new(vec![new.clone()]);
