@@ -158,12 +158,19 @@ impl HostSetup<'_> {
                 Err(reason) => reason,
             };
             if Instant::now() >= deadline {
+                let problem = self.read_start_error().await.unwrap_or(problem);
                 return Err(format!(
                     "its node has not started: {problem}\nSee `journalctl -u shoal` there"
                 ));
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// The error with which the node has last exited, if its journal can be read.
+    async fn read_start_error(&self) -> Option<String> {
+        let line = format!("{}journalctl -u shoal --since=-60s -o cat --no-pager", self.sudo);
+        find_start_error(&self.login.run(&line, b"").await.ok()?)
     }
 
     /// Writes `PATH.new`, runs `prepare` on it, and renames it, so that an interrupted copy replaces nothing.
@@ -185,6 +192,10 @@ fn has_synced(output: &str) -> bool {
     status.is_some_and(|status| status.members.iter().any(|one| one.is_me && !one.initial_sync))
 }
 
+fn find_start_error(journal: &str) -> Option<String> {
+    journal.lines().rev().find_map(|line| line.strip_prefix("shoal: ")).map(str::to_owned)
+}
+
 /// Returns the package's unit, changed to start the binary at `path`.
 fn unit_for(path: &str) -> String {
     let escaped = path.replace('%', "%%");
@@ -197,6 +208,15 @@ fn unit_for(path: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_error_in_the_journal_explains_a_failed_start() {
+        let exit = "shoal.service: Main process exited, code=exited, status=1/FAILURE";
+        let journal =
+            format!("shoal: an earlier error\n{exit}\nshoal: port 80 is in use\n{exit}\n");
+        assert_eq!(find_start_error(&journal).as_deref(), Some("port 80 is in use"));
+        assert_eq!(find_start_error(exit), None);
+    }
     use crate::hosts::UPGRADE_SCRIPT;
 
     #[test]
