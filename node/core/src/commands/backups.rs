@@ -112,7 +112,7 @@ fn check_new_target(view: &View, settings: &TargetSettings) -> Result<(), Comman
     require_feature(view, Feature::Backups, "a backup target")?;
     if BackupTarget::named(view.registers(), &settings.name).is_some() {
         return Err(conflict(format!(
-            "backup target {0} already exists: change it with `shoal backup target update {0}`",
+            "backup target {0} already exists: change it with `shoal backup target update {0}`, or print its key again with `shoal backup target key {0}`",
             settings.name
         )));
     }
