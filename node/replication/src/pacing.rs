@@ -29,6 +29,8 @@ const CHEAP_ROUND: Millis = Millis(500);
 const ROUND_JITTER: Millis = Millis(200);
 /// The most changes of a cheap round, in bytes for each second that it covers.
 const CHEAP_RATE: u64 = 2 << 20;
+/// The same for a round that needs a freeze. A database under full load changes little more than its log, which may be 1 MB per second.
+const CHEAP_RATE_WITH_FREEZE: u64 = 256 << 10;
 const CHEAP_FREEZE: Millis = Millis(25);
 const CHEAP_COMPARISON: Millis = Millis(25);
 /// Rounds or comparisons count as costly when this many in a row were not cheap. Fewer may only have waited for the disk.
@@ -177,7 +179,8 @@ impl Pacing {
     /// The last round has been sent and confirmed. Only the first call for each round has an effect.
     pub(super) fn note_confirmed(&mut self, at: Instant, rounds: &mut Budget) {
         let Some(Round { frozen, bytes }) = self.round.take() else { return };
-        let max_bytes = CHEAP_RATE * self.covered.clamp(QUICK_INTERVAL, ROUND_INTERVAL).0 / 1_000;
+        let rate = if frozen.is_some() { CHEAP_RATE_WITH_FREEZE } else { CHEAP_RATE };
+        let max_bytes = rate * self.covered.clamp(QUICK_INTERVAL, ROUND_INTERVAL).0 / 1_000;
         let is_large = bytes > max_bytes;
         let has_long_freeze = frozen.is_some_and(|frozen| frozen > CHEAP_FREEZE);
         let is_slow = at.since(self.began_at) > CHEAP_ROUND;

@@ -169,7 +169,7 @@ fn a_busy_or_large_volume_keeps_the_usual_interval() {
 
 #[test]
 fn a_freeze_for_many_changes_is_never_followed_by_a_quick_round() {
-    let rounds = run_writer(Load { bytes: 20 << 20, ..PLAIN }, 20_000).rounds;
+    let rounds = run_writer(Load { bytes: 2 << 20, ..PLAIN }, 20_000).rounds;
     assert_eq!(gaps(&rounds), [5_010; 3]);
 }
 
