@@ -30,7 +30,8 @@ pub struct Step {
     pub delay: Millis,
     /// How long new tasks must keep running before they count as working.
     pub watch: Millis,
-    /// How long its first new task must have run in any case. A health check may pass at once, and fail a moment later.
+    /// How long the first task of a new service must have run, because its health check may pass at once and fail a moment later.
+    /// In an update, the hosts delay the first check instead.
     pub min_age: Millis,
     /// What makes a task ready, as a noun phrase. `None` if it is ready as soon as it runs.
     pub check: Option<String>,
@@ -103,7 +104,7 @@ impl Step {
             start_period: StartPeriod::of(spec),
             delay: Millis::from_nanos(spec.update_config.as_ref().map_or(0, |config| config.delay)),
             watch,
-            min_age: if starts_tasks && watch == Millis::ZERO {
+            min_age: if change == Change::Create && watch == Millis::ZERO {
                 first_check_delay(spec)
             } else {
                 Millis::ZERO

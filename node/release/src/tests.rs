@@ -345,7 +345,7 @@ fn spec_with(container: serde_json::Value) -> SubmittedSpec {
 
 fn checked_every(seconds: u64) -> Step {
     let check = json!({"Test": ["CMD", "true"], "Interval": seconds * 1_000_000_000});
-    Step::new(&spec_with(json!({"Healthcheck": check})), Change::Update, true, false)
+    Step::new(&spec_with(json!({"Healthcheck": check})), Change::Create, true, false)
 }
 
 #[test]
@@ -370,41 +370,14 @@ fn an_early_pass_counts_only_from_the_time_of_the_engines_first_check() {
 }
 
 #[test]
-fn the_wait_of_a_replacement_is_not_its_age() {
-    let mut cluster = Cluster::new(vec![checked_every(5)]);
-    cluster.pass(Millis(0));
-    cluster.service("db").is_starting = true;
-    cluster.service("db").detail = "its update is delayed: waiting for a volume".to_owned();
-    cluster.pass(Millis::from_secs(60));
-    cluster.then("db", ProgressState::Ready);
-    assert_eq!(cluster.rollout.verdict(), None);
-    cluster.pass(STABLE_TIME);
-    assert_eq!(cluster.rollout.verdict(), Some(Verdict::Succeeded));
-}
-
-#[test]
-fn the_age_is_required_only_of_new_tasks_and_follows_the_engines_intervals() {
-    let min_age = |start_period: u64, starts_tasks| {
+fn the_age_is_required_only_of_a_new_service_and_follows_the_engines_intervals() {
+    let min_age = |start_period: u64, change| {
         let check = json!({"Test": ["CMD", "true"], "StartInterval": 1_000_000_000, "StartPeriod": start_period});
-        Step::new(&spec_with(json!({"Healthcheck": check})), Change::Update, starts_tasks, false)
-            .min_age
+        Step::new(&spec_with(json!({"Healthcheck": check})), change, true, false).min_age
     };
-    assert_eq!(min_age(0, true), STABLE_TIME);
-    assert_eq!(min_age(60_000_000_000, true), Millis::from_secs(1));
-    assert_eq!(min_age(0, false), Millis::ZERO);
-}
-
-#[test]
-fn a_version_that_is_healthy_only_at_first_is_undone() {
-    let mut cluster = Cluster::new(vec![checked_every(5)]);
-    cluster.pass(Millis(0));
-    cluster.then("db", ProgressState::Ready);
-    cluster.pass(Millis::from_secs(2));
-    assert_eq!(cluster.rollout.verdict(), None);
-    cluster.then("db", ProgressState::Converging);
-    cluster.pass(Millis::from_secs(15));
-    assert_eq!(cluster.rollout.verdict(), None);
-    assert_eq!(cluster.then("db", ProgressState::Failed), "restore db");
+    assert_eq!(min_age(0, Change::Create), STABLE_TIME);
+    assert_eq!(min_age(60_000_000_000, Change::Create), Millis::from_secs(1));
+    assert_eq!(min_age(0, Change::Update), Millis::ZERO);
 }
 
 /// A database whose crash recovery may take an hour.

@@ -146,9 +146,7 @@ impl Watch {
         {
             self.starting = Some((progress.ready, now));
         }
-        // A host reports what holds a start-first replacement up, but not its start. Its age thus includes its creation.
-        let is_held_up = progress.start_steps == 0 && !progress.detail.is_empty();
-        let is_preparing = self.starting.is_none() || progress.is_migrating || is_held_up;
+        let is_preparing = self.starting.is_none() || progress.is_migrating;
         if progress.ready == 0 && (is_preparing || progress.start_steps != self.first_start.1) {
             self.first_start = (now, progress.start_steps);
         }
