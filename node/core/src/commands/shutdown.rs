@@ -42,6 +42,8 @@ const NOTIFY_INTERVAL: Millis = Millis(250);
 const TAKEOVER_TIMEOUT: Millis = Millis(30_000);
 /// How long a reply waits for the inspections. After that, the periodic ones count.
 const RECHECK_TIMEOUT: Millis = Millis(30_000);
+/// How long the writer of a volume waits for an engine that is lost during the shutdown. It may only be very slow.
+const ENGINE_TIMEOUT: Millis = Millis(30_000);
 /// How long a member of a group waits for its turn before the operator is warned. The caller does not tell when it gives up.
 const TURN_WARNING_DELAY: Millis = Millis(60_000);
 
@@ -50,6 +52,8 @@ pub(crate) struct Shutdown {
     since: Instant,
     /// When a container with a replicated volume was last seen here.
     last_writer: Instant,
+    /// When the engine was last seen working during the shutdown.
+    engine_seen: Option<Instant>,
     pub(super) notify_at: Instant,
     /// The slots whose tasks were stopped for the shutdown.
     stopped: BTreeSet<SlotId>,
@@ -87,11 +91,20 @@ impl CommandState {
 impl Shutdown {
     fn pending(&self, env: &Env, tasks: &Tasks, volumes: &Volumes) -> Vec<String> {
         let mut pending = unsafe_volumes(env, tasks, volumes);
+        pending.extend(self.awaited_engine(env, tasks));
         pending.extend(takeovers_under_way(env, tasks, self));
         pending.extend(running_members(env, tasks));
         pending.extend(unfinished_stop_hooks(env, tasks));
         pending.extend(dependent_members(env, self));
         pending
+    }
+
+    fn awaited_engine(&self, env: &Env, tasks: &Tasks) -> Option<String> {
+        let may_return = !tasks.engine_ok()
+            && self.engine_seen.is_some_and(|seen| env.handled < seen + ENGINE_TIMEOUT);
+        let is_writer = || env.view.writer_terms().iter().any(|term| term.writer == env.me);
+        (may_return && is_writer())
+            .then(|| "the container engine has stopped responding, and may be back soon".to_owned())
     }
 }
 
@@ -104,6 +117,7 @@ impl Executor<'_> {
         self.commands.shutdown = Some(Shutdown {
             since: now.at,
             last_writer: now.at,
+            engine_seen: None,
             notify_at: now.at + NOTIFY_INTERVAL,
             stopped: BTreeSet::new(),
             finished: BTreeSet::new(),
@@ -133,6 +147,9 @@ impl Executor<'_> {
         if stopping_writers(self.tasks, self.volumes).next().is_some() {
             shutdown.last_writer = now.at;
         }
+        if self.tasks.engine_ok() {
+            shutdown.engine_seen = Some(now.at);
+        }
         self.run_stop_hooks(&shutdown, now);
         if !shutdown.has_warned_of_turns && now.at >= shutdown.since + TURN_WARNING_DELAY {
             for wait in running_members(self.env, self.tasks) {
@@ -144,7 +161,9 @@ impl Executor<'_> {
         }
         if now.at >= shutdown.notify_at {
             shutdown.notify_at = now.at + NOTIFY_INTERVAL;
-            if unsafe_volumes(self.env, self.tasks, self.volumes).is_empty() {
+            if unsafe_volumes(self.env, self.tasks, self.volumes).is_empty()
+                && shutdown.awaited_engine(self.env, self.tasks).is_none()
+            {
                 for peer in self.peers.connected().clone() {
                     self.env.send(peer, Message::Leaving);
                 }
