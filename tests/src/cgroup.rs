@@ -70,6 +70,12 @@ impl Cgroup {
         self.directory().join("cgroup.procs")
     }
 
+    /// The file that reads `1` while a freeze of this group is requested.
+    pub(crate) fn freeze_flag(&self) -> PathBuf {
+        let v1 = self.directory().join("freezer.self_freezing");
+        if v1.exists() { v1 } else { self.directory().join("cgroup.freeze") }
+    }
+
     /// Every process in the group and below it.
     pub fn processes(&self) -> Vec<Process> {
         let mut pids = BTreeSet::new();

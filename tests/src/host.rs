@@ -458,6 +458,11 @@ impl Host {
         Ok(())
     }
 
+    /// The file that reads `1` while the running container with this id is frozen, or is being frozen.
+    pub fn freeze_flag(&self, container: &str) -> PathBuf {
+        self.group.child("containers").child(container).freeze_flag()
+    }
+
     /// Every process of the host.
     pub fn processes(&self) -> Vec<Process> {
         self.group.processes()

@@ -8,6 +8,7 @@ mod crashes;
 mod database;
 mod deploys;
 mod files;
+mod freezes;
 mod hosts;
 mod idle_volumes;
 mod images;

@@ -21,6 +21,8 @@ use tests::postgres::POSTGRES;
 use tests::sqlite::SQLITE;
 use tests::{EventKind, Host, Options, Testbed, require, secs};
 
+use crate::database::summarise;
+use crate::freezes;
 use crate::support::Setup;
 
 const TIMEOUT: Duration = secs(600);
@@ -220,12 +222,30 @@ fn throughput(bed: &Testbed, arguments: &Arguments) -> Result<()> {
     let args = ["service", "create", "--detach", "--name", "without"];
     bed.host(0).docker_by_shoal_with(&[&args[..], &mount, &[POSTGRES.image]].concat())?;
     bed.wait_running("without", 1, TIMEOUT)?;
-    for name in ["with", "without"] {
-        Database::of(bed, name, &POSTGRES).fill(arguments.database)?;
-    }
+    let running = bed.running("with");
+    let (writer, container) = running.first()?;
+    let flag = bed.host(writer).freeze_flag(&container.id);
+    Database::of(bed, "without", &POSTGRES).fill(arguments.database)?;
     bed.wait_copied("with", 1, TIMEOUT)?;
+    let (_, import) = freezes::record(&flag, || {
+        Database::of(bed, "with", &POSTGRES).fill(arguments.database)?;
+        // Each of a failed freeze, a catch-up and the round after it may be followed by a pause.
+        std::thread::sleep(secs(25));
+        bed.wait_copied("with", 1, TIMEOUT)
+    })?;
+    let (ratio, load) = freezes::record(&flag, || compare_rates(bed, arguments.rounds))?;
+    println!("throughput relative to no copy: {ratio:.3} (median)");
+    for (phase, freezes) in [("the import", import), ("the load", load)] {
+        let total: f64 = freezes.iter().sum();
+        println!("frozen during {phase} for {total:.0} ms: {}", summarise(freezes));
+    }
+    Ok(())
+}
+
+/// Returns the median ratio of the two databases' transaction rates.
+fn compare_rates(bed: &Testbed, rounds: usize) -> Result<f64> {
     let mut ratios = Vec::new();
-    for round in 0..arguments.rounds {
+    for round in 0..rounds {
         // Alternate the order.
         let mut order = ["without", "with"];
         order.rotate_left(round % 2);
@@ -242,37 +262,14 @@ fn throughput(bed: &Testbed, arguments: &Arguments) -> Result<()> {
         println!("transactions per second: {with:.0} with a copy, {without:.0} without");
         ratios.push(with / without);
     }
+    ensure!(!ratios.is_empty(), "--rounds must be at least 1");
     ratios.sort_by(f64::total_cmp);
-    let middle = ratios[(ratios.len() - 1) / 2].midpoint(ratios[ratios.len() / 2]);
-    println!("throughput relative to no copy: {middle:.3} (median)");
-    let log = std::fs::read_to_string(bed.host(0).log("shoal"))?;
-    // Only one volume is replicated from the creation of that service on.
-    let rounds = || log.lines().skip_while(|line| !line.contains("name=with "));
-    let median = |mut all: Vec<f64>| {
-        all.sort_by(f64::total_cmp);
-        Some((*all.get(all.len() / 2)?, *all.last()?))
-    };
-    let frozen =
-        median(rounds().filter_map(frozen_ms).collect()).context("no round is in the log")?;
-    let read = rounds().filter_map(|line| log_field(line, "read=")?.parse().ok()).collect();
-    println!(
-        "frozen for {:.0} ms while {:.0} MB were read (medians), and for {:.0} ms at most",
-        frozen.0,
-        median(read).unwrap_or_default().0 / 1e6,
-        frozen.1
-    );
-    let freezes = Vec::from_iter(rounds().filter_map(frozen_ms).filter(|ms| *ms > 0.0));
-    println!("{} freezes, {:.0} ms in total", freezes.len(), freezes.iter().sum::<f64>());
-    Ok(())
-}
-
-fn log_field<'a>(line: &'a str, name: &str) -> Option<&'a str> {
-    line.split_once(name)?.1.split(' ').next()
+    Ok(ratios[(ratios.len() - 1) / 2].midpoint(ratios[ratios.len() / 2]))
 }
 
 /// Parses from a log line how many milliseconds the database was frozen for a round.
 pub(crate) fn frozen_ms(line: &str) -> Option<f64> {
-    let output = log_field(line, "stood=")?;
+    let output = line.split_once("stood=")?.1.split(' ').next()?;
     let (number, unit) = output.split_at(output.find(|c: char| !c.is_ascii_digit() && c != '.')?);
     let number: f64 = number.parse().ok()?;
     match unit {
