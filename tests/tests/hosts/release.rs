@@ -74,6 +74,9 @@ fn no_release_is_built_for_publication_unless_the_long_tests_and_the_wireguard_t
     write_script(&tools.join("cargo-zigbuild"), "false")?;
     let mut build = Command::new(script);
     build.arg(&release).env("PATH", format!("{}:{}", tools.display(), std::env::var("PATH")?));
+    fs::create_dir(&release)?;
+    expect_refusal(&mut build, &release, "cannot find zig")?;
+    write_script(&tools.join("cargo-zigbuild"), r#"[ "$1" = zig ]"#)?;
     for (failing, cause) in [
         ("--long", "the long tests have not passed"),
         ("--kernel", "the WireGuard test has not passed"),
