@@ -130,11 +130,15 @@ fn measure_move(bed: &Testbed, mebibytes: u64) -> Result<()> {
         "type=volume,source=files,target=/data,volume-label=shoal.copies=1",
         BUSYBOX,
     )?;
+    let from = bed.running("files").first()?.0;
+    let initial = bed.host(from).traffic()?.sent;
     let noise = format!("dd if=/dev/urandom of=/data/file bs=1M count={mebibytes} && sync");
     exec_in(bed, "files", &noise)?;
     bed.wait_copied("files", 1, TIMEOUT)?;
-    // The current round may still be transferring the initial copy.
+    // A quiet link alone proves nothing, because a freeze that reaches its limit is followed by a pause.
     tests::wait_for("the first copy to be sent", TIMEOUT, || {
+        let total = bed.host(from).traffic()?.sent - initial;
+        require(total >= (mebibytes << 20) as f64, format!("{total:.0} bytes"))?;
         let sent = sent_in(bed, secs(5))?;
         require(sent < 2.0 * quiet, format!("{sent:.0} bytes a second"))
     })?;
@@ -149,7 +153,6 @@ fn measure_move(bed: &Testbed, mebibytes: u64) -> Result<()> {
          dd if=/dev/urandom of=/data/file bs={PAGE} count=1 conv=notrunc seek=$((i * 100 + i * 37 % 100)) 2>/dev/null; \
          i=$((i + 1)); done"
     );
-    let from = bed.running("files").first()?.0;
     let (before, started_at) = (bed.host(from).traffic()?.sent, tests::watch::now());
     exec_in(bed, "files", &change)?;
     // Wait for two replication rounds to complete.
