@@ -41,6 +41,10 @@ const REPLACED: &str = "shoal-replaced";
 /// The target of the dangling link.
 const PLACEHOLDER: &str = "shoal.btrfs-is-not-mounted";
 /// `nodiscard` keeps the image's blocks allocated.
+///
+/// A synchronous write needs two flushes, for btrfs's log and its superblock, and the loop device turns each into an `fsync` of the
+/// image. That limits a database's commit rate. Writing the whole image beforehand saves only a fifth of that time, and slows
+/// the creation. `nodatacow` saves about as much, and loses the checksums.
 pub(super) const MOUNT: [&str; 4] = ["-t", "btrfs", "-o", "loop,noatime,nodiscard"];
 
 /// How long work that covers all volumes waits for the mount of one.
