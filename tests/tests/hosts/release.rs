@@ -51,6 +51,7 @@ fn binaries_that_fail_the_smoke_test_are_not_packaged() -> Result<()> {
     for (node, simulator, cause) in [
         (Path::new("/bin/false"), "true", "a node has exited"),
         (&shoal, "false", "the simulation has failed"),
+        (&shoal, "echo trace $$", "different traces"),
     ] {
         let mut build = prepare_build(dir.path(), &release, node, simulator)?;
         expect_refusal(&mut build, &release, cause)?;
