@@ -1,5 +1,6 @@
 //! Engine hangs, outages and recoveries, simulated by a relay in front of the real engine.
 
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -94,23 +95,18 @@ async fn a_container_that_is_created_late_keeps_its_files_and_is_adopted() {
 
     // The engine refuses to create the container if the source of a mount is missing.
     relay.postponed.send_replace(None);
+    // The engine lists a new container before it can be inspected. A start in between rightly tries to create it, and is refused.
+    let can_be_inspected = || {
+        let inspection = Command::new("docker").args(["container", "inspect", &late.name]).output();
+        inspection.unwrap().status.success()
+    };
     let deadline = Instant::now() + TIMEOUT;
-    while harness.containers().is_empty() {
+    while !can_be_inspected() {
         assert!(Instant::now() < deadline, "the container was not created");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     relay.take_requests();
-    // The engine lists the container shortly before it responds, and until then the start fails as before.
-    let found = loop {
-        let id = harness.act(RuntimeAction::Start(Box::new(late.clone())));
-        match harness.done(id).await {
-            ActionResult::Started(found) => break found,
-            ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, .. }
-                if Instant::now() < deadline => {}
-            other => panic!("not started: {other:?}"),
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    };
+    let found = harness.start(&late).await;
     assert!(!relay.take_requests().1.iter().any(|call| call.ends_with("/create")));
     assert_eq!(harness.containers(), [found.container.as_str()]);
     assert_eq!(docker(&["exec", &found.container, "cat", "/run/secrets/password"]), "hunter2");
