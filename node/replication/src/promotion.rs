@@ -7,7 +7,7 @@ use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 use shoal_model::collections::CollectMap;
 use shoal_model::io::volumes::{
-    GroupVolume, Loss, Origin, PromotionRequest, Takeover, VolumeMark, VolumeReport, VolumeRole,
+    GroupVolume, Origin, PromotionRequest, Takeover, VolumeMark, VolumeReport, VolumeRole,
 };
 
 use super::disk::{Inspection, Ticket, VolumeState};
@@ -427,14 +427,10 @@ impl Group {
             promotion.step = Step::Waiting { until: context.now.at + QUICK_RETRY };
             return;
         }
-        if let Some(Loss::AtMost(age)) = &mut origin.lost {
-            // Messages show tenths of a second, and a bound must not be rounded down.
-            let tenths = (*age + context.now.at.since(promotion.polled_at)).0.div_ceil(100);
-            *age = Millis(tenths) * 100;
-        }
+        let (at, task) = (context.now.at, promotion.key.0.task);
+        origin.lost = origin.lost.map(|loss| loss.extended_by(at.since(promotion.polled_at)));
         (promotion.step, promotion.reason) = (Step::Reporting, None);
-        let report =
-            VolumeReport::Ready { volumes, epoch, task: promotion.key.0.task, after, origin };
+        let report = VolumeReport::Ready { volumes, epoch, task, after, origin, at };
         self.is_reporting = true;
         context.start(&self.volumes, Owner::Promotion(promotion.number), Job::Report(report));
     }

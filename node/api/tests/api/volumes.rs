@@ -305,7 +305,9 @@ async fn the_dashboard_dates_lost_writes_and_says_where_they_are() {
     };
     assert_eq!(lost_writes().await, json!([]));
 
-    server.cluster().runtime.origin.lost = Some(Loss::AtMost(Millis(8_000)));
+    // The copy was 6.5 s old when it was reported, and the core was busy for another 1.45 s.
+    server.cluster().runtime.origin.lost = Some(Loss::AtMost(Millis(6_500)));
+    server.cluster().runtime.report_delay = Millis(1_450);
     server.cluster().fail(&[BETA]);
     server.cluster().run_until("the failover", |cluster| {
         cluster.core().replicated_volumes()[0].writer == "gamma"

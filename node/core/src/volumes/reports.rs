@@ -75,7 +75,9 @@ impl VolumeReconciler<'_> {
     pub(crate) fn on_volume_report(&mut self, report: VolumeReport, now: Now) -> Outcome {
         let mut records = Vec::new();
         match report {
-            VolumeReport::Ready { volumes, epoch, task, after, origin } => {
+            VolumeReport::Ready { volumes, epoch, task, after, mut origin, at } => {
+                // The time of the first missing write is calculated back from the term's beginning, which is now.
+                origin.lost = origin.lost.map(|loss| loss.extended_by(now.at.since(at)));
                 return self.begin_term(&volumes, (epoch, after), task, origin, now);
             }
             VolumeReport::Waiting { volume, epoch, reason } => {

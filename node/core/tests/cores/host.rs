@@ -164,6 +164,7 @@ impl Host {
                                 task: promotion.task,
                                 after: assignment.epoch,
                                 origin: self.origin,
+                                at: now(self.at).at,
                             },
                         });
                         self.feed(Input::Command { id: CommandId(9), command });

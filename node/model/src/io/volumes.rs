@@ -220,6 +220,17 @@ pub enum Loss {
     Unknown,
 }
 
+impl Loss {
+    /// The loss as seen after `delay`. Messages show tenths of a second, and a bound must not be rounded down.
+    #[must_use]
+    pub fn extended_by(self, delay: Millis) -> Self {
+        match self {
+            Self::AtMost(span) => Self::AtMost(Millis((span + delay).0.div_ceil(100)) * 100),
+            Self::Unknown => self,
+        }
+    }
+}
+
 /// The write leases of this host, by volume. A volume without an entry needs no lease.
 pub type Leases = BTreeMap<String, Lease>;
 
@@ -245,8 +256,15 @@ impl Lease {
 /// A report of the state machine. `volume` is the group's first volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeReport {
-    /// The data for the term `epoch` is here. `after` is the recorded term that it was chosen for.
-    Ready { volumes: Vec<String>, epoch: u64, task: Option<TaskId>, after: u64, origin: Origin },
+    /// The data for the term `epoch` is here. `after` is the recorded term that it was chosen for. The span of a loss ends `at`.
+    Ready {
+        volumes: Vec<String>,
+        epoch: u64,
+        task: Option<TaskId>,
+        after: u64,
+        origin: Origin,
+        at: Instant,
+    },
     /// Why the data for a term is not here yet.
     Waiting { volume: String, epoch: u64, reason: String },
     /// These standby copies are in sync.

@@ -290,7 +290,7 @@ impl World {
         if let VolumeReport::Verified { volume, .. } = &report {
             self.observe_scrubs(ix, volume);
         }
-        if let VolumeReport::Ready { volumes, epoch, task, after, origin } = &report {
+        if let VolumeReport::Ready { volumes, epoch, task, after, origin, .. } = &report {
             self.observe_waiting_term(ix, &volumes[0]);
             let others = self.hosts.iter().map(|host| host.ix).filter(|other| *other != ix);
             // A first transfer is read while the container writes, and a group is usable only as a whole.

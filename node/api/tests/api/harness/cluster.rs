@@ -334,7 +334,7 @@ impl Cluster {
                     }
                 }
                 Effect::Volumes(assignments) => {
-                    for report in self.runtime.replicate(&assignments) {
+                    for report in self.runtime.replicate(&assignments, self.now.at) {
                         self.submit(member, Command::Volume(report));
                     }
                 }

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use membership::id::{NodeId, TaskId};
+use membership::time::{Instant, Millis};
 use shoal_core::{Input, Node};
 use shoal_model::io::network::engine::{EngineNetwork, ObservedNetwork};
 use shoal_model::io::pod::ContainerStatus;
@@ -21,6 +22,8 @@ pub(crate) struct InstantRuntime {
     pub(crate) unsynced_volumes: BTreeSet<&'static str>,
     /// What each new writer reports about its data.
     pub(crate) origin: Origin,
+    /// How long that report has waited for the core.
+    pub(crate) report_delay: Millis,
     pub(crate) last_start: Option<StartTask>,
     pub(crate) refreshes: usize,
     containers: BTreeMap<NodeId, BTreeMap<TaskId, ObservedContainer>>,
@@ -34,6 +37,7 @@ impl InstantRuntime {
             completes_jobs: true,
             unsynced_volumes: BTreeSet::new(),
             origin: Origin::default(),
+            report_delay: Millis::ZERO,
             last_start: None,
             refreshes: 0,
             containers: BTreeMap::new(),
@@ -110,7 +114,11 @@ impl InstantRuntime {
         self.containers.entry(host).or_default().get_mut(&task).unwrap().containers = statuses;
     }
 
-    pub(super) fn replicate(&self, assignments: &VolumeAssignments) -> Vec<VolumeReport> {
+    pub(super) fn replicate(
+        &self,
+        assignments: &VolumeAssignments,
+        now: Instant,
+    ) -> Vec<VolumeReport> {
         let reports =
             assignments.iter().filter_map(|(volume, assignment)| match &assignment.role {
                 VolumeRole::Promoting(promotion) => Some(VolumeReport::Ready {
@@ -118,6 +126,7 @@ impl InstantRuntime {
                     epoch: promotion.epoch,
                     task: promotion.task,
                     after: assignment.epoch,
+                    at: Instant(now.0.saturating_sub(self.report_delay.0)),
                     origin: if assignment.epoch == promotion.epoch {
                         Origin::default()
                     } else {
@@ -155,7 +164,7 @@ fn new_container(request: &StartTask, health: ContainerHealth) -> ObservedContai
         started: Some(request.created),
         stopping: false,
         interrupted: false,
-        health_allowance: membership::time::Millis::ZERO,
+        health_allowance: Millis::ZERO,
         stop_grace: None,
         volumes: Vec::new(),
         pid: Some(4242),
