@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use nix::sys::signal::Signal;
+use nix::sys::stat::{major, minor};
 use serde::{Deserialize, Serialize};
 
 use crate::process::Process;
@@ -74,6 +75,22 @@ impl Cgroup {
     pub(crate) fn freeze_flag(&self) -> PathBuf {
         let v1 = self.directory().join("freezer.self_freezing");
         if v1.exists() { v1 } else { self.directory().join("cgroup.freeze") }
+    }
+
+    /// Limits the writes per second of a process in this group to a block device.
+    pub(crate) fn limit_writes(&self, pid: &str, device: u64, writes: u32) -> Result<()> {
+        let device = format!("{}:{}", major(device), minor(device));
+        if self.tracking == Path::new(MOUNT) {
+            return Ok(fs::write(
+                self.directory().join("io.max"),
+                format!("{device} wiops={writes}"),
+            )?);
+        }
+        // An engine that sees only cgroup v2 has made no such group.
+        let group = Path::new(MOUNT).join("blkio").join(&self.path);
+        fs::create_dir_all(&group)?;
+        fs::write(group.join("blkio.throttle.write_iops_device"), format!("{device} {writes}"))?;
+        Ok(fs::write(group.join("cgroup.procs"), pid)?)
     }
 
     /// Every process in the group and below it.

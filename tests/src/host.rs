@@ -460,7 +460,11 @@ impl Host {
 
     /// The file that reads `1` while the running container with this id is frozen, or is being frozen.
     pub fn freeze_flag(&self, container: &str) -> PathBuf {
-        self.group.child("containers").child(container).freeze_flag()
+        self.container_cgroup(container).freeze_flag()
+    }
+
+    pub(crate) fn container_cgroup(&self, container: &str) -> Cgroup {
+        self.group.child("containers").child(container)
     }
 
     /// Every process of the host.

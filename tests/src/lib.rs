@@ -32,6 +32,7 @@ mod convergence;
 pub mod count;
 pub mod dashboard;
 pub mod database;
+pub mod direct_io;
 pub mod disk;
 pub mod endurance;
 pub mod engine;

@@ -66,6 +66,13 @@ pub fn load_mariadb(bed: &Testbed, hosts: &[Host], name: &str) -> Result<()> {
     Contents { name, packages, files: Some("mariadb"), config }.load(bed, hosts)
 }
 
+/// Loads an image of these packages into all engines. It runs `start` from the directory `files` in tests/images.
+pub(crate) fn load_server(bed: &Testbed, name: &str, packages: &[&str], files: &str) -> Result<()> {
+    let config = json!({ "Cmd": ["/start"], "Env": [PATH], "StopSignal": "SIGKILL" });
+    Contents { name, packages: unpack(packages)?, files: Some(files), config }
+        .load(bed, bed.hosts())
+}
+
 /// Returns a directory with these packages and their dependencies. The first call downloads them into the cache.
 pub fn unpack(packages: &[&str]) -> Result<String> {
     let mut command = Command::new(format!("{FILES}/unpack"));

@@ -16,7 +16,6 @@ services:
 
   db:
     image: mariadb:10.11
-    command: mariadbd --innodb-use-native-aio=0
     environment:
       MARIADB_DATABASE: wordpress
       MARIADB_USER: wordpress

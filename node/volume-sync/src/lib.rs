@@ -41,6 +41,7 @@
 //! | inventory | a copy's contents, as page hashes |
 //! | pre-scan | writeback of changed pages without a freeze ([`Original::prescan`]), so that later writes change timestamps |
 //! | settled | describes a timestamp that any later write is guaranteed to change |
+//! | late write | a write that reaches its file after it has set the timestamp, such as asynchronous direct I/O |
 //! | catch-up, spool | changed pages that are sent without a freeze, ahead of a round; where the standby keeps them |
 //! | stash | temporary hard links that preserve moved files while their old names are reused |
 //! | guard | the process that thaws frozen containers if the process that froze them is killed |
@@ -65,6 +66,7 @@ mod inventory;
 mod journal;
 mod keeper;
 mod known;
+mod late_writes;
 mod lease;
 mod mark;
 mod metadata;
@@ -73,6 +75,7 @@ mod packing;
 mod pages;
 mod parallel;
 mod prescan;
+mod processes;
 mod reading;
 mod received;
 mod rescan;
@@ -100,6 +103,7 @@ pub use freezer::{FreezeError, Freezer, Frozen};
 pub use frozen_list::reserve_list;
 pub use guard::guard_main;
 pub use keeper::keeper_main;
+pub use late_writes::{LateWrites, WriterProbe};
 pub use lease::LeaseKeeperClient;
 pub use mark::{Mark, Position};
 pub use original::{Difference, Original};

@@ -7,9 +7,10 @@
 //! without a freeze), and the stamp was still the same when the file was read afterwards. Any later write changes it.
 //! Stamps are compared only for equality, never for order, so setting the clock back does no harm.
 //!
-//! Linux also sets the time when a write begins, not when it ends. Blocking writes are waited for before a file is read, but no
-//! system call waits for asynchronous direct I/O without changing the file. So a settled stamp is **confirmed** only by a read
-//! made when it is a minute old, and [`Original::distrust_recent`] discards all unconfirmed stamps before a final round.
+//! Linux also sets the time when a write begins, not when it ends. Blocking writes are waited for before a file is read, but
+//! [late writes](crate::late_writes) cannot be. So a settled stamp is **confirmed** only by a read made when it is a minute old.
+//! Until then, every difference reads a file again if its writers may write late. [`Original::distrust_recent`] discards all
+//! unconfirmed stamps before a final round, which therefore does not depend on recognising such writers.
 
 use std::collections::HashMap;
 use std::io::{Read, Write};
@@ -21,11 +22,12 @@ use rustix::fs::OFlags;
 
 use crate::freezer::Frozen;
 use crate::known::{Prescanned, RemoteEntry, RemoteState};
+use crate::late_writes::{Suspects, WriterProbe};
 use crate::packing::{self, BlockWriter, StreamKind};
 use crate::parallel::in_parallel;
 use crate::prescan::{prescan_entry, write_back};
 use crate::rescan::Listing;
-use crate::scan::{Changes, Scan, ScanResult};
+use crate::scan::{Changes, EarlierReads, Scan, ScanResult};
 use crate::sources::Sources;
 use crate::spool::{self, SpooledPages};
 use crate::steps::RelPath;
@@ -33,7 +35,7 @@ use crate::tree::{FileKind, Tree, TreeEntry};
 use crate::{Error, inventory, lock};
 
 /// A write is assumed to have reached its file this long after it began.
-const LONGEST_WRITE: Duration = Duration::from_secs(60);
+pub(crate) const LONGEST_WRITE: Duration = Duration::from_secs(60);
 /// Files are read by several threads if each thread gets at least this many.
 const FILES_PER_THREAD: usize = 16;
 
@@ -47,6 +49,7 @@ pub struct Original {
     /// Pre-scan results since the last accepted difference, by inode.
     prescanned: HashMap<u64, Prescanned>,
     spooled: SpooledPages,
+    suspects: Suspects,
     keeps_allocation: bool,
     /// The listing of the last pre-scan, for use in the next freeze.
     listing: Mutex<Option<Listing>>,
@@ -99,6 +102,7 @@ impl Original {
             after: None,
             prescanned: HashMap::new(),
             spooled: SpooledPages::new(),
+            suspects: Suspects::default(),
             keeps_allocation: false,
             listing: Mutex::default(),
             throttle: None,
@@ -111,6 +115,11 @@ impl Original {
     #[must_use]
     pub fn throttle_while(self, throttle: impl Fn() -> bool + Send + Sync + 'static) -> Self {
         Self { throttle: Some(Throttle(Arc::new(throttle))), ..self }
+    }
+
+    /// Asks `probe` about the writers whenever a pre-scan finds a recent change. Any directory that other programs write to needs this.
+    pub fn watch_writers(&mut self, probe: WriterProbe) {
+        self.suspects = Suspects::new(probe);
     }
 
     /// Makes files that own all their blocks own them in the copy too. Otherwise pages of zeros become holes, which is
@@ -143,7 +152,7 @@ impl Original {
         self.listing = Mutex::default();
         let started = SystemTime::now();
         let all = tree.walk(None)?;
-        self.confirm(&tree, &all, started)?;
+        self.check_unconfirmed(&tree, &all, started)?;
         let changed = all.iter().filter(|found| {
             let before = self.known.get(&found.name);
             known += usize::from(before.is_some());
@@ -151,6 +160,12 @@ impl Original {
         });
         let mut changed: Vec<&TreeEntry> = changed.collect();
         let differs = !changed.is_empty() || known < self.known.len();
+        let is_recent = |found: &&TreeEntry| {
+            found.kind == FileKind::File && age(found.stamp.changed, started) <= self.longest_write
+        };
+        if changed.iter().any(is_recent) {
+            self.suspects.observe();
+        }
         // Earlier results stay valid, so that each pass of a catch-up is shorter than the one before.
         let earlier = std::mem::take(&mut self.prescanned);
         changed.retain(|found| match earlier.get(&found.stamp.inode) {
@@ -190,11 +205,26 @@ impl Original {
     }
 
     /// Reads files again whose stamps have become old enough to be confirmed. Those that differ count as changed.
-    fn confirm(&mut self, tree: &Tree, all: &[TreeEntry], now: SystemTime) -> Result<(), Error> {
-        let Self { known, longest_write, .. } = self;
+    ///
+    /// If no stamp has changed, it also reads the suspects. Otherwise a difference follows, which does that.
+    fn check_unconfirmed(
+        &mut self,
+        tree: &Tree,
+        all: &[TreeEntry],
+        now: SystemTime,
+    ) -> Result<(), Error> {
+        let Self { known, prescanned, suspects, longest_write, .. } = self;
+        // The hashes of a suspect must not outlast the suspicion.
+        prescanned.retain(|inode, read| read.confirmed || !suspects.includes(*inode));
+        suspects.expire(now, *longest_write);
+        let is_unchanged = |found: &TreeEntry| {
+            known.get(&found.name).is_some_and(|entry| entry.is_unchanged(found))
+        };
+        let reads_suspects = !suspects.is_empty() && all.iter().all(is_unchanged);
         let is_due = |found: &&TreeEntry| {
             found.kind == FileKind::File
-                && age(found.stamp.changed, now) > *longest_write
+                && (age(found.stamp.changed, now) > *longest_write
+                    || reads_suspects && suspects.includes(found.stamp.inode))
                 && known
                     .get(&found.name)
                     .is_some_and(|entry| entry.is_recent() && entry.is_unchanged(found))
@@ -210,9 +240,9 @@ impl Original {
             }) = known.get_mut(name)
             {
                 *settled = read.pages.as_ref() == Some(&body.pages);
-                *confirmed = *settled;
+                *confirmed = *settled && read.confirmed;
                 // An earlier pre-scan may have hashed the file while the write was in flight.
-                self.prescanned.remove(&read.stamp.inode);
+                prescanned.remove(&read.stamp.inode);
             }
         }
         Ok(())
@@ -283,7 +313,7 @@ impl Original {
         until: Option<Instant>,
         writer: &mut BlockWriter,
     ) -> Result<ScanResult, Error> {
-        let Self { known, prescanned, spooled, keeps_allocation, .. } = self;
+        let Self { known, prescanned, spooled, suspects, keeps_allocation, .. } = self;
         let tree = Tree::open(&self.root)?;
         let listing = lock(&self.listing).take();
         let found = match listing {
@@ -291,9 +321,9 @@ impl Original {
             _ => tree.walk(until)?,
         };
         let sources = Sources::new(known, &found);
+        let earlier = EarlierReads { prescanned, spooled, suspects };
         writer.stream(|writer| {
-            Scan::new(&sources, prescanned, spooled, *keeps_allocation, &tree, until, writer)
-                .run(self.after)
+            Scan::new(&sources, earlier, *keeps_allocation, &tree, until, writer).run(self.after)
         })
     }
 

@@ -14,6 +14,7 @@ use rustix::fs::{OFlags, readlinkat};
 
 use crate::Error;
 use crate::known::{Prescanned, RemoteEntry, RemoteFile, RemoteState};
+use crate::late_writes::Suspects;
 use crate::metadata::FileMeta;
 use crate::packing::BlockWriter;
 use crate::pages::{self, NO_PAGES, PART, PageHashes, Run};
@@ -47,10 +48,17 @@ enum Content<'a> {
     Unread(File, PartSelection<'a>),
 }
 
+/// What was read before the scan, and the files for which that may be outdated despite an equal stamp.
+#[derive(Clone, Copy)]
+pub(crate) struct EarlierReads<'a> {
+    pub(crate) prescanned: &'a HashMap<u64, Prescanned>,
+    pub(crate) spooled: &'a SpooledPages,
+    pub(crate) suspects: &'a Suspects,
+}
+
 pub(crate) struct Scan<'a, 'g> {
     sources: &'a Sources<'a>,
-    prescanned: &'a HashMap<u64, Prescanned>,
-    spooled: &'a SpooledPages,
+    earlier: EarlierReads<'a>,
     keeps_allocation: bool,
     tree: &'a Tree,
     until: Option<Instant>,
@@ -67,8 +75,7 @@ pub(crate) struct Scan<'a, 'g> {
 impl<'a, 'g> Scan<'a, 'g> {
     pub(crate) fn new(
         sources: &'a Sources<'a>,
-        prescanned: &'a HashMap<u64, Prescanned>,
-        spooled: &'a SpooledPages,
+        earlier: EarlierReads<'a>,
         keeps_allocation: bool,
         tree: &'a Tree,
         until: Option<Instant>,
@@ -76,8 +83,7 @@ impl<'a, 'g> Scan<'a, 'g> {
     ) -> Self {
         Self {
             sources,
-            prescanned,
-            spooled,
+            earlier,
             keeps_allocation,
             tree,
             until,
@@ -96,7 +102,10 @@ impl<'a, 'g> Scan<'a, 'g> {
             let before = self.sources.known.get(&found.name);
             known += usize::from(before.is_some());
             self.result.skipped += u64::from(found.kind == FileKind::Other);
-            if !before.is_some_and(|before| before.is_unchanged(found)) {
+            let is_suspect = |before: &RemoteEntry| {
+                before.is_recent() && self.earlier.suspects.includes(found.stamp.inode)
+            };
+            if before.is_none_or(|before| !before.is_unchanged(found) || is_suspect(before)) {
                 changed.push(found);
             }
         }
@@ -165,7 +174,10 @@ impl<'a, 'g> Scan<'a, 'g> {
 
     /// Returns an entry's pre-scan result, if the entry has not changed since.
     fn prescanned(&self, found: &TreeEntry) -> Option<&'a Prescanned> {
-        self.prescanned.get(&found.stamp.inode).filter(|prescanned| prescanned.stamp == found.stamp)
+        self.earlier
+            .prescanned
+            .get(&found.stamp.inode)
+            .filter(|prescanned| prescanned.stamp == found.stamp)
     }
 
     fn record(&mut self, found: &TreeEntry, state: RemoteState) {
@@ -313,9 +325,10 @@ impl<'a, 'g> Scan<'a, 'g> {
         let len = found.stamp.len;
         let remote = RemotePages {
             copied: before.map_or(&NO_PAGES, |before| &before.pages),
-            spooled: self.spooled.get(&found.stamp.inode).unwrap_or(&NO_PAGES),
+            spooled: self.earlier.spooled.get(&found.stamp.inode).unwrap_or(&NO_PAGES),
         };
-        let prescanned = self.prescanned(found);
+        let is_suspect = self.earlier.suspects.includes(found.stamp.inode);
+        let prescanned = self.prescanned(found).filter(|read| read.confirmed || !is_suspect);
         let fresh = prescanned.and_then(|prescanned| prescanned.pages.as_ref());
         let selection = match fresh {
             Some(fresh) => PartSelection::Differing(remote, fresh),

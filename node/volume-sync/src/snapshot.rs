@@ -8,13 +8,18 @@ use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::{Dirs, Error, FreezeError, Frozen, GroupDifference, Position, Source, Survey, Target};
+use crate::{
+    Dirs, Error, FreezeError, Frozen, GroupDifference, Position, Source, Survey, Target,
+    WriterProbe,
+};
 
 /// The permitted freeze of each attempt, in milliseconds.
 const FREEZES: [u64; 7] = [500, 500, 500, 1_000, 2_000, 5_000, 5_000];
 
 /// The containers that write to a volume.
 pub trait Writers {
+    fn probe(&self) -> WriterProbe;
+
     /// Freezes all of them for at most `at_most`, and calls `read` once: with None if no container runs.
     ///
     /// # Errors
@@ -47,7 +52,8 @@ pub fn snapshot(
         .zip(into)
         .map(|(data, into)| Dirs { data: data.to_path_buf(), meta_dir: into.meta_dir.clone() });
     let mut original = Source::from_inventory(&Vec::from_iter(sources), &mut inventory.as_slice())?
-        .keep_allocation();
+        .keep_allocation()
+        .watch_writers(|_| writers.probe());
     let (mut copied, mut last_failure) = (0, String::new());
     for at_most in FREEZES.map(Duration::from_millis) {
         original.prescan()?;

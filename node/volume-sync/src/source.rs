@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use crate::original::{self, Difference};
-use crate::{Dirs, Error, Frozen, Original};
+use crate::{Dirs, Error, Frozen, Original, WriterProbe};
 
 /// A group of volumes that tasks write to, and their known contents on one standby.
 #[derive(Debug)]
@@ -54,6 +54,15 @@ impl Source {
             original.throttle_while(move || (*throttle)())
         });
         Self { originals: originals.collect() }
+    }
+
+    /// See [`Original::watch_writers`]. `probe_of` gets the index of each volume in the group.
+    #[must_use]
+    pub fn watch_writers(mut self, probe_of: impl Fn(usize) -> WriterProbe) -> Self {
+        for (index, original) in self.originals.iter_mut().enumerate() {
+            original.watch_writers(probe_of(index));
+        }
+        self
     }
 
     /// See [`Original::keep_allocation`].

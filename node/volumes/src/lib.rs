@@ -21,6 +21,7 @@ mod sized;
 mod snapshots;
 mod status;
 mod transfer;
+mod writers;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -183,6 +184,16 @@ async fn blocking<T: Send + 'static, E: From<String> + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, E> {
     spawn_blocking(work).await.map_err(|error| error.to_string())?
+}
+
+/// Runs a call as a task, from a thread that may block. Unlike `Handle::block_on`, this does not panic when the runtime shuts down.
+fn wait_on<T: Send + 'static>(
+    runtime: &tokio::runtime::Handle,
+    call: impl Future<Output = Result<T, String>> + Send + 'static,
+) -> Result<T, String> {
+    let (finished, result) = tokio::sync::oneshot::channel();
+    runtime.spawn(async move { drop(finished.send(call.await)) });
+    result.blocking_recv().map_err(|_| "shoal is stopping".to_owned())?
 }
 
 /// The open streams and the running jobs. Dropping it aborts the jobs.

@@ -26,6 +26,7 @@ use tracing::debug;
 use super::disk::{disk_failure, has_files, stored};
 use super::disk_space::{self, SpaceCheckedReader};
 use super::snapshots::{SnapshotSender, SpaceWatch};
+use super::writers::WriterListings;
 use super::{JobContext, SharedFreezer, blocking, failure, millis, pipe, repair};
 use crate::RoundMethod;
 
@@ -42,6 +43,7 @@ pub(super) struct Stream {
     sending: Mutex<Option<SenderState>>,
     /// Set while the stream holds snapshots, and restarted with each round.
     space: std::sync::Mutex<Option<SpaceWatch>>,
+    writers: WriterListings,
     closed: CancellationToken,
 }
 
@@ -300,6 +302,8 @@ impl JobContext {
         };
         let mut reader = self.call(from, &request).await?;
         let (frames, mut inventory) = pipe::reader();
+        let probes = volumes.iter().map(|volume| stream.writers.probe(&self.local.engine, volume));
+        let probes = Vec::from_iter(probes);
         let reading = blocking(move || {
             let sender = if let Some(bases) = bases {
                 let source =
@@ -308,6 +312,7 @@ impl JobContext {
             } else {
                 let source = Source::from_inventory(&group, &mut inventory).map_err(failure)?;
                 let source = if keep_allocation { source.keep_allocation() } else { source };
+                let source = source.watch_writers(|index| probes[index].clone());
                 let checked_at = keep_allocation.then(Instant::now);
                 Sender::Scan(ScanSender {
                     source: source.throttle_while(is_running),
@@ -388,8 +393,8 @@ impl JobContext {
         }
         // The snapshot of a single volume is atomic, whatever writes to it.
         let freezes = !is_final && (method == RoundMethod::Scan || volumes.len() > 1);
-        let pids =
-            if freezes || is_final { self.writer_pids(volumes).await? } else { BTreeSet::new() };
+        let list_writers = || stream.writers.list(&self.local.engine, volumes);
+        let pids = if freezes || is_final { list_writers().await? } else { BTreeSet::new() };
         if is_final && !pids.is_empty() {
             return Ok(Snapshot::Disturbed { frozen: Millis::ZERO });
         }
@@ -421,7 +426,7 @@ impl JobContext {
         // A container that has started since the listing was not frozen.
         if let Snapshot::Taken { frozen } | Snapshot::Captured { frozen, .. } = snapshot
             && freezes
-            && !self.writer_pids(volumes).await?.is_subset(&pids)
+            && !list_writers().await?.is_subset(&pids)
         {
             return Ok(Snapshot::Disturbed { frozen });
         }
@@ -432,14 +437,6 @@ impl JobContext {
             .await?;
         let unchanged = found.iter().map(|volume| volume.fingerprint).eq(expected);
         Ok(if unchanged { snapshot } else { Snapshot::Disturbed { frozen: Millis::ZERO } })
-    }
-
-    async fn writer_pids(&self, volumes: &[String]) -> Result<BTreeSet<u32>, Failure> {
-        let mut pids = BTreeSet::new();
-        for volume in volumes {
-            pids.extend(self.local.engine.writer_pids(volume).await?);
-        }
-        Ok(pids)
     }
 
     /// Returns how many bytes differed.

@@ -19,6 +19,7 @@ mod confinement;
 mod conformance;
 mod database;
 mod deploy;
+mod direct_io;
 mod dns_hooks;
 mod doctor;
 mod durability;

@@ -9,13 +9,15 @@
 use std::collections::HashMap;
 use std::io::Write;
 use std::path::Path;
+use std::time::SystemTime;
 
 use shoal_archive::outline::Outline;
 
 use super::export::{Form, write_archive, write_outline};
-use crate::Error;
+use crate::original::{LONGEST_WRITE, age};
 use crate::seal::{fingerprint, settled_walk};
 use crate::tree::{FileStamp, Tree, TreeEntry};
+use crate::{Error, LateWrites};
 
 /// The state of a directory's entries, by which later changes are recognised.
 #[derive(Debug)]
@@ -50,6 +52,13 @@ impl Survey {
 
     pub fn is_empty(&self) -> bool {
         self.stamps.len() <= 1
+    }
+
+    /// Whether a file can still change without getting a new stamp.
+    pub fn awaits(&self, writes: &LateWrites) -> bool {
+        let now = SystemTime::now();
+        (self.stamps.values())
+            .any(|stamp| age(stamp.changed, now) <= LONGEST_WRITE && writes.includes(stamp.inode))
     }
 
     pub(super) fn has_unchanged(&self, found: &TreeEntry) -> bool {

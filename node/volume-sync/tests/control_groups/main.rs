@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 mod group;
+mod late_writes;
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -14,8 +15,8 @@ use membership::time::Instant;
 use shoal_files::since_boot;
 use shoal_replication::fencing::WriteLease;
 use shoal_volume_sync::{
-    Dirs, FreezeError, Freezer, Frozen, LeaseKeeperClient, Position, Source, Target, Writers,
-    cgroup_of, snapshot,
+    Dirs, FreezeError, Freezer, Frozen, LateWrites, LeaseKeeperClient, Position, Source, Target,
+    WriterProbe, Writers, cgroup_of, snapshot,
 };
 
 const PROCESS: &str = env!("CARGO_BIN_EXE_copies-test-process");
@@ -330,6 +331,11 @@ fn volumes_of_a_group_are_read_consistently() {
 struct Container<'a>(Freezer, &'a TestCgroup);
 
 impl Writers for Container<'_> {
+    fn probe(&self) -> WriterProbe {
+        let process = self.1.process();
+        std::sync::Arc::new(move || LateWrites::of_containers([process]))
+    }
+
     fn with_frozen(
         &mut self,
         at_most: Duration,

@@ -297,6 +297,10 @@ struct Flaky<'a> {
 }
 
 impl Writers for Flaky<'_> {
+    fn probe(&self) -> shoal_volume_sync::WriterProbe {
+        std::sync::Arc::new(shoal_volume_sync::LateWrites::none)
+    }
+
     fn with_frozen(
         &mut self,
         _: Duration,

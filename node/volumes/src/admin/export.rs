@@ -15,7 +15,7 @@ use shoal_model::io::volumes::VolumeRole;
 use shoal_model::units::format_size;
 use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
-use shoal_volume_sync::{Dirs, FreezeError, Frozen, Inspection, Mark, btrfs};
+use shoal_volume_sync::{Dirs, FreezeError, Frozen, Inspection, Mark, WriterProbe, btrfs};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -26,9 +26,10 @@ use super::messages::{Failure, FailureKind, Status};
 use super::transfers::{CHUNK_BYTES, Event};
 use super::{VolumeAdmin, blocking};
 use crate::disk::describe_skipped;
-use crate::disk_space;
 use crate::engine::{Volume, VolumeDirs};
 use crate::freezer::RESTARTING;
+use crate::writers::{lister, probe_of};
+use crate::{disk_space, wait_on};
 
 /// Maximum number of snapshot attempts when the data is changed by a writer that was not frozen.
 const SNAPSHOT_ATTEMPTS: usize = 3;
@@ -402,14 +403,9 @@ impl Export {
         self.volumes.iter().map(|volume| volume.name.clone()).collect()
     }
 
-    /// Returns the main PIDs of the containers that can write to the volumes.
-    fn users(&self) -> Result<BTreeSet<u32>, String> {
-        let mut pids = BTreeSet::new();
-        for name in self.names() {
-            let engine = self.admin.engine.clone();
-            pids.extend(wait_on(&self.runtime, async move { engine.writer_pids(&name).await })?);
-        }
-        Ok(pids)
+    /// Returns a function that lists the main PIDs of the containers that can write to the volumes.
+    fn lister(&self) -> impl Fn() -> Result<BTreeSet<u32>, String> + use<> {
+        lister(&self.admin.engine, &self.runtime, self.names())
     }
 
     /// Ignores the allocated size, which a file system may change by itself.
@@ -430,7 +426,7 @@ impl Export {
         }
         let sealed = self.standby.then(|| self.wait_until_sealed()).transpose()?;
         let (result, has_restarted) =
-            self.admin.freezer.with_writers(&|| self.users(), max_freeze, read)?;
+            self.admin.freezer.with_writers(&self.lister(), max_freeze, read)?;
         if has_restarted {
             self.invalid_reason = Some(RESTARTING.to_owned());
         } else if sealed.as_ref().is_some_and(|(before, _)| !self.is_unchanged(before)) {
@@ -452,6 +448,10 @@ impl Drop for Export {
 }
 
 impl shoal_volume_sync::Writers for Export {
+    fn probe(&self) -> WriterProbe {
+        probe_of(self.lister())
+    }
+
     fn with_frozen(
         &mut self,
         max_freeze: Duration,
@@ -538,16 +538,6 @@ impl Write for Archive<'_> {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-/// Runs a call as a task. Unlike `Handle::block_on`, this does not panic when the runtime shuts down.
-pub(super) fn wait_on<T: Send + 'static>(
-    runtime: &Handle,
-    call: impl Future<Output = Result<T, String>> + Send + 'static,
-) -> Result<T, String> {
-    let (finished, result) = oneshot::channel();
-    runtime.spawn(async move { drop(finished.send(call.await)) });
-    result.blocking_recv().map_err(|_| cancelled().to_string())?
 }
 
 fn cancelled() -> io::Error {

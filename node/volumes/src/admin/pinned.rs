@@ -15,16 +15,16 @@ use shoal_model::spec::backup::{LIVE_PATHS, PinnedData, is_directory};
 use shoal_model::units::format_size;
 use shoal_system::lock::locked;
 use shoal_system::mounts::require_mounted;
-use shoal_volume_sync::{Dirs, FreezeError, Frozen, Survey};
+use shoal_volume_sync::{Dirs, FreezeError, Frozen, Survey, WriterProbe, Writers};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tracing::warn;
 
-use super::export::wait_on;
 use super::{VolumeAdmin, blocking};
 use crate::disk::describe_skipped;
 use crate::disk_space::available_for_copy;
 use crate::freezer::RESTARTING;
+use crate::writers::{lister, probe_of};
 
 /// Data that does not change for this long is worth reading in place.
 const QUIET_PERIOD: Duration = Duration::from_secs(3);
@@ -147,7 +147,7 @@ struct PinnedReader {
 
 impl PinnedReader {
     fn open(mut self, is_live: bool, needs_snapshot: bool) -> Result<PinnedFiles, String> {
-        let (mut fingerprints, mut bytes, mut is_empty) = (Vec::new(), 0, true);
+        let (mut surveys, mut bytes, mut is_empty) = (Vec::new(), 0, true);
         for (source, path) in &mut self.directories {
             *path = resolve(path)?;
             if let Some(problem) = describe_skipped(path).map_err(|error| error.to_string())? {
@@ -158,11 +158,12 @@ impl PinnedReader {
                 continue;
             }
             let survey = Survey::take_after_sync(path).map_err(|error| error.to_string())?;
-            fingerprints.push(survey.fingerprint);
             bytes += survey.bytes;
             is_empty &= survey.is_empty();
+            surveys.push(survey);
         }
-        if is_live || !needs_snapshot && self.is_quiet(&fingerprints)? {
+        let fingerprints = Vec::from_iter(surveys.iter().map(|survey| survey.fingerprint));
+        if is_live || !needs_snapshot && self.is_quiet(surveys, &fingerprints)? {
             return Ok(PinnedFiles {
                 directories: self.directories,
                 is_empty,
@@ -179,7 +180,12 @@ impl PinnedReader {
         })
     }
 
-    fn is_quiet(&self, fingerprints: &[u64]) -> Result<bool, String> {
+    fn is_quiet(&self, surveys: Vec<Survey>, fingerprints: &[u64]) -> Result<bool, String> {
+        // restic would store the old content under the new stamp, and skip the file in all later backups.
+        let late_writes = self.probe()();
+        if surveys.into_iter().any(|survey| survey.awaits(&late_writes)) {
+            return Ok(false);
+        }
         std::thread::sleep(QUIET_PERIOD);
         Ok(!has_changed(&self.directories, fingerprints)?)
     }
@@ -221,29 +227,23 @@ impl PinnedReader {
         Ok((snapshot, sources.zip(into.into_iter().map(|dirs| dirs.data)).collect()))
     }
 
-    fn writers(&self) -> Result<BTreeSet<u32>, String> {
-        let mut pids = BTreeSet::new();
-        for (source, _) in &self.directories {
-            let (engine, source) = (self.admin.engine.clone(), source.clone());
-            pids.extend(wait_on(&self.runtime, async move {
-                if is_directory(&source) {
-                    engine.directory_writer_pids(source.as_ref()).await
-                } else {
-                    engine.writer_pids(&source).await
-                }
-            })?);
-        }
-        Ok(pids)
+    fn lister(&self) -> impl Fn() -> Result<BTreeSet<u32>, String> + use<> {
+        let sources = self.directories.iter().map(|(source, _)| source.clone());
+        lister(&self.admin.engine, &self.runtime, sources.collect())
     }
 }
 
-impl shoal_volume_sync::Writers for PinnedReader {
+impl Writers for PinnedReader {
+    fn probe(&self) -> WriterProbe {
+        probe_of(self.lister())
+    }
+
     fn with_frozen(
         &mut self,
         max_freeze: Duration,
         read: &mut dyn FnMut(Option<Frozen<'_>>),
     ) -> Result<(), FreezeError> {
-        let frozen = self.admin.freezer.with_writers(&|| self.writers(), max_freeze, read);
+        let frozen = self.admin.freezer.with_writers(&self.lister(), max_freeze, read);
         // This kind of error makes the snapshot give up.
         let (result, has_restarted) =
             frozen.map_err(|reason| FreezeError::Guard(io::Error::other(reason)))?;
