@@ -17,8 +17,8 @@ const FIND_STALE_TABLES: &str = r#"read -r finished <checkpoint; echo $finished
 const CRASHES: usize = 10;
 /// Every fifth transaction updates one of these tables, in turn.
 const RARE_TABLES: u64 = 150;
-/// The transactions between two crashes. Their rows are several times as large as the buffer pool.
-const TRANSACTIONS: u64 = 2_000;
+/// The transactions before each backup, and again before the crash. Their rows fill the buffer pool.
+const TRANSACTIONS: u64 = 1_000;
 
 /// Each transaction's writes follow from its number, so the highest number determines every row.
 const SCHEMA: &str = "create database shop; use shop;
@@ -146,6 +146,17 @@ fn query(bed: &Testbed, sql: &str) -> Result<String> {
     exec(bed, &format!("sql <<'END'\n{sql}\nEND"))
 }
 
+fn count_committed(bed: &Testbed) -> Result<u64> {
+    Ok(query(bed, "select n from shop.busy")?.parse()?)
+}
+
+fn wait_committed(bed: &Testbed, transactions: u64) -> Result<()> {
+    wait_for(&format!("over {transactions} transactions"), TIMEOUT * 3, || {
+        let committed = count_committed(bed)?;
+        require(committed > transactions, committed)
+    })
+}
+
 fn keeps_every_row(mut bed: Testbed) -> Result<()> {
     wait_for("the server", TIMEOUT, || query(&bed, "select 1"))?;
     let rare = (0..RARE_TABLES).map(|table| {
@@ -157,11 +168,9 @@ fn keeps_every_row(mut bed: Testbed) -> Result<()> {
         bed.wait_copied("db", 1, TIMEOUT)?;
         slow_down_disk(&bed, "db", 200)?;
         exec(&bed, "setsid sql shop -e 'call transact()' </dev/null >/dev/null 2>&1 &")?;
-        wait_for("the transactions", TIMEOUT * 3, || {
-            let committed = query(&bed, "select n from shop.busy")?;
-            require(committed.parse::<u64>()? > last + TRANSACTIONS, committed)
-        })?;
+        wait_committed(&bed, last + TRANSACTIONS)?;
         back_up(&bed)?;
+        wait_committed(&bed, count_committed(&bed)? + TRANSACTIONS)?;
         fail_over(&mut bed)?;
         let kept = check_rows(&bed).with_context(|| format!("failover {crash}"))?;
         restore(&bed)?;
@@ -176,8 +185,7 @@ fn keeps_every_row(mut bed: Testbed) -> Result<()> {
 
 /// Compares every row with what the transactions up to the last one must have left, and returns the number of that.
 fn check_rows(bed: &Testbed) -> Result<u64> {
-    let last = wait_for("the server", TIMEOUT, || query(bed, "select n from shop.busy"))?;
-    let last: u64 = last.parse()?;
+    let last = wait_for("the server", TIMEOUT, || count_committed(bed))?;
     let is_intact = "hash = sha2(n, 256) and filler = repeat(hash, 100)";
     let count = |index: &str, condition: &str| {
         format!("select count(*), max(n), sum({condition}) from numbered force index ({index});")
