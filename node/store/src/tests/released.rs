@@ -6,7 +6,8 @@
 //! (commit efc0cce) is encrypted. It has users, a namespace, Kubernetes objects, a completed migration and a waiting canary, and
 //! comes with a backup of that state. `tests/released-17` (commit d70ccf1e) is of one of two hosts, with a sized volume, a backup
 //! target, a notification target and events. `tests/released-20` (commit 462f6af7) has a stack with a good and a failed release, an
-//! unfinished operation, a floating address and a backup. These fixtures are never regenerated.
+//! unfinished operation, a floating address and a backup. `tests/released-21` (commit b16f4395) is of one of three hosts, with a group
+//! whose members have a volume each. These fixtures are never regenerated.
 
 use std::collections::BTreeSet;
 
@@ -225,6 +226,18 @@ async fn data_directory_of_protocol_20_opens() {
     assert_eq!(node.backup_targets()[0].settings.schedule, "@yearly");
     let series = node.backup_series(wall);
     assert!(series.iter().any(|series| series.series == "cluster" && series.last.is_some()));
+}
+
+#[tokio::test]
+async fn data_directory_of_protocol_21_opens() {
+    let (node, _) = started_from("tests/released-21", Wall(1_799_102_700_000)).await;
+    let [group] = &node.services()[..] else { panic!("not one service") };
+    assert_eq!((group.name.as_str(), group.desired), ("shop_db", 3));
+    let volumes = node.replicated_volumes();
+    let writers = volumes.iter().map(|term| (term.volume.as_str(), term.writer.as_str()));
+    assert_eq!(Vec::from_iter(writers)[..2], [("shop_rows-1", "h2"), ("shop_rows-2", "h3")]);
+    assert_eq!(volumes.len(), 3);
+    assert_eq!(node.release_history("shop").releases[0].outcome, Some(ReleaseOutcome::Succeeded));
 }
 
 #[tokio::test]
