@@ -18,6 +18,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use crate::clock_steps::distance;
+
 /// The files that may have a late write in flight at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LateWrites {
@@ -59,8 +61,13 @@ impl fmt::Debug for Suspects {
 }
 
 impl Suspects {
-    pub(crate) fn new(probe: WriterProbe) -> Self {
-        Self { probe: Some(probe), ..Self::default() }
+    pub(crate) fn set_probe(&mut self, probe: WriterProbe) {
+        self.probe = Some(probe);
+    }
+
+    pub(crate) fn clear(&mut self) {
+        self.any_file_at = None;
+        self.mapped_at.clear();
     }
 
     /// Inspects the writers. Call it after the stamps are listed, and before the files are read: a write that set one of those
@@ -78,9 +85,7 @@ impl Suspects {
 
     /// Forgets the observations whose writes must have ended by `now`.
     pub(crate) fn expire(&mut self, now: SystemTime, longest_write: Duration) {
-        let is_recent = |at: &mut SystemTime| {
-            now.duration_since(*at).unwrap_or_else(|ahead| ahead.duration()) <= longest_write
-        };
+        let is_recent = |at: &mut SystemTime| distance(now, *at) <= longest_write;
         self.any_file_at.take_if(|at| !is_recent(at));
         self.mapped_at.retain(|_, at| is_recent(at));
     }

@@ -50,6 +50,7 @@ mod apply;
 mod archive;
 pub mod btrfs;
 mod cgroups;
+mod clock_steps;
 mod confined;
 mod conflict_copy;
 mod contents;

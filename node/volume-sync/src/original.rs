@@ -20,6 +20,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::OFlags;
 
+use crate::clock_steps::ClockSteps;
 use crate::freezer::Frozen;
 use crate::known::{Prescanned, RemoteEntry, RemoteState};
 use crate::late_writes::{Suspects, WriterProbe};
@@ -50,6 +51,7 @@ pub struct Original {
     prescanned: HashMap<u64, Prescanned>,
     spooled: SpooledPages,
     suspects: Suspects,
+    clock: ClockSteps,
     keeps_allocation: bool,
     /// The listing of the last pre-scan, for use in the next freeze.
     listing: Mutex<Option<Listing>>,
@@ -103,6 +105,7 @@ impl Original {
             prescanned: HashMap::new(),
             spooled: SpooledPages::new(),
             suspects: Suspects::default(),
+            clock: ClockSteps::new(SystemTime::now()),
             keeps_allocation: false,
             listing: Mutex::default(),
             throttle: None,
@@ -119,7 +122,7 @@ impl Original {
 
     /// Asks `probe` about the writers whenever a pre-scan finds a recent change. Any directory that other programs write to needs this.
     pub fn watch_writers(&mut self, probe: WriterProbe) {
-        self.suspects = Suspects::new(probe);
+        self.suspects.set_probe(probe);
     }
 
     /// Makes files that own all their blocks own them in the copy too. Otherwise pages of zeros become holes, which is
@@ -152,7 +155,14 @@ impl Original {
         self.listing = Mutex::default();
         let started = SystemTime::now();
         let all = tree.walk(None)?;
-        self.check_unconfirmed(&tree, &all, started)?;
+        let now = SystemTime::now();
+        let has_stepped = self.clock.has_stepped(now, self.longest_write);
+        let longest_write = if has_stepped { Duration::MAX } else { self.longest_write };
+        let is_old = |found: &TreeEntry| age(found.stamp.changed, now) > longest_write;
+        // The hashes of a suspect must not outlast the suspicion.
+        self.prescanned.retain(|inode, read| read.confirmed || !self.suspects.includes(*inode));
+        self.suspects.expire(now, longest_write);
+        self.check_unconfirmed(&tree, &all, &is_old)?;
         let changed = all.iter().filter(|found| {
             let before = self.known.get(&found.name);
             known += usize::from(before.is_some());
@@ -160,10 +170,7 @@ impl Original {
         });
         let mut changed: Vec<&TreeEntry> = changed.collect();
         let differs = !changed.is_empty() || known < self.known.len();
-        let is_recent = |found: &&TreeEntry| {
-            found.kind == FileKind::File && age(found.stamp.changed, started) <= self.longest_write
-        };
-        if changed.iter().any(is_recent) {
+        if changed.iter().any(|found| found.kind == FileKind::File && !is_old(found)) {
             self.suspects.observe();
         }
         // Earlier results stay valid, so that each pass of a catch-up is shorter than the one before.
@@ -187,7 +194,7 @@ impl Original {
         let reads = !self.spooled.is_empty()
             || self.known.values().any(|known| matches!(known.state, RemoteState::File(_)));
         let prescanned = in_parallel(&tree, &changed, FILES_PER_THREAD, |tree, found| {
-            prescan_entry(tree, found, reads, self.longest_write)
+            prescan_entry(tree, found, reads, is_old(found))
         })?;
         self.prescanned
             .extend(prescanned.into_iter().map(|prescanned| (prescanned.stamp.inode, prescanned)));
@@ -211,27 +218,23 @@ impl Original {
         &mut self,
         tree: &Tree,
         all: &[TreeEntry],
-        now: SystemTime,
+        is_old: &(dyn Fn(&TreeEntry) -> bool + Sync),
     ) -> Result<(), Error> {
-        let Self { known, prescanned, suspects, longest_write, .. } = self;
-        // The hashes of a suspect must not outlast the suspicion.
-        prescanned.retain(|inode, read| read.confirmed || !suspects.includes(*inode));
-        suspects.expire(now, *longest_write);
+        let Self { known, prescanned, suspects, .. } = self;
         let is_unchanged = |found: &TreeEntry| {
             known.get(&found.name).is_some_and(|entry| entry.is_unchanged(found))
         };
         let reads_suspects = !suspects.is_empty() && all.iter().all(is_unchanged);
         let is_due = |found: &&TreeEntry| {
             found.kind == FileKind::File
-                && (age(found.stamp.changed, now) > *longest_write
-                    || reads_suspects && suspects.includes(found.stamp.inode))
+                && (is_old(found) || reads_suspects && suspects.includes(found.stamp.inode))
                 && known
                     .get(&found.name)
                     .is_some_and(|entry| entry.is_recent() && entry.is_unchanged(found))
         };
         let due: Vec<&TreeEntry> = all.iter().filter(is_due).collect();
         let read = in_parallel(tree, &due, FILES_PER_THREAD, |tree, found| {
-            let read = prescan_entry(tree, found, true, *longest_write)?;
+            let read = prescan_entry(tree, found, true, is_old(found))?;
             Ok(read.map(|read| (&found.name, read)))
         })?;
         for (name, read) in read {
@@ -251,6 +254,7 @@ impl Original {
     /// Makes the next [`Original::prescan`] or [`Original::difference`] read every file again that was last read within a minute of
     /// its change. Call it when the writers have stopped, before the final round: a write may have been in flight at that read.
     pub fn distrust_recent(&mut self) {
+        self.suspects.clear();
         self.prescanned.retain(|_, prescanned| prescanned.confirmed);
         for known in self.known.values_mut().filter(|known| known.is_recent()) {
             known.settled = false;

@@ -3,13 +3,13 @@
 use std::fs::File;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use rustix::fs::OFlags;
 
 use crate::known::Prescanned;
 use crate::metadata::FileMeta;
-use crate::original::{age, has_clock_advanced};
+use crate::original::has_clock_advanced;
 use crate::tree::{FileKind, Tree, TreeEntry, is_gone};
 use crate::{Error, reading};
 
@@ -19,11 +19,13 @@ const WRITE_AND_WAIT: nix::libc::c_uint = nix::libc::SYNC_FILE_RANGE_WAIT_BEFORE
     | nix::libc::SYNC_FILE_RANGE_WAIT_AFTER;
 
 /// Writes a file's dirty pages back and, if `reads` is set, hashes it. Returns `None` if it is still changing, or gone.
+///
+/// `is_confirmed`: every write that began before the stamp was taken has ended.
 pub(crate) fn prescan_entry(
     tree: &Tree,
     found: &TreeEntry,
     reads: bool,
-    longest_write: Duration,
+    is_confirmed: bool,
 ) -> Result<Option<Prescanned>, Error> {
     let now = SystemTime::now();
     let clock_advanced = has_clock_advanced(found.stamp.changed, now);
@@ -47,8 +49,12 @@ pub(crate) fn prescan_entry(
             meta = FileMeta::of(found, &file).ok();
         }
     }
-    let confirmed = age(found.stamp.changed, now) > longest_write;
-    Ok(clock_advanced.then_some(Prescanned { stamp: found.stamp, pages, meta, confirmed }))
+    Ok(clock_advanced.then_some(Prescanned {
+        stamp: found.stamp,
+        pages,
+        meta,
+        confirmed: is_confirmed,
+    }))
 }
 
 /// A blocking write, direct or buffered, holds the inode's lock until it ends. Removing an attribute takes that lock exclusively,

@@ -19,6 +19,8 @@ const AIO_RING: &str = "/[aio]";
 const IO_URING: &str = "anon_inode:[io_uring]";
 /// The offset of the first event's field `obj` in the kernel's `struct aio_ring`. It is zero until a request has completed.
 const FIRST_COMPLETION: u64 = 40;
+/// An inspection can fail because the process is just exiting, or because its io_uring is busy.
+const ATTEMPTS: usize = 8;
 
 impl LateWrites {
     /// Inspects all processes of the containers with these main PIDs.
@@ -41,7 +43,7 @@ impl LateWrites {
     pub fn of_processes(pids: impl IntoIterator<Item = u32>) -> Self {
         let mut mapped = HashSet::new();
         for pid in pids {
-            match inspect(&directory_of(pid)) {
+            match inspect_with_retries(&directory_of(pid)) {
                 Ok(Self::AnyFile) => return Self::AnyFile,
                 Ok(Self::Mapped(inodes)) => mapped.extend(inodes),
                 // cgroup v2 lists a process of another PID namespace as 0.
@@ -134,6 +136,15 @@ fn find_live_thread(process: &Path) -> io::Result<(PathBuf, Vec<u8>)> {
     Ok((process.to_owned(), maps))
 }
 
+fn inspect_with_retries(process: &Path) -> io::Result<LateWrites> {
+    for _ in 1..ATTEMPTS {
+        if let Ok(found) = inspect(process) {
+            return Ok(found);
+        }
+    }
+    inspect(process)
+}
+
 fn inspect(process: &Path) -> io::Result<LateWrites> {
     let (thread, maps) = find_live_thread(process)?;
     let maps = String::from_utf8_lossy(&maps);
@@ -150,9 +161,11 @@ fn inspect(process: &Path) -> io::Result<LateWrites> {
     }
     let mut io_urings: HashSet<u64> = named(IO_URING).map(|ring| ring.inode).collect();
     if !io_urings.is_empty() || named(AIO_RING).next().is_some() {
-        let has_direct_file = scan_descriptors(&thread, &mut io_urings)?;
-        if has_direct_file || !io_urings.is_empty() {
+        if scan_descriptors(&thread, &mut io_urings)? {
             return Ok(LateWrites::AnyFile);
+        }
+        if !io_urings.is_empty() {
+            return Err(io::Error::other("it has an io_uring without a descriptor"));
         }
     }
     Ok(LateWrites::Mapped(mappings.iter().map(|mapping| mapping.inode).collect()))
@@ -173,7 +186,7 @@ fn scan_descriptors(thread: &Path, io_urings: &mut HashSet<u64>) -> io::Result<b
         let info = String::from_utf8_lossy(&info);
         let field = |name| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
         if is_ring {
-            if field("UserFiles:") != Some("0") {
+            if field("UserFiles:").ok_or_else(|| io::Error::other("its io_uring is busy"))? != "0" {
                 return Ok(true);
             }
             if let Some(ring) = unless_gone(fs::metadata(entry.path()))? {

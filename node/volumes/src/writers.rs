@@ -8,7 +8,7 @@ use shoal_model::spec::backup::is_directory;
 use shoal_system::lock::locked;
 use shoal_volume_sync::{LateWrites, WriterProbe};
 use tokio::runtime::Handle;
-use tracing::debug;
+use tracing::warn;
 
 use crate::engine::Engine;
 use crate::wait_on;
@@ -46,7 +46,7 @@ pub(crate) fn probe_of(
     Arc::new(move || match list() {
         Ok(pids) => LateWrites::of_containers(pids),
         Err(error) => {
-            debug!(%error, "cannot list the writers of a volume, so they are assumed to use asynchronous direct I/O");
+            warn!(%error, "cannot list the writers of a volume, so they are assumed to use asynchronous direct I/O");
             LateWrites::AnyFile
         }
     })

@@ -168,3 +168,25 @@ fn confirmed_files_are_neither_read_nor_a_reason_to_inspect_the_writers() {
     volume.original.watch_writers(Arc::new(|| panic!("an idle volume has cost an inspection")));
     assert!(!volume.original.prescan().unwrap());
 }
+
+#[test]
+fn no_stamp_is_confirmed_right_after_a_step_of_the_clock() {
+    let hour = Duration::from_secs(3_600);
+    for before_step in [SystemTime::now() - hour, SystemTime::now() + hour] {
+        let mut volume = InFlight::new();
+        volume.original.longest_write = Duration::ZERO;
+        volume.original.clock = ClockSteps::new(before_step);
+        volume.original.prescan().unwrap();
+        assert_eq!(volume.original.known.values().filter(|known| known.is_recent()).count(), FILES);
+        assert!(volume.original.prescan().unwrap(), "the next comparison confirms them");
+    }
+}
+
+#[test]
+fn a_final_round_does_not_read_a_suspect_twice() {
+    let mut volume = InFlight::written_by(LateWrites::AnyFile);
+    volume.original.watch_writers(Arc::new(LateWrites::none));
+    volume.original.distrust_recent();
+    volume.original.prescan().unwrap();
+    assert_eq!(volume.original.difference(&mut Vec::new(), None).unwrap().read, 3);
+}
