@@ -7,6 +7,7 @@ use membership::time::{Instant, Millis};
 use shoal_model::io::volumes::{Position, VolumeMark};
 
 use super::job::{Job, JobResult, Outcome};
+use super::writers::Writer;
 use super::{Context, Owner, QUICK_RETRY, RETRY};
 
 /// Periodic inspections take at most 1/`INSPECTION_SHARE` of the time.
@@ -63,6 +64,8 @@ pub struct Inspection {
     pub volumes: Vec<VolumeState>,
     /// Free bytes on the disk that holds volumes.
     pub free: u64,
+    /// The containers because of which volumes are [in use](VolumeState::in_use).
+    pub writers: Vec<Writer>,
 }
 
 impl Inspection {

@@ -222,6 +222,7 @@ impl Group {
     pub(super) fn advance(&mut self, context: &mut Context) {
         if !self.is_reporting {
             self.undo_marking(context);
+            self.protect_writes_to_incomplete_copy(context);
         }
         self.advance_primary(context);
         if !self.is_reporting {

@@ -74,7 +74,7 @@ pub enum Job {
     /// Send the changed pages without freezing anything, as [`Response::CatchUp`]: [`Outcome::Filled`].
     CatchUp { stream: StreamId },
     /// Compute a point-in-time difference and keep it for [`Job::SendRound`]: [`Outcome::Snapshot`]. With
-    /// `fingerprints`, no container may be writing and the volumes must match them. Otherwise writing containers are
+    /// `fingerprints`, the volumes must match them, and only declared writers may be running. Writing containers are
     /// frozen for at most `max_freeze`. `force` keeps an empty difference too. A file system snapshot that was taken for another
     /// standby may be used if it is younger than `max_age`.
     Snapshot {

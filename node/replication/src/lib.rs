@@ -22,6 +22,7 @@
 //! | `silence` | while a task waits for its lease: asks the hosts that are believed to be down |
 //! | `recheck` | before a shutdown: inspects the copies that the writer relies on |
 //! | `cleanup` | conflict copies, and copies that are no longer needed |
+//! | `writers` | containers outside the cluster that write a volume |
 
 mod budget;
 mod cleanup;
@@ -42,6 +43,7 @@ mod silence;
 mod standby;
 #[cfg(test)]
 mod tests;
+mod writers;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,6 +61,7 @@ pub use self::group::Status;
 pub use self::job::{Action, Failure, Job, JobId, JobResult, Outcome, Snapshot, StreamId};
 pub use self::message::{DatedRound, Request, Response, TAG};
 pub use self::pacing::{ROUND_INTERVAL, max_loss_of_cheap_rounds};
+pub use self::writers::{Writer, WriterKind};
 
 /// Delay before a failed step is retried.
 const RETRY: Millis = Millis(3_000);

@@ -241,8 +241,7 @@ impl Group {
             return;
         };
         let offer = self.offer(false, context);
-        let in_use =
-            self.disk.peek().is_some_and(|inspection| inspection.any(|volume| volume.in_use));
+        let in_use = self.disk.peek().is_some_and(Inspection::has_exclusive_writer);
         self.primary.problem = match &offer {
             Offer::Refused(reason) => Some(reason.clone()),
             Offer::Later if in_use && self.primary.unmarked.is_none() => Some(IN_USE.to_owned()),
@@ -399,7 +398,11 @@ impl Group {
         if inspection.any(|volume| volume.external) {
             return refuse(EXTERNAL);
         }
-        let in_use = inspection.any(|volume| volume.in_use);
+        // A host that waits for this data shows the reason with its task.
+        if !running && let Some(writer) = inspection.second_writer() {
+            return Offer::Refused(writer.describe());
+        }
+        let in_use = inspection.has_exclusive_writer();
         match self.role() {
             _ if running && in_use => refuse(
                 "the task runs on a volume that the engine created in place of the missing one; the standby copies are kept unchanged, and the next task starts from them",
@@ -540,8 +543,8 @@ impl Group {
         if has_writer && inspection.is_damaged() && inspection.position().is_some() {
             return Response::Refused(DAMAGED_COPY.to_owned());
         }
-        let is_unusable =
-            inspection.any(|volume| volume.in_use || volume.is_damaged || self.is_removed(volume));
+        let is_unusable = inspection.has_exclusive_writer()
+            || inspection.any(|volume| volume.is_damaged || self.is_removed(volume));
         let valid = if is_unusable { None } else { inspection.position() };
         let Some(position) = valid else {
             if self.has_overruled_writes(inspection) {

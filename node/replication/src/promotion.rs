@@ -189,6 +189,13 @@ impl Group {
             }
         }
         let (volume, at) = (self.name(), context.now.at);
+        if params.task.is_some()
+            && let Some(writer) = inspection.second_writer()
+        {
+            // The timeouts for the other hosts must not expire before they have been asked.
+            promotion.since = at;
+            return self.wait(promotion, Some(writer.describe()), RETRY, context);
+        }
         // A volume that is used again soon after its removal, or on a host that missed that, must start empty.
         if params.takeover.is_none()
             && inspection.any(|volume| self.is_removed(volume) && !volume.external)
@@ -290,9 +297,11 @@ impl Group {
             Choice::Start { .. }
                 if params.last != Some(context.me)
                     && inspection.any(|volume| volume.in_use)
+                    && !(params.task.is_some() && inspection.has_only_declared_writers())
                     && params.last.is_some() =>
             {
-                let reason = format!("a container on this host is writing volume {volume}");
+                let writer = inspection.name_writer();
+                let reason = format!("{writer} on this host is writing volume {volume}");
                 self.wait(promotion, Some(reason), FETCH_INTERVAL, context);
             }
             // The final round comes first, so that nothing is lost if the source shuts down during the comparison.

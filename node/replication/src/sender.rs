@@ -19,7 +19,7 @@ use super::job::{Failure, Job, JobResult, Outcome, Snapshot, StreamId};
 use super::message::{DatedRound, Response};
 use super::pacing::Pacing;
 use super::primary::Offer;
-use super::{Context, HEARTBEAT, Owner, QUICK_RETRY};
+use super::{Context, HEARTBEAT, Owner, QUICK_RETRY, RETRY};
 
 /// A fill or catch-up is repeated until fewer than this many bytes differ, at most [`MAX_PASSES`] times.
 const SMALL_DIFFERENCE: u64 = 32 * 1024 * 1024;
@@ -533,11 +533,16 @@ impl Group {
             }
             Snapshot::NoCgroup | Snapshot::Disturbed { .. } => {
                 sender.retry_at = at + QUICK_RETRY;
+                sender.failed_freezes = failed_freezes.saturating_add(1);
                 if position.is_some() {
+                    if failed_freezes >= MAX_FAILED_FREEZES {
+                        // Each attempt freezes the containers that share the volume.
+                        sender.retry_at = at + RETRY;
+                        self.note_unsettled_volume();
+                    }
                     self.disk.invalidate();
                     return Ok(());
                 }
-                sender.failed_freezes = failed_freezes.saturating_add(1);
                 if let Snapshot::Disturbed { frozen } = snapshot {
                     sender.pacing.note_freeze(frozen, standbys, at);
                     sender.pacing.note_failed_freeze(max_freeze);

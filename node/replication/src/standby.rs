@@ -37,7 +37,6 @@ const RECENT_STOP: Millis = Millis(60_000);
 const COMPARISON_INTERVAL: Millis = Millis(6 * 3_600_000);
 const COMPARISON_SHARE: u64 = 200;
 
-const IN_USE: &str = "a container on this host is writing to the standby copy; when it has stopped, its changes become a conflict copy";
 const MODIFIED: &str = "the copy was changed on this host; the changes become a conflict copy, and the copy is rebuilt";
 const MISSING: &str = "the copy was removed on this host, and is being rebuilt";
 
@@ -224,14 +223,13 @@ impl Standby {
 }
 
 /// Returns the reason why a previously valid copy is no longer valid.
-fn find_damage(inspection: &Inspection) -> Option<&'static str> {
-    if inspection.any(|volume| volume.in_use) {
-        Some(IN_USE)
-    } else if inspection.any(|volume| volume.is_modified() && volume.has_files) {
+fn find_damage(inspection: &Inspection) -> Option<String> {
+    let change = if inspection.any(|volume| volume.is_modified() && volume.has_files) {
         Some(MODIFIED)
     } else {
         inspection.position().is_none().then_some(MISSING)
-    }
+    };
+    inspection.describe_use_of_copy(true).or(change.map(str::to_owned))
 }
 
 impl Group {
@@ -265,7 +263,7 @@ impl Group {
         // Before the first round, local data is dealt with when the source asks for the inventory.
         let watched = link.position.and(link.verified_at).and(self.disk.peek());
         if let Some(damage) = watched.and_then(find_damage) {
-            standby.fail(damage.to_owned(), context);
+            standby.fail(damage, context);
             standby.last_position = None;
             return self.connect(source, context);
         }
@@ -286,18 +284,14 @@ impl Group {
         let Some(inspection) = self.disk.inspection(ticket) else { return };
         self.standby.connecting = None;
         self.standby.last_position = inspection.position();
-        let obstacle = inspection.any(|volume| volume.external).then_some(EXTERNAL);
-        if let Some(reason) = obstacle.or(inspection.any(|volume| volume.in_use).then_some(IN_USE))
-        {
-            self.standby.fail(reason.to_owned(), context);
+        let obstacle = inspection.any(|volume| volume.external).then(|| EXTERNAL.to_owned());
+        let is_kept = self.next_conflict(&inspection, context.me).is_none();
+        if let Some(reason) = obstacle.or(inspection.describe_use_of_copy(is_kept)) {
+            self.standby.fail(reason, context);
             context.is_due(self.standby.retry_at);
             return;
         }
-        let position = if self.next_conflict(&inspection, context.me).is_none() {
-            inspection.position()
-        } else {
-            None
-        };
+        let position = if is_kept { inspection.position() } else { None };
         let (volume, has_valid_copy) = (self.name(), position.is_some());
         let adopting = !self.assignment.as_ref().is_some_and(VolumeAssignment::has_writer);
         let request = if !self.is_older(source) {
@@ -399,10 +393,11 @@ impl Group {
         let Some(link) = &self.standby.link else { return };
         let Some((stream, ticket, bases)) = link.inventory.clone() else { return };
         let Some(inspection) = self.disk.inspection(ticket) else { return };
-        if inspection.any(|volume| volume.in_use) {
-            self.standby.fail(IN_USE.to_owned(), context);
+        let conflict = self.next_conflict(&inspection, context.me);
+        if let Some(reason) = inspection.describe_use_of_copy(conflict.is_none()) {
+            self.standby.fail(reason, context);
             context.is_due(self.standby.retry_at);
-        } else if let Some(job) = self.next_conflict(&inspection, context.me) {
+        } else if let Some(job) = conflict {
             // The copy is about to be moved aside, so its age no longer says what a failover would lose.
             self.standby.freshness = None;
             self.start_on_disk(job, context);

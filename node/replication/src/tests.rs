@@ -11,6 +11,7 @@ use super::*;
 
 mod intervals;
 mod member_groups;
+mod second_writers;
 mod silence;
 mod slow_hosts;
 
@@ -52,6 +53,7 @@ fn run_local_jobs(replicator: &mut Replicator, now: Now) -> Vec<(JobId, Job)> {
                 Job::Inspect => Outcome::Inspected(Inspection {
                     volumes: vec![VolumeState::default()],
                     free: 1 << 30,
+                    writers: Vec::new(),
                 }),
                 Job::FindConflicts => Outcome::Conflicts(Vec::new()),
                 _ => Outcome::Done,
@@ -79,7 +81,7 @@ fn first_promotion() -> PromotionRequest {
 fn disk_with(mark: VolumeMark) -> Inspection {
     let mark = Some(mark);
     let volume = VolumeState { exists: true, has_files: true, mark, ..VolumeState::default() };
-    Inspection { volumes: vec![volume], free: 0 }
+    Inspection { volumes: vec![volume], ..Inspection::default() }
 }
 
 /// An election that has just begun on node 1, which has data.

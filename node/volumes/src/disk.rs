@@ -209,9 +209,13 @@ impl LocalVolumes {
     }
 
     pub(super) async fn inspect(&self, volumes: &[String]) -> Result<Inspection, Failure> {
-        let mut states = Vec::new();
+        let (mut states, mut writers) = (Vec::new(), Vec::new());
         for volume in volumes {
-            states.push(self.inspect_volume(volumes, volume).await?);
+            let state = self.inspect_volume(volumes, volume).await?;
+            if state.in_use {
+                writers.extend(self.engine.classify_writers(volume).await?);
+            }
+            states.push(state);
         }
         // A sized volume has a file system of its own.
         let free = self.disks.root().map_or(0, |root| {
@@ -219,7 +223,7 @@ impl LocalVolumes {
                 volumes.iter().filter_map(|volume| disk_space::disk_stats(&root.join(volume)));
             stats.map(|(_, free)| free).min().unwrap_or_else(|| disk_space::free(&root))
         });
-        Ok(Inspection { volumes: states, free })
+        Ok(Inspection { volumes: states, free, writers })
     }
 
     async fn inspect_volume(&self, group: &[String], volume: &str) -> Result<VolumeState, Failure> {

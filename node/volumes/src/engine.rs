@@ -113,6 +113,7 @@ impl Volume {
 #[serde(rename_all = "PascalCase", default)]
 pub(crate) struct Container {
     pub(crate) id: String,
+    pub(crate) names: Option<Vec<String>>,
     pub(crate) state: String,
     pub(crate) labels: Option<BTreeMap<String, String>>,
     pub(crate) mounts: Option<Vec<Mount>>,

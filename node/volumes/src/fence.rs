@@ -62,6 +62,13 @@ impl Fence {
             .max()
     }
 
+    /// The replicated volumes of a task.
+    pub fn volumes_of(&self, task: TaskId) -> Vec<String> {
+        let leases = self.leases.borrow();
+        let own = leases.iter().filter(|(_, lease)| lease.tasks.contains(&task));
+        own.map(|(volume, _)| volume.clone()).collect()
+    }
+
     /// Waits until the container has its leases, and would be frozen when one expires.
     ///
     /// # Errors

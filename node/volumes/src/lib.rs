@@ -17,6 +17,7 @@ mod freezer;
 mod leases;
 pub(crate) mod pipe;
 mod repair;
+mod second_writers;
 mod sized;
 mod snapshots;
 mod status;
@@ -54,9 +55,10 @@ pub use self::anchor::{Anchor, LABEL as ANCHOR_LABEL};
 pub use self::fence::Fence;
 pub use self::freezer::SharedFreezer;
 pub use self::leases::{enforce_leases, verify_cgroups};
+pub use self::second_writers::{container_name, writer_kind};
 pub use self::status::SharedStatus;
 pub use shoal_model::io::volume_status::{HostVolumes, ReplicationState, RoundMethod, RoundStats};
-pub use shoal_replication::TAG;
+pub use shoal_replication::{TAG, Writer, WriterKind};
 
 /// The hidden command of the process that thaws frozen containers if the daemon dies.
 pub const GUARD: &str = "thaw-guard";

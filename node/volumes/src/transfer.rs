@@ -395,7 +395,11 @@ impl JobContext {
         let freezes = !is_final && (method == RoundMethod::Scan || volumes.len() > 1);
         let list_writers = || stream.writers.list(&self.local.engine, volumes);
         let pids = if freezes || is_final { list_writers().await? } else { BTreeSet::new() };
-        if is_final && !pids.is_empty() {
+        // Containers that share the volume are frozen for a final round too.
+        if is_final
+            && !pids.is_empty()
+            && !self.local.engine.has_only_declared_writers(volumes).await?
+        {
             return Ok(Snapshot::Disturbed { frozen: Millis::ZERO });
         }
         let Some(cgroups) = pids.iter().copied().map(cgroup_of).collect::<Option<Vec<_>>>() else {

@@ -76,6 +76,7 @@ impl Entries {
                         self.last.insert(key, last);
                     }
                     VolumeChange::Hidden
+                    | VolumeChange::SecondWriter { .. }
                     | VolumeChange::Shared
                     | VolumeChange::TermBegins { .. }
                     | VolumeChange::TakenOver

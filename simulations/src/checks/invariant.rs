@@ -130,6 +130,7 @@ invariants! {
     LostData: "lost data", floor(80, 40), "a crash loses only the last seconds of writes";
     ReportedLoss: "reported loss", floor(15, 70), "a failover loses no more than it reports";
     LinearHistory: "history", floor(10_000, 100), "a volume holds the writes of successive replicas, never a mixture";
+    SecondWriters: "second writers", floor(5, 100), "no task starts beside a container outside the cluster that writes its volume";
     FencedData: "fenced data", floor(5_000, 90), "fenced data is not written in two network partitions";
     FencedMoves: "fenced moves", floor(10, 5), "a fenced replica stops before it starts on another healthy host";
     FencedTakeovers: "fenced takeovers", floor(10, 30),

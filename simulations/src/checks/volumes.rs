@@ -60,6 +60,8 @@ pub(super) struct Volumes {
     by_clones: BTreeSet<Entry>,
     /// When an operator last took each volume over.
     taken_over: BTreeMap<String, At>,
+    /// Until when a container outside the cluster writes a host's volume. Only the next term there is judged by it.
+    second_writers: BTreeMap<(HostIx, String), At>,
     reported: BTreeSet<(HostIx, HostIx, String)>,
 }
 
@@ -271,6 +273,18 @@ impl Volumes {
         }
     }
 
+    /// Checks that a task's data does not count as ready while a container outside the cluster writes it.
+    fn check_second_writer(&mut self, at: At, host: HostIx, volume: &str, findings: &mut Findings) {
+        let Some(until) = self.second_writers.remove(&(host, volume.to_owned())) else { return };
+        findings.judge(Invariant::SecondWriters);
+        if at < until {
+            let text = format!(
+                "{host} lets a task start on {volume}, which another container writes until {until}"
+            );
+            findings.push(at, Invariant::SecondWriters, text);
+        }
+    }
+
     /// Checks that no two writers share an epoch, because their copies could not be told apart.
     fn stored(&mut self, at: At, host: HostIx, records: &[StoredRecord], findings: &mut Findings) {
         for term in records.iter().filter_map(|record| record.writer_term.as_ref()) {
@@ -318,7 +332,11 @@ impl Check for Volumes {
                         self.check_single_writer(at, *host, volume, truth, findings);
                     }
                 }
+                VolumeChange::SecondWriter { until } => {
+                    self.second_writers.insert((*host, volume.clone()), *until);
+                }
                 VolumeChange::TermBegins { lost, reaches, .. } => {
+                    self.check_second_writer(at, *host, volume, findings);
                     let last_writer = self
                         .writers
                         .get(volume)

@@ -91,6 +91,8 @@ pub struct Volumes {
     pub latest_rounds: BTreeMap<String, (Vec<Volume>, At)>,
     /// When a round of each sized volume was last attempted for a running task.
     pub live_at: BTreeMap<String, At>,
+    /// Until when a container outside the cluster mounts each volume read-write.
+    pub second_writers: BTreeMap<String, At>,
     pub read_cost: ReadCost,
     /// The end of the pause that the manual allows after a long freeze.
     pub paused_until: At,

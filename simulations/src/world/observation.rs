@@ -100,6 +100,10 @@ pub enum VolumeChange {
         entry: Entry,
         after: Entry,
     },
+    /// A container outside the cluster mounts the volume read-write until then.
+    SecondWriter {
+        until: At,
+    },
     /// An operator unpacked an archive into the volume `conflict`.
     Unpacked {
         entry: Entry,

@@ -437,6 +437,36 @@ fn damaged_standby_copies_are_repaired_before_a_planned_move() {
     }
 }
 
+/// Compose replaces the task on its host. Later it runs on the standbys while the writer is drained, and while the next one crashes.
+fn start_compose(driver_bug: Option<VolumeBug>) -> Vec<&'static str> {
+    let mut run = start_database(real(), driver_bug, "fenced");
+    let first = writer(&run).expect("running");
+    run.world.tamper(first, "db-1", VolumeAct::ComposeUp);
+    for is_crash in [false, true] {
+        run.pass(Span::secs(60));
+        let current = writer(&run).expect("running again");
+        for standby in (0..5).map(h).filter(|host| *host != current) {
+            run.world.tamper(standby, "db-1", VolumeAct::ComposeUp);
+        }
+        if is_crash {
+            run.crash(current);
+            run.pass(Span::secs(30));
+            run.boot(current);
+        } else {
+            let id = run.world.hosts[current.i()].id;
+            run.operators.availability(&mut run.world, h(0), id, "drain");
+        }
+    }
+    heal_and_check(run)
+}
+
+#[test]
+fn a_task_waits_for_a_container_of_compose_whose_writes_are_kept() {
+    assert_eq!(start_compose(None), NONE);
+    let checks = start_compose(Some(VolumeBug::TakesSecondWritersForTasks));
+    assert!(checks.contains(&"second writers"), "{checks:?}");
+}
+
 #[test]
 fn a_takeover_on_a_host_without_data_fetches_it_from_the_writer() {
     let mut run = start_database(real(), None, "available");

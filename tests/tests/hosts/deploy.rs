@@ -25,7 +25,13 @@ volumes:
 "#;
 
 /// Runs a script in the directory `shop`, with the node's socket as `DOCKER_HOST`, and checks its exit code and output.
-fn run_in_project(bed: &Testbed, host: &Host, script: &str, code: u8, text: &str) -> Result<()> {
+pub(crate) fn run_in_project(
+    bed: &Testbed,
+    host: &Host,
+    script: &str,
+    code: u8,
+    text: &str,
+) -> Result<()> {
     let setup = shell_setup(bed, host)?;
     let compose = "compose() { if docker compose version >/dev/null 2>&1; then docker compose \"$@\"; else docker-compose \"$@\"; fi; }";
     let line = format!(

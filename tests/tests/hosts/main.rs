@@ -77,6 +77,7 @@ mod replicated_volumes;
 mod run;
 mod same_as_compose;
 mod scaling;
+mod second_writers;
 mod sentinel;
 mod shared_volumes;
 mod sharing;

@@ -247,7 +247,10 @@ pub(super) fn gate_companions(
         }
         let Some(own_slot) = tasks.slots().get(&slot_id) else { continue };
         let queued_task = own_slot.run.as_ref().filter(|run| run.is_unstarted()).map(TaskRun::id);
-        let is_new = |run: &TaskRun| run.is_unstarted() && now.at < run.since + RENAME_WINDOW;
+        // A task whose start was requested and postponed has had its window, and keeps the runtime's explanation.
+        let is_new = |run: &TaskRun| {
+            run.is_unstarted() && run.reason.is_some() && now.at < run.since + RENAME_WINDOW
+        };
         let may_be_renamed = own_slot.last.is_none() && own_slot.run.as_ref().is_some_and(is_new);
         let is_blocked = own_slot.outcome.is_some()
             || may_be_renamed

@@ -143,7 +143,13 @@ impl Tasks {
             return;
         }
         let is_unanswered = failure == StartFailure::EngineUnavailable;
-        if is_unanswered || failure == StartFailure::NotMounted {
+        let awaited = match failure {
+            StartFailure::EngineUnavailable => Some("the container engine"),
+            StartFailure::NotMounted => Some("a mount"),
+            StartFailure::SecondWriter => Some("its data"),
+            StartFailure::NoSuchImage | StartFailure::BadSpec | StartFailure::DidNotStart => None,
+        };
+        if let Some(awaited) = awaited {
             // This is not the task's fault. Retry after a delay, since the engine may still respond to other requests.
             if let Some(own) = self.slots.get_mut(&slot_id) {
                 own.back_off_from_engine(self.settings.restart_delay, now.at);
@@ -152,18 +158,16 @@ impl Tasks {
                 run.stage = Stage::Queued;
                 run.start_unanswered |= is_unanswered;
                 run.since = now.at;
-                let awaited = if is_unanswered { "the container engine" } else { "a mount" };
                 run.set_state(TaskState::Assigned, &format!("waiting for {awaited}"), now.wall);
                 run.status.error = Some(short_text(message));
             }
             self.changed.insert(slot_id.service);
             return;
         }
-        let state = match failure {
-            StartFailure::NoSuchImage | StartFailure::BadSpec => TaskState::Rejected,
-            StartFailure::DidNotStart
-            | StartFailure::EngineUnavailable
-            | StartFailure::NotMounted => TaskState::Failed,
+        let state = if failure == StartFailure::DidNotStart {
+            TaskState::Failed
+        } else {
+            TaskState::Rejected
         };
         let end =
             TaskExit { state, exit_code: None, text: message.to_owned(), cause: ExitCause::Failed };

@@ -222,6 +222,8 @@ pub enum StartFailure {
     EngineUnavailable,
     /// A host path lies on a file system that is not mounted. Nothing was created, and the task waits.
     NotMounted,
+    /// A container outside the cluster writes one of the task's replicated volumes. Nothing was created, and the task waits.
+    SecondWriter,
 }
 
 #[derive(Clone, Debug, PartialEq)]

@@ -11,7 +11,7 @@ fn adopting_host() -> Host {
     let promotion = PromotionRequest { peers: [PEER].into(), ..first_promotion() };
     Host::new(
         &assign(VolumeRole::Promoting(promotion)),
-        Inspection { volumes: vec![VolumeState::default()], free: 0 },
+        Inspection { volumes: vec![VolumeState::default()], ..Inspection::default() },
     )
 }
 

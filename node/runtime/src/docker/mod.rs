@@ -62,6 +62,7 @@ mod priority;
 mod probes;
 mod refresh;
 mod resolver;
+mod second_writers;
 mod secret_driver;
 mod standalone;
 mod start;

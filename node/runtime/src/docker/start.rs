@@ -28,7 +28,7 @@ use super::started::CreateParams;
 use super::subpaths::Staged;
 use super::{
     RuntimeState, create, eager_health, engine_local, host_paths, launch, observe, one_off, pod,
-    resolver, secret_driver, stop,
+    resolver, second_writers, secret_driver, stop,
 };
 use crate::{FilesError, ownership};
 
@@ -100,7 +100,12 @@ pub(super) async fn start(
             Some(started.container.as_str())
         }
         Err(StartError { reason, message }) => {
-            if !matches!(reason, StartFailure::EngineUnavailable | StartFailure::NotMounted) {
+            if !matches!(
+                reason,
+                StartFailure::EngineUnavailable
+                    | StartFailure::NotMounted
+                    | StartFailure::SecondWriter
+            ) {
                 shared.remove_files(task.task).await;
             }
             let failed = ActionResult::StartFailed { reason: *reason, message: message.clone() };
@@ -121,8 +126,11 @@ async fn report(shared: &RuntimeState, id: ActionId, task: TaskId, result: Actio
         ActionResult::StartFailed { reason: StartFailure::EngineUnavailable, .. } => {
             locked(&shared.unanswered).insert(task, Instant::now());
         }
-        // The engine was not asked, so an earlier attempt may still be open.
-        ActionResult::StartFailed { reason: StartFailure::NotMounted, .. } => {}
+        // The engine was not asked to start it, so an earlier attempt may still be open.
+        ActionResult::StartFailed {
+            reason: StartFailure::NotMounted | StartFailure::SecondWriter,
+            ..
+        } => {}
         _ => _ = locked(&shared.unanswered).remove(&task),
     }
     shared.reports.done(id, result).await;
@@ -265,6 +273,7 @@ async fn create_or_find(
     body: &mut ContainerCreateBody,
     permit: &mut Option<OwnedSemaphorePermit>,
 ) -> Result<Progress, StartError> {
+    second_writers::check(shared, task.task).await?;
     let was_unanswered = locked(&shared.unanswered).contains_key(&task.task);
     if was_unanswered && let Some(progress) = find_earlier_attempt(shared, task).await? {
         return Ok(progress);
@@ -282,6 +291,7 @@ async fn create_or_find(
         let fetched = fetch(shared, task.task, image, task.registry_auth.as_ref()).await;
         body.image = Some(fetched.map_err(not_fetched)?);
         *permit = shared.limiter.acquire_start().await;
+        second_writers::check(shared, task.task).await?;
         created = create(shared, task.task, &task.name, body.clone()).await;
     }
     match created {
@@ -305,6 +315,7 @@ async fn run_pod(
         .await
         .map_err(not_fetched)?;
     let _permit = shared.limiter.acquire_start().await;
+    second_writers::check(shared, task.task).await?;
     let _pin = shared.networks.pin(&task.networks);
     ensure_networks(shared, task).await?;
     match Box::pin(pod::launch(shared, task, main, composer)).await {

@@ -1,6 +1,6 @@
 //! Reports what this host has in its volumes, and the containers outside the cluster that write the data of a service.
 //!
-//! The engine lets anyone start such a container, so it can only be reported. Nothing here stops one.
+//! The engine lets anyone start such a container, so it can only be reported, and delay the start of a task. Nothing stops it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,9 +21,9 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use super::{VolumeAdmin, blocking};
+use crate::WriterKind;
+use crate::second_writers::{SHARES_VOLUMES, writer_kind};
 
-/// With the value `true`, declares that a container is meant to write the volumes of services.
-const SHARES_VOLUMES: &str = "shoal.shares-volumes";
 /// A slow engine must not delay the rest of the host's report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The member that asks for the usage does not wait for long, so the lookups must not add up on a slow engine.
@@ -108,7 +108,7 @@ async fn wait_briefly(turn: &Arc<Mutex<()>>, search: impl Future<Output = ()> + 
 }
 
 fn is_suspect(container: &ListedContainer) -> bool {
-    !container.labels.is_managed() && container.labels.get(SHARES_VOLUMES) != Some("true")
+    writer_kind(|key| container.labels.get(key)) == WriterKind::Undeclared
 }
 
 /// `writers` has the host of each replicated volume.

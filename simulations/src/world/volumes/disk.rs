@@ -1,7 +1,9 @@
 //! The replication jobs on a simulated disk.
 
 use shoal_model::io::volumes::{VolumeMark, VolumeRole};
-use shoal_replication::{Failure, Inspection, Job, JobResult, Outcome, VolumeState};
+use shoal_replication::{
+    Failure, Inspection, Job, JobResult, Outcome, VolumeState, Writer, WriterKind,
+};
 
 use super::{VolumeBug, World};
 use crate::kernel::time::Span;
@@ -17,8 +19,11 @@ impl World {
         match job {
             Job::Inspect => {
                 self.observe_lag(ix, &volumes[0]);
-                let volumes = volumes.iter().map(|name| self.inspect(ix, name)).collect();
-                return Ok(Outcome::Inspected(Inspection { volumes, free: self.free_space(ix) }));
+                return Ok(Outcome::Inspected(Inspection {
+                    volumes: volumes.iter().map(|name| self.inspect(ix, name)).collect(),
+                    free: self.free_space(ix),
+                    writers: volumes.iter().filter_map(|name| self.find_writer(ix, name)).collect(),
+                }));
             }
             Job::FindConflicts => return Ok(Outcome::Conflicts(self.listed_conflicts(ix))),
             Job::MarkWritten { epoch, create, accept_damage } => {
@@ -80,6 +85,17 @@ impl World {
             .local
             .get_mut(name)
             .ok_or_else(|| "there is no such volume".into())
+    }
+
+    fn find_writer(&self, ix: HostIx, name: &str) -> Option<Writer> {
+        let is_second = self.has_second_writer(ix, name)
+            && self.volume_bug != Some(VolumeBug::TakesSecondWritersForTasks);
+        let kind = if is_second { WriterKind::Undeclared } else { WriterKind::Managed };
+        self.is_used(ix, name).then(|| Writer {
+            volume: name.to_owned(),
+            container: "writer".to_owned(),
+            kind,
+        })
     }
 
     fn inspect(&self, ix: HostIx, name: &str) -> VolumeState {

@@ -82,6 +82,8 @@ pub enum VolumeBug {
     ForgetsDamage,
     /// Every round is reported as large, so that none is followed by a quick one.
     OverstatesRounds,
+    /// A container outside the cluster is reported as one that a node has created.
+    TakesSecondWritersForTasks,
 }
 
 /// The replication state of one process.

@@ -6,12 +6,15 @@ use shoal_model::io::volumes::{VolumeMark, VolumeRole};
 
 use super::World;
 use crate::kernel::time::Span;
+use crate::models::engine::EngineState;
 use crate::models::links::HostIx;
 use crate::models::volumes::{ConflictCopy, UNRELATED};
 use crate::world::observation::{Observation, VolumeChange};
 
 /// How long writes stay in flight on a slow disk.
 pub const IN_FLIGHT: Span = Span::secs(8);
+/// How long a container of Compose keeps running.
+const SECOND_WRITER: Span = Span::secs(12);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -28,11 +31,20 @@ pub enum VolumeAct {
     Corrupt,
     /// For a few seconds, writes land without changing a time stamp.
     WritesInFlight,
+    /// `docker compose up` takes the place of the host's task, if there is one. It changes the files, and keeps running for a while.
+    ComposeUp,
 }
 
 impl VolumeAct {
-    pub const ALL: [Self; 6] =
-        [Self::Prune, Self::Edit, Self::Import, Self::Take, Self::Corrupt, Self::WritesInFlight];
+    pub const ALL: [Self; 7] = [
+        Self::Prune,
+        Self::Edit,
+        Self::Import,
+        Self::Take,
+        Self::Corrupt,
+        Self::WritesInFlight,
+        Self::ComposeUp,
+    ];
 }
 
 impl World {
@@ -58,6 +70,23 @@ impl World {
                 self.volume(ix, name).ok()?.in_flight_until = now + IN_FLIGHT;
                 self.observations.push(observed(VolumeChange::Hidden));
             }
+            VolumeAct::ComposeUp => {
+                let mut tasks = self.writers(ix);
+                tasks.retain(|_, (volumes, ..)| volumes.contains(&volume));
+                let is_replaceable = matches!(role, VolumeRole::Primary { .. })
+                    && !tasks.is_empty()
+                    && self.hosts[ix.i()].engine.state() == EngineState::Responsive;
+                if busy && !is_replaceable {
+                    return None;
+                }
+                for container in tasks.keys() {
+                    self.with_engine(ix, |engine, rng, out| engine.kill(container, rng, out));
+                }
+                self.edit(ix, name, &role)?;
+                let until = now + SECOND_WRITER;
+                self.hosts[ix.i()].volumes.second_writers.insert(volume, until);
+                self.observations.push(observed(VolumeChange::SecondWriter { until }));
+            }
             _ if busy => return None,
             VolumeAct::Prune => {
                 self.hosts[ix.i()].volumes.local.remove(name)?;
@@ -69,23 +98,7 @@ impl World {
                     copy.corrupt_since
                         .or(matches!(role, VolumeRole::Secondary { .. }).then_some(now));
             }
-            VolumeAct::Edit => {
-                let original = *self
-                    .volume(ix, name)
-                    .ok()
-                    .filter(|volume| volume.mark != Some(VolumeMark::Filling))?;
-                let continues =
-                    matches!(role, VolumeRole::Primary { .. }) && !self.is_being_taken(name);
-                if !continues {
-                    self.observations.push(observed(VolumeChange::Deleted));
-                }
-                let (entry, fingerprint) =
-                    (self.writes.next_entry(), self.writes.next_fingerprint());
-                let edited = self.volume(ix, name).ok()?;
-                (edited.last, edited.fingerprint) = (entry, fingerprint);
-                let after = if continues { original.last } else { UNRELATED };
-                self.observations.push(observed(VolumeChange::Edited { entry, after }));
-            }
+            VolumeAct::Edit => self.edit(ix, name, &role)?,
             VolumeAct::Import => {
                 let (entry, from) =
                     (self.writes.next_entry(), format!("{name}.kept-import-{}", now.0));
@@ -98,6 +111,25 @@ impl World {
         }
         self.observations.push(Observation::Disturbed);
         None
+    }
+
+    /// Changes the files, unless the volume is missing or incomplete.
+    fn edit(&mut self, ix: HostIx, name: &str, role: &VolumeRole) -> Option<()> {
+        let observed = |change| Observation::Volume { host: ix, volume: name.to_owned(), change };
+        let original = *self
+            .volume(ix, name)
+            .ok()
+            .filter(|volume| volume.mark != Some(VolumeMark::Filling))?;
+        let continues = matches!(role, VolumeRole::Primary { .. }) && !self.is_being_taken(name);
+        if !continues {
+            self.observations.push(observed(VolumeChange::Deleted));
+        }
+        let (entry, fingerprint) = (self.writes.next_entry(), self.writes.next_fingerprint());
+        let edited = self.volume(ix, name).ok()?;
+        (edited.last, edited.fingerprint) = (entry, fingerprint);
+        let after = if continues { original.last } else { UNRELATED };
+        self.observations.push(observed(VolumeChange::Edited { entry, after }));
+        Some(())
     }
 
     /// Whether some host is being promoted to the volume's writer.

@@ -68,7 +68,11 @@ impl World {
         let mut containers = self.hosts[ix.i()].engine.containers();
         containers.any(|container| {
             container.is_running() && container.volumes.iter().any(|mounted| mounted == name)
-        })
+        }) || self.has_second_writer(ix, name)
+    }
+
+    pub(super) fn has_second_writer(&self, ix: HostIx, name: &str) -> bool {
+        self.hosts[ix.i()].volumes.second_writers.get(name).is_some_and(|until| self.now < *until)
     }
 
     /// Whether the host's node knows another service with the same replicated mount.
