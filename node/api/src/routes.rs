@@ -263,6 +263,7 @@ fn own_routes() -> Vec<Route> {
         get(extensions::releases::LOCAL_PATH, ADMIN, extensions::releases::of_this_node).for_peers(),
         get("/shoal/v1/volume-usage", DEPLOYER, extensions::volume_usage::of_cluster),
         get(extensions::volume_usage::LOCAL_PATH, ADMIN, extensions::volume_usage::of_this_node).for_peers(),
+        get(extensions::shared_paths::LOCAL_PATH, ADMIN, extensions::shared_paths::of_this_node).for_peers(),
         get("/shoal/v1/leftovers", DEPLOYER, leftovers::of_cluster),
         get(leftovers::LOCAL_PATH, ADMIN, leftovers::of_this_node).for_peers(),
         delete(leftovers::LOCAL_PATH, ADMIN, leftovers::remove_from_this_node).change("volume remove").for_peers(),

@@ -1,8 +1,10 @@
 //! Finds the data that a service keeps on a host, and the changes that would separate the two.
 
+use std::collections::BTreeSet;
+
 use shoal_model::spec::member_group;
 use shoal_model::spec::schema::{Mount, SubmittedSpec};
-use shoal_model::spec::volumes::COPIES;
+use shoal_model::spec::volumes::{COPIES, PER_HOST};
 
 use crate::Stack;
 
@@ -78,6 +80,40 @@ pub fn written_mounts(spec: &SubmittedSpec) -> impl Iterator<Item = &Mount> {
     spec.container().mounts.iter().filter(|mount| {
         !mount.read_only && !mount.source.is_empty() && !is_system_path(&mount.source)
     })
+}
+
+/// The host's directory or file that a mount gives write access to, unless it is a system path.
+pub(crate) fn written_host_path(mount: &Mount) -> Option<&str> {
+    let driver = &mount.volume_options.driver_config;
+    let path = match mount.kind.as_str() {
+        "bind" => &mount.source,
+        "volume" if matches!(driver.name.as_str(), "" | "local") => driver.options.get("device")?,
+        _ => return None,
+    };
+    let is_data = path.starts_with('/') && !is_remote_device(path) && !is_system_path(path);
+    (is_data && !mount.read_only).then_some(path)
+}
+
+/// The host paths at which a service of a stack has to find the same data on every host that may run it. Of a path with a
+/// placeholder, this is the directory above it.
+pub fn paths_to_share(spec: &SubmittedSpec) -> BTreeSet<&str> {
+    if spec.stack().is_none() || spec.mode.kind().is_global() || spec.one_off_node().is_some() {
+        return BTreeSet::new();
+    }
+    // A path may itself contain a comma.
+    let per_host = format!(",{},", spec.label(PER_HOST).unwrap_or_default());
+    let paths = spec.container().mounts.iter().filter_map(written_host_path);
+    let paths = paths.filter(|path| !per_host.contains(&format!(",{path},")));
+    paths.map(fixed_part).filter(|path| !per_host.contains(&format!(",{path},"))).collect()
+}
+
+fn fixed_part(path: &str) -> &str {
+    let Some((start, _)) = path.split_once("{{") else { return path };
+    start
+        .rsplit_once('/')
+        .map(|(directory, _)| directory)
+        .filter(|directory| !directory.is_empty())
+        .unwrap_or("/")
 }
 
 /// The volumes and directories that both services write.

@@ -46,7 +46,7 @@ pub struct Stack {
     pub services: Vec<Service>,
     pub networks: Vec<Network>,
     pub assets: Vec<Asset>,
-    /// The volumes and host paths whose data every host can reach.
+    /// The volumes and host paths whose data need not move with a service: it is on a share, or declared to be per host.
     pub shared_sources: BTreeSet<String>,
 }
 

@@ -1,14 +1,16 @@
 //! Translates volumes, tmpfs mounts and bind mounts.
 //!
 //! After a failover, a bind mount would show another host's directory. Read-only project files are therefore copied into the
-//! cluster, and a service that writes to a host's directory must be pinned to that host.
+//! cluster, and a service that writes to a host's directory must be pinned to that host, unless the file declares the
+//! directory to be on a share, or to be per host.
 
 use serde_json::{Value, json};
 use shoal_model::spec::files::AssetKind;
+use shoal_model::spec::volumes::PER_HOST;
 use shoal_model::units::parse_size;
 
 use crate::assets::parse_mode;
-use crate::data::{is_below, is_system_path, pinned_host};
+use crate::data::{is_below, is_system_path, pinned_host, written_host_path};
 use crate::json::{entries, items, push, scalar, text};
 use crate::translator::Translator;
 use crate::{ProjectFile, Service};
@@ -18,6 +20,12 @@ impl Translator<'_> {
         for volume in items(&source["volumes"]) {
             let result = self.add_mount(source, volume, service);
             self.report(&service.key, result.err().map(|reason| format!("volumes: {reason}")));
+        }
+        let fields = service.fields();
+        let written = fields.container().mounts.iter().filter_map(written_host_path);
+        let per_host = Vec::from_iter(written.filter(|path| self.is_listed("per_host", path)));
+        if !per_host.is_empty() {
+            service.spec["Labels"][PER_HOST] = json!(per_host.join(","));
         }
         let shared_memory =
             source.get("shm_size").map(|size| format!("/dev/shm:size={}", scalar(size)));
@@ -250,7 +258,12 @@ impl Translator<'_> {
     }
 
     fn is_declared_host_path(&self, path: &str) -> bool {
-        items(&self.project["x-shoal"]["host_paths"]).any(|declared| is_below(path, text(declared)))
+        self.is_listed("host_paths", path) || self.is_listed("per_host", path)
+    }
+
+    /// Whether the path is at or below one of those in a top-level setting.
+    fn is_listed(&self, setting: &str, path: &str) -> bool {
+        items(&self.project["x-shoal"][setting]).any(|listed| is_below(path, text(listed)))
     }
 
     /// Whether a service can change something at or below this path, so that a copy would become outdated.
@@ -276,8 +289,13 @@ impl Translator<'_> {
             return Ok(());
         }
         let Some(host) = self.project["x-shoal"]["pin"].as_str() else {
+            let settings = if is_below(path, self.environment.project_directory()) {
+                ""
+            } else {
+                ". Only if every host mounts the same network share there, list the path in x-shoal.host_paths. If each host may have its own files, such as logs, list it in x-shoal.per_host"
+            };
             return Err(format!(
-                "{path} would be missing or different after a failover. {alternative}, or add a top-level setting to the main file: `x-shoal: {{pin: {}}}` keeps such services on that host, and `x-shoal: {{host_paths: [PATH]}}` declares that every host has the path",
+                "{path} would be missing or different after a failover. {alternative}, or add a top-level setting to the main file: `x-shoal: {{pin: {}}}` keeps such services on that host{settings}",
                 self.environment.project_host().unwrap_or("HOST")
             ));
         };

@@ -245,6 +245,41 @@ fn a_pin_reaches_every_service_that_needs_the_same_data() {
 }
 
 #[test]
+fn only_written_data_that_is_not_declared_per_host_has_to_be_shared() {
+    let mounts = [
+        bind("/nfs/db", false),
+        bind("/nfs/slots/db-{{.Task.Slot}}", false),
+        bind("/nfs/fonts", true),
+        bind("/var/log/a,b", false),
+        bind("/nfs/cache", false),
+        bind("/run/docker.sock", false),
+        volume("data"),
+    ];
+    let mut project = project(json!({
+        "agent": {"volumes": [bind("/nfs/db", false)], "deploy": {"mode": "global"}},
+        "db": {"volumes": mounts},
+    }));
+    project["volumes"]["data"] = json!({"driver_opts": {"o": "bind", "device": "/nfs/files"}});
+    project["x-shoal"] = json!({"host_paths": ["/nfs"], "per_host": ["/var/log", "/nfs/cache"]});
+    let services = translate(&project, &LAPTOP).unwrap().services;
+    let [agent, db] = [0, 1].map(|index| services[index].fields());
+    assert!(crate::data::paths_to_share(&agent).is_empty());
+    assert_eq!(crate::data::paths_to_share(&db), ["/nfs/db", "/nfs/files", "/nfs/slots"].into());
+    project["x-shoal"]["per_host"] = json!(["logs"]);
+    assert!(translate(&project, &LAPTOP).unwrap_err()[0].starts_with("x-shoal: expected"));
+}
+
+#[test]
+fn a_refusal_suggests_host_paths_only_for_a_network_share() {
+    let refusal = |path| {
+        let project = project(json!({"db": {"volumes": [bind(path, false)]}}));
+        translate(&project, &LAPTOP).unwrap_err().remove(0)
+    };
+    assert!(!refusal("/src/shop/db").contains("host_paths"));
+    assert!(refusal("/srv/db").contains("Only if every host mounts the same network share"));
+}
+
+#[test]
 fn read_only_project_files_are_copied() {
     let mounts = json!({"volumes": [bind("/src/shop/init", true)]});
     let stack = stack(json!({"a": mounts, "b": mounts}));

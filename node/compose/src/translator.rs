@@ -72,11 +72,15 @@ impl Translator<'_> {
 
     fn check_settings(&mut self) {
         let settings = &self.project["x-shoal"];
-        let (pin, paths) = (&settings["pin"], &settings["host_paths"]);
+        let pin = &settings["pin"];
+        let is_path_list = |paths: &Value| {
+            (paths.is_null() || paths.is_array())
+                && items(paths).all(|path| text(path).starts_with('/'))
+        };
         let is_valid = (settings.is_null() || settings.is_object())
             && (pin.is_null() || !text(pin).is_empty())
-            && (paths.is_null() || paths.is_array())
-            && items(paths).all(|path| text(path).starts_with('/'));
+            && is_path_list(&settings["host_paths"])
+            && is_path_list(&settings["per_host"]);
         let anonymous = &settings["anonymous_volumes"];
         let is_per_service =
             anonymous.is_object() && entries(anonymous).all(|(_, choice)| choice == "discard");
@@ -90,7 +94,7 @@ impl Translator<'_> {
         }
         if !is_valid {
             self.refusals.push(
-                "x-shoal: expected {pin: HOST, host_paths: [/ABSOLUTE/PATH]}, or a part of that"
+                "x-shoal: expected {pin: HOST, host_paths: [/NETWORK/SHARE], per_host: [/ABSOLUTE/PATH]}, or a part of that"
                     .to_owned(),
             );
         }

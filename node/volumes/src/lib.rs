@@ -14,6 +14,7 @@ pub(crate) mod engine;
 mod fake_engine;
 mod fence;
 mod freezer;
+pub mod host_paths;
 mod leases;
 pub(crate) mod pipe;
 mod repair;

@@ -1,4 +1,4 @@
-//! Shares and disks that `/etc/fstab` lists, but that are not mounted yet, as after a boot.
+//! Shares and disks that are not mounted yet, as after a boot, or that are not the same on every host.
 #![expect(clippy::print_stdout, reason = "progress of a long test")]
 
 use std::fs;
@@ -8,6 +8,7 @@ use anyhow::{Result, ensure};
 use tests::{Testbed, secs, words};
 
 use crate::backup_restore::shoal;
+use crate::deploy::run_in_project;
 
 const TIMEOUT: Duration = secs(120);
 const REASON: &str = "/run/share is not mounted";
@@ -68,5 +69,50 @@ fn nothing_uses_the_empty_mount_point_of_a_share_or_a_disk() -> Result<()> {
     println!("the node starts with its store, although the line in fstab is obsolete");
     host.tool(&["sh", "-ec", r#"rmdir "$0"; mv "$0.late" "$0""#, &data])?;
     bed.host_mut(0).start_shoal()?;
+    bed.done()
+}
+
+#[test]
+fn a_path_counts_as_shared_only_while_every_host_sees_the_same_directory() -> Result<()> {
+    let mut bed = Testbed::cluster(2)?;
+    let (project, share) = (bed.directory().join("shop"), bed.directory().join("my share"));
+    fs::create_dir(&project)?;
+    fs::create_dir(&share)?;
+    let path = share.display().to_string();
+    let file = format!(
+        "x-shoal: {{ host_paths: ['{path}'] }}\n\
+         services: {{ db: {{ image: 'shoal/busybox:1', command: sleep 1d, stop_signal: SIGKILL, volumes: ['{path}:/db'] }} }}"
+    );
+    fs::write(project.join("compose.yaml"), file)?;
+    let expect = |bed: &Testbed, script: &str, code, text: &str| {
+        run_in_project(bed, bed.host(0), script, code, text)
+    };
+    let status = "shoal status --format json";
+
+    println!("both hosts have the share");
+    expect(
+        &bed,
+        "shoal deploy -y >../log 2>&1 && shoal status >>../log && ! grep shared ../log",
+        0,
+        "",
+    )?;
+
+    println!("one host has a directory of its own");
+    bed.host(1).tool(&["mount", "-t", "tmpfs", "own", &path])?;
+    let warning =
+        format!("{path} is not shared, so on another host the service would start on other data");
+    let holder = usize::from(bed.running_on(&[0], "shop_db").ids().is_empty());
+    expect(&bed, "shoal deploy -y 2>&1 | tail -n 1", 0, &warning)?;
+    expect(&bed, status, 0, &warning)?;
+    expect(&bed, &format!("shoal plan --kill h{holder} --format json"), 0, &warning)?;
+
+    println!("its mount is read-only, correct again, and then unknown");
+    bed.host(1).tool(&["mount", "-o", "remount,ro", &path])?;
+    expect(&bed, status, 0, "it is read-only on h1")?;
+    bed.host(1).tool(&["umount", &path])?;
+    expect(&bed, &format!("{status} | grep 'my share'"), 1, "")?;
+    bed.crash(1)?;
+    expect(&bed, status, 0, "it was not examined on h1")?;
+    ensure!(share.read_dir()?.next().is_none(), "the comparison has left files");
     bed.done()
 }

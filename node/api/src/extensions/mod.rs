@@ -28,6 +28,7 @@ mod peers;
 pub(super) mod port_forward;
 mod problems;
 pub(super) mod releases;
+pub(super) mod shared_paths;
 pub(super) mod stacks;
 pub(super) mod timeline;
 pub(super) mod trust;
@@ -76,11 +77,12 @@ pub(crate) async fn add_released_keys(request: Request, next: Next) -> Response 
 }
 
 pub(crate) async fn status(api: Api) -> Json<v1::Status> {
-    let (status, cluster, members, services, conflicts, replicated, catalog, mut outages, reports) = tokio::join!(
+    let services = api.backend.services().await;
+    let (status, cluster, members, paths, conflicts, replicated, catalog, mut outages, reports) = tokio::join!(
         api.backend.status(),
         api.backend.cluster(),
         api.backend.members(),
-        api.backend.services(),
+        Box::pin(shared_paths::of_services(&api, &services)),
         api.backend.conflicts(),
         api.backend.replicated_volumes(),
         api.backend.volume_catalog(),
@@ -132,7 +134,7 @@ pub(crate) async fn status(api: Api) -> Json<v1::Status> {
         lost_writes: api.backend.lost_writes().await.iter().map(ToString::to_string).collect(),
         certificates: certificates.collect(),
         outages: Some(problems::outages(outages, &reports)),
-        warnings: problems::warnings(&status.warnings, &services, &reports),
+        warnings: [paths, problems::warnings(&status.warnings, &services, &reports)].concat(),
         maintenance: maintenance_pages::list(&api).await,
         hint: api.backend.protection_hint().await,
     })

@@ -21,6 +21,7 @@ use shoal_secrets::credentials;
 
 use crate::docker_api::{auxiliary_images, local_images, networks, platforms, user_images};
 use crate::error::ApiError;
+use crate::extensions::shared_paths::{self, Requirement};
 use crate::extensions::what_if::{PLANNERS, run_blocking};
 use crate::requests::normalise::normalise;
 use crate::requests::unsupported::refuse_networks;
@@ -221,6 +222,9 @@ async fn plan_services(
     let permit = PLANNERS.acquire().await;
     let DeployPreview { services, before, after } =
         api.backend.preview_deploy(drafts, removed).await?;
+    let paths_of =
+        |preview: &ServicePreview| Requirement::all_of(&preview.spec.submitted, preview.id, &after);
+    let paths = services.iter().flatten().flat_map(paths_of).collect();
     let (before, baseline, mut forecasts) = run_blocking(move || {
         let _permit = permit;
         let forecasts = before.compare_with(after).services;
@@ -258,6 +262,8 @@ async fn plan_services(
         plan.warnings.push(format!("replicas of {name} that stop: {}", other.stops.len()));
     }
     plan.warnings.extend(before.caveats);
+    plan.unshared_paths = Box::pin(shared_paths::check(api, paths)).await;
+    plan.warnings.extend_from_slice(&plan.unshared_paths);
     Ok(())
 }
 

@@ -20,7 +20,7 @@ use crate::docker_api::tasks;
 use crate::docker_events::now_wall;
 use crate::error::ApiError;
 use crate::extensions::what_if_json::Renderer;
-use crate::extensions::{load_factor, lost_images, lost_volumes};
+use crate::extensions::{load_factor, lost_images, lost_volumes, shared_paths};
 use crate::requests::lookup;
 use crate::state::{Api, read_json};
 use crate::v1::{NodeLabel, Plan, PlanRequest, QueueEntry};
@@ -103,6 +103,8 @@ pub(super) async fn compute(api: &Api, request: PlanRequest) -> Result<Plan, Api
     });
     let (snapshot, mut result) = planned.await??;
     lost_images::block_starts(api, &mut result).await;
+    let paths = Box::pin(shared_paths::of_moves(api, &result)).await;
+    result.notes.extend(paths);
     let render = move || Renderer { snapshot: &snapshot, hosts: &result.hosts, time }.plan(&result);
     run_blocking(render).await
 }

@@ -400,6 +400,29 @@ async fn plan_and_apply(
     flags: &DeployFlags,
 ) -> Result<Attempt, Failure> {
     let plan = review(client, project, old.as_ref(), flags).await?;
+    let unshared_paths = plan.changes.unshared_paths.clone();
+    let attempt =
+        Box::pin(confirm_and_apply(client, project, plan, old, origins, builds, flags)).await;
+    // The rollout's output has pushed the plan off the screen.
+    let warnings =
+        unshared_paths.iter().map(|text| crate::escape::line(&format!("warning: {text}")));
+    match attempt {
+        Ok(Attempt::Done) => warnings.for_each(note),
+        Err(failure) => return Err(warnings.fold(failure, Failure::with_state)),
+        Ok(Attempt::Outdated(_)) => {}
+    }
+    attempt
+}
+
+async fn confirm_and_apply(
+    client: &Client,
+    project: &Project<'_>,
+    plan: Plan,
+    old: Option<OldProject>,
+    origins: Origins,
+    builds: &Builds,
+    flags: &DeployFlags,
+) -> Result<Attempt, Failure> {
     let (has_changes, mut options) = (!plan.is_empty() || old.is_some(), flags.options());
     if !has_changes && (flags.detach || !history::is_unsettled(&project.history)) {
         builds.publish(client).await?;

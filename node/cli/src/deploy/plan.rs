@@ -207,7 +207,7 @@ impl Plan {
             }
             failure
         })?;
-        (self.changes.services, self.changes.warnings) = (planned.services, planned.warnings);
+        self.changes = StackPlan { assets: std::mem::take(&mut self.changes.assets), ..planned };
         Ok(())
     }
 

@@ -99,6 +99,42 @@ async fn a_changed_secret_restarts_only_its_users_and_a_repeated_deploy_writes_n
     assert_eq!(server.cluster().core().assets(AssetKind::Secret).len(), 3);
 }
 
+/// The other members of this cluster do not respond to requests, like those of an older release.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_path_that_is_not_known_to_be_shared_is_reported_until_it_is_per_host_or_pinned() {
+    let server = Server::start().await;
+    let path = server.dir().join("share").to_str().unwrap().to_owned();
+    let mounts = json!([{"type": "bind", "source": path, "target": "/db"}]);
+    let mut project = json!({"name": "shop", "x-shoal": {"host_paths": [path]}, "services": {
+        "db": {"image": "db", "volumes": mounts},
+    }});
+    let missing = format!("service shop_db: {path} is not shared");
+    expect(&server, "diff", &project, 3, "x-shoal.per_host").await;
+    let output = expect(&server, "deploy -y", &project, 0, "x-shoal.per_host").await;
+    assert!(output.err.lines().last().unwrap().contains(&missing), "{output:#?}");
+
+    fs::create_dir(&path).unwrap();
+    let unknown = format!("service shop_db: {path} is not known to be shared");
+    let before = server.cluster().task("shop_db.1");
+    let host = crate::harness::profile(before.node.unwrap()).name;
+    let is_reported = async |line: &str| {
+        server
+            .ok(&words(&format!("{line} --format json")))
+            .await
+            .contains(&format!("{path} is not"))
+    };
+    expect(&server, "deploy -y", &project, 0, &unknown).await;
+    assert!(is_reported("status").await && is_reported(&format!("plan --kill {host}")).await);
+
+    project["x-shoal"] = json!({"per_host": [path]});
+    expect(&server, "deploy -y", &project, 0, "tasks to restart: 0").await;
+    assert!(!is_reported("status").await && !is_reported(&format!("plan --kill {host}")).await);
+    project["x-shoal"] = json!({"pin": host});
+    project["services"]["db"]["volumes"][0]["source"] = json!("/srv/shop/absent");
+    let output = expect(&server, "deploy -y --leave-data", &project, 0, "runs only on").await;
+    assert!(!format!("{output:?}").contains("shared"), "{output:#?}");
+}
+
 #[tokio::test]
 async fn renames_and_pruning_keep_data_safe() {
     let server = Server::start().await;

@@ -7,7 +7,7 @@ use super::logs::KEEP_LABEL;
 use super::network_policy::allow_from;
 use super::networks::PREFER_LABEL;
 use super::pool::POOL_LABEL;
-use super::volumes::COPIES;
+use super::volumes::{COPIES, PER_HOST};
 use super::{
     PARTITION_LABEL, SpecError, SubmittedSpec, backup, deployment, endpoints, invalid, lifecycle,
     member_group, one_off, private_ports, proxy_protocol, rebalance, scale, schedule, sharing,
@@ -52,6 +52,7 @@ fn known() -> impl Iterator<Item = (&'static str, Owner)> {
         timeout::LABEL,
         sharing::PRIORITY_LABEL,
         rebalance::LABEL,
+        PER_HOST,
     ]);
     let service = service.chain(backup::LABELS).chain([one_off::ORIGIN_LABEL, one_off::NODE_LABEL]);
     let service =

@@ -21,6 +21,9 @@ const SHARED: [&str; 7] = ["nfs", "nfs4", "cifs", "smb3", "ceph", "glusterfs", "
 /// warning about an unreplicated volume. `docker volume create` refuses the label, and `docker compose up` ignores it
 /// with a warning in the node's log.
 pub const COPIES: &str = "shoal.copies";
+/// Service label: The comma-separated host paths that are [not meant to be shared](docs/reference/compose.md#shared-paths).
+/// `shoal deploy` sets it from `x-shoal.per_host`.
+pub const PER_HOST: &str = "shoal.per-host";
 /// Maximum number of standby copies. More would cost more than they protect.
 const MAX_COPIES: u32 = 8;
 

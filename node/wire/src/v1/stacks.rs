@@ -52,6 +52,8 @@ responses! {
         pub assets: Vec<AssetVersion>,
         pub services: Vec<ServiceChange>,
         pub warnings: Vec<String>,
+        /// Those of the `warnings` that are about host paths which are not known to be shared.
+        pub unshared_paths: Vec<String>,
     }
 
     pub struct AssetVersion {

@@ -169,6 +169,7 @@ async fn details(api: &Api) -> Value {
     let catalog = backend.volume_catalog().await;
     let mut warnings = volumes::problems(&replicated, &catalog);
     warnings.extend(status.certificates.iter().filter_map(|certificate| certificate.error.clone()));
+    warnings.extend(Box::pin(super::shared_paths::of_services(api, &services)).await);
     warnings.extend(problems::warnings(&status.warnings, &services, &reports));
     let lost_writes = backend.lost_writes().await;
     // The new writer has a warning about the same loss.
