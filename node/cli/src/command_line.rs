@@ -321,7 +321,12 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Audit(flags) => audit::run(&client().await?, &flags).await,
         Command::Unlock(flags) => lock::unlock(&client().await?, &flags).await,
         Command::Backup(flags) => Box::pin(backup::run(&client().await?, *flags)).await,
-        Command::Restore(flags) => Box::pin(backup::restore(&client().await?, &flags)).await,
+        Command::Restore(flags) => {
+            let client = client().await?;
+            let outcome = Box::pin(backup::restore(&client, &flags)).await;
+            // Even an unfinished restore may have changed the cluster's identity.
+            outcome.and(selection.refresh_roster(&client).await)
+        }
         Command::Address(command) => {
             Box::pin(crate::addresses::run(&client().await?, command)).await
         }

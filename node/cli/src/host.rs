@@ -113,10 +113,11 @@ impl Selection {
             return socket(self.host(), variable("DOCKER_HOST").as_deref()).map(Client::new);
         };
         let address = dialer.address();
-        let (client, roster) = if failover == Failover::Never {
+        let (start, file) = self.find_roster(&address)?;
+        let (client, roster) = if failover == Failover::Never && start != Start::Anywhere {
             (dialer.connect()?, Roster::unknown(&address))
         } else {
-            let (start, file) = self.find_roster(&address)?;
+            let start = if failover == Failover::Never { Start::OnMember } else { start };
             let (roster, destinations) = (file.read(&address), rosters::read_destinations());
             let search = Search { dialer, roster, destinations, report: |text| note(text) };
             let (client, roster) =
@@ -130,7 +131,7 @@ impl Selection {
         Ok(client)
     }
 
-    /// Stores the members of the selected cluster, after a command has changed them.
+    /// Stores the members of the selected cluster, after a command has changed them or has restored the cluster.
     pub(crate) async fn refresh_roster(&self, client: &Client) -> Outcome {
         if let Some(address) = self.find_dialer(&[])?.as_ref().map(Dialer::address) {
             let (_, file) = self.find_roster(&address)?;

@@ -66,11 +66,14 @@ impl Roster {
     /// former members.
     pub fn is_same_cluster(&self, other: &Self) -> bool {
         let is_shared = |member: &KnownMember| other.members.iter().any(|one| one.id == member.id);
-        self.cluster.id == other.cluster.id
-            && match (&self.cluster.lineage, &other.cluster.lineage) {
-                (Some(ours), Some(theirs)) => ours == theirs,
-                _ => self.members.iter().any(is_shared),
-            }
+        let has_lineages = self.cluster.lineage.is_some() && other.cluster.lineage.is_some();
+        !self.contradicts(&other.cluster) && (has_lineages || self.members.iter().any(is_shared))
+    }
+
+    /// Whether the identity alone shows that a node is in another cluster.
+    pub(crate) fn contradicts(&self, other: &ClusterIdentity) -> bool {
+        let lineages = self.cluster.lineage.as_ref().zip(other.lineage.as_ref());
+        self.cluster.id != other.id || lineages.is_some_and(|(ours, theirs)| ours != theirs)
     }
 
     /// Takes over what a member has reported, which may have responded at another address.

@@ -1,7 +1,8 @@
 //! Finds a member of a cluster that responds.
 //!
 //! The addresses are tried one at a time, so that at most one ssh prompts. Only silence has a short timeout: a login may take as long
-//! as its prompts and scripts do. Any other address than the one that the user has named must prove to be in the same cluster.
+//! as its prompts and scripts do. Any other address than the one that the user has named must prove to be in the same cluster,
+//! and so must an address that stands for a remembered cluster.
 
 use std::sync::Arc;
 use std::thread;
@@ -133,6 +134,8 @@ pub enum Start {
     Preferably,
     /// It only stands for the remembered cluster.
     Anywhere,
+    /// It stands for the remembered cluster, but the command is about that host, and cannot use another member.
+    OnMember,
 }
 
 #[derive(Debug)]
@@ -153,7 +156,11 @@ impl Search {
         start: Start,
         follows: bool,
     ) -> Result<(Client, Roster), ClientError> {
-        let Reached { endpoint, roster: seen } = Box::pin(self.find_first(start)).await?;
+        let reached = Box::pin(self.find_first(start)).await?;
+        if matches!(start, Start::Anywhere | Start::OnMember) {
+            Box::pin(self.check_cluster(&reached)).await?;
+        }
+        let Reached { endpoint, roster: seen } = reached;
         let Some(seen) = seen else { return Ok((Client(Route::Fixed(endpoint)), self.roster)) };
         let member = seen.member.clone();
         self.roster.update(seen);
@@ -166,10 +173,26 @@ impl Search {
         Ok((Client(route), roster))
     }
 
+    /// Fails if the node belongs to another cluster than the remembered one.
+    async fn check_cluster(&self, reached: &Reached) -> Result<(), ClientError> {
+        let is_same = match &reached.roster {
+            _ if self.roster.members.is_empty() => true,
+            Some(seen) => self.roster.is_same_cluster(seen),
+            // A restricted, pending or removed host has no roster, but knows its cluster.
+            None => match read_identity(&reached.endpoint).await {
+                Ok(cluster) => !self.roster.contradicts(&cluster),
+                // It is locked or refuses the user, and explains that when it refuses the command's own request.
+                Err(ClientError::Refused { .. }) => true,
+                Err(error) => return Err(error),
+            },
+        };
+        if is_same { Ok(()) } else { Err(ClientError::OtherCluster(self.roster.address.clone())) }
+    }
+
     async fn find_first(&self, start: Start) -> Result<Reached, ClientError> {
         let mut others = self.roster.list_addresses(&self.roster.member, &self.destinations);
         others.retain(|address| *address != self.roster.address);
-        if start == Start::Exactly || others.is_empty() {
+        if matches!(start, Start::Exactly | Start::OnMember) || others.is_empty() {
             return self.dialer.reach(Attempt::Patient).await;
         }
         let is_stale = start == Start::Anywhere && self.roster.is_address_stale(&self.destinations);
@@ -202,13 +225,7 @@ impl Search {
             (self.report)(&format!("no member responds: waiting for {}", self.roster.address));
             named = self.dialer.reach(Attempt::Patient).await;
         }
-        // A node that does not describe its cluster explains that when it refuses the command's own request.
-        let named = named?;
-        if named.roster.as_ref().is_none_or(is_expected) {
-            Ok(named)
-        } else {
-            Err(ClientError::OtherCluster(self.roster.address.clone()))
-        }
+        named
     }
 
     /// Returns a connection to another member than `lost`, and the id of that member.

@@ -56,6 +56,32 @@ async fn only_a_member_of_the_same_cluster_replaces_a_host_that_fails() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn no_command_follows_the_host_of_a_context_into_another_cluster() {
+    let (alpha, other) = (RealNode::new("alpha", ""), RealNode::new("other", ""));
+    let home = tempfile::tempdir().unwrap();
+    let laptop = Laptop::new(home.path());
+    let expect_refusals = async |lines: &[&str]| {
+        laptop.link("alpha", &other.path("api.sock"));
+        for line in lines {
+            let line = format!("--context staging {line}");
+            laptop.expect(&line, 4, "ssh://me@alpha:2222 belongs to another cluster").await;
+        }
+        laptop.link("alpha", &alpha.path("api.sock"));
+        laptop.expect("--context staging status", 0, "alpha at").await;
+    };
+    let about_the_host = ["node drain self", "volume force-promote db", "leave -d"];
+    laptop.link("alpha", &alpha.path("api.sock"));
+    laptop.expect(&format!("login {ALPHA_ADDRESS} --context staging"), 0, "staging").await;
+    expect_refusals(&["node ls", "node ls", "service ls"]).await;
+    expect_refusals(&about_the_host).await;
+
+    let beta = alpha.add_member("beta");
+    laptop.link("beta", &beta.path("api.sock"));
+    laptop.expect("--context staging node ls", 0, "beta").await;
+    expect_refusals(&about_the_host).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_selected_context_for_the_tls_api_fails_over() {
     let mut alpha = RealNode::new("alpha", "");
     let (beta, home) = (alpha.add_member("beta"), tempfile::tempdir().unwrap());
