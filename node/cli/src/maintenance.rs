@@ -126,7 +126,7 @@ fn describe_shared_majority(members: &[Member], id: &str) -> Option<String> {
     }
     let names = Vec::from_iter(drained.iter().map(|member| member.name.as_str())).join(", ");
     Some(format!(
-        "warning: do not reboot it together with {names}, also drained: the others are no majority, so fenced services would stop. With --in-turn, hosts take turns"
+        "warning: do not reboot it together with {names}, also drained: the others are no majority. If the cluster has fenced services, they would stop. With --in-turn, hosts take turns"
     ))
 }
 
