@@ -44,7 +44,7 @@ pub(crate) async fn create(
     if request.entrypoint.is_some() && request.words().is_empty() {
         return Err(ApiError::bad_request("an empty entrypoint needs a command"));
     }
-    let task = choose_task(&origin, replica, &tasks, &members)?;
+    let task = choose_task(&origin, replica, &tasks, &members);
     let slot = match task.map(TaskInfo::slot) {
         Some(Slot::Index(index)) => index,
         _ => replica.parse().unwrap_or(1),
@@ -54,6 +54,9 @@ pub(crate) async fn create(
     let mut setting = Setting { random: rand::random(), node, slot, host: None, has_quota };
     let build = |setting| request.spec(&origin.spec, setting).map_err(CommandError::from);
     let draft = SubmittedSpec::of(&build(setting)?);
+    if task.is_none() && !replica.is_empty() && !has_replica(&api, &origin, replica, &draft).await {
+        return Err(ApiError::not_found("replica", &format!("{}.{replica}", origin.name)));
+    }
     setting.host = choose_host(&api, &draft, task, !replica.is_empty()).await?;
     let is_exclusive = check_command(&api, &origin, &request, task).await?;
     let mut spec = build(setting)?;
@@ -98,20 +101,29 @@ fn choose_task<'t>(
     replica: &str,
     tasks: &'t [TaskInfo],
     members: &[MemberInfo],
-) -> Result<Option<&'t TaskInfo>, ApiError> {
+) -> Option<&'t TaskInfo> {
     let of =
         |replica: &str| task_names::by_slot(tasks, members, &format!("{}.{replica}", origin.name));
     if replica.is_empty() {
         let started = tasks.iter().filter(|task| task.status.container.is_some());
         let latest = started.max_by_key(|task| task.status.created);
-        return Ok(of("1").or_else(|| task_names::by_service(tasks, &origin.name)).or(latest));
+        return of("1").or_else(|| task_names::by_service(tasks, &origin.name)).or(latest);
     }
-    match of(replica) {
-        None if !replica.parse().is_ok_and(|slot| (1..=origin.desired).contains(&slot)) => {
-            Err(ApiError::not_found("replica", &format!("{}.{replica}", origin.name)))
-        }
-        task => Ok(task),
+    of(replica)
+}
+
+/// Whether the slot is desired, or has kept a replicated volume of its own after a scale-down. `job` has the slot's mounts.
+async fn has_replica(api: &Api, origin: &ServiceInfo, replica: &str, job: &SubmittedSpec) -> bool {
+    let Ok(slot) = replica.parse() else { return false };
+    if (1..=origin.desired).contains(&slot) {
+        return true;
     }
+    let catalog = api.node.volume_catalog().await;
+    let templates = &origin.spec.fields().container().mounts;
+    job.container().mounts.iter().any(|mount| {
+        catalog.writers.contains_key(&mount.source)
+            && templates.iter().all(|template| template.source != mount.source)
+    })
 }
 
 fn is_on_host(mount: &Mount) -> bool {
