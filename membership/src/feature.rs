@@ -157,6 +157,8 @@ pub enum Feature {
     JobTimeouts,
     /// Targets that hear of deploys, and Telegram. Older members would drop the setting, and cannot read such a target.
     ExtendedNotifications,
+    /// A replaced primary that waits until another member has taken over. Older members start it at once.
+    PrimaryHandover,
 }
 
 impl Feature {
@@ -235,6 +237,7 @@ impl Feature {
             | Self::DeviceRequests
             | Self::JobTimeouts
             | Self::ExtendedNotifications => 21,
+            Self::PrimaryHandover => 22,
         }
     }
 }

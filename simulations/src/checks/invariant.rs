@@ -143,6 +143,7 @@ invariants! {
     ReportedLag: "reported lag", floor(5, 50), "a standby copy is no further behind than its host reports";
     WaitingVolumes: "waiting", floor(5, 30), "a volume that waits for its host loses no write";
     MemberTurns: "member turns", floor(15, 20), "planned work never takes a second member of a group down";
+    MemberShutdowns: "member shutdowns", floor(15, 60), "hosts that shut down with members of several groups do not wait for each other";
     MemberData: "member data", floor(30, 40), "a member of a group starts on empty or older data only after its replacement";
     FreshBackups: "fresh backups", floor(10, 30), "a backup from a standby has every write from before it began";
     ScheduledBackups: "backups", floor(10, 100),

@@ -29,6 +29,7 @@ mod load;
 mod lost_tasks;
 mod make_before_break;
 mod member_data;
+mod member_shutdowns;
 mod member_turns;
 mod minority;
 mod monotonic;
@@ -180,6 +181,7 @@ impl Default for Checks {
                 Box::new(data_loss::DataLoss::default()),
                 Box::new(standbys::Standbys::default()),
                 Box::new(member_data::MemberData::default()),
+                Box::new(member_shutdowns::MemberShutdowns::default()),
                 Box::new(member_turns::MemberTurns::default()),
                 Box::new(start_order::StartOrder::default()),
                 Box::new(history::History::default()),

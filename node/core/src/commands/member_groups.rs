@@ -22,6 +22,7 @@ use crate::desired::service_records::Hold;
 use crate::desired::services::{Service, ServiceBody, Services};
 use crate::desired::skipped_members::{self, SKIP_DURATION, SkipBody};
 use crate::desired::volumes;
+use crate::desired::writer_terms::WriterTerm;
 use crate::records::json_body;
 use crate::slots::misplaced::is_forbidden;
 use crate::view::View;
@@ -195,6 +196,59 @@ fn find_doubt(view: &View, name: &str, host: NodeId) -> Option<String> {
     }
 }
 
+/// The state of a group, as far as it makes the replacement of one member risky.
+struct ReplacementRisks {
+    is_primary: bool,
+    /// The names of the other members that are not ready.
+    unready: Vec<String>,
+    has_ready_member: bool,
+}
+
+impl ReplacementRisks {
+    fn read(view: &View, service: &Service, slot: Slot) -> Self {
+        let others = service.group_members().filter(|other| other.slot != slot);
+        let (ready, unready): (Vec<_>, Vec<_>) =
+            others.partition(|other| view.ready_host(*other).is_some());
+        Self {
+            is_primary: view.primary_slots(service.id).contains(&slot),
+            unready: unready.iter().map(|other| service.member_name(other.slot)).collect(),
+            has_ready_member: !ready.is_empty(),
+        }
+    }
+
+    /// Returns whole sentences, each followed by a space.
+    fn describe(&self, name: &str) -> String {
+        let mut sentences = Vec::new();
+        if self.is_primary {
+            sentences.push(format!(
+                "{name} is the primary, and the others may lack its latest writes. "
+            ));
+        }
+        if !self.unready.is_empty() {
+            let verb = if self.unready.len() == 1 { "is" } else { "are" };
+            sentences.push(format!(
+                "{} {verb} down or not ready, so the group may need {name} for its majority or its data. ",
+                self.unready.join(", ")
+            ));
+        }
+        sentences.concat()
+    }
+}
+
+/// Says where the data of a replaced member remains. A move that has not finished has left a copy on its target.
+fn describe_kept_data(view: &View, term: &WriterTerm) -> String {
+    let standbys = Vec::from_iter(term.copies.iter().map(|host| view.node_name(*host)));
+    let also = if standbys.is_empty() {
+        String::new()
+    } else {
+        format!(". So is the copy of an unfinished move on {}", standbys.join(", "))
+    };
+    format!(
+        "Its old data is kept as a conflict copy on {}, if that host is up or returns{also}. `shoal conflicts ls` lists all such copies",
+        view.node_name(term.writer)
+    )
+}
+
 /// Whether the promotion of the conflict copy `from` on `host` gives a replaced member its own data back.
 fn undoes_replacement(view: &View, volume: &str, host: NodeId, from: &str) -> bool {
     let key = ConflictCopyRecord::key(host, from);
@@ -222,9 +276,11 @@ impl Drafter<'_> {
             )));
         };
         let old_host = latest.writer;
+        let risks = ReplacementRisks::read(view, &service, slot_id.slot);
         if !force && let Some(doubt) = find_doubt(view, &name, old_host) {
             return Err(conflict(format!(
-                "{doubt}. To start it empty anyway, use --force. Nothing was changed"
+                "{doubt}. {}To start {name} empty anyway, use --force. Nothing was changed",
+                risks.describe(&name)
             )));
         }
         let can_stay =
@@ -238,14 +294,31 @@ impl Drafter<'_> {
                 )));
             }
         };
-        let (from, to) = (view.node_name(old_host), view.node_name(host));
-        let text = format!(
-            "{name} starts empty on {to}. Its old data is kept as a conflict copy on {from}, if that host is up or returns"
-        );
+        let to = view.node_name(host);
+        // A group without another ready member is broken, and has no successor to wait for.
+        let awaits_primary = risks.is_primary && risks.has_ready_member
+            || view.awaits_primary(&service, slot_id.slot, now.wall);
+        let profile = view.members().profile(host);
+        if awaits_primary && !profile.is_some_and(|new| new.supports(Feature::PrimaryHandover)) {
+            return Err(conflict(format!(
+                "{name} is the primary, and the older shoal on {to} would start it empty before another member has taken over. Upgrade {to}, or make another member the primary first. Nothing was changed"
+            )));
+        }
+        let condition = if awaits_primary { ", once another member is the primary" } else { "" };
+        let kept = describe_kept_data(view, latest);
+        let text = format!("{name} starts empty on {to}{condition}. {kept}");
         let epoch = self.store.next_term_epoch(self.env, self.peers, latest.epoch, now);
-        let terms =
-            Vec::from_iter(group.terms.iter().map(|term| term.replaced_on(host, epoch, now.wall)));
-        let records = draft_terms(self.env, self.peers, self.store, &terms, now)?;
+        let replace = |term: &WriterTerm| WriterTerm {
+            awaits_primary,
+            ..term.replaced_on(host, epoch, now.wall)
+        };
+        let terms = Vec::from_iter(group.terms.iter().map(replace));
+        let mut records = draft_terms(self.env, self.peers, self.store, &terms, now)?;
+        // An earlier skip would end the wait at once.
+        if awaits_primary && skipped_members::has_record(self.env.view.registers(), slot_id) {
+            let key = skipped_members::key_of(slot_id);
+            records.extend(self.draft(key.kind, key.id, None, now)?);
+        }
         let source = format!("{name} {epoch}");
         let event = Event::new(source, now.wall, EventKind::ObjectUpdated, service.name(), &text);
         self.env.record(event, None);

@@ -6,7 +6,7 @@
 //! [`crate::Node::pending`] after each reply, and bounds the whole wait. When nothing else is pending, the reply waits for
 //! a new inspection of all copies.
 //!
-//! The member of a group is the exception: it stays, and stops when it has its [turn](crate::slots::turns).
+//! The member of a group is the exception: it stays, and stops when all members on the host have their [turns](crate::slots::turns).
 //!
 //! The engine stops the remaining tasks, but runs no hooks. The node therefore stops those with a stop hook itself.
 //!

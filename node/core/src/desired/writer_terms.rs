@@ -70,6 +70,9 @@ pub struct WriterTerm {
     /// The member was replaced, and its next task starts on the writer with empty volumes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starts_empty: bool,
+    /// The replaced member was the primary, and does not start until another member has taken that role over.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub awaits_primary: bool,
     /// The data goes back to the empty volumes of a replaced member, and nothing has been restored or promoted since.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub follows_replacement: bool,
@@ -155,6 +158,7 @@ impl WriterTerm {
                 .filter(|last| last.is_recent(wall)),
             generation: before.map_or(0, |term| term.generation),
             starts_empty: false,
+            awaits_primary: false,
             follows_replacement: before.is_some_and(Self::is_replacement),
             has_member_writes: false,
         };
@@ -451,6 +455,7 @@ mod tests {
             loss: None,
             generation: 0,
             starts_empty: false,
+            awaits_primary: false,
             follows_replacement: false,
             has_member_writes: false,
         };

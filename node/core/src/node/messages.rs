@@ -3,7 +3,6 @@
 use membership::id::NodeId;
 use membership::message::Message;
 use membership::time::Now;
-use shoal_model::slot::{Slot, SlotId};
 
 use crate::node::Node;
 use crate::records::voters::send_voters;
@@ -43,9 +42,8 @@ impl Node {
             Message::ImageStatus { service, is_fetching } => {
                 self.slots.on_image_status(&mut self.env, from, service, is_fetching)
             }
-            Message::RequestTurn { service, slot, round } => {
-                let asking = SlotId { service, slot: Slot::Index(slot) };
-                self.reconciler().on_turn_request(from, asking, round, now)
+            Message::RequestTurn { service, round, .. } => {
+                self.reconciler().on_turn_request(from, service, round, now)
             }
             Message::GrantTurn { service, slot, round } => {
                 self.reconciler().on_turn_granted(from, service, slot, round)

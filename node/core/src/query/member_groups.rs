@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use membership::feature::Feature;
 use membership::id::NodeId;
+use membership::member::MemberState;
 use membership::time::Wall;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::rebalance;
@@ -136,6 +137,9 @@ fn describe_planned_work(view: &View, service: &Service, wall: Wall) -> Vec<Stri
         if is_skipped(view.registers(), member, wall) {
             lines.push(format!("planned work does not wait for {name}, because it was skipped"));
         }
+        if view.awaits_primary(service, member.slot, wall) {
+            lines.push(format!("{name} {}", service.describe_primary_wait(member.slot)));
+        }
         let host = view.occupancy(service.id).and_then(|occupancy| occupancy.best(member.slot));
         if let Some(host) = view.ready_host(member)
             && view.departure(host) == Departure::Leaving
@@ -196,6 +200,13 @@ pub(super) fn awaited_by_update(
             .filter(|host| is_outdated(member, *host))?;
         view.awaited_member(service, member.slot, host, wall)
     })
+}
+
+/// Whether the update itself has taken the member down, which is its normal course.
+pub(super) fn is_being_updated(view: &View, service: &Service, slot: Slot) -> bool {
+    let host = view.occupancy(service.id).and_then(|occupancy| occupancy.best(slot));
+    service.permits_update(slot)
+        && host.is_some_and(|host| view.members().state(host) == Some(MemberState::Alive))
 }
 
 /// Warns of a service that is no group, and whose replicas have gathered on one host with their volumes, as they do in a drain.

@@ -13,7 +13,7 @@ use crate::desired::derived::{Derived, PredeployState};
 use crate::desired::rollout::RolloutState;
 use crate::desired::services::Service;
 use crate::node::Node;
-use crate::query::member_groups::awaited_by_update;
+use crate::query::member_groups::{awaited_by_update, is_being_updated};
 use crate::slots::gates::describe_gate;
 use crate::slots::misplaced::is_forbidden;
 use crate::tasks::own_slot::{AWAITS_DOWNLOAD, UNREADY_REPLACEMENT};
@@ -98,7 +98,8 @@ impl Node {
             return Some(progress);
         }
         if progress.detail.is_empty() {
-            let awaited = awaited_by_update(view, service, self.env.handled_wall);
+            let awaited = awaited_by_update(view, service, self.env.handled_wall)
+                .filter(|awaited| !is_being_updated(view, service, awaited.slot));
             let live = || tasks.iter().filter(is_live);
             let waiting = live().find(|task| !is_serving(task)).map(describe_wait);
             let replaced = || live().filter(|task| !task.up_to_date).find_map(describe_replacement);

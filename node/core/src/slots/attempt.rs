@@ -73,7 +73,7 @@ pub(super) fn attempt(cx: &SlotContext, own_slot: &OwnSlot) -> Vec<Step> {
             Step::Release(reason.into()),
             Step::Requeue,
         ]);
-    } else if cx.is(Leaving) && cx.is(HasStopHook) {
+    } else if cx.is(Leaving) && cx.is(HasStopHook) && !spec.is_member_group {
         // The host's shutdown would stop a new task without its hook.
         steps.push(wait);
     } else if !cx.lacks_capacity() {

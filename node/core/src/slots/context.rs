@@ -175,9 +175,11 @@ impl Reconciler<'_> {
             Condition::InInitialSync => self.peers.in_initial_sync(),
             Condition::Leaving => self.peers.is_leaving(),
             Condition::Draining => members.state(self.env.me) == Some(MemberState::Draining),
+            Condition::StoppedByShutdown if spec.is_member_group => {
+                self.peers.is_shutting_down() && !self.runs_any_member()
+            }
             Condition::StoppedByShutdown => {
-                self.peers.is_shutting_down()
-                    && (spec.is_member_group || !service.volumes_of(slot_id.slot).is_empty())
+                self.peers.is_shutting_down() && !service.volumes_of(slot_id.slot).is_empty()
             }
             Condition::AwaitsTurn => {
                 !self.needs_repair(slot_id, now.at) && !self.has_turn(pass, slot_id)

@@ -4,7 +4,7 @@
 //! restarts on its host even if that is drained or in a minority, and in that an operator can replace it.
 
 use membership::id::TaskId;
-use membership::time::{Instant, Millis};
+use membership::time::{Instant, Millis, Now};
 use shoal_model::slot::SlotId;
 
 use crate::desired::rollout::Rollout;
@@ -15,7 +15,8 @@ use crate::slots::misplaced::{is_forbidden, stop_and_release_with};
 use crate::slots::reconcile::others_could_run;
 use crate::slots::step::Step;
 use crate::slots::takeover::has_confirmed_majority;
-use crate::slots::turns::is_available_here;
+use crate::slots::turns::{is_available_here, is_running, local_members};
+use crate::tasks::containers::grace_of;
 use crate::tasks::own_slot::SHUTTING_DOWN;
 use crate::view::member_groups::Departure;
 use crate::view::occupancy::is_desired;
@@ -42,13 +43,30 @@ impl Reconciler<'_> {
             self.leave_foreign_data(pass, slot_id);
             self.observe_outdated_member(pass, slot_id);
             self.end_skip(pass, slot_id);
-            if self.peers.is_shutting_down() && self.take_turn(pass, slot_id) {
-                // It keeps its claim and its container, and starts here again after the boot.
-                let grace = pass.spec.stop_grace;
-                self.tasks.stop_next(slot_id, pass.now, SHUTTING_DOWN, grace);
-                self.tasks.stop_and_retain(slot_id, pass.now, SHUTTING_DOWN, grace);
-            }
         }
+        if self.peers.is_shutting_down() {
+            self.stop_members_together(pass.now);
+        }
+    }
+
+    /// Stops this host's members of all groups, once each has its turn. They keep their claims and their containers, and start here
+    /// again after the boot.
+    fn stop_members_together(&mut self, now: Now) {
+        let members = local_members(&self.env.view, self.tasks);
+        if !self.take_turns(&members, now) {
+            return;
+        }
+        for slot_id in members {
+            let grace = grace_of(self.env.view.services(), slot_id);
+            self.tasks.stop_next(slot_id, now, SHUTTING_DOWN, grace);
+            self.tasks.stop_and_retain(slot_id, now, SHUTTING_DOWN, grace);
+        }
+    }
+
+    /// Whether a member is still running here. A shutdown restarts the others until then, because another host may be waiting for them.
+    pub(super) fn runs_any_member(&self) -> bool {
+        let members = local_members(&self.env.view, self.tasks);
+        members.into_iter().any(|slot_id| is_running(self.tasks, slot_id))
     }
 
     /// Stops a task whose data no longer is the member's, before it can record itself as the writer again.
@@ -66,6 +84,7 @@ impl Reconciler<'_> {
         } else {
             !group.terms.iter().any(|term| term.has_data_on(me))
                 && !self.volumes.has_overwritten_term(view, slot_id)
+                || view.awaits_primary(pass.service, slot_id.slot, pass.now.wall)
         };
         if !is_foreign {
             return;
@@ -136,6 +155,9 @@ impl Reconciler<'_> {
 
     /// Whether the rules of a group, if the service is one, allow a claim on this host.
     pub(super) fn may_claim_member(&mut self, pass: ServicePass, slot_id: SlotId) -> bool {
+        if self.env.view.awaits_primary(pass.service, slot_id.slot, pass.now.wall) {
+            return false;
+        }
         if !pass.spec.is_member_group || self.has_member_data(pass, slot_id) {
             return true;
         }

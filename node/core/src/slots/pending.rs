@@ -161,8 +161,12 @@ fn placement_reasons(env: &Env, service: &Service, occupancy: &Occupancy) -> Pen
         reasons.set(index, reason);
     }
     for index in planned_slots {
+        let slot = Slot::Index(index);
+        if view.awaits_primary(service, slot, env.handled_wall) {
+            reasons.set(index, format!("it {}", service.describe_primary_wait(slot)));
+        }
         if is_unowned(index)
-            && service.is_companion_slot(Slot::Index(index))
+            && service.is_companion_slot(slot)
             && let Some(reason) = companion_pending_reason(view, service, index)
         {
             reasons.set(index, reason);

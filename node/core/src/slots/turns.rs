@@ -5,8 +5,12 @@
 //! the mutual exclusion of Ricart and Agrawala (1981). It asks again until all have agreed in one round, however long that takes.
 //!
 //! A host that grants a turn abandons its own round. Of two hosts that both stop, each would thus have begun its last round after it
-//! had granted the other's, which is impossible. That depends on no clock and on no stored state. The higher slot has priority, so
-//! that two hosts do not keep yielding to each other.
+//! had granted the other's, which is impossible. That depends on no clock and on no stored state. The round with the higher random
+//! number has priority, so that two hosts do not keep yielding to each other.
+//!
+//! A host that shuts down asks for all its members in one round, and stops none until it has all turns. Otherwise two hosts could each
+//! stop the member that the other is waiting for. The slot cannot decide the priority, because its order differs between groups.
+//! Members of protocol 21 do go by the slot. They and this node may then both refuse or both yield, until a new round has another number.
 
 use std::collections::BTreeSet;
 
@@ -17,9 +21,11 @@ use membership::time::{Instant, Millis, Now};
 use rand::RngExt;
 use shoal_model::slot::{Slot, SlotId};
 
+use crate::desired::services::Service;
 use crate::slots::Reconciler;
 use crate::slots::context::{RECHECK_DELAY, ServicePass};
 use crate::tasks::Tasks;
+use crate::view::View;
 
 /// A member is available once it has been ready for this long, so that one that fails right after its start lets no other stop.
 const MIN_READY: Millis = Millis::from_secs(5);
@@ -46,9 +52,21 @@ pub(super) fn is_available_here(tasks: &Tasks, slot_id: SlotId, now: Now) -> boo
         })
 }
 
+/// This host's slots of all groups.
+pub(super) fn local_members(view: &View, tasks: &Tasks) -> Vec<SlotId> {
+    let is_member = |slot_id: &SlotId| {
+        view.services().get(slot_id.service).is_some_and(Service::is_member_group)
+    };
+    tasks.slots().keys().copied().filter(is_member).collect()
+}
+
+pub(super) fn is_running(tasks: &Tasks, slot_id: SlotId) -> bool {
+    tasks.run(slot_id).is_some_and(|run| !run.is_unstarted())
+}
+
 impl Reconciler<'_> {
     /// Whether planned work may stop the slot's task now. If not, asks for that. This must be the last condition of a stop,
-    /// because a request holds the members with lower slots back.
+    /// because a request may hold the other members back.
     pub(super) fn take_turn(&mut self, pass: ServicePass, slot_id: SlotId) -> bool {
         let has_turn = self.has_turn(pass, slot_id);
         if !has_turn {
@@ -57,57 +75,89 @@ impl Reconciler<'_> {
         has_turn
     }
 
-    /// Always true for a service that is no group, and for a slot in which nothing runs.
+    /// Always true for a service that is no group, and for a slot in which nothing runs. Other work gets no turn during a shutdown.
     pub(super) fn has_turn(&self, pass: ServicePass, slot_id: SlotId) -> bool {
-        if !pass.spec.is_member_group
-            || self.tasks.run(slot_id).is_none_or(|run| run.is_unstarted())
-        {
-            return true;
-        }
-        let Some(members) = self.members_to_ask(pass, slot_id) else { return false };
-        let request = self.open_request(slot_id, pass.now.at);
-        members.into_iter().all(|(slot, host)| {
-            request.is_some_and(|request| request.grants.contains(&(slot, host)))
-        })
+        !pass.spec.is_member_group
+            || !is_running(self.tasks, slot_id)
+            || !self.peers.is_shutting_down() && self.has_grants(slot_id, pass.now)
     }
 
     pub(super) fn request_turn(&mut self, pass: ServicePass, slot_id: SlotId) {
-        let at = pass.now.at;
-        self.env.agenda.at(slot_id.service, at + RECHECK_DELAY * 5);
-        self.slots.turn_requests.retain(|_, request| at < request.until);
-        let (Some(members), Slot::Index(slot)) = (self.members_to_ask(pass, slot_id), slot_id.slot)
-        else {
-            return;
-        };
-        if self.slots.turn_requests.contains_key(&slot_id) {
-            return;
+        if !self.peers.is_shutting_down() {
+            self.begin_round(&[slot_id], pass.now);
+        }
+    }
+
+    /// Like [`Self::take_turn`], for all these members at once.
+    pub(super) fn take_turns(&mut self, members: &[SlotId], now: Now) -> bool {
+        let mut running = members.to_vec();
+        running.retain(|slot_id| is_running(self.tasks, *slot_id));
+        let has_turns = running.iter().all(|slot_id| self.has_grants(*slot_id, now));
+        if !has_turns {
+            self.begin_round(&running, now);
+        }
+        has_turns
+    }
+
+    fn has_grants(&self, slot_id: SlotId, now: Now) -> bool {
+        let Some(members) = self.members_to_ask(slot_id, now) else { return false };
+        let request = self.open_request(slot_id, now.at);
+        members.iter().all(|member| request.is_some_and(|request| request.grants.contains(member)))
+    }
+
+    /// Asks for the turns of these members, unless one of them has to wait anyway or has an open request.
+    fn begin_round(&mut self, slot_ids: &[SlotId], now: Now) {
+        self.slots.turn_requests.retain(|_, request| now.at < request.until);
+        for slot_id in slot_ids {
+            self.env.agenda.at(slot_id.service, now.at + RECHECK_DELAY * 5);
+        }
+        let mut requests = Vec::new();
+        for slot_id in slot_ids.iter().copied() {
+            let (Some(members), Slot::Index(slot)) =
+                (self.members_to_ask(slot_id, now), slot_id.slot)
+            else {
+                return;
+            };
+            if self.slots.turn_requests.contains_key(&slot_id) {
+                return;
+            }
+            requests.push((slot_id, slot, members));
         }
         let round = self.env.rng.random();
         // An overloaded node hears of the grants late.
-        let until = at + ROUND_TIME * self.peers.slowdown(at);
-        self.slots
-            .turn_requests
-            .insert(slot_id, TurnRequest { round, until, grants: BTreeSet::new() });
-        for (_, host) in members {
-            let profile = self.env.view.members().profile(host);
-            if profile.is_some_and(|profile| profile.supports(Feature::MemberGroups)) {
-                self.env.send(host, Message::RequestTurn { service: slot_id.service, slot, round });
+        let until = now.at + ROUND_TIME * self.peers.slowdown(now.at);
+        for (slot_id, slot, members) in requests {
+            let request = TurnRequest { round, until, grants: BTreeSet::new() };
+            self.slots.turn_requests.insert(slot_id, request);
+            for (_, host) in members {
+                let profile = self.env.view.members().profile(host);
+                if profile.is_some_and(|profile| profile.supports(Feature::MemberGroups)) {
+                    let service = slot_id.service;
+                    self.env.send(host, Message::RequestTurn { service, slot, round });
+                }
             }
         }
     }
 
     /// Handles [`Message::RequestTurn`]. A refusal is not sent, because the other host asks again anyway.
-    pub(crate) fn on_turn_request(&mut self, from: NodeId, asking: SlotId, round: u64, now: Now) {
+    pub(crate) fn on_turn_request(
+        &mut self,
+        from: NodeId,
+        service: ServiceId,
+        round: u64,
+        now: Now,
+    ) {
         let view = &self.env.view;
         if self.peers.in_initial_sync() || view.departure(self.env.me) > view.departure(from) {
             return;
         }
-        for slot_id in self.tasks.slot_ids(asking.service) {
+        for slot_id in self.tasks.slot_ids(service) {
             let Slot::Index(slot) = slot_id.slot else { continue };
-            let has_priority = slot_id > asking && self.open_request(slot_id, now.at).is_some();
+            let has_priority =
+                self.open_request(slot_id, now.at).is_some_and(|own| own.round > round);
             if !has_priority && is_available_here(self.tasks, slot_id, now) {
                 self.slots.turn_requests.remove(&slot_id);
-                self.env.send(from, Message::GrantTurn { service: asking.service, slot, round });
+                self.env.send(from, Message::GrantTurn { service, slot, round });
             }
         }
     }
@@ -133,13 +183,13 @@ impl Reconciler<'_> {
     }
 
     /// The members on other hosts that have to agree. `None` if this node already knows that the slot has to wait.
-    fn members_to_ask(&self, pass: ServicePass, slot_id: SlotId) -> Option<Vec<(Slot, NodeId)>> {
-        let (view, me, now) = (&self.env.view, self.env.me, pass.now);
+    fn members_to_ask(&self, slot_id: SlotId, now: Now) -> Option<Vec<(Slot, NodeId)>> {
+        let (view, me) = (&self.env.view, self.env.me);
+        let service = view.services().get(slot_id.service)?;
         if self.peers.in_initial_sync() || !self.tasks.engine_ok() {
             return None;
         }
-        let remaining =
-            view.remaining_members(pass.service, slot_id.slot, view.departure(me), now.wall);
+        let remaining = view.remaining_members(service, slot_id.slot, view.departure(me), now.wall);
         let mut members = Vec::new();
         for (other, host) in remaining.ok()? {
             if host != me {

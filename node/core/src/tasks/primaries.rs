@@ -1,4 +1,4 @@
-//! Tracks which of this node's tasks pass their primary probe. No decision about a task depends on it.
+//! Tracks which of this node's tasks pass their primary probe.
 
 use membership::id::{ServiceId, TaskId};
 use shoal_model::slot::SlotId;

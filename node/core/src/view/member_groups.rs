@@ -16,6 +16,7 @@ use crate::desired::skipped_members::is_skipped;
 use crate::view::View;
 use crate::view::drain_turns::is_just_changed;
 use crate::view::occupancy::is_desired;
+use crate::view::primaries::Primary;
 
 /// Why a host is about to go away. The member on the host with the greater value stops first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,6 +30,7 @@ pub(crate) enum Departure {
 /// A member that keeps planned work from stopping another one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct AwaitedMember {
+    pub slot: Slot,
     /// As `SERVICE.SLOT`.
     name: String,
     cause: String,
@@ -36,7 +38,7 @@ pub(crate) struct AwaitedMember {
 
 impl fmt::Display for AwaitedMember {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, cause } = self;
+        let Self { name, cause, .. } = self;
         write!(
             f,
             "waiting for {name}, {cause}. Only if that is going to last, run `shoal service skip {name}`, which may cost the group its majority"
@@ -58,6 +60,14 @@ impl Service {
 
     pub(crate) fn member_name(&self, slot: Slot) -> String {
         format!("{}.{slot}", self.name())
+    }
+
+    /// Continues a sentence about a member for which [`View::awaits_primary`] holds.
+    pub(crate) fn describe_primary_wait(&self, slot: Slot) -> String {
+        format!(
+            "starts empty once another member is the primary. Only if none can take over, run `shoal service skip {}`, after which the others may copy its empty data",
+            self.member_name(slot)
+        )
     }
 
     /// Whether the group is held after a restore of one of this member's volumes.
@@ -116,6 +126,18 @@ impl View {
         skipped.map(|slot_id| slot_id.slot).collect()
     }
 
+    /// Whether a replaced primary has to wait for a successor. If it returned sooner, it could keep its role, and the others would
+    /// copy its empty data. No timeout ends the wait, and neither does the state of the others, which may be unready without a primary.
+    pub(crate) fn awaits_primary(&self, service: &Service, slot: Slot, wall: Wall) -> bool {
+        let term = service.group_of(slot).and_then(|group| group.term());
+        let is_successor = |primary: &Primary| primary.is_confirmed && primary.slot != slot;
+        term.is_some_and(|term| term.awaits_primary)
+            && service.primary_name().is_some()
+            && service.group_members().any(|other| other.slot != slot)
+            && !self.primaries(service.id).iter().any(is_successor)
+            && !is_skipped(&self.registers, SlotId { service: service.id, slot }, wall)
+    }
+
     /// The members that must stay up while `slot` is down, each with its host. `urgency` is the departure of the slot's own host.
     ///
     /// # Errors
@@ -144,7 +166,11 @@ impl View {
                 Some((host, _)) => format!("whose host {} is going away", self.node_name(host)),
                 None => "which is not ready".to_owned(),
             };
-            return Err(AwaitedMember { name: service.member_name(other.slot), cause });
+            return Err(AwaitedMember {
+                slot: other.slot,
+                name: service.member_name(other.slot),
+                cause,
+            });
         }
         Ok(remaining)
     }

@@ -269,6 +269,7 @@ mod tests {
             earlier_failover: None,
             generation: 0,
             starts_empty: false,
+            awaits_primary: false,
             follows_replacement: false,
             has_member_writes: false,
         }

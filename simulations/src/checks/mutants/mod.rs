@@ -73,6 +73,8 @@ struct Mutant {
     /// The first network config that it computed.
     first_network_config: RefCell<Option<Arc<DesiredNetworkConfig>>>,
     ran: BTreeSet<SlotId>,
+    /// Whether it has stopped a task for a shutdown.
+    has_retained_task: bool,
     backends: routing::KnownBackends,
 }
 
@@ -114,6 +116,7 @@ pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
             last_facts: None,
             starts: BTreeMap::new(),
             ran: BTreeSet::new(),
+            has_retained_task: false,
             backends: routing::KnownBackends::default(),
             first_network_config: RefCell::new(None),
         };
@@ -316,6 +319,10 @@ impl Mutant {
                 Mutation::NeverStarts => return None,
                 _ => {}
             },
+            (
+                Mutation::StopsOneMember,
+                Effect::Runtime { action: RuntimeAction::Stop { retain: true, .. }, .. },
+            ) => return (!std::mem::replace(&mut self.has_retained_task, true)).then_some(effect),
             (Mutation::NeverStops, Effect::Runtime { id, action: RuntimeAction::Stop { .. } }) => {
                 self.injected.push_back(Input::Done { id: *id, result: ActionResult::Stopped });
                 return None;

@@ -237,6 +237,8 @@ pub enum Mutation {
     SpinsWithoutEngine,
     /// Stops a member of a group without the agreement of the others.
     AssumesTurns,
+    /// Stops only one of its members for a shutdown, and keeps that down while the others run.
+    StopsOneMember,
     /// Starts every task of a member as if it had been replaced.
     StartsMembersEmpty,
 }

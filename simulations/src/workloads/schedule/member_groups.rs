@@ -1,6 +1,6 @@
-//! The group of a random run, and the planned work that operators begin on it through any node, often two at once.
+//! The groups of a random run, and the planned work that operators begin on them through any node, often two at once.
 
-use super::draw::GROUP;
+use super::draw::GROUPS;
 use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
@@ -8,18 +8,20 @@ use crate::run::faults::{Fault, Kind};
 use crate::run::operators::{OperatorAction, ServiceParams};
 
 impl Schedule {
-    pub(super) fn draw_member_group(&mut self, rng: &mut SimRng) {
+    pub(super) fn draw_member_groups(&mut self, rng: &mut SimRng) {
         self.member_groups = true;
         let members = self.hosts.min(3);
-        let draft = ServiceParams {
-            is_group: true,
-            health_check: rng.per_mille(500),
-            with_log: rng.per_mille(200),
-            // A start that fails at random must not pause the update for good.
-            update: Some(("stop-first".to_owned(), 1)),
-            ..ServiceParams::web(members.into())
-        };
-        self.add_action(UP_MS + 1_000, OperatorAction::Create { service: GROUP, draft }, rng);
+        for service in GROUPS {
+            let draft = ServiceParams {
+                is_group: true,
+                health_check: rng.per_mille(500),
+                with_log: rng.per_mille(200),
+                // A start that fails at random must not pause the update for good.
+                update: Some(("stop-first".to_owned(), 1)),
+                ..ServiceParams::web(members.into())
+            };
+            self.add_action(UP_MS + 1_000, OperatorAction::Create { service, draft }, rng);
+        }
         let mut at_ms = UP_MS + FAULT_FREE_MS;
         while at_ms < self.heal_ms {
             self.draw_planned_work(at_ms, members, rng);
@@ -30,7 +32,8 @@ impl Schedule {
     }
 
     fn draw_planned_work(&mut self, at_ms: u64, members: u32, rng: &mut SimRng) {
-        let (service, host) = (GROUP, rng.below(self.hosts.into()) as u32);
+        let service = GROUPS[rng.index(GROUPS.len())];
+        let host = rng.below(self.hosts.into()) as u32;
         let member = rng.between(1, members.into()) as u32;
         let lasts_ms = rng.span(Span::secs(5), Span::secs(40)).as_ms();
         let act = match rng.below(20) {
@@ -42,7 +45,9 @@ impl Schedule {
                 OperatorAction::Drain { host }
             }
             11..14 => {
-                let fault = Fault { kind: Kind::Shutdown, hosts: vec![host], lasts_ms, amount: 0 };
+                let mut hosts = vec![host];
+                hosts.extend(rng.per_mille(500).then_some((host + 1) % self.hosts));
+                let fault = Fault { kind: Kind::Shutdown, hosts, lasts_ms, amount: 0 };
                 return self.steps.push(Step { at_ms, action: StepAction::Fault(fault) });
             }
             14..16 => OperatorAction::Scale {

@@ -113,7 +113,8 @@ pub struct Schedule {
     /// Whether claims are deleted after healing, and must then start empty.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub claims: bool,
-    /// Whether the lost members of groups are replaced after healing, and the groups must then complete an update.
+    /// Whether the lost members of groups are replaced after healing, and the groups must then complete an update and
+    /// a reboot of several hosts at once.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub member_groups: bool,
     /// Whether an inadmissible rollback is tried after healing.
@@ -207,7 +208,7 @@ impl Schedule {
             Workload::Kubernetes => self.draw_kubernetes(rng),
             Workload::Claims => self.draw_claims(rng),
             Workload::Workers => self.draw_workers(rng),
-            Workload::MemberGroups => self.draw_member_group(rng),
+            Workload::MemberGroups => self.draw_member_groups(rng),
             Workload::Sharing => self.draw_sharing(rng),
             Workload::Migrations => self.draw_migrations(rng),
             Workload::Nat => self.draw_nat(rng),
@@ -383,6 +384,9 @@ impl Schedule {
         run.require_autoscaling();
         if self.reboot {
             run.reboot_a_writer();
+        }
+        if self.member_groups {
+            run.reboot_members_together();
         }
         run.require_liveness();
         let mut outcome = run.finish();

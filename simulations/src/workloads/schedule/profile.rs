@@ -84,7 +84,7 @@ pub enum Workload {
     LaggingEngines,
     /// A second cluster with a database that elects its primary.
     Primary,
-    /// A group that is updated, scaled, drained and rebooted, and whose members are skipped and replaced.
+    /// Groups that are updated, scaled, drained and rebooted, and whose members are skipped and replaced.
     MemberGroups,
 }
 

@@ -260,6 +260,16 @@ fn remove_host(group: &mut Group, on: HostIx, host: HostIx) {
 }
 
 #[test]
+fn a_replacement_names_the_host_with_the_copy_of_an_unfinished_move() {
+    let mut group = Group::on(5);
+    let (other, lost) = crash_during_a_move(&mut group);
+    let spare = group.hosts_with("db-3").into_iter().find(|host| *host != lost).unwrap();
+    let replace = Command::ReplaceMember { slot: group.member(3), force: false };
+    let reply = format!("{:?}", group.script.command(other, replace));
+    assert!(reply.contains(&format!("unfinished move on host-{}", spare.i())), "{reply}");
+}
+
+#[test]
 fn the_copy_of_an_unfinished_move_does_not_succeed_a_member_that_was_scaled_away() {
     let mut group = Group::on(5);
     let (other, lost) = crash_during_a_move(&mut group);

@@ -1,10 +1,12 @@
-//! Groups, whose members have their own data. The checks `member turns` and `member data` run throughout.
+//! Groups, whose members have their own data. The checks `member turns`, `member shutdowns` and `member data` run throughout.
 #![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 mod data;
 mod planned_work;
+mod primary;
+mod shutdowns;
 
-use membership::id::ServiceId;
+use membership::id::{ServiceId, TaskId};
 use serde_json::{Value, json};
 use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::slot::{Slot, SlotId};
@@ -13,8 +15,10 @@ use simulations::models::links::HostIx;
 use simulations::models::volumes::mount;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
+use simulations::world::observation::Observation;
 
 use crate::harness::set_env;
+use crate::networks::{network, on};
 
 fn group_spec(image: &str) -> Value {
     let mut spec = service("db", image, 3);
@@ -54,6 +58,38 @@ impl Group {
 
     fn hosts(&self) -> [HostIx; 3] {
         [1, 2, 3].map(|number| self.find_host(number).expect("the member is ready"))
+    }
+
+    /// Three members with a primary probe, of which the second is the primary.
+    fn with_primary(seed: u64, hosts: usize) -> Self {
+        let mut script = Script::of(seed, hosts);
+        let back = network(&mut script, h(0), "back", None);
+        let mut spec = on(group_spec("sim/web"), &[back]);
+        let container = &mut spec["TaskTemplate"]["ContainerSpec"];
+        container["Labels"] = json!({ "shoal.probe.primary": "tcp://:80" });
+        // The simulated engine models either probes or a health check.
+        container.as_object_mut().unwrap().remove("Healthcheck");
+        let mut group = Self::start(script, spec);
+        group.elect(2);
+        group
+    }
+
+    /// Lets the member pass the primary probe, and returns its task.
+    fn elect(&mut self, number: u32) -> TaskId {
+        let host = self.find_host(number).unwrap();
+        let task = *self.script.run.checks.truth.ready[&self.member(number)].first().unwrap();
+        self.script.run.world.hosts[host.i()].engine.elect(Some(task));
+        self.script.pass(10);
+        task
+    }
+
+    fn shut_down(&mut self, host: HostIx) {
+        assert!(self.script.run.world.shut_down(host, Span::secs(20)));
+        self.script.run.note(Observation::Disturbed);
+    }
+
+    fn is_on(&self, host: HostIx) -> bool {
+        self.script.run.world.hosts[host.i()].powered
     }
 
     /// The number of ready members whose image or environment contains the text.

@@ -5,28 +5,16 @@ use shoal_model::io::answers::Availability;
 use shoal_model::io::command::Command;
 use simulations::checks::Invariant;
 use simulations::checks::mutants::Mutation;
-use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
 use simulations::run::operators::OperatorAction;
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
 use simulations::workloads::script::{Script, h};
-use simulations::world::observation::Observation;
 
 use super::{Group, group_spec};
 use crate::harness::{NONE, assert_detected, check_names, formed_cluster, mutated, real};
-use crate::networks::{network, on};
 
 impl Group {
-    fn shut_down(&mut self, host: HostIx) {
-        assert!(self.script.run.world.shut_down(host, Span::secs(20)));
-        self.script.run.note(Observation::Disturbed);
-    }
-
-    fn is_on(&self, host: HostIx) -> bool {
-        self.script.run.world.hosts[host.i()].powered
-    }
-
     /// The hosts that are up and know that they are drained.
     fn drained(&self) -> Vec<HostIx> {
         let mut hosts = self.hosts_up();
@@ -47,7 +35,11 @@ fn an_update_and_its_rollback_take_one_member_at_a_time_whatever_the_parallelism
     let mut group = Group::start(Script::of(10_201, 3), spec);
     let hosts = group.hosts();
     group.set_variable(h(0), "V=2");
-    group.wait_with_majority("the update", 240, |group| group.count_with("V=2") == 3);
+    group.wait_with_majority("the update", 240, |group| {
+        let progress = group.script.run.core(h(0)).node().progress(group.id).unwrap();
+        assert!(!progress.detail.contains("service skip"), "{}", progress.detail);
+        group.count_with("V=2") == 3
+    });
     group.script.pass(20);
     let version = group.script.service(h(1), group.id).version;
     group.script.command(h(1), Command::RollbackService { id: group.id, version }).unwrap();
@@ -60,19 +52,9 @@ fn an_update_and_its_rollback_take_one_member_at_a_time_whatever_the_parallelism
 
 #[test]
 fn an_update_takes_the_primary_last() {
-    let mut script = Script::of(10_230, 3);
-    let back = network(&mut script, h(0), "back", None);
-    let mut spec = on(group_spec("sim/web"), &[back]);
-    spec["TaskTemplate"]["ContainerSpec"]["Labels"] = json!({ "shoal.probe.primary": "tcp://:80" });
-    // The simulated engine models either probes or a health check.
-    spec["TaskTemplate"]["ContainerSpec"].as_object_mut().unwrap().remove("Healthcheck");
-    let mut group = Group::start(script, spec);
     // The second member is last neither in ascending nor in descending order.
-    let [_, host, _] = group.hosts();
-    let engine = &mut group.script.run.world.hosts[host.i()].engine;
-    let primary = engine.containers().find(|container| container.is_ready()).unwrap().task;
-    engine.elect(Some(primary));
-    group.script.pass(10);
+    let mut group = Group::with_primary(10_230, 3);
+    let primary = group.elect(2);
     group.set_variable(h(0), "V=2");
     group.wait_with_majority("two updated members", 240, |group| group.count_with("V=2") == 2);
     let is_running = group
