@@ -35,7 +35,12 @@ services:
     volumes: ["pg:/data", "./patroni.yml:/patroni.yml:ro"]
     stop_grace_period: 2m
     labels:
-      shoal.probe.ready: http://:8008/readiness
+      # A standby is ready when it streams and has caught up. Patroni's /readiness passes whenever PostgreSQL runs.
+      # The connection must have lasted, because a standby whose WAL is gone connects for a moment every second.
+      shoal.probe.ready: >-
+        exec:psql -h /tmp -XAtc "select not pg_is_in_recovery() or exists (
+        select from pg_stat_wal_receiver join pg_stat_activity using (pid) where status = 'streaming'
+        and backend_start < now() - interval '2 s' and latest_end_lsn - flushed_lsn < 16e6)" | grep -qx t
       shoal.env.PATRONI_SUPERUSER_PASSWORD: secret:password
       shoal.env.PATRONI_REPLICATION_PASSWORD: secret:password
       shoal.env.PATRONI_RESTAPI_PASSWORD: secret:password

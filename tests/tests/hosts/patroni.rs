@@ -1,4 +1,5 @@
 //! The database guide's recipe for Patroni and etcd loses no commit in random faults and planned work, and is restored from its backup.
+//! The guide's procedures for maintenance work too.
 //!
 //! The client runs on h0, and the members on four other hosts. `SHOAL_STEPS` sets the number of steps, and `SHOAL_SEED` their order
 //! and their hosts.
@@ -22,6 +23,7 @@ use crate::tutorial::shell_setup;
 const GUIDE: &str = include_str!("../../../docs/guides/database.md");
 const COMPOSE: &str = include_str!("../../../docs/examples/patroni/compose.yaml");
 const PATRONI: &str = include_str!("../../../docs/examples/patroni/patroni.yml");
+const UPGRADE: &str = include_str!("../../../docs/examples/patroni/upgrade.sh");
 
 const PASSWORD: &str = "correct-horse";
 const MEMBER_HOSTS: [usize; 4] = [1, 2, 3, 4];
@@ -84,6 +86,21 @@ fn no_acknowledged_commit_is_lost_and_planned_work_pauses_writes_briefly() -> Re
     run.bed.done()
 }
 
+#[test]
+fn a_standby_that_cannot_stream_is_not_ready_and_the_guides_maintenance_works() -> Result<()> {
+    let mut run = Run::start()?;
+    let result = run
+        .return_too_late()
+        .and_then(|()| run.deploy_unknown_password())
+        .and_then(|()| run.upgrade())
+        .and_then(|()| run.change_password());
+    if let Err(error) = result {
+        run.report(format!("{error:#}"));
+    }
+    ensure!(run.violations.is_empty(), "{}", run.violations.join("\n"));
+    run.bed.done()
+}
+
 /// Runs a script on h0 to its successful end, and returns its standard output.
 pub(crate) fn shell(bed: &Testbed, script: &str) -> Result<String> {
     let host = bed.host(0);
@@ -112,6 +129,7 @@ fn write_project(bed: &Testbed, revision: usize) -> Result<()> {
     fs::create_dir_all(&directory)?;
     fs::write(directory.join("compose.yaml"), compose)?;
     fs::write(directory.join("patroni.yml"), PATRONI)?;
+    fs::write(directory.join("upgrade.sh"), UPGRADE)?;
     fs::write(directory.join("db-password"), format!("{PASSWORD}\n"))?;
     Ok(())
 }
@@ -313,6 +331,105 @@ impl Run {
                 running.containers().find(|(_, container)| container.slot == Some(leader));
             primary.map(|(host, _)| host).with_context(|| running.to_string())
         })
+    }
+
+    /// The number of the primary's member.
+    fn find_primary(&self) -> Result<u64> {
+        let running = self.bed.running_on(&[self.wait_healthy()?], "ha_pg");
+        running.first()?.1.slot.context("the primary has no slot")
+    }
+
+    fn wait_for_warning(&self, text: &str) -> Result<()> {
+        wait_for(&format!("the warning `{text}`"), TIMEOUT, || {
+            let status = shell(&self.bed, "shoal status 2>&1 || true")?;
+            require(status.contains(text), status)
+        })
+    }
+
+    fn return_too_late(&mut self) -> Result<()> {
+        let member = self.find_primary()? % 3 + 1;
+        println!("ha_pg.{member} returns after its WAL has been removed");
+        let running = self.bed.running("ha_pg");
+        let found = running.containers().find(|(_, container)| container.slot == Some(member));
+        let (host, _) = found.with_context(|| running.to_string())?;
+        let patronictl = "shoal exec ha_pg patronictl -c /patroni.yml";
+        let settings = "--set member_slots_ttl=0 --pg wal_keep_size=16MB";
+        shell(&self.bed, &format!("{patronictl} edit-config --force {settings}"))?;
+        self.bed.crash(host)?;
+        wait_for("the end of its replication slot", TIMEOUT, || {
+            let slots = self.log.query("select slot_name from pg_replication_slots")?;
+            require(!slots.contains(&format!("pg{member}")), slots)
+        })?;
+        for _ in 0..5 {
+            self.log.wait_for_commit()?;
+            self.log.query("select pg_switch_wal(); checkpoint")?;
+        }
+        self.bed.restart(host)?;
+        wait_for("its attempts to stream", TIMEOUT, || {
+            let id = self.bed.running_on(&[host], "ha_pg").first()?.1.id.clone();
+            let url = self.bed.host(host).engine().url();
+            let logs = shell(&self.bed, &format!("docker -H {url} logs {id} 2>&1"))?;
+            require(logs.matches("has already been removed").count() >= 20, logs)
+        })?;
+        let status = shell(&self.bed, "shoal status 2>&1 || true")?;
+        ensure!(status.contains(&format!("ha_pg.{member} is down or not ready")), "{status}");
+
+        let reinit = format!("{patronictl} reinit pg pg2 --force");
+        shell(&self.bed, &from_guide(&reinit)?.replace("pg2", &format!("pg{member}")))?;
+        self.wait_healthy().map(drop)
+    }
+
+    fn deploy_unknown_password(&mut self) -> Result<()> {
+        println!("deploying a password that the database does not have");
+        let deploy = "cd ha; echo unknown >db-password; shoal deploy -y --timeout 45s 2>&1";
+        let output = shell(&self.bed, &format!("{deploy} || echo refused"))?;
+        ensure!(output.ends_with("refused\n"), "the deploy has succeeded:\n{output}");
+        self.wait_for_warning("its update is waiting for ha_pg.")?;
+        self.log.wait_for_commit()?;
+        shell(&self.bed, "cd ha; shoal rollback -y")?;
+        write_project(&self.bed, 0)?;
+        self.wait_healthy().map(drop)
+    }
+
+    /// The image has one version of PostgreSQL, which `pg_upgrade` converts like an older one.
+    fn upgrade(&mut self) -> Result<()> {
+        const IDENTIFIER: &str = "select system_identifier from pg_control_system()";
+        let (primary, before) = (self.find_primary()?, self.log.query(IDENTIFIER)?);
+        println!("upgrading ha_pg.{primary}");
+        self.log.wait_for_commit()?;
+        shell(&self.bed, from_guide("shoal service scale ha_pg=0")?)?;
+        wait_for("the members to stop", TIMEOUT, || self.bed.running("ha_pg").is_exactly(0))?;
+        for (offset, command) in (0..).zip([
+            "shoal run ha_pg.1 sh -s 18 < upgrade.sh",
+            "shoal run ha_pg.2 mv /data/pg /data/old",
+            "shoal run ha_pg.3 mv /data/pg /data/old",
+        ]) {
+            let member = format!("ha_pg.{}", (primary - 1 + offset) % 3 + 1);
+            let command = from_guide(command)?.replace(&format!("ha_pg.{}", offset + 1), &member);
+            shell(&self.bed, &format!("cd ha; {}", command.replace("18", "17")))?;
+        }
+        write_project(&self.bed, 1)?;
+        let stop = "sed -i '/^  pg:/,$s/replicas: 3/replicas: 0/' compose.yaml";
+        shell(&self.bed, &format!("cd ha; {stop}; shoal deploy -y"))?;
+        write_project(&self.bed, 1)?;
+        shell(&self.bed, "cd ha; shoal deploy -y")?;
+        let analyze = "shoal exec ha_pg vacuumdb -h primary.pg --all --analyze-in-stages";
+        shell(&self.bed, from_guide(analyze)?)?;
+        self.wait_healthy()?;
+        ensure!(self.log.query(IDENTIFIER)? != before, "the data has not been converted");
+        self.log.wait_for_commit()?;
+        let lost = self.log.missing_from(&self.log.query(ALL_IDS)?).len();
+        require(lost == 0, format!("{lost} commits are missing after the upgrade"))
+    }
+
+    /// The client keeps the old password, so this comes last.
+    fn change_password(&self) -> Result<()> {
+        println!("changing the password");
+        let psql = "shoal exec ha_pg psql -h primary.pg";
+        let alter = format!(r"{psql} -c '\password postgres' -c '\password replicator'");
+        shell(&self.bed, &format!("yes second | head -n 4 | {}", from_guide(&alter)?))?;
+        shell(&self.bed, "cd ha; echo second >db-password; shoal deploy -y")?;
+        shell(&self.bed, &format!("{psql} -c 'insert into commits default values'")).map(drop)
     }
 
     fn back_up_and_restore(&mut self) -> Result<()> {
