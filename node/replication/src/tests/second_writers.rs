@@ -111,7 +111,7 @@ fn the_previous_writer_tells_its_successor_which_container_holds_up_the_move() {
 }
 
 #[test]
-fn a_declared_container_stops_a_standby_only_once_it_has_written() {
+fn a_declared_container_stops_a_standby_only_if_its_copy_is_changed_or_incomplete() {
     let connects = |disk: &Inspection| {
         let mut replicator = replicator_with(VolumeRole::Secondary { writer: OTHER });
         has_job(&run_on(&mut replicator, disk, now(0)), |job| matches!(job, Job::Open { .. }))
@@ -120,6 +120,7 @@ fn a_declared_container_stops_a_standby_only_once_it_has_written() {
     assert!(connects(&disk));
     disk.volumes[0].seal = Some(1);
     assert!(!connects(&disk));
+    assert!(!connects(&written_by(WriterKind::Declared, VolumeMark::Filling)));
 }
 
 #[test]
