@@ -60,7 +60,7 @@ pub(crate) fn save_ssh(name: &str, mut roster: Roster, force: bool) -> Outcome {
         let old = read_address(name)?;
         if !old.starts_with("ssh://") || !file.read(&old).is_same_cluster(&roster) {
             return Err(Failure::usage(format!(
-                "context {name} already exists, for {old}. Choose another name with `shoal login {} --context NAME`, or replace it with `shoal login {0} --force`",
+                "context {name} already exists, for {old}. Choose another name with `shoal login {} --context NAME`, or replace it with `shoal login {0} --context {name} --force`",
                 roster.address
             )));
         }

@@ -27,7 +27,7 @@ pub enum ClientError {
         is_denied: bool,
     },
     #[error(
-        "{0} belongs to another cluster than before, and this command has no other member of that one to use. If the new cluster replaces it, run `shoal login` for this address again. To use it once, name it with --host"
+        "{0} belongs to another cluster than before, and this command has no other member of that one to use. If the new cluster replaces it, run `shoal login` for this address again, for a context with --context NAME --force. To use it once, name it with --host"
     )]
     OtherCluster(String),
     #[error(

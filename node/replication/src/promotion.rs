@@ -203,8 +203,10 @@ impl Group {
             if !inspection.any(|volume| volume.in_use) {
                 self.start_on_disk(self.next_removal(inspection), context);
             }
-            let reason =
-                format!("waiting until the removed volume {volume} is deleted from this host");
+            let obstacle = inspection.describe_obstacle();
+            let reason = format!(
+                "waiting until the removed volume {volume} is deleted from this host{obstacle}"
+            );
             return self.wait(promotion, Some(reason), QUICK_RETRY, context);
         }
         let mut local = inspection.volumes.iter().zip(&self.volumes);
@@ -212,7 +214,9 @@ impl Group {
             .find(|(state, _)| state.has_files && !state.external)
             .map(|(_, name)| name.clone());
         if let (Some(Takeover::Empty), Some(name)) = (&params.takeover, leftover) {
-            let reason = format!("waiting until the old data of volume {name} is a conflict copy");
+            let obstacle = inspection.describe_obstacle();
+            let reason =
+                format!("waiting until the old data of volume {name} is a conflict copy{obstacle}");
             if !inspection.any(|volume| volume.in_use) {
                 self.start_on_disk(Job::KeepAsConflict { volume: name }, context);
             }
@@ -473,7 +477,7 @@ impl Group {
             }
             _ => volume.position() == Some(position),
         };
-        let is_busy = inspection.any(|volume| volume.in_use)
+        let is_busy = inspection.has_exclusive_writer()
             || matches!(
                 assignment.role,
                 VolumeRole::InUse | VolumeRole::Primary { running: true, .. }

@@ -37,7 +37,7 @@ impl Writer {
     pub fn describe(&self) -> String {
         let Self { volume, container, .. } = self;
         format!(
-            "container {container} writes volume {volume} outside the service. Stop and remove that container; what it has written is kept"
+            "container {container} writes volume {volume} outside the service. Stop and remove it; its writes are kept. To run both, give it :ro or the label shoal.shares-volumes=true"
         )
     }
 }
@@ -62,6 +62,15 @@ impl Inspection {
     pub(super) fn name_writer(&self) -> String {
         let writer = self.writers.iter().max_by_key(|writer| writer.kind);
         writer.map_or("a container".to_owned(), |writer| format!("container {}", writer.container))
+    }
+
+    /// Continues a sentence about data that cannot be deleted or moved aside while it is in use.
+    pub(super) fn describe_obstacle(&self) -> String {
+        if self.any(|volume| volume.in_use) {
+            format!(", for which {} has to stop", self.name_writer())
+        } else {
+            String::new()
+        }
     }
 
     /// Explains why a standby copy receives nothing, if that is because it is in use. `is_kept`: it need not be moved aside.

@@ -202,6 +202,14 @@ struct ReplacementRisks {
     /// The names of the other members that are not ready.
     unready: Vec<String>,
     has_ready_member: bool,
+    /// The group has a primary probe, which no other member passes.
+    lacks_other_primary: bool,
+}
+
+fn describe_missing_primary(name: &str) -> String {
+    format!(
+        "No other member is the primary, so if {name} starts in that role, the others may copy its empty data"
+    )
 }
 
 impl ReplacementRisks {
@@ -209,11 +217,20 @@ impl ReplacementRisks {
         let others = service.group_members().filter(|other| other.slot != slot);
         let (ready, unready): (Vec<_>, Vec<_>) =
             others.partition(|other| view.ready_host(*other).is_some());
+        let primaries = view.primary_slots(service.id);
         Self {
-            is_primary: view.primary_slots(service.id).contains(&slot),
+            is_primary: primaries.contains(&slot),
+            lacks_other_primary: service.primary_name().is_some()
+                && service.group_members().any(|other| other.slot != slot)
+                && primaries.iter().all(|primary| *primary == slot),
             unready: unready.iter().map(|other| service.member_name(other.slot)).collect(),
             has_ready_member: !ready.is_empty(),
         }
+    }
+
+    /// Whether the member is a primary from which another can take over. A group without another ready member is broken.
+    fn has_successor(&self) -> bool {
+        self.is_primary && self.has_ready_member
     }
 
     /// Returns whole sentences, each followed by a space.
@@ -230,6 +247,9 @@ impl ReplacementRisks {
                 "{} {verb} down or not ready, so the group may need {name} for its majority or its data. ",
                 self.unready.join(", ")
             ));
+        }
+        if self.lacks_other_primary && !self.has_successor() {
+            sentences.push(format!("{}. ", describe_missing_primary(name)));
         }
         sentences.concat()
     }
@@ -295,9 +315,8 @@ impl Drafter<'_> {
             }
         };
         let to = view.node_name(host);
-        // A group without another ready member is broken, and has no successor to wait for.
-        let awaits_primary = risks.is_primary && risks.has_ready_member
-            || view.awaits_primary(&service, slot_id.slot, now.wall);
+        let awaits_primary =
+            risks.has_successor() || view.awaits_primary(&service, slot_id.slot, now.wall);
         let profile = view.members().profile(host);
         if awaits_primary && !profile.is_some_and(|new| new.supports(Feature::PrimaryHandover)) {
             return Err(conflict(format!(
@@ -306,7 +325,10 @@ impl Drafter<'_> {
         }
         let condition = if awaits_primary { ", once another member is the primary" } else { "" };
         let kept = describe_kept_data(view, latest);
-        let text = format!("{name} starts empty on {to}{condition}. {kept}");
+        let mut text = format!("{name} starts empty on {to}{condition}. {kept}");
+        if !awaits_primary && risks.lacks_other_primary {
+            text = format!("{text}. {}", describe_missing_primary(&name));
+        }
         let epoch = self.store.next_term_epoch(self.env, self.peers, latest.epoch, now);
         let replace = |term: &WriterTerm| WriterTerm {
             awaits_primary,

@@ -65,7 +65,7 @@ impl Service {
     /// Continues a sentence about a member for which [`View::awaits_primary`] holds.
     pub(crate) fn describe_primary_wait(&self, slot: Slot) -> String {
         format!(
-            "starts empty once another member is the primary. Only if none can take over, run `shoal service skip {}`, after which the others may copy its empty data",
+            "starts empty once another member is the primary. If the others need it for that, run `shoal service skip {}`. Check first that one of them leads, or they may copy its empty data",
             self.member_name(slot)
         )
     }

@@ -89,6 +89,8 @@ fn the_primary_of_a_broken_group_is_replaced_at_once() {
     group.script.crash(first);
     group.script.crash(third);
     group.script.pass(60);
+    let refusal = group.replace(host, 2, false).unwrap_err();
+    assert!(refusal.contains("the others may copy its empty data. To start"), "{refusal}");
     group.replace(host, 2, true).unwrap();
     group.script.pass(30);
     group.wait_for_member(2);

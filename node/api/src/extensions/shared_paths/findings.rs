@@ -87,10 +87,16 @@ impl<'a> Findings<'a> {
                 doubts.join("; ")
             ));
         }
+        if self.groups.is_empty() && self.read_only.is_empty() && self.unknown.is_empty() {
+            return Some(format!(
+                "service {service}: {path} is not known to be shared: {}. Check that the network share is mounted, and create the directory on it once",
+                problems.join("; ")
+            ));
+        }
         let failure =
             if self.missing.is_empty() && self.read_only.is_empty() { "" } else { ", or fail" };
         Some(format!(
-            "service {service}: {path} is not shared, so on another host the service would start on other data{failure}: {}. Use a named volume, pin the service, or mount the same network share on every host. If each host may have its own files, list the path in x-shoal.per_host",
+            "service {service}: {path} is not shared, so on another host the service would start on other data{failure}: {}. Use a named volume, pin the service, or mount the same network share on every host. If each host may have its own files, list the path in x-shoal.per_host, or for docker stack deploy in the label shoal.per-host",
             problems.join("; ")
         ))
     }
@@ -121,6 +127,9 @@ mod tests {
             Findings::of(states.into_iter()).describe("db", "/nfs")
         };
         assert_eq!(describe(share.clone()), None);
+        let missing = [("h1", PathState::Missing), ("h2", PathState::Missing)];
+        let missing = Findings::of(missing.into_iter()).describe("db", "/nfs/db").unwrap();
+        assert!(missing.contains("create the directory on it") && !missing.contains("per_host"));
         let differs =
             "would start on other data: it is a different directory on h1, h2 than on h3.";
         for (last, expected) in [
