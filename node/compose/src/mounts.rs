@@ -23,7 +23,7 @@ impl Translator<'_> {
         }
         let fields = service.fields();
         let written = fields.container().mounts.iter().filter_map(written_host_path);
-        let per_host = Vec::from_iter(written.filter(|path| self.is_listed("per_host", path)));
+        let per_host = Vec::from_iter(written.filter(|path| self.is_per_host(path)));
         if !per_host.is_empty() {
             service.spec["Labels"][PER_HOST] = json!(per_host.join(","));
         }
@@ -258,12 +258,20 @@ impl Translator<'_> {
     }
 
     fn is_declared_host_path(&self, path: &str) -> bool {
-        self.is_listed("host_paths", path) || self.is_listed("per_host", path)
+        self.match_listed("host_paths", path).is_some() || self.is_per_host(path)
     }
 
-    /// Whether the path is at or below one of those in a top-level setting.
-    fn is_listed(&self, setting: &str, path: &str) -> bool {
-        items(&self.project["x-shoal"][setting]).any(|listed| is_below(path, text(listed)))
+    /// The more specific entry decides if a path is below both settings. `..` could lead out of the listed directory.
+    fn is_per_host(&self, path: &str) -> bool {
+        self.match_listed("per_host", path) > self.match_listed("host_paths", path)
+            && !path.split('/').any(|part| part == "..")
+    }
+
+    /// Returns the length of the longest directory in a top-level setting that the path is at or below.
+    fn match_listed(&self, setting: &str, path: &str) -> Option<usize> {
+        let listed = items(&self.project["x-shoal"][setting]).map(text);
+        let matching = listed.filter(|directory| is_below(path, directory));
+        matching.map(|directory| directory.trim_end_matches('/').len()).max()
     }
 
     /// Whether a service can change something at or below this path, so that a copy would become outdated.

@@ -252,6 +252,8 @@ fn only_written_data_that_is_not_declared_per_host_has_to_be_shared() {
         bind("/nfs/fonts", true),
         bind("/var/log/a,b", false),
         bind("/nfs/cache", false),
+        bind("/nfs/cache/../rows", false),
+        bind("/var/log/share", false),
         bind("/run/docker.sock", false),
         volume("data"),
     ];
@@ -260,11 +262,15 @@ fn only_written_data_that_is_not_declared_per_host_has_to_be_shared() {
         "db": {"volumes": mounts},
     }));
     project["volumes"]["data"] = json!({"driver_opts": {"o": "bind", "device": "/nfs/files"}});
-    project["x-shoal"] = json!({"host_paths": ["/nfs"], "per_host": ["/var/log", "/nfs/cache"]});
+    project["x-shoal"] =
+        json!({"host_paths": ["/nfs", "/var/log/share"], "per_host": ["/var/log", "/nfs/cache"]});
     let services = translate(&project, &LAPTOP).unwrap().services;
     let [agent, db] = [0, 1].map(|index| services[index].fields());
     assert!(crate::data::paths_to_share(&agent).is_empty());
-    assert_eq!(crate::data::paths_to_share(&db), ["/nfs/db", "/nfs/files", "/nfs/slots"].into());
+    assert_eq!(
+        crate::data::paths_to_share(&db),
+        ["/nfs/cache/../rows", "/nfs/db", "/nfs/files", "/nfs/slots", "/var/log/share"].into()
+    );
     project["x-shoal"]["per_host"] = json!(["logs"]);
     assert!(translate(&project, &LAPTOP).unwrap_err()[0].starts_with("x-shoal: expected"));
 }

@@ -1,4 +1,5 @@
 //! Programs that write with direct I/O to a slow disk get a state that a power failure could leave: from a failover, an export and a backup.
+#![expect(clippy::print_stdout, reason = "a long test shows its progress")]
 
 use std::time::Duration;
 
