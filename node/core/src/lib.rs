@@ -67,5 +67,6 @@ pub use records::pools::PoolCipher;
 pub use shoal_model::io::progress::{AWAITS_PROMOTION, PREDEPLOY_RETRY};
 pub use shoal_model::io::{Effect, Input, Notice};
 pub use shoal_model::settings::{HostPool, Settings};
+pub use tasks::own_slot::REPLACED;
 pub use view::facts::Sign;
 pub use view::members::{Admission, AdmissionBody, initial_availability_record};

@@ -51,7 +51,9 @@ impl Deployments {
                     format!("starts {version} of {service} before its predeploy job has succeeded");
                 return Some((Invariant::Predeploy, text));
             }
-            DeploymentEvent::Ready | DeploymentEvent::NeedsMigration(..) => {}
+            DeploymentEvent::Ready
+            | DeploymentEvent::NeedsMigration(..)
+            | DeploymentEvent::Replaced(_) => {}
             DeploymentEvent::NeedsRelease { service, template, version, is_watched } => {
                 if !self.released.contains(&(*service, *template)) {
                     let text = format!("starts {version} of {service}, which was not promoted");
@@ -101,7 +103,9 @@ impl Check for Deployments {
                     DeploymentEvent::NeedsMigration(..) => findings.judge(Invariant::Predeploy),
                     DeploymentEvent::NeedsRelease { .. } => findings.judge(Invariant::Canary),
                     DeploymentEvent::NeedsPredecessors(..) => findings.judge(Invariant::StartOrder),
-                    DeploymentEvent::Migrated(..) | DeploymentEvent::Released(..) => {}
+                    DeploymentEvent::Migrated(..)
+                    | DeploymentEvent::Released(..)
+                    | DeploymentEvent::Replaced(_) => {}
                 }
                 if let Some((check, reason)) = self.judge(event) {
                     findings.push(at, check, format!("{host} {reason}"));

@@ -13,6 +13,7 @@
 //! - `releases`: two releases exclude each other while their nodes can reach each other. A failed one leaves the last
 //!   good version unless it has a migration, and a rollback runs no migration.
 //! - `member turns`: a member that has just failed counts only once its own node can know that, and a skipped one does not.
+//! - `updates`: a slot counts as not ready once its node has said so, and the other node can have heard it.
 //! - `pods`: after healing, the model skips the rest of a backoff.
 
 use std::fmt;
@@ -103,6 +104,8 @@ invariants! {
         "no task starts before its dependencies and its predecessors have been available";
     Readiness: "readiness", floor(5, 50), "no task is ready before its init containers and its probes have passed";
     Pods: "pods", floor(5, 100), "a pod starts its containers in order, and outlasts the exit of any of them";
+    Updates: "updates", floor(100, 30),
+        "no old replica that serves is stopped while its update is paused, or while a replaced slot is not ready";
     Predeploy: "predeploy", floor(5, 50), "no version starts before its predeploy job has succeeded";
     Canary: "canary", floor(5, 50), "no replica runs a version that was not promoted, and every release ends";
     ScaleToZero: "sleep", floor(3, 100), "an unused service scales to zero, and a request or an update wakes it";

@@ -49,6 +49,7 @@ mod standbys;
 mod start_order;
 mod ticks;
 mod truth;
+mod updates;
 mod verdicts;
 mod volumes;
 
@@ -190,6 +191,7 @@ impl Default for Checks {
                 Box::new(rebalancing::Rebalancing::default()),
                 Box::new(slow_hosts::SlowHosts::default()),
                 Box::new(deployments::Deployments::default()),
+                Box::new(updates::Updates::default()),
             ],
         }
     }

@@ -1,12 +1,14 @@
-//! Observations about probes, predeploy jobs, canaries and ordered starts.
+//! Observations about probes, predeploy jobs, canaries, ordered starts and updates.
 
 use membership::id::{ServiceId, TaskId};
 use membership::record::Record;
+use membership::time::Wall;
 use shoal_core::desired::derived::Derived;
 use shoal_model::io::runtime::{ContainerState, StartTask};
 use shoal_model::slot::{Slot, SlotId, TemplateId};
-use shoal_model::spec::RestartCondition;
+use shoal_model::spec::controller::Strategy;
 use shoal_model::spec::deployment::{CANARY_LABEL, PREDEPLOY_LABEL, START_LABEL};
+use shoal_model::spec::{FailureAction, RestartCondition, ServiceSpec};
 
 use super::World;
 use crate::models::engine::{Change, Transition, version_of};
@@ -34,6 +36,20 @@ pub enum DeploymentEvent {
     NeedsRelease { service: ServiceId, template: TemplateId, version: String, is_watched: bool },
     /// A node starts a replica of an ordered service.
     NeedsPredecessors(ServiceId, u32),
+    /// A node stops an outdated task for an update.
+    Replaced(Replacement),
+}
+
+/// The stop of an outdated task, with the node's view of the update.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Replacement {
+    pub task: TaskId,
+    pub new_template: TemplateId,
+    /// When the update began.
+    pub update: Wall,
+    pub is_paused: bool,
+    /// The spec accepts that several slots are down at once, or that new tasks fail.
+    pub tolerates_unready_slots: bool,
 }
 
 impl World {
@@ -74,6 +90,36 @@ impl World {
         {
             self.note_deployment(host, DeploymentEvent::NeedsPredecessors(service, index));
         }
+    }
+
+    pub(super) fn observe_replacement(&mut self, host: HostIx, task: TaskId) {
+        self.observations.extend(
+            self.replacement(host, task)
+                .map(DeploymentEvent::Replaced)
+                .map(|event| Observation::Deployment { host, event }),
+        );
+    }
+
+    fn replacement(&self, host: HostIx, task: TaskId) -> Option<Replacement> {
+        let host = &self.hosts[host.i()];
+        let container = host.engine.container_of(task)?;
+        let service = host.core()?.node().service(container.service)?;
+        let (spec, status) = (ServiceSpec::parse(&service.spec).ok()?, service.update_status?);
+        if container.template == spec.template || status.completed.is_some() {
+            return None;
+        }
+        let config = if status.state.starts_with("rollback") { spec.rollback } else { spec.update };
+        let overlaps = config.start_first && spec.host_ports.is_empty() && spec.generic.is_empty();
+        Some(Replacement {
+            task,
+            new_template: spec.template,
+            update: status.started,
+            is_paused: status.state.ends_with("paused"),
+            tolerates_unready_slots: !overlaps && config.parallelism != 1
+                || spec.strategy() == Strategy::Recreate
+                || config.action == FailureAction::Continue
+                || config.max_failures_per_mille > 0,
+        })
     }
 
     pub(super) fn observe_releases(&mut self, host: HostIx, records: &[Record]) {

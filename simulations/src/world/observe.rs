@@ -50,6 +50,9 @@ impl World {
             }) = effect
             {
                 self.observe_displacement(host, *service, *task, text);
+                if text == shoal_core::REPLACED {
+                    self.observe_replacement(host, *task);
+                }
             }
         }
         for effect in effects {

@@ -64,6 +64,9 @@ fn resumed_node_stops_nothing_based_on_stale_readiness() {
     script.freeze(h(0), false);
     script.run.pass(Span::ms(200));
     assert!(script.running(h(0)).is_superset(&old), "the old container keeps running");
+    script.pass(30);
+    assert_eq!(script.running(h(0)), old, "the failure has paused the update");
+    script.update(h(0), web, |_| {}).expect("accepted by a single node");
     script.wait("a live replacement", 30, |script| {
         script.check_converged().is_ok() && script.running(h(0)).is_disjoint(&old)
     });

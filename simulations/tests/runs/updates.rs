@@ -1,4 +1,4 @@
-//! Rolling updates: an old task is not stopped for a new one that cannot be created.
+//! Rolling updates: an old task is not stopped for a new one that cannot be created, or for a version that fails.
 
 use std::collections::BTreeSet;
 
@@ -9,14 +9,18 @@ use shoal_model::io::command::{Command, Reply};
 use shoal_model::slot::TaskState;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::files::RedactedBytes;
+use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
+use simulations::models::node_core::CoreFactory;
 use simulations::run::operators::assets::digest;
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
 use simulations::world::observation::Observation;
 
-use crate::harness::reserve_cpu;
+use crate::harness::{
+    NONE, assert_detected, formed_cluster, heal_and_check, mutated, real, reserve_cpu,
+};
 
 fn running(script: &Script) -> BTreeSet<TaskId> {
     let hosts = 0..script.run.world.hosts.len() as u32;
@@ -215,4 +219,32 @@ fn update_with_larger_reservations_moves_or_waits_for_capacity() {
     assert_eq!(remarks.filter_map(|task| task.status.error).next(), None);
     script.pass(60);
     script.done();
+}
+
+/// Updates services with a health check, in both orders, to a version that loses its readiness within seconds.
+fn update_to_a_fading_version(factory: CoreFactory) -> Vec<&'static str> {
+    let mut run = formed_cluster(92, 6, factory);
+    for (name, order, parallelism) in [
+        ("a", "start-first", 1),
+        ("b", "start-first", 2),
+        ("c", "start-first", 0),
+        ("d", "stop-first", 1),
+    ] {
+        let mut spec = service(name, "sim/web", 6);
+        spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"] = json!({ "Test": ["CMD", "true"] });
+        spec["UpdateConfig"] = json!({ "Order": order, "Parallelism": parallelism });
+        run.operators.create(&mut run.world, h(0), spec);
+    }
+    run.pass(Span::secs(60));
+    for id in run.operators.services().to_vec() {
+        run.operators.update(&mut run.world, h(1), id, crate::deployments::image("sim/fading"));
+    }
+    run.pass(Span::secs(60));
+    heal_and_check(run)
+}
+
+#[test]
+fn a_version_that_loses_its_readiness_takes_no_further_replica() {
+    assert_eq!(update_to_a_fading_version(real()), NONE);
+    assert_detected(update_to_a_fading_version(mutated(Mutation::TreatsClaimsAsReady)), "updates");
 }

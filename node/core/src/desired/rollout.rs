@@ -5,6 +5,7 @@ use membership::time::Wall;
 use serde::{Deserialize, Serialize};
 use shoal_model::io::answers::UpdateStatus;
 use shoal_model::slot::{Slot, TaskStatus, TemplateId};
+use shoal_model::spec::{ServiceSpec, UpdateConfig};
 
 pub(crate) const UPDATING: &str = "update in progress";
 
@@ -108,6 +109,11 @@ impl Rollout {
     /// Whether the owner of `slot` may replace its task with one from `template`.
     pub(crate) fn permits(&self, template: TemplateId, slot: Slot) -> bool {
         self.template == template.0 && (self.state.is_completed() || self.permitted.contains(&slot))
+    }
+
+    /// The spec's rules for an update or for a rollback, whichever this is.
+    pub(crate) fn config(&self, spec: &ServiceSpec) -> UpdateConfig {
+        if self.state.is_rollback() { spec.rollback } else { spec.update }
     }
 
     /// Whether a task was created by this rollout.

@@ -14,7 +14,7 @@ use crate::desired::derived::Derived;
 use crate::desired::services::Service;
 use crate::node::Node;
 use crate::slots::start_order::unmet_dependency;
-use crate::tasks::own_slot::{BLOCKED_UPDATE, UNREADY_REPLACEMENT};
+use crate::tasks::own_slot::{BLOCKED_UPDATE, UNREADY_REPLACEMENT, UPDATE_FAILING};
 use crate::view::occupancy::is_desired;
 
 /// Grace period before reporting replicas that are starting without an error while others run.
@@ -183,7 +183,8 @@ impl Node {
             .as_ref()
             .is_some_and(|rollout| now.since(Wall(rollout.started_ms)) > STARTUP_GRACE);
         let reason = errors.find(|error| {
-            BLOCKED_UPDATE.contains(error) || is_slow && error.starts_with(UNREADY_REPLACEMENT)
+            let awaits_tasks = error.starts_with(UNREADY_REPLACEMENT) || *error == UPDATE_FAILING;
+            BLOCKED_UPDATE.contains(error) || is_slow && awaits_tasks
         })?;
         Some((OutageKind::UpdatePaused, with_remedy(reason, service)))
     }

@@ -83,6 +83,10 @@ pub(super) enum Condition {
     RejectedCompletion,
     /// The service's rollout permits replacing this slot.
     Permitted,
+    /// The service's update or rollback has paused.
+    Paused,
+    /// The update is not [going well](super::update_health), so no old task that serves may stop.
+    UpdateFailing,
     RollingBack,
     /// Some slot of the service has a task of the current template.
     HasNewTask,
@@ -230,13 +234,9 @@ impl Reconciler<'_> {
             Condition::RejectedCompletion => {
                 self.store.has_rejected_completion(slot_id, spec.template, now.at)
             }
-            Condition::Permitted => {
-                // A member may still be waiting for its turn when the new version fails on another.
-                let is_spared = spec.is_member_group
-                    && service.paused.is_some()
-                    && self.tasks.slots().get(&slot_id).is_some_and(OwnSlot::is_ready);
-                service.permits_update(slot_id.slot) && !is_spared
-            }
+            Condition::Permitted => service.permits_update(slot_id.slot),
+            Condition::Paused => service.paused.is_some(),
+            Condition::UpdateFailing => self.is_update_failing(pass, slot_id.slot),
             Condition::HasNewTask => has_new_task(&self.env.view, pass),
             Condition::Held => self.is_held(pass, slot_id),
             Condition::FallbackFinished => has_finished_fallback(pass.service, slot_id),

@@ -38,6 +38,7 @@ pub(crate) mod takeover;
 #[cfg(test)]
 mod tests;
 pub(crate) mod turns;
+mod update_health;
 
 use std::collections::{BTreeMap, BTreeSet};
 

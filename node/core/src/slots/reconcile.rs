@@ -15,10 +15,10 @@ use shoal_model::spec::{Mode, ServiceSpec};
 use crate::env::Env;
 use crate::slots::attempt::{attempt, reopen};
 use crate::slots::companions::gate_companions;
-use crate::slots::context::{ServicePass, next_recheck};
+use crate::slots::context::ServicePass;
 use crate::slots::lingering::{expire_lingering_claims, release_removed_slot};
 use crate::slots::misplaced::release_misplaced_global;
-use crate::slots::replace::replace;
+use crate::slots::replace::{complete_start_first, replace};
 use crate::slots::step::Step;
 use crate::slots::takeover::take_global;
 use crate::slots::{Reconciler, Slots};
@@ -143,18 +143,17 @@ impl Reconciler<'_> {
         if let Some(until) = await_claims_until.filter(|until| *until > pass.now.at) {
             self.env.agenda.at(slot_id.service, until);
         }
-        let successor =
-            self.tasks.slots().get(&slot_id).and_then(|own_slot| own_slot.next.as_ref());
-        let has_ready_successor = successor
-            .is_some_and(|run| run.is_ready() && run.task_spec.template == pass.spec.template);
-        if pass.spec.controller.is_some() && has_ready_successor {
-            self.tasks.complete_start_first(slot_id, self.env.view.services(), pass.now);
-            self.env.agenda.at(slot_id.service, next_recheck(pass.now.at));
-        }
-        let conflict = self
-            .tasks
-            .run(slot_id)
-            .and_then(|run| self.networking.address_conflict(&self.env.view, &run.addresses));
+        let find_conflict = |reconciler: &Self| {
+            let run = reconciler.tasks.run(slot_id)?;
+            reconciler.networking.address_conflict(&reconciler.env.view, &run.addresses)
+        };
+        self.decide(pass, slot_id, |reconciler, cx| {
+            let own_slot = reconciler.tasks.slots().get(&slot_id);
+            own_slot.map_or_else(Vec::new, |own_slot| {
+                complete_start_first(cx, own_slot, || find_conflict(reconciler).is_some())
+            })
+        });
+        let conflict = find_conflict(self);
         self.decide_own_slot(pass, slot_id, |cx, own_slot| match &own_slot.run {
             _ if own_slot.outcome.is_some() => Vec::new(),
             Some(run) => replace(cx, own_slot, run, conflict),

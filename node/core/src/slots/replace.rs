@@ -1,5 +1,6 @@
 //! Replaces an outdated local task once the rollout permits it: start-first next to the old task, or stop-first as soon
-//! as the new task's image is on this host.
+//! as the new task's image is on this host. An old task that serves is kept unless the update is
+//! [going well](super::update_health). One that does not serve is replaced regardless, because the update may be its repair.
 
 use membership::member::Resources;
 use membership::time::Millis;
@@ -8,17 +9,45 @@ use shoal_model::spec::{Partition, ServiceSpec};
 use crate::network::addresses::AddressConflict;
 use crate::slots::context::Condition::{
     AwaitsTurn, EngineUnavailable, Forbidden, Held, InMinority, IsFallback, NoCapacity,
-    NoCapacityAfterStops, OthersCouldRun, Permitted, RollingBack, UnmetStartOrder,
+    NoCapacityAfterStops, OthersCouldRun, Paused, Permitted, RollingBack, UnmetStartOrder,
+    UpdateFailing,
 };
 use crate::slots::context::SlotContext;
 use crate::slots::misplaced::stop_then_release;
 use crate::slots::step::Step;
 use crate::slots::strategies::must_stop_for_recreate;
 use crate::tasks::edit::SlotEdit;
-use crate::tasks::own_slot::{NO_CAPACITY, NO_DEPENDENCY, OwnSlot, Stage, TaskRun};
+use crate::tasks::own_slot::{
+    NO_CAPACITY, NO_DEPENDENCY, OwnSlot, REPLACED, Stage, TaskRun, UPDATE_FAILING,
+};
 
 /// Interval for rechecking whether any host has capacity for an update.
 const CAPACITY_RECHECK: Millis = Millis(5_000);
+
+/// Interval for rechecking an update that is not going well. No event marks the end of the initial sync for its service.
+const FAILING_RECHECK: Millis = Millis(1_000);
+
+/// Decides whether a ready replacement takes the place of the current task. A task whose address is in conflict is never kept.
+pub(super) fn complete_start_first(
+    cx: &SlotContext,
+    own_slot: &OwnSlot,
+    has_conflict: impl FnOnce() -> bool,
+) -> Vec<Step> {
+    let Some(next) = own_slot.next.as_ref().filter(|next| next.is_ready()) else {
+        return Vec::new();
+    };
+    let is_outdated = |run: &TaskRun| run.task_spec.template != cx.spec.template;
+    let is_kept = own_slot.run.as_ref().is_some_and(|run| {
+        run.is_ready()
+            && (is_outdated(next) || is_outdated(run) && cx.is(UpdateFailing) && !has_conflict())
+    });
+    if is_kept {
+        return Vec::new();
+    }
+    // No event marks the end of `minReadySeconds`.
+    let recheck = cx.spec.controller.is_some().then(|| cx.recheck_soon());
+    [Step::CompleteStartFirst].into_iter().chain(recheck).collect()
+}
 
 /// Decides what happens to `run`, the current task of a slot. `conflict` is a conflict of its addresses, if any.
 pub(super) fn replace(
@@ -39,7 +68,7 @@ pub(super) fn replace(
     }
     let is_outdated = |run: &TaskRun| run.task_spec.template != cx.spec.template;
     if own_slot.next.as_ref().is_some_and(is_outdated) {
-        steps.push(Step::SupersedeNext);
+        steps.push(Step::CancelNext("superseded by a newer update"));
     }
     // A rollback has ended the attempts that have failed beside this task. They must not delay a later update.
     let has_failed_other =
@@ -50,8 +79,24 @@ pub(super) fn replace(
     }
     let next = own_slot.next.as_ref().filter(|next| !is_outdated(next));
     if is_outdated(run) && must_stop_for_recreate(cx, next) {
-        let reason = "replaced by a newer task";
-        steps.extend([Step::StopNext(reason.into()), Step::Stop(reason.into()), Step::Requeue]);
+        steps.extend([Step::StopNext(REPLACED.into()), Step::Stop(REPLACED.into()), Step::Requeue]);
+        return steps;
+    }
+    let may_be_kept = is_outdated(run) && run.is_ready() && conflict.is_none();
+    let is_paused = may_be_kept && cx.is(Paused);
+    let is_due = next.is_some_and(|next| next.is_ready() || next.stage == Stage::Prepared);
+    if may_be_kept && !is_paused && is_due && cx.is(UpdateFailing) {
+        steps
+            .extend([Step::Remark(UPDATE_FAILING, true), Step::RecheckAt(cx.at + FAILING_RECHECK)]);
+        return steps;
+    }
+    if run.remark.as_deref() == Some(UPDATE_FAILING) {
+        steps.push(Step::Remark(UPDATE_FAILING, false));
+    }
+    // A pause revokes the slot's permission. Otherwise a later attempt might pass by chance, and stop the old task unattended.
+    if is_paused {
+        steps.extend(next.map(|_| Step::CancelNext("its update is paused")));
+        steps.extend([Step::Remark(NO_CAPACITY, false), Step::Remark(NO_DEPENDENCY, false)]);
         return steps;
     }
     // A queued task may wait forever for something that only its old template needs, such as a removed network. It
@@ -136,6 +181,9 @@ fn check_capacity(cx: &SlotContext, own_slot: &OwnSlot, run: &TaskRun) -> Option
             Step::RecheckAt(cx.at + CAPACITY_RECHECK),
         ]);
     }
+    if run.is_ready() && cx.is(UpdateFailing) {
+        return Some(vec![Step::RecheckAt(cx.at + FAILING_RECHECK)]);
+    }
     if has_started && cx.is(AwaitsTurn) {
         return Some(vec![Step::RequestTurn]);
     }
@@ -172,7 +220,7 @@ fn update(
     }
     if run.is_unstarted() && !is_kept() || is_successor_prepared {
         return vec![
-            Step::Stop("replaced by a newer task".into()),
+            Step::Stop(REPLACED.into()),
             Step::Edit(SlotEdit::Failures(0)),
             Step::Edit(SlotEdit::PromoteNext),
             Step::Requeue,

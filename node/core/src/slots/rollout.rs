@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::id::{NodeId, ServiceId};
+use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::record::Kind;
 use membership::time::{Instant, Millis, Now};
@@ -21,12 +21,13 @@ use shoal_model::spec::{FailureAction, RestartCondition, ServiceSpec, UpdateConf
 
 use crate::desired::rollout::{Rollout, RolloutState, UPDATING};
 use crate::desired::services::Service;
-use crate::env::Env;
 use crate::slots::Reconciler;
 use crate::slots::context::{RECHECK_DELAY, ServicePass};
 use crate::slots::gates::GateTimer;
-use crate::tasks::Tasks;
 use crate::view::occupancy::is_available;
+
+/// The best claim on each desired slot that is claimed, with its owner.
+pub(crate) type BestClaims<'a> = BTreeMap<Slot, (NodeId, &'a Claim)>;
 
 /// The coordinator's in-memory state for a rollout. Losing it only costs time.
 #[derive(Clone, Debug, Default)]
@@ -55,12 +56,12 @@ pub(crate) struct NotableSlots {
     primary_slots: BTreeSet<Slot>,
 }
 
-/// Decides the next step of a rollout. `best_claims` has the best claim on each desired slot that is claimed.
+/// Decides the next step of a rollout.
 /// `latest_failure` returns the latest failed task of this rollout in a slot, as reported by the slot's owner.
 pub(crate) fn next_action(
     spec: &ServiceSpec,
     rollout: Option<&Rollout>,
-    best_claims: &BTreeMap<Slot, (NodeId, &Claim)>,
+    best_claims: &BestClaims,
     NotableSlots { vacant_slots, primary_slots }: &NotableSlots,
     latest_failure: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
     timer: &mut RolloutTimer,
@@ -92,20 +93,9 @@ pub(crate) fn next_action(
     if !rollout.state.is_running() || awaits_deletions {
         return RolloutAction::Wait(None);
     }
-    let config = if rollout.state.is_rollback() { spec.rollback } else { spec.update };
+    let config = rollout.config(spec);
     let is_new = |claim: &Claim| claim.task.template == spec.template;
-    let waits_on_failure = config.action == FailureAction::Wait;
-    let mut failed_tasks = BTreeMap::new();
-    if !waits_on_failure {
-        let tasks = best_claims.iter().map(|(slot, (_, claim))| (*slot, &claim.task));
-        let broken_tasks = tasks.filter(|(slot, task)| {
-            rollout.has_created(task)
-                && is_broken(task, spec, config.monitor)
-                && rollout.permitted.contains(slot)
-        });
-        failed_tasks.extend(broken_tasks.map(|(slot, task)| (slot, task.clone())));
-        failed_tasks.extend(failed_slots(rollout, best_claims, latest_failure));
-    }
+    let failed_tasks = failed_tasks(spec, rollout, best_claims, latest_failure);
     if let Some(action) = on_failures(rollout, config, best_claims.len(), &failed_tasks) {
         return action;
     }
@@ -136,7 +126,7 @@ pub(crate) fn next_action(
     let mut waiting_slots: Vec<Slot> =
         outdated_slots.into_iter().filter(|slot| !rollout.permitted.contains(slot)).collect();
     // As in Kubernetes, the highest slot is updated first.
-    if waits_on_failure {
+    if config.action == FailureAction::Wait {
         waiting_slots.reverse();
     }
     // If the primary went earlier, its role could pass to an outdated member, and would have to move again.
@@ -244,11 +234,33 @@ pub(super) fn is_broken(task: &TaskStatus, spec: &ServiceSpec, monitor: Millis) 
     }
 }
 
+/// The permitted slots whose new task has failed or is broken, each with that task.
+pub(super) fn failed_tasks(
+    spec: &ServiceSpec,
+    rollout: &Rollout,
+    best_claims: &BestClaims,
+    latest_failure: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
+) -> BTreeMap<Slot, TaskStatus> {
+    let config = rollout.config(spec);
+    let mut failed_tasks = BTreeMap::new();
+    if config.action != FailureAction::Wait {
+        let tasks = best_claims.iter().map(|(slot, (_, claim))| (*slot, &claim.task));
+        let broken_tasks = tasks.filter(|(slot, task)| {
+            rollout.has_created(task)
+                && is_broken(task, spec, config.monitor)
+                && rollout.permitted.contains(slot)
+        });
+        failed_tasks.extend(broken_tasks.map(|(slot, task)| (slot, task.clone())));
+        failed_tasks.extend(failed_slots(rollout, best_claims, latest_failure));
+    }
+    failed_tasks
+}
+
 /// The slots whose new task failed, each with its latest failed task. A claim's failure count is not enough: it may
 /// refer to the old template, and while an old task is ready the claim describes that task.
 fn failed_slots(
     rollout: &Rollout,
-    best_claims: &BTreeMap<Slot, (NodeId, &Claim)>,
+    best_claims: &BestClaims,
     latest_failure: impl Fn(Slot, NodeId) -> Option<TaskStatus>,
 ) -> BTreeMap<Slot, TaskStatus> {
     rollout
@@ -265,7 +277,7 @@ fn failed_slots(
 }
 
 /// Returns the spec's failure action if too many new tasks have failed.
-fn on_failures(
+pub(super) fn on_failures(
     rollout: &Rollout,
     config: UpdateConfig,
     slot_count: usize,
@@ -379,31 +391,56 @@ impl Reconciler<'_> {
 
     fn advance_rollout(&self, pass: ServicePass, timer: &mut RolloutTimer) -> RolloutAction {
         let ServicePass { service, spec, now } = pass;
+        let (best_claims, vacant_slots) = self.rollout_slots(pass);
+        let latest_failure = |slot, node| self.latest_failed_task(service, slot, node).cloned();
+        let slots =
+            NotableSlots { vacant_slots, primary_slots: self.env.view.primary_slots(service.id) };
+        let rollout = service.rollout.as_ref();
+        next_action(spec, rollout, &best_claims, &slots, latest_failure, timer, now)
+    }
+
+    /// Returns the best claim on each slot that a rollout covers, and the unclaimed slots that count as unavailable.
+    pub(super) fn rollout_slots(&self, pass: ServicePass) -> (BestClaims<'_>, BTreeSet<Slot>) {
+        let ServicePass { service, now, .. } = pass;
         let holders = self
             .env
             .view
             .occupancy(service.id)
             .into_iter()
             .flat_map(|occupancy| occupancy.best_holders());
-        let mut best_claims: BTreeMap<Slot, (NodeId, &Claim)> = holders
+        let mut best_claims: BestClaims = holders
             .filter_map(|(slot, node)| {
                 let holders = self.env.view.claims().on(SlotId { service: service.id, slot });
                 let (_, claim) = holders.iter().find(|(holder, _)| *holder == node)?;
                 Some((slot, (node, claim.as_ref())))
             })
             .collect();
-        let rollout = service.rollout.as_ref();
         let mut vacant_slots = self.vacant_slots(pass);
         for slot in self.env.view.skipped_members(service, now.wall) {
             best_claims.remove(&slot);
             vacant_slots.remove(&slot);
         }
-        let latest_failure = |slot, node| {
-            latest_failed_task(self.env, self.tasks, rollout?, service.id, slot, node).cloned()
+        (best_claims, vacant_slots)
+    }
+
+    /// The latest task of the service's rollout that failed in a slot on a node, according to that node's task history.
+    pub(super) fn latest_failed_task(
+        &self,
+        service: &Service,
+        slot: Slot,
+        node: NodeId,
+    ) -> Option<&TaskStatus> {
+        let rollout = service.rollout.as_ref()?;
+        let history = if node == self.env.me {
+            self.tasks.history().get(&service.id)
+        } else {
+            self.env.view.histories().get(&(service.id, node))
         };
-        let slots =
-            NotableSlots { vacant_slots, primary_slots: self.env.view.primary_slots(service.id) };
-        next_action(spec, rollout, &best_claims, &slots, latest_failure, timer, now)
+        history?.iter().find(|task| {
+            task.slot == slot
+                && matches!(task.state, TaskState::Failed | TaskState::Rejected)
+                && rollout.has_created(task)
+        })
     }
 
     /// The slots of a Kubernetes workload or a group that have no host. If a broken replica stopped counting when its host failed, the
@@ -428,25 +465,6 @@ impl Reconciler<'_> {
         });
         lost_claims.map(|(_, claim)| claim.slot).collect()
     }
-}
-
-/// The latest task of a rollout that failed in a slot on a node, according to that node's task history.
-fn latest_failed_task<'a>(
-    env: &'a Env,
-    tasks: &'a Tasks,
-    rollout: &Rollout,
-    service: ServiceId,
-    slot: Slot,
-    node: NodeId,
-) -> Option<&'a TaskStatus> {
-    let history = if node == env.me {
-        tasks.history().get(&service)
-    } else {
-        env.view.histories().get(&(service, node))
-    };
-    let has_failed =
-        |task: &TaskStatus| matches!(task.state, TaskState::Failed | TaskState::Rejected);
-    history?.iter().find(|task| task.slot == slot && has_failed(task) && rollout.has_created(task))
 }
 
 #[cfg(test)]

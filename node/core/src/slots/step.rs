@@ -39,8 +39,10 @@ pub(super) enum Step {
     RequestTurn,
     /// Stop the replacement task.
     StopNext(String),
-    /// Stop an outdated replacement task, unless it turns out to be the only running task of the slot.
-    SupersedeNext,
+    /// Stop a replacement task that is no longer wanted, unless it turns out to be the only running task of the slot.
+    CancelNext(&'static str),
+    /// Make the replacement task the current one if it is available, and stop its predecessor.
+    CompleteStartFirst,
     /// Stop all tasks of the slot and drop the claim.
     Release(String),
     /// Release every slot of the service.
@@ -88,7 +90,10 @@ impl Reconciler<'_> {
             Step::Stop(reason) => self.tasks.stop(slot_id, now, &reason, grace),
             Step::RequestTurn => self.request_turn(pass, slot_id),
             Step::StopNext(reason) => self.tasks.stop_next(slot_id, now, &reason, grace),
-            Step::SupersedeNext => self.tasks.supersede_next(slot_id, now, grace),
+            Step::CancelNext(reason) => self.tasks.cancel_next(slot_id, now, reason, grace),
+            Step::CompleteStartFirst => {
+                self.tasks.complete_start_first(slot_id, self.env.view.services(), now)
+            }
             Step::Release(reason) => self.tasks.release(slot_id, now, &reason, grace),
             Step::ReleaseAll(reason) => {
                 release_all(&self.env.view, self.tasks, service.id, now, &reason)

@@ -93,9 +93,13 @@ impl Tasks {
         // never replaces a healthy one. Of exited containers, the newest counts.
         found.sort_by_key(|f| {
             let spec = services.active_spec(f.service);
-            // With `minReadySeconds`, the old task runs beside a new one that has not proved itself yet.
-            let is_preferred =
-                spec.is_some_and(|spec| (spec.template == f.template) != (spec.min_ready().0 > 0));
+            // During an update, and with `minReadySeconds`, the old task may have been kept beside a new one on purpose.
+            let is_updating = services
+                .get(f.service)
+                .is_some_and(|service| service.is_rolling_out() || service.paused.is_some());
+            let is_preferred = spec.is_some_and(|spec| {
+                (spec.template == f.template) != (is_updating || spec.min_ready().0 > 0)
+            });
             let runs = !matches!(f.state, ContainerState::Exited { .. });
             let healthy = matches!(
                 f.state,
@@ -125,15 +129,8 @@ impl Tasks {
             Some(_) => {
                 self.stale_since = None;
                 let waiting = |own: &OwnSlot| own.next.as_ref().is_some_and(TaskRun::is_ready);
-                let slot_ids: Vec<SlotId> = self
-                    .slots
-                    .iter()
-                    .filter(|(_, h)| waiting(h))
-                    .map(|(slot_id, _)| *slot_id)
-                    .collect();
-                for slot_id in slot_ids {
-                    self.complete_start_first(slot_id, services, now);
-                }
+                let slots = self.slots.iter().filter(|(_, own)| waiting(own));
+                self.changed.extend(slots.map(|(slot_id, _)| slot_id.service));
             }
             None => {}
         }

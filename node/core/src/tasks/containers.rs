@@ -16,7 +16,7 @@ use shoal_model::spec::{RestartCondition, RestartPolicy};
 
 use crate::desired::services::Services;
 use crate::tasks::engine_errors::engine_retry_delay;
-use crate::tasks::own_slot::{Stage, StoppingTask, TaskRun};
+use crate::tasks::own_slot::{REPLACED, Stage, StoppingTask, TaskRun};
 use crate::tasks::{ExitCause, PendingAction, TaskExit, Tasks};
 
 const UNHEALTHY: &str = "its health check reached the limit of consecutive failures";
@@ -312,7 +312,6 @@ impl Tasks {
                 own.unanswered_calls = 0;
             }
             self.log(slot_id, &status);
-            self.complete_start_first(slot_id, services, now);
         }
     }
 
@@ -337,7 +336,7 @@ impl Tasks {
         self.changed.insert(slot_id.service);
         if let Some(old) = old {
             let grace = grace_of(services, slot_id);
-            self.stop_run(slot_id, old, now, "replaced by a newer task", grace);
+            self.stop_run(slot_id, old, now, REPLACED, grace);
         }
     }
 

@@ -152,14 +152,13 @@ impl Tasks {
         }
     }
 
-    /// Stops an outdated replacement. A running one is stopped only after a new listing: an engine that has just begun to
+    /// Stops an unwanted replacement. A running one is stopped only after a new listing: an engine that has just begun to
     /// hang does not report that the current attempt has failed and the replacement is serving.
-    pub(crate) fn supersede_next(&mut self, slot_id: SlotId, now: Now, grace: Millis) {
+    pub(crate) fn cancel_next(&mut self, slot_id: SlotId, now: Now, reason: &str, grace: Millis) {
         let Some(next) = self.slots.get_mut(&slot_id).and_then(|own| own.next.take()) else {
             return;
         };
         let is_running = matches!(next.stage, Stage::AwaitingHealth | Stage::Ready);
-        let reason = "superseded by a newer update";
         if let Some(stopping) = self.shut_down_run(slot_id, next, now, reason, grace) {
             self.enqueue_stop(StoppingTask { reevaluate: is_running, ..stopping }, now.at);
         }

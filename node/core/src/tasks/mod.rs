@@ -278,8 +278,12 @@ impl Tasks {
         let at = if drains { now.at + self.settings.drain_period() } else { now.at };
         let request_wait =
             (drains && !run.is_preempted).then(|| RequestWait::new(at, now.at + grace));
+        let had_blocked_update = run.has_blocked_update();
         let (addresses, reservation) = (run.addresses, run.reservation);
         let mut status = run.status;
+        if had_blocked_update {
+            status.error = run.unready;
+        }
         status.state = TaskState::Shutdown;
         status.since = now.wall;
         status.message = short_text(reason);

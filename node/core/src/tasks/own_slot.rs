@@ -24,6 +24,11 @@ pub(crate) const NO_HOST: &str = "no node satisfies the constraints of its updat
 /// The remark on a task whose update is blocked by the start order.
 pub(crate) const NO_DEPENDENCY: &str =
     "its update is pending: a service that shoal.after names is not available";
+/// The remark on a task that is kept because its update is not going well.
+pub(crate) const UPDATE_FAILING: &str =
+    "its update is pending: the replicas that it has replaced are not all ready";
+/// The status message of a task that an update has stopped.
+pub const REPLACED: &str = "replaced by a newer task";
 /// Precedes the reason why the new task of a start-first update is not ready.
 pub(crate) const UNREADY_REPLACEMENT: &str = "its replacement is not ready";
 /// Precedes the progress of the image download of a task's replacement.
@@ -140,9 +145,10 @@ impl TaskRun {
         self.unready.clone().or_else(|| self.remark.clone())
     }
 
-    /// Whether its update waits for capacity, for a host that satisfies the constraints, or for another service.
+    /// Whether its update waits for capacity, for a host that satisfies the constraints, or for other tasks.
     pub(crate) fn has_blocked_update(&self) -> bool {
-        self.remark.as_deref().is_some_and(|remark| BLOCKED_UPDATE.contains(&remark))
+        let remark = self.remark.as_deref();
+        remark.is_some_and(|remark| remark == UPDATE_FAILING || BLOCKED_UPDATE.contains(&remark))
     }
 
     /// Whether no container has been requested for it yet.

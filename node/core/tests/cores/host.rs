@@ -36,6 +36,8 @@ pub(crate) struct Host {
     pub(crate) slow_disk: Option<Vec<PersistId>>,
     /// If set, starts and stops are queued here instead of completing immediately.
     pub(crate) slow_engine: Option<Vec<(ActionId, RuntimeAction)>>,
+    /// If set, requests for images are queued here instead of completing immediately.
+    pub(crate) slow_pulls: Option<Vec<ActionId>>,
     pub(crate) cannot_pull: bool,
     /// If set, volume data is unavailable for this reason. Otherwise it is ready immediately.
     pub(crate) no_data: Option<String>,
@@ -88,6 +90,7 @@ impl Host {
             warnings: Vec::new(),
             slow_disk: None,
             slow_engine: None,
+            slow_pulls: None,
             cannot_pull: false,
             no_data: None,
             origin: Origin::default(),
@@ -177,6 +180,11 @@ impl Host {
                     self.slow_engine
                         .iter_mut()
                         .for_each(|queued| queued.push((id, action.clone())));
+                }
+                Effect::Runtime { id, action: RuntimeAction::Prepare { .. } }
+                    if self.slow_pulls.is_some() =>
+                {
+                    self.slow_pulls.get_or_insert_default().push(id);
                 }
                 Effect::Runtime { id, action } => {
                     let result = match action {

@@ -41,6 +41,7 @@ mod single_node;
 mod slow_engine;
 mod start_requests;
 mod stop_grace;
+mod updates;
 mod volume_core;
 mod volume_groups;
 mod wildcards;

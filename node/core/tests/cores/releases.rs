@@ -298,7 +298,9 @@ fn a_replica_restarts_with_the_old_version_while_the_new_image_is_unavailable() 
         );
     }
     host.cannot_pull = false;
-    assert!((0..4).any(|_| starts_current_spec(&mut host)), "the new version is still tried");
+    assert!(!(0..4).any(|_| starts_current_spec(&mut host)), "a paused update has gone on");
+    host.update(|_| {});
+    assert!((0..4).any(|_| starts_current_spec(&mut host)), "a repeated update is not tried");
 }
 
 #[test]

@@ -18,8 +18,8 @@ use crate::kernel::time::Span;
 use crate::models::volumes::mounted;
 
 /// A service's behaviour, selected by its image: `sim/web`, `sim/crash`, `sim/flaky`, `sim/job`,
-/// `sim/flaky-job`, `sim/failing-job`, `sim/missing`, `sim/slow`, `sim/sick`, `sim/unready`, `sim/stuck`. Any other name
-/// is a well-behaved server.
+/// `sim/flaky-job`, `sim/failing-job`, `sim/missing`, `sim/slow`, `sim/sick`, `sim/unready`, `sim/stuck`,
+/// `sim/fading`. Any other name is a well-behaved server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImageBehavior {
     Web,
@@ -41,6 +41,8 @@ pub enum ImageBehavior {
     Unready,
     /// Never passes its health check, even after healing.
     Stuck,
+    /// Passes its health check, and loses its readiness within seconds, without exiting. It recovers once image faults have ended.
+    Fading,
 }
 
 impl ImageBehavior {
@@ -57,6 +59,7 @@ impl ImageBehavior {
             "sim/failing-job" => Self::CrashingJob,
             "sim/unready" => Self::Unready,
             "sim/stuck" => Self::Stuck,
+            "sim/fading" => Self::Fading,
             "sim/missing" => Self::Missing,
             "sim/slow" => Self::SlowPull,
             "sim/sick" => Self::Sick,
@@ -196,7 +199,9 @@ impl Container {
     }
 
     pub(super) fn is_held_unready(&self, image_faults: bool) -> bool {
-        image_faults && self.behavior == ImageBehavior::Unready && self.is_running()
+        let has_faded = self.behavior == ImageBehavior::Fading
+            && self.state == ContainerState::Running { health: ContainerHealth::Unready };
+        image_faults && (has_faded || self.behavior == ImageBehavior::Unready && self.is_running())
     }
 
     pub fn slot_id(&self) -> SlotId {
@@ -222,6 +227,15 @@ impl Container {
                 after,
                 EngineEvent::Health { container: container.clone(), generation, health },
             ));
+            if image_faults && self.behavior == ImageBehavior::Fading {
+                let fades = after + rng.long_tailed(Span::ms(50), Span::secs(10));
+                for (after, health) in
+                    [(fades, ContainerHealth::Unready), (fades + Span::secs(1), health)]
+                {
+                    let container = container.clone();
+                    out.later.push((after, EngineEvent::Health { container, generation, health }));
+                }
+            }
         }
         self.draw_exit(image_faults, rng, out);
     }

@@ -12,6 +12,7 @@ use crate::world::deployments::APPLICATION_IMAGE;
 use crate::world::requests::BROKEN_IMAGE;
 
 const WATCH_LABEL: &str = "shoal.canary.watch";
+const FAILING_LABEL: &str = "has-failing-versions";
 
 /// The deployment features that a service uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,17 +30,20 @@ pub enum Features {
     ScaleToZero,
     /// A predeploy job on the volume of a database with one replica.
     VolumeMigration,
+    /// A health check, and versions that work only for their first seconds.
+    FailingVersions,
 }
 
 impl Features {
     /// The features of stateless services.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Probes,
         Self::Ordered,
         Self::Migration,
         Self::WatchedCanary,
         Self::BlueGreen,
         Self::ScaleToZero,
+        Self::FailingVersions,
     ];
 
     pub(super) fn add_to(self, spec: &mut Value, name: &str) {
@@ -59,6 +63,11 @@ impl Features {
             Self::WatchedCanary => json!({ "shoal.canary": "30%", WATCH_LABEL: "15s" }),
             Self::BlueGreen => json!({ "shoal.canary": "100%", "shoal.canary.traffic": "none" }),
             Self::ScaleToZero => json!({ "shoal.scale": "0..1", "shoal.scale.down-delay": "1m" }),
+            Self::FailingVersions => {
+                spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"] =
+                    json!({ "Test": ["CMD", "true"] });
+                json!({ FAILING_LABEL: "true" })
+            }
         };
         if matches!(self, Self::WatchedCanary | Self::BlueGreen | Self::ScaleToZero) {
             spec["Labels"]["traefik.enable"] = "true".into();
@@ -79,11 +88,19 @@ impl Features {
     }
 }
 
-/// Every third version of a watched service fails its requests.
+/// Every third version of a watched service fails its requests. Of [`Features::FailingVersions`], some exit and some lose
+/// their readiness.
 pub(super) fn choose_image(spec: &mut Value, tag: u64) {
     if spec["Labels"][WATCH_LABEL].is_string() {
         spec["TaskTemplate"]["ContainerSpec"]["Image"] =
             if tag.is_multiple_of(3) { BROKEN_IMAGE } else { "sim/web" }.into();
+    } else if spec["Labels"][FAILING_LABEL].is_string() {
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = match tag % 4 {
+            0 => "sim/web",
+            1 => "sim/crash",
+            _ => "sim/fading",
+        }
+        .into();
     }
 }
 
