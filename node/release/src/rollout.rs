@@ -281,7 +281,8 @@ impl Rollout {
         }
         let removals = [Change::Remove, Change::RemoveFirst];
         let removal = self.entries.iter().find(|entry| entry.is_waiting_to(&removals))?;
-        self.all_work().then(|| Action::Remove(name_of(removal)))
+        // The old version that serves beside a canary may still need the service.
+        (self.all_work() && !self.awaits_promotion()).then(|| Action::Remove(name_of(removal)))
     }
 
     pub fn report(&mut self, now: Instant, action: &Action, result: Result<(), WriteError>) {
@@ -301,7 +302,7 @@ impl Rollout {
                 let mut watch = Watch::new(now, step, progress);
                 watch.period =
                     if step.work == Work::Predeploy { STOP_REPORT_TIME } else { Millis::ZERO };
-                watch.min_age = Millis::ZERO;
+                (watch.min_age, watch.awaits_completion) = (Millis::ZERO, false);
                 if let Err(error) = result {
                     watch.health = Health::Failed(error.message);
                 }
@@ -358,6 +359,11 @@ impl Rollout {
         self.progress.get(&entry.step.name).is_some_and(|progress| progress.is_migrating)
     }
 
+    fn awaits_promotion(&self) -> bool {
+        !self.options.detach
+            && self.progress.values().any(|one| one.state == ProgressState::AwaitsPromotion)
+    }
+
     fn all_work(&self) -> bool {
         self.entries.iter().all(|entry| match entry.watch() {
             Some(watch) => watch.health == Health::Works || self.options.detach,
@@ -403,9 +409,7 @@ impl Rollout {
             return None;
         }
         let Some(failure) = &self.failure else {
-            let awaits =
-                |progress: &ServiceProgress| progress.state == ProgressState::AwaitsPromotion;
-            let is_unverified = self.options.detach || self.progress.values().any(awaits);
+            let is_unverified = self.options.detach || self.awaits_promotion();
             let verdict = if is_unverified { Verdict::Unverified } else { Verdict::Succeeded };
             return self.all_work().then_some(verdict);
         };

@@ -13,6 +13,8 @@ use crate::{
     Timeout, Verdict, Work, WriteError, wait_for_migrations,
 };
 
+mod completion;
+
 const TIMEOUT: Millis = Millis::from_secs(600);
 
 fn step(name: &str, change: Change, work: Work, after: &[&str]) -> Step {

@@ -7,7 +7,7 @@ use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
 use shoal_model::slot::TemplateId;
 
 use crate::convergence::Convergence;
-use crate::step::Step;
+use crate::step::{Change, Step};
 use crate::timeout::{StallTimer, StartPeriod, Timeout};
 
 /// How long a task without a check must keep running. This is also the default monitor period of an update.
@@ -29,6 +29,8 @@ pub(crate) struct Watch {
     pub(crate) health: Health,
     pub(crate) period: Millis,
     pub(crate) min_age: Millis,
+    /// Whether it works only once the cluster has completed its update.
+    pub(crate) awaits_completion: bool,
     /// Its predeploy job has succeeded since the change.
     pub(crate) has_migrated: bool,
     start_period: StartPeriod,
@@ -46,12 +48,20 @@ pub(crate) struct Watch {
     since: Instant,
     convergence: Convergence,
     last_failure: Option<TaskFailure>,
+    /// A task that had failed before the change, and says nothing about it.
+    earlier_failure: Option<TaskFailure>,
 }
 
 impl Watch {
     pub(crate) fn new(now: Instant, step: &Step, before: Option<ServiceProgress>) -> Self {
+        let earlier_failure = match &before {
+            Some(before) if step.change != Change::Keep => before.last_failure.clone(),
+            _ => None,
+        };
         Self {
             health: Health::Starting,
+            awaits_completion: true,
+            earlier_failure,
             period: step.watch,
             min_age: step.min_age,
             has_migrated: false,
@@ -131,8 +141,9 @@ impl Watch {
         if template != progress.template && !progress.is_scheduled {
             return Health::Replaced("someone else has changed it".to_owned());
         }
-        let has_just_failed =
-            progress.last_failure.is_some() && progress.last_failure != self.last_failure;
+        let has_just_failed = progress.last_failure.is_some()
+            && progress.last_failure != self.last_failure
+            && progress.last_failure != self.earlier_failure;
         if has_just_failed {
             self.last_failure.clone_from(&progress.last_failure);
         }
@@ -156,7 +167,10 @@ impl Watch {
             ProgressState::Ready => self.watch_ready_tasks(now, progress),
             ProgressState::Converging => Health::Starting,
         };
-        match health {
+        // The cluster may still pause the update or roll it back.
+        let is_monitored =
+            self.awaits_completion && progress.is_converged() && progress.update_monitor.is_some();
+        match if is_monitored { Health::Watched } else { health } {
             Health::Works => Health::Works,
             _ if is_crash_loop => Health::Failed("its tasks keep exiting".to_owned()),
             pending => self.check_timeout(now, progress, timeout).map_or(pending, Health::Failed),
@@ -182,12 +196,11 @@ impl Watch {
         let separator = if progress.detail.is_empty() { "" } else { ": " };
         let min_age =
             if progress.state == ProgressState::Ready { self.min_age } else { Millis::ZERO };
-        (elapsed > limit + self.period + min_age).then(|| {
-            format!(
-                "it is not ready after {} s{suffix}{separator}{}",
-                limit.0 / 1_000,
-                progress.detail
-            )
+        let monitor = if progress.is_converged() { progress.update_monitor } else { None };
+        let problem =
+            if monitor.is_some() { "its update has not completed" } else { "it is not ready" };
+        (elapsed > limit + self.period.max(monitor.unwrap_or_default()) + min_age).then(|| {
+            format!("{problem} after {} s{suffix}{separator}{}", limit.0 / 1_000, progress.detail)
         })
     }
 

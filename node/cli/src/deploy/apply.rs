@@ -227,6 +227,11 @@ async fn write(
             let mut warnings =
                 submit(client, &service.spec, before, options.with_registry_auth, is_rollback)
                     .await?;
+            if let Some(before) = before
+                && let Err(error) = restart_paused_update(client, before).await
+            {
+                warnings.push(format!("its paused update may not have been restarted: {error}"));
+            }
             // The plan has checked the routes against the whole stack, of which only a part is stored yet.
             warnings.retain(|text| !change.warnings.contains(text) && !text.contains(CLOSED_ROUTE));
             Ok(warnings)
@@ -304,6 +309,24 @@ pub(super) async fn submit(
             "/services/create".to_owned()
         };
         client.submit_service(&path, spec, auth.as_deref()).await
+    })
+    .await
+}
+
+/// A change of the replica count alone leaves a paused update as it is, and the deploy would fail for the tasks of an earlier one.
+/// Storing the same spec again restarts it.
+async fn restart_paused_update(client: &Client, before: &Service) -> Written {
+    let paused_update = |service: &Service| {
+        let status = service.update_status.as_ref()?;
+        service.update_state().ends_with("paused").then(|| status.started_at.clone())
+    };
+    let Some(earlier) = paused_update(before) else { return Ok(Vec::new()) };
+    write_in_sequence(async || {
+        let current = client.service(&before.id).await?;
+        if paused_update(&current).as_ref() != Some(&earlier) {
+            return Ok(Receipt::default());
+        }
+        client.submit(&current.update_path(Some(Rollback::No)), &current.spec).await
     })
     .await
 }

@@ -292,7 +292,9 @@ async fn an_update_waits_for_its_migration() {
 }
 
 pub(crate) fn checked(image: &str) -> Value {
-    json!({"image": image, "healthcheck": {"test": ["CMD", "true"]}})
+    let brief = json!({"monitor": "10ms"});
+    let deploy = json!({"update_config": brief, "rollback_config": brief});
+    json!({"image": image, "healthcheck": {"test": ["CMD", "true"]}, "deploy": deploy})
 }
 
 #[tokio::test]

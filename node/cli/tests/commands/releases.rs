@@ -3,6 +3,7 @@
 use std::fs;
 
 use serde_json::{Value, json};
+use shoal_model::io::runtime::ContainerHealth;
 
 use crate::deploy::{changes, checked, command, expect};
 use crate::run::{Server, output_of, words};
@@ -47,6 +48,26 @@ async fn a_rollback_returns_to_the_previous_version_with_the_replicas_that_were_
     expect(&server, &line, &Value::Null, 0, "rolled back").await;
     assert_eq!(image_and_count(&server, "shop_web").0, "web:4");
     assert_eq!(image_and_count(&server, "shop_worker").1, Some(1));
+}
+
+/// The steps of a major upgrade of a database, whose data is converted while no replica runs.
+#[tokio::test]
+async fn a_deploy_that_only_scales_up_is_not_failed_by_an_earlier_paused_update() {
+    let server = Server::start().await;
+    let project = |image: &str| {
+        let mut db = checked(image);
+        db["volumes"] = json!([{"type": "volume", "source": "data", "target": "/data"}]);
+        json!({"name": "shop", "volumes": {"data": {}}, "services": {"db": db}})
+    };
+    expect(&server, "deploy -y", &project("db:16"), 0, "deployed stack").await;
+    server.cluster().runtime.initial_health = ContainerHealth::Unhealthy;
+    expect(&server, "deploy -y", &project("db:17"), 3, "unhealthy").await;
+    server.ok(&words("service scale -d shop_db=0")).await;
+    server.cluster().runtime.initial_health = ContainerHealth::Healthy;
+    let deployed = expect(&server, "deploy -y", &project("db:17"), 0, "deployed stack").await;
+    assert!(!deployed.err.contains("unhealthy"), "{deployed:?}");
+    let status = server.run(&words("status")).await;
+    assert!(!status.out.contains("rollback"), "{status:?}");
 }
 
 #[tokio::test]

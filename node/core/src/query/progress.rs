@@ -55,8 +55,14 @@ impl Node {
         let outdated =
             tasks.iter().filter(|task| is_serving(task) && !ready.contains(&task.slot()));
         let hosts = BTreeSet::from_iter(all().filter(is_live).filter_map(|task| task.node));
-        let failures = all().filter(|task| task.up_to_date && has_failed(task, spec));
-        let rollback = service.rollout.as_ref().filter(|rollout| rollout.state.is_rollback());
+        let rollout = service.rollout.as_ref();
+        // An earlier update may have had the same template.
+        let began = rollout.map_or(0, |rollout| rollout.started_ms);
+        let failures = all().filter(|task| {
+            task.up_to_date && has_failed(task, spec) && task.status.since.0 >= began
+        });
+        let update = if service.is_rolling_out() { rollout } else { None };
+        let rollback = rollout.filter(|rollout| rollout.state.is_rollback());
         let downloads = all().filter(is_live).filter_map(download_of).take(MAX_DOWNLOADS);
         let new_tasks = || all().filter(|task| task.up_to_date);
         let mut progress = ServiceProgress {
@@ -88,6 +94,7 @@ impl Node {
             start_steps: new_tasks().filter(is_live).map(count_start_steps).sum(),
             downloads: downloads.map(str::to_owned).collect(),
             is_scheduled: spec.schedule.is_some(),
+            update_monitor: update.map(|update| update.config(spec).monitor),
             rollback_reason: rollback.map(|rollout| rollout.message.clone()).unwrap_or_default(),
             rolled_back: rollback.map(|rollout| rollout.status().started),
             last_failure: failures.max_by_key(|task| task.status.created).map(describe_failure),

@@ -1,5 +1,6 @@
 //! An update stops an old task that serves only while it is going well.
 
+use membership::time::Millis;
 use serde_json::{Value, json};
 use shoal_model::io::Input;
 use shoal_model::io::runtime::ContainerHealth::{self, Healthy, Starting, Unhealthy, Unready};
@@ -203,4 +204,29 @@ fn an_old_task_that_does_not_serve_is_replaced_regardless() {
     update.set_new(2, Healthy);
     update.set_health(2, true, Unready);
     assert_eq!(update.old_slots(), [3]);
+}
+
+#[test]
+fn the_progress_shows_an_update_until_it_has_completed() {
+    let mut update = Update::at_second_slot(
+        json!({"Order": "start-first", "Parallelism": 1, "Monitor": 20_000_000_000_u64}),
+    );
+    update.set_new(2, Healthy);
+    update.set_new(3, Healthy);
+    let progress = update.host.node.progress(SERVICE).unwrap();
+    assert!(progress.is_converged());
+    assert_eq!(progress.update_monitor, Some(Millis::from_secs(20)));
+    update.pass(20);
+    assert_eq!(update.host.node.progress(SERVICE).unwrap().update_monitor, None);
+}
+
+#[test]
+fn the_progress_omits_the_failures_of_an_earlier_update_to_the_same_version() {
+    let mut update = Update::begin(start_first());
+    update.set_new(1, Unhealthy);
+    assert!(update.host.node.progress(SERVICE).unwrap().last_failure.is_some());
+    for image in ["old", "new"] {
+        update.host.update(|spec| spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image));
+    }
+    assert_eq!(update.host.node.progress(SERVICE).unwrap().last_failure, None);
 }

@@ -1,6 +1,6 @@
 //! How far a service is from running its current spec. A rollout decides from this alone. It is part of the API.
 
-use membership::time::Wall;
+use membership::time::{Millis, Wall};
 use serde::{Deserialize, Serialize};
 
 use crate::slot::TemplateId;
@@ -43,10 +43,13 @@ pub struct ServiceProgress {
     /// The sources and amounts of the images that new tasks are waiting for.
     pub downloads: Vec<String>,
     pub is_scheduled: bool,
+    /// Set until the cluster has completed its update or rollback: how long it monitors the ready replicas before that. An older
+    /// node never reports it.
+    pub update_monitor: Option<Millis>,
     /// When the latest rollback began, unless an update has followed it.
     pub rolled_back: Option<Wall>,
     pub rollback_reason: String,
-    /// The latest failed task of the current template, or of its predeploy job or canary.
+    /// The latest failed task of the current template, or of its predeploy job or canary. Those of earlier updates do not count.
     pub last_failure: Option<TaskFailure>,
 }
 

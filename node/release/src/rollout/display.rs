@@ -17,6 +17,11 @@ impl Rollout {
                     "waiting for its earlier run to end".to_owned()
                 }
                 Stage::Waiting if self.failure.is_some() => return None,
+                Stage::Waiting
+                    if entry.step.change == Change::Remove && self.awaits_promotion() =>
+                {
+                    "not removed before the promotion: deploy again afterwards".to_owned()
+                }
                 Stage::Waiting => describe_order(&entry.step)?,
                 Stage::Removed => "removed".to_owned(),
                 Stage::Forward(watch) if entry.step.change == Change::Keep && watch.is_ready() => {
@@ -64,7 +69,12 @@ fn describe_watch(step: &Step, watch: &Watch, progress: &ServiceProgress, now: I
         text += &format!(" on {}", hosts.join(", "));
     }
     if watch.health == Health::Watched {
-        let seconds = watch.period.max(watch.min_age).0.div_ceil(1_000);
+        let seconds = watch
+            .period
+            .max(watch.min_age)
+            .max(progress.update_monitor.unwrap_or_default())
+            .0
+            .div_ceil(1_000);
         text += &format!(", watched for {seconds} s to see that it stays up");
     } else if !detail.is_empty() {
         let period = watch.describe_start_period(now).map(|period| format!(", {period}"));
