@@ -1,6 +1,7 @@
 //! Chooses how a service is updated and restarted if the file does not say.
 
 use serde_json::{Value, json};
+use shoal_model::lifecycle::slow_start;
 use shoal_model::spec::lifecycle::{PRIMARY, STARTUP};
 use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::SubmittedSpec;
@@ -15,6 +16,13 @@ const CONTAINER_LABELS: &str = "TaskTemplate.ContainerSpec.Labels";
 /// Must follow the decisions about the service's volumes.
 pub(crate) fn apply(source: &Value, service: &mut Service) {
     let fields = service.fields();
+    // The image may have a health check, even if the file has none.
+    let may_be_checked = fields.container().healthcheck.is_none() || has_health_check(&fields);
+    if may_be_checked && fields.task_template.has_writable_mounts() {
+        let note = "keeps running until its health check passes for the first time";
+        let note = has_health_check(&fields).then(|| note.to_owned());
+        service.add_field(CONTAINER_LABELS, slow_start::LABEL, json!("true"), note);
+    }
     if fields.mode.kind().is_job() {
         return;
     }

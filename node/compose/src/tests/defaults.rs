@@ -1,6 +1,7 @@
 //! The defaults of updates and restarts, and their introduction to running stacks.
 
 use serde_json::{Value, json};
+use shoal_model::lifecycle::slow_start;
 use shoal_model::spec::is_equivalent;
 use shoal_model::spec::lifecycle::{Action, Lifecycle};
 
@@ -121,4 +122,27 @@ fn a_running_service_gets_the_additions_with_the_next_change_of_its_tasks() {
         let updated = deploy(translate(changed.clone()), &earlier);
         assert!(is_equivalent(&updated, &store(translate(changed).spec)));
     }
+}
+
+#[test]
+fn only_a_service_with_data_may_start_slowly_and_a_running_one_is_not_restarted_for_that() {
+    let is_slow = |spec: &Value| {
+        !spec["TaskTemplate"]["ContainerSpec"]["Labels"][slow_start::LABEL].is_null()
+    };
+    let source = json!({"image": "db:1", "volumes": [volume("data")]});
+    let mut earlier = store(service(source.clone()).spec);
+    assert!(is_slow(&earlier));
+    for other in [
+        json!({"healthcheck": {"test": ["CMD", "true"]}}),
+        json!({"volumes": [bind("/src/shop/init", true)]}),
+        json!({"volumes": [volume("data")], "healthcheck": {"disable": true}}),
+    ] {
+        assert!(!is_slow(&service(other.clone()).spec), "{other}");
+    }
+
+    let labels = earlier["TaskTemplate"]["ContainerSpec"]["Labels"].as_object_mut().unwrap();
+    labels.remove(slow_start::LABEL);
+    assert!(is_equivalent(&deploy(service(source), &earlier), &earlier));
+    let changed = json!({"image": "db:2", "volumes": [volume("data")]});
+    assert!(is_slow(&deploy(service(changed), &earlier)));
 }

@@ -6,6 +6,7 @@
 pub mod pod;
 pub mod primary;
 pub mod probing;
+pub mod slow_start;
 
 use crate::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
 

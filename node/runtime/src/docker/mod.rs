@@ -64,6 +64,7 @@ mod refresh;
 mod resolver;
 mod second_writers;
 mod secret_driver;
+mod slow_start;
 mod standalone;
 mod start;
 mod started;

@@ -25,7 +25,9 @@ use shoal_model::slot::{PortStatus, Protocol};
 use shoal_system::lock::locked;
 use shoal_volumes::Fence;
 
-use super::{RuntimeState, auxiliary, eager_health, health, interruption, lifecycle, pod};
+use super::{
+    RuntimeState, auxiliary, eager_health, health, interruption, lifecycle, pod, slow_start,
+};
 use crate::{Owner, ownership};
 
 /// No engine executes a start this late. The task may have been given up without a stop, which would remove its files.
@@ -81,7 +83,7 @@ pub(super) struct ContainerCache(Mutex<BTreeMap<String, CachedContainer>>);
 #[derive(Debug)]
 struct CachedContainer {
     found: ObservedContainer,
-    /// The engine reports it as unhealthy, but the failures are attributed to freezing.
+    /// The engine reports it as unhealthy, but the failures are attributed to freezing or to a slow start.
     is_excused: bool,
 }
 
@@ -218,7 +220,7 @@ pub(super) async fn inspect(
 }
 
 /// Like [`parse_container`], and determines whether an exit or a failed health check was the container's own doing.
-/// Adds the verdict of the [eager checks](eager_health).
+/// Adds the verdict of the [eager checks](eager_health), and excuses a [slow start](slow_start).
 pub(super) async fn interpret(
     shared: &RuntimeState,
     inspected: &ContainerInspectResponse,
@@ -227,7 +229,9 @@ pub(super) async fn interpret(
     let mut is_excused = false;
     if let Some(found) = &mut found {
         eager_health::summarize(shared, inspected, found);
+        let is_starting_slowly = slow_start::summarize(&shared.files, inspected, found);
         match &mut found.state {
+            _ if is_starting_slowly => is_excused = true,
             ContainerState::Exited { .. } => {
                 found.interrupted = interruption::was_interrupted(shared, inspected).await?;
             }

@@ -110,6 +110,29 @@ async fn health_is_reported_from_starting_to_unhealthy() {
     tokio::time::timeout(TIMEOUT, engine_agrees).await.unwrap();
     docker(&["exec", &found.container, "rm", "/tmp/well"]);
     harness.state(task.task, health(ContainerHealth::Unhealthy)).await;
+    a_slow_start_is_unhealthy_only_after_its_first_pass().await;
+}
+
+async fn a_slow_start_is_unhealthy_only_after_its_first_pass() {
+    let mut harness = Harness::new();
+    // The engine's log is too short to show the pass once six checks have failed.
+    let mut task = task_of(json!({"ContainerSpec": {
+        "Image": IMAGE,
+        "Command": ["sleep", "1000"],
+        "Healthcheck": {"Test": ["CMD-SHELL", "test -f /tmp/well"], "Interval": 200_000_000, "Retries": 6}
+    }}));
+    task.labels.insert(shoal_model::lifecycle::slow_start::LABEL.to_owned(), "true".to_owned());
+    let found = harness.start(&task).await;
+    let running = |health| ContainerState::Running { health };
+    harness.state(task.task, |state| state == running(ContainerHealth::Unready)).await;
+    assert_eq!(inspect(&found.container, "{{.State.Health.Status}}"), "unhealthy");
+    let mut successor = Harness::at(Path::new(SOCKET), harness.owner);
+    assert_eq!(successor.list().await[0].state, running(ContainerHealth::Unready));
+
+    docker(&["exec", &found.container, "touch", "/tmp/well"]);
+    harness.state(task.task, |state| state == running(ContainerHealth::Healthy)).await;
+    docker(&["exec", &found.container, "rm", "/tmp/well"]);
+    harness.state(task.task, |state| state == running(ContainerHealth::Unhealthy)).await;
 }
 
 #[tokio::test]
