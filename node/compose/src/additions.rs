@@ -30,6 +30,13 @@ impl Addition {
         self.parent.split_terminator('.').flat_map(|key| ["/", key]).collect()
     }
 
+    fn field_of(&self, parent: &str) -> Option<&str> {
+        match &self.part {
+            Part::Field(name) if self.parent == parent => Some(name),
+            _ => None,
+        }
+    }
+
     fn is_in(&self, spec: &Value) -> bool {
         spec.pointer(&self.pointer()).is_some_and(|parent| match &self.part {
             Part::Field(name) => !parent[name].is_null(),
@@ -71,13 +78,26 @@ impl Service {
         self.additions.push(Addition { parent, part: Part::Mount(target.to_owned()), note: None });
     }
 
+    pub(crate) fn has_added(&self, parent: &str, name: &str) -> bool {
+        self.additions.iter().any(|addition| addition.field_of(parent) == Some(name))
+    }
+
+    /// Takes back the selected fields that were added to the object at `parent`.
+    pub(crate) fn remove_added(&mut self, parent: &str, is_selected: impl Fn(&str) -> bool) {
+        self.remove_additions(|addition| addition.field_of(parent).is_some_and(&is_selected));
+    }
+
+    fn remove_additions(&mut self, is_selected: impl Fn(&Addition) -> bool) {
+        for addition in self.additions.extract_if(.., |addition| is_selected(addition)) {
+            addition.remove_from(&mut self.spec);
+            self.notes.retain(|note| addition.note.as_ref() != Some(note));
+        }
+    }
+
     /// The service without the additions that `stored` lacks.
     pub(crate) fn without_new_additions(&self, stored: &Value) -> Self {
         let mut earlier = self.clone();
-        for addition in self.additions.iter().filter(|addition| !addition.is_in(stored)) {
-            addition.remove_from(&mut earlier.spec);
-            earlier.notes.retain(|note| addition.note.as_ref() != Some(note));
-        }
+        earlier.remove_additions(|addition| !addition.is_in(stored));
         // The earlier form has no empty list.
         if let Some(Value::Object(container)) =
             earlier.spec.pointer_mut("/TaskTemplate/ContainerSpec")

@@ -12,6 +12,12 @@ use crate::data::is_replicated;
 use crate::json::{items, text};
 
 const CONTAINER_LABELS: &str = "TaskTemplate.ContainerSpec.Labels";
+const UPDATE: &str = "UpdateConfig";
+const ROLLBACK: &str = "RollbackConfig";
+const ORDER: &str = "Order";
+const START_FIRST: &str = "start-first";
+const KEPT_ORDER: &str = "still stops each old task before it starts the new one. For updates without downtime, set \
+    deploy.update_config.order to start-first, or else to stop-first to end this note";
 
 /// Must follow the decisions about the service's volumes.
 pub(crate) fn apply(source: &Value, service: &mut Service) {
@@ -28,12 +34,13 @@ pub(crate) fn apply(source: &Value, service: &mut Service) {
     }
     let port = served_port(source, &fields);
     if let Some(port) = port
-        && source["deploy"]["update_config"].is_null()
-        && can_overlap(&fields)
         && !service.is_member_group()
     {
-        start_first(service);
-        if !has_check(&fields) {
+        if can_overlap(&fields) {
+            start_first(service);
+        }
+        let starts_first = can_overlap(&fields) && service.spec[UPDATE][ORDER] == START_FIRST;
+        if !has_check(&fields) && (starts_first || routed_port(&fields).is_some()) {
             wait_for_port(service, port);
         }
     }
@@ -50,10 +57,14 @@ pub(crate) fn apply(source: &Value, service: &mut Service) {
     }
 }
 
+fn routed_port(fields: &SubmittedSpec) -> Option<u64> {
+    let route = routes::of_spec(fields).0.into_iter().find(|route| route.blocked.is_none());
+    route.map(|route| u64::from(route.port))
+}
+
 /// The port of the first route, or else the first TCP port in the file.
 fn served_port(source: &Value, fields: &SubmittedSpec) -> Option<u64> {
-    let route = routes::of_spec(fields).0.into_iter().find(|route| route.blocked.is_none());
-    route.map(|route| u64::from(route.port)).or_else(|| {
+    routed_port(fields).or_else(|| {
         items(&source["ports"]).find(|port| matches!(text(&port["protocol"]), "" | "tcp"))?
             ["target"]
             .as_u64()
@@ -85,12 +96,34 @@ fn has_check(fields: &SubmittedSpec) -> bool {
     has_health_check(fields) || fields.container().labels.keys().any(is_check)
 }
 
+/// Sets the orders that the file does not name. A rollback overlaps only if an update does.
 fn start_first(service: &mut Service) {
-    for name in ["UpdateConfig", "RollbackConfig"] {
+    for name in [UPDATE, ROLLBACK] {
         if service.spec[name].is_null() {
-            service.add_field("", name, json!({"Parallelism": 1, "Order": "start-first"}), None);
+            service.add_field("", name, json!({"Parallelism": 1, ORDER: START_FIRST}), None);
+        } else if service.spec[name][ORDER].is_null() {
+            service.add_field(name, ORDER, json!(START_FIRST), None);
+        }
+        if service.spec[name][ORDER] != START_FIRST {
+            return;
         }
     }
+}
+
+/// Earlier releases stopped the old task first if the file had an `update_config` without an order. A running service may rely on
+/// that, so it keeps its order until the file names one.
+pub(crate) fn keep_order(service: &mut Service, stored: &Value) {
+    if stored.is_null() || stored[UPDATE][ORDER] == START_FIRST || !service.has_added(UPDATE, ORDER)
+    {
+        return;
+    }
+    service.remove_added(UPDATE, |name| name == ORDER);
+    service.remove_added(ROLLBACK, |name| name == ORDER);
+    service.remove_added("", |name| name == ROLLBACK);
+    if routed_port(&service.fields()).is_none() {
+        service.remove_added(CONTAINER_LABELS, |name| name.starts_with(STARTUP));
+    }
+    service.advice = Some(KEPT_ORDER);
 }
 
 /// A young task is probed much more often than the period says. The period and the largest permitted number of failures give it

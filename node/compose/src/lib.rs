@@ -75,6 +75,8 @@ pub struct Service {
     pub domains: Vec<String>,
     /// Explains where the service behaves differently than under Compose.
     pub notes: Vec<String>,
+    /// Unlike the notes, it concerns every update of the service.
+    pub advice: Option<&'static str>,
     /// The parts of the spec that [`Self::align_with`] may postpone.
     pub additions: Vec<Addition>,
 }

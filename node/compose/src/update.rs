@@ -6,9 +6,9 @@ use shoal_model::spec::scale::{KEEP_LABEL, SCALE_LABEL};
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{is_equivalent, with_replicas};
 
-use crate::Service;
 use crate::assets::reference_fields;
 use crate::json::{entries, items, text};
+use crate::{Service, defaults};
 
 /// The lists whose order has no meaning, and differs between Compose and the versions of the Docker CLI.
 const UNORDERED: [&str; 8] = [
@@ -106,6 +106,7 @@ impl Service {
     /// Takes over the parts of the stored spec that the file does not decide, so that they cause no restart and no drift. The
     /// additions that it lacks are left out unless its tasks are replaced anyway.
     pub fn align_with(&mut self, stored: &Value, must_rerun: bool) {
+        defaults::keep_order(self, stored);
         let mut earlier = self.without_new_additions(stored);
         earlier.align_fields(stored, must_rerun);
         if earlier.keeps_tasks_of(stored) {

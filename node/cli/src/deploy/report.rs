@@ -143,6 +143,7 @@ fn print_service(service: &Service, change: &ServiceChange) -> Outcome {
     if is_new || change.fields.is_empty() || !change.fields.iter().all(is_routine) {
         lines.extend(service.notes.iter().cloned());
     }
+    lines.extend(service.advice.map(str::to_owned));
     lines.extend(change.warnings.iter().map(|warning| format!("warning: {warning}")));
     lines.iter().try_for_each(|line| print_wrapped("    ", &escape::line(line)))
 }

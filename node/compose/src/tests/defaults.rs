@@ -31,16 +31,22 @@ fn starts_first(service: &Service) -> bool {
         .all(|name| service.spec[*name]["Order"] == "start-first")
 }
 
-#[test]
-fn only_a_stateless_server_starts_first() {
-    let route = json!({
+fn route() -> Value {
+    json!({
         "traefik.enable": "true",
         "traefik.http.routers.web.rule": "Host(`a`)",
         "traefik.http.services.web.loadbalancer.server.port": "3000",
-    });
+    })
+}
+
+#[test]
+fn only_a_stateless_server_starts_first() {
     for (source, port) in [
         (json!({}), Some(80)),
-        (json!({"labels": route}), Some(3000)),
+        (json!({"labels": route()}), Some(3000)),
+        (json!({"deploy": {"update_config": {"monitor": "30s"}}}), Some(80)),
+        (json!({"deploy": {"update_config": {"order": "start-first"}}}), Some(80)),
+        (json!({"deploy": {"rollback_config": {"parallelism": 2}}}), Some(80)),
         (json!({"volumes": [bind("/src/shop/init", true)], "tmpfs": ["/tmp"]}), Some(80)),
         (json!({"healthcheck": {"disable": true}}), Some(80)),
         (json!({"healthcheck": {"test": ["CMD", "true"]}}), None),
@@ -57,7 +63,7 @@ fn only_a_stateless_server_starts_first() {
         with_port(json!({"network_mode": "host"})),
         with_port(json!({"devices": ["/dev/dri"]})),
         with_port(json!({"deploy": {"labels": {"shoal.partition": "fenced"}}})),
-        with_port(json!({"deploy": {"update_config": {"parallelism": 2}}})),
+        with_port(json!({"deploy": {"update_config": {"order": "stop-first"}}})),
         with_port(json!({"deploy": {"mode": "replicated-job"}})),
     ] {
         assert!(!starts_first(&other) && probed_port(&other).is_none(), "{}", other.spec);
@@ -145,4 +151,45 @@ fn only_a_service_with_data_may_start_slowly_and_a_running_one_is_not_restarted_
     assert!(is_equivalent(&deploy(service(source), &earlier), &earlier));
     let changed = json!({"image": "db:2", "volumes": [volume("data")]});
     assert!(is_slow(&deploy(service(changed), &earlier)));
+}
+
+#[test]
+fn a_routed_service_waits_for_its_port_in_either_order() {
+    for mut source in [
+        json!({"volumes": [volume("data")]}),
+        json!({"deploy": {"update_config": {"order": "stop-first"}}}),
+    ] {
+        source["labels"] = route();
+        let web = service(source);
+        assert!(web.spec["RollbackConfig"].is_null() && !starts_first(&web), "{}", web.spec);
+        assert_eq!(probed_port(&web), Some(3000));
+    }
+}
+
+#[test]
+fn a_running_service_keeps_its_order_until_the_file_names_one() {
+    let file = |image: &str, update: Value| {
+        with_port(json!({"image": image, "deploy": {"update_config": update}}))
+    };
+    let monitor = || json!({"monitor": "30s"});
+    // An earlier release has stored it without an order.
+    let mut earlier = store(file("web:1", json!({"monitor": "30s", "order": "stop-first"})).spec);
+    earlier["UpdateConfig"].as_object_mut().unwrap().remove("Order");
+    assert!(is_equivalent(&deploy(file("web:1", monitor()), &earlier), &earlier));
+
+    for image in ["web:2", "web:3"] {
+        let mut web = file(image, monitor());
+        web.align_with(&earlier, false);
+        assert!(web.advice.is_some() && probed_port(&web).is_none());
+        assert_eq!(web.spec["UpdateConfig"], earlier["UpdateConfig"]);
+        assert!(web.spec["RollbackConfig"].is_null());
+        earlier = store(web.spec);
+    }
+
+    let named = deploy(file("web:4", json!({"order": "start-first"})), &earlier);
+    for stored in [named, store(with_port(json!({"image": "web:1"})).spec), Value::Null] {
+        let mut web = file("web:5", monitor());
+        web.align_with(&stored, false);
+        assert!(starts_first(&web) && web.advice.is_none(), "{}", web.spec);
+    }
 }
