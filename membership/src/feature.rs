@@ -159,6 +159,8 @@ pub enum Feature {
     ExtendedNotifications,
     /// A replaced primary that waits until another member has taken over. Older members start it at once.
     PrimaryHandover,
+    /// The output of failing health checks in task statuses. Older members would show it to clients that may not read logs.
+    CheckOutput,
 }
 
 impl Feature {
@@ -237,7 +239,7 @@ impl Feature {
             | Self::DeviceRequests
             | Self::JobTimeouts
             | Self::ExtendedNotifications => 21,
-            Self::PrimaryHandover => 22,
+            Self::PrimaryHandover | Self::CheckOutput => 22,
         }
     }
 }

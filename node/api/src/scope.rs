@@ -74,6 +74,10 @@ impl Scope {
         // The tasks of a service are adjacent, and mostly share a template.
         let mut last: Option<(Arc<TaskTemplate>, Arc<TaskTemplate>)> = None;
         for task in tasks.iter_mut().filter(|task| !self.shows_private(&task.service_name)) {
+            if !self.allows(|permissions, _| permissions.has_for(Role::Viewer, &task.service_name))
+            {
+                task.check_output = None;
+            }
             last.take_if(|(original, _)| !Arc::ptr_eq(original, &task.template));
             let (_, public) = last.get_or_insert_with(|| {
                 let json = redacted(fields::TASK_TEMPLATE, task.template.json.parse());

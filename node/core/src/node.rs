@@ -266,7 +266,14 @@ impl Node {
                 self.peers.on_port_checked(&mut self.env, target, status, now)
             }
             Input::Runtime(event) => self.on_runtime(event, now),
-            Input::Done { id, result } => {
+            Input::Done { id, mut result } => {
+                match &mut result {
+                    ActionResult::Started(found) => {
+                        self.withhold_check_output(std::slice::from_mut(found))
+                    }
+                    ActionResult::Listed(found) => self.withhold_check_output(found),
+                    _ => {}
+                }
                 let listed = matches!(result, ActionResult::Listed(_));
                 if matches!(result, ActionResult::ListFailed { .. }) && self.tasks.engine_ok() {
                     self.timers.failed_listings = self.timers.failed_listings.saturating_add(1);

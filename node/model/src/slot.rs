@@ -249,6 +249,10 @@ pub struct TaskStatus {
 /// Begins the error of a frozen task. Members of every protocol version can show this text, unlike a new state.
 pub const FROZEN_PREFIX: &str = "frozen: ";
 
+/// Begins a status message that carries the output of a failing health check. Unlike the error, which is quoted in updates' statuses and
+/// in notifications, the message stays with its task.
+const CHECK_OUTPUT_PREFIX: &str = "check: ";
+
 impl TaskStatus {
     /// The status of a task that has no container yet.
     pub fn new(
@@ -277,6 +281,25 @@ impl TaskStatus {
     /// Why the task's container is frozen, if it is.
     pub fn freeze_reason(&self) -> Option<&str> {
         self.error.as_deref()?.strip_prefix(FROZEN_PREFIX)
+    }
+
+    /// Publishes the output of a failing health check in place of the message.
+    pub fn attach_check_output(&mut self, output: Option<&str>) {
+        if let Some(output) = output {
+            self.message = short_text(&format!("{CHECK_OUTPUT_PREFIX}{output}"));
+        }
+    }
+
+    /// Removes what [`Self::attach_check_output`] has added, and leaves a message that anyone may see.
+    pub fn take_check_output(&mut self) -> Option<String> {
+        let output = self.message.strip_prefix(CHECK_OUTPUT_PREFIX)?.to_owned();
+        match self.state {
+            TaskState::Starting => "waiting for a successful health check",
+            TaskState::Running => "started",
+            _ => "ended",
+        }
+        .clone_into(&mut self.message);
+        Some(output)
     }
 
     /// Whether the task got a container. Its state does not tell, because a task can be shut down while it waits.

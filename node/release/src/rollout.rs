@@ -85,6 +85,7 @@ pub struct Rollout {
     failure: Option<Failure>,
     /// A rollback would hide it.
     failed_task: Option<TaskFailure>,
+    failed_check: Option<String>,
     is_failure_recorded: bool,
     /// The first step that a rollback cannot undo: a job, an update that writes data, or a removal.
     no_return: Option<String>,
@@ -138,6 +139,7 @@ impl Rollout {
             progress: BTreeMap::new(),
             failure: None,
             failed_task: None,
+            failed_check: None,
             is_failure_recorded: false,
             no_return: None,
             is_interrupted: false,
@@ -245,7 +247,9 @@ impl Rollout {
         if self.failure.is_none() {
             let entry =
                 self.entries.iter().find(|entry| Some(&entry.step.name) == service.as_ref());
-            self.failed_task = entry.and_then(Entry::watch).and_then(Watch::failed_task);
+            let watch = entry.and_then(Entry::watch);
+            self.failed_task = watch.and_then(Watch::failed_task);
+            self.failed_check = watch.and_then(|watch| watch.check_output.clone());
             self.failure = Some(Failure { service, reason, ..Failure::default() });
         }
     }
@@ -253,6 +257,11 @@ impl Rollout {
     /// The service that has failed, and the task whose log may tell why.
     pub fn failed_task(&self) -> Option<(&str, &TaskFailure)> {
         self.failure.as_ref()?.service.as_deref().zip(self.failed_task.as_ref())
+    }
+
+    /// The service that has failed, and the result of its failing health check.
+    pub fn failed_check(&self) -> Option<(&str, &str)> {
+        self.failure.as_ref()?.service.as_deref().zip(self.failed_check.as_deref())
     }
 
     /// The driver must [report](Self::report) its result before it asks for the next.

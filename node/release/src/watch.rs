@@ -33,6 +33,8 @@ pub(crate) struct Watch {
     pub(crate) awaits_completion: bool,
     /// Its predeploy job has succeeded since the change.
     pub(crate) has_migrated: bool,
+    /// The result of a new task's failing health check, when the service was last judged.
+    pub(crate) check_output: Option<String>,
     start_period: StartPeriod,
     delay: Millis,
     stall: StallTimer,
@@ -65,6 +67,7 @@ impl Watch {
             period: step.watch,
             min_age: step.min_age,
             has_migrated: false,
+            check_output: None,
             start_period: step.start_period,
             delay: step.delay,
             stall: StallTimer::new(now),
@@ -129,6 +132,10 @@ impl Watch {
         timeout: Timeout,
         is_rollback: bool,
     ) -> Health {
+        // After a rollback, the progress no longer describes the version that has failed.
+        if self.template.is_none_or(|template| template == progress.template) {
+            self.check_output.clone_from(&progress.check_output);
+        }
         let rolled_back_before = self.before.as_ref().and_then(|before| before.rolled_back);
         if !is_rollback && progress.rolled_back.is_some_and(|at| Some(at) != rolled_back_before) {
             return Health::Replaced(format!(

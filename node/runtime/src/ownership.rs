@@ -102,6 +102,7 @@ pub(super) fn read(
         interrupted: false,
         stop_grace: None,
         health_allowance: Millis::ZERO,
+        check_output: None,
         volumes: Vec::new(),
         pid: None,
         ports: Vec::<PortStatus>::new(),

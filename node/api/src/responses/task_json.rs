@@ -138,7 +138,7 @@ fn task_status(view: &TaskInfo) -> Status<'_> {
         state: status.state.name(),
         message: escape_line(&status.message),
         // The docker CLI does not print `Message`, so image transfer progress goes into the error column.
-        error: status.error.as_deref().or(status.pull_progress()).map(escape_line),
+        error: view.describe_problem().as_deref().map(escape_line),
         container: if view.node.is_some() { Some(container) } else { None },
         ports: HostPorts { ports: status.ports.iter().map(port).collect() },
     }

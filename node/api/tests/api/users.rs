@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use shoal_api::{Need, declared_routes};
 use shoal_model::access::role::Role;
 use shoal_model::io::command::Command;
+use shoal_model::io::runtime::ContainerHealth;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -32,6 +33,27 @@ pub(crate) async fn with_teams() -> Server {
         server.cluster().create_network(json!({"Name": name, "Driver": "overlay"}));
     }
     server
+}
+
+#[tokio::test]
+async fn the_output_of_a_health_check_is_shown_only_to_those_who_may_read_the_logs() {
+    for health in [ContainerHealth::Starting, ContainerHealth::Unhealthy] {
+        let server = with_teams().await;
+        server.cluster().runtime.initial_health = health;
+        server.cluster().runtime.check_output = Some("exit code 1: swordfish");
+        server.post("/services/create", &service_spec("shop_db", "db:1", 1)).await.expect(201);
+        let mut paths = vec!["/tasks", "/shoal/v1/status", "/shoal/v1/overview"];
+        paths.extend((health == ContainerHealth::Unhealthy).then_some("/shoal/v1/events"));
+        for (name, role) in
+            [("ann", "viewer:shop"), ("bob", "viewer:finance"), ("tool", "discovery")]
+        {
+            let user = server.add_user(name, role).await;
+            for path in &paths {
+                let text = user.get(path).await.text().to_string();
+                assert_eq!(text.contains("swordfish"), name == "ann", "{role} {path}: {text}");
+            }
+        }
+    }
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
 use membership::time::{self, Millis};
+use shoal_model::io::answers::describe_check_output;
 use shoal_model::io::progress::{ServiceProgress, TaskFailure};
 use shoal_release::{Action, Options, Rollout, Step, Timeout, Verdict, WriteError};
 use tokio::time::sleep;
@@ -112,6 +113,9 @@ impl Driver<'_> {
                     && let Some(task) = self.find_unready_task(service).await
                 {
                     self.show_log(service, &task).await;
+                }
+                if let Some((service, output)) = rollout.failed_check() {
+                    note(escape::line(&format!("{service}: {}", describe_check_output(output))));
                 }
                 return Ok(Finished { verdict, code });
             }

@@ -71,6 +71,26 @@ async fn a_deploy_that_only_scales_up_is_not_failed_by_an_earlier_paused_update(
 }
 
 #[tokio::test]
+async fn a_failed_deploy_shows_the_output_of_the_check_and_does_not_store_it() {
+    for health in [ContainerHealth::Starting, ContainerHealth::Unhealthy] {
+        let server = Server::start().await;
+        let project = |image: &str| {
+            let mut web = checked(image);
+            web["deploy"]["update_config"]["order"] = json!("start-first");
+            json!({"name": "shop", "services": {"web": web}})
+        };
+        expect(&server, "deploy -y", &project("web:1"), 0, "deployed stack").await;
+        server.cluster().runtime.initial_health = health;
+        server.cluster().runtime.check_output = Some("exit code 127: curl: not found\u{1b}[2J");
+        let shown = "shop_web: last health check: exit code 127: curl: not found";
+        let failed = expect(&server, "deploy -y --timeout 3s", &project("web:2"), 3, shown).await;
+        assert!(!failed.err.contains('\u{1b}'), "{failed:?}");
+        let history = server.run(&words("releases -p shop --format json")).await;
+        assert!(!history.out.contains("curl"), "{history:?}");
+    }
+}
+
+#[tokio::test]
 async fn wider_access_is_in_the_plan_and_in_the_last_line() {
     let server = Server::start().await;
     let project = |clients: Option<&str>| {

@@ -1,12 +1,14 @@
 //! Dispatches container engine events to the modules.
 
+use membership::feature::Feature;
 use membership::time::Now;
 use placement::generic::RESOURCES;
 use placement::host::{DISK_FULL, ENGINE_SLOW, HARDWARE, PLUGINS};
-use shoal_model::io::runtime::RuntimeEvent;
+use shoal_model::io::runtime::{ObservedContainer, RuntimeEvent};
 use shoal_model::io::{Effect, Notice};
 
 use crate::node::Node;
+use crate::peers::pods::has_older_members;
 
 /// The subject of notices about engine problems.
 const ENGINE: &str = "the container engine";
@@ -14,9 +16,20 @@ const ENGINE_SPEED: &str = "the container engine's speed";
 const SLOW_WARNING: &str = "the container engine is slow: its tasks keep running, but starts and stops take longer, and new tasks prefer other hosts. Check this host's CPU, memory and disk";
 
 impl Node {
+    /// Task statuses reach every member. A restricted host may not read other services' logs, and an older member would show the
+    /// output to any client.
+    pub(super) fn withhold_check_output(&self, found: &mut [ObservedContainer]) {
+        if found.iter().any(|container| container.check_output.is_some())
+            && (self.env.view.has_pools() || has_older_members(&self.env, Feature::CheckOutput))
+        {
+            found.iter_mut().for_each(|container| container.check_output = None);
+        }
+    }
+
     pub(super) fn on_runtime(&mut self, event: RuntimeEvent, now: Now) {
         match event {
-            RuntimeEvent::Container(found) => {
+            RuntimeEvent::Container(mut found) => {
+                self.withhold_check_output(std::slice::from_mut(&mut found));
                 self.tasks.on_container(&found, self.env.view.services(), now)
             }
             RuntimeEvent::Removed { task, .. } => {

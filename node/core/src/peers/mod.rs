@@ -13,7 +13,7 @@ mod impostor;
 mod initial_sync;
 mod joining;
 mod paths;
-mod pods;
+pub(crate) mod pods;
 mod probing;
 pub(crate) mod publish;
 mod restricted;

@@ -63,7 +63,7 @@ impl Peers {
 }
 
 /// A member whose profile has not arrived yet may be older too, unless it is down.
-pub(super) fn has_older_members(env: &Env, feature: Feature) -> bool {
+pub(crate) fn has_older_members(env: &Env, feature: Feature) -> bool {
     env.view.members().iter().any(|(_, member)| {
         let profile = member.profile.as_ref();
         member.is_member()

@@ -5,7 +5,7 @@ use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use membership::time::{Millis, Wall};
 use shoal_model::collections::IndirectSort;
-use shoal_model::io::answers::{DesiredState, TaskInfo};
+use shoal_model::io::answers::{DesiredState, TaskInfo, describe_check_output};
 pub use shoal_model::io::outages::OutageKind;
 use shoal_model::slot::{Phase, Slot, SlotId, TaskState, TaskStatus};
 use shoal_model::spec::ServiceSpec;
@@ -13,6 +13,7 @@ use shoal_model::spec::ServiceSpec;
 use crate::desired::derived::Derived;
 use crate::desired::services::Service;
 use crate::node::Node;
+use crate::query::tasks::find_check_output;
 use crate::slots::start_order::unmet_dependency;
 use crate::tasks::own_slot::{BLOCKED_UPDATE, UNREADY_REPLACEMENT, UPDATE_FAILING};
 use crate::view::occupancy::is_desired;
@@ -35,13 +36,25 @@ impl Node {
     /// The outages that follow from this node's view, most urgent first.
     pub fn outages(&self, now: Wall) -> Vec<Outage> {
         let mut outages = self.host_outages(now);
-        outages.extend(self.service_outages(now));
+        outages.extend(
+            self.service_outages(now).into_iter().map(|outage| self.with_check_output(outage)),
+        );
         outages.extend(self.primary_outages());
         outages.extend(self.address_outages());
         outages.extend(self.backup_outages(now));
         outages.extend(self.operation_outages(now));
         outages.sort_indirect();
         outages
+    }
+
+    /// Notifications go without the output, because their readers may not read logs.
+    fn with_check_output(&self, mut outage: Outage) -> Outage {
+        let output = self.env.view.services().named(&outage.subject).and_then(|service| {
+            let began = service.rollout.as_ref().map_or(0, |rollout| rollout.started_ms);
+            find_check_output(self.tasks_of(service.id).distinct.iter(), Wall(began))
+        });
+        outage.text.extend(output.map(|output| format!(" ({})", describe_check_output(&output))));
+        outage
     }
 
     pub(super) fn service_outages(&self, now: Wall) -> Vec<Outage> {

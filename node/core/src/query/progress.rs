@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use membership::id::ServiceId;
+use membership::time::Wall;
 use shoal_model::io::answers::{DesiredState, JobState, TaskInfo};
 use shoal_model::io::progress::{ProgressState, ServiceProgress, TaskFailure};
 use shoal_model::slot::TaskState;
@@ -14,6 +15,7 @@ use crate::desired::rollout::RolloutState;
 use crate::desired::services::Service;
 use crate::node::Node;
 use crate::query::member_groups::{awaited_by_update, is_being_updated};
+use crate::query::tasks::find_check_output;
 use crate::slots::gates::describe_gate;
 use crate::slots::misplaced::is_forbidden;
 use crate::tasks::own_slot::{AWAITS_DOWNLOAD, UNREADY_REPLACEMENT};
@@ -98,6 +100,7 @@ impl Node {
             rollback_reason: rollback.map(|rollout| rollout.message.clone()).unwrap_or_default(),
             rolled_back: rollback.map(|rollout| rollout.status().started),
             last_failure: failures.max_by_key(|task| task.status.created).map(describe_failure),
+            check_output: find_check_output(all(), Wall(began)),
             ..ServiceProgress::default()
         };
         (progress.state, progress.detail) = self.judge(service, spec, &progress, &tasks);

@@ -159,13 +159,13 @@ impl Node {
                 Some(service) if is_live => desired_of(service, claim),
                 _ => DesiredState::Shutdown,
             };
-            let mut status = claim.task.clone();
-            if status.state == TaskState::Running
-                && primaries.iter().any(|primary| primary.task == status.id)
+            let mut task = self.task_view(id, service, Some(*node), claim.task.clone(), desired);
+            if task.state() == TaskState::Running
+                && primaries.iter().any(|primary| primary.task == task.id())
             {
-                PRIMARY_MESSAGE.clone_into(&mut status.message);
+                PRIMARY_MESSAGE.clone_into(&mut task.status.message);
             }
-            tasks.push(self.task_view(id, service, Some(*node), status, desired));
+            tasks.push(task);
         }
         if let Some(service) = service {
             self.add_recorded_tasks(service, slots, &mut tasks);
@@ -319,6 +319,7 @@ impl Node {
         mut status: TaskStatus,
         desired: DesiredState,
     ) -> TaskInfo {
+        let check_output = status.take_check_output();
         // Swarm has no state for a frozen task, so it is shown like one that is not ready.
         if status.freeze_reason().is_some() {
             status.state = status.state.min(TaskState::Starting);
@@ -337,9 +338,26 @@ impl Node {
                 .unwrap_or_default(),
             version: service.map_or(0, Service::version),
             status,
+            check_output,
             desired,
         }
     }
+}
+
+/// The result of a failing health check among the tasks of a service: that of a live task or of its replacement, or else that of the
+/// latest task of the current template that has ended at or after `since`.
+pub(super) fn find_check_output<'a>(
+    tasks: impl Iterator<Item = &'a TaskInfo>,
+    since: Wall,
+) -> Option<String> {
+    let is_live =
+        |task: &TaskInfo| task.desired == DesiredState::Running && !task.state().is_terminal();
+    let has_failed = |task: &TaskInfo| {
+        task.up_to_date && task.state() == TaskState::Failed && task.status.since >= since
+    };
+    let candidates =
+        tasks.filter(|task| has_failed(task) || is_live(task) && task.check_output.is_some());
+    candidates.max_by_key(|task| (is_live(task), task.status.created))?.check_output.clone()
 }
 
 /// The numbered slots whose state may differ from that of the slot before. `reported` are the slots with real tasks.

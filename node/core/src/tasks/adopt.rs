@@ -271,6 +271,7 @@ impl Tasks {
             reason: None,
             remark: None,
             unready: None,
+            check_output: None,
             stop_grace: found.stop_grace.or(current.map(|spec| spec.stop_grace)),
             is_preempted: false,
             reservation: service.active().map(|spec| spec.reservation).unwrap_or_default(),

@@ -282,6 +282,9 @@ impl Tasks {
         }
         let is_ready = unready.is_none() && (health != ContainerHealth::Starting || run.is_ready());
         let stage = if is_ready { Stage::Ready } else { Stage::AwaitingHealth };
+        let check_output = if is_ready { None } else { found.check_output.clone() };
+        let has_new_output = run.check_output != check_output;
+        run.check_output = check_output;
         let changed = run.stage != stage
             || run.unready != unready
             || run.status.container.as_ref() != Some(&found.container);
@@ -312,6 +315,8 @@ impl Tasks {
                 own.unanswered_calls = 0;
             }
             self.log(slot_id, &status);
+        } else if has_new_output {
+            self.changed.insert(slot_id.service);
         }
     }
 
@@ -348,6 +353,7 @@ impl Tasks {
         now: Now,
     ) {
         let Some(run) = self.run_mut(slot_id, found.task) else { return };
+        run.check_output.clone_from(&found.check_output);
         let end = TaskExit {
             state: TaskState::Failed,
             exit_code: run.status.exit_code,
@@ -375,6 +381,7 @@ impl Tasks {
         let retain = container.is_some();
         run.status.container = container;
         let mut status = run.status.clone();
+        status.attach_check_output(run.check_output.as_deref());
         let addresses = run.addresses.clone();
         self.on_ended(slot_id, task, &end, restart_of(services, slot_id), now);
         status.state = end.state;
@@ -401,6 +408,8 @@ impl Tasks {
         if let Some(run) = self.run_mut(slot_id, found.task) {
             run.status.container = Some(found.container.clone());
             run.running_since.get_or_insert(now.at);
+            // The exit explains more than a check that has failed before it.
+            run.check_output = None;
         }
         // A completion that was recorded before the engine went down stays valid.
         let finished = services

@@ -3,6 +3,7 @@
 
 use membership::id::TaskId;
 use membership::time::Wall;
+use shoal_model::io::answers::describe_check_output;
 use shoal_model::io::event::{Event, EventKind, Level};
 use shoal_model::io::pod::Exit;
 use shoal_model::slot::{Slot, SlotId, TaskState, TaskStatus};
@@ -46,12 +47,19 @@ impl Tasks {
     }
 
     /// Records the end of a task that this node has not stopped.
-    pub(super) fn record_exit(&mut self, slot_id: SlotId, status: &TaskStatus) {
+    pub(super) fn record_exit(
+        &mut self,
+        slot_id: SlotId,
+        status: &TaskStatus,
+        check_output: Option<&str>,
+    ) {
+        let mut reason = status.error.as_deref().unwrap_or("exit code 0").to_owned();
+        reason.extend(check_output.map(|output| format!("; {}", describe_check_output(output))));
         self.events.push(TaskEvent {
             slot_id,
             task: status.id,
             state: status.state,
-            reason: status.error.as_deref().unwrap_or("exit code 0").to_owned(),
+            reason,
             is_interrupted: status.state == TaskState::Shutdown,
             restart: None,
             time: status.since,

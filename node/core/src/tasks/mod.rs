@@ -378,6 +378,7 @@ impl Tasks {
         let Some(mut run) = run else { return };
         run.status.exit_code = end.exit_code.or(run.status.exit_code);
         run.set_state(end.state, "ended", now.wall);
+        run.status.attach_check_output(run.check_output.as_deref());
         run.status.error = Some(short_text(&end.text)).filter(|t| !t.is_empty());
         let uptime = run.running_since.map_or(Millis::ZERO, |since| now.at.since(since));
         let restarts = decide_restart(own, end, uptime, restart, &settings, now);
@@ -393,7 +394,7 @@ impl Tasks {
         self.retain_exited(slot_id, &run.status, epoch);
         self.add_to_history(slot_id.service, run.status.clone());
         self.log(slot_id, &run.status);
-        self.record_exit(slot_id, &run.status);
+        self.record_exit(slot_id, &run.status, run.check_output.as_deref());
     }
 
     /// Retains the last exited container of a slot for its logs, and removes the previous one.

@@ -81,6 +81,8 @@ pub(crate) struct TaskRun {
     pub remark: Option<String>,
     /// Why it is not ready, while it waits for a probe, a hook or one of its other containers.
     pub unready: Option<String>,
+    /// The result of its failing health check, while it is not ready.
+    pub check_output: Option<String>,
     /// Its `stop_grace_period`, which outlives its service. Unknown for some adopted tasks of an older template.
     pub stop_grace: Option<Millis>,
     /// Another task needs its capacity, so its stop does not wait for open requests.
@@ -120,6 +122,7 @@ impl TaskRun {
             reason: None,
             remark: None,
             unready: None,
+            check_output: None,
             stop_grace: None,
             is_preempted: false,
             reservation: Resources::default(),
@@ -304,6 +307,7 @@ impl OwnSlot {
         {
             task.error = Some(short_text(&format!("{UNREADY_REPLACEMENT}: {reason}")));
         }
+        task.attach_check_output(self.runs().find_map(|run| run.check_output.as_deref()));
         Some(Claim { slot, epoch: self.epoch, phase: self.phase(), failures: self.failures, task })
     }
 }

@@ -186,18 +186,19 @@ fn a_time_limit_waits_for_the_last_upgrade() {
     assert_eq!(refusal(21, create()), None);
 }
 
+pub(crate) fn add_target(format: MessageFormat, deploys: bool) -> Command {
+    let settings =
+        NotificationSettings { name: "ops".into(), format, ..NotificationSettings::default() };
+    let (origin, url) = (String::new(), RedactedBytes::default());
+    Command::Notification(NotificationChange::Add { settings, origin, url, deploys })
+}
+
 #[test]
 fn telegram_and_messages_about_deploys_wait_for_the_last_upgrade() {
-    let add = |format, deploys| {
-        let settings =
-            NotificationSettings { name: "ops".into(), format, ..NotificationSettings::default() };
-        let (origin, url) = (String::new(), RedactedBytes::default());
-        Command::Notification(NotificationChange::Add { settings, origin, url, deploys })
-    };
     for (format, deploys) in [(MessageFormat::Telegram, false), (MessageFormat::Slack, true)] {
-        let reason = refusal(20, add(format, deploys)).unwrap_or_default();
+        let reason = refusal(20, add_target(format, deploys)).unwrap_or_default();
         assert!(reason.contains("upgrade host-1"), "{reason}");
-        assert_eq!(refusal(21, add(format, deploys)), None);
+        assert_eq!(refusal(21, add_target(format, deploys)), None);
     }
-    assert_eq!(refusal(20, add(MessageFormat::Slack, false)), None);
+    assert_eq!(refusal(20, add_target(MessageFormat::Slack, false)), None);
 }

@@ -1,16 +1,23 @@
 //! An update stops an old task that serves only while it is going well.
 
+use membership::fact::FactKey;
+use membership::member::Profile;
+use membership::message::Message;
 use membership::time::Millis;
 use serde_json::{Value, json};
 use shoal_model::io::Input;
+use shoal_model::io::notifications::MessageFormat;
 use shoal_model::io::runtime::ContainerHealth::{self, Healthy, Starting, Unhealthy, Unready};
 use shoal_model::io::runtime::{
     ActionResult, ContainerState, ObservedContainer, RuntimeAction, RuntimeEvent,
 };
 use shoal_model::slot::{Slot, TemplateId};
 
-use crate::harness::{SERVICE, started_container};
+use crate::harness::{SERVICE, addr, fact, id, now, profile, started_container};
 use crate::host::Host;
+use crate::older_members::add_target;
+
+const OUTPUT: &str = "exit code 127: curl: not found";
 
 /// A host on which an update of three replicas has begun. New containers are not healthy until the test says so.
 struct Update {
@@ -80,6 +87,7 @@ impl Update {
             .find(|one| one.slot == Slot::Index(slot) && (one.template == old_template) == is_old)
             .expect("the slot has such a container");
         found.state = ContainerState::Running { health };
+        found.check_output = (health != Healthy).then(|| OUTPUT.to_owned());
         let event = RuntimeEvent::Container(Box::new(found.clone()));
         self.host.feed(Input::Runtime(event));
         self.pass(5);
@@ -229,4 +237,33 @@ fn the_progress_omits_the_failures_of_an_earlier_update_to_the_same_version() {
         update.host.update(|spec| spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!(image));
     }
     assert_eq!(update.host.node.progress(SERVICE).unwrap().last_failure, None);
+}
+
+#[test]
+fn the_output_of_a_check_is_in_the_status_but_not_in_alerts_or_in_the_service() {
+    let mut update = Update::begin(start_first());
+    update.host.command(add_target(MessageFormat::Slack, false));
+    update.set_new(1, Starting);
+    assert_eq!(update.host.node.progress(SERVICE).unwrap().check_output.as_deref(), Some(OUTPUT));
+    update.set_new(1, Unhealthy);
+    let (node, now) = (&update.host.node, now(update.host.at));
+    assert!(node.outages(now.wall).iter().any(|outage| outage.text.contains(OUTPUT)));
+    let statuses = Vec::from_iter(node.tasks().into_iter().map(|task| task.status));
+    let public =
+        format!("{:?} {:?} {statuses:?}", node.alert_snapshot(now).unwrap(), update.host.view());
+    assert!(public.contains("paused") && !public.contains(OUTPUT), "{public}");
+}
+
+#[test]
+fn the_output_of_a_check_is_withheld_while_a_member_is_older() {
+    for (protocol_version, is_shown) in [(21, false), (22, true)] {
+        let mut update = Update::begin(start_first());
+        let peer = Profile { protocol_version, ..profile(1) };
+        update.host.feed(Input::Connected { peer: id(1), addr: addr(1) });
+        let message = Message::Facts(vec![fact(1, FactKey::Profile, &peer)]);
+        update.host.feed(Input::Message { from: id(1), message });
+        update.set_new(1, Starting);
+        let tasks = update.host.node.tasks();
+        assert_eq!(tasks.iter().any(|task| task.check_output.is_some()), is_shown);
+    }
 }

@@ -125,6 +125,8 @@ pub struct TaskInfo {
     /// `None` while pending.
     pub node: Option<NodeId>,
     pub status: TaskStatus,
+    /// The result of the failing health check of the task, or of its replacement. Only for those who may read its logs.
+    pub check_output: Option<String>,
     pub desired: DesiredState,
     /// Whether the task was created from the service's current template or an equivalent one.
     pub up_to_date: bool,
@@ -135,7 +137,21 @@ pub struct TaskInfo {
     pub version: u64,
 }
 
+/// Introduces the result of a failing health check.
+pub fn describe_check_output(output: &str) -> String {
+    format!("last health check: {output}")
+}
+
 impl TaskInfo {
+    /// Why the task is not running, or what it waits for, with the output of its health check.
+    pub fn describe_problem(&self) -> Option<String> {
+        let error = self.status.error.as_deref().or(self.status.pull_progress());
+        match (error, self.check_output.as_deref().map(describe_check_output)) {
+            (Some(error), Some(output)) => Some(format!("{error}; {output}")),
+            (error, output) => output.or_else(|| error.map(str::to_owned)),
+        }
+    }
+
     pub fn id(&self) -> TaskId {
         self.status.id
     }

@@ -51,6 +51,8 @@ pub struct ServiceProgress {
     pub rollback_reason: String,
     /// The latest failed task of the current template, or of its predeploy job or canary. Those of earlier updates do not count.
     pub last_failure: Option<TaskFailure>,
+    /// The result of a new task's failing health check. It is not part of `detail`, which releases store and announce.
+    pub check_output: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

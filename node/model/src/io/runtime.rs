@@ -183,6 +183,8 @@ pub struct ObservedContainer {
     pub state: ContainerState,
     /// Why the task is unready, is unhealthy or has exited, if its main container does not show that.
     pub detail: Option<String>,
+    /// The result of its latest health check, if that has failed. It is as private as the task's log.
+    pub check_output: Option<String>,
     /// Whether it passes its [primary probe](crate::lifecycle::primary).
     pub is_primary: bool,
     /// The start time reported by the engine. `None` if the container has not started or the time is unknown.

@@ -1,6 +1,7 @@
 //! Describes the state of each service of a rollout.
 
 use membership::time::Instant;
+use shoal_model::io::answers::describe_check_output;
 use shoal_model::io::progress::{ProgressState, ServiceProgress};
 
 use super::{Rollout, Stage};
@@ -82,6 +83,9 @@ fn describe_watch(step: &Step, watch: &Watch, progress: &ServiceProgress, now: I
     }
     if *outdated > 0 {
         text += &format!("; {outdated} still on the old version");
+    }
+    if let (Health::Starting, Some(output)) = (&watch.health, &watch.check_output) {
+        text += &format!("; {}", describe_check_output(output));
     }
     text
 }

@@ -22,6 +22,7 @@ use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
 use tokio::time::{Instant, sleep};
 
+use super::check_output::{self, FailedCheck};
 use super::fresh_storage::Storage;
 use super::probes::ContainerTarget;
 use super::{RuntimeState, auxiliary, health};
@@ -56,11 +57,28 @@ enum Verdict {
 /// The containers that the engine has no verdict on, by id. When one is removed here, its check in progress still completes,
 /// because a command that is abandoned is not killed at its timeout.
 #[derive(Debug, Default)]
-pub(super) struct EagerChecks(Mutex<BTreeMap<String, Arc<Mutex<Verdict>>>>);
+pub(super) struct EagerChecks(Mutex<BTreeMap<String, Checked>>);
+
+#[derive(Debug)]
+struct Checked {
+    verdict: Arc<Mutex<Verdict>>,
+    /// Set while the latest check has failed.
+    failure: Option<FailedCheck>,
+}
 
 impl EagerChecks {
     pub(super) fn forget(&self, container: &str) {
         locked(&self.0).remove(container);
+    }
+
+    pub(super) fn failure(&self, container: &str) -> Option<FailedCheck> {
+        locked(&self.0).get(container)?.failure.clone()
+    }
+
+    fn set_failure(&self, container: &str, failure: Option<FailedCheck>) {
+        if let Some(checked) = locked(&self.0).get_mut(container) {
+            checked.failure = failure;
+        }
     }
 
     pub(super) fn retain_listed(&self, listed: &[ContainerSummary]) {
@@ -96,10 +114,11 @@ pub(super) fn summarize(
         return;
     }
     let mut all = locked(&shared.eager_checks.0);
-    let entry = all
-        .entry(found.container.clone())
-        .or_insert_with(|| start(shared, config, Storage::of(inspected), found));
-    let mut verdict = locked(entry);
+    let entry = all.entry(found.container.clone()).or_insert_with(|| Checked {
+        verdict: start(shared, config, Storage::of(inspected), found),
+        failure: None,
+    });
+    let mut verdict = locked(&entry.verdict);
     if let Verdict::Passed(at) = *verdict
         && health::has_failed_since(inspected, at, !found.volumes.is_empty())
     {
@@ -210,9 +229,14 @@ async fn check_once(target: &ContainerTarget, plan: &Plan) -> Attempt {
         return Attempt::NotRun;
     }
     let began = Instant::now();
-    match target.exec(&plan.argv, plan.timeout).await {
-        Outcome::Passed => {}
-        Outcome::Failed(_) if !target.is_suspended() => return Attempt::Failed(began.elapsed()),
+    match target.exec_with_output(&plan.argv, plan.timeout).await {
+        (Outcome::Passed, _) => shared.eager_checks.set_failure(&target.container, None),
+        (Outcome::Failed(reason), output) if !target.is_suspended() => {
+            let text = check_output::describe(&reason, &String::from_utf8_lossy(&output));
+            let failure = FailedCheck { ended: wall_now(), text };
+            shared.eager_checks.set_failure(&target.container, Some(failure));
+            return Attempt::Failed(began.elapsed());
+        }
         _ => return Attempt::NotRun,
     }
     let at = wall_now();

@@ -36,6 +36,7 @@ use super::reports::Reports;
 use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
 
 mod auxiliary;
+mod check_output;
 mod composition;
 mod confinement;
 mod create;

@@ -26,7 +26,8 @@ use shoal_system::lock::locked;
 use shoal_volumes::Fence;
 
 use super::{
-    RuntimeState, auxiliary, eager_health, health, interruption, lifecycle, pod, slow_start,
+    RuntimeState, auxiliary, check_output, eager_health, health, interruption, lifecycle, pod,
+    slow_start,
 };
 use crate::{Owner, ownership};
 
@@ -83,8 +84,8 @@ pub(super) struct ContainerCache(Mutex<BTreeMap<String, CachedContainer>>);
 #[derive(Debug)]
 struct CachedContainer {
     found: ObservedContainer,
-    /// The engine reports it as unhealthy, but the failures are attributed to freezing or to a slow start.
-    is_excused: bool,
+    /// Its checks are failing or pending, but it is not reported as unhealthy.
+    is_polled: bool,
 }
 
 impl ContainerCache {
@@ -93,23 +94,23 @@ impl ContainerCache {
         locked(&self.0)
     }
 
-    fn update(&self, container: &str, found: Option<&ObservedContainer>, is_excused: bool) {
+    fn update(&self, container: &str, found: Option<&ObservedContainer>, is_polled: bool) {
         let running = found.filter(|found| matches!(found.state, ContainerState::Running { .. }));
         match running {
             // Key by ID, even if the container was inspected by name.
             Some(found) => {
-                let cached = CachedContainer { found: found.clone(), is_excused };
+                let cached = CachedContainer { found: found.clone(), is_polled };
                 self.running().insert(found.container.clone(), cached);
             }
             None => drop(self.running().remove(container)),
         }
     }
 
-    /// Containers that have to be polled: the engine sends no event when an unhealthy container fails another check.
-    pub(super) fn excused(&self) -> Vec<(String, TaskId)> {
+    /// Containers that have to be polled: the engine sends no event for a failed check, unless that makes the container unhealthy.
+    pub(super) fn polled(&self) -> Vec<(String, TaskId)> {
         let running = self.running();
-        let excused = running.iter().filter(|(_, cached)| cached.is_excused);
-        excused.map(|(id, cached)| (id.clone(), cached.found.task)).collect()
+        let polled = running.iter().filter(|(_, cached)| cached.is_polled);
+        polled.map(|(id, cached)| (id.clone(), cached.found.task)).collect()
     }
 
     fn retain_listed(&self, listed: &[ContainerSummary]) {
@@ -226,25 +227,29 @@ pub(super) async fn interpret(
     inspected: &ContainerInspectResponse,
 ) -> Result<Option<ObservedContainer>, CallError> {
     let mut found = parse_container(shared.owner, inspected.clone());
-    let mut is_excused = false;
+    let mut is_polled = false;
     if let Some(found) = &mut found {
+        use ContainerHealth::{Starting, Unhealthy, Unready};
         eager_health::summarize(shared, inspected, found);
-        let is_starting_slowly = slow_start::summarize(&shared.files, inspected, found);
+        slow_start::summarize(&shared.files, inspected, found);
         match &mut found.state {
-            _ if is_starting_slowly => is_excused = true,
             ContainerState::Exited { .. } => {
                 found.interrupted = interruption::was_interrupted(shared, inspected).await?;
             }
-            ContainerState::Running { health } if *health == ContainerHealth::Unhealthy => {
-                is_excused = health::failed_by_freezing(inspected, !found.volumes.is_empty());
-                if is_excused {
-                    *health = ContainerHealth::Starting;
+            ContainerState::Running { health: health @ (Starting | Unready | Unhealthy) } => {
+                if *health == Unhealthy
+                    && health::failed_by_freezing(inspected, !found.volumes.is_empty())
+                {
+                    *health = Starting;
                 }
+                is_polled = *health != Unhealthy;
+                let eager_failure = shared.eager_checks.failure(&found.container);
+                found.check_output = check_output::latest(inspected, eager_failure);
             }
             _ => {}
         }
     }
-    shared.cache.update(inspected.id.as_deref().unwrap_or_default(), found.as_ref(), is_excused);
+    shared.cache.update(inspected.id.as_deref().unwrap_or_default(), found.as_ref(), is_polled);
     Ok(found)
 }
 

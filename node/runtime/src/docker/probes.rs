@@ -21,6 +21,8 @@ use crate::probes::{Target, exited, timed_out};
 
 /// The engine may close a command's output shortly before it has the exit code.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// The engine keeps as much of a health check's output.
+const MAX_OUTPUT_BYTES: usize = 4_096;
 
 #[derive(Clone, Debug)]
 pub(super) struct ContainerTarget {
@@ -54,9 +56,7 @@ impl Target for ContainerTarget {
     }
 
     async fn exec(&self, argv: &[String], timeout: Duration) -> Outcome {
-        let Some(shared) = self.shared.upgrade() else { return Outcome::Skipped };
-        // The engine refuses while the container is paused or has exited, which says nothing about the task.
-        self.run(&shared, argv, timeout).await.unwrap_or(Outcome::Skipped)
+        self.exec_with_output(argv, timeout).await.0
     }
 
     fn follows_redirects(&self) -> bool {
@@ -91,11 +91,24 @@ impl ContainerTarget {
         }
     }
 
+    /// Also returns the end of the command's output.
+    pub(super) async fn exec_with_output(
+        &self,
+        argv: &[String],
+        timeout: Duration,
+    ) -> (Outcome, Vec<u8>) {
+        let mut tail = Vec::new();
+        let Some(shared) = self.shared.upgrade() else { return (Outcome::Skipped, tail) };
+        // The engine refuses while the container is paused or has exited, which says nothing about the task.
+        (self.run(&shared, argv, timeout, &mut tail).await.unwrap_or(Outcome::Skipped), tail)
+    }
+
     async fn run(
         &self,
         shared: &RuntimeState,
         argv: &[String],
         timeout: Duration,
+        tail: &mut Vec<u8>,
     ) -> Result<Outcome, CallError> {
         let options = CreateExecOptions {
             cmd: Some(argv.to_vec()),
@@ -126,6 +139,8 @@ impl ContainerTarget {
                 let text = String::from_utf8_lossy(chunk.as_ref());
                 was_frozen |=
                     text.starts_with("OCI runtime exec failed") && text.contains("paused");
+                tail.extend_from_slice(chunk.as_ref());
+                tail.drain(..tail.len().saturating_sub(MAX_OUTPUT_BYTES));
             }
             while inspect().await?.exit_code.is_none() {
                 tokio::time::sleep(EXIT_POLL_INTERVAL).await;

@@ -13,16 +13,16 @@ use crate::MemoryFiles;
 /// The name under which the id of the task's container is saved once that has been healthy.
 const SAVED_HEALTHY: &str = "health-was-healthy";
 
-/// Replaces the engine's verdict on an unhealthy container that has never been healthy, and returns whether it has.
+/// Replaces the engine's verdict on an unhealthy container that has never been healthy.
 pub(super) fn summarize(
     files: &MemoryFiles,
     inspected: &ContainerInspectResponse,
     found: &mut ObservedContainer,
-) -> bool {
+) {
     use ContainerHealth::{Healthy, Starting, Unhealthy};
     let labels = inspected.config.as_ref().and_then(|config| config.labels.as_ref());
     let ContainerState::Running { health: health @ (Healthy | Unhealthy) } = found.state else {
-        return false;
+        return;
     };
     // The main container of a pod may have been replaced since it was saved.
     if !labels.is_some_and(|labels| labels.contains_key(LABEL))
@@ -30,15 +30,14 @@ pub(super) fn summarize(
         || found.stopping
         || files.load::<String>(found.task, SAVED_HEALTHY).as_ref() == Some(&found.container)
     {
-        return false;
+        return;
     }
     // The engine's few latest results may show a pass from a time when shoal was not running.
     let log = inspected.state.as_ref().and_then(|state| state.health.as_ref()?.log.as_ref());
     if health == Healthy || log.into_iter().flatten().any(|result| result.exit_code == Some(0)) {
         files.save(found.task, SAVED_HEALTHY, &found.container);
-        return false;
+        return;
     }
     found.state = ContainerState::Running { health: Starting };
     judge(wall_now().since(found.started.unwrap_or(found.created))).apply(found);
-    true
 }

@@ -138,6 +138,7 @@ impl CreateParams {
             interrupted: false,
             stop_grace: self.stop_grace,
             health_allowance: Millis::ZERO,
+            check_output: None,
             volumes: Vec::new(),
             pid: None,
             ports,

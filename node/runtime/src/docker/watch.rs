@@ -145,7 +145,7 @@ async fn follow(shared: &RuntimeState, mut events: Events) {
             },
             Some(container) = in_flight.next() => pending.done(&container),
             _ = polls.tick() => {
-                for (container, task) in shared.cache.excused() {
+                for (container, task) in shared.cache.polled() {
                     pending.push(container, task);
                 }
             }

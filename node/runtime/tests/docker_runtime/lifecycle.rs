@@ -119,7 +119,7 @@ async fn a_slow_start_is_unhealthy_only_after_its_first_pass() {
     let mut task = task_of(json!({"ContainerSpec": {
         "Image": IMAGE,
         "Command": ["sleep", "1000"],
-        "Healthcheck": {"Test": ["CMD-SHELL", "test -f /tmp/well"], "Interval": 200_000_000, "Retries": 6}
+        "Healthcheck": {"Test": ["CMD", "ls", "/tmp/well"], "Interval": 200_000_000, "Retries": 6}
     }}));
     task.labels.insert(shoal_model::lifecycle::slow_start::LABEL.to_owned(), "true".to_owned());
     let found = harness.start(&task).await;
@@ -127,7 +127,9 @@ async fn a_slow_start_is_unhealthy_only_after_its_first_pass() {
     harness.state(task.task, |state| state == running(ContainerHealth::Unready)).await;
     assert_eq!(inspect(&found.container, "{{.State.Health.Status}}"), "unhealthy");
     let mut successor = Harness::at(Path::new(SOCKET), harness.owner);
-    assert_eq!(successor.list().await[0].state, running(ContainerHealth::Unready));
+    let listed = successor.list().await.remove(0);
+    assert_eq!(listed.state, running(ContainerHealth::Unready));
+    assert!(listed.check_output.unwrap().starts_with("exit code 1: ls: /tmp/well"));
 
     docker(&["exec", &found.container, "touch", "/tmp/well"]);
     harness.state(task.task, |state| state == running(ContainerHealth::Healthy)).await;
@@ -182,6 +184,8 @@ async fn an_early_pass_is_withdrawn_if_the_check_fails_before_the_engine_has_run
     for health in [ContainerHealth::Healthy, ContainerHealth::Unready] {
         harness.state(task.task, |state| state == ContainerState::Running { health }).await;
     }
+    let output = harness.list().await.remove(0).check_output.unwrap();
+    assert!(output.starts_with("exit code 1: mkdir: "), "{output}");
 }
 
 #[tokio::test]

@@ -322,6 +322,7 @@ impl Container {
             stopping: self.marked,
             interrupted: self.predates_engine,
             health_allowance: membership::time::Millis::ZERO,
+            check_output: None,
             stop_grace: None,
             volumes: self.volumes.clone(),
             pid: None,

@@ -179,6 +179,7 @@ fn inspect(
         stopping: container.released,
         interrupted: false,
         health_allowance: membership::time::Millis::ZERO,
+        check_output: None,
         stop_grace: None,
         volumes: Vec::new(),
         pid: None,

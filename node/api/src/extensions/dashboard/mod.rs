@@ -200,7 +200,7 @@ fn task(task: &TaskInfo, members: &[MemberInfo], workload: Option<&Workload>) ->
         "desired": task.desired.name(),
         "since": rfc3339::from_wall(task.status.since),
         "up_to_date": task.up_to_date,
-        "error": task.status.error.as_deref().or(task.status.pull_progress()),
+        "error": task.describe_problem(),
     })
 }
 
@@ -256,13 +256,15 @@ fn service(
 /// For each service, the error of its most recent task that is not running.
 fn latest_errors(tasks: &[TaskInfo]) -> BTreeMap<ServiceId, String> {
     let mut latest: BTreeMap<ServiceId, &TaskInfo> = BTreeMap::new();
-    let has_error =
-        |task: &&TaskInfo| task.state() != TaskState::Running && task.status.error.is_some();
+    let has_error = |task: &&TaskInfo| {
+        task.state() != TaskState::Running
+            && (task.status.error.is_some() || task.check_output.is_some())
+    };
     for task in tasks.iter().filter(has_error) {
         let known = latest.entry(task.service).or_insert(task);
         if known.status.since < task.status.since {
             *known = task;
         }
     }
-    latest.into_iter().filter_map(|(id, task)| Some((id, task.status.error.clone()?))).collect_map()
+    latest.into_iter().filter_map(|(id, task)| Some((id, task.describe_problem()?))).collect_map()
 }

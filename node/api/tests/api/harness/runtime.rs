@@ -16,6 +16,8 @@ use shoal_model::io::volumes::{Origin, VolumeAssignments, VolumeReport, VolumeRo
 pub(crate) struct InstantRuntime {
     /// The health with which new containers start.
     pub(crate) initial_health: ContainerHealth,
+    /// The result of their health check.
+    pub(crate) check_output: Option<&'static str>,
     /// Whether the containers of jobs succeed as soon as they have started.
     pub(crate) completes_jobs: bool,
     /// The volumes whose standby copies never get in sync.
@@ -34,6 +36,7 @@ impl InstantRuntime {
     pub(super) fn new() -> Self {
         Self {
             initial_health: ContainerHealth::None,
+            check_output: None,
             completes_jobs: true,
             unsynced_volumes: BTreeSet::new(),
             origin: Origin::default(),
@@ -51,7 +54,8 @@ impl InstantRuntime {
         let result = match action {
             RuntimeAction::Start(request) => {
                 self.last_start = Some(StartTask::clone(&request));
-                let container = new_container(&request, self.initial_health);
+                let mut container = new_container(&request, self.initial_health);
+                container.check_output = self.check_output.map(str::to_owned);
                 containers.insert(request.task, container.clone());
                 let is_job =
                     core.service(request.service).is_some_and(|service| service.job.is_some());
@@ -165,6 +169,7 @@ fn new_container(request: &StartTask, health: ContainerHealth) -> ObservedContai
         stopping: false,
         interrupted: false,
         health_allowance: Millis::ZERO,
+        check_output: None,
         stop_grace: None,
         volumes: Vec::new(),
         pid: Some(4242),

@@ -191,6 +191,7 @@ pub(crate) fn container(slot: u32, epoch: Epoch, task: TaskId) -> ObservedContai
         stopping: false,
         interrupted: false,
         health_allowance: membership::time::Millis::ZERO,
+        check_output: None,
         stop_grace: None,
         volumes: Vec::new(),
         pid: None,
