@@ -10,14 +10,15 @@ use membership::id::ServiceId;
 use membership::time::{Millis, Now};
 use placement::{misplaced, plan};
 use shoal_model::slot::{Slot, SlotId};
-use shoal_model::spec::{Mode, ServiceSpec};
+use shoal_model::spec::{Mode, Partition, ServiceSpec};
 
+use crate::desired::services::Service;
 use crate::env::Env;
 use crate::slots::attempt::{attempt, reopen};
 use crate::slots::companions::gate_companions;
 use crate::slots::context::ServicePass;
 use crate::slots::lingering::{expire_lingering_claims, release_removed_slot};
-use crate::slots::misplaced::release_misplaced_global;
+use crate::slots::misplaced::{release_misplaced_global, stop_and_release_with};
 use crate::slots::replace::{complete_start_first, replace};
 use crate::slots::step::Step;
 use crate::slots::takeover::take_global;
@@ -60,13 +61,7 @@ impl Reconciler<'_> {
             return None;
         }
         if self.env.view.is_removed_member(self.env.me) {
-            release_all(
-                &self.env.view,
-                self.tasks,
-                id,
-                now,
-                "this node was removed from the cluster",
-            );
+            self.release_as_removed_member(&service, now);
             return None;
         }
         // An unreadable spec was probably written by a newer shoal. Leave the running tasks alone.
@@ -91,6 +86,22 @@ impl Reconciler<'_> {
         self.tasks.refresh_files(self.env, &service, spec, now);
         // Job tasks are never rolled out: a change starts a new execution.
         if spec.mode.is_job() { None } else { self.coordinate_rollout(&service, spec, now) }
+    }
+
+    /// A member that has not heard of the removal yet would take a released slot at once, so a fenced task stops first.
+    fn release_as_removed_member(&mut self, service: &Service, now: Now) {
+        const REASON: &str = "this node was removed from the cluster";
+        if let Some(spec) = service.active().filter(|spec| spec.partition == Partition::Fenced) {
+            for slot_id in self.tasks.slot_ids(service.id) {
+                self.decide_own_slot(ServicePass { service, spec, now }, slot_id, |_, own_slot| {
+                    stop_and_release_with(own_slot, REASON.to_owned())
+                });
+            }
+            if !self.tasks.slot_ids(service.id).is_empty() {
+                return;
+            }
+        }
+        release_all(&self.env.view, self.tasks, service.id, now, REASON);
     }
 
     fn reconcile_replicated(&mut self, pass: ServicePass) {
