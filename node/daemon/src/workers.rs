@@ -98,7 +98,14 @@ pub(super) fn spawn(
         let data_dir = settings.data_dir.clone();
         tasks.spawn(
             "lease",
-            shoal_volumes::enforce_leases(fence, clocks, core.clone(), local.problems(), data_dir),
+            shoal_volumes::enforce_leases(
+                fence,
+                docker.clone(),
+                clocks,
+                core.clone(),
+                local.problems(),
+                data_dir,
+            ),
         );
     }
 

@@ -1,6 +1,6 @@
 //! Sends write leases to the lease keeper ([`crate::keeper_main`]), which freezes containers when their lease expires.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::fd::AsRawFd;
@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use membership::time::Instant as BootInstant;
 use nix::sys::signal::{Signal, kill};
@@ -17,7 +17,8 @@ use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::Pid;
 use shoal_replication::fencing::WriteLease;
 
-use crate::frozen_list::reserve_list;
+use crate::cgroups::container_of;
+use crate::frozen_list::{self, reserve_list};
 use crate::keeper::{FROZEN_LIST, Keeper};
 
 /// Timeout for the keeper to start, or to acknowledge a request. A keeper that hangs must be replaced before another
@@ -30,6 +31,15 @@ const REPLY_TAG: &str = "frozen";
 /// The clock of the leases, which all processes of a host share.
 pub(crate) fn now() -> BootInstant {
     BootInstant(u64::try_from(shoal_files::since_boot().as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Returns the containers that the keeper of `dir` has frozen, each with the time at which it last froze or thawed any.
+pub fn frozen_containers(dir: &Path) -> BTreeMap<String, SystemTime> {
+    let list = dir.join(FROZEN_LIST);
+    let read =
+        frozen_list::read(&list).and_then(|groups| Ok((groups, list.metadata()?.modified()?)));
+    let Ok((groups, since)) = read else { return BTreeMap::new() };
+    groups.iter().filter_map(|group| Some((container_of(group)?, since))).collect()
 }
 
 /// A client of the lease keeper process, which starts the process if necessary.

@@ -105,7 +105,7 @@ pub use frozen_list::reserve_list;
 pub use guard::guard_main;
 pub use keeper::keeper_main;
 pub use late_writes::{LateWrites, WriterProbe};
-pub use lease::LeaseKeeperClient;
+pub use lease::{LeaseKeeperClient, frozen_containers};
 pub use mark::{Mark, Position};
 pub use original::{Difference, Original};
 pub use skipped::find_skipped;

@@ -19,32 +19,37 @@ use shoal_replication::fencing::{WriteLease, write_leases};
 use shoal_system::clock::Clocks;
 use shoal_system::problems::Problems;
 use shoal_system::task::spawn_blocking;
-use shoal_volume_sync::LeaseKeeperClient;
+use shoal_volume_sync::{LeaseKeeperClient, frozen_containers};
 use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use super::KEEPER;
 use super::engine::Engine;
 use super::fence::{Fence, NO_CGROUPS};
+use super::thaw::ThawGuard;
 
 /// Leases do not change during a partition, so the keeper is also polled. This replaces a keeper that has died.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval while a thaw waits for the check of its volume.
+const THAW_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the engine may report a container without a cgroup as running. It learns of an exit with some delay.
 const CGROUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Forwards the leases to the keeper until the core ends.
 pub fn enforce_leases(
     fence: Fence,
+    client: DockerClient,
     clocks: Clocks,
     core: CoreHandle,
     problems: Problems,
     data_dir: PathBuf,
 ) -> BoxFuture<'static, ()> {
-    Box::pin(watch_leases(fence, clocks, core, problems, data_dir))
+    Box::pin(watch_leases(fence, Engine { client }, clocks, core, problems, data_dir))
 }
 
 async fn watch_leases(
     fence: Fence,
+    engine: Engine,
     clocks: Clocks,
     core: CoreHandle,
     problems: Problems,
@@ -56,16 +61,19 @@ async fn watch_leases(
     if lease_changes.changed().await.is_err() {
         return;
     }
+    let mut guard = ThawGuard::new(engine, frozen_containers(&data_dir));
     let mut keeper = keeper_for(&data_dir);
     let _last = FlushOnDrop { fence: fence.clone(), clocks, data_dir };
     let is_confined = shoal_volume_sync::ends_with_container();
     let mut frozen_tasks = BTreeSet::new();
     loop {
         let leases = fence.current_leases();
-        let request = on_boot_clock(&leases, &clocks);
+        let mut request = on_boot_clock(&leases, &clocks);
+        guard.restrict(&mut request, to_boot_clock(clocks.now().at, &clocks));
         let sent = spawn_blocking(move || (send_leases(&mut keeper, &request), keeper));
         let Ok((response, client)) = sent.await else { return };
         keeper = client;
+        guard.note_frozen(&response.frozen);
         fence.enforced.send_replace(if response.is_enforced {
             leased_containers(&leases, clocks.now().at)
         } else {
@@ -88,10 +96,11 @@ async fn watch_leases(
         }
         problems.set("fencing", texts);
 
+        let interval = if guard.is_checking() { THAW_INTERVAL } else { POLL_INTERVAL };
         tokio::select! {
             changed = lease_changes.changed() => if changed.is_err() { return },
             _ = registrations.changed(), if !leases.is_empty() => {}
-            () = sleep(POLL_INTERVAL), if !leases.is_empty() => {}
+            () = sleep(interval), if !leases.is_empty() => {}
         }
     }
 }
@@ -182,7 +191,14 @@ struct FlushOnDrop {
 
 impl Drop for FlushOnDrop {
     fn drop(&mut self) {
-        let leases = on_boot_clock(&self.fence.current_leases(), &self.clocks);
+        let mut leases = on_boot_clock(&self.fence.current_leases(), &self.clocks);
+        // There is no time for the check that precedes a thaw.
+        let frozen = frozen_containers(&self.data_dir);
+        for lease in &mut leases {
+            if lease.containers.iter().any(|container| frozen.contains_key(container)) {
+                lease.until = None;
+            }
+        }
         if let Some(problem) = send_leases(&mut keeper_for(&self.data_dir), &leases).problem {
             error!("{problem}");
         }
@@ -199,7 +215,11 @@ fn keeper_for(data_dir: &Path) -> LeaseKeeperClient {
 fn on_boot_clock(leases: &Leases, clocks: &Clocks) -> Vec<WriteLease> {
     let mut leases = write_leases(leases);
     for until in leases.iter_mut().filter_map(|lease| lease.until.as_mut()) {
-        *until = Instant(u64::try_from(clocks.since_boot(*until).as_millis()).unwrap_or(0));
+        *until = to_boot_clock(*until, clocks);
     }
     leases
+}
+
+fn to_boot_clock(at: Instant, clocks: &Clocks) -> Instant {
+    Instant(u64::try_from(clocks.since_boot(at).as_millis()).unwrap_or(0))
 }

@@ -22,6 +22,7 @@ mod second_writers;
 mod sized;
 mod snapshots;
 mod status;
+mod thaw;
 mod transfer;
 mod writers;
 

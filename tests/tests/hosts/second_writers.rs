@@ -5,7 +5,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use tests::{Testbed, secs, wait_for};
+use tests::{Testbed, holds_for, require, secs, wait_for};
 
 use crate::deploy::run_in_project;
 
@@ -125,5 +125,49 @@ fn a_task_waits_for_compose_on_any_host_and_keeps_its_writes() -> Result<()> {
         kept.split_whitespace().eq(["one", "two", "three", "four"]),
         "the conflict copy has {kept:?}"
     );
+    bed.done()
+}
+
+#[test]
+fn a_frozen_task_is_not_thawed_on_data_that_compose_has_changed() -> Result<()> {
+    let mut bed = Testbed::cluster(1)?;
+    fs::create_dir(bed.directory().join("shop"))?;
+    let fenced = "    deploy: {labels: {shoal.partition: fenced}}\nvolumes:";
+    let file = COMPOSE.replace("\nvolumes:", &format!("\n{fenced}"));
+    fs::write(bed.directory().join("shop/compose.yaml"), file)?;
+    expect(&bed, 0, "shoal deploy -y", "")?;
+    let rows = "shoal exec shop_db cat /d/rows | xargs";
+    expect(&bed, 0, "shoal exec shop_db sh -c 'echo zero >/d/rows'", "")?;
+    let freeze = |bed: &mut Testbed| {
+        let task = bed.running("shop_db").first()?.1.id.clone();
+        bed.host_mut(0).kill_shoal()?;
+        let flag = bed.host(0).freeze_flag(&task);
+        let is_frozen = || require(fs::read_to_string(&flag)?.trim() == "1", "it runs");
+        wait_for("the freeze", TIMEOUT, is_frozen)?;
+        // Changes in the first second count as the task's own.
+        holds_for("the freeze", secs(2), is_frozen).map(|()| task)
+    };
+
+    println!("nothing has changed");
+    let task = freeze(&mut bed)?;
+    bed.host_mut(0).start_shoal()?;
+    eventually(&bed, 0, rows, "zero")?;
+    ensure!(bed.running("shop_db").ids() == [task].into(), "the task was replaced");
+
+    println!("Compose still runs");
+    let task = freeze(&mut bed)?;
+    compose_up(&bed, 0, "one")?;
+    bed.host_mut(0).start_shoal()?;
+    remove_awaited_container(&bed, 0, "shop_db")?;
+    eventually(&bed, 0, rows, "zero one")?;
+    ensure!(!bed.running("shop_db").ids().contains(&task), "the task was thawed");
+
+    println!("Compose has ended");
+    let task = freeze(&mut bed)?;
+    compose_up(&bed, 0, "two")?;
+    bed.host(0).docker(["rm", "-f", "shop-db-1"])?;
+    bed.host_mut(0).start_shoal()?;
+    eventually(&bed, 0, rows, "zero one two")?;
+    ensure!(!bed.running("shop_db").ids().contains(&task), "the task was thawed");
     bed.done()
 }

@@ -9,7 +9,7 @@
 use std::collections::HashMap;
 use std::io::Write;
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use shoal_archive::outline::Outline;
 
@@ -52,6 +52,13 @@ impl Survey {
 
     pub fn is_empty(&self) -> bool {
         self.stamps.len() <= 1
+    }
+
+    /// The root does not count, because the engine sets its times when it mounts an empty volume.
+    pub fn has_changes_after(&self, time: SystemTime) -> bool {
+        let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+        let time = (time.as_secs().cast_signed(), time.subsec_nanos());
+        self.stamps.iter().any(|(name, stamp)| !name.is_empty() && stamp.changed > time)
     }
 
     /// Whether a file can still change without getting a new stamp.
