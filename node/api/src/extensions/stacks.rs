@@ -326,15 +326,16 @@ fn describe_spec(
                 .extend(describe_moved_port(current.spec.fields(), &preview.spec.submitted));
         }
     }
-    change.starts_tasks = preview.is_paused
-        || current.is_none_or(|current| template_id(&current.spec) != template_id(&preview.after));
+    let keeps_template =
+        current.is_some_and(|current| template_id(&current.spec) == template_id(&preview.after));
+    change.starts_tasks = preview.is_paused || !keeps_template;
     change.is_changed = change.starts_tasks || !change.fields.is_empty();
     change.runs_predeploy = change.is_changed && preview.runs_predeploy;
     change.needs_fencing = preview.needs_fencing;
     change.warnings.extend_from_slice(&preview.warnings);
     let spec = &preview.spec;
     let notes = [
-        (preview.is_paused && change.fields.is_empty(), "the paused update is retried"),
+        (preview.is_paused && keeps_template, "the paused update is retried"),
         (spec.mode.is_job() && spec.schedule.is_none(), "the job runs"),
         (preview.runs_predeploy, "the migration runs first"),
         (

@@ -83,8 +83,15 @@ pub(crate) fn next_action(
             |claim: &Claim| claim.task.template == spec.template && claim.task.has_started();
         let is_promoted =
             spec.canary().is_some() && best_claims.values().any(|(_, claim)| has_run(claim));
+        // A repeated update must not go on past the slots that an earlier attempt has broken. Other services count them anyway.
+        let broken_slots = best_claims.iter().filter(|(_, (_, claim))| {
+            !counts_unavailable(spec)
+                && claim.task.template == spec.template
+                && (claim.failures > 0 || !is_available(claim, spec, now.wall))
+        });
         return RolloutAction::Write(Rollout {
             is_promoted,
+            permitted: broken_slots.map(|(slot, _)| *slot).collect(),
             ..Rollout::begin(spec.template, false, UPDATING, now.wall)
         });
     };

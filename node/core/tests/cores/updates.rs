@@ -35,7 +35,7 @@ impl Update {
             "Mode": {"Replicated": {"Replicas": 3}},
             "UpdateConfig": config,
         }));
-        let old_template = host.node.progress(SERVICE).unwrap().template;
+        let old_template = host.node.progress(SERVICE).expect("the service exists").template;
         (host.slow_engine, host.slow_pulls) = (Some(Vec::new()), Some(Vec::new()));
         host.update(|spec| spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("new"));
         let mut update = Self { host, old_template, is_pull_slow: false };
@@ -110,7 +110,7 @@ impl Update {
     }
 
     fn state(&self) -> String {
-        self.host.view().update_status.unwrap().state
+        self.host.view().update_status.expect("an update has begun").state
     }
 
     fn shows_waiting(&self) -> bool {
@@ -266,4 +266,17 @@ fn the_output_of_a_check_is_withheld_while_a_member_is_older() {
         let tasks = update.host.node.tasks();
         assert_eq!(tasks.iter().any(|task| task.check_output.is_some()), is_shown);
     }
+}
+
+#[test]
+fn a_repeated_update_does_not_go_on_past_the_slot_that_has_paused_it() {
+    let mut update = Update::begin(json!({"Parallelism": 1}));
+    update.set_new(1, Unhealthy);
+    update.pass(60);
+    assert_eq!((update.state().as_str(), update.old_slots()), ("paused", vec![2, 3]));
+    update.host.update(|_| {});
+    update.pass(60);
+    assert_eq!(update.old_slots(), [2, 3]);
+    update.set_new(1, Healthy);
+    assert_eq!(update.old_slots(), [3]);
 }
