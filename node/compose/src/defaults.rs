@@ -24,7 +24,9 @@ pub(crate) fn apply(source: &Value, service: &mut Service) {
     let fields = service.fields();
     // The image may have a health check, even if the file has none.
     let may_be_checked = fields.container().healthcheck.is_none() || has_health_check(&fields);
-    if may_be_checked && fields.task_template.has_writable_mounts() {
+    // A version that never becomes healthy has to fail for its update to roll back.
+    let rolls_back = service.spec[UPDATE]["FailureAction"] == "rollback";
+    if may_be_checked && fields.task_template.has_writable_mounts() && !rolls_back {
         let note = "keeps running until its health check passes for the first time";
         let note = has_health_check(&fields).then(|| note.to_owned());
         service.add_field(CONTAINER_LABELS, slow_start::LABEL, json!("true"), note);
@@ -113,6 +115,9 @@ fn start_first(service: &mut Service) {
 /// Earlier releases stopped the old task first if the file had an `update_config` without an order. A running service may rely on
 /// that, so it keeps its order until the file names one.
 pub(crate) fn keep_order(service: &mut Service, stored: &Value) {
+    if stored[ROLLBACK].is_object() && stored[ROLLBACK][ORDER] != START_FIRST {
+        service.remove_added(ROLLBACK, |name| name == ORDER);
+    }
     if stored.is_null() || stored[UPDATE][ORDER] == START_FIRST || !service.has_added(UPDATE, ORDER)
     {
         return;

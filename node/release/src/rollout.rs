@@ -369,8 +369,12 @@ impl Rollout {
     }
 
     fn awaits_promotion(&self) -> bool {
-        !self.options.detach
-            && self.progress.values().any(|one| one.state == ProgressState::AwaitsPromotion)
+        let awaits = |entry: &Entry| {
+            let progress = self.progress.get(&entry.step.name);
+            !matches!(entry.step.change, Change::Remove | Change::RemoveFirst)
+                && progress.is_some_and(|progress| progress.state == ProgressState::AwaitsPromotion)
+        };
+        !self.options.detach && self.entries.iter().any(awaits)
     }
 
     fn all_work(&self) -> bool {

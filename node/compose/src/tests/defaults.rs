@@ -142,6 +142,7 @@ fn only_a_service_with_data_may_start_slowly_and_a_running_one_is_not_restarted_
         json!({"healthcheck": {"test": ["CMD", "true"]}}),
         json!({"volumes": [bind("/src/shop/init", true)]}),
         json!({"volumes": [volume("data")], "healthcheck": {"disable": true}}),
+        json!({"volumes": [volume("data")], "deploy": {"update_config": {"failure_action": "rollback"}}}),
     ] {
         assert!(!is_slow(&service(other.clone()).spec), "{other}");
     }
@@ -185,6 +186,13 @@ fn a_running_service_keeps_its_order_until_the_file_names_one() {
         assert!(web.spec["RollbackConfig"].is_null());
         earlier = store(web.spec);
     }
+
+    let rollback = |config: Value| with_port(json!({"deploy": {"rollback_config": config}}));
+    let stored = store(rollback(json!({"parallelism": 2, "order": "stop-first"})).spec);
+    assert_ne!(
+        deploy(rollback(json!({"parallelism": 2})), &stored)["RollbackConfig"]["Order"],
+        "start-first"
+    );
 
     let named = deploy(file("web:4", json!({"order": "start-first"})), &earlier);
     for stored in [named, store(with_port(json!({"image": "web:1"})).spec), Value::Null] {
