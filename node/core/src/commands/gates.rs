@@ -7,7 +7,7 @@ use serde_json::Value;
 use shoal_model::io::command::{CommandError, Outcome, conflict, done, invalid};
 use shoal_model::slot::{Claim, Phase};
 use shoal_model::spec::deployment::{CANARY_LABEL, Deployment, PREDEPLOY_LABEL};
-use shoal_model::spec::{RestartCondition, ServiceSpec};
+use shoal_model::spec::{Mode, RestartCondition, ServiceSpec};
 
 use crate::commands::drafter::Drafter;
 use crate::commands::predeploy::next_job;
@@ -169,6 +169,17 @@ pub(super) fn keep_versions(view: &View, service: &Service, body: &mut ServiceBo
     } else if !is_target {
         body.stable = Some(StableSpec { spec: Some(service.api_spec.clone()) });
         body.stable_registry_auth.clone_from(&current.registry_auth);
+    }
+}
+
+/// Lets the replicas of a service that was scaled to 0 start with the new version. No old task has to be spared, and its data may have
+/// been converted meanwhile.
+pub(super) fn forget_stopped_version(service: &Service, body: &mut ServiceBody) {
+    let is_stopped = service.active().is_some_and(|spec| {
+        spec.mode == Mode::Replicated && spec.replicas == 0 && spec.scale.is_none()
+    });
+    if is_stopped && body.gates.is_none() && body.document.is_none() {
+        (body.stable, body.stable_registry_auth) = (Some(StableSpec { spec: None }), None);
     }
 }
 

@@ -132,6 +132,7 @@ impl Drafter<'_> {
             }
             if is_forward && (changed || retries) {
                 body.gates = gates::gates(&self.env.view, Some(service), &parsed, &spec, now.wall);
+                gates::forget_stopped_version(service, &mut body);
             } else if changed && rolls {
                 gates::open_gates(service, &mut body);
             }

@@ -280,3 +280,21 @@ fn a_repeated_update_does_not_go_on_past_the_slot_that_has_paused_it() {
     update.set_new(1, Healthy);
     assert_eq!(update.old_slots(), [3]);
 }
+
+#[test]
+fn a_service_that_was_scaled_to_zero_starts_only_its_new_version() {
+    let mut update = Update::begin(json!({"Parallelism": 1}));
+    let scale =
+        |spec: &mut Value, count: u32| spec["Mode"]["Replicated"]["Replicas"] = json!(count);
+    update.host.update(|spec| {
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("old");
+        scale(spec, 0);
+    });
+    update.pass(30);
+    update.host.update(|spec| {
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("newer");
+        scale(spec, 3);
+    });
+    update.pass(5);
+    assert_eq!((update.old_slots(), update.slots(false)), (vec![], vec![1, 2, 3]));
+}
