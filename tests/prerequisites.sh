@@ -262,6 +262,7 @@ find_compose() {
         lacks "Docker Compose" releases::
         lacks "Docker Compose" same_as_compose::
         lacks "Docker Compose" second_writers::
+        lacks "Docker Compose" watches::
         lacks "Docker Compose" slow_engines::
         lacks "Docker Compose" tutorial::
     fi

@@ -5,6 +5,7 @@ use shoal_model::lifecycle::slow_start;
 use shoal_model::spec::lifecycle::{PRIMARY, STARTUP};
 use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::SubmittedSpec;
+use shoal_model::spec::update::WATCH_LABEL;
 use shoal_model::spec::{PARTITION_LABEL, routes};
 
 use crate::Service;
@@ -34,6 +35,7 @@ pub(crate) fn apply(source: &Value, service: &mut Service) {
     if fields.mode.kind().is_job() {
         return;
     }
+    service.add_field("Labels", WATCH_LABEL, json!("true"), None);
     let port = served_port(source, &fields);
     if let Some(port) = port
         && !service.is_member_group()

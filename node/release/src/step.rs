@@ -6,6 +6,7 @@ use membership::time::Millis;
 use shoal_model::spec::lifecycle::STARTUP;
 use shoal_model::spec::schedule;
 use shoal_model::spec::schema::SubmittedSpec;
+use shoal_model::spec::update::{DEFAULT_WATCH, WATCH_LABEL};
 
 use crate::timeout::StartPeriod;
 use crate::watch::STABLE_TIME;
@@ -28,10 +29,9 @@ pub struct Step {
     pub start_period: StartPeriod,
     /// The pause between the batches of its update.
     pub delay: Millis,
-    /// How long new tasks must keep running before they count as working.
+    /// How long new tasks must keep running before they count as working, unless the cluster monitors them in an update.
     pub watch: Millis,
     /// How long the first task of a new service must have run, because its health check may pass at once and fail a moment later.
-    /// In an update, the hosts delay the first check instead.
     pub min_age: Millis,
     /// What makes a task ready, as a noun phrase. `None` if it is ready as soon as it runs.
     pub check: Option<String>,
@@ -92,6 +92,9 @@ impl Step {
         let is_proven = check.is_some() && awaited_port(spec).is_none();
         let watch = match spec.update_config.as_ref().map_or(0, |config| config.monitor) {
             monitor @ 1.. => Millis::from_nanos(monitor),
+            _ if change == Change::Update && starts_tasks && spec.label(WATCH_LABEL).is_some() => {
+                DEFAULT_WATCH
+            }
             _ if is_proven || spec.mode.kind().is_job() => Millis::ZERO,
             _ => STABLE_TIME,
         };

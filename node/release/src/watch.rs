@@ -10,7 +10,7 @@ use crate::convergence::Convergence;
 use crate::step::{Change, Step};
 use crate::timeout::{StallTimer, StartPeriod, Timeout};
 
-/// How long a task without a check must keep running. This is also the default monitor period of an update.
+/// How long a task without a check must keep running.
 pub const STABLE_TIME: Millis = Millis::from_secs(5);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -167,6 +167,10 @@ impl Watch {
         let is_preparing = self.starting.is_none() || progress.is_migrating;
         if progress.ready == 0 && (is_preparing || progress.start_steps != self.first_start.1) {
             self.first_start = (now, progress.start_steps);
+        }
+        // The cluster's own watch overlaps the rollout, so a second one would only add its time.
+        if self.awaits_completion && progress.update_monitor.is_some() {
+            self.period = Millis::ZERO;
         }
         let health = match progress.state {
             ProgressState::Failed => return Health::Failed(describe_failure(progress)),

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 
 use shoal_model::io::runtime::RuntimeAction;
+use shoal_model::lifecycle::probing::Outcome;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of pending actions. Further actions fail immediately. The core throttles itself far below this, so
@@ -59,6 +60,8 @@ impl ActionLimiter {
             RuntimeAction::Start(_) => &self.starts,
             // Pulls have their own limit.
             RuntimeAction::Prepare { .. } => return None,
+            // The core runs one at a time for a task, and one that hangs must not hold up those of other services.
+            RuntimeAction::Check { .. } => return None,
             RuntimeAction::Stop { .. }
             | RuntimeAction::Remove { .. }
             | RuntimeAction::Refresh { .. } => &self.stops,
@@ -99,6 +102,7 @@ pub(super) fn queue_full_result(action: &RuntimeAction) -> shoal_model::io::runt
             ActionResult::StopFailed { message }
         }
         RuntimeAction::Refresh { .. } => ActionResult::RefreshFailed { message },
+        RuntimeAction::Check { .. } => ActionResult::Checked(Outcome::Skipped.into()),
         RuntimeAction::List => ActionResult::ListFailed { message },
         RuntimeAction::Networks { .. } => ActionResult::NetworksFailed { message },
     }

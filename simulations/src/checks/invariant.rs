@@ -106,6 +106,8 @@ invariants! {
     Pods: "pods", floor(5, 100), "a pod starts its containers in order, and outlasts the exit of any of them";
     Updates: "updates", floor(100, 30),
         "no old replica that serves is stopped while its update is paused, or while a replaced slot is not ready";
+    Watches: "watches", floor(15, 20),
+        "a version that breaks within its watch takes neither the last good replica nor a second member of a group";
     Predeploy: "predeploy", floor(5, 50), "no version starts before its predeploy job has succeeded";
     Canary: "canary", floor(5, 50), "no replica runs a version that was not promoted, and every release ends";
     ScaleToZero: "sleep", floor(3, 100), "an unused service scales to zero, and a request or an update wakes it";

@@ -52,6 +52,7 @@ mod truth;
 mod updates;
 mod verdicts;
 mod volumes;
+mod watches;
 
 pub use coverage::{Cases, Coverage};
 pub use entries::Entries;
@@ -192,6 +193,7 @@ impl Default for Checks {
                 Box::new(slow_hosts::SlowHosts::default()),
                 Box::new(deployments::Deployments::default()),
                 Box::new(updates::Updates::default()),
+                Box::new(watches::Watches::default()),
             ],
         }
     }

@@ -11,7 +11,7 @@ use shoal_model::spec::deployment::{CANARY_LABEL, PREDEPLOY_LABEL, START_LABEL};
 use shoal_model::spec::{FailureAction, RestartCondition, ServiceSpec};
 
 use super::World;
-use crate::models::engine::{Change, Transition, version_of};
+use crate::models::engine::{Change, ImageBehavior, Transition, version_of};
 use crate::models::links::HostIx;
 use crate::world::observation::Observation;
 
@@ -50,6 +50,15 @@ pub struct Replacement {
     pub is_paused: bool,
     /// The spec accepts that several slots are down at once, or that new tasks fail.
     pub tolerates_unready_slots: bool,
+    /// Set if the update is watched, and each task of the new version breaks before the watch is over.
+    pub doomed: Option<UpdateKind>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UpdateKind {
+    StartFirst,
+    StopFirst,
+    Group,
 }
 
 impl World {
@@ -110,7 +119,15 @@ impl World {
         }
         let config = if status.state.starts_with("rollback") { spec.rollback } else { spec.update };
         let overlaps = config.start_first && spec.host_ports.is_empty() && spec.generic.is_empty();
+        let breaks = host.engine.behavior.image_faults
+            && ImageBehavior::of(&spec.submitted.task_template) == ImageBehavior::Breaking;
+        let kind = match (spec.is_member_group, overlaps) {
+            (true, _) => UpdateKind::Group,
+            (false, true) => UpdateKind::StartFirst,
+            (false, false) => UpdateKind::StopFirst,
+        };
         Some(Replacement {
+            doomed: (config.is_watched && breaks).then_some(kind),
             task,
             new_template: spec.template,
             update: status.started,

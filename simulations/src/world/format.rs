@@ -121,6 +121,7 @@ impl fmt::Display for ShortAction<'_> {
             RuntimeAction::Refresh { task, container, .. } => {
                 write!(f, "refresh {} {container}", ShortTask(*task))
             }
+            RuntimeAction::Check { task, .. } => write!(f, "check {}", ShortTask(*task)),
             RuntimeAction::Prepare { task, .. } => write!(f, "prepare {}", ShortTask(*task)),
             RuntimeAction::Stop { task, container, .. } => {
                 write!(f, "stop {} {container}", ShortTask(*task))

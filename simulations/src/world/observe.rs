@@ -305,6 +305,7 @@ impl World {
             }
             RuntimeAction::Prepare { .. }
             | RuntimeAction::Refresh { .. }
+            | RuntimeAction::Check { .. }
             | RuntimeAction::Networks { .. }
             | RuntimeAction::List => {}
         }

@@ -14,7 +14,7 @@ use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
 use simulations::run::operators::assets::digest;
-use simulations::run::operators::service;
+use simulations::run::operators::{Features, ServiceParams, service};
 use simulations::workloads::script::{Script, h};
 use simulations::world::observation::Observation;
 
@@ -247,4 +247,40 @@ fn update_to_a_fading_version(factory: CoreFactory) -> Vec<&'static str> {
 fn a_version_that_loses_its_readiness_takes_no_further_replica() {
     assert_eq!(update_to_a_fading_version(real()), NONE);
     assert_detected(update_to_a_fading_version(mutated(Mutation::TreatsClaimsAsReady)), "updates");
+}
+
+/// Updates a watched service to a version that breaks within seconds, and repeats the update once it has paused.
+fn update_to_a_breaking_version(factory: CoreFactory, params: ServiceParams) -> Vec<&'static str> {
+    let mut run = formed_cluster(93, 3, factory);
+    let draft = ServiceParams { features: Some(Features::Watched), ..params };
+    for name in ["a", "b", "c"] {
+        run.operators.create(&mut run.world, h(0), draft.spec(name));
+    }
+    for image in ["sim/breaking", "sim/breaking", "sim/breaking:exit"] {
+        run.pass(Span::secs(40));
+        for id in run.operators.services().to_vec() {
+            let change = crate::deployments::image(image);
+            run.operators.update(&mut run.world, h(1), id, change);
+        }
+    }
+    run.pass(Span::secs(40));
+    heal_and_check(run)
+}
+
+#[test]
+fn a_version_that_breaks_within_the_watch_leaves_the_last_good_replica_and_a_majority() {
+    let web = |replicas, order: &str| ServiceParams {
+        update: Some((order.to_owned(), 1)),
+        ..ServiceParams::web(replicas)
+    };
+    for params in [
+        web(1, "start-first"),
+        web(3, "start-first"),
+        web(2, "stop-first"),
+        ServiceParams { is_group: true, ..web(3, "stop-first") },
+    ] {
+        assert_eq!(update_to_a_breaking_version(real(), params.clone()), NONE, "{params:?}");
+        let trusting = mutated(Mutation::TrustsChecks);
+        assert_detected(update_to_a_breaking_version(trusting, params), "watches");
+    }
 }

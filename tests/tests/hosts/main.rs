@@ -93,3 +93,4 @@ mod testbed;
 mod tutorial;
 mod volume_faults;
 mod volumes;
+mod watches;

@@ -54,11 +54,17 @@ fn local_endpoints(tasks: &Tasks, service: ServiceId) -> Vec<Endpoint> {
         .slot_ids(service)
         .into_iter()
         .filter_map(|slot_id| tasks.slots().get(&slot_id).map(|own| (slot_id.slot, own)));
-    let own = own.flat_map(|(slot, own)| own.runs().map(move |run| (slot, run)));
-    let runs = own.filter(|(_, run)| !run.addresses.is_empty()).map(|(slot, run)| Endpoint {
+    let own = own.flat_map(|(slot, own)| own.runs().map(move |run| (slot, own, run)));
+    let runs = own.filter(|(.., run)| !run.addresses.is_empty()).map(|(slot, own, run)| Endpoint {
         task: run.id(),
         slot,
-        phase: if run.is_ready() { EndpointPhase::Ready } else { EndpointPhase::Starting },
+        phase: if !run.is_ready() {
+            EndpointPhase::Starting
+        } else if own.is_in_reserve(run) {
+            EndpointPhase::Draining
+        } else {
+            EndpointPhase::Ready
+        },
         addresses: run.addresses.clone(),
     });
     let stopping = tasks.stopping().values().filter(|l| l.slot_id.service == service);

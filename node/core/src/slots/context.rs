@@ -87,6 +87,8 @@ pub(super) enum Condition {
     Paused,
     /// The update is not [going well](super::update_health), so no old task that serves may stop.
     UpdateFailing,
+    /// The old task is kept until its replacement has passed its [watch](super::watch).
+    AwaitsWatch,
     RollingBack,
     /// Some slot of the service has a task of the current template.
     HasNewTask,
@@ -237,6 +239,7 @@ impl Reconciler<'_> {
             Condition::Permitted => service.permits_update(slot_id.slot),
             Condition::Paused => service.paused.is_some(),
             Condition::UpdateFailing => self.is_update_failing(pass, slot_id.slot),
+            Condition::AwaitsWatch => self.awaits_watch(pass, slot_id),
             Condition::HasNewTask => has_new_task(&self.env.view, pass),
             Condition::Held => self.is_held(pass, slot_id),
             Condition::FallbackFinished => has_finished_fallback(pass.service, slot_id),

@@ -39,6 +39,7 @@ pub(crate) mod takeover;
 mod tests;
 pub(crate) mod turns;
 mod update_health;
+mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,6 +73,8 @@ pub(crate) struct Slots {
     move_waits: BTreeMap<SlotId, disruption::MoveWait>,
     /// The requests of group members for their turn to stop.
     turn_requests: BTreeMap<SlotId, turns::TurnRequest>,
+    /// The requests of other hosts that wait for a check of a member here.
+    pending_grants: BTreeMap<(SlotId, NodeId), turns::PendingGrant>,
     outdated_members: BTreeMap<SlotId, member_groups::OutdatedMember>,
     image_waits: BTreeMap<SlotId, image_wait::ImageWait>,
     rollouts: BTreeMap<ServiceId, rollout::RolloutTimer>,

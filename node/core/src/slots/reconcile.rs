@@ -35,6 +35,7 @@ impl Slots {
         self.candidate_since.remove(&id);
         self.preempting_since.retain(|slot_id, _| slot_id.service != id);
         self.turn_requests.retain(|slot_id, _| slot_id.service != id);
+        self.pending_grants.retain(|(slot_id, _), _| slot_id.service != id);
         self.outdated_members.retain(|slot_id, _| slot_id.service != id);
         self.blocked_at.retain(|slot_id, _| slot_id.service != id);
         env.view.forget_claims(id);
@@ -77,6 +78,9 @@ impl Reconciler<'_> {
         }
         for slot_id in self.tasks.slot_ids(id) {
             self.ensure_running(pass, slot_id);
+        }
+        if spec.is_member_group {
+            self.tasks.slot_ids(id).into_iter().for_each(|slot_id| self.grant_turns(slot_id, now));
         }
         self.apply_start_order(pass);
         gate_companions(self.env, self.tasks, self.volumes, pass);
@@ -154,6 +158,7 @@ impl Reconciler<'_> {
         if let Some(until) = await_claims_until.filter(|until| *until > pass.now.at) {
             self.env.agenda.at(slot_id.service, until);
         }
+        self.review_watches(pass, slot_id);
         let find_conflict = |reconciler: &Self| {
             let run = reconciler.tasks.run(slot_id)?;
             reconciler.networking.address_conflict(&reconciler.env.view, &run.addresses)

@@ -8,9 +8,9 @@ use shoal_model::spec::{Partition, ServiceSpec};
 
 use crate::network::addresses::AddressConflict;
 use crate::slots::context::Condition::{
-    AwaitsTurn, EngineUnavailable, Forbidden, Held, InMinority, IsFallback, NoCapacity,
-    NoCapacityAfterStops, OthersCouldRun, Paused, Permitted, RollingBack, UnmetStartOrder,
-    UpdateFailing,
+    AwaitsTurn, AwaitsWatch, EngineUnavailable, Forbidden, Held, InMinority, IsFallback,
+    NoCapacity, NoCapacityAfterStops, OthersCouldRun, Paused, Permitted, RollingBack,
+    UnmetStartOrder, UpdateFailing,
 };
 use crate::slots::context::SlotContext;
 use crate::slots::misplaced::stop_then_release;
@@ -39,7 +39,8 @@ pub(super) fn complete_start_first(
     let is_outdated = |run: &TaskRun| run.task_spec.template != cx.spec.template;
     let is_kept = own_slot.run.as_ref().is_some_and(|run| {
         run.is_ready()
-            && (is_outdated(next) || is_outdated(run) && cx.is(UpdateFailing) && !has_conflict())
+            && (is_outdated(next)
+                || is_outdated(run) && cx.any(&[UpdateFailing, AwaitsWatch]) && !has_conflict())
     });
     if is_kept {
         return Vec::new();

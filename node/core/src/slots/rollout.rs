@@ -7,6 +7,7 @@
 //!
 //! Parallelism, delay, order, monitor, failure action and failure ratio have the same meaning as in Swarm. A Kubernetes workload
 //! also waits for `minReadySeconds`. Like a group, it counts the replicas that are unavailable for other reasons than the update.
+//! An update of `shoal deploy` is also [watched](super::watch).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +25,10 @@ use crate::desired::services::Service;
 use crate::slots::Reconciler;
 use crate::slots::context::{RECHECK_DELAY, ServicePass};
 use crate::slots::gates::GateTimer;
-use crate::view::occupancy::is_available;
+use crate::slots::replace::can_overlap;
+use crate::slots::watch::is_version_proven;
+use crate::tasks::watch::{has_failed_watch, is_watched};
+use crate::view::occupancy::{is_available, serves};
 
 /// The best claim on each desired slot that is claimed, with its owner.
 pub(crate) type BestClaims<'a> = BTreeMap<Slot, (NodeId, &'a Claim)>;
@@ -144,15 +148,28 @@ pub(crate) fn next_action(
         waiting_slots.retain(|slot| !primary_slots.contains(slot));
         waiting_slots.extend(primaries);
     }
+    let is_watching = best_claims.values().any(|(_, claim)| is_watched(&claim.task));
+    let is_proven = config.is_watched && is_version_proven(spec, rollout, best_claims, now.wall);
     if waiting_slots.is_empty() {
-        return finish(
-            rollout,
-            config,
-            updating_slots.is_empty().then_some(idle_since).flatten(),
-            now,
-        );
+        // If no slot was replaced, there is nothing to monitor.
+        let is_over = is_proven || rollout.permitted.is_empty();
+        let monitor = if is_over { Millis::ZERO } else { config.monitor };
+        return match idle_since {
+            Some(since) if !is_watching => finish(rollout, since + monitor, now),
+            _ => RolloutAction::Wait(None),
+        };
     }
     let has_started = !rollout.permitted.is_empty();
+    // If the last old task cannot be kept beside its replacement, its slot waits for the end of the watch.
+    let is_unproven = config.is_watched && !is_proven && (is_watching || idle_since.is_none());
+    if is_unproven && !(config.start_first && can_overlap(spec)) && !spec.is_member_group {
+        let last_serving = waiting_slots
+            .iter()
+            .rposition(|slot| best_claims.get(slot).is_some_and(|(_, claim)| serves(claim)));
+        if let Some(position) = last_serving {
+            waiting_slots.remove(position);
+        }
+    }
     // The members of a broken group may need each other to become ready. One that fails later waits for its place, because the
     // update may be the cause.
     if spec.is_member_group && !has_started {
@@ -253,9 +270,12 @@ pub(super) fn failed_tasks(
     if config.action != FailureAction::Wait {
         let tasks = best_claims.iter().map(|(slot, (_, claim))| (*slot, &claim.task));
         let broken_tasks = tasks.filter(|(slot, task)| {
-            rollout.has_created(task)
-                && is_broken(task, spec, config.monitor)
-                && rollout.permitted.contains(slot)
+            let is_lost = has_failed_watch(task) && task.template == spec.template;
+            // A replacement that has ended for that reason may belong to an earlier attempt of the update.
+            is_lost && !task.state.is_terminal()
+                || rollout.has_created(task)
+                    && is_broken(task, spec, config.monitor)
+                    && rollout.permitted.contains(slot)
         });
         failed_tasks.extend(broken_tasks.map(|(slot, task)| (slot, task.clone())));
         failed_tasks.extend(failed_slots(rollout, best_claims, latest_failure));
@@ -290,7 +310,8 @@ pub(super) fn on_failures(
     slot_count: usize,
     failed_tasks: &BTreeMap<Slot, TaskStatus>,
 ) -> Option<RolloutAction> {
-    let first_failure = rollout.permitted.iter().find_map(|slot| failed_tasks.get(slot))?;
+    let mut slots = rollout.permitted.iter().chain(failed_tasks.keys());
+    let first_failure = slots.find_map(|slot| failed_tasks.get(slot))?;
     let total = slot_count.max(1) as u64;
     let is_tolerated = failed_tasks.len() as u64 * 1000 <= config.max_failures_per_mille * total;
     if is_tolerated {
@@ -321,16 +342,8 @@ pub(super) fn on_failures(
     }
 }
 
-/// Completes the rollout once all slots have been up to date for the monitoring period.
-fn finish(
-    rollout: &Rollout,
-    config: UpdateConfig,
-    idle_since: Option<Instant>,
-    now: Now,
-) -> RolloutAction {
-    let Some(since) = idle_since else { return RolloutAction::Wait(None) };
-    // If no slot was replaced, there is nothing to monitor.
-    let done_at = since + if rollout.permitted.is_empty() { Millis::ZERO } else { config.monitor };
+/// Completes a rollout whose slots are all up to date, once they have been monitored until `done_at`.
+fn finish(rollout: &Rollout, done_at: Instant, now: Now) -> RolloutAction {
     if now.at < done_at {
         return RolloutAction::Wait(Some(done_at));
     }

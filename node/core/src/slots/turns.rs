@@ -8,6 +8,9 @@
 //! had granted the other's, which is impossible. That depends on no clock and on no stored state. The round with the higher random
 //! number has priority, so that two hosts do not keep yielding to each other.
 //!
+//! A member that is broken can count as ready for minutes. Its host therefore grants a turn only after a check that began after the request
+//! has passed, and not before the member's [watch](super::watch) is over. The delay is like that of a message.
+//!
 //! A host that shuts down asks for all its members in one round, and stops none until it has all turns. Otherwise two hosts could each
 //! stop the member that the other is waiting for. The slot cannot decide the priority, because its order differs between groups.
 //! Members of protocol 21 do go by the slot. They and this node may then both refuse or both yield, until a new round has another number.
@@ -31,6 +34,8 @@ use crate::view::View;
 const MIN_READY: Millis = Millis::from_secs(5);
 /// How long a round waits for its grants, and how old they may be when the member stops.
 const ROUND_TIME: Millis = Millis::from_secs(2);
+/// How long after its end a check is evidence, and a request is remembered. This spans the pause between two rounds.
+const EVIDENCE_TIME: Millis = Millis::from_secs(4);
 
 /// One round of asking the other members.
 #[derive(Clone, Debug)]
@@ -41,6 +46,16 @@ pub(super) struct TurnRequest {
     grants: BTreeSet<(Slot, NodeId)>,
 }
 
+/// Another host's latest request for a turn.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PendingGrant {
+    /// `None` once it is granted.
+    round: Option<u64>,
+    /// The check has to begin at this time or later. It stays while the host keeps asking, because a check may outlast a round.
+    since: Instant,
+    asked_at: Instant,
+}
+
 /// Whether a member on this host is available, by its exact state rather than by the view.
 pub(super) fn is_available_here(tasks: &Tasks, slot_id: SlotId, now: Now) -> bool {
     tasks.engine_ok()
@@ -48,7 +63,7 @@ pub(super) fn is_available_here(tasks: &Tasks, slot_id: SlotId, now: Now) -> boo
             // A time in the future shows that the clock was set back.
             let since = run.status.since;
             let is_steady = now.wall.since(since) >= MIN_READY || since > now.wall;
-            run.is_ready() && run.freeze_reason().is_none() && is_steady
+            run.is_ready() && run.freeze_reason().is_none() && is_steady && !run.is_unproven()
         })
 }
 
@@ -147,17 +162,46 @@ impl Reconciler<'_> {
         round: u64,
         now: Now,
     ) {
-        let view = &self.env.view;
-        if self.peers.in_initial_sync() || view.departure(self.env.me) > view.departure(from) {
-            return;
-        }
+        self.forget_old_requests(now.at);
         for slot_id in self.tasks.slot_ids(service) {
-            let Slot::Index(slot) = slot_id.slot else { continue };
-            let has_priority =
-                self.open_request(slot_id, now.at).is_some_and(|own| own.round > round);
-            if !has_priority && is_available_here(self.tasks, slot_id, now) {
+            let earlier = self.slots.pending_grants.get(&(slot_id, from));
+            let since = earlier.map_or(now.at, |earlier| earlier.since);
+            let grant = PendingGrant { round: Some(round), since, asked_at: now.at };
+            self.slots.pending_grants.insert((slot_id, from), grant);
+        }
+        self.env.agenda.mark_dirty([service]);
+    }
+
+    fn forget_old_requests(&mut self, at: Instant) {
+        let lifetime = EVIDENCE_TIME * self.peers.slowdown(at);
+        self.slots.pending_grants.retain(|_, grant| at < grant.asked_at + lifetime);
+    }
+
+    /// Grants the turns for which this member has fresh evidence, and has it checked for the others.
+    pub(super) fn grant_turns(&mut self, slot_id: SlotId, now: Now) {
+        self.forget_old_requests(now.at);
+        let Slot::Index(slot) = slot_id.slot else { return };
+        let requests = self.slots.pending_grants.iter().filter(|((own, _), _)| *own == slot_id);
+        for (from, grant) in Vec::from_iter(requests.map(|((_, from), grant)| (*from, *grant))) {
+            let (view, service) = (&self.env.view, slot_id.service);
+            let (Some(round), Some(run)) = (grant.round, self.tasks.run(slot_id)) else { continue };
+            if self.peers.in_initial_sync()
+                || view.departure(self.env.me) > view.departure(from)
+                || self.open_request(slot_id, now.at).is_some_and(|own| own.round > round)
+                || !is_available_here(self.tasks, slot_id, now)
+            {
+                continue;
+            }
+            let lifetime = EVIDENCE_TIME * self.peers.slowdown(now.at);
+            let check = run.checks.passed_since(grant.since);
+            if check.is_some_and(|check| now.at < check.ended + lifetime) {
                 self.slots.turn_requests.remove(&slot_id);
+                self.slots
+                    .pending_grants
+                    .insert((slot_id, from), PendingGrant { round: None, ..grant });
                 self.env.send(from, Message::GrantTurn { service, slot, round });
+            } else if run.checks.last.as_ref().is_none_or(|last| last.began < grant.asked_at) {
+                self.tasks.request_check(slot_id, run.id(), now.at);
             }
         }
     }

@@ -17,6 +17,7 @@ use shoal_model::slot::{SlotId, TaskState, TaskStatus};
 
 use crate::desired::services::{Service, Services};
 use crate::tasks::Tasks;
+use crate::tasks::checks::Checks;
 use crate::tasks::containers::grace_of;
 use crate::tasks::own_slot::{OwnSlot, RetainedContainer, Stage, StoppingTask, TaskRun};
 use crate::tasks::start::TaskSpec;
@@ -281,6 +282,8 @@ impl Tasks {
             is_fenced: false,
             is_paused: false,
             is_primary: false,
+            checks: Checks::default(),
+            watch: None,
         };
         if let Some(own) = self.slots.get_mut(&slot_id) {
             own.run = Some(run);

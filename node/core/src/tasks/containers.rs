@@ -11,6 +11,7 @@ use membership::time::{Instant, Millis, Now};
 use shoal_model::io::runtime::{
     ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, StartFailure,
 };
+use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::slot::{SlotId, TaskState, short_text};
 use shoal_model::spec::{RestartCondition, RestartPolicy};
 
@@ -80,6 +81,13 @@ impl Tasks {
             }
             (PendingAction::List { requested_at }, ActionResult::Listed(found)) => {
                 self.on_listed(requested_at, found, services, now);
+            }
+            (PendingAction::Check(slot_id, task), result) => {
+                let result = match result {
+                    ActionResult::Checked(result) => result,
+                    _ => Outcome::Skipped.into(),
+                };
+                self.on_checked(slot_id, task, result, now.at);
             }
             // Handled by the modules that requested them.
             (PendingAction::Networks | PendingAction::Preload, _) => {}

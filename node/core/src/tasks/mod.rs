@@ -9,6 +9,7 @@ pub(crate) mod accessors;
 pub(crate) mod addresses;
 pub(crate) mod adopt;
 mod attempts;
+pub(crate) mod checks;
 pub(crate) mod containers;
 mod dependencies;
 pub(crate) mod dirty;
@@ -32,6 +33,7 @@ pub(crate) mod restart;
 pub(crate) mod start;
 #[cfg(test)]
 mod tests;
+pub(crate) mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,6 +63,7 @@ pub(crate) enum PendingAction {
     Preload,
     Start(SlotId, TaskId),
     Stop(TaskId),
+    Check(SlotId, TaskId),
     /// Lists the engine's networks and reconciles them with the desired ones.
     Networks,
     /// Updates the files of a running task to these config contents.

@@ -11,10 +11,12 @@ use shoal_model::slot::{
     Claim, Epoch, FROZEN_PREFIX, Phase, Slot, SlotId, TaskState, TaskStatus, TemplateId, short_text,
 };
 
+use crate::tasks::checks::Checks;
 use crate::tasks::engine_errors::engine_retry_delay;
 use crate::tasks::files::ConfigDigests;
 use crate::tasks::open_requests::RequestWait;
 use crate::tasks::start::TaskSpec;
+use crate::tasks::watch::Watch;
 
 /// The remark on a task whose update is blocked by capacity.
 pub(crate) const NO_CAPACITY: &str =
@@ -101,6 +103,9 @@ pub(crate) struct TaskRun {
     pub is_paused: bool,
     /// The runtime reports that it passes its primary probe.
     pub is_primary: bool,
+    pub checks: Checks,
+    /// Set from its first readiness in a watched update until that update ends.
+    pub watch: Option<Watch>,
 }
 
 impl TaskRun {
@@ -132,6 +137,8 @@ impl TaskRun {
             is_fenced: false,
             is_paused: false,
             is_primary: false,
+            checks: Checks::default(),
+            watch: None,
         }
     }
 
@@ -274,7 +281,7 @@ impl OwnSlot {
         let task = self
             .outcome
             .as_ref()
-            .or(self.run.as_ref().map(|r| &r.status))
+            .or(self.serving_run().map(|r| &r.status))
             .or(self.next.as_ref().map(|r| &r.status))
             .or(self.last.as_ref())?;
         let mut task = task.clone();
@@ -286,7 +293,7 @@ impl OwnSlot {
         {
             task.error = Some(short_text(&format!("{AWAITS_IMAGE} {host}")));
         }
-        if let Some(reason) = self.run.as_ref().and_then(TaskRun::freeze_reason) {
+        if let Some(reason) = self.serving_run().and_then(TaskRun::freeze_reason) {
             task.error = Some(format!("{FROZEN_PREFIX}{reason}"));
         }
         // The replacement attempt is not published, but its pull progress explains why the update is waiting.
@@ -308,6 +315,9 @@ impl OwnSlot {
             task.error = Some(short_text(&format!("{UNREADY_REPLACEMENT}: {reason}")));
         }
         task.attach_check_output(self.runs().find_map(|run| run.check_output.as_deref()));
+        if let Some(run) = self.serving_run() {
+            run.show_watch(&mut task);
+        }
         Some(Claim { slot, epoch: self.epoch, phase: self.phase(), failures: self.failures, task })
     }
 }

@@ -202,7 +202,9 @@ pub(crate) fn start_task(
         confined_in: networking.confined_in,
         awaits_policies: networking.awaits_policies,
         is_new_version: service.rollout.as_ref().is_some_and(|rollout| {
-            rollout.is_pending_update() && rollout.template == task_spec.template.0
+            rollout.is_pending_update()
+                && rollout.template == task_spec.template.0
+                && service.active().is_some_and(|spec| !spec.update.is_watched)
         }),
     })
 }

@@ -18,6 +18,7 @@ use shoal_model::io::runtime::{
 };
 use shoal_model::io::volumes::{Leases, Origin, VolumeReport, VolumeRole};
 use shoal_model::io::{CommandId, Notice, PersistId};
+use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::slot::Slot;
 use shoal_model::spec::registry_auth::AuthChange;
 
@@ -38,7 +39,13 @@ pub(crate) struct Host {
     pub(crate) slow_engine: Option<Vec<(ActionId, RuntimeAction)>>,
     /// If set, requests for images are queued here instead of completing immediately.
     pub(crate) slow_pulls: Option<Vec<ActionId>>,
+    /// If set, checks are queued here instead of completing immediately.
+    pub(crate) slow_checks: Option<Vec<ActionId>>,
+    /// The rounds in which it has granted a turn.
+    pub(crate) grants: Vec<u64>,
     pub(crate) cannot_pull: bool,
+    /// The results of requested checks, by container. Those of the others pass.
+    pub(crate) check_outcomes: BTreeMap<String, Outcome>,
     /// If set, volume data is unavailable for this reason. Otherwise it is ready immediately.
     pub(crate) no_data: Option<String>,
     /// The origin that promotions report.
@@ -91,7 +98,10 @@ impl Host {
             slow_disk: None,
             slow_engine: None,
             slow_pulls: None,
+            slow_checks: None,
+            grants: Vec::new(),
             cannot_pull: false,
+            check_outcomes: BTreeMap::new(),
             no_data: None,
             origin: Origin::default(),
             notices: Vec::new(),
@@ -186,6 +196,14 @@ impl Host {
                 {
                     self.slow_pulls.get_or_insert_default().push(id);
                 }
+                Effect::Runtime { id, action: RuntimeAction::Check { .. } }
+                    if self.slow_checks.is_some() =>
+                {
+                    self.slow_checks.get_or_insert_default().push(id);
+                }
+                Effect::Send { message: Message::GrantTurn { round, .. }, .. } => {
+                    self.grants.push(round)
+                }
                 Effect::Runtime { id, action } => {
                     let result = match action {
                         RuntimeAction::Start(request) => {
@@ -213,6 +231,10 @@ impl Host {
                         }
                         RuntimeAction::Prepare { .. } => ActionResult::Prepared,
                         RuntimeAction::Refresh { .. } => ActionResult::Refreshed,
+                        RuntimeAction::Check { container, .. } => {
+                            let outcome = self.check_outcomes.get(&container).cloned();
+                            ActionResult::Checked(outcome.unwrap_or(Outcome::Passed).into())
+                        }
                     };
                     self.feed(Input::Done { id, result });
                 }

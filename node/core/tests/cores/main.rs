@@ -44,4 +44,5 @@ mod stop_grace;
 mod updates;
 mod volume_core;
 mod volume_groups;
+mod watches;
 mod wildcards;

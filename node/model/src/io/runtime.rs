@@ -112,7 +112,7 @@ pub struct StartTask {
     pub confined_in: Option<String>,
     /// A network policy may select the task. If one does, no container may start before its rules are loaded.
     pub awaits_policies: bool,
-    /// An update is introducing the task's version, so older tasks are stopped as soon as it is ready.
+    /// An update without a watch is introducing the task's version, so older tasks are stopped as soon as it is ready.
     pub is_new_version: bool,
 }
 
@@ -135,6 +135,9 @@ pub enum RuntimeAction {
     /// Update the files of a running task, and send the signals of those that changed. Files that the task does not
     /// already have are not added. Answered by [`ActionResult::Refreshed`].
     Refresh { task: TaskId, container: String, files: Arc<TaskFiles> },
+    /// Run the task's health check and its [readiness check](crate::spec::lifecycle::Lifecycle::readiness_check) once, without
+    /// changing its reported health. A running task that has neither passes. Answered by [`ActionResult::Checked`].
+    Check { task: TaskId, container: String },
     /// List all containers that carry this node's id, in any state.
     List,
     /// Create these networks in the engine, and remove other cluster networks that have no containers. With `None`,
@@ -228,6 +231,29 @@ pub enum StartFailure {
     SecondWriter,
 }
 
+/// The result of a health check, a probe or a hook.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    Passed,
+    Failed(String),
+    /// The check says nothing about the task, because the engine did not respond or shoal had frozen the container.
+    Skipped,
+}
+
+/// The result of a [`RuntimeAction::Check`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CheckResult {
+    pub outcome: Outcome,
+    /// As in [`ObservedContainer::check_output`].
+    pub output: Option<String>,
+}
+
+impl From<Outcome> for CheckResult {
+    fn from(outcome: Outcome) -> Self {
+        Self { outcome, output: None }
+    }
+}
+
 #[derive(Clone, Debug, PartialEq)]
 pub enum ActionResult {
     Prepared,
@@ -245,6 +271,7 @@ pub enum ActionResult {
     RefreshFailed {
         message: String,
     },
+    Checked(CheckResult),
     Listed(Vec<ObservedContainer>),
     ListFailed {
         message: String,

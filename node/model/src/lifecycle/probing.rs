@@ -8,6 +8,7 @@ use std::sync::Arc;
 use membership::time::{Instant, Millis};
 
 use super::Problem;
+pub use crate::io::runtime::Outcome;
 use crate::spec::lifecycle::{Action, Lifecycle, Probe};
 
 /// Until a task is ready for the first time, it is probed after an eighth of its age, so that a long period does not delay
@@ -31,14 +32,6 @@ pub enum Check {
     Startup,
     Readiness,
     Liveness,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    Passed,
-    Failed(String),
-    /// The check says nothing about the task, because the engine did not respond or shoal had frozen the container.
-    Skipped,
 }
 
 /// The part of the state that a runtime keeps for the next shoal process, which must neither repeat the hook nor interrupt
@@ -228,6 +221,14 @@ impl Prober {
             }
             _ => {}
         }
+    }
+}
+
+impl Lifecycle {
+    /// The probe that shows whether a task that has started still works. Of the startup probes, only an open port is meant to stay so.
+    pub fn readiness_check(&self) -> Option<&Probe> {
+        let port = self.startup.as_ref().filter(|probe| matches!(probe.action, Action::Tcp { .. }));
+        self.readiness.as_ref().or(port)
     }
 }
 

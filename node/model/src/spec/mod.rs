@@ -43,6 +43,7 @@ pub mod sharing;
 pub mod start_order;
 pub mod template;
 pub mod timeout;
+pub mod update;
 pub mod volume_policy;
 pub mod volume_size;
 pub mod volumes;
@@ -70,9 +71,8 @@ use crate::spec::proxy_protocol::ProxyProtocol;
 use crate::spec::routes::Route;
 use crate::spec::routes::middleware::MiddlewareMap;
 use crate::spec::scale::AutoscaleSpec;
-use crate::spec::schema::{
-    RawRestart, RawUpdate, ServiceMode, StringMap, SubmittedSpec, TaskTemplate,
-};
+use crate::spec::schema::{RawRestart, ServiceMode, StringMap, SubmittedSpec, TaskTemplate};
+pub use crate::spec::update::{FailureAction, UpdateConfig};
 
 /// Maximum number of replicas of one service.
 pub const MAX_REPLICAS: u64 = 1_000_000;
@@ -163,28 +163,6 @@ impl RestartPolicy {
             RestartCondition::Never => true,
         }
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FailureAction {
-    Pause,
-    Continue,
-    Rollback,
-    /// A failing task is retried and keeps its turn, so the update goes on if it recovers. The highest slot goes first.
-    Wait,
-}
-
-/// How tasks are replaced in an update or a rollback.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct UpdateConfig {
-    /// Number of slots replaced at once. 0 means all.
-    pub parallelism: u64,
-    pub delay: Millis,
-    pub action: FailureAction,
-    pub monitor: Millis,
-    /// The share of tasks that may fail, in thousandths.
-    pub max_failures_per_mille: u64,
-    pub start_first: bool,
 }
 
 /// The parsed fields of a service spec that affect orchestration.
@@ -342,8 +320,8 @@ impl ServiceSpec {
             proxy: proxy_protocol::parse(&spec)?,
             resolvers: networks::resolvers(&container.dns.nameservers)?,
             restart: parse_restart(&task.restart_policy, mode)?,
-            update: parse_update(&spec.update_config.clone().unwrap_or_default(), "UpdateConfig")?,
-            rollback: parse_update(&spec.rollback_config, "RollbackConfig")?,
+            update: update::parse_update(&spec)?,
+            rollback: update::parse_rollback(&spec)?,
             stop_grace: container.stop_grace_period.map_or(Millis(10_000), Millis::from_nanos),
             local_volumes: volumes::local_volumes(task),
             replication: volumes::parse_replication(&spec, mode)?,
@@ -476,40 +454,6 @@ fn parse_restart(raw: &RawRestart, mode: Mode) -> Result<RestartPolicy, SpecErro
         max_attempts: unsigned("RestartPolicy.MaxAttempts", raw.max_attempts)?,
         window: (raw.window > 0).then(|| Millis::from_nanos(raw.window)),
         max_delay: None,
-    })
-}
-
-fn parse_update(raw: &RawUpdate, field: &str) -> Result<UpdateConfig, SpecError> {
-    let action = match raw.failure_action.as_str() {
-        "" | "pause" => FailureAction::Pause,
-        "continue" => FailureAction::Continue,
-        "wait" => FailureAction::Wait,
-        "rollback" if field == "UpdateConfig" => FailureAction::Rollback,
-        other => {
-            return Err(invalid(format!("{field}.FailureAction: '{other}' cannot be used here")));
-        }
-    };
-    let start_first = match raw.order.as_str() {
-        "" | "stop-first" => false,
-        "start-first" => true,
-        other => {
-            return Err(invalid(format!(
-                "{field}.Order: '{other}' is not one of stop-first, start-first"
-            )));
-        }
-    };
-    let ratio = raw.max_failure_ratio;
-    if !(0.0..=1.0).contains(&ratio) {
-        return Err(invalid(format!("{field}.MaxFailureRatio: expected 0 to 1, got {ratio}")));
-    }
-    Ok(UpdateConfig {
-        parallelism: unsigned(field, raw.parallelism.unwrap_or(1))?,
-        delay: Millis::from_nanos(raw.delay),
-        action,
-        monitor: if raw.monitor > 0 { Millis::from_nanos(raw.monitor) } else { Millis(5_000) },
-        // Between 0 and 1000 by the check above. Rounded once, here, so that all nodes compare integers.
-        max_failures_per_mille: (ratio * 1000.0).round() as u64,
-        start_first,
     })
 }
 

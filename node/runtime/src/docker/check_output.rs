@@ -28,13 +28,18 @@ pub(super) fn describe(reason: &str, output: &str) -> String {
     }
 }
 
-/// The later of the two failures. The output of a task whose log is not to be saved is not reported either.
+/// The output of a task whose log is not to be saved is not reported either.
+pub(super) fn may_show(inspected: &ContainerInspectResponse) -> bool {
+    let labels = inspected.config.as_ref().and_then(|config| config.labels.as_ref());
+    !labels.is_some_and(|labels| labels.contains_key(KEEP_LABEL))
+}
+
+/// The later of the two failures.
 pub(super) fn latest(
     inspected: &ContainerInspectResponse,
     eager: Option<FailedCheck>,
 ) -> Option<String> {
-    let labels = inspected.config.as_ref().and_then(|config| config.labels.as_ref());
-    if labels.is_some_and(|labels| labels.contains_key(KEEP_LABEL)) {
+    if !may_show(inspected) {
         return None;
     }
     let failures = last_of_engine(inspected).into_iter().chain(eager);

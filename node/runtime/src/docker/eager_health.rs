@@ -22,6 +22,7 @@ use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
 use tokio::time::{Instant, sleep};
 
+use super::check::{DEFAULT_DURATION, duration, health_command};
 use super::check_output::{self, FailedCheck};
 use super::fresh_storage::Storage;
 use super::probes::ContainerTarget;
@@ -33,11 +34,11 @@ use crate::probes::Target;
 const SAVED_PASS: &str = "health-pass";
 const SAVED_START_INTERVAL: &str = "health-start-interval";
 const SAVED_NEW_VERSION: &str = "health-new-version";
-/// The delay of the first check of a version that an update introduces. If that works only for its first moments, it must not replace
+/// The delay of the first check of a version that an update without a watch introduces. If that works only for its first moments, it must not replace
 /// the other replicas meanwhile. It is a little shorter than the common interval of 5 s, which makes up for the time to report the pass.
 const NEW_VERSION_DELAY: Duration = Duration::from_secs(4);
-/// The engine's default for `interval` and `timeout`.
-const DEFAULT_DURATION: Duration = Duration::from_secs(30);
+/// For this long after a check of the core's has passed, none is needed here. A watch asks for one about every second.
+const PASS_LIFETIME: Duration = Duration::from_millis(1_500);
 /// As with a command probe, the pause between two checks is an eighth of the time so far, and at least this long.
 const MIN_PAUSE: Duration = Duration::from_millis(200);
 const AGE_DIVISOR: u32 = 8;
@@ -64,6 +65,8 @@ struct Checked {
     verdict: Arc<Mutex<Verdict>>,
     /// Set while the latest check has failed.
     failure: Option<FailedCheck>,
+    /// When a [check of the core's](super::check) last passed.
+    passed_at: Option<Instant>,
 }
 
 impl EagerChecks {
@@ -73,6 +76,19 @@ impl EagerChecks {
 
     pub(super) fn failure(&self, container: &str) -> Option<FailedCheck> {
         locked(&self.0).get(container)?.failure.clone()
+    }
+
+    pub(super) fn note_pass(&self, container: &str) {
+        if let Some(checked) = locked(&self.0).get_mut(container) {
+            checked.passed_at = Some(Instant::now());
+        }
+    }
+
+    fn has_just_passed(&self, container: &str) -> bool {
+        locked(&self.0).get(container).is_some_and(|checked| {
+            checked.failure.is_none()
+                && checked.passed_at.is_some_and(|at| at.elapsed() < PASS_LIFETIME)
+        })
     }
 
     fn set_failure(&self, container: &str, failure: Option<FailedCheck>) {
@@ -117,6 +133,7 @@ pub(super) fn summarize(
     let entry = all.entry(found.container.clone()).or_insert_with(|| Checked {
         verdict: start(shared, config, Storage::of(inspected), found),
         failure: None,
+        passed_at: None,
     });
     let mut verdict = locked(&entry.verdict);
     if let Verdict::Passed(at) = *verdict
@@ -177,25 +194,15 @@ impl Plan {
     /// `config` has the check in which the engine has merged those of the spec and the image, and `start_interval` is the
     /// spec's, in nanoseconds. Returns `None` if there is no check, or if the engine runs it at the user's `start_interval`.
     fn of(config: &ContainerConfig, start_interval: Option<i64>) -> Option<Self> {
-        let duration = |nanos: Option<i64>| {
-            nanos.filter(|nanos| *nanos > 0).map(|nanos| Duration::from_nanos(nanos.unsigned_abs()))
-        };
         let check = config.healthcheck.as_ref()?;
         if duration(check.start_interval).is_some() && duration(check.start_period).is_some() {
             return None;
         }
-        let (kind, arguments) = check.test.as_ref()?.split_first()?;
-        let mut argv = match (kind.as_str(), &config.shell) {
-            ("CMD", _) => Vec::new(),
-            ("CMD-SHELL", Some(shell)) if !shell.is_empty() => shell.clone(),
-            ("CMD-SHELL", _) => vec!["/bin/sh".to_owned(), "-c".to_owned()],
-            _ => return None,
-        };
-        argv.extend_from_slice(arguments);
+        let (argv, timeout) = health_command(config)?;
         let start_interval = duration(check.start_interval).or(duration(start_interval));
-        (!arguments.is_empty()).then_some(Self {
+        Some(Self {
             argv,
-            timeout: duration(check.timeout).unwrap_or(DEFAULT_DURATION),
+            timeout,
             interval: duration(check.interval).unwrap_or(DEFAULT_DURATION),
             start_interval,
             first_pause: start_interval,
@@ -225,7 +232,10 @@ enum Attempt {
 async fn check_once(target: &ContainerTarget, plan: &Plan) -> Attempt {
     let Some(shared) = target.shared.upgrade() else { return Attempt::NotRun };
     let Some(_permit) = shared.limiter.acquire_check().await else { return Attempt::NotRun };
-    if shared.engine.is_slow() || target.is_suspended() {
+    if shared.engine.is_slow()
+        || target.is_suspended()
+        || shared.eager_checks.has_just_passed(&target.container)
+    {
         return Attempt::NotRun;
     }
     let began = Instant::now();

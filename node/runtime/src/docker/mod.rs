@@ -36,6 +36,7 @@ use super::reports::Reports;
 use super::{HostError, HostInfo, MemoryFiles, Owner, Report, Runtime};
 
 mod auxiliary;
+mod check;
 mod check_output;
 mod composition;
 mod confinement;
@@ -244,6 +245,10 @@ impl Runtime for DockerRuntime {
                 RuntimeAction::Refresh { task, container, files } => {
                     let result = refresh::refresh(&shared, task, &container, &files).await;
                     shared.reports.done(id, result).await;
+                }
+                RuntimeAction::Check { task, container } => {
+                    let result = check::check(&shared, task, &container).await;
+                    shared.reports.done(id, ActionResult::Checked(result)).await;
                 }
                 RuntimeAction::List => observe::list(&shared, id).await,
                 RuntimeAction::Networks { desired } => {

@@ -144,11 +144,11 @@ async fn follow(shared: &RuntimeState, mut events: Events) {
                 None => return,
             },
             Some(container) = in_flight.next() => pending.done(&container),
-            _ = polls.tick() => {
+            _ = polls.tick() => if !shared.engine.is_slow() {
                 for (container, task) in shared.cache.polled() {
                     pending.push(container, task);
                 }
-            }
+            },
             _ = &mut lost => return,
         }
     }

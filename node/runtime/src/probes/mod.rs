@@ -153,6 +153,12 @@ pub(super) fn exited(code: i64) -> Outcome {
     }
 }
 
+/// Runs the task's [readiness check](Lifecycle::readiness_check) once, beside its periodic probes.
+pub(super) async fn check_readiness(lifecycle: &Lifecycle, target: &impl Target) -> Outcome {
+    let Some(probe) = lifecycle.readiness_check() else { return Outcome::Passed };
+    run_check(target, &probe.action, Duration::from_millis(probe.timeout.0), None).await
+}
+
 async fn run_check(
     target: &impl Target,
     action: &Action,

@@ -29,6 +29,7 @@ use shoal_engine::logs::{LogOptions, LogStream};
 use shoal_model::io::runtime::{
     ActionId, ActionResult, ObservedContainer, RuntimeAction, RuntimeEvent,
 };
+use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::spec::files::TaskFiles;
 use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
@@ -207,6 +208,13 @@ impl Runtime for ProcessRuntime {
                 RuntimeAction::Refresh { task, container: _, files } => {
                     let result = refresh(&shared, task, &files).await;
                     shared.reports.done(id, result).await;
+                }
+                RuntimeAction::Check { task, container: _ } => {
+                    let outcome = match shared.task(task) {
+                        Some(task) => probes::check(&task).await,
+                        None => Outcome::Skipped,
+                    };
+                    shared.reports.done(id, ActionResult::Checked(outcome.into())).await;
                 }
                 // Processes use the host's own network.
                 RuntimeAction::Networks { .. } => {

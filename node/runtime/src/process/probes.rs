@@ -50,6 +50,18 @@ pub(super) fn start(shared: &Arc<RuntimeState>, task: &Arc<Task>) {
     );
 }
 
+/// Handles [`shoal_model::io::runtime::RuntimeAction::Check`].
+pub(super) async fn check(task: &Arc<Task>) -> Outcome {
+    if let Some(plan) = task.launch.as_ref().and_then(|launch| launch.health.as_ref()) {
+        let outcome = health::check(task, &plan.argv, plan.timeout).await;
+        if outcome != Outcome::Passed {
+            return outcome;
+        }
+    }
+    let target = ProcessTarget { shared: Weak::new(), task: Arc::downgrade(task) };
+    probes::check_readiness(&task.lifecycle().unwrap_or_default(), &target).await
+}
+
 /// Ends the probes and runs the pre-stop hook. Returns the rest of the grace period.
 pub(super) async fn prepare_stop(task: &Arc<Task>, grace: Duration) -> Duration {
     task.set_probing(None);

@@ -8,6 +8,7 @@ use shoal_model::io::Input;
 use shoal_model::io::command::Command;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::runtime::{ActionResult, RuntimeEvent, StartTask};
+use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::spec::lifecycle::stored_label;
 use shoal_model::spec::pod::{self, PodLayout, Role};
 use shoal_model::spec::{RestartCondition, template_id};
@@ -44,6 +45,9 @@ pub(super) fn change_layout(mutation: Mutation, start: &mut StartTask) {
 pub(super) fn mutate_counters(mutation: Mutation, input: &mut Input) {
     match (mutation, &mut *input) {
         (Mutation::IgnoresOpenRequests, Input::BusyReplicas(busy)) => busy.with_requests.clear(),
+        (Mutation::TrustsChecks, Input::Done { result: ActionResult::Checked(result), .. }) => {
+            result.outcome = Outcome::Passed
+        }
         (Mutation::IgnoresLateRules, Input::BusyReplicas(busy)) => busy.in_rules = Arc::default(),
         _ => {}
     }

@@ -209,6 +209,8 @@ pub enum Mutation {
     IgnoresHeldRequests,
     /// Confirms the update of a sleeping service without running the new version.
     SleepsThroughUpdates,
+    /// Takes every check that it has asked for as passed.
+    TrustsChecks,
     /// Puts only one task behind a selector endpoint.
     TruncatesEndpoints,
     /// Takes each of its tasks for a primary.

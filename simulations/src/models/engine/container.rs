@@ -8,6 +8,7 @@ use membership::time::Wall;
 use shoal_model::collections::CollectMap;
 use shoal_model::io::pod::ContainerStatus;
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer, StartTask};
+use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::slot::{Epoch, PortStatus, Slot, SlotId, TemplateId};
 use shoal_model::spec::files::RedactedBytes;
 use shoal_model::spec::schema::TaskTemplate;
@@ -19,7 +20,7 @@ use crate::models::volumes::mounted;
 
 /// A service's behaviour, selected by its image: `sim/web`, `sim/crash`, `sim/flaky`, `sim/job`,
 /// `sim/flaky-job`, `sim/failing-job`, `sim/missing`, `sim/slow`, `sim/sick`, `sim/unready`, `sim/stuck`,
-/// `sim/fading`. Any other name is a well-behaved server.
+/// `sim/fading`, `sim/breaking`. Any other name is a well-behaved server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ImageBehavior {
     Web,
@@ -43,6 +44,9 @@ pub enum ImageBehavior {
     Stuck,
     /// Passes its health check, and loses its readiness within seconds, without exiting. It recovers once image faults have ended.
     Fading,
+    /// Passes its health check, and breaks within eight seconds. With the tag `exit` it then exits. Otherwise it fails each further
+    /// check, which its engine notices only much later.
+    Breaking,
 }
 
 impl ImageBehavior {
@@ -60,6 +64,7 @@ impl ImageBehavior {
             "sim/unready" => Self::Unready,
             "sim/stuck" => Self::Stuck,
             "sim/fading" => Self::Fading,
+            "sim/breaking" => Self::Breaking,
             "sim/missing" => Self::Missing,
             "sim/slow" => Self::SlowPull,
             "sim/sick" => Self::Sick,
@@ -122,6 +127,8 @@ pub struct Container {
     pub(super) statuses: Vec<ContainerStatus>,
     /// Whether the fate of the current run of its main container has been decided.
     pub(super) has_exit_drawn: bool,
+    /// It fails every check for as long as there are image faults, whatever its state says.
+    pub(super) is_broken: bool,
     behavior: ImageBehavior,
     health_check: bool,
     was_counted: bool,
@@ -169,6 +176,7 @@ impl Container {
             detail: None,
             statuses: Vec::new(),
             has_exit_drawn: false,
+            is_broken: false,
             health_check: has_health_check(&start.task_template),
             was_counted: false,
             was_ready: false,
@@ -236,8 +244,37 @@ impl Container {
                     out.later.push((after, EngineEvent::Health { container, generation, health }));
                 }
             }
+            if image_faults && self.behavior == ImageBehavior::Breaking {
+                self.draw_breakage(after, rng, out);
+            }
         }
         self.draw_exit(image_faults, rng, out);
+    }
+
+    fn draw_breakage(&self, healthy_after: Span, rng: &mut SimRng, out: &mut EngineOutput) {
+        let (container, generation) = (self.id.clone(), self.generation);
+        let after = healthy_after + rng.span(Span::ms(50), Span::secs(8));
+        if self.version.contains("sim/breaking:exit") {
+            out.later.push((after, EngineEvent::Exits { container, generation, code: 1 }));
+            return;
+        }
+        out.later.push((after, EngineEvent::Breaks { container: container.clone() }));
+        let health = ContainerHealth::Unhealthy;
+        let noticed = after + rng.span(Span::secs(10), Span::secs(90));
+        out.later.push((noticed, EngineEvent::Health { container, generation, health }));
+    }
+
+    /// The result of a check that the core has asked for.
+    pub(super) fn check(&self, image_faults: bool) -> Outcome {
+        let works = match &self.application {
+            Some(application) => application.is_serving,
+            None => !(self.is_broken && image_faults || self.is_held_unready(image_faults)),
+        };
+        match (self.is_running(), works) {
+            (false, _) => Outcome::Skipped,
+            (true, true) => Outcome::Passed,
+            (true, false) => Outcome::Failed("exit code 1".to_owned()),
+        }
     }
 
     pub(super) fn draw_exit(

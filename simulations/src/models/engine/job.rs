@@ -1,6 +1,7 @@
 //! A call from the driver to the engine.
 
 use shoal_model::io::runtime::{ActionId, ActionResult, RuntimeAction, StartFailure};
+use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::spec::schema::TaskTemplate;
 
 use super::{
@@ -62,9 +63,9 @@ impl Job {
                 let takes = rng.long_tailed(behavior.stop.0, behavior.stop.1);
                 takes.min(Span::from(*grace) + Span::ms(100))
             }
-            RuntimeAction::Remove { .. } | RuntimeAction::Refresh { .. } => {
-                rng.long_tailed(Span::ms(20), Span::ms(300))
-            }
+            RuntimeAction::Remove { .. }
+            | RuntimeAction::Refresh { .. }
+            | RuntimeAction::Check { .. } => rng.long_tailed(Span::ms(20), Span::ms(300)),
             RuntimeAction::List | RuntimeAction::Networks { .. } => {
                 rng.long_tailed(Span::ms(5), Span::ms(100))
             }
@@ -95,6 +96,7 @@ pub(super) fn failure(action: &RuntimeAction, message: &str) -> ActionResult {
             ActionResult::StopFailed { message }
         }
         RuntimeAction::Refresh { .. } => ActionResult::RefreshFailed { message },
+        RuntimeAction::Check { .. } => ActionResult::Checked(Outcome::Skipped.into()),
         RuntimeAction::List => ActionResult::ListFailed { message },
         RuntimeAction::Networks { .. } => ActionResult::NetworksFailed { message },
     }

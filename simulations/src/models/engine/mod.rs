@@ -29,6 +29,7 @@ use shoal_model::io::runtime::{
     ActionId, ActionResult, ContainerHealth, ContainerState, RuntimeAction, RuntimeEvent,
     StartFailure,
 };
+use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::slot::SlotId;
 use shoal_model::spec::schema::TaskTemplate;
 
@@ -60,6 +61,10 @@ pub enum EngineEvent {
         container: String,
         generation: u64,
         health: ContainerHealth,
+    },
+    /// The container stops working, without a change of its state.
+    Breaks {
+        container: String,
     },
     /// A step passes for a task that has a lifecycle.
     Application {
@@ -364,6 +369,11 @@ impl Engine {
                     self.exits(&container, Some(generation), code, rng, out);
                 }
             }
+            EngineEvent::Breaks { container } => {
+                if let Some(target) = self.containers.get_mut(&container) {
+                    target.is_broken = true;
+                }
+            }
             EngineEvent::Application { container } => self.advance_application(container, rng, out),
             EngineEvent::Health { container, generation, health } => {
                 let found = self.containers.get(&container);
@@ -411,6 +421,11 @@ impl Engine {
                     }
                 }
                 ActionResult::Refreshed
+            }
+            RuntimeAction::Check { container, .. } => {
+                let target = self.containers.get(container);
+                let outcome = target.map(|target| target.check(self.behavior.image_faults));
+                ActionResult::Checked(outcome.unwrap_or(Outcome::Skipped).into())
             }
             RuntimeAction::Networks { desired } => self.reconcile_networks(desired.as_deref()),
             RuntimeAction::List => {

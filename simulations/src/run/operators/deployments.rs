@@ -4,6 +4,7 @@ use membership::id::ServiceId;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use shoal_model::io::command::Command;
+use shoal_model::spec::update;
 
 use super::{CommandNo, Operators, read};
 use crate::models::links::HostIx;
@@ -32,11 +33,13 @@ pub enum Features {
     VolumeMigration,
     /// A health check, and versions that work only for their first seconds.
     FailingVersions,
+    /// A health check, the watch of `shoal deploy`, and versions that break within it.
+    Watched,
 }
 
 impl Features {
     /// The features of stateless services.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Probes,
         Self::Ordered,
         Self::Migration,
@@ -44,6 +47,7 @@ impl Features {
         Self::BlueGreen,
         Self::ScaleToZero,
         Self::FailingVersions,
+        Self::Watched,
     ];
 
     pub(super) fn add_to(self, spec: &mut Value, name: &str) {
@@ -67,6 +71,13 @@ impl Features {
                 spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"] =
                     json!({ "Test": ["CMD", "true"] });
                 json!({ FAILING_LABEL: "true" })
+            }
+            Self::Watched => {
+                spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"] =
+                    json!({ "Test": ["CMD", "true"] });
+                let mut labels = spec["Labels"].take();
+                labels[update::WATCH_LABEL] = "true".into();
+                labels
             }
         };
         if matches!(self, Self::WatchedCanary | Self::BlueGreen | Self::ScaleToZero) {
@@ -99,6 +110,13 @@ pub(super) fn choose_image(spec: &mut Value, tag: u64) {
             0 => "sim/web",
             1 => "sim/crash",
             _ => "sim/fading",
+        }
+        .into();
+    } else if spec["Labels"][update::WATCH_LABEL].is_string() {
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = match tag % 5 {
+            0 | 1 => "sim/web",
+            2 => "sim/breaking:exit",
+            _ => "sim/breaking",
         }
         .into();
     }

@@ -12,6 +12,7 @@ use shoal_model::io::answers::ServiceInfo;
 use shoal_model::slot::SlotId;
 use shoal_model::spec::is_equivalent;
 use shoal_model::spec::schema::STACK_LABEL;
+use shoal_model::spec::update::WATCH_LABEL;
 use shoal_release::{Change, Step};
 
 use super::service;
@@ -84,7 +85,8 @@ impl StackService {
         if matches!(self.defect, Some(Defect::Unready | Defect::Stuck)) {
             container["Healthcheck"] = json!({ "Test": ["CMD", "true"] });
         }
-        spec["Labels"] = json!({ STACK_LABEL: STACK, "note": self.label.to_string() });
+        spec["Labels"] =
+            json!({ STACK_LABEL: STACK, WATCH_LABEL: "true", "note": self.label.to_string() });
         if index < 2 {
             spec["UpdateConfig"] = json!({ "Order": "start-first", "Parallelism": 1 });
             spec["RollbackConfig"] = spec["UpdateConfig"].clone();

@@ -8,6 +8,7 @@ use membership::time::Wall;
 use shoal_model::io::runtime::{
     ActionId, ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeAction,
 };
+use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::slot::{Epoch, SlotId, TemplateId};
 
 use crate::kernel::rng::SimRng;
@@ -34,6 +35,7 @@ pub enum Call {
     Prepare,
     /// A no-op: fleet services have no secrets or configs to refresh.
     Refresh,
+    Check,
     Start(TaskId),
     Stop(TaskId),
     List,
@@ -104,6 +106,7 @@ impl FleetEngine {
             }
             RuntimeAction::Prepare { .. } => Call::Prepare,
             RuntimeAction::Refresh { .. } => Call::Refresh,
+            RuntimeAction::Check { .. } => Call::Check,
             RuntimeAction::List => Call::List,
             RuntimeAction::Networks { .. } => Call::Networks,
         };
@@ -124,7 +127,9 @@ impl FleetEngine {
                 Call::Start(_) => rng.long_tailed(behavior.start.0, behavior.start.1),
                 Call::Stop(_) => rng.long_tailed(behavior.stop.0, behavior.stop.1),
                 // The image is already present, so there is no pull.
-                Call::Prepare | Call::Refresh => rng.long_tailed(Span::ms(2), Span::ms(50)),
+                Call::Prepare | Call::Refresh | Call::Check => {
+                    rng.long_tailed(Span::ms(2), Span::ms(50))
+                }
                 Call::List | Call::Networks => rng.long_tailed(Span::ms(5), Span::ms(100)),
             };
             begun.push((duration, id, call));
@@ -149,6 +154,7 @@ impl FleetEngine {
             }
             Call::Prepare => ActionResult::Prepared,
             Call::Refresh => ActionResult::Refreshed,
+            Call::Check => ActionResult::Checked(Outcome::Passed.into()),
             Call::List => self.list(name),
             // A fleet has no networks.
             Call::Networks => ActionResult::Networks { found: Vec::new(), failed: Vec::new() },

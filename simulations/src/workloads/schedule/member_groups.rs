@@ -5,7 +5,7 @@ use super::{FAULT_FREE_MS, Schedule, Step, StepAction, UP_MS};
 use crate::kernel::rng::SimRng;
 use crate::kernel::time::Span;
 use crate::run::faults::{Fault, Kind};
-use crate::run::operators::{OperatorAction, ServiceParams};
+use crate::run::operators::{Features, OperatorAction, ServiceParams};
 
 impl Schedule {
     pub(super) fn draw_member_groups(&mut self, rng: &mut SimRng) {
@@ -14,6 +14,7 @@ impl Schedule {
         for service in GROUPS {
             let draft = ServiceParams {
                 is_group: true,
+                features: rng.per_mille(400).then_some(Features::Watched),
                 health_check: rng.per_mille(500),
                 with_log: rng.per_mille(200),
                 // A start that fails at random must not pause the update for good.

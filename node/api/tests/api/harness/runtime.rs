@@ -87,6 +87,9 @@ impl InstantRuntime {
                 }
             }
             RuntimeAction::Prepare { .. } => ActionResult::Prepared,
+            RuntimeAction::Check { .. } => {
+                ActionResult::Checked(shoal_model::lifecycle::probing::Outcome::Passed.into())
+            }
             RuntimeAction::Refresh { .. } => {
                 self.refreshes += 1;
                 ActionResult::Refreshed

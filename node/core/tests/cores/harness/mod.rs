@@ -519,6 +519,12 @@ impl TestCluster {
                 self.finish(5, host, action, result);
             }
             RuntimeAction::Prepare { .. } => self.finish(5, host, action, ActionResult::Prepared),
+            RuntimeAction::Check { .. } => self.finish(
+                5,
+                host,
+                action,
+                ActionResult::Checked(shoal_model::lifecycle::probing::Outcome::Passed.into()),
+            ),
             RuntimeAction::Refresh { .. } => self.finish(5, host, action, ActionResult::Refreshed),
         }
     }

@@ -202,7 +202,11 @@ impl Pod {
 
     /// The id of the main container, if it was running at the last report.
     pub(super) fn running_main(&self) -> Option<String> {
-        Some(self.state().running.get(&self.layout.main())?.target.container.clone())
+        Some(self.main_target()?.container)
+    }
+
+    pub(super) fn main_target(&self) -> Option<ContainerTarget> {
+        Some(self.state().running.get(&self.layout.main())?.target.clone())
     }
 
     /// Inspects a container of the layout.
