@@ -1,19 +1,22 @@
 //! `bench deploys`: a one-line change, deployed with `shoal deploy` and with `docker compose up --build --wait`.
 //!
-//! Both build and replace one container of the same project on the same host, in alternating order. The time is that of the whole
-//! command. Needs Docker Compose 2 or later.
+//! Both build and replace the containers of the same project on the same host, in alternating order. The times are those until the
+//! first response of the new version, and until the command ends. Needs Docker Compose 2 or later.
 
 use std::fs;
-use std::time::Duration;
+use std::thread;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
 use clap::Parser;
 use tests::image::BUSYBOX;
-use tests::{Testbed, require, secs, wait_for};
+use tests::{Testbed, secs};
 
 use crate::support::{Setup, median};
 
 const TIMEOUT: Duration = secs(180);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 const COMPOSE: &str = r#"
 services:
@@ -35,12 +38,23 @@ pub(crate) struct Arguments {
     /// Give the service a health check with an interval of 5 s
     #[arg(long)]
     health_check: bool,
+    /// Replicas under shoal; Compose runs one, because it cannot share a port between several
+    #[arg(long, default_value_t = 1)]
+    replicas: u32,
+}
+
+/// Seconds since the start of a command.
+#[derive(Clone, Copy, Default)]
+struct Timing {
+    first_response: f64,
+    end: f64,
 }
 
 /// A copy of the project, and the command that deploys it.
 struct Project {
     name: &'static str,
     port: u16,
+    replicas: u32,
     command: String,
 }
 
@@ -55,11 +69,13 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
         Project {
             name: "by-compose",
             port: 8081,
+            replicas: 1,
             command: format!("DOCKER_HOST={engine} {compose} up --build --wait"),
         },
         Project {
             name: "by-shoal",
             port: 8082,
+            replicas: arguments.replicas,
             command: format!("DOCKER_HOST={node} '{binary}' deploy --yes"),
         },
     ];
@@ -69,20 +85,26 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     }
     let mut rounds = Vec::new();
     for round in 1..=arguments.rounds {
-        let mut seconds = [0.0; 2];
+        let mut timings = [Timing::default(); 2];
         for index in [round % 2, 1 - round % 2] {
-            seconds[index] = projects[index].deploy(&bed, round)?.as_secs_f64();
+            timings[index] = projects[index].deploy(&bed, round)?;
         }
-        println!("round {round}: Compose {:.2} s, shoal {:.2} s", seconds[0], seconds[1]);
-        rounds.push(seconds);
+        print_timings(&format!("round {round}"), timings);
+        rounds.push(timings);
     }
-    println!(
-        "medians: Compose {:.2} s, shoal {:.2} s, shoal beyond Compose {:.2} s",
-        median(rounds.iter().map(|[compose, _]| *compose)),
-        median(rounds.iter().map(|[_, shoal]| *shoal)),
-        median(rounds.iter().map(|[compose, shoal]| shoal - compose))
-    );
+    let medians = [0, 1].map(|index| Timing {
+        first_response: median(rounds.iter().map(|timings| timings[index].first_response)),
+        end: median(rounds.iter().map(|timings| timings[index].end)),
+    });
+    print_timings("medians", medians);
     bed.done()
+}
+
+fn print_timings(title: &str, [compose, shoal]: [Timing; 2]) {
+    println!(
+        "{title}: first response after {:.2} s with Compose and {:.2} s with shoal, end after {:.2} s and {:.2} s",
+        compose.first_response, shoal.first_response, compose.end, shoal.end
+    );
 }
 
 impl Project {
@@ -90,29 +112,34 @@ impl Project {
         let directory = bed.directory().join(self.name);
         fs::create_dir(&directory)?;
         let file = COMPOSE.replace("PORT", &self.port.to_string());
+        let deploy = format!("    deploy: {{ replicas: {} }}\n", self.replicas);
         let check = if has_health_check { HEALTH_CHECK } else { "" };
-        fs::write(directory.join("compose.yaml"), file + check)?;
+        fs::write(directory.join("compose.yaml"), format!("{file}{check}{deploy}"))?;
         fs::write(directory.join("Dockerfile"), format!("FROM {BUSYBOX}\nCOPY version /www/\n"))?;
         Ok(())
     }
 
-    /// Returns how long the command took, once the new version is served.
-    fn deploy(&self, bed: &Testbed, round: usize) -> Result<Duration> {
+    fn deploy(&self, bed: &Testbed, round: usize) -> Result<Timing> {
         let (host, directory) = (bed.host(0), bed.directory().join(self.name));
         // With the project's name in it, neither build finds the other's layer in the cache.
         let version = format!("{} {round}", self.name);
         fs::write(directory.join("version"), &version)?;
         // BuildKit is not installed everywhere.
         let line = format!("cd '{}' && DOCKER_BUILDKIT=0 {}", directory.display(), self.command);
-        let output = host.run(&["sh", "-c", &line], TIMEOUT)?;
-        ensure!(output.status.success(), "{line}: {}", output.error_text());
         let url = format!("http://127.0.0.1:{}/version", self.port);
-        wait_for(&format!("the response {version}"), TIMEOUT, || {
-            let body = host.tool(&["curl", "-fsS", "-m5", &url])?;
-            require(body == version, body)
+        let began = Instant::now();
+        let (output, first_response) = thread::scope(|scope| {
+            let command = scope.spawn(|| host.run(&["sh", "-c", &line], TIMEOUT));
+            while host.tool(&["curl", "-fsS", "-m1", &url]).ok().as_ref() != Some(&version) {
+                ensure!(began.elapsed() < TIMEOUT, "{line}: the new version does not respond");
+                thread::sleep(POLL_INTERVAL);
+            }
+            let first_response = began.elapsed().as_secs_f64();
+            Ok((command.join().map_err(|_| anyhow!("{line}: panicked"))??, first_response))
         })?;
+        ensure!(output.status.success(), "{line}: {}", output.error_text());
         // The cleanup after one deploy must not slow down the next.
-        std::thread::sleep(secs(2));
-        Ok(output.took)
+        thread::sleep(secs(2));
+        Ok(Timing { first_response, end: output.took.as_secs_f64() })
     }
 }
