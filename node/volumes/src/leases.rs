@@ -61,14 +61,15 @@ async fn watch_leases(
     if lease_changes.changed().await.is_err() {
         return;
     }
-    let mut guard = ThawGuard::new(engine, frozen_containers(&data_dir));
+    let mut guard = ThawGuard::new(engine);
     let mut keeper = keeper_for(&data_dir);
-    let _last = FlushOnDrop { fence: fence.clone(), clocks, data_dir };
+    let _last = FlushOnDrop { fence: fence.clone(), clocks, data_dir: data_dir.clone() };
     let is_confined = shoal_volume_sync::ends_with_container();
     let mut frozen_tasks = BTreeSet::new();
     loop {
         let leases = fence.current_leases();
         let mut request = on_boot_clock(&leases, &clocks);
+        guard.note_listed(frozen_containers(&data_dir));
         guard.restrict(&mut request, to_boot_clock(clocks.now().at, &clocks));
         let sent = spawn_blocking(move || (send_leases(&mut keeper, &request), keeper));
         let Ok((response, client)) = sent.await else { return };

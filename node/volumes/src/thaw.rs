@@ -43,8 +43,18 @@ pub(super) struct ThawGuard {
 }
 
 impl ThawGuard {
-    pub(super) fn new(engine: Engine, frozen: BTreeMap<String, SystemTime>) -> Self {
-        Self { engine, frozen, checks: BTreeMap::new(), outdated: BTreeSet::new() }
+    pub(super) fn new(engine: Engine) -> Self {
+        Self { engine, frozen: BTreeMap::new(), checks: BTreeMap::new(), outdated: BTreeSet::new() }
+    }
+
+    /// Takes the keeper's own list, which also has what it froze while this process was not running, or hung.
+    pub(super) fn note_listed(&mut self, listed: BTreeMap<String, SystemTime>) {
+        for (container, since) in listed {
+            self.frozen
+                .entry(container)
+                .and_modify(|known| *known = since.min(*known))
+                .or_insert(since);
+        }
     }
 
     /// Takes the keeper's response.

@@ -4,7 +4,8 @@
 use std::fs;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
+use nix::sys::signal::Signal;
 use tests::{Testbed, holds_for, require, secs, wait_for};
 
 use crate::deploy::run_in_project;
@@ -138,9 +139,10 @@ fn a_frozen_task_is_not_thawed_on_data_that_compose_has_changed() -> Result<()> 
     expect(&bed, 0, "shoal deploy -y", "")?;
     let rows = "shoal exec shop_db cat /d/rows | xargs";
     expect(&bed, 0, "shoal exec shop_db sh -c 'echo zero >/d/rows'", "")?;
-    let freeze = |bed: &mut Testbed| {
+    let kill = |bed: &mut Testbed| bed.host_mut(0).kill_shoal();
+    let freeze = |bed: &mut Testbed, end_shoal: &dyn Fn(&mut Testbed) -> Result<()>| {
         let task = bed.running("shop_db").first()?.1.id.clone();
-        bed.host_mut(0).kill_shoal()?;
+        end_shoal(bed)?;
         let flag = bed.host(0).freeze_flag(&task);
         let is_frozen = || require(fs::read_to_string(&flag)?.trim() == "1", "it runs");
         wait_for("the freeze", TIMEOUT, is_frozen)?;
@@ -149,13 +151,13 @@ fn a_frozen_task_is_not_thawed_on_data_that_compose_has_changed() -> Result<()> 
     };
 
     println!("nothing has changed");
-    let task = freeze(&mut bed)?;
+    let task = freeze(&mut bed, &kill)?;
     bed.host_mut(0).start_shoal()?;
     eventually(&bed, 0, rows, "zero")?;
     ensure!(bed.running("shop_db").ids() == [task].into(), "the task was replaced");
 
     println!("Compose still runs");
-    let task = freeze(&mut bed)?;
+    let task = freeze(&mut bed, &kill)?;
     compose_up(&bed, 0, "one")?;
     bed.host_mut(0).start_shoal()?;
     remove_awaited_container(&bed, 0, "shop_db")?;
@@ -163,11 +165,20 @@ fn a_frozen_task_is_not_thawed_on_data_that_compose_has_changed() -> Result<()> 
     ensure!(!bed.running("shop_db").ids().contains(&task), "the task was thawed");
 
     println!("Compose has ended");
-    let task = freeze(&mut bed)?;
+    let task = freeze(&mut bed, &kill)?;
     compose_up(&bed, 0, "two")?;
     bed.host(0).docker(["rm", "-f", "shop-db-1"])?;
     bed.host_mut(0).start_shoal()?;
     eventually(&bed, 0, rows, "zero one two")?;
+    ensure!(!bed.running("shop_db").ids().contains(&task), "the task was thawed");
+
+    println!("shoal has only hung");
+    let shoal = bed.host(0).shoal_process().context("shoal has ended")?;
+    let task = freeze(&mut bed, &|_| shoal.stop())?;
+    compose_up(&bed, 0, "three")?;
+    bed.host(0).docker(["rm", "-f", "shop-db-1"])?;
+    shoal.signal(Signal::SIGCONT)?;
+    eventually(&bed, 0, rows, "zero one two three")?;
     ensure!(!bed.running("shop_db").ids().contains(&task), "the task was thawed");
     bed.done()
 }
