@@ -148,7 +148,7 @@ fn describe_transfer(source: &str, new: &Mount) -> String {
         String::new()
     } else if source.starts_with('/') {
         format!(
-            ". To copy it, scale the service to 0, and run `tar -C {source} -c . | shoal volume import {}` on its host",
+            ". To copy it, scale the service to 0, and run `tar -C {source} -c . | shoal volume import {}` on its host. Then deploy with --leave-data",
             new.source
         )
     } else {

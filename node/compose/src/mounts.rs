@@ -261,9 +261,11 @@ impl Translator<'_> {
         self.match_listed("host_paths", path).is_some() || self.is_per_host(path)
     }
 
-    /// The more specific entry decides if a path is below both settings. `..` could lead out of the listed directory.
+    /// The more specific entry decides if a path is below both settings, and `per_host` if both list the same. `..` could lead out of the listed directory.
     fn is_per_host(&self, path: &str) -> bool {
-        self.match_listed("per_host", path) > self.match_listed("host_paths", path)
+        let per_host = self.match_listed("per_host", path);
+        per_host.is_some()
+            && per_host >= self.match_listed("host_paths", path)
             && !path.split('/').any(|part| part == "..")
     }
 

@@ -262,8 +262,7 @@ fn only_written_data_that_is_not_declared_per_host_has_to_be_shared() {
         "db": {"volumes": mounts},
     }));
     project["volumes"]["data"] = json!({"driver_opts": {"o": "bind", "device": "/nfs/files"}});
-    project["x-shoal"] =
-        json!({"host_paths": ["/nfs", "/var/log/share"], "per_host": ["/var/log", "/nfs/cache"]});
+    project["x-shoal"] = json!({"host_paths": ["/nfs", "/nfs/cache", "/var/log/share"], "per_host": ["/var/log", "/nfs/cache"]});
     let services = translate(&project, &LAPTOP).unwrap().services;
     let [agent, db] = [0, 1].map(|index| services[index].fields());
     assert!(crate::data::paths_to_share(&agent).is_empty());

@@ -96,7 +96,7 @@ impl<'a> Findings<'a> {
         let failure =
             if self.missing.is_empty() && self.read_only.is_empty() { "" } else { ", or fail" };
         Some(format!(
-            "service {service}: {path} is not shared, so on another host the service would start on other data{failure}: {}. Use a named volume, or mount the same network share on every host, or take the path out of x-shoal.host_paths and pin the service to the host that has its data. If each host may have its own files, list the path in x-shoal.per_host, or for docker stack deploy in the label shoal.per-host",
+            "service {service}: {path} is not shared, so on another host the service would start on other data{failure}: {}. Use a named volume, or stop the service and move its data to a network share that every host mounts there, or take the path out of x-shoal.host_paths and pin the service to the host that has its data. If each host may have its own files, list the path in x-shoal.per_host, or for docker stack deploy in the label shoal.per-host",
             problems.join("; ")
         ))
     }
