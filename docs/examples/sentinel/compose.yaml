@@ -24,7 +24,8 @@ services:
         exec redis-server /data/redis.conf --dir /data --appendonly yes --protected-mode no --min-replicas-to-write 1
     volumes: ["redis:/data"]
     labels:
-      shoal.probe.ready: "exec:redis-cli info replication | grep -Eq 'role:master|master_link_status:up'"
+      # A primary without replicas refuses writes, and may be a former one that Sentinel is about to demote.
+      shoal.probe.ready: "exec:redis-cli info replication | grep -Eq 'state=online|master_link_status:up'"
     x-shoal:
       # A former primary returns in its old role, but without replicas.
       group: { primary: "exec:redis-cli role | xargs | grep -q '^master .*redis'" }
