@@ -169,7 +169,7 @@ impl Watch {
             self.first_start = (now, progress.start_steps);
         }
         // The cluster's own watch overlaps the rollout, so a second one would only add its time.
-        if self.awaits_completion && progress.update_monitor.is_some() {
+        if self.awaits_completion && progress.update_monitor.is_some() && progress.ready > 0 {
             self.period = Millis::ZERO;
         }
         let health = match progress.state {

@@ -53,6 +53,7 @@ impl Deployments {
             }
             DeploymentEvent::Ready
             | DeploymentEvent::NeedsMigration(..)
+            | DeploymentEvent::Doomed(..)
             | DeploymentEvent::Replaced(_) => {}
             DeploymentEvent::NeedsRelease { service, template, version, is_watched } => {
                 if !self.released.contains(&(*service, *template)) {
@@ -105,6 +106,7 @@ impl Check for Deployments {
                     DeploymentEvent::NeedsPredecessors(..) => findings.judge(Invariant::StartOrder),
                     DeploymentEvent::Migrated(..)
                     | DeploymentEvent::Released(..)
+                    | DeploymentEvent::Doomed(..)
                     | DeploymentEvent::Replaced(_) => {}
                 }
                 if let Some((check, reason)) = self.judge(event) {

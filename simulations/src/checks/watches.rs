@@ -1,4 +1,6 @@
 //! A version that breaks within the watch of its update never takes the last good replica, or a second member of a group.
+//!
+//! Each task of such a version that becomes ready while an old one runs is a case, and so is each stop of an old task for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +54,7 @@ impl Watches {
             *id == service && *template != new && at.since(*lost) < DISCOVERY_TIME
         });
         let is_judged = !has_lost_old_task
-            && !replacement.tolerates_unready_slots
+            && (kind == UpdateKind::Group || !replacement.tolerates_unready_slots)
             && at.since(old.since) > DISCOVERY_TIME
             && !truth.has_lost_its_address(host, replacement.task)
             && truth.health.is_calm(host, NEEDED, at - DISCOVERY_TIME..);
@@ -93,6 +95,14 @@ impl Check for Watches {
             }
             Observation::Deployment { host, event: DeploymentEvent::Replaced(replacement) } => {
                 self.judge(at, *host, replacement, truth, findings);
+            }
+            Observation::Deployment { host, event: DeploymentEvent::Doomed(service, new) } => {
+                let is_old =
+                    |task: &Task| task.slot_id.service == *service && task.template != Some(*new);
+                if truth.tasks.values().any(|task| task.ready && is_old(task)) {
+                    let is_calm = truth.health.is_calm(*host, NEEDED, at - DISCOVERY_TIME..);
+                    findings.applies(Invariant::Watches, is_calm);
+                }
             }
             _ => {}
         }

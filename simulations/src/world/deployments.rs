@@ -38,6 +38,8 @@ pub enum DeploymentEvent {
     NeedsPredecessors(ServiceId, u32),
     /// A node stops an outdated task for an update.
     Replaced(Replacement),
+    /// A task of the service is ready for the first time, and is going to break within the watch of its update.
+    Doomed(ServiceId, TemplateId),
 }
 
 /// The stop of an outdated task, with the node's view of the update.
@@ -167,8 +169,21 @@ impl World {
         self.note_deployment(host, DeploymentEvent::ReadyWithout(task, lacks));
     }
 
-    pub(super) fn observe_pod(&mut self, host: HostIx, change: &Change) {
+    fn is_doomed(&self, host: HostIx, task: TaskId) -> bool {
+        let host = &self.hosts[host.i()];
+        let container =
+            host.engine.container_of(task).filter(|one| one.version.contains("sim/breaking"));
+        let service = container.and_then(|one| host.core()?.node().service(one.service));
+        let status = service.and_then(|service| service.update_status);
+        host.engine.behavior.image_faults && status.is_some_and(|status| status.state == "updating")
+    }
+
+    pub(super) fn observe_readiness(&mut self, host: HostIx, change: &Change) {
         let Some(container) = self.hosts[host.i()].engine.container_of(change.task) else { return };
+        if change.transition == Transition::Ready && self.is_doomed(host, container.task) {
+            let event = DeploymentEvent::Doomed(container.service, container.template);
+            return self.note_deployment(host, event);
+        }
         let Some(pod) = &container.application else { return };
         let Some(declared) = &pod.declared else { return };
         let fault = match change.transition {

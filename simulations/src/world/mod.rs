@@ -493,7 +493,7 @@ impl World {
                 task: change.task,
                 transition: change.transition,
             });
-            self.observe_pod(host, &change);
+            self.observe_readiness(host, &change);
             if change.transition == Transition::Ended {
                 self.observe_exit(host, change.slot_id, change.task);
             }

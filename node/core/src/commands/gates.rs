@@ -260,10 +260,14 @@ pub(super) fn open_gates(service: &Service, body: &mut ServiceBody) {
 }
 
 /// The rollout with which a gated update continues after a change that replaces no task. Clearing it would lose its promotion,
-/// or open its gate.
+/// or open its gate. A watched update that has paused at its last task also begins again, which no outdated task would cause.
 pub(super) fn continued_rollout(view: &View, service: &Service, wall: Wall) -> Option<Rollout> {
-    service.body.gates.as_ref()?;
-    let template = service.active()?.template;
+    let (spec, template) = service.active().map(|spec| (spec, spec.template))?;
+    if service.body.gates.is_none() {
+        let is_replaced = view.occupancy(service.id).is_some_and(|slots| !slots.has_outdated());
+        let is_repeated = spec.update.is_watched && service.paused.is_some() && is_replaced;
+        return is_repeated.then(|| Rollout::begin(template, false, UPDATING, wall));
+    }
     match &service.rollout {
         Some(rollout) => (rollout.state == RolloutState::Paused).then(|| rollout.resumed(wall)),
         None => (service.fallback.is_some() && view.closed_gate(service).is_some())

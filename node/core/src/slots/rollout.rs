@@ -88,10 +88,13 @@ pub(crate) fn next_action(
         let is_promoted =
             spec.canary().is_some() && best_claims.values().any(|(_, claim)| has_run(claim));
         // A repeated update must not go on past the slots that an earlier attempt has broken. Other services count them anyway.
+        // Only a watch can tell whether one that is ready works.
         let broken_slots = best_claims.iter().filter(|(_, (_, claim))| {
             !counts_unavailable(spec)
                 && claim.task.template == spec.template
-                && (claim.failures > 0 || !is_available(claim, spec, now.wall))
+                && (spec.update.is_watched
+                    || claim.failures > 0
+                    || !is_available(claim, spec, now.wall))
         });
         return RolloutAction::Write(Rollout {
             is_promoted,
@@ -116,6 +119,12 @@ pub(crate) fn next_action(
     if scales_to_zero && is_untested && !rollout.state.is_rollback() {
         timer.idle_since = None;
         return await_first_replica(rollout, best_claims.keys().next().copied());
+    }
+    // An update that has nothing left to replace, such as a repeated one, still has to show that its version works.
+    if config.is_watched && is_untested && !best_claims.is_empty() {
+        timer.idle_since = None;
+        let permitted = best_claims.keys().copied().collect();
+        return RolloutAction::Write(Rollout { permitted, ..rollout.clone() });
     }
     // Do not wait for a slot whose failure is tolerated: it may never become ready.
     let updating_slots: Vec<Slot> = rollout
@@ -148,7 +157,9 @@ pub(crate) fn next_action(
         waiting_slots.retain(|slot| !primary_slots.contains(slot));
         waiting_slots.extend(primaries);
     }
-    let is_watching = best_claims.values().any(|(_, claim)| is_watched(&claim.task));
+    let is_watching = best_claims.iter().any(|(slot, (_, claim))| {
+        is_watched(&claim.task) || has_failed_watch(&claim.task) && !failed_tasks.contains_key(slot)
+    });
     let is_proven = config.is_watched && is_version_proven(spec, rollout, best_claims, now.wall);
     if waiting_slots.is_empty() {
         // If no slot was replaced, there is nothing to monitor.
@@ -161,13 +172,18 @@ pub(crate) fn next_action(
     }
     let has_started = !rollout.permitted.is_empty();
     // If the last old task cannot be kept beside its replacement, its slot waits for the end of the watch.
-    let is_unproven = config.is_watched && !is_proven && (is_watching || idle_since.is_none());
-    if is_unproven && !(config.start_first && can_overlap(spec)) && !spec.is_member_group {
+    let watch_end = idle_since.map(|since| since + config.monitor).filter(|end| now.at < *end);
+    let is_unproven = !is_proven && (is_watching || idle_since.is_none() || watch_end.is_some());
+    let can_keep = config.start_first && can_overlap(spec) || spec.is_member_group;
+    if config.is_watched && has_started && is_unproven && !can_keep {
         let last_serving = waiting_slots
             .iter()
             .rposition(|slot| best_claims.get(slot).is_some_and(|(_, claim)| serves(claim)));
         if let Some(position) = last_serving {
             waiting_slots.remove(position);
+        }
+        if waiting_slots.is_empty() {
+            return RolloutAction::Wait(watch_end);
         }
     }
     // The members of a broken group may need each other to become ready. One that fails later waits for its place, because the
@@ -247,11 +263,15 @@ fn await_first_replica(rollout: &Rollout, claimed_slot: Option<Slot>) -> Rollout
     RolloutAction::Write(next_rollout)
 }
 
+/// A task whose restart delay exceeds the monitoring period is meant to exit, like a periodic job.
+pub(super) fn is_periodic(spec: &ServiceSpec, monitor: Millis) -> bool {
+    spec.restart.delay.is_some_and(|delay| delay > monitor)
+}
+
 /// Whether a task shows that its version is broken, although its exit code or its state is not that of a failure.
 pub(super) fn is_broken(task: &TaskStatus, spec: &ServiceSpec, monitor: Millis) -> bool {
-    // A task whose restart delay exceeds the monitoring period is meant to exit, like a periodic job.
-    let is_periodic = spec.restart.delay.is_some_and(|delay| delay > monitor);
-    let must_keep_running = spec.restart.condition == RestartCondition::Any && !is_periodic;
+    let must_keep_running =
+        spec.restart.condition == RestartCondition::Any && !is_periodic(spec, monitor);
     match task.state {
         TaskState::Complete => must_keep_running && task.since.since(task.created) <= monitor,
         _ => task.error.as_ref().is_some_and(|error| error.starts_with(SIDECAR_CRASH_LOOP)),

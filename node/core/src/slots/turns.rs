@@ -193,8 +193,9 @@ impl Reconciler<'_> {
                 continue;
             }
             let lifetime = EVIDENCE_TIME * self.peers.slowdown(now.at);
+            // Slow checks of several members have to overlap too.
             let check = run.checks.passed_since(grant.since);
-            if check.is_some_and(|check| now.at < check.ended + lifetime) {
+            if check.is_some_and(|check| now.at < check.ended + lifetime + check.duration() * 2) {
                 self.slots.turn_requests.remove(&slot_id);
                 self.slots
                     .pending_grants

@@ -17,7 +17,8 @@ use shoal_model::spec::ServiceSpec;
 use crate::desired::rollout::Rollout;
 use crate::slots::Reconciler;
 use crate::slots::context::ServicePass;
-use crate::slots::rollout::BestClaims;
+use crate::slots::rollout::{BestClaims, is_periodic};
+use crate::tasks::checks::CompletedCheck;
 use crate::tasks::own_slot::TaskRun;
 use crate::tasks::watch::{Watch, WatchState, has_failed_watch, is_watched};
 use crate::view::occupancy::serves;
@@ -27,8 +28,8 @@ const MIN_INTERVAL: Millis = Millis::from_secs(1);
 const MAX_INTERVAL: Millis = Millis::from_secs(5);
 /// This many failed checks in a row count as a loss of readiness, as with the default of a probe.
 const MAX_FAILURES: u32 = 3;
-/// A check that takes longer than this sends the traffic back to the old task, because its timeout may be half a minute.
-const SLOW_CHECK: Millis = Millis::from_secs(5);
+/// A check that takes this much longer than the last one sends the traffic back to the old task, because its timeout may be half a minute.
+const HANG_TIME: Millis = Millis::from_secs(5);
 /// The time that a task gets to recover after its host has.
 const RECOVERY_TIME: Millis = Millis::from_secs(10);
 
@@ -54,16 +55,16 @@ pub(super) fn is_version_proven(
             && claim.is_running()
             && !is_watched(&claim.task)
             && !has_failed_watch(&claim.task)
-            && now.since(claim.task.since) >= spec.update.monitor
+            && now.since(claim.task.since.max(Wall(rollout.started_ms))) >= spec.update.monitor
     })
 }
 
-/// Why the task does not work at the moment.
-fn find_problem(run: &TaskRun) -> Option<String> {
+/// Why the task does not work at the moment. Checks that began before `since` belong to an earlier watch.
+fn find_problem(run: &TaskRun, since: Instant) -> Option<String> {
     if !run.is_ready() {
         return Some(run.unready.clone().unwrap_or_else(|| "it is no longer ready".to_owned()));
     }
-    match &run.checks.last.as_ref()?.result.outcome {
+    match &run.checks.last.as_ref().filter(|last| last.began >= since)?.result.outcome {
         Outcome::Failed(reason) if run.checks.failures >= MAX_FAILURES => {
             Some(format!("{} checks in a row have failed: {reason}", run.checks.failures))
         }
@@ -77,7 +78,13 @@ fn advance(mut watch: Watch, run: &TaskRun, spec: &ServiceSpec, given: Circumsta
         watch.excused_until = at + RECOVERY_TIME;
     }
     let is_period_over = at >= watch.since + spec.update.monitor || given.is_version_proven;
-    watch.state = match (watch.state, find_problem(run)) {
+    let problem = find_problem(run, watch.since);
+    watch.state = match (watch.state, problem) {
+        // The spec tolerates the failure. A member of a group would otherwise never grant the turns that the update needs.
+        (WatchState::Failed(_), None) if !given.is_update_failing => {
+            watch.since = at;
+            WatchState::Running
+        }
         (state @ WatchState::Failed(_), _) => state,
         (WatchState::Passed, _) if spec.is_member_group => WatchState::Passed,
         (_, Some(reason)) if at >= watch.excused_until => WatchState::Failed(reason),
@@ -91,8 +98,12 @@ fn advance(mut watch: Watch, run: &TaskRun, spec: &ServiceSpec, given: Circumsta
         }
         (state, None) => state,
     };
-    let is_check_slow = run.checks.running_since.is_some_and(|since| at >= since + SLOW_CHECK);
-    watch.is_trusted = run.checks.failures == 0 && !is_check_slow && !given.is_update_failing;
+    let usual = run.checks.last.as_ref().map_or(Millis::ZERO, CompletedCheck::duration);
+    let hangs = run.checks.running_since.is_some_and(|since| at >= since + usual + HANG_TIME);
+    watch.is_trusted = run.checks.failures == 0
+        && !hangs
+        && run.freeze_reason().is_none()
+        && !given.is_update_failing;
     watch
 }
 
@@ -101,7 +112,7 @@ fn next_check(watch: &Watch, run: &TaskRun, monitor: Millis) -> Option<Instant> 
     let interval = Millis(monitor.0 / 10).clamp(MIN_INTERVAL, MAX_INTERVAL);
     let last = run.checks.last.as_ref();
     match watch.state {
-        WatchState::Passed | WatchState::Failed(_) => None,
+        WatchState::Passed => None,
         WatchState::Ending(end) if last.is_none_or(|last| last.began < end) => Some(end),
         _ => Some(last.map_or(watch.since, |last| last.ended) + interval),
     }
@@ -167,7 +178,8 @@ impl Reconciler<'_> {
             is_host_impaired: self.tasks.is_engine_impaired(now.at)
                 || self.peers.slowdown(now.at) > 1
                 || run.freeze_reason().is_some(),
-            is_update_failing: is_replacement && self.is_update_failing(pass, slot_id.slot),
+            is_update_failing: (is_replacement || matches!(watch.state, WatchState::Failed(_)))
+                && self.is_update_failing(pass, slot_id.slot),
         };
         Some(advance(watch, run, spec, given))
     }
@@ -211,6 +223,8 @@ impl Reconciler<'_> {
                 && claim.task.template != pass.spec.template
                 && serves(claim)
         });
-        !(has_other_old_task && watch.is_trusted)
+        // A periodic task is meant to exit, so it cannot prove itself by running.
+        !(has_other_old_task && watch.is_trusted
+            || is_periodic(pass.spec, pass.spec.update.monitor))
     }
 }

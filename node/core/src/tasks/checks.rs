@@ -4,7 +4,7 @@
 //! for good, such as the last old task of an update or the majority of a group, needs a check that began after a known time.
 
 use membership::id::TaskId;
-use membership::time::Instant;
+use membership::time::{Instant, Millis};
 use shoal_model::io::runtime::{CheckResult, RuntimeAction};
 use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::slot::SlotId;
@@ -16,6 +16,12 @@ pub(crate) struct CompletedCheck {
     pub began: Instant,
     pub ended: Instant,
     pub result: CheckResult,
+}
+
+impl CompletedCheck {
+    pub(crate) fn duration(&self) -> Millis {
+        self.ended.since(self.began)
+    }
 }
 
 /// The requested checks of one task.

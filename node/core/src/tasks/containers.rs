@@ -18,6 +18,7 @@ use shoal_model::spec::{RestartCondition, RestartPolicy};
 use crate::desired::services::Services;
 use crate::tasks::engine_errors::engine_retry_delay;
 use crate::tasks::own_slot::{REPLACED, Stage, StoppingTask, TaskRun};
+use crate::tasks::watch::failed_watch;
 use crate::tasks::{ExitCause, PendingAction, TaskExit, Tasks};
 
 const UNHEALTHY: &str = "its health check reached the limit of consecutive failures";
@@ -427,6 +428,8 @@ impl Tasks {
             let text = "stopped externally, or by a shutdown of its engine or host".to_owned();
             let (state, cause) = (TaskState::Shutdown, ExitCause::Interrupted);
             TaskExit { state, exit_code: Some(code), text, cause }
+        } else if code == 0 && self.is_watched_replacement(slot_id, found.task) {
+            TaskExit { exit_code: Some(code), ..failed_watch("it exited with 0") }
         } else {
             let end = exit_end(code, out_of_memory);
             TaskExit { text: found.detail.clone().unwrap_or(end.text), ..end }

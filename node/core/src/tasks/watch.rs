@@ -45,6 +45,11 @@ pub(crate) fn has_failed_watch(task: &TaskStatus) -> bool {
     task.error.as_ref().is_some_and(|error| error.starts_with(FAILED_PREFIX))
 }
 
+pub(super) fn failed_watch(reason: &str) -> TaskExit {
+    let text = format!("{FAILED_PREFIX}{reason}");
+    TaskExit { state: TaskState::Failed, exit_code: None, text, cause: ExitCause::Failed }
+}
+
 impl TaskRun {
     /// Whether it has a watch that it has not passed.
     pub(crate) fn is_unproven(&self) -> bool {
@@ -105,6 +110,11 @@ impl Tasks {
         !self.engine_ok() || self.is_engine_slow || self.stale_since.is_some() || has_just_recovered
     }
 
+    pub(super) fn is_watched_replacement(&self, slot_id: SlotId, task: TaskId) -> bool {
+        let next = self.slots.get(&slot_id).and_then(|own| own.next.as_ref());
+        next.is_some_and(|next| next.id() == task && next.watch.is_some())
+    }
+
     /// Ends a replacement that has failed its watch. The task that it was to replace is still there.
     pub(crate) fn fail_replacement(
         &mut self,
@@ -118,12 +128,6 @@ impl Tasks {
         };
         next.check_output = next.failed_check_output().map(str::to_owned);
         let (task, container) = (next.id(), next.status.container.clone());
-        let end = TaskExit {
-            state: TaskState::Failed,
-            exit_code: None,
-            text: format!("{FAILED_PREFIX}{reason}"),
-            cause: ExitCause::Failed,
-        };
-        self.fail_and_stop(slot_id, task, end, container, services, now);
+        self.fail_and_stop(slot_id, task, failed_watch(reason), container, services, now);
     }
 }

@@ -149,6 +149,12 @@ fn the_only_task_of_a_stop_first_service_fails_its_update_but_keeps_running() {
     update.set_checks(&failure());
     update.pass(60);
     assert_eq!((update.status().state.as_str(), update.running(false)), ("paused", before));
+    for (outcome, state) in [(failure(), "paused"), (Outcome::Passed, "completed")] {
+        update.set_checks(&outcome);
+        update.host.update(|_| {});
+        update.pass(20);
+        assert_eq!(update.status().state, state, "after the update is repeated");
+    }
 }
 
 #[test]
@@ -223,4 +229,30 @@ fn a_member_grants_a_turn_only_after_a_new_check_even_if_that_outlasts_the_round
     assert_eq!(host.grants, [4, 5]);
     finish_check(&mut host, Outcome::Passed);
     assert_eq!(host.grants, [4, 5, 6]);
+}
+
+#[test]
+fn a_replacement_that_exits_with_zero_fails_the_update() {
+    let mut update = Update::start_first(1);
+    let found = update.running(false).remove(0);
+    update.host.engine.remove(&found.container);
+    let state = ContainerState::Exited { code: 0, out_of_memory: false };
+    let event = RuntimeEvent::Container(Box::new(ObservedContainer { state, ..found }));
+    update.host.feed(Input::Runtime(event));
+    update.pass(60);
+    assert_eq!(update.summary(), summary("paused", 1, 1));
+}
+
+#[test]
+fn a_task_that_recovers_from_a_tolerated_failure_is_watched_again() {
+    let mut update =
+        Update::begin(1, json!({"FailureAction": "wait", "Monitor": 30_000_000_000_u64}));
+    update.pass(20);
+    update.set_checks(&failure());
+    update.pass(60);
+    update.set_checks(&Outcome::Passed);
+    update.pass(20);
+    assert_eq!(update.status().state, "updating");
+    update.pass(20);
+    assert_eq!(update.status().state, "completed");
 }

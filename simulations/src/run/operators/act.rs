@@ -318,8 +318,11 @@ impl ServiceParams {
             spec["Labels"]["shoal.schedule"] = format!("1-{minute} 0 * * *").into();
         }
         if let Some((order, parallelism)) = &self.update {
+            // A group's turns protect its members even if failures are tolerated.
+            let pauses = self.features == Some(Features::Watched) && !self.is_group;
+            let action = if pauses { "pause" } else { "continue" };
             spec["UpdateConfig"] =
-                json!({ "Parallelism": parallelism, "Order": order, "FailureAction": "continue" });
+                json!({ "Parallelism": parallelism, "Order": order, "FailureAction": action });
         }
         spec
     }
