@@ -256,3 +256,19 @@ fn checker_detects_an_idle_volume_without_a_writer() {
     assert_eq!(lose_writer(real()), NONE);
     assert_eq!(lose_writer(mutated(Mutation::AbandonsIdleVolumes)), ["copies"]);
 }
+
+/// Seed 700113: the wait also held up the hosts that shut down at the same time, until their groups lost the majority.
+#[test]
+fn a_shutdown_does_not_wait_for_the_last_changes_of_a_missing_volume() {
+    let mut db = IdleDatabase::new(real(), &[]);
+    let (writer, standby) = (db.writer, db.hosts(true).into_iter().find(|host| *host != db.writer));
+    db.script.run.world.tamper(writer, "data", VolumeAct::Prune);
+    db.script.run.world.tamper(standby.unwrap(), "data", VolumeAct::Prune);
+    db.script.kill_shoal(writer);
+    db.script.start_shoal(writer);
+    db.script.pass(60);
+    assert!(db.script.run.world.shut_down(writer, Span::secs(600)));
+    db.script.wait("the host to go down", 60, |script| {
+        script.run.world.hosts[writer.i()].process.is_none()
+    });
+}

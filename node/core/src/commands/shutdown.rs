@@ -276,7 +276,8 @@ fn unsafe_volumes(env: &Env, tasks: &Tasks, volumes: &Volumes) -> Vec<String> {
     if !pending.is_empty() || !tasks.engine_ok() {
         return pending;
     }
-    for term in env.view.writer_terms().iter().filter(|term| term.writer == env.me) {
+    let terms = env.view.writer_terms().iter();
+    for term in terms.filter(|term| term.writer == env.me && !volumes.is_missing(term)) {
         let reachable = |hosts: &BTreeSet<NodeId>| -> BTreeSet<NodeId> {
             hosts.iter().copied().filter(|id| env.view.members().holds_claims(*id)).collect()
         };

@@ -218,6 +218,12 @@ impl Volumes {
             .unwrap_or_default()
     }
 
+    /// Whether this host has found that it lacks the data of its term, and so has no changes to send.
+    pub(crate) fn is_missing(&self, term: &WriterTerm) -> bool {
+        let mut volumes = term.group.iter().chain([&term.volume]);
+        volumes.any(|volume| self.missing.get(volume) == Some(&term.epoch))
+    }
+
     /// Requests a new inspection of the copies that [`Self::standbys_with_final_changes`] relies on.
     pub(crate) fn begin_recheck(&mut self) {
         self.last_recheck += 1;

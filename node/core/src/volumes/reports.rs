@@ -78,6 +78,7 @@ impl VolumeReconciler<'_> {
             VolumeReport::Ready { volumes, epoch, task, after, mut origin, at } => {
                 // The time of the first missing write is calculated back from the term's beginning, which is now.
                 origin.lost = origin.lost.map(|loss| loss.extended_by(now.at.since(at)));
+                self.volumes.missing.retain(|volume, _| !volumes.contains(volume));
                 return self.begin_term(&volumes, (epoch, after), task, origin, now);
             }
             VolumeReport::Waiting { volume, epoch, reason } => {
