@@ -273,7 +273,9 @@ impl Rollout {
             }
             let entry = self.entries.iter().rfind(|entry| self.must_go_back(entry))?;
             let before = entry.before.as_ref()?;
-            let was_rolled_out = before.outdated == 0 && before.state != ProgressState::Failed;
+            let was_rolled_out = before.outdated == 0
+                && before.state != ProgressState::Failed
+                && before.update_monitor.is_none();
             let action = if was_rolled_out { Action::Restore } else { Action::Revert };
             return Some(action(name_of(entry)));
         }

@@ -35,6 +35,8 @@ pub(crate) struct Watch {
     pub(crate) has_migrated: bool,
     /// The result of a new task's failing health check, when the service was last judged.
     pub(crate) check_output: Option<String>,
+    /// The cluster has monitored its new tasks in an update.
+    was_monitored: bool,
     start_period: StartPeriod,
     delay: Millis,
     stall: StallTimer,
@@ -68,6 +70,7 @@ impl Watch {
             min_age: step.min_age,
             has_migrated: false,
             check_output: None,
+            was_monitored: false,
             start_period: step.start_period,
             delay: step.delay,
             stall: StallTimer::new(now),
@@ -168,10 +171,8 @@ impl Watch {
         if progress.ready == 0 && (is_preparing || progress.start_steps != self.first_start.1) {
             self.first_start = (now, progress.start_steps);
         }
-        // The cluster's own watch overlaps the rollout, so a second one would only add its time.
-        if self.awaits_completion && progress.update_monitor.is_some() && progress.ready > 0 {
-            self.period = Millis::ZERO;
-        }
+        self.was_monitored |=
+            self.awaits_completion && progress.update_monitor.is_some() && progress.ready > 0;
         let health = match progress.state {
             ProgressState::Failed => return Health::Failed(describe_failure(progress)),
             ProgressState::Completed | ProgressState::AwaitsPromotion => Health::Works,
@@ -225,7 +226,10 @@ impl Watch {
         if has_same_tasks || progress.ready == 0 || self.health == Health::Works {
             return Health::Works;
         }
-        let remaining = self.convergence.observe_ready(now, progress.ready_since, self.period);
+        // The cluster's own watch overlaps the rollout, so a second one would only add its time. But it may tolerate failures.
+        let is_proven = self.was_monitored && self.last_failure.is_none();
+        let period = if is_proven { Millis::ZERO } else { self.period };
+        let remaining = self.convergence.observe_ready(now, progress.ready_since, period);
         let is_young = now.since(self.first_start.0) < self.min_age;
         if remaining > Millis::ZERO || is_young { Health::Watched } else { Health::Works }
     }

@@ -284,3 +284,29 @@ fn a_version_that_breaks_within_the_watch_leaves_the_last_good_replica_and_a_maj
         assert_detected(update_to_a_breaking_version(trusting, params), "watches");
     }
 }
+
+#[test]
+fn a_drain_waits_for_the_watch_that_keeps_an_old_task_on_its_host() {
+    let mut script = Script::of(94, 2);
+    let params = ServiceParams {
+        features: Some(Features::Watched),
+        update: Some(("start-first".to_owned(), 1)),
+        ..ServiceParams::web(1)
+    };
+    let web = script.create(h(0), params.spec("web"));
+    script.wait_converged(60);
+    let old = running(&script);
+    let host = h(u32::from(script.counts(web)[0] == 0));
+    let change = |spec: &mut Value| {
+        spec["TaskTemplate"]["ContainerSpec"]["Env"] = json!(["V=2"]);
+        spec["UpdateConfig"]["Monitor"] = json!(120_000_000_000_u64);
+    };
+    script.update(h(0), web, change).expect("accepted");
+    script.pass(20);
+    let id = script.id(host);
+    script.run.operators.availability(&mut script.run.world, h(0), id, "drain");
+    script.pass(60);
+    assert!(running(&script).is_superset(&old));
+    script.wait("the move", 120, |script| script.running(host).is_empty());
+    script.done();
+}

@@ -128,12 +128,14 @@ fn is_stable(view: &View, service: &Service) -> bool {
             .is_none_or(|rollout| !rollout.is_pending_update() || has_written(rollout))
 }
 
-/// Whether the current spec has reached all replicas. The period for which an update is monitored may still be running.
+/// Whether the current spec has reached all replicas. The period for which an update is monitored may still be running, unless it
+/// is a watch.
 fn has_converged(view: &View, service: &Service, wall: Wall) -> bool {
     let Some(spec) = service.active() else { return true };
     match &service.rollout {
         Some(rollout) if !rollout.is_running() => return rollout.state.is_completed(),
         None if service.paused.is_none() => return true,
+        _ if service.is_being_watched() => return false,
         _ => {}
     }
     let slots = view.claims().slots(service.id).filter(|(slot, _)| is_desired(spec, *slot));

@@ -297,7 +297,7 @@ pub(crate) fn contents_of(view: &View, services: &[&Service]) -> Contents {
     contents
 }
 
-/// Whether all its tasks have the current spec and are ready. Of a job, only a failure counts.
+/// Whether all its tasks have the current spec, are ready and are past their watch. Of a job, only a failure counts.
 fn works(view: &View, service: &Service) -> bool {
     let (Some(spec), None) = (service.active(), &service.job) else {
         return service.schedule().is_some() || service.ended().failed.is_empty();
@@ -305,6 +305,7 @@ fn works(view: &View, service: &Service) -> bool {
     let claims = view.claims().slots(service.id).flat_map(|(_, holders)| holders);
     let mut live = claims.filter(|(node, _)| view.members().holds_claims(*node)).peekable();
     service.paused.is_none()
+        && !service.is_being_watched()
         && (live.peek().is_some() || spec.replicas == 0 || !service.finished.done.is_empty())
         && live.all(|(_, claim)| {
             claim.task.template == spec.template && claim.phase != Phase::Starting

@@ -7,6 +7,8 @@ use shoal_model::io::answers::UpdateStatus;
 use shoal_model::slot::{Slot, TaskStatus, TemplateId};
 use shoal_model::spec::{ServiceSpec, UpdateConfig};
 
+use crate::desired::services::Service;
+
 pub(crate) const UPDATING: &str = "update in progress";
 
 /// The state of a rollout.
@@ -151,6 +153,17 @@ impl Rollout {
             completed: self.completed_ms.map(Wall),
             message: self.message.clone(),
         }
+    }
+}
+
+impl Service {
+    /// Whether a watched update is running, so that its version has yet to show that it works.
+    pub(crate) fn is_being_watched(&self) -> bool {
+        self.rollout.as_ref().zip(self.active()).is_some_and(|(rollout, spec)| {
+            rollout.is_running()
+                && rollout.template == spec.template.0
+                && rollout.config(spec).is_watched
+        })
     }
 }
 

@@ -316,8 +316,10 @@ fn failed_slots(
         .filter_map(|slot| best_claims.get(slot).map(|(node, claim)| (slot, node, claim)))
         .filter(|(_, _, claim)| claim.failures > 0)
         .filter_map(|(slot, node, claim)| {
-            let claimed_failure = (rollout.has_created(&claim.task) && claim.task.error.is_some())
-                .then(|| claim.task.clone());
+            // A task that is starting has an error too, which says what it waits for.
+            let has_failed = claim.task.state.is_terminal() && claim.task.error.is_some();
+            let claimed_failure =
+                (rollout.has_created(&claim.task) && has_failed).then(|| claim.task.clone());
             claimed_failure.or_else(|| latest_failure(*slot, *node)).map(|task| (*slot, task))
         })
         .collect()

@@ -110,10 +110,11 @@ impl Reconciler<'_> {
     /// Claims an open slot if it is due, within the budget for takeovers that are in doubt.
     fn take_when_due(&mut self, pass: ServicePass, slot_id: SlotId, slot: OpenSlot, due: Instant) {
         let at = pass.now.at;
-        let is_blocked_by_budget = slot
-            .replaces
-            .is_some_and(|host| self.env.view.budget_blocking_drain(slot_id, host).is_some());
-        if is_blocked_by_budget {
+        let is_blocked = slot.replaces.is_some_and(|host| {
+            self.env.view.budget_blocking_drain(slot_id, host).is_some()
+                || self.watch_delays_drain(pass, slot_id, host)
+        });
+        if is_blocked {
             self.slots.blocked_at.insert(slot_id, at);
             return self.env.agenda.at(slot_id.service, next_recheck(at));
         }

@@ -8,7 +8,7 @@
 //! A loss of readiness fails the update for as long as that is running, unless this host is to blame. The members of a group are watched
 //! one after the other, each for the whole period and no longer, because a later member's stop may cause an election.
 
-use membership::id::TaskId;
+use membership::id::{NodeId, TaskId};
 use membership::time::{Instant, Millis, Wall};
 use shoal_model::lifecycle::probing::Outcome;
 use shoal_model::slot::SlotId;
@@ -21,6 +21,7 @@ use crate::slots::rollout::{BestClaims, is_periodic};
 use crate::tasks::checks::CompletedCheck;
 use crate::tasks::own_slot::TaskRun;
 use crate::tasks::watch::{Watch, WatchState, has_failed_watch, is_watched};
+use crate::view::member_groups::Departure;
 use crate::view::occupancy::serves;
 
 /// The pause between two checks is a tenth of the period, within these bounds.
@@ -28,7 +29,7 @@ const MIN_INTERVAL: Millis = Millis::from_secs(1);
 const MAX_INTERVAL: Millis = Millis::from_secs(5);
 /// This many failed checks in a row count as a loss of readiness, as with the default of a probe.
 const MAX_FAILURES: u32 = 3;
-/// A check that takes this much longer than the last one sends the traffic back to the old task, because its timeout may be half a minute.
+/// A check that takes this much longer than the last one counts like a failed one, because its timeout may be half a minute.
 const HANG_TIME: Millis = Millis::from_secs(5);
 /// The time that a task gets to recover after its host has.
 const RECOVERY_TIME: Millis = Millis::from_secs(10);
@@ -59,10 +60,20 @@ pub(super) fn is_version_proven(
     })
 }
 
+/// Whether the check in progress has taken this much longer than the last one.
+fn is_check_late(run: &TaskRun, delay: Millis, at: Instant) -> bool {
+    let usual = run.checks.last.as_ref().map_or(Millis::ZERO, CompletedCheck::duration);
+    run.checks.running_since.is_some_and(|since| at >= since + usual + delay)
+}
+
 /// Why the task does not work at the moment. Checks that began before `since` belong to an earlier watch.
-fn find_problem(run: &TaskRun, since: Instant) -> Option<String> {
+fn find_problem(run: &TaskRun, since: Instant, at: Instant) -> Option<String> {
     if !run.is_ready() {
         return Some(run.unready.clone().unwrap_or_else(|| "it is no longer ready".to_owned()));
+    }
+    // A first check has nothing to be compared with.
+    if run.checks.last.is_some() && is_check_late(run, HANG_TIME * u64::from(MAX_FAILURES), at) {
+        return Some("its check hangs".to_owned());
     }
     match &run.checks.last.as_ref().filter(|last| last.began >= since)?.result.outcome {
         Outcome::Failed(reason) if run.checks.failures >= MAX_FAILURES => {
@@ -78,7 +89,7 @@ fn advance(mut watch: Watch, run: &TaskRun, spec: &ServiceSpec, given: Circumsta
         watch.excused_until = at + RECOVERY_TIME;
     }
     let is_period_over = at >= watch.since + spec.update.monitor || given.is_version_proven;
-    let problem = find_problem(run, watch.since);
+    let problem = find_problem(run, watch.since, at);
     watch.state = match (watch.state, problem) {
         // The spec tolerates the failure. A member of a group would otherwise never grant the turns that the update needs.
         (WatchState::Failed(_), None) if !given.is_update_failing => {
@@ -98,10 +109,8 @@ fn advance(mut watch: Watch, run: &TaskRun, spec: &ServiceSpec, given: Circumsta
         }
         (state, None) => state,
     };
-    let usual = run.checks.last.as_ref().map_or(Millis::ZERO, CompletedCheck::duration);
-    let hangs = run.checks.running_since.is_some_and(|since| at >= since + usual + HANG_TIME);
     watch.is_trusted = run.checks.failures == 0
-        && !hangs
+        && !is_check_late(run, HANG_TIME, at)
         && run.freeze_reason().is_none()
         && !given.is_update_failing;
     watch
@@ -120,11 +129,7 @@ fn next_check(watch: &Watch, run: &TaskRun, monitor: Millis) -> Option<Instant> 
 
 /// The service's rollout, if it is a watched update that is running.
 fn watched_update<'a>(pass: ServicePass<'a>) -> Option<&'a Rollout> {
-    pass.service.rollout.as_ref().filter(|rollout| {
-        rollout.is_running()
-            && rollout.template == pass.spec.template.0
-            && rollout.config(pass.spec).is_watched
-    })
+    if pass.service.is_being_watched() { pass.service.rollout.as_ref() } else { None }
 }
 
 impl Reconciler<'_> {
@@ -212,6 +217,20 @@ impl Reconciler<'_> {
         self.tasks.set_watch(slot_id, task, watch);
     }
 
+    /// Whether the drain of `host` has to wait, because moving the slot would also stop the old task that is kept there.
+    pub(super) fn watch_delays_drain(
+        &self,
+        pass: ServicePass,
+        slot_id: SlotId,
+        host: NodeId,
+    ) -> bool {
+        let view = &self.env.view;
+        let mut claims = view.claims().on(slot_id).iter();
+        pass.spec.update.start_first
+            && view.departure(host) == Departure::Drained
+            && claims.any(|(owner, claim)| *owner == host && is_watched(&claim.task))
+    }
+
     /// Whether the slot's old task has to stay beside its ready replacement. It does until the watch is over, unless a slot that the
     /// update has not reached still serves the old version. Two hosts thus never rely on each other's old task.
     pub(super) fn awaits_watch(&self, pass: ServicePass, slot_id: SlotId) -> bool {
@@ -223,8 +242,9 @@ impl Reconciler<'_> {
                 && claim.task.template != pass.spec.template
                 && serves(claim)
         });
-        // A periodic task is meant to exit, so it cannot prove itself by running.
-        !(has_other_old_task && watch.is_trusted
-            || is_periodic(pass.spec, pass.spec.update.monitor))
+        // A periodic task is meant to exit, so it cannot prove itself by running. A server is none, whatever its restart delay.
+        let exits =
+            is_periodic(pass.spec, pass.spec.update.monitor) && !pass.spec.uses_routing_mesh();
+        !(has_other_old_task && watch.is_trusted || exits)
     }
 }

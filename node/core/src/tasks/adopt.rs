@@ -115,7 +115,7 @@ impl Tasks {
         for found in &found {
             let stopped_since =
                 self.gone.get(&found.task).is_some_and(|gone| *gone >= requested_at);
-            if !stopped_since {
+            if !stopped_since && !self.has_become_ready_since(requested_at, found) {
                 self.on_container(found, services, now);
             }
             // An event is not enough for this decision, which also depends on the slot's other containers.
@@ -135,6 +135,16 @@ impl Tasks {
             }
             None => {}
         }
+    }
+
+    /// Whether a listing shows a task as unready only because it was taken before the task's probe passed.
+    fn has_become_ready_since(&self, requested_at: Instant, found: &ObservedContainer) -> bool {
+        let own = self.slots.get(&SlotId { service: found.service, slot: found.slot });
+        found.state == ContainerState::Running { health: ContainerHealth::Unready }
+            && own
+                .into_iter()
+                .flat_map(OwnSlot::runs)
+                .any(|run| run.id() == found.task && run.is_ready() && run.since >= requested_at)
     }
 
     /// Handles a container with this node's labels that belongs to no current attempt. It was left by an earlier

@@ -41,6 +41,8 @@ pub(crate) struct Host {
     pub(crate) slow_pulls: Option<Vec<ActionId>>,
     /// If set, checks are queued here instead of completing immediately.
     pub(crate) slow_checks: Option<Vec<ActionId>>,
+    /// If set, listings are queued here instead of completing immediately.
+    pub(crate) slow_lists: Option<Vec<ActionId>>,
     /// The rounds in which it has granted a turn.
     pub(crate) grants: Vec<u64>,
     pub(crate) cannot_pull: bool,
@@ -99,6 +101,7 @@ impl Host {
             slow_engine: None,
             slow_pulls: None,
             slow_checks: None,
+            slow_lists: None,
             grants: Vec::new(),
             cannot_pull: false,
             check_outcomes: BTreeMap::new(),
@@ -200,6 +203,11 @@ impl Host {
                     if self.slow_checks.is_some() =>
                 {
                     self.slow_checks.get_or_insert_default().push(id);
+                }
+                Effect::Runtime { id, action: RuntimeAction::List }
+                    if self.slow_lists.is_some() =>
+                {
+                    self.slow_lists.get_or_insert_default().push(id);
                 }
                 Effect::Send { message: Message::GrantTurn { round, .. }, .. } => {
                     self.grants.push(round)

@@ -256,3 +256,43 @@ fn a_task_that_recovers_from_a_tolerated_failure_is_watched_again() {
     update.pass(20);
     assert_eq!(update.status().state, "completed");
 }
+
+#[test]
+fn a_listing_from_before_the_first_readiness_is_no_loss_of_it() {
+    let mut update = Update::start_first(1);
+    update.pass(30);
+    update.set_first_health(ContainerHealth::Unready);
+    let stale = update.running(false);
+    update.host.slow_lists = Some(Vec::new());
+    while update.host.slow_lists.as_ref().is_some_and(Vec::is_empty) {
+        update.pass(1);
+    }
+    update.set_first_health(ContainerHealth::Healthy);
+    let id = update.host.slow_lists.take().unwrap()[0];
+    update.host.feed(Input::Done { id, result: ActionResult::Listed(stale) });
+    update.pass(1);
+    assert_eq!(update.host.node.progress(SERVICE).unwrap().ready, 1);
+}
+
+#[test]
+fn a_version_is_no_target_of_a_rollback_before_its_watch_is_over() {
+    let mut update = Update::start_first(1);
+    let old = update.running(true);
+    update.host.update(|spec| {
+        spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("newer");
+        spec["UpdateConfig"]["FailureAction"] = json!("rollback");
+    });
+    update.set_checks(&failure());
+    update.pass(60);
+    assert_eq!((update.status().state.as_str(), update.running(true)), ("rollback_completed", old));
+}
+
+#[test]
+fn a_check_that_hangs_gives_the_traffic_back_and_then_fails_the_update() {
+    let mut update = Update::start_first(1);
+    update.host.slow_checks = Some(Vec::new());
+    update.pass(7);
+    assert_eq!(update.summary(), summary("updating", 1, 1));
+    update.pass(10);
+    assert_eq!(update.summary(), summary("paused", 1, 1));
+}
