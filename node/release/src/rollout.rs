@@ -349,7 +349,7 @@ impl Rollout {
     }
 
     fn is_due(&self, entry: &Entry) -> bool {
-        let Step { after, migrations, .. } = &entry.step;
+        let Step { after, migrations, left_to_cluster, .. } = &entry.step;
         let is_in_the_way = |other: &Entry| {
             let (name, watch) = (&other.step.name, other.watch());
             let is_awaited = other.step.change != Change::Keep || other.step.migrates();
@@ -358,6 +358,7 @@ impl Rollout {
                 other.step.work == Work::Predeploy && watch.is_some_and(|watch| watch.has_migrated);
             is_awaited
                 && !is_ready
+                && !left_to_cluster.contains(name)
                 && (after.contains(name) || migrations.contains(name) && !has_migrated)
         };
         entry.is_waiting_to(&WRITES)

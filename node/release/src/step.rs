@@ -22,6 +22,8 @@ pub struct Step {
     pub has_data: bool,
     /// The services that must be ready before its spec is stored, if the rollout changes them or they are jobs.
     pub after: BTreeSet<String>,
+    /// Those of `after` that the cluster's start order waits for instead. A job cannot run before a service has its volume.
+    pub left_to_cluster: BTreeSet<String>,
     /// The further services whose job or predeploy command must have succeeded before its spec is stored.
     pub migrations: BTreeSet<String>,
     /// For [`Change::RemoveFirst`], the services that need its port or its data.

@@ -2,11 +2,28 @@
 
 use std::collections::BTreeSet;
 
-use shoal_compose::data::{needs_place_of, share_port};
+use shoal_compose::Service;
+use shoal_compose::data::{is_replicated, needs_place_of, share_port};
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_release::{Change, Step, Work, wait_for_migrations};
 
 use super::plan::{Plan, Purpose};
+
+/// Whether the service depends on a job that has yet to run, and that prepares one of its replicated volumes.
+fn is_awaited_by_job(plan: &Plan, service: &Service) -> bool {
+    let (spec, unready) = (service.fields(), plan.cluster.unready());
+    let dependencies =
+        plan.stack.services.iter().filter(|other| service.dependencies.contains(&other.key));
+    dependencies.map(Service::fields).any(|job| {
+        let is_shared = |volume| spec.task_template.volume_names().any(|own| own == volume);
+        job.mode.kind().is_job()
+            && (plan.cluster.spec_of(&job.name).is_null() || unready.contains(&job.name.as_str()))
+            && job
+                .task_template
+                .volume_names()
+                .any(|volume| is_replicated(&job, volume) && is_shared(volume))
+    })
+}
 
 pub(super) fn steps_of(plan: &Plan) -> Vec<Step> {
     let stored = |name: &str| SubmittedSpec::of(plan.cluster.spec_of(name));
@@ -29,10 +46,16 @@ pub(super) fn steps_of(plan: &Plan) -> Vec<Step> {
         let dependencies =
             plan.stack.services.iter().filter(|other| service.dependencies.contains(&other.key));
         step.after.extend(dependencies.map(|other| other.name.clone()));
+        if kind == Change::Create && is_awaited_by_job(plan, service) {
+            step.left_to_cluster = step.after.clone();
+        }
         if !spec.all_ports().is_empty() {
             // The plan has counted on an earlier service to give up the port.
             let holders = steps.iter().filter(|other| share_port(&stored(&other.name), &spec));
-            step.after.extend(holders.map(|other| other.name.clone()));
+            for holder in holders {
+                step.after.insert(holder.name.clone());
+                step.left_to_cluster.remove(&holder.name);
+            }
         }
         steps.push(step);
     }

@@ -66,3 +66,27 @@ fn a_task_that_failed_before_the_change_is_not_blamed() {
     assert!(cluster.failure().reason.starts_with("it is not ready"));
     assert_eq!(cluster.rollout.failed_task(), None);
 }
+
+#[test]
+fn the_command_watches_the_tasks_itself_only_if_the_cluster_has_tolerated_a_failure() {
+    for has_failed in [false, true] {
+        let mut cluster = Cluster::new(vec![Step { watch: MONITOR, ..stateless("web", &[]) }]);
+        cluster.pass(Millis(0));
+        let failure =
+            TaskFailure { task: "a".into(), reason: "it exited".into(), has_started: true };
+        cluster.service("web").last_failure = has_failed.then_some(failure);
+        cluster.service("web").update_monitor = Some(MONITOR);
+        cluster.then("web", ProgressState::Ready);
+        cluster.service("web").update_monitor = None;
+        cluster.pass(Millis(100));
+        assert_eq!(cluster.rollout.verdict().is_none(), has_failed);
+    }
+}
+
+#[test]
+fn a_service_whose_volume_a_job_prepares_is_stored_with_that_job() {
+    let job = step("prepare", Change::Create, Work::Migration, &[]);
+    let web = step("web", Change::Create, Work::OpensData, &["prepare"]);
+    let mut cluster = Cluster::new(vec![job, Step { left_to_cluster: web.after.clone(), ..web }]);
+    assert!(cluster.pass(Millis(0)).ends_with("submit web"));
+}
