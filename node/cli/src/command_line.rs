@@ -159,6 +159,8 @@ enum Command {
     Logs(stacks::StackLogFlags),
     /// Run a command in a running replica
     Exec(exec::ExecFlags),
+    /// Copy files between this machine and a running replica
+    Cp(crate::copy::CopyFlags),
     /// Run a command in a new container of a service
     Run(one_off::RunFlags),
     /// Replace the tasks of a stack or of services
@@ -246,6 +248,7 @@ impl Command {
             | Self::Maintenance(_)
             | Self::Run(_)
             | Self::Exec(_)
+            | Self::Cp(_)
             | Self::PortForward(_) => true,
             Self::Service(command) => !command.is_read_only(),
             Self::Stack(command) => matches!(command, StackCommand::Rm { .. }),
@@ -349,6 +352,7 @@ pub(crate) async fn run(line: Cli) -> Outcome {
         Command::Ps(flags) => stacks::list_tasks(&target().await?, &flags).await,
         Command::Logs(flags) => stacks::show_logs(&target().await?, &flags).await,
         Command::Exec(flags) => exec::run(&target().await?, &flags).await,
+        Command::Cp(flags) => crate::copy::run(&target().await?, &flags).await,
         Command::Run(flags) => Box::pin(one_off::run(&target().await?, &flags)).await,
         Command::Restart(flags) => Box::pin(deploy::restart::run(&target().await?, &flags)).await,
         Command::PortForward(flags) => port_forward::run(&target().await?, &flags).await,

@@ -10,7 +10,10 @@ use crate::layout;
 
 /// Each heading with its commands. The others follow under "Other".
 const GROUPS: [(&str, &str); 7] = [
-    ("Every day", "deploy diff ps logs exec run restart port-forward rollback down status backup"),
+    (
+        "Every day",
+        "deploy diff ps logs exec cp run restart port-forward rollback down status backup",
+    ),
     ("Manage applications", "releases maintenance stack service jobs secret config network import"),
     ("Monitor and troubleshoot", "events top dashboard notify explain queue doctor conflicts"),
     ("Protect data", "volume restore"),
@@ -49,7 +52,7 @@ const EQUIVALENTS: [(&str, &str); 15] = [
         "images port services wait",
         "`shoal service ls` lists images, ports and replicas, and `shoal port-forward SERVICE PORT` reaches a port",
     ),
-    ("cp export commit", "use `shoal exec SERVICE cat FILE > FILE`, or `shoal volume export`"),
+    ("export commit", "use `shoal cp`, or `shoal volume export`"),
     (
         "attach stats",
         "`shoal logs -f` follows the output, `shoal top` the usage, and `shoal exec` opens a shell",

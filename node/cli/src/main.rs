@@ -25,6 +25,7 @@ mod clusters;
 mod command_line;
 mod conflicts;
 mod contexts;
+mod copy;
 mod dashboard;
 #[cfg(feature = "node")]
 mod demo;

@@ -1,0 +1,212 @@
+//! `shoal cp`: copies files between this machine and a replica on any host, through Docker's archive API.
+//!
+//! The archive passes through a temporary file. An unreadable source then changes nothing in the replica, and a broken download nothing here.
+
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, Seek};
+use std::path::Path;
+
+use bytes::Bytes;
+use clap::Args;
+use futures_util::stream;
+use http_body_util::{Empty, StreamBody};
+use hyper::Method;
+use hyper::body::Frame;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::client::{Client, ClientError, next_chunk, url_encode};
+use crate::deploy::{StackFlag, Target};
+use crate::exit::{Code, Failure, Outcome};
+use crate::interrupt;
+
+const CHUNK_BYTES: usize = 128 * 1024;
+
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "\
+As with docker cp, a source is copied into an existing directory, and otherwise gets the destination's name.
+A source that ends with /. stands for its content. Files outside a volume are gone when the task is replaced.
+
+Examples:
+  shoal cp db:/data/dump.sql .
+  shoal cp ./themes/. web.2:/srv/themes")]
+pub(crate) struct CopyFlags {
+    #[command(flatten)]
+    stack: StackFlag,
+    /// A local path, or REPLICA:PATH with a replica as for exec
+    source: String,
+    /// REPLICA:PATH if the source is local, and otherwise a local path
+    destination: String,
+}
+
+/// A local path that has a colon needs a slash before it, as in `./a:b`.
+fn split_replica(argument: &str) -> Option<(&str, &str)> {
+    argument.split_once(':').filter(|(replica, _)| !replica.is_empty() && !replica.contains('/'))
+}
+
+/// The name of the source within a destination directory. `None` if it stands for its content.
+fn name_of(source: &str) -> Option<&OsStr> {
+    if source.ends_with("/.") { None } else { Path::new(source).file_name() }
+}
+
+pub(crate) async fn run(target: &Target, flags: &CopyFlags) -> Outcome {
+    let (source, destination) = (flags.source.as_str(), flags.destination.as_str());
+    let (replica, path, is_upload) = match (split_replica(source), split_replica(destination)) {
+        (Some((replica, path)), None) if !path.is_empty() => (replica, path, false),
+        (None, Some((replica, path))) if !path.is_empty() => (replica, path, true),
+        _ => return Err(Failure::usage("write exactly one of the two paths as REPLICA:PATH")),
+    };
+    let (client, replica) = (&target.client, flags.stack.find_service(target, replica).await?);
+    let id = client.replica_container(&replica).await?.id;
+    let url = format!("/containers/{}/archive?path=", url_encode(&id));
+    let copied = if is_upload {
+        interrupt::cancellable(Box::pin(upload(client, &url, source, path))).await
+    } else {
+        interrupt::cancellable(Box::pin(download(client, &url, path, destination))).await
+    };
+    let state =
+        if is_upload { "the replica may have a part of the files" } else { "nothing was copied" };
+    copied.unwrap_or_else(|_| Err(Failure::new(Code::Interrupted, format!("interrupted: {state}"))))
+}
+
+async fn upload(client: &Client, url: &str, source: &str, destination: &str) -> Outcome {
+    let unreadable = |error: io::Error| {
+        Failure::failed(format!("cannot read {source}: {error}. Nothing was copied"))
+    };
+    let is_directory = fs::metadata(source).map_err(unreadable)?.is_dir();
+    // The suffix makes the engine follow a link, and refuse a file.
+    let probe = format!("{url}{}", url_encode(&format!("{destination}/.")));
+    let has_directory = match client.transfer(Method::HEAD, &probe, Empty::<Bytes>::new()).await {
+        Ok(_) => true,
+        Err(ClientError::Refused { .. }) => false,
+        Err(error) => return Err(error.into()),
+    };
+    let path = Path::new(destination);
+    let (directory, name) = match (path.parent(), path.file_name()) {
+        _ if has_directory => (path, name_of(source).unwrap_or(OsStr::new(""))),
+        (Some(parent), Some(name)) if is_directory || !destination.ends_with('/') => (parent, name),
+        _ => return Err(Failure::failed(format!("the replica has no directory {destination}"))),
+    };
+    let archive =
+        tokio::fs::File::from(pack(Path::new(source), Path::new(name)).map_err(unreadable)?);
+    let chunks = stream::try_unfold(archive, |mut archive| async move {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let length = archive.read_buf(&mut chunk).await?;
+        Ok::<_, io::Error>((length > 0).then(|| (Frame::data(Bytes::from(chunk)), archive)))
+    });
+    let directory = url_encode(&Path::new("/").join(directory).to_string_lossy());
+    let url = format!("{url}{directory}&noOverwriteDirNonDir=true");
+    match client.transfer(Method::PUT, &url, StreamBody::new(Box::pin(chunks))).await {
+        Ok(_) => Ok(()),
+        Err(ClientError::Interrupted(reason)) => Err(Failure::failed(format!(
+            "lost the connection to the node ({reason}): the replica may have a part of the files. Run the command again"
+        ))),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// With an empty `name`, the archive has only the directory's content, so that the destination keeps its owner and mode.
+fn pack(source: &Path, name: &Path) -> io::Result<File> {
+    let mut builder = tar::Builder::new(tempfile::tempfile()?);
+    builder.follow_symlinks(false);
+    // The engine does not unpack GNU's sparse entries on all versions.
+    builder.sparse(false);
+    let source = source.canonicalize()?;
+    if source.is_dir() {
+        builder.append_dir_all(name, &source)?;
+    } else {
+        builder.append_path_with_name(&source, name)?;
+    }
+    let mut archive = builder.into_inner()?;
+    archive.rewind()?;
+    Ok(archive)
+}
+
+async fn download(client: &Client, url: &str, source: &str, destination: &str) -> Outcome {
+    let unwritable =
+        |error: io::Error| Failure::failed(format!("cannot write {destination}: {error}"));
+    let path = std::path::absolute(destination).map_err(unwritable)?;
+    let is_into_directory = path.is_dir();
+    let directory = if is_into_directory { &path } else { path.parent().unwrap_or(&path) };
+    let mut archive = tokio::fs::File::from(tempfile::tempfile_in(directory).map_err(unwritable)?);
+    let url = format!("{url}{}", url_encode(source));
+    let mut body = client.transfer(Method::GET, &url, Empty::<Bytes>::new()).await?.into_body();
+    let broken =
+        |reason| Failure::failed(format!("the download broke off: {reason}. Nothing was copied"));
+    while let Some(data) = next_chunk(&mut body).await.map_err(broken)? {
+        archive.write_all(&data).await.map_err(unwritable)?;
+    }
+    archive.flush().await.map_err(unwritable)?;
+    let archive = archive.into_std().await;
+    let name = name_of(source);
+    let target = if is_into_directory { path.join(name.unwrap_or_default()) } else { path.clone() };
+    unpack(archive, directory, name, &target).map_err(unwritable)
+}
+
+/// Moves the entry `name` of the archive, or else all its entries, to `target`. `scratch` is a directory on the same file system.
+fn unpack(
+    mut archive: File,
+    scratch: &Path,
+    name: Option<&OsStr>,
+    target: &Path,
+) -> io::Result<()> {
+    let unpacked = tempfile::Builder::new().prefix(".shoal-cp-").tempdir_in(scratch)?;
+    let root = unpacked.path().join("root");
+    archive.rewind()?;
+    // This writes nothing outside the directory, whatever paths and links the container has.
+    tar::Archive::new(archive).unpack(&root)?;
+    merge(&name.map_or_else(|| root.clone(), |name| root.join(name)), target)
+}
+
+/// Replaces files, and adds to directories. A link below the destination is never followed.
+fn merge(source: &Path, target: &Path) -> io::Result<()> {
+    let is_directory =
+        |path: &Path| path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir());
+    if !(is_directory(source) && is_directory(target)) {
+        return fs::rename(source, target);
+    }
+    for entry in fs::read_dir(source)? {
+        let entry = entry?;
+        merge(&entry.path(), &target.join(entry.file_name()))?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_merged_without_following_the_links_of_an_earlier_copy() {
+        let root = tempfile::tempdir().unwrap();
+        let path = |name: &str| root.path().join(name);
+        for (name, text) in [
+            ("new/a", "new"),
+            ("new/link/b", "new"),
+            ("old/a", "old"),
+            ("old/c", "old"),
+            ("outside/b", "mine"),
+        ] {
+            fs::create_dir_all(path(name).parent().unwrap()).unwrap();
+            fs::write(path(name), text).unwrap();
+        }
+        let copy = || {
+            let archive = pack(&path("new"), Path::new("data")).unwrap();
+            unpack(archive, root.path(), Some(OsStr::new("data")), &path("old"))
+        };
+        std::os::unix::fs::symlink(path("outside"), path("old/link")).unwrap();
+        assert!(copy().is_err());
+        fs::remove_file(path("old/link")).unwrap();
+        copy().unwrap();
+        let texts = ["old/a", "old/link/b", "old/c", "outside/b"]
+            .map(|name| fs::read_to_string(path(name)).unwrap());
+        assert_eq!(texts, ["new", "new", "old", "mine"]);
+        assert_eq!(fs::read_dir(root.path()).unwrap().count(), 3);
+    }
+
+    #[test]
+    fn a_colon_after_a_slash_belongs_to_a_local_path() {
+        assert_eq!(split_replica("web.2:/a:b"), Some(("web.2", "/a:b")));
+        assert_eq!(["./a:b", "/a:b", "a"].map(split_replica), [None; 3]);
+    }
+}
