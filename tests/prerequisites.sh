@@ -259,6 +259,7 @@ find_compose() {
         lacks "Docker Compose" hardware::a_cdi_
         lacks "Docker Compose" laptop::
         lacks "Docker Compose" mounts::a_path_counts_
+        lacks "Docker Compose" published_files::
         lacks "Docker Compose" releases::
         lacks "Docker Compose" same_as_compose::
         lacks "Docker Compose" second_writers::

@@ -39,11 +39,12 @@ pub fn is_remote_device(device: &str) -> bool {
 /// The constraint that allows only one host, if there is one.
 pub(crate) fn pin_constraint(spec: &SubmittedSpec) -> Option<&str> {
     let mut constraints = spec.task_template.placement.constraints.iter().map(String::as_str);
-    constraints.find(|constraint| {
-        constraint
-            .split_once("==")
-            .is_some_and(|(key, _)| matches!(key.trim(), "node.hostname" | "node.id"))
-    })
+    constraints.find(|constraint| is_pin(constraint))
+}
+
+pub(crate) fn is_pin(constraint: &str) -> bool {
+    let key = constraint.split_once("==").map(|(key, _)| key.trim());
+    matches!(key, Some("node.hostname" | "node.id"))
 }
 
 /// The name or id of the only host that may run the service.
@@ -148,7 +149,7 @@ fn describe_transfer(source: &str, new: &Mount) -> String {
         String::new()
     } else if source.starts_with('/') {
         format!(
-            ". To copy it, scale the service to 0, and run `tar -C {source} -c . | shoal volume import {}` on its host. Then deploy with --leave-data",
+            ". To copy it, scale the service to 0, and run `tar -C {source} -c . | shoal volume import {}` on its host",
             new.source
         )
     } else {
@@ -158,11 +159,13 @@ fn describe_transfer(source: &str, new: &Mount) -> String {
 
 impl Stack {
     /// Describes the data that a service would no longer see after an update. `is_moving`: a replica changes its host.
+    /// `has_data` tells whether a volume that the stack does not mount yet has been filled.
     pub fn left_behind(
         &self,
         old: &SubmittedSpec,
         new: &SubmittedSpec,
         is_moving: bool,
+        has_data: impl Fn(&str) -> bool,
     ) -> Vec<String> {
         let (old_host, new_host) = (pinned_host(old), pinned_host(new));
         let changes_host =
@@ -177,6 +180,14 @@ impl Stack {
                 && !is_replicated(new, source)
                 && !self.shared_sources.contains(source);
             if let Some(other) = replacement {
+                // While the service still runs, an import would miss its later writes.
+                let is_imported = source.starts_with('/')
+                    && other.kind == "volume"
+                    && old.mode.count() == Some(0)
+                    && has_data(&other.source);
+                if is_imported {
+                    continue;
+                }
                 let remedy = describe_transfer(source, other);
                 let other =
                     if other.source.is_empty() { "temporary storage" } else { &other.source };

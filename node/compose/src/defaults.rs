@@ -8,9 +8,9 @@ use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::update::WATCH_LABEL;
 use shoal_model::spec::{PARTITION_LABEL, routes};
 
-use crate::Service;
 use crate::data::is_replicated;
 use crate::json::{items, text};
+use crate::{Service, hostnames};
 
 const CONTAINER_LABELS: &str = "TaskTemplate.ContainerSpec.Labels";
 const UPDATE: &str = "UpdateConfig";
@@ -36,6 +36,7 @@ pub(crate) fn apply(source: &Value, service: &mut Service) {
         return;
     }
     service.add_field("Labels", WATCH_LABEL, json!("true"), None);
+    hostnames::apply(service);
     let port = served_port(source, &fields);
     if let Some(port) = port
         && !service.is_member_group()

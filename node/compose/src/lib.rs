@@ -12,6 +12,7 @@ pub mod data;
 mod defaults;
 mod domains;
 mod hardware;
+mod hostnames;
 mod json;
 mod keys;
 mod member_groups;
@@ -38,6 +39,9 @@ pub use keys::{accepted_keys, honoured_keys, refused_keys};
 pub use storage::REPLICATION_NOTE;
 pub use translator::{translate, translate_partially};
 pub use update::set_image;
+
+/// The service label with the file's `container_name`.
+pub const CONTAINER_NAME_LABEL: &str = "x-shoal.container-name";
 
 #[derive(Clone, Debug, Default)]
 pub struct Stack {
@@ -71,6 +75,8 @@ pub struct Service {
     pub always_pulls: bool,
     /// The file accepts that a restart deletes its anonymous volumes.
     pub discards_anonymous_volumes: bool,
+    /// The paths of the files that it mounts without `:ro`, and gets as read-only copies.
+    pub copied_files: Vec<String>,
     /// The names in its `x-shoal.domain`.
     pub domains: Vec<String>,
     /// Explains where the service behaves differently than under Compose.

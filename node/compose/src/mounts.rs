@@ -10,10 +10,13 @@ use shoal_model::spec::volumes::PER_HOST;
 use shoal_model::units::parse_size;
 
 use crate::assets::parse_mode;
-use crate::data::{is_below, is_system_path, pinned_host, written_host_path};
+use crate::data::{is_below, is_pin, is_system_path, pinned_host, written_host_path};
 use crate::json::{entries, items, push, scalar, text};
 use crate::translator::Translator;
 use crate::{ProjectFile, Service};
+
+/// The endings of text files that programs write.
+const STATE_FILES: [&str; 2] = ["/acme.json", ".log"];
 
 impl Translator<'_> {
     pub(crate) fn add_mounts(&mut self, source: &Value, service: &mut Service) {
@@ -132,8 +135,20 @@ impl Translator<'_> {
     ) -> Result<Option<Vec<ProjectFile>>, String> {
         let is_in_project = self.environment.project_directory() != "/"
             && is_below(path, self.environment.project_directory());
+        if path.ends_with("/docker.sock") && !service.fields().mode.kind().is_global() {
+            service.notes.push(format!(
+                "warning: {path} shows only the containers of one host, so a proxy or an updater misses the others. For routes, use x-shoal.domain or let shoal's ingress serve the Traefik labels"
+            ));
+        }
         if self.is_declared_host_path(path) || is_system_path(path) && !is_in_project {
             return Ok(None);
+        }
+        if !is_read_only && self.is_configuration(path) {
+            service.copied_files.push(path.to_owned());
+            service.notes.push(format!(
+                "{path} is taken for configuration, and mounted read-only. If the service writes it, put its directory in a named volume"
+            ));
+            return self.read_project_files(path, true).map(Some);
         }
         let host = self.host_for_binds(service);
         let is_on_project_host =
@@ -285,7 +300,37 @@ impl Translator<'_> {
             volume["type"] == "bind"
                 && volume["read_only"] != true
                 && (is_below(path, other) || is_below(other, path))
+                && !self.is_configuration(other)
         })
+    }
+
+    /// Whether a path is a text file of the project that is merely mounted without `:ro`, as in many published files. An empty or binary
+    /// file is meant to be written. So is one that a service sees through a pin, or within a writable directory.
+    fn is_configuration(&self, path: &str) -> bool {
+        let directory = self.environment.project_directory();
+        let is_written = entries(&self.project["services"]).any(|(_, service)| {
+            let constraints = items(&service["deploy"]["placement"]["constraints"]);
+            let stays = text(&service["deploy"]["mode"]).starts_with("global")
+                || constraints.map(text).any(is_pin);
+            items(&service["volumes"]).any(|volume| {
+                let other = text(&volume["source"]);
+                volume["type"] == "bind"
+                    && volume["read_only"] != true
+                    && is_below(path, other)
+                    && (stays || other != path)
+            })
+        });
+        let is_text = |file: &ProjectFile| {
+            let bytes = file.content.bytes();
+            file.path.is_empty() && !bytes.is_empty() && !bytes.contains(&0)
+        };
+        directory != "/"
+            && is_below(path, directory)
+            && self.project["x-shoal"]["pin"].is_null()
+            && !self.is_declared_host_path(path)
+            && !is_written
+            && !STATE_FILES.iter().any(|ending| path.ends_with(ending))
+            && self.read_project_files(path, true).is_ok_and(|files| files.iter().all(is_text))
     }
 
     fn require_pin(

@@ -6,7 +6,7 @@ use shoal_model::spec::schema::SubmittedSpec;
 
 use crate::json::{entries, field, items, push, scalar, text};
 use crate::translator::Translator;
-use crate::{Service, container, domains, keys, member_groups, ports};
+use crate::{CONTAINER_NAME_LABEL, Service, container, domains, keys, member_groups, ports};
 
 impl Service {
     pub fn fields(&self) -> SubmittedSpec {
@@ -95,7 +95,10 @@ impl Translator<'_> {
         refusals.extend(self.attach_assets(source, &mut service));
         self.report(key, refusals);
         if let Some(name) = source["container_name"].as_str() {
-            service.notes.push(format!("{name} is only a DNS name, not the name of a container"));
+            let note = format!(
+                "{name} is its name in DNS, exec, logs and cp, but not that of a container"
+            );
+            service.add_field("Labels", CONTAINER_NAME_LABEL, json!(name), Some(note));
         }
         self.add_mounts(source, &mut service);
         self.add_dependencies(source, &mut service);

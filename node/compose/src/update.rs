@@ -107,6 +107,7 @@ impl Service {
     /// additions that it lacks are left out unless its tasks are replaced anyway.
     pub fn align_with(&mut self, stored: &Value, must_rerun: bool) {
         defaults::keep_order(self, stored);
+        self.keep_adopted_hostname(stored);
         let mut earlier = self.without_new_additions(stored);
         earlier.align_fields(stored, must_rerun);
         if earlier.keeps_tasks_of(stored) {

@@ -89,6 +89,12 @@ impl WithheldPorts {
     fn warn(&mut self, port: (Protocol, u16), at: Option<IpAddr>, program: Option<&str>) {
         let (protocol, port) = (port.0.name(), port.1);
         let at = at.map(|address| format!(" at {address}")).unwrap_or_default();
+        if program == Some("shoal") {
+            return self.warnings.push(format!(
+                "published port {port}/{protocol} is held by shoal itself on this host{at}, so its service gets no \
+                 connections here. Publish another port or, if the ingress holds it, give the service a route"
+            ));
+        }
         let process = program.map_or_else(String::new, |program| format!(" ({program})"));
         self.warnings.push(format!(
             "published port {port}/{protocol} is in use by a process on this host{at}{process}: the process keeps it, and \

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use membership::time::Wall;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use shoal_model::io::runtime::label;
 
@@ -23,9 +25,24 @@ pub struct ListedContainer {
     pub labels: Labels,
     #[serde(deserialize_with = "null_as_empty")]
     pub mounts: Vec<Mount>,
+    #[serde(default)]
+    network_settings: Option<NetworkSettings>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct NetworkSettings {
+    #[serde(default)]
+    networks: Option<BTreeMap<String, IgnoredAny>>,
 }
 
 impl ListedContainer {
+    /// The names of its networks.
+    pub fn networks(&self) -> impl Iterator<Item = &str> {
+        let networks = self.network_settings.iter().flat_map(|settings| &settings.networks);
+        networks.flat_map(BTreeMap::keys).map(String::as_str)
+    }
+
     pub fn name(&self) -> &str {
         // The other names, such as `/web/db`, are those of links.
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
@@ -70,12 +87,18 @@ impl InspectedContainer {
     pub fn is_running(&self) -> bool {
         self.state.running
     }
+
+    pub fn started(&self) -> Option<Wall> {
+        shoal_model::rfc3339::to_wall(&self.state.started_at)
+    }
 }
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct State {
     running: bool,
+    #[serde(default)]
+    started_at: String,
 }
 
 #[derive(Clone, Debug, Deserialize)]
@@ -83,6 +106,8 @@ struct State {
 pub struct Config {
     /// The image's name as it was requested.
     pub image: String,
+    #[serde(default)]
+    pub hostname: String,
     #[serde(deserialize_with = "null_as_empty")]
     pub labels: Labels,
 }

@@ -64,6 +64,7 @@ mod private_network;
 mod private_ports;
 mod prometheus;
 mod provisioning;
+mod published_files;
 mod rare_stack;
 mod reboot;
 mod recipe_files;

@@ -124,7 +124,12 @@ async fn locate(api: &Api, reference: &str) -> Option<(NodeId, String)> {
     let (tasks, members) = tokio::join!(api.backend.tasks(TaskQuery::All), api.backend.members());
     // A local container could be named like a slot, but not like a task's container.
     let by_slot = || task_names::by_slot(&tasks, &members, reference).filter(|_| is_absent);
-    let task = task_names::by_container(&tasks, reference).or_else(by_slot)?;
+    let task = match task_names::by_container(&tasks, reference).or_else(by_slot) {
+        None if is_absent => {
+            task_names::by_compose_name(&tasks, &api.backend.services().await, reference)?
+        }
+        found => found?,
+    };
     Some((task.node?, task.status.container.clone()?))
 }
 

@@ -104,9 +104,11 @@ pub(super) async fn restrict(api: &Api, request: Request) -> Result<Request, Api
 
 async fn own_task(api: &Api, reference: &str) -> Result<TaskInfo, ApiError> {
     let (tasks, members) = tokio::join!(api.backend.tasks(TaskQuery::All), api.backend.members());
+    let services = api.backend.services().await;
     let find = |tasks: &[TaskInfo]| {
         let task = task_names::by_container(tasks, reference);
-        task.or_else(|| task_names::by_slot(tasks, &members, reference)).cloned()
+        let task = task.or_else(|| task_names::by_slot(tasks, &members, reference));
+        task.or_else(|| task_names::by_compose_name(tasks, &services, reference)).cloned()
     };
     let Some(task) = find(&tasks) else {
         // `docker exec` ends at its first lookup, which is then the only trace of the attempt.

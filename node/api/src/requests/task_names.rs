@@ -2,7 +2,8 @@
 
 use std::cmp::Reverse;
 
-use shoal_model::io::answers::{DesiredState, MemberInfo, TaskInfo};
+use shoal_compose::CONTAINER_NAME_LABEL;
+use shoal_model::io::answers::{DesiredState, MemberInfo, ServiceInfo, TaskInfo};
 use shoal_model::slot::{Slot, TaskState};
 
 /// Docker's short id. A shorter prefix could be the mistyped name of a local container, such as `db`.
@@ -45,6 +46,23 @@ pub(crate) fn by_slot<'t>(
 pub(crate) fn by_service<'t>(tasks: &'t [TaskInfo], service: &str) -> Option<&'t TaskInfo> {
     let of_service = tasks.iter().filter(|task| task.service_name == service);
     of_service.filter(|task| is_running(task)).min_by_key(|task| (preference(task).0, task.slot()))
+}
+
+/// Finds the running task of the service whose Compose file has this `container_name`, unless several have it. A canary has the labels
+/// of its service, but a dot in its name.
+pub(crate) fn by_compose_name<'t>(
+    tasks: &'t [TaskInfo],
+    services: &[ServiceInfo],
+    reference: &str,
+) -> Option<&'t TaskInfo> {
+    let mut named = services.iter().filter(|service| {
+        service.spec.fields().label(CONTAINER_NAME_LABEL) == Some(reference)
+            && !service.name.contains('.')
+    });
+    match (named.next(), named.next()) {
+        (Some(service), None) => by_service(tasks, &service.name),
+        _ => None,
+    }
 }
 
 /// A task that still waits for its first health check has a running container too.

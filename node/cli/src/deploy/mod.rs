@@ -23,6 +23,7 @@ mod git;
 pub(crate) mod history;
 mod image_copies;
 mod images;
+mod ingress_ports;
 mod local_engine;
 pub(crate) mod maintenance_page;
 mod member_engine;
@@ -264,7 +265,7 @@ async fn show_difference(target: &Target, project: &Project<'_>, flags: &DiffFla
         let mut document = json!(plan.changes);
         document["cluster"] = json!(plan.cluster.name);
         document["orphans"] = json!(plan.cluster.orphans);
-        document["data_left_behind"] = json!(plan.data_left_behind());
+        document["data_left_behind"] = json!(plan.data_left_behind(&volumes));
         document["added_volumes"] = json!(volumes.added_volumes(&plan.stack));
         output::json(&document)?;
         volumes
@@ -277,11 +278,12 @@ async fn show_difference(target: &Target, project: &Project<'_>, flags: &DiffFla
     let origin = Origins::read(&target.client, project).await?.check(project);
     let writers = volumes.check_writers(&plan, project.directory(), None);
     let containers = OldProject::find(&target.client, &plan.stack, &plan.cluster, false).await;
-    let data = check_data(&target.client, &plan, None, &flags.project, false).await;
+    let data = check_data(&target.client, &plan, &volumes, None, &flags.project, false).await;
     let routes =
         routes::check(&plan, &volumes.others).and(domains::check(&target.client, &plan).await);
     let renames = Box::pin(successors::check(&target.client, &plan)).await;
-    let checks = [origin, containers.map(drop), writers, routes, renames, data];
+    let ports = ingress_ports::check(&target.client, &plan).await;
+    let checks = [origin, containers.map(drop), writers, routes, ports, renames, data];
     for refusal in checks.into_iter().filter_map(Result::err) {
         note(format!("warning: a deploy would be refused: {refusal}"));
     }
@@ -385,6 +387,7 @@ async fn build_and_apply(
     if let Some(old) = old.as_ref().filter(|old| !old.is_replaced && !flags.project.pull) {
         old.keep_images(client, &mut project.stack).await?;
     }
+    old.iter().for_each(|old| old.keep_hostnames(&mut project.stack));
     let builds = images::pin_all(client, &mut project, &flags.project).await?;
     let outcome = Box::pin(plan_and_apply(client, &project, old, origins, &builds, flags)).await;
     crate::interrupt::shield(builds.discard(client)).await;
@@ -478,6 +481,7 @@ async fn review(
     report::print(&plan, &volumes)?;
     if let Some(old) = old {
         old.print(client).await?;
+        old.warn_of_neighbours(client).await?;
     }
     let unreplaced = old.filter(|old| !old.is_replaced);
     refuse_all([
@@ -485,8 +489,9 @@ async fn review(
         volumes.check_writers(&plan, project.directory(), old),
         routes::check(&plan, &volumes.others),
         domains::check(client, &plan).await,
+        ingress_ports::check(client, &plan).await,
         Box::pin(successors::check(client, &plan)).await,
-        check_data(client, &plan, unreplaced, &flags.project, flags.leave_data).await,
+        check_data(client, &plan, &volumes, unreplaced, &flags.project, flags.leave_data).await,
     ])?;
     Ok(plan)
 }
@@ -494,12 +499,13 @@ async fn review(
 async fn check_data(
     client: &Client,
     plan: &Plan,
+    volumes: &Survey,
     old: Option<&OldProject>,
     flags: &ProjectFlags,
     may_leave_data: bool,
 ) -> Outcome {
     anonymous::warn_of_unchanged(client, plan).await;
-    let mut losses = plan.data_left_behind();
+    let mut losses = plan.data_left_behind(volumes);
     losses.extend(old.iter().flat_map(|old| old.data_left_behind(&plan.stack)));
     refuse_all([
         check_deletions(plan),

@@ -1,6 +1,8 @@
 //! The containers that `docker compose` has for the project on the node's host, and the data that an adoption must not lose.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Deserialize;
 use shoal_compose::data::{is_system_path, pinned_host, written_mounts};
@@ -29,6 +31,8 @@ pub(super) struct OldProject {
     pub(super) host: Member,
     /// An earlier run has found the stack working, so its data may have left this host since.
     pub(super) is_replaced: bool,
+    /// The other running containers on each of the stack's networks that exists on this host alone.
+    neighbours: BTreeMap<String, Vec<String>>,
 }
 
 fn belongs_to(container: &InspectedContainer, service: &Service) -> bool {
@@ -50,6 +54,7 @@ impl OldProject {
             return Ok(None);
         }
         let mut containers: Vec<InspectedContainer> = Vec::new();
+        let mut neighbours: BTreeMap<String, Vec<String>> = BTreeMap::new();
         for listed in list_containers(client, "all=true").await? {
             let is_of_project = listed.labels.compose_service().is_some_and(|compose| {
                 compose.project == stack.name
@@ -60,6 +65,15 @@ impl OldProject {
                 containers.push(client.get_as(&format!("/containers/{}/json", listed.id)).await?);
             } else {
                 check_bystander(&listed, &new)?;
+                let is_neighbour = listed.is_running() && !listed.labels.is_managed();
+                for network in listed.networks() {
+                    if is_neighbour && stack.networks.iter().any(|own| own.name == network) {
+                        neighbours
+                            .entry(network.to_owned())
+                            .or_default()
+                            .push(listed.name().to_owned());
+                    }
+                }
             }
         }
         containers.sort_by_key(|container| {
@@ -91,7 +105,7 @@ impl OldProject {
         }
         let original = OriginalStates::read(client, name, &containers).await?;
         let is_replaced = !has_new && !is_held(stack, cluster).unwrap_or(original.has_running());
-        Ok(Some(Self { containers, original, host, is_replaced }))
+        Ok(Some(Self { containers, original, host, is_replaced, neighbours }))
     }
 
     pub(super) async fn print(&self, client: &Client) -> Outcome {
@@ -111,6 +125,33 @@ impl OldProject {
             }
         }
         Ok(())
+    }
+
+    /// Warns of the containers that stay on a local network, which the stack leaves for an overlay.
+    pub(super) async fn warn_of_neighbours(&self, client: &Client) -> Outcome {
+        if self.neighbours.is_empty() {
+            return Ok(());
+        }
+        let networks = client.networks(None).await?;
+        for (name, containers) in &self.neighbours {
+            if networks.iter().any(|network| network.name == *name && network.scope == "local") {
+                let text = format!(
+                    "these containers stay on the local network {name}, and can neither reach the stack nor be reached by it: {}. To reconnect one, give that network `external: true` and `name: {name}-overlay` in its Compose file, and run `docker compose up -d` there. The overlay must be attachable",
+                    containers.join(", ")
+                );
+                print_wrapped("warning: ", &escape::line(&text))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Programs such as RabbitMQ find their data by the host name.
+    pub(super) fn keep_hostnames(&self, stack: &mut Stack) {
+        for service in &mut stack.services {
+            if let Some(old) = self.containers.iter().find(|old| belongs_to(old, service)) {
+                service.adopt_hostname(&old.config.hostname);
+            }
+        }
     }
 
     /// Keeps the images that have written the data, even if their tags have moved since.
@@ -154,6 +195,12 @@ impl OldProject {
             {
                 continue;
             }
+            if service.copied_files.iter().any(|path| path == source) {
+                if !is_unchanged_since_start(source, container) {
+                    losses.push(format!("{key}: {source} has changed since the container started, but the service gets a read-only copy. If the service only reads it, add :ro. Otherwise pin the service"));
+                }
+                continue;
+            }
             let mut mounts = new.container().mounts.iter();
             if !mounts
                 .any(|kept| kept.source == source && Path::new(&kept.target) == Path::new(target))
@@ -173,6 +220,12 @@ impl OldProject {
         }
         losses
     }
+}
+
+fn is_unchanged_since_start(path: &str, container: &InspectedContainer) -> bool {
+    let modified = std::fs::metadata(path).and_then(|metadata| metadata.modified());
+    let started = container.started().map(|wall| UNIX_EPOCH + Duration::from_millis(wall.0));
+    modified.ok().zip(started).is_some_and(|(modified, started)| modified <= started)
 }
 
 fn refuse(reason: &str) -> Failure {

@@ -13,6 +13,7 @@ use shoal_wire::v1::{AssetRequest, ServiceChange, StackPlan, StackPlanRequest};
 
 use super::compose::Compose;
 use super::release::stack_path;
+use super::volumes::Survey;
 use super::{anonymous, refuse_all};
 use crate::client::docker::{self, Document};
 use crate::client::{Client, ClientError};
@@ -346,12 +347,16 @@ impl Plan {
         self.changed().next().is_none() && self.removals.is_empty()
     }
 
-    pub(super) fn data_left_behind(&self) -> Vec<String> {
+    pub(super) fn data_left_behind(&self, volumes: &Survey) -> Vec<String> {
+        let added = volumes.added_volumes(&self.stack);
+        let has_data = |name: &str| {
+            added.iter().any(|volume| volume.name == name && !volume.data_on.is_empty())
+        };
         let mut all = Vec::new();
         for (service, change) in self.changed() {
             let (old, new) =
                 (SubmittedSpec::of(self.cluster.spec_of(&service.name)), service.fields());
-            let mut losses = self.stack.left_behind(&old, &new, !change.moves.is_empty());
+            let mut losses = self.stack.left_behind(&old, &new, !change.moves.is_empty(), has_data);
             for path in
                 self.anonymous_paths(service).filter(|path| anonymous::is_covered(&new, path))
             {

@@ -76,7 +76,7 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
     refuse_all([
         volumes.check_writers(&plan, "/nonexistent", None),
         routes::check(&plan, &volumes.others),
-        check_losses(&plan.data_left_behind(), flags.leave_data),
+        check_losses(&plan.data_left_behind(&volumes), flags.leave_data),
     ])?;
     if plan.is_empty() && !history::is_unsettled(&history) {
         if keeps_counts {

@@ -3,7 +3,7 @@
 //! Every command that takes its stack from the directory does so here, and so passes the guard against another project's stack.
 
 use clap::Args;
-use shoal_compose::service_name;
+use shoal_compose::{CONTAINER_NAME_LABEL, service_name};
 
 use super::compose::{self, Compose};
 use super::{ProjectFlags, Target, history, origin};
@@ -97,12 +97,19 @@ impl StackFlag {
         let names = Vec::from_iter(services.iter().map(Service::name));
         // Compose is needed only if some stack has such a service.
         let similar = find_similar(name, &names);
-        if similar.is_empty() && self.project_name.is_none() {
-            return Ok(name.to_owned());
+        let mut named = Vec::from_iter(services.iter().map(Service::fields));
+        named.retain(|spec| {
+            spec.label(CONTAINER_NAME_LABEL) == Some(name) && !spec.name.contains('.')
+        });
+        if similar.is_empty() && self.project_name.is_none() && named.len() <= 1 {
+            return Ok(named.pop().map_or_else(|| name.to_owned(), |spec| spec.name));
         }
         let stack = self.find(target).await?;
         if let Some(found) = stack.as_ref().and_then(|stack| expand(stack, name, &names)) {
             return Ok(found);
+        }
+        if let Some(spec) = named.iter().find(|spec| spec.stack() == stack.as_deref()) {
+            return Ok(spec.name.clone());
         }
         let scope = stack.map(|stack| format!(" in stack {stack}")).unwrap_or_default();
         let hint = if similar.is_empty() {
