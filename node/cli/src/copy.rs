@@ -26,6 +26,7 @@ const CHUNK_BYTES: usize = 128 * 1024;
 #[command(after_help = "\
 As with docker cp, a source is copied into an existing directory, and otherwise gets the destination's name.
 A source that ends with /. stands for its content. Files outside a volume are gone when the task is replaced.
+The command needs the role admin.
 
 Examples:
   shoal cp db:/data/dump.sql .
@@ -125,7 +126,16 @@ fn pack(source: &Path, name: &Path) -> io::Result<File> {
 async fn download(client: &Client, url: &str, source: &str, destination: &str) -> Outcome {
     let unwritable =
         |error: io::Error| Failure::failed(format!("cannot write {destination}: {error}"));
-    let path = std::path::absolute(destination).map_err(unwritable)?;
+    let path = fs::canonicalize(destination).or_else(|_| std::path::absolute(destination));
+    let path = path.map_err(unwritable)?;
+    // It would be replaced by a file.
+    let is_special =
+        fs::metadata(destination).is_ok_and(|found| !found.is_file() && !found.is_dir());
+    if is_special || destination == "-" {
+        return Err(Failure::usage(format!(
+            "{destination} is neither a file nor a directory. To write to a pipe, use `shoal exec REPLICA cat FILE`"
+        )));
+    }
     let is_into_directory = path.is_dir();
     let directory = if is_into_directory { &path } else { path.parent().unwrap_or(&path) };
     let mut archive = tokio::fs::File::from(tempfile::tempfile_in(directory).map_err(unwritable)?);

@@ -23,8 +23,6 @@ enum Part {
     Field(String),
     /// The mount with this target.
     Mount(String),
-    /// This item of a list of texts.
-    Text(String),
 }
 
 impl Addition {
@@ -43,7 +41,6 @@ impl Addition {
         spec.pointer(&self.pointer()).is_some_and(|parent| match &self.part {
             Part::Field(name) => !parent[name].is_null(),
             Part::Mount(target) => items(parent).any(|mount| mount["Target"] == *target),
-            Part::Text(text) => items(parent).any(|item| item == text),
         })
     }
 
@@ -53,7 +50,6 @@ impl Addition {
             (Some(Value::Array(mounts)), Part::Mount(target)) => {
                 mounts.retain(|mount| mount["Target"] != *target)
             }
-            (Some(Value::Array(list)), Part::Text(text)) => list.retain(|item| item != text),
             _ => {}
         }
     }
@@ -82,13 +78,6 @@ impl Service {
         self.additions.push(Addition { parent, part: Part::Mount(target.to_owned()), note: None });
     }
 
-    /// Adds a line to the container's `/etc/hosts`.
-    pub(crate) fn add_host(&mut self, entry: &str) {
-        let parent = "TaskTemplate.ContainerSpec.Hosts";
-        push(field(&mut self.spec, parent), json!(entry));
-        self.additions.push(Addition { parent, part: Part::Text(entry.to_owned()), note: None });
-    }
-
     pub(crate) fn has_added(&self, parent: &str, name: &str) -> bool {
         self.additions.iter().any(|addition| addition.field_of(parent) == Some(name))
     }
@@ -113,9 +102,7 @@ impl Service {
         if let Some(Value::Object(container)) =
             earlier.spec.pointer_mut("/TaskTemplate/ContainerSpec")
         {
-            container.retain(|name, value| {
-                !matches!(name.as_str(), "Mounts" | "Hosts") || items(value).next().is_some()
-            });
+            container.retain(|name, value| name != "Mounts" || items(value).next().is_some());
         }
         earlier
     }

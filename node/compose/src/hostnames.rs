@@ -4,6 +4,7 @@
 //! time. Under Compose, a service's name also leads to a container that is not healthy yet, so a health check may call it.
 
 use serde_json::{Value, json};
+use shoal_model::spec::networks::OWN_NAME_LABEL;
 use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::SubmittedSpec;
 
@@ -12,6 +13,7 @@ use crate::data::written_mounts;
 use crate::json::{items, text};
 
 const CONTAINER: &str = "TaskTemplate.ContainerSpec";
+const CONTAINER_LABELS: &str = "TaskTemplate.ContainerSpec.Labels";
 const HOSTNAME: &str = "Hostname";
 /// The service label with the host name of the container that was adopted.
 const ADOPTED_LABEL: &str = "x-shoal.hostname";
@@ -21,38 +23,22 @@ const MAX_NAME_CHARS: usize = 56;
 /// Must follow the decisions about the service's volumes.
 pub(crate) fn apply(service: &mut Service) {
     let fields = service.fields();
-    if fields.task_template.networks.iter().any(|network| network.target == "host") {
+    if let Some(name) = find_checked_name(service) {
+        service.add_field(CONTAINER_LABELS, OWN_NAME_LABEL, json!(name), None);
+    }
+    let is_on_host = fields.task_template.networks.iter().any(|network| network.target == "host");
+    if is_on_host || !fields.container().hostname.is_empty() {
         return;
     }
-    let checked = find_checked_name(service);
+    // An engine resolves host names itself, also between stacks, so this must not be a name by which the service is called.
+    let name = service.name.replace(['_', '.'], "-");
+    let name = String::from_iter(name.chars().take(MAX_NAME_CHARS));
     let is_single =
         fields.mode.count().is_some_and(|count| count <= 1) && fields.label(SCALE_LABEL).is_none();
-    let name = service.key.replace(['_', '.'], "-");
-    let name = String::from_iter(name.chars().take(MAX_NAME_CHARS));
-    let chosen = if !fields.container().hostname.is_empty() {
-        None
-    } else if written_mounts(&fields).any(|mount| mount.source.contains(".Task.Slot")) {
-        Some(format!("{name}-{{{{.Task.Slot}}}}"))
-    } else if is_single {
-        let checked = checked.clone().filter(|name| name.len() <= MAX_NAME_CHARS);
-        checked.or_else(|| written_mounts(&fields).next().map(|_| name))
-    } else {
-        None
-    };
-    if let Some(name) = chosen {
-        service.add_field(CONTAINER, HOSTNAME, json!(name), None);
-    }
-    resolve_locally(service, checked);
-}
-
-/// Lets the name lead to the task itself, which the engine already does for the host name.
-fn resolve_locally(service: &mut Service, name: Option<String>) {
-    let Some(name) = name else { return };
-    let fields = service.fields();
-    let mut hosts = fields.container().hosts.iter();
-    let is_listed = hosts.any(|entry| entry.split(' ').skip(1).any(|listed| listed == name));
-    if fields.container().hostname != name && !is_listed {
-        service.add_host(&format!("127.0.0.1 {name}"));
+    if written_mounts(&fields).any(|mount| mount.source.contains(".Task.Slot")) {
+        service.add_field(CONTAINER, HOSTNAME, json!(format!("{name}-{{{{.Task.Slot}}}}")), None);
+    } else if is_single && written_mounts(&fields).next().is_some() {
+        service.add_field(CONTAINER, HOSTNAME, json!(format!("{name}-1")), None);
     }
 }
 
@@ -69,8 +55,10 @@ fn is_used_as_host(command: &str, name: &str) -> bool {
     let is_in_name = |letter: char| letter.is_alphanumeric() || "-_.".contains(letter);
     command.match_indices(name).any(|(start, _)| {
         let (before, after) = (&command[..start], &command[start + name.len()..]);
-        let has_port =
-            after.strip_prefix([':', ' ']).is_some_and(|rest| rest.starts_with(char::is_numeric));
+        let has_port = after.strip_prefix([':', ' ']).is_some_and(|rest| {
+            let tail = rest.trim_start_matches(char::is_numeric);
+            tail.len() < rest.len() && !tail.starts_with('>')
+        });
         let before_quote = before.trim_end_matches(['"', '\'']);
         let follows_marker = ["//", "@", "/dev/tcp/", " -h ", " -H ", "host ", "host="]
             .iter()
@@ -87,19 +75,18 @@ fn is_used_as_host(command: &str, name: &str) -> bool {
 impl Service {
     /// Keeps the host name of the Compose container whose data the service takes over, unless the file names one.
     pub fn adopt_hostname(&mut self, name: &str) {
-        let fields = self.fields();
-        let is_per_slot = fields.container().hostname.contains("{{");
-        if name.is_empty()
-            || is_per_slot
-            || !self.has_added(CONTAINER, HOSTNAME)
-            || written_mounts(&fields).next().is_none()
-        {
+        let is_per_slot = self.fields().container().hostname.contains("{{");
+        if name.is_empty() || is_per_slot || !self.has_added(CONTAINER, HOSTNAME) {
             return;
         }
         self.container()[HOSTNAME] = json!(name);
         self.set_label(ADOPTED_LABEL, name);
-        let checked = find_checked_name(self);
-        resolve_locally(self, checked);
+        let note = format!(
+            "keeps the host name {name}. To keep it after `shoal down` too, add `hostname: {name}`"
+        );
+        if !self.notes.contains(&note) {
+            self.notes.push(note);
+        }
     }
 
     pub(crate) fn keep_adopted_hostname(&mut self, stored: &Value) {

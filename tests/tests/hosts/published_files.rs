@@ -49,6 +49,7 @@ fn a_published_file_deploys_as_it_is_and_its_files_can_be_copied_from_any_host()
         |host, script: &str, code, text| run_in_project(&bed, bed.host(host), script, code, text);
     run(0, "shoal deploy -y --timeout 60s", 0, "is taken for configuration")?;
     run(0, "shoal restart -y queue", 0, "")?;
+    run(0, "shoal run queue wget -qO- http://queue:5000/app.conf", 0, "setting")?;
     for host in 0..2 {
         println!("through host {host}");
         run(host, ONE_NODE, 0, "")?;
@@ -63,6 +64,7 @@ fn a_published_file_deploys_as_it_is_and_its_files_can_be_copied_from_any_host()
             cat out/in/link out/copy/sub/a out/sub/a out/sub/sub/a out/b out/c out/in/b | grep -c text";
         run(host, copies, 0, "7")?;
         run(host, "shoal exec queue stat -c owner=%u /data", 0, "owner=1000")?;
+        run(host, "shoal cp queue:/data/b -", 2, "neither a file nor")?;
         run(host, "shoal cp queue:/data/none out", 1, "none")?;
         run(host, "shoal cp app.conf queue:/data/none/", 1, "no directory")?;
     }

@@ -349,13 +349,16 @@ impl Plan {
 
     pub(super) fn data_left_behind(&self, volumes: &Survey) -> Vec<String> {
         let added = volumes.added_volumes(&self.stack);
-        let has_data = |name: &str| {
-            added.iter().any(|volume| volume.name == name && !volume.data_on.is_empty())
-        };
         let mut all = Vec::new();
         for (service, change) in self.changed() {
             let (old, new) =
                 (SubmittedSpec::of(self.cluster.spec_of(&service.name)), service.fields());
+            let pin = data::pinned_host(&new);
+            let has_data = |name: &str| {
+                let volume = added.iter().filter(|volume| volume.name == name);
+                let mut hosts = volume.flat_map(|volume| &volume.data_on);
+                hosts.any(|host| pin.as_ref().is_none_or(|pin| pin == host))
+            };
             let mut losses = self.stack.left_behind(&old, &new, !change.moves.is_empty(), has_data);
             for path in
                 self.anonymous_paths(service).filter(|path| anonymous::is_covered(&new, path))

@@ -101,14 +101,15 @@ impl StackFlag {
         named.retain(|spec| {
             spec.label(CONTAINER_NAME_LABEL) == Some(name) && !spec.name.contains('.')
         });
-        if similar.is_empty() && self.project_name.is_none() && named.len() <= 1 {
-            return Ok(named.pop().map_or_else(|| name.to_owned(), |spec| spec.name));
+        if similar.is_empty() && self.project_name.is_none() && named.is_empty() {
+            return Ok(name.to_owned());
         }
         let stack = self.find(target).await?;
         if let Some(found) = stack.as_ref().and_then(|stack| expand(stack, name, &names)) {
             return Ok(found);
         }
-        if let Some(spec) = named.iter().find(|spec| spec.stack() == stack.as_deref()) {
+        named.retain(|spec| stack.is_none() || spec.stack() == stack.as_deref());
+        if let [spec] = &named[..] {
             return Ok(spec.name.clone());
         }
         let scope = stack.map(|stack| format!(" in stack {stack}")).unwrap_or_default();

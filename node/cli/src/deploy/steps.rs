@@ -9,20 +9,29 @@ use shoal_release::{Change, Step, Work, wait_for_migrations};
 
 use super::plan::{Plan, Purpose};
 
-/// Whether the service depends on a job that has yet to run, and that prepares one of its replicated volumes.
-fn is_awaited_by_job(plan: &Plan, service: &Service) -> bool {
+/// The dependencies that cannot run before the service is stored: the jobs that prepare one of its replicated volumes, and those that
+/// wait for such a job. Only one that is not available yet qualifies, because the cluster's start order accepts any version.
+fn find_circular_dependencies(plan: &Plan, service: &Service) -> BTreeSet<String> {
     let (spec, unready) = (service.fields(), plan.cluster.unready());
-    let dependencies =
-        plan.stack.services.iter().filter(|other| service.dependencies.contains(&other.key));
-    dependencies.map(Service::fields).any(|job| {
+    let pending = Vec::from_iter(plan.stack.services.iter().filter(|other| {
+        service.dependencies.contains(&other.key)
+            && (plan.cluster.spec_of(&other.name).is_null()
+                || unready.contains(&other.name.as_str()))
+    }));
+    let prepares = |other: &Service| {
+        let job = other.fields();
         let is_shared = |volume| spec.task_template.volume_names().any(|own| own == volume);
         job.mode.kind().is_job()
-            && (plan.cluster.spec_of(&job.name).is_null() || unready.contains(&job.name.as_str()))
             && job
                 .task_template
                 .volume_names()
                 .any(|volume| is_replicated(&job, volume) && is_shared(volume))
-    })
+    };
+    let jobs = Vec::from_iter(pending.iter().filter(|other| prepares(other)).map(|job| &job.key));
+    let circular = pending.iter().filter(|other| {
+        jobs.iter().any(|job| **job == other.key || other.dependencies.contains(*job))
+    });
+    circular.map(|other| other.name.clone()).collect()
 }
 
 pub(super) fn steps_of(plan: &Plan) -> Vec<Step> {
@@ -46,9 +55,7 @@ pub(super) fn steps_of(plan: &Plan) -> Vec<Step> {
         let dependencies =
             plan.stack.services.iter().filter(|other| service.dependencies.contains(&other.key));
         step.after.extend(dependencies.map(|other| other.name.clone()));
-        if kind == Change::Create && is_awaited_by_job(plan, service) {
-            step.left_to_cluster = step.after.clone();
-        }
+        step.left_to_cluster = find_circular_dependencies(plan, service);
         if !spec.all_ports().is_empty() {
             // The plan has counted on an earlier service to give up the port.
             let holders = steps.iter().filter(|other| share_port(&stored(&other.name), &spec));

@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 use shoal_model::spec::is_equivalent;
+use shoal_model::spec::networks::OWN_NAME_LABEL;
 
 use super::{LAPTOP, bind, project, stack, volume};
 use crate::{Service, translate};
@@ -11,10 +12,11 @@ fn service(mut source: Value) -> Service {
     stack(json!({"my_db": source})).services.remove(0)
 }
 
-/// The host name, and the added lines of `/etc/hosts`.
+/// The host name, and the name that leads to the task itself.
 fn names(service: &Service) -> (String, String) {
     let fields = service.fields();
-    (fields.container().hostname.clone(), fields.container().hosts.join(","))
+    let own = fields.container().labels.get(OWN_NAME_LABEL).cloned();
+    (fields.container().hostname.clone(), own.unwrap_or_default())
 }
 
 fn checked(command: &str) -> Value {
@@ -26,9 +28,12 @@ fn a_service_with_data_keeps_its_host_name() {
     let data = [volume("data")];
     for (source, expected) in [
         (json!({}), ""),
-        (json!({"volumes": data}), "my-db"),
+        (json!({"volumes": data}), "shop-my-db-1"),
         (json!({"volumes": data, "hostname": "mine"}), "mine"),
-        (json!({"volumes": data, "scale": 3, "x-shoal": {"group": true}}), "my-db-{{.Task.Slot}}"),
+        (
+            json!({"volumes": data, "scale": 3, "x-shoal": {"group": true}}),
+            "shop-my-db-{{.Task.Slot}}",
+        ),
         (json!({"volumes": [volume("nfs")], "scale": 2}), ""),
     ] {
         assert_eq!(names(&service(source.clone())).0, expected, "{source}");
@@ -40,17 +45,15 @@ fn a_check_reaches_its_own_task_by_the_name_of_the_service() {
     for command in
         ["curl http://my_db/up", "nc -z my_db 80", "mongosh --host my_db", "psql x://u:p@my_db/d"]
     {
-        assert_eq!(names(&service(checked(command))), ("my_db".into(), "".into()), "{command}");
+        assert_eq!(names(&service(checked(command))), ("".into(), "my_db".into()), "{command}");
     }
-    for command in
-        ["my_db --ping", "pg_isready -U my_db", "curl http://my_db2", "psql x://my_db:1p@localhost"]
-    {
+    for command in [
+        "my_db --ping",
+        "pg_isready -U my_db 2>/dev/null",
+        "curl http://my_db2",
+        "psql x://my_db:1p@localhost",
+    ] {
         assert_eq!(names(&service(checked(command))), ("".into(), "".into()), "{command}");
-    }
-    for (key, value, hostname) in [("scale", json!(2), ""), ("hostname", json!("mine"), "mine")] {
-        let mut source = checked("curl my_db:80");
-        source[key] = value;
-        assert_eq!(names(&service(source)), (hostname.into(), "127.0.0.1 my_db".into()));
     }
 }
 
@@ -67,13 +70,13 @@ fn a_running_task_is_not_restarted_for_a_name_and_an_adopted_name_stays() {
     };
     let earlier = file("db:1").without_new_additions(&json!({})).spec;
     assert!(is_equivalent(&deploy(file("db:1"), &earlier).spec, &earlier));
-    assert_eq!(names(&deploy(file("db:2"), &earlier)).0, "my_db");
+    assert_eq!(names(&deploy(file("db:2"), &earlier)).0, "shop-my-db-1");
 
     let mut adopted = file("db:1");
     adopted.adopt_hostname("0123456789ab");
     assert!(is_equivalent(&deploy(file("db:1"), &adopted.spec).spec, &adopted.spec));
     let updated = deploy(file("db:2"), &adopted.spec);
-    assert_eq!(names(&updated), ("0123456789ab".into(), "127.0.0.1 my_db".into()));
+    assert_eq!(names(&updated), ("0123456789ab".into(), "my_db".into()));
 }
 
 #[test]

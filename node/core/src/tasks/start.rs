@@ -14,6 +14,7 @@ use shoal_model::slot::{Epoch, PortStatus, SlotId, TemplateId};
 use shoal_model::spec::controller::{format_uid, pod_uid};
 use shoal_model::spec::files::TaskFiles;
 use shoal_model::spec::lifecycle::TaskField;
+use shoal_model::spec::networks::OWN_NAME_LABEL;
 use shoal_model::spec::schema::TaskTemplate;
 use shoal_model::spec::template::TemplateError;
 
@@ -154,6 +155,12 @@ pub(crate) fn start_task(
     if let Some(container) = &mut template.container_spec {
         generic::add_to_env(&mut container.env, &resources);
         container.env.extend(variables);
+        // A predeploy job and a one-off container have the service's labels, but are its clients.
+        if let (Some(name), Some(address), None) =
+            (container.labels.get(OWN_NAME_LABEL), address, &service.job)
+        {
+            container.hosts.push(format!("{address} {name}"));
+        }
     }
     if let (Some(account), Some(composition), Some(attachment)) =
         (&files.account, &mut files.composition, networking.networks.first())

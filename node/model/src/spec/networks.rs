@@ -9,6 +9,9 @@ use serde::{Deserialize, Serialize};
 use crate::slot::{PortStatus, Protocol};
 use crate::spec::{SpecError, SubmittedSpec, invalid, private_ports};
 
+/// The container label with a name of the service that leads to the task itself, for its health check. `shoal deploy` sets it.
+pub const OWN_NAME_LABEL: &str = "x-shoal.own-name";
+
 /// Maximum number of networks per service. A task's addresses must fit into one fact.
 const MAX_NETWORKS: usize = 256;
 /// The range from which unspecified published ports are allocated, as in Swarm.
