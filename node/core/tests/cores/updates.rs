@@ -291,10 +291,11 @@ fn a_service_that_was_scaled_to_zero_starts_only_its_new_version() {
         scale(spec, 0);
     });
     update.pass(30);
+    update.host.starts.clear();
     update.host.update(|spec| {
         spec["TaskTemplate"]["ContainerSpec"]["Image"] = json!("newer");
         scale(spec, 3);
     });
     update.pass(5);
-    assert_eq!((update.old_slots(), update.slots(false)), (vec![], vec![1, 2, 3]));
+    assert_eq!((update.host.starts.len(), update.slots(false)), (3, vec![1, 2, 3]));
 }
