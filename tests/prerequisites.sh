@@ -255,6 +255,7 @@ find_compose() {
         lacks "Docker Compose" builds::
         lacks "Docker Compose" ci::
         lacks "Docker Compose" deploy::
+        lacks "Docker Compose" directories::
         lacks "Docker Compose" example::
         lacks "Docker Compose" hardware::a_cdi_
         lacks "Docker Compose" laptop::

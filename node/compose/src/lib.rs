@@ -10,6 +10,7 @@ mod assets;
 mod container;
 pub mod data;
 mod defaults;
+mod directories;
 mod domains;
 mod hardware;
 mod hostnames;
@@ -35,6 +36,7 @@ use serde_json::Value;
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 
 pub use additions::Addition;
+pub use directories::{DIRECTORY_LABEL, Directory};
 pub use keys::{accepted_keys, honoured_keys, refused_keys};
 pub use storage::REPLICATION_NOTE;
 pub use translator::{translate, translate_partially};
@@ -52,6 +54,17 @@ pub struct Stack {
     pub assets: Vec<Asset>,
     /// The volumes and host paths whose data need not move with a service: it is on a share, or declared to be per host.
     pub shared_sources: BTreeSet<String>,
+    pub directories: Vec<Directory>,
+}
+
+impl Stack {
+    /// The directories that its services get as volumes.
+    pub fn mounted_directories(&self) -> Vec<&Directory> {
+        let is_mounted = |directory: &&Directory| {
+            self.services.iter().any(|service| storage::mounts(service, &directory.volume))
+        };
+        self.directories.iter().filter(is_mounted).collect()
+    }
 }
 
 /// The name in the cluster of a service of a Compose file. A key may have dots, unlike that name. It remains the service's DNS alias.
@@ -133,6 +146,8 @@ pub trait Environment {
     fn read_files(&self, path: &str) -> Result<Vec<ProjectFile>, String>;
     /// Whether it is certain that nothing exists at a path in the project directory.
     fn is_missing(&self, path: &str) -> bool;
+    /// Whether a path is a directory, or stands for one: it is missing, or has been moved into a volume.
+    fn is_directory(&self, path: &str) -> bool;
     /// The variables that the project uses although they are not set.
     fn unset_variables(&self) -> &[String];
     fn read_variable(&self, name: &str) -> Result<String, String>;

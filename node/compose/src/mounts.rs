@@ -1,7 +1,7 @@
 //! Translates volumes, tmpfs mounts and bind mounts.
 //!
 //! After a failover, a bind mount would show another host's directory. Read-only project files are therefore copied into the
-//! cluster, and a service that writes to a host's directory must be pinned to that host, unless the file declares the
+//! cluster, and its writable directories have become [volumes](crate::directories). A service that writes any other path must be pinned to that host, unless the file declares the
 //! directory to be on a share, or to be per host.
 
 use serde_json::{Value, json};
@@ -10,7 +10,8 @@ use shoal_model::spec::volumes::PER_HOST;
 use shoal_model::units::parse_size;
 
 use crate::assets::parse_mode;
-use crate::data::{is_below, is_pin, is_system_path, pinned_host, written_host_path};
+use crate::data::{is_below, is_system_path, pinned_host, written_host_path};
+use crate::directories::{DIRECTORY_LABEL, holds_sources, stays_on_host};
 use crate::json::{entries, items, push, scalar, text};
 use crate::translator::Translator;
 use crate::{ProjectFile, Service};
@@ -68,7 +69,9 @@ impl Translator<'_> {
                     }
                 } else {
                     mount["Source"] = json!(self.name_of(origin, definition));
-                    if definition["external"] != true {
+                    if definition["labels"][DIRECTORY_LABEL].is_string() {
+                        options["Labels"] = definition["labels"].clone();
+                    } else if definition["external"] != true {
                         options["Labels"] = self.labels(&definition["labels"]);
                     }
                     if !definition["driver"].is_null() || !definition["driver_opts"].is_null() {
@@ -194,6 +197,8 @@ impl Translator<'_> {
                     format!("It cannot be copied into the cluster ({reason}). Put it in the image")
                 }
             }
+        } else if holds_sources(self.project, self.environment.project_directory(), path) {
+            "It holds the project's sources, so it cannot become a volume. Put the code in the image and move this mount to a file for development, or mount only the directories with data".to_owned()
         } else if !is_read_only && self.read_project_files(path, is_in_project).is_ok() {
             "Use a named volume to have the data replicated, add :ro if the service only reads these files"
                 .to_owned()
@@ -309,9 +314,7 @@ impl Translator<'_> {
     fn is_configuration(&self, path: &str) -> bool {
         let directory = self.environment.project_directory();
         let is_written = entries(&self.project["services"]).any(|(_, service)| {
-            let constraints = items(&service["deploy"]["placement"]["constraints"]);
-            let stays = text(&service["deploy"]["mode"]).starts_with("global")
-                || constraints.map(text).any(is_pin);
+            let stays = stays_on_host(service);
             items(&service["volumes"]).any(|volume| {
                 let other = text(&volume["source"]);
                 volume["type"] == "bind"
@@ -347,7 +350,7 @@ impl Translator<'_> {
             let settings = if is_below(path, self.environment.project_directory()) {
                 ""
             } else {
-                ". Only if every host mounts the same network share there, list the path in x-shoal.host_paths. If each host may have its own files, such as logs, list it in x-shoal.per_host"
+                ". To turn a directory into a replicated volume, list it in x-shoal.volumes_from_paths. Only if every host mounts the same network share there, list the path in x-shoal.host_paths. If each host may have its own files, such as logs, list it in x-shoal.per_host"
             };
             return Err(format!(
                 "{path} would be missing or different after a failover. {alternative}, or add a top-level setting to the main file: `x-shoal: {{pin: {}}}` keeps such services on that host{settings}",

@@ -1,6 +1,7 @@
 //! Translations of projects in the form that `docker compose config` prints.
 
 mod defaults;
+mod directories;
 mod domains;
 mod hardware;
 mod member_groups;
@@ -51,6 +52,10 @@ impl Environment for Machine {
 
     fn is_missing(&self, path: &str) -> bool {
         self.read_files(path).is_err()
+    }
+
+    fn is_directory(&self, path: &str) -> bool {
+        path.contains("/state")
     }
 
     fn unset_variables(&self) -> &[String] {

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use shoal_model::spec::schema::STACK_LABEL;
 
 use crate::json::{entries, items, remove_nulls, text};
-use crate::{Environment, Stack, defaults, keys};
+use crate::{Environment, Stack, defaults, directories, keys};
 
 pub(crate) struct Translator<'a> {
     pub(crate) project: &'a Value,
@@ -26,14 +26,11 @@ pub fn translate(project: &Value, environment: &dyn Environment) -> Result<Stack
 
 /// Returns the refusals together with what could be translated. If there are any, the stack serves only to find further obstacles.
 pub fn translate_partially(project: &Value, environment: &dyn Environment) -> (Stack, Vec<String>) {
-    let stack = Stack { name: text(&project["name"]).to_owned(), ..Stack::default() };
-    let mut translator = Translator {
-        project,
-        environment,
-        stack,
-        refusals: keys::check(project),
-        missing_paths: BTreeSet::new(),
-    };
+    let (refusals, directories) = (keys::check(project), directories::find(project, environment));
+    let project = &directories::replace(project, &directories);
+    let stack = Stack { name: text(&project["name"]).to_owned(), directories, ..Stack::default() };
+    let mut translator =
+        Translator { project, environment, stack, refusals, missing_paths: BTreeSet::new() };
     translator.check_variables();
     translator.check_settings();
     for (key, source) in entries(&project["services"]) {
@@ -91,6 +88,10 @@ impl Translator<'_> {
         }
         if !(settings["build_on"].is_null() || settings["build_on"].is_string()) {
             self.refusals.push("x-shoal.build_on: expected a host's name, or local".to_owned());
+        }
+        if !is_path_list(&settings["volumes_from_paths"]) {
+            self.refusals
+                .push("x-shoal.volumes_from_paths: expected [/ABSOLUTE/DIRECTORY]".to_owned());
         }
         if !is_valid {
             self.refusals.push(

@@ -72,6 +72,10 @@ impl ConflictCopyDir {
             crash::point();
             swap_dirs(&self.root, root).map_err(Error::file("move", &self.root))?;
             crash::point();
+        } else if !is_occupied {
+            // An empty directory has nothing but its owner and mode.
+            copy_permissions(root, &self.root).map_err(Error::file("change the owner of", root))?;
+            sync_directory(root)?;
         }
         self.sync_parents(root)?;
         remove_if_present(&self.marker)

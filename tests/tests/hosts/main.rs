@@ -20,6 +20,7 @@ mod conformance;
 mod database;
 mod deploy;
 mod direct_io;
+mod directories;
 mod dns_hooks;
 mod doctor;
 mod durability;

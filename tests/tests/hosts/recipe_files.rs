@@ -33,6 +33,10 @@ impl Environment for Laptop {
         true
     }
 
+    fn is_directory(&self, path: &str) -> bool {
+        std::path::Path::new(path).is_dir()
+    }
+
     fn unset_variables(&self) -> &[String] {
         &[]
     }

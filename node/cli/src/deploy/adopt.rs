@@ -14,6 +14,7 @@ use shoal_wire::containers::{InspectedContainer, ListedContainer, RestartPolicy}
 use super::Project;
 use super::apply::{self, Options};
 use super::builds::Builds;
+use super::directories::moves::Moves;
 use super::driver::Finished;
 use super::environment::list_containers;
 use super::old_project::{OldProject, describe_own_files, is_pinned};
@@ -50,7 +51,8 @@ pub(super) async fn run(
     };
     let finish = format!("To finish it, run `shoal deploy --adopt` again on {host}");
     if !old.is_replaced {
-        let remedy = format!("{finish}. To return to Compose, run {}", old.original.way_back(name));
+        let remedy =
+            format!("{finish}. To return to Compose, run {}", way_back(old, &project.stack));
         let tracker = Tracker::begin(client, operation(remedy, true)).await?;
         Box::pin(switch(client, old, project, options, release, tracker)).await?;
     }
@@ -64,6 +66,16 @@ pub(super) async fn run(
     finished.await.map_err(|failure| {
         Failure::new(failure.code, format!("{failure}\nThe stack has replaced Compose's containers, but may not fail over yet. {finish}"))
     })
+}
+
+fn way_back(old: &OldProject, stack: &Stack) -> String {
+    let commands = old.original.way_back(&stack.name);
+    if stack.directories.is_empty() {
+        return commands;
+    }
+    format!(
+        "{commands}. Before the start, put back each moved directory as the file in its place explains"
+    )
 }
 
 async fn roll_out(client: &Client, plan: &Plan, options: &Options, release: &Release) -> Outcome {
@@ -115,26 +127,28 @@ async fn switch(
                 "stack {name} has changed since the plan was made: run the command again. Nothing was changed"
             )));
         }
+        let moves = Moves::prepare(client, &project.stack).await?;
         let plan = Plan::new(client, held, project.cluster.clone(), Purpose::Deploy).await?;
         let mut original = old.original.clone();
         original.created.extend(paths_of_new_objects(&plan));
         let plan = apply::prepare(client, plan).await?;
         original.save(client, name).await?;
-        Ok::<_, Failure>((plan, Vec::from_iter(original.created)))
+        Ok::<_, Failure>((plan, Vec::from_iter(original.created), moves))
     };
-    let (plan, created) = match prepared.await {
+    let (plan, created, moves) = match prepared.await {
         Ok(prepared) => prepared,
         Err(failure) => {
             tracker.end(Ending::Unchanged).await;
             return Err(failure);
         }
     };
-    let way_back = old.original.way_back(name);
+    let way_back = way_back(old, &project.stack);
     note(format!(
         "if this command is killed, run it again. To return to Compose instead, run {way_back}"
     ));
     let switched = async {
         stop(client, old).await?;
+        move_directories(&moves, project)?;
         roll_out(client, &plan, options, release).await
     };
     let Err(failure) = switched.await else {
@@ -148,7 +162,7 @@ async fn switch(
         tracker.end(Ending::Unfinished).await;
         return Err(Failure::failed(message));
     }
-    if let Err(error) = interrupt::shield(undo(client, old, name, &created)).await {
+    if let Err(error) = interrupt::shield(undo(client, old, name, &created, &moves)).await {
         let message =
             format!("{failure}\nThe adoption could not be undone: {error}. Run {way_back}");
         tracker.end(Ending::Unfinished).await;
@@ -167,6 +181,17 @@ async fn switch(
         note(format!("warning: `shoal status` still lists the adoption: {error}"));
     }
     Err(Failure::failed(message))
+}
+
+fn move_directories(moves: &Moves, project: &Project<'_>) -> Outcome {
+    moves.enter()?;
+    // Compose's description of the project does not say which files it has read, such as an `env_file`.
+    if moves.is_empty() || project.compose.load().is_ok_and(|model| model == project.model) {
+        return Ok(());
+    }
+    Err(Failure::failed(
+        "the project is no longer the same without its mounted directories: move the files that Compose reads, such as an env_file, out of them",
+    ))
 }
 
 /// The API paths of the networks, secrets and configs that the plan creates.
@@ -196,8 +221,10 @@ async fn finish_adoption(
     for container in &old.containers {
         if let Some(data) = describe_own_data(client, old, container, &project.stack).await {
             let name = container.name();
+            // `docker cp` mounts the container's directories, and fails on the marker of a moved one.
+            let command = if project.stack.directories.is_empty() { "cp" } else { "export" };
             note(escape::line(&format!(
-                "warning: kept the stopped container {name}, because it has files that the stack lacks: {data}. Save what you need with `docker cp`, and then run `docker rm {name}`"
+                "warning: kept the stopped container {name}, because it has files that the stack lacks: {data}. Save what you need with `docker {command}`, and then run `docker rm {name}`"
             )));
         } else {
             client.delete(&format!("/containers/{}", container.id)).await?;
@@ -236,7 +263,13 @@ async fn stop(client: &Client, old: &OldProject) -> Outcome {
 }
 
 /// `created` has the paths of the objects that the adoption has added for the services.
-async fn undo(client: &Client, old: &OldProject, stack: &str, created: &[String]) -> Outcome {
+async fn undo(
+    client: &Client,
+    old: &OldProject,
+    stack: &str,
+    created: &[String],
+    moves: &Moves,
+) -> Outcome {
     let services = client.services_of(stack).await?;
     for service in &services {
         note(format!("removing {}", service.name()));
@@ -253,6 +286,7 @@ async fn undo(client: &Client, old: &OldProject, stack: &str, created: &[String]
             return Err(Failure::failed("a task of the stack is still running"));
         }
     }
+    moves.undo()?;
     let states = old
         .containers
         .iter()

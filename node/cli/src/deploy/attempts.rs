@@ -6,6 +6,7 @@
 use serde_json::json;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::STACK_LABEL;
+use shoal_secrets::credentials;
 
 use crate::client::docker::Asset;
 use crate::client::{Client, Filters};
@@ -14,6 +15,8 @@ use crate::exit::{Failure, Outcome};
 /// Secret and config label: Set by `shoal deploy --if-new` and `shoal service pull`: the commit or image of their last
 /// rollout.
 pub(super) const LABEL: &str = "shoal.last-attempt";
+
+const MAX_NAME_LENGTH: usize = 64;
 
 pub(super) struct LastAttempt {
     name: String,
@@ -34,6 +37,26 @@ impl LastAttempt {
             client.assets(AssetKind::Config, Some(&Filters::by("names", [&name]))).await?;
         let config = configs.into_iter().find(|config| config.name() == name);
         Ok(Self { name, stack: stack.map(str::to_owned), config })
+    }
+
+    /// Like [`Self::read`], for a record of a stack that no other stack may share. A long name is cut off, and those of previews
+    /// may differ only at their ends.
+    pub(super) async fn read_unique(
+        client: &Client,
+        stack: &str,
+        suffix: &str,
+    ) -> Result<Self, Failure> {
+        let room = (MAX_NAME_LENGTH - 1 - suffix.len()).min(50);
+        let owner = if stack.len() < room {
+            stack.to_owned()
+        } else {
+            format!(
+                "{stack:.start$}-{:.8}",
+                credentials::hash(stack.as_bytes()).0,
+                start = room - 9
+            )
+        };
+        Self::read(client, &owner, suffix, Some(stack)).await
     }
 
     pub(super) fn is(&self, value: &str) -> bool {

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use shoal_model::io::releases::REMOVAL_PREFIX;
 use shoal_model::spec::files::AssetKind;
-use shoal_secrets::credentials;
 use shoal_wire::v1::NewRelease;
 
 use self::plan::{Inventory, Ownership, Plan, RECORD};
@@ -55,12 +54,7 @@ pub(crate) struct RemovalFlags {
 }
 
 async fn read_record(client: &Client, stack: &str) -> Result<LastAttempt, Failure> {
-    // A long name is cut off, and those of previews may differ only at their ends.
-    let owner = match stack.len() {
-        ..50 => stack.to_owned(),
-        _ => format!("{stack:.41}-{:.8}", credentials::hash(stack.as_bytes()).0),
-    };
-    LastAttempt::read(client, &owner, RECORD, Some(stack)).await
+    LastAttempt::read_unique(client, stack, RECORD).await
 }
 
 async fn list_assets(client: &Client, stack: &str) -> Result<Vec<(AssetKind, Asset)>, Failure> {
@@ -82,7 +76,8 @@ async fn make_plan(
     let record = read_record(client, stack).await?.value();
     let ownership = Ownership::new(stack, record.as_deref(), &services, external);
     let inventory = Inventory {
-        volumes: FoundVolumes::read(client, stack, &ownership.own).await?,
+        volumes: FoundVolumes::read(client, stack, &(&ownership.own | &ownership.directories))
+            .await?,
         all_configs: client.assets(AssetKind::Config, None).await?,
         networks: client.networks(Some(&Filters::by_stack(stack))).await?,
         assets: list_assets(client, stack).await?,

@@ -107,6 +107,14 @@ impl Environment for LocalEnvironment<'_> {
         matches!(Path::new(path).try_exists(), Ok(false))
     }
 
+    fn is_directory(&self, path: &str) -> bool {
+        let (path, root) = (Path::new(path), &self.compose.directory);
+        // A link in the project may lead to a share, or out of a repository.
+        let mut parents = path.ancestors().skip(1).take_while(|parent| parent != root);
+        let is_behind_link = path.starts_with(root) && parents.any(Path::is_symlink);
+        !is_behind_link && super::directories::is_directory(path)
+    }
+
     fn unset_variables(&self) -> &[String] {
         self.compose.unset_variables()
     }

@@ -15,6 +15,7 @@ mod attempts;
 mod builder;
 mod builds;
 mod compose;
+mod directories;
 mod domains;
 pub(crate) mod down;
 mod driver;
@@ -64,6 +65,7 @@ use self::access::WiderAccess;
 use self::attempts::LastAttempt;
 use self::builds::Builds;
 use self::compose::Compose;
+use self::directories::{Directories, DirectoryFlags};
 use self::environment::LocalEnvironment;
 use self::git::Checkout;
 use self::old_project::OldProject;
@@ -147,6 +149,8 @@ pub(crate) struct DeployFlags {
     /// Proceed although a service would lose access to a volume or directory; only anonymous volumes are deleted
     #[arg(long)]
     leave_data: bool,
+    #[command(flatten)]
+    directories: DirectoryFlags,
     /// Deploy each commit only once, and afterwards only report differences; for scheduled jobs
     #[arg(long, requires = "git", conflicts_with_all = ["detach", "services"])]
     if_new: bool,
@@ -283,7 +287,21 @@ async fn show_difference(target: &Target, project: &Project<'_>, flags: &DiffFla
         routes::check(&plan, &volumes.others).and(domains::check(&target.client, &plan).await);
     let renames = Box::pin(successors::check(&target.client, &plan)).await;
     let ports = ingress_ports::check(&target.client, &plan).await;
-    let checks = [origin, containers.map(drop), writers, routes, ports, renames, data];
+    let undecided = DirectoryFlags::default();
+    let directories = Directories::plan(&target.client, project, &volumes, None, &undecided).await;
+    if let (Ok(directories), false) = (&directories, flags.format == Format::Json) {
+        directories.print()?;
+    }
+    let checks = [
+        origin,
+        containers.map(drop),
+        writers,
+        routes,
+        ports,
+        renames,
+        data,
+        directories.map(drop),
+    ];
     for refusal in checks.into_iter().filter_map(Result::err) {
         note(format!("warning: a deploy would be refused: {refusal}"));
     }
@@ -403,7 +421,7 @@ async fn plan_and_apply(
     flags: &DeployFlags,
 ) -> Result<Attempt, Failure> {
     let plan = review(client, project, old.as_ref(), flags).await?;
-    let unshared_paths = plan.changes.unshared_paths.clone();
+    let unshared_paths = plan.0.changes.unshared_paths.clone();
     let attempt =
         Box::pin(confirm_and_apply(client, project, plan, old, origins, builds, flags)).await;
     // The rollout's output has pushed the plan off the screen.
@@ -420,7 +438,7 @@ async fn plan_and_apply(
 async fn confirm_and_apply(
     client: &Client,
     project: &Project<'_>,
-    plan: Plan,
+    (plan, directories): (Plan, Directories),
     old: Option<OldProject>,
     origins: Origins,
     builds: &Builds,
@@ -429,6 +447,7 @@ async fn confirm_and_apply(
     let (has_changes, mut options) = (!plan.is_empty() || old.is_some(), flags.options());
     if !has_changes && (flags.detach || !history::is_unsettled(&project.history)) {
         builds.publish(client).await?;
+        Box::pin(directories.apply(client, &plan.stack)).await?;
         origins.save(client).await;
         return apply::check(client, &plan, &options).await.map(|()| Attempt::Done);
     }
@@ -448,6 +467,7 @@ async fn confirm_and_apply(
     if let Some(old) = old {
         let adopted = async {
             builds.publish(client).await?;
+            Box::pin(directories.apply(client, &plan.stack)).await?;
             Box::pin(adopt::run(client, &old, project, &options, &release)).await
         };
         release.end_with(adopted.await).await?;
@@ -458,6 +478,7 @@ async fn confirm_and_apply(
     let mut access = WiderAccess::of(&plan);
     let finished = async {
         builds.publish(client).await?;
+        Box::pin(directories.apply(client, &plan.stack)).await?;
         let plan = apply::prepare(client, plan).await?;
         origins.save(client).await;
         project.is_failure_final.set(true);
@@ -475,7 +496,7 @@ async fn review(
     project: &Project<'_>,
     old: Option<&OldProject>,
     flags: &DeployFlags,
-) -> Result<Plan, Failure> {
+) -> Result<(Plan, Directories), Failure> {
     let plan = project.plan(client, flags.project.prune, Fencing::Propose).await?;
     let volumes = Survey::take(client, &plan.stack).await?;
     report::print(&plan, &volumes)?;
@@ -484,7 +505,15 @@ async fn review(
         old.warn_of_neighbours(client).await?;
     }
     let unreplaced = old.filter(|old| !old.is_replaced);
+    let directories =
+        Directories::plan(client, project, &volumes, unreplaced, &flags.directories).await;
+    let (directories, filling) = match directories {
+        Ok(directories) => (directories, Ok(())),
+        Err(failure) => (Directories::default(), Err(failure)),
+    };
+    directories.print()?;
     refuse_all([
+        filling,
         unreplaced.map_or(Ok(()), |old| volumes.check_adoption(&plan.stack, &old.host.name)),
         volumes.check_writers(&plan, project.directory(), old),
         routes::check(&plan, &volumes.others),
@@ -493,7 +522,7 @@ async fn review(
         Box::pin(successors::check(client, &plan)).await,
         check_data(client, &plan, &volumes, unreplaced, &flags.project, flags.leave_data).await,
     ])?;
-    Ok(plan)
+    Ok((plan, directories))
 }
 
 async fn check_data(

@@ -1,13 +1,13 @@
 //! The containers that `docker compose` has for the project on the node's host, and the data that an adoption must not lose.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Deserialize;
 use shoal_compose::data::{is_system_path, pinned_host, written_mounts};
 use shoal_compose::{Service, Stack};
-use shoal_model::spec::schema::SubmittedSpec;
+use shoal_model::spec::schema::{Mount, SubmittedSpec};
 use shoal_wire::containers::{InspectedContainer, ListedContainer};
 use shoal_wire::v1::Member;
 
@@ -202,9 +202,10 @@ impl OldProject {
                 continue;
             }
             let mut mounts = new.container().mounts.iter();
-            if !mounts
-                .any(|kept| kept.source == source && Path::new(&kept.target) == Path::new(target))
-            {
+            if !mounts.any(|kept| {
+                original_source(kept, stack) == Path::new(source)
+                    && Path::new(&kept.target) == Path::new(target)
+            }) {
                 let remedy = if mount.is_volume() {
                     "Mount a volume there that has `external: true` and this `name`"
                 } else {
@@ -219,6 +220,14 @@ impl OldProject {
             }
         }
         losses
+    }
+}
+
+/// The source that a mount has under Compose.
+fn original_source(mount: &Mount, stack: &Stack) -> PathBuf {
+    match stack.directories.iter().find(|directory| directory.volume == mount.source) {
+        Some(directory) => Path::new(&directory.path).join(&mount.volume_options.subpath),
+        None => PathBuf::from(&mount.source),
     }
 }
 

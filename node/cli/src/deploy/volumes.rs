@@ -88,6 +88,20 @@ impl Survey {
         })
     }
 
+    /// Whether the cluster replicates a volume. Unlike the other methods, it knows the volumes that the stack does not mount.
+    pub(super) fn is_replicated(&self, name: &str) -> bool {
+        self.writers.contains_key(name)
+    }
+
+    /// Whether a volume is replicated, has files on a host, or is mounted by the stack's present services.
+    pub(super) fn may_have_data(&self, name: &str) -> bool {
+        let mounts =
+            |spec: &SubmittedSpec| spec.task_template.volume_names().any(|its| its == name);
+        self.is_replicated(name)
+            || self.holders(name).any(|(_, volume)| volume.has_files)
+            || self.stored.iter().any(mounts)
+    }
+
     pub(super) fn added_volumes(&self, stack: &Stack) -> Vec<AddedVolume> {
         let mut names = local_volumes(stack);
         for spec in &self.stored {

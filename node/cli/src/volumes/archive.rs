@@ -138,13 +138,36 @@ pub(super) async fn import(
         return Err(Failure::usage("name a tar archive, or pipe one into this command"));
     }
     let name = path.map_or("standard input".into(), Path::to_string_lossy);
-    let unreadable = |error: io::Error| {
-        Failure::failed(format!("cannot read {name}: {error}. Volume {volume} is unchanged"))
-    };
     let stdin = || io::stdin().as_fd().try_clone_to_owned().map(File::from);
-    let file = path.map_or_else(stdin, File::open).map_err(unreadable)?;
+    let file =
+        path.map_or_else(stdin, File::open).map_err(|error| unreadable(&name, volume, &error))?;
     let total =
         file.metadata().ok().filter(|metadata| metadata.is_file()).map(|metadata| metadata.len());
+    send(client, volume, node, (&name, file, total), quiet).await
+}
+
+/// Imports an archive that is made on the fly from the files of `name`.
+pub(crate) async fn import_from(
+    client: &Client,
+    volume: &str,
+    node: Option<&str>,
+    name: &str,
+    archive: impl Read + Send + 'static,
+) -> Outcome {
+    send(client, volume, node, (name, archive, None), false).await
+}
+
+fn unreadable(name: &str, volume: &str, error: &io::Error) -> Failure {
+    Failure::failed(format!("cannot read {name}: {error}. Volume {volume} is unchanged"))
+}
+
+async fn send(
+    client: &Client,
+    volume: &str,
+    node: Option<&str>,
+    (name, file, total): (&str, impl Read + Send + 'static, Option<u64>),
+    quiet: bool,
+) -> Outcome {
     let earlier_copies = way_back::list_ids(client, &[volume]).await;
     let tracker =
         Tracker::begin(client, Operation { earlier_copies, ..describe_import(volume) }).await?;
@@ -178,8 +201,9 @@ pub(super) async fn import(
         Err(_) => Ending::Unchanged,
     };
     tracker.end(ending).await;
-    let imported =
-        result.map_err(|error| read_error.map_or_else(|_| restore_failure(error), unreadable))?;
+    let imported = result.map_err(|error| {
+        read_error.map_or_else(|_| restore_failure(error), |cause| unreadable(name, volume, &cause))
+    })?;
     imported.notes.iter().for_each(note);
     print_line(format!("imported {volume} on {}: {}", imported.host, format_size(progress.bytes())))
 }
@@ -242,7 +266,7 @@ fn abort_at_signal(archive: impl RequestBody, is_aborted: Arc<AtomicBool>) -> im
 }
 
 fn read_chunks(
-    mut file: File,
+    mut file: impl Read,
     chunks: &mpsc::Sender<io::Result<Frame<Bytes>>>,
     progress: &Progress,
 ) -> io::Result<()> {

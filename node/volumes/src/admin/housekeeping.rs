@@ -87,6 +87,8 @@ impl VolumeAdmin {
         let protected = |volume: &&Volume| {
             catalog.protects(&volume.name)
                 || self.is_reserved(&volume.name)
+                // During an adoption it has the only copy of a directory, and may be in no container.
+                || volume.label(shoal_compose::DIRECTORY_LABEL).is_some()
                 // A conflict copy may have no record yet.
                 || shoal_volume_sync::ConflictCopyDir::at(&volume.mountpoint, &volume.metadata()).is_listed()
         };

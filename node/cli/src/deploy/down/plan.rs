@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
+use shoal_compose::DIRECTORY_LABEL;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::spec::volumes::VolumeReplication;
 
 use crate::client::docker::{Asset, Document, Network, Service};
-use crate::deploy::attempts;
+use crate::deploy::{attempts, directories};
 use crate::volumes::found::FoundVolumes;
 
 /// The suffix of the config with a stack's [`Ownership`].
@@ -21,6 +22,9 @@ pub(super) struct Ownership {
     pub(super) own: BTreeSet<String>,
     /// These are never deleted, even if the stack has once created them.
     external: BTreeSet<String>,
+    /// The external volumes that replace directories of the project, which `docker compose down -v` would keep too.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) directories: BTreeSet<String>,
 }
 
 impl Ownership {
@@ -52,6 +56,9 @@ impl Ownership {
             {
                 let is_own =
                     mount.volume_options.labels.get(STACK_LABEL).is_some_and(|its| its == stack);
+                if mount.volume_options.labels.contains_key(DIRECTORY_LABEL) {
+                    self.directories.insert(mount.source.clone());
+                }
                 let slots = 1..=u32::try_from(replicas).unwrap_or(0).max(1);
                 let expanded = slots.filter_map(|slot| names.expand(&mount.source, slot).ok());
                 if is_own { own.extend(expanded) } else { external.extend(expanded) }
@@ -100,7 +107,11 @@ impl Plan {
             mut volumes,
             mut ownership,
         } = inventory;
-        volumes.protect(&ownership.external, "it is external");
+        volumes.protect(&(&ownership.external - &ownership.directories), "it is external");
+        volumes.protect(
+            &ownership.directories,
+            "it replaces a directory, so only `shoal volume rm --data` deletes it",
+        );
         volumes.mark_users(&others);
         for (other, kept) in all_configs.iter().filter_map(parse_record) {
             if other != stack {
@@ -131,9 +142,11 @@ impl Plan {
     /// Whether the config `name` is a record that outlasts the other configs. An external volume may still have the stack's
     /// label, and only the record protects it from a repeated command.
     pub(super) fn keeps_record(&self, name: &str) -> bool {
-        let mut volumes = self.volumes.list.iter();
-        name.ends_with(RECORD)
-            && volumes.any(|volume| self.ownership.external.contains(&volume.name))
+        let has_any = |names: &BTreeSet<String>| {
+            self.volumes.list.iter().any(|volume| names.contains(&volume.name))
+        };
+        name.ends_with(RECORD) && has_any(&self.ownership.external)
+            || name.ends_with(directories::record::SUFFIX) && has_any(&self.ownership.directories)
     }
 
     /// Returns a line for each service, network and secret.

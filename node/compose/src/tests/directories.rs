@@ -1,0 +1,68 @@
+//! Writable directories that become volumes. The machine of these tests has directories wherever a path has `/state`.
+
+use serde_json::{Value, json};
+
+use super::{LAPTOP, bind, project, stack};
+use crate::translate;
+
+const STATE: &str = "/src/shop/state";
+
+fn volumes_of(services: Value, settings: Value) -> Vec<String> {
+    let mut project = project(services);
+    project["x-shoal"] = settings;
+    let (stack, _) = crate::translate_partially(&project, &LAPTOP);
+    stack.directories.into_iter().map(|directory| directory.volume).collect()
+}
+
+#[test]
+fn the_outermost_written_directory_is_a_replicated_volume_that_the_stack_does_not_own() {
+    let stack = stack(json!({
+        "app": {"volumes": [bind(STATE, false)]},
+        "web": {"volumes": [bind("/src/shop/state/public", true)]},
+    }));
+    let options = json!({"NoCopy": true, "Labels": {"x-shoal.directory": "./state"}});
+    let mut inner = options.clone();
+    inner["Subpath"] = json!("public");
+    assert_eq!(stack.services.len(), 2);
+    for (service, options) in stack.services.iter().zip([options, inner]) {
+        let mount = &service.spec["TaskTemplate"]["ContainerSpec"]["Mounts"][0];
+        assert_eq!(mount["Source"], "shop_dir-state");
+        assert_eq!(mount["VolumeOptions"], options);
+        assert_eq!(service.spec["Labels"]["shoal.copies.shop_dir-state"], "1");
+    }
+}
+
+#[test]
+fn different_directories_get_different_volumes_whose_names_never_change() {
+    let paths = ["/src/shop/state-db", "/src/shop/state/db/", "/state/db"];
+    let services = json!({"app": {"volumes": paths.map(|path| bind(path, false))}});
+    assert_eq!(
+        volumes_of(services, json!({"volumes_from_paths": ["/state"]})),
+        ["shop_dir-state-db--4d75d2e7", "shop_dir-state-db", "shop_dir-state-db--454b0606"]
+    );
+}
+
+#[test]
+fn a_directory_stays_on_its_host_if_the_file_says_so_or_a_service_needs_it_there() {
+    let writer = json!({"volumes": [bind(STATE, false)]});
+    let pin = json!({"placement": {"constraints": ["node.hostname==a"]}});
+    for (other, settings) in [
+        (json!({}), json!({"pin": "a"})),
+        (json!({}), json!({"host_paths": ["/src"]})),
+        (json!({}), json!({"per_host": ["/src/shop/state/logs"]})),
+        (json!({"volumes": [bind(STATE, true)], "deploy": pin}), Value::Null),
+        (json!({"volumes": [bind(STATE, true)], "deploy": {"mode": "global"}}), Value::Null),
+        (json!({"volumes": [bind("/src/shop", true)]}), Value::Null),
+        (json!({"volumes": [bind("/state", false)], "build": {"context": STATE}}), Value::Null),
+    ] {
+        let volumes = volumes_of(json!({"app": writer, "other": other}), settings.clone());
+        assert!(volumes.is_empty(), "{other} {settings}");
+    }
+}
+
+#[test]
+fn a_development_mount_is_refused_with_a_remedy() {
+    let project = project(json!({"app": {"volumes": [bind("/src/shop", false)]}}));
+    let refusals = translate(&project, &LAPTOP).unwrap_err().join("\n");
+    assert!(refusals.contains("Put the code in the image"), "{refusals}");
+}
