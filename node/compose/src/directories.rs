@@ -4,8 +4,10 @@
 //! directory is the volume, and a mount of something inside it becomes a subpath. Filling the volume is left to the caller.
 
 use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use shoal_model::spec::schema::Mount;
 
 use crate::Environment;
 use crate::data::{is_below, is_pin};
@@ -31,23 +33,32 @@ impl Directory {
     fn new(stack: &str, root: &str, path: &str) -> Self {
         let inside = path.strip_prefix(root).and_then(|rest| rest.strip_prefix('/'));
         let name = inside.map_or_else(|| path.to_owned(), |relative| format!("./{relative}"));
-        let part = inside.unwrap_or(path);
-        let is_plain = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
-        let letters = part.trim_start_matches('/').chars().take(MAX_NAME_PART);
-        let readable =
-            String::from_iter(letters.map(|letter| if is_plain(letter) { letter } else { '-' }));
-        // `a/b` and `a-b` must not get the same volume.
-        let volume = if readable.replace('-', "/") == part {
-            format!("{stack}_dir-{readable}")
-        } else {
-            format!("{stack}_dir-{readable}--{:08x}", hash(part))
-        };
+        let volume = format!("{stack}_dir-{}", name_part(inside.unwrap_or(path)));
         Self { path: path.to_owned(), name, volume }
+    }
+
+    /// The host's path that a mount of its volume stands for.
+    pub fn source_of(&self, mount: &Mount) -> PathBuf {
+        Path::new(&self.path).join(&mount.volume_options.subpath)
     }
 
     /// Whether the path is this directory, or inside it.
     pub fn contains(&self, path: &str) -> bool {
         is_below(path, &self.path)
+    }
+}
+
+/// Turns a path into a part of a volume's name that no other path has.
+pub(crate) fn name_part(path: &str) -> String {
+    let is_plain = |letter: char| letter.is_ascii_alphanumeric() || letter == '_';
+    let letters = path.trim_start_matches('/').chars().take(MAX_NAME_PART);
+    let readable =
+        String::from_iter(letters.map(|letter| if is_plain(letter) { letter } else { '-' }));
+    // `a/b` and `a-b` must differ.
+    if readable.replace('-', "/") == path {
+        readable
+    } else {
+        format!("{readable}--{:08x}", hash(path))
     }
 }
 

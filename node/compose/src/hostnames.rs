@@ -73,10 +73,9 @@ fn is_used_as_host(command: &str, name: &str) -> bool {
 }
 
 impl Service {
-    /// Keeps the host name of the Compose container whose data the service takes over, unless the file names one.
+    /// Keeps the host name of the only Compose container whose data the service takes over, unless the file names one.
     pub fn adopt_hostname(&mut self, name: &str) {
-        let is_per_slot = self.fields().container().hostname.contains("{{");
-        if name.is_empty() || is_per_slot || !self.has_added(CONTAINER, HOSTNAME) {
+        if name.is_empty() || !self.has_added(CONTAINER, HOSTNAME) {
             return;
         }
         self.container()[HOSTNAME] = json!(name);

@@ -14,6 +14,7 @@ mod directories;
 mod domains;
 mod hardware;
 mod hostnames;
+mod image_volumes;
 mod json;
 mod keys;
 mod member_groups;
@@ -37,6 +38,7 @@ use shoal_model::spec::files::{AssetKind, RedactedBytes};
 
 pub use additions::Addition;
 pub use directories::{DIRECTORY_LABEL, Directory};
+pub use image_volumes::{IMAGE_VOLUME_LABEL, mount_image_volume};
 pub use keys::{accepted_keys, honoured_keys, refused_keys};
 pub use storage::REPLICATION_NOTE;
 pub use translator::{translate, translate_partially};

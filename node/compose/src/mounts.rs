@@ -14,7 +14,7 @@ use crate::data::{is_below, is_system_path, pinned_host, written_host_path};
 use crate::directories::{DIRECTORY_LABEL, holds_sources, stays_on_host};
 use crate::json::{entries, items, push, scalar, text};
 use crate::translator::Translator;
-use crate::{ProjectFile, Service};
+use crate::{IMAGE_VOLUME_LABEL, ProjectFile, Service};
 
 /// The endings of text files that programs write.
 const STATE_FILES: [&str; 2] = ["/acme.json", ".log"];
@@ -68,7 +68,14 @@ impl Translator<'_> {
                         ));
                     }
                 } else {
-                    mount["Source"] = json!(self.name_of(origin, definition));
+                    let name = self.name_of(origin, definition);
+                    if definition["labels"][IMAGE_VOLUME_LABEL].is_string() {
+                        service.notes.push(format!(
+                            "{target} is a VOLUME of the image, and becomes volume {name}, so an update stops the old task first. If its data is temporary, set `x-shoal: {{anonymous_volumes: {{{}: discard}}}}`",
+                            service.key
+                        ));
+                    }
+                    mount["Source"] = json!(name);
                     if definition["labels"][DIRECTORY_LABEL].is_string() {
                         options["Labels"] = definition["labels"].clone();
                     } else if definition["external"] != true {

@@ -54,6 +54,10 @@ impl ListedContainer {
         !matches!(self.state.as_str(), "created" | "exited" | "removing" | "dead")
     }
 
+    pub fn is_unstarted(&self) -> bool {
+        self.state == "created"
+    }
+
     pub fn has_exited(&self) -> bool {
         self.state == "exited"
     }
@@ -194,6 +198,11 @@ impl Labels {
     /// The name of the service whose task the container belongs to.
     pub fn service(&self) -> Option<&str> {
         self.get(label::NODE).and(self.get(label::SWARM_SERVICE_NAME))
+    }
+
+    /// The number of a container among the replicas of its Compose service, from 1.
+    pub fn compose_number(&self) -> Option<u32> {
+        self.get("com.docker.compose.container-number")?.parse().ok()
     }
 
     /// Any container inherits the project and the service from an image that Compose has built, but not the label `oneoff`.

@@ -78,15 +78,78 @@ fn an_adoption_moves_a_directory_and_a_failed_one_moves_it_back() -> Result<()> 
     run("shoal deploy -y --adopt --timeout 60s", 0, "./data is moved into volume")?;
     run(HAS_DATA, 0, "first 1000:700")?;
     run(&compose("run --rm -T web true || echo refused"), 0, "refused")?;
-    run(&compose("down; cat data"), 0, "shoal volume export shop_dir-data")?;
+    run(&compose("down; cat data"), 0, "shoal down --to-compose")?;
     run("shoal deploy -y -p second", 1, "the cluster has no data in second_dir-data")?;
     run(IN_SYNC, 0, "")?;
     run(&format!("shoal node drain --wait {}", bed.host(0).name()), 0, "")?;
     run("shoal deploy -y && shoal exec web sh -c 'echo second >>/data/rows'", 0, "")?;
 
-    // The way back, as the marker describes it.
-    let export = "rm $name && mkdir $name && shoal volume export shop_dir-$name | tar -C $name -xp --numeric-owner";
-    run(&format!("shoal down -y && for name in data logs; do {export}; done"), 0, "")?;
+    run("shoal down -y", 0, "--to-compose")?;
+    run("shoal down -y --to-compose && shoal down -y --to-compose", 0, "neither services")?;
+    run("! ls -d *.shoal-* && shoal volume ls", 0, "no volume is replicated")?;
     run(&compose("up -d --wait && compose exec -T web cat /rows | xargs"), 0, "first second")?;
+    bed.done()
+}
+
+#[test]
+fn removing_a_pin_moves_the_directories() -> Result<()> {
+    let bed = Testbed::cluster(2)?;
+    create_project(&bed)?;
+    let run = |script: &str, code, text| run_in_project(&bed, bed.host(0), script, code, text);
+    let pin = format!("echo 'x-shoal: {{pin: {}}}' >compose.override.yaml", bed.host(0).name());
+    run(&format!("{pin}; mkdir logs; shoal deploy -y && rm compose.override.yaml"), 0, "")?;
+    run("shoal exec web sh -c 'echo second >>/data/rows'", 0, "")?;
+    run_in_project(&bed, bed.host(1), "shoal deploy -y", 1, "by a command on its host")?;
+
+    // Compose reads this file, so the move is undone.
+    run(
+        "touch logs/env; echo 'services: {web: {env_file: logs/env}}' >compose.override.yaml",
+        0,
+        "",
+    )?;
+    run("shoal deploy -y", 1, "back as they were")?;
+    run("rm compose.override.yaml logs/env; cat data/rows | xargs; shoal ps", 0, "first second")?;
+
+    run("shoal deploy -y", 0, "./data is moved into volume")?;
+    run(IN_SYNC, 0, "")?;
+    run(&format!("shoal node drain --wait {}", bed.host(0).name()), 0, "")?;
+    run(HAS_DATA, 0, "first second 1000:700")?;
+    bed.done()
+}
+
+#[test]
+fn the_volume_of_an_image_keeps_its_data_from_compose_and_back() -> Result<()> {
+    let bed = Testbed::cluster(2)?;
+    let directory = bed.directory().join("shop");
+    fs::create_dir(&directory)?;
+    let image = "FROM shoal/busybox:1\nRUN mkdir /data && echo first >/data/rows\nVOLUME /data";
+    fs::write(directory.join("Dockerfile"), image)?;
+    let service = "build: ., command: sleep 1d, stop_signal: SIGKILL, volumes: [named:/named], \
+        environment: ['V=${V:-1}'], deploy: {update_config: {monitor: 1s}}";
+    let file = format!("services: {{web: {{{service}}}}}\nvolumes: {{named: {{}}}}");
+    fs::write(directory.join("compose.yaml"), file)?;
+    let run = |script: &str, code, text| run_in_project(&bed, bed.host(0), script, code, text);
+    let engine = bed.host(0).engine().url();
+    let compose = |arguments: &str| format!("export DOCKER_HOST={engine}; compose {arguments}");
+    let append = |row: &str| format!("web sh -c 'echo {row} | tee -a /named/rows >>/data/rows'");
+    let read = "web cat /data/rows /named/rows | xargs";
+
+    run(&compose(&format!("up -d && compose exec -T {}", append("second"))), 0, "")?;
+    run(&compose("exec -T web hostname >name"), 0, "")?;
+    run("shoal deploy -y --adopt", 0, "/data is a VOLUME of the image")?;
+    run("V=2 shoal deploy -y && shoal exec web hostname | cmp - name", 0, "")?;
+    run(IN_SYNC, 0, "")?;
+    run(&format!("shoal node drain --wait {}", bed.host(0).name()), 0, "")?;
+    run(&format!("shoal exec {}", append("third")), 0, "")?;
+
+    run("shoal down -y --to-compose", 0, "`hostname: ")?;
+    let rows = "first second third second third";
+    run(&compose(&format!("up -d && compose exec -T {read}")), 0, rows)?;
+    // shoal has let go of the volumes.
+    run(&compose("down --volumes && ! docker volume ls | grep shop"), 0, "")?;
+
+    run(&format!("shoal deploy -y && shoal exec {}", append("new")), 0, "")?;
+    run(&format!("shoal down -y && shoal deploy -y && shoal exec {read}"), 0, "first new new")?;
+    run("shoal down -y --volumes", 0, "DELETE volume shop_web_data.1")?;
     bed.done()
 }

@@ -68,14 +68,15 @@ pub(super) async fn run(
     })
 }
 
+fn moves_data(old: &OldProject, stack: &Stack) -> bool {
+    !stack.directories.is_empty() || !old.name_image_volumes(stack).is_empty()
+}
+
 fn way_back(old: &OldProject, stack: &Stack) -> String {
-    let commands = old.original.way_back(&stack.name);
-    if stack.directories.is_empty() {
-        return commands;
+    if moves_data(old, stack) {
+        return "`shoal down --to-compose` once the adoption has been completed".to_owned();
     }
-    format!(
-        "{commands}. Before the start, put back each moved directory as the file in its place explains"
-    )
+    old.original.way_back(&stack.name)
 }
 
 async fn roll_out(client: &Client, plan: &Plan, options: &Options, release: &Release) -> Outcome {
@@ -87,7 +88,7 @@ async fn roll_out(client: &Client, plan: &Plan, options: &Options, release: &Rel
     }
 }
 
-fn operation_name(stack: &str) -> String {
+pub(super) fn operation_name(stack: &str) -> String {
     format!("adopt:{stack}")
 }
 
@@ -127,7 +128,9 @@ async fn switch(
                 "stack {name} has changed since the plan was made: run the command again. Nothing was changed"
             )));
         }
-        let moves = Moves::prepare(client, &project.stack).await?;
+        let mut directories = old.list_image_volumes(client, &project.stack).await?;
+        directories.extend(project.stack.mounted_directories().into_iter().cloned());
+        let moves = Moves::prepare(client, &directories).await?;
         let plan = Plan::new(client, held, project.cluster.clone(), Purpose::Deploy).await?;
         let mut original = old.original.clone();
         original.created.extend(paths_of_new_objects(&plan));
@@ -148,14 +151,14 @@ async fn switch(
     ));
     let switched = async {
         stop(client, old).await?;
-        move_directories(&moves, project)?;
+        moves.enter(project)?;
         roll_out(client, &plan, options, release).await
     };
     let Err(failure) = switched.await else {
         tracker.end(Ending::Finished).await;
         return Ok(());
     };
-    if !old.original.has_running() {
+    if !old.original.has_running() && !moves_data(old, &project.stack) {
         let message = format!(
             "{failure}\nCompose's containers were already stopped, and stay so. Run the command again, or run {way_back}"
         );
@@ -163,8 +166,8 @@ async fn switch(
         return Err(Failure::failed(message));
     }
     if let Err(error) = interrupt::shield(undo(client, old, name, &created, &moves)).await {
-        let message =
-            format!("{failure}\nThe adoption could not be undone: {error}. Run {way_back}");
+        let remedy = if moves_data(old, &project.stack) { "the command again" } else { &way_back };
+        let message = format!("{failure}\nThe adoption could not be undone: {error}. Run {remedy}");
         tracker.end(Ending::Unfinished).await;
         return Err(Failure::failed(message));
     }
@@ -181,17 +184,6 @@ async fn switch(
         note(format!("warning: `shoal status` still lists the adoption: {error}"));
     }
     Err(Failure::failed(message))
-}
-
-fn move_directories(moves: &Moves, project: &Project<'_>) -> Outcome {
-    moves.enter()?;
-    // Compose's description of the project does not say which files it has read, such as an `env_file`.
-    if moves.is_empty() || project.compose.load().is_ok_and(|model| model == project.model) {
-        return Ok(());
-    }
-    Err(Failure::failed(
-        "the project is no longer the same without its mounted directories: move the files that Compose reads, such as an env_file, out of them",
-    ))
 }
 
 /// The API paths of the networks, secrets and configs that the plan creates.
@@ -222,7 +214,7 @@ async fn finish_adoption(
         if let Some(data) = describe_own_data(client, old, container, &project.stack).await {
             let name = container.name();
             // `docker cp` mounts the container's directories, and fails on the marker of a moved one.
-            let command = if project.stack.directories.is_empty() { "cp" } else { "export" };
+            let command = if moves_data(old, &project.stack) { "export" } else { "cp" };
             note(escape::line(&format!(
                 "warning: kept the stopped container {name}, because it has files that the stack lacks: {data}. Save what you need with `docker {command}`, and then run `docker rm {name}`"
             )));

@@ -49,23 +49,23 @@ pub(super) async fn check_images(
     refuse_all([refuse_undecided(&undecided), checked])
 }
 
-pub(super) fn refuse_undecided(volumes: &[String]) -> Outcome {
+fn refuse_undecided(volumes: &[(String, String)]) -> Outcome {
     if volumes.is_empty() {
         return Ok(());
     }
     Err(refuse(
         "these images keep data in anonymous volumes, which every restart would delete. Mount a named volume at each path or, if the data is temporary, add the top-level setting `x-shoal: {anonymous_volumes: {SERVICE: discard}}`",
-        volumes,
+        &Vec::from_iter(volumes.iter().map(|(key, path)| format!("{key}: {path}"))),
     ))
 }
 
-/// Returns the volumes that the file does not decide on, and the errors of the images that cannot be checked.
+/// Returns the service and the path of each volume that the file does not decide on, and the errors of the images that cannot be checked.
 pub(super) async fn find_undecided(
     client: &Client,
     stack: &str,
     services: impl Iterator<Item = &Service>,
     with_registry_auth: bool,
-) -> (Vec<String>, Vec<String>) {
+) -> (Vec<(String, String)>, Vec<String>) {
     let route = format!("/shoal/v1/stacks/{}/image-volumes", url_encode(stack));
     let mut checked = Vec::new();
     let mut first_users = BTreeMap::new();
@@ -84,7 +84,7 @@ pub(super) async fn find_undecided(
     for (service, spec) in &checked {
         let Some(Ok(paths)) = volumes.get(&spec.container().image) else { continue };
         let undecided = paths.iter().filter(|path| !is_covered(spec, path));
-        obstacles.extend(undecided.map(|path| format!("{}: {path}", service.key)));
+        obstacles.extend(undecided.map(|path| (service.key.clone(), path.clone())));
     }
     (obstacles, volumes.into_values().filter_map(Result::err).collect())
 }

@@ -133,10 +133,27 @@ impl<'a> Compose<'a> {
         Ok(crate::json::text(&self.read_model()?["name"]).to_owned())
     }
 
+    /// Like [`Self::read_model`], with the services of every profile.
+    pub(super) fn read_all_profiles(&self) -> Result<Value, Failure> {
+        let (output, _) = run(self.command().args(["--profile=*", "config", "--format", "json"]))?;
+        parse(&output)
+    }
+
+    /// Creates the containers of a service on the node's host, unless they exist, and does not start them.
+    pub(super) fn create_containers(&self, key: &str) -> Outcome {
+        let mut command = self.command();
+        self.target.configure(&mut command);
+        command.args(["create", "--no-recreate", "--", key]).stdout(io::stderr());
+        if command.status().map_err(|error| cannot_run(&error))?.success() {
+            return Ok(());
+        }
+        crate::interrupt::check()?;
+        Err(Failure::failed(format!("Compose cannot create the containers of {key}")))
+    }
+
     /// The names of the volumes that the project declares as external, in any profile.
     pub(super) fn list_external_volumes(&self) -> Result<BTreeSet<String>, Failure> {
-        let (output, _) = run(self.command().args(["--profile=*", "config", "--format", "json"]))?;
-        let model = parse(&output)?;
+        let model = self.read_all_profiles()?;
         let volumes = model["volumes"].as_object().into_iter().flat_map(serde_json::Map::values);
         let external = volumes.filter(|volume| volume["external"] == true);
         Ok(external.map(|volume| crate::json::text(&volume["name"]).to_owned()).collect())

@@ -5,6 +5,7 @@
 //! volumes do, because one may be their key.
 
 mod plan;
+mod to_compose;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ use shoal_model::io::releases::REMOVAL_PREFIX;
 use shoal_model::spec::files::AssetKind;
 use shoal_wire::v1::NewRelease;
 
-use self::plan::{Inventory, Ownership, Plan, RECORD};
+use self::plan::{Fate, Inventory, Ownership, Plan, RECORD};
 use super::attempts::LastAttempt;
 use super::compose::{self, Compose};
 use super::release::{self, Release};
@@ -35,6 +36,9 @@ pub(crate) struct DownFlags {
     stack: StackFlag,
     #[command(flatten)]
     removal: RemovalFlags,
+    /// Move the latest data to where `docker compose` expects it on the node's host, and end its replication
+    #[arg(long, conflicts_with = "volumes")]
+    to_compose: bool,
 }
 
 #[derive(Args, Clone, Debug)]
@@ -70,14 +74,17 @@ async fn make_plan(
     client: &Client,
     stack: &str,
     external: BTreeSet<String>,
-    with_volumes: bool,
+    fate: Fate,
 ) -> Result<Plan, Failure> {
     let (services, others) = stacks::split_off(&client.services_with_counts().await?, stack);
     let record = read_record(client, stack).await?.value();
     let ownership = Ownership::new(stack, record.as_deref(), &services, external);
+    let names = match fate {
+        Fate::Returned => ownership.list_all(),
+        Fate::Kept | Fate::Deleted => &ownership.own | &ownership.directories,
+    };
     let inventory = Inventory {
-        volumes: FoundVolumes::read(client, stack, &(&ownership.own | &ownership.directories))
-            .await?,
+        volumes: FoundVolumes::read(client, stack, &names).await?,
         all_configs: client.assets(AssetKind::Config, None).await?,
         networks: client.networks(Some(&Filters::by_stack(stack))).await?,
         assets: list_assets(client, stack).await?,
@@ -85,11 +92,14 @@ async fn make_plan(
         others,
         ownership,
     };
-    Ok(Plan::new(stack, inventory, with_volumes))
+    Ok(Plan::new(stack, inventory, fate))
 }
 
 pub(crate) async fn run(target: &Target, flags: &DownFlags) -> Outcome {
     let stack = flags.stack.resolve(target).await?;
+    if flags.to_compose {
+        return Box::pin(to_compose::run(target, &stack, &flags.removal)).await;
+    }
     remove(target, &stack, &flags.removal).await
 }
 
@@ -119,7 +129,8 @@ pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -
     let after = history::latest_number(&history::read(client, stack).await?);
     let external =
         if flags.volumes { read_external_volumes(target, stack)? } else { BTreeSet::new() };
-    let plan = make_plan(client, stack, external, flags.volumes).await?;
+    let fate = if flags.volumes { Fate::Deleted } else { Fate::Kept };
+    let plan = make_plan(client, stack, external, fate).await?;
     if plan.is_empty() {
         note(format!("stack {stack} has no services at {}", client.address()));
         report_kept(stack, &plan);
@@ -183,15 +194,17 @@ async fn remove_services(client: &Client, stack: &str, plan: &Plan, after: u64) 
     release.end_with(removed.await).await
 }
 
+/// Waits until the containers of the removed services have stopped, and removes their networks.
+async fn stop(client: &Client, stack: &str, plan: &Plan, deadline: Instant) -> Outcome {
+    wait_until_stopped(client, stack, deadline).await?;
+    for network in &plan.networks {
+        remove_unless_used(client, "network", &network.id, &network.name).await?;
+    }
+    Ok(())
+}
+
 async fn remove_rest(client: &Client, stack: &str, plan: &Plan, deadline: Instant) -> Outcome {
-    let stopped = async {
-        wait_until_stopped(client, stack, deadline).await?;
-        for network in &plan.networks {
-            remove_unless_used(client, "network", &network.id, &network.name).await?;
-        }
-        Ok(())
-    };
-    stopped.await.map_err(|failure: Failure| before_volumes(failure, plan))?;
+    stop(client, stack, plan, deadline).await.map_err(|failure| before_volumes(failure, plan))?;
     if plan.deletes_volumes {
         plan.volumes.delete(client).await?;
     }
@@ -212,7 +225,7 @@ async fn remove_rest(client: &Client, stack: &str, plan: &Plan, deadline: Instan
 fn report_kept(stack: &str, plan: &Plan) {
     if !plan.deletes_volumes && !plan.volumes.is_empty() {
         note(format!(
-            "Its volumes are kept for the next deploy. `shoal down -p {stack} --volumes` deletes them."
+            "Its volumes are kept for the next deploy. `shoal down -p {stack} --volumes` deletes them, and `shoal down --to-compose` hands them to Compose, which may otherwise start without the data."
         ));
     }
 }

@@ -2,24 +2,27 @@
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use shoal_compose::{Environment, ProjectFile, VolumeScope, data};
+use serde::Deserialize;
+use serde_json::{Value, json};
+use shoal_compose::{Environment, ProjectFile, Stack, VolumeScope, data};
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 use shoal_model::units::format_size;
 use shoal_wire::containers::ListedContainer;
 use shoal_wire::v1;
 
 use super::compose::Compose;
+use super::{ProjectFlags, images};
 use crate::client::docker::VolumeList;
-use crate::client::{Client, ClientError, Refusal};
+use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::Failure;
 
 /// Each file becomes a record on every host, and a mount in the container.
 const MAX_FILES: usize = 64;
 
-pub(super) struct LocalEnvironment<'a> {
+struct LocalEnvironment<'a> {
     compose: &'a Compose<'a>,
     host: Option<String>,
     volumes: BTreeMap<String, VolumeScope>,
@@ -44,6 +47,35 @@ pub(super) async fn list_containers(
     }
 }
 
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct EngineVolume {
+    mountpoint: PathBuf,
+}
+
+/// Returns the directory of a volume of the node's engine, or `None` if there is no such volume.
+pub(super) async fn find_mountpoint(
+    client: &Client,
+    name: &str,
+) -> Result<Option<PathBuf>, Failure> {
+    match client.get_as(&format!("/volumes/{}", url_encode(name))).await {
+        Ok(EngineVolume { mountpoint }) => Ok(Some(mountpoint)),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Creates a volume in the node's engine unless it exists, and returns its directory.
+pub(super) async fn create_volume(
+    client: &Client,
+    name: &str,
+    labels: &Value,
+) -> Result<PathBuf, Failure> {
+    let request = json!({"Name": name, "Labels": labels});
+    let EngineVolume { mountpoint } = client.post_as("/volumes/create", &request).await?;
+    Ok(mountpoint)
+}
+
 /// The member that the client talks to.
 pub(super) async fn find_node(client: &Client) -> Result<v1::Member, Failure> {
     let members: Vec<v1::Member> = client.get_as("/shoal/v1/members").await?;
@@ -53,8 +85,28 @@ pub(super) async fn find_node(client: &Client) -> Result<v1::Member, Failure> {
         .ok_or_else(|| Failure::failed("this node is not a member of a cluster: use another"))
 }
 
+/// Returns the selected services of a project, and the refusals of its translation.
+pub(super) async fn translate(
+    client: &Client,
+    compose: &Compose<'_>,
+    model: &Value,
+    flags: &ProjectFlags,
+) -> Result<(Stack, Vec<String>), Failure> {
+    let is_on_host = client.is_local() && flags.git.is_none();
+    let environment = LocalEnvironment::new(client, compose, is_on_host).await?;
+    let (mut stack, refusals) = shoal_compose::translate_partially(model, &environment);
+    for service in &mut stack.services {
+        let image = images::familiar_image(&service.fields().container().image);
+        shoal_compose::set_image(&mut service.spec, &image, &Value::Null);
+    }
+    if !flags.services.is_empty() {
+        stack.select(&flags.services, !flags.no_deps).map_err(Failure::usage)?;
+    }
+    Ok((stack, refusals))
+}
+
 impl<'a> LocalEnvironment<'a> {
-    pub(super) async fn new(
+    async fn new(
         client: &Client,
         compose: &'a Compose<'a>,
         is_on_host: bool,

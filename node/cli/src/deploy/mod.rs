@@ -23,6 +23,7 @@ mod environment;
 mod git;
 pub(crate) mod history;
 mod image_copies;
+mod image_volumes;
 mod images;
 mod ingress_ports;
 mod local_engine;
@@ -40,6 +41,7 @@ mod release;
 mod report;
 pub(crate) mod required_cluster;
 pub(crate) mod restart;
+mod review;
 pub(crate) mod rollback;
 mod routes;
 mod stack_flag;
@@ -57,7 +59,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::Value;
 use shoal_compose::Stack;
 use shoal_wire::v1::{MAX_PLANNED_SERVICES, NewRelease, ReleaseHistory};
 
@@ -65,19 +67,20 @@ use self::access::WiderAccess;
 use self::attempts::LastAttempt;
 use self::builds::Builds;
 use self::compose::Compose;
-use self::directories::{Directories, DirectoryFlags};
-use self::environment::LocalEnvironment;
+use self::directories::{Directories, DirectoryFlags, unpinning};
+use self::environment::translate;
 use self::git::Checkout;
 use self::old_project::OldProject;
 use self::origin::Origins;
 use self::plan::{Cluster, Fencing, Plan, Purpose};
 use self::release::Release;
+use self::review::{review, show_difference};
 pub(crate) use self::stack_flag::StackFlag;
 pub(crate) use self::target::Target;
 use self::volumes::Survey;
 use crate::client::Client;
 use crate::exit::{Code, Failure, Outcome};
-use crate::output::{self, Format, note};
+use crate::output::{Format, note};
 use crate::prompt;
 
 /// Both of two simultaneous releases may give way, so each waits for a random part of this time.
@@ -177,6 +180,8 @@ struct Project<'a> {
     compose: Compose<'a>,
     checkout: Option<Checkout>,
     /// Compose's description of the project.
+    loaded: Value,
+    /// The same, with the volumes of the images.
     model: Value,
     stack: Stack,
     cluster: Cluster,
@@ -202,43 +207,40 @@ impl<'a> Project<'a> {
                 "the project has {count} services, and a stack can have at most {MAX_PLANNED_SERVICES}: split it. Nothing was changed"
             )));
         }
-        let is_on_host = target.client.is_local() && checkout.is_none();
-        let environment = LocalEnvironment::new(&target.client, &compose, is_on_host).await?;
-        let (mut stack, mut refusals) = shoal_compose::translate_partially(&model, &environment);
-        for service in &mut stack.services {
-            let image = images::familiar_image(&service.fields().container().image);
-            shoal_compose::set_image(&mut service.spec, &image, &Value::Null);
-        }
-        if !flags.services.is_empty() {
-            stack.select(&flags.services, !flags.no_deps).map_err(Failure::usage)?;
-        }
+        let (stack, mut refusals) = translate(&target.client, &compose, &model, flags).await?;
         let cluster = Cluster::read(&target.client, &stack, &compose).await?;
-        for service in &stack.services {
-            refusals.extend(service.check_passed_variables(cluster.spec_of(&service.name)));
-        }
-        if !refusals.is_empty() {
-            let refusal = refuse("the project cannot be deployed as it is", &refusals);
-            // A built image does not exist yet, and the others are fetched now instead of in the next run.
-            let pulled = stack.services.iter().filter(|service| {
-                !service.is_built && !cluster.services.contains_key(&service.name)
-            });
-            let images = anonymous::find_undecided(
-                &target.client,
-                &stack.name,
-                pulled,
-                flags.with_registry_auth,
-            );
-            refuse_all([Err(refusal), anonymous::refuse_undecided(&images.await.0)])?;
-        }
-        Ok(Self {
+        let is_failure_final = Rc::default();
+        let mut project = Self {
             compose,
             checkout,
+            loaded: model.clone(),
             model,
             stack,
             cluster,
             history,
-            is_failure_final: Rc::default(),
-        })
+            is_failure_final,
+        };
+        if image_volumes::keep_stored(&mut project) {
+            refusals = project.translate_again(&target.client, flags).await?;
+        }
+        for service in &project.stack.services {
+            refusals.extend(service.check_passed_variables(project.cluster.spec_of(&service.name)));
+        }
+        if !refusals.is_empty() {
+            return Err(refuse("the project cannot be deployed as it is", &refusals));
+        }
+        Ok(project)
+    }
+
+    /// Follows a change of the model, and returns the refusals.
+    async fn translate_again(
+        &mut self,
+        client: &Client,
+        flags: &ProjectFlags,
+    ) -> Result<Vec<String>, Failure> {
+        let (stack, refusals) = translate(client, &self.compose, &self.model, flags).await?;
+        self.stack = stack;
+        Ok(refusals)
     }
 
     async fn plan(&self, client: &Client, prune: bool, fencing: Fencing) -> Result<Plan, Failure> {
@@ -256,65 +258,12 @@ impl<'a> Project<'a> {
 
 pub(crate) async fn diff(target: &Target, flags: &DiffFlags) -> Outcome {
     let mut project = Project::load(target, &flags.project).await?;
-    let builds = images::pin_all(&target.client, &mut project, &flags.project).await?;
+    let builds =
+        Box::pin(image_volumes::pin_and_mount(&target.client, &mut project, None, &flags.project))
+            .await?;
     let outcome = show_difference(target, &project, flags).await;
     builds.discard(&target.client).await;
     outcome
-}
-
-async fn show_difference(target: &Target, project: &Project<'_>, flags: &DiffFlags) -> Outcome {
-    let plan = project.plan(&target.client, flags.project.prune, Fencing::Propose).await?;
-    let volumes = Survey::take(&target.client, &plan.stack).await?;
-    if flags.format == Format::Json {
-        let mut document = json!(plan.changes);
-        document["cluster"] = json!(plan.cluster.name);
-        document["orphans"] = json!(plan.cluster.orphans);
-        document["data_left_behind"] = json!(plan.data_left_behind(&volumes));
-        document["added_volumes"] = json!(volumes.added_volumes(&plan.stack));
-        output::json(&document)?;
-        volumes
-            .warnings(&plan.stack)
-            .iter()
-            .for_each(|warning| note(format!("warning: {warning}")));
-    } else {
-        report::print(&plan, &volumes)?;
-    }
-    let origin = Origins::read(&target.client, project).await?.check(project);
-    let writers = volumes.check_writers(&plan, project.directory(), None);
-    let containers = OldProject::find(&target.client, &plan.stack, &plan.cluster, false).await;
-    let data = check_data(&target.client, &plan, &volumes, None, &flags.project, false).await;
-    let routes =
-        routes::check(&plan, &volumes.others).and(domains::check(&target.client, &plan).await);
-    let renames = Box::pin(successors::check(&target.client, &plan)).await;
-    let ports = ingress_ports::check(&target.client, &plan).await;
-    let undecided = DirectoryFlags::default();
-    let directories = Directories::plan(&target.client, project, &volumes, None, &undecided).await;
-    if let (Ok(directories), false) = (&directories, flags.format == Format::Json) {
-        directories.print()?;
-    }
-    let checks = [
-        origin,
-        containers.map(drop),
-        writers,
-        routes,
-        ports,
-        renames,
-        data,
-        directories.map(drop),
-    ];
-    for refusal in checks.into_iter().filter_map(Result::err) {
-        note(format!("warning: a deploy would be refused: {refusal}"));
-    }
-    for name in plan.cluster.unready() {
-        note(format!(
-            "warning: {name} lacks replicas or has a paused update; see `shoal service ps {name}`"
-        ));
-    }
-    if plan.is_empty() {
-        Ok(())
-    } else {
-        Err(Failure::not_converged(format!("stack {} differs from the project", plan.stack.name)))
-    }
 }
 
 /// How an attempt to deploy has ended, unless it has failed.
@@ -402,11 +351,8 @@ async fn build_and_apply(
     let origins = Origins::read(client, &project).await?;
     origins.check(&project)?;
     let old = OldProject::find(client, &project.stack, &project.cluster, flags.adopt).await?;
-    if let Some(old) = old.as_ref().filter(|old| !old.is_replaced && !flags.project.pull) {
-        old.keep_images(client, &mut project.stack).await?;
-    }
-    old.iter().for_each(|old| old.keep_hostnames(&mut project.stack));
-    let builds = images::pin_all(client, &mut project, &flags.project).await?;
+    let pinned = image_volumes::pin_and_mount(client, &mut project, old.as_ref(), &flags.project);
+    let builds = Box::pin(pinned).await?;
     let outcome = Box::pin(plan_and_apply(client, &project, old, origins, &builds, flags)).await;
     crate::interrupt::shield(builds.discard(client)).await;
     outcome
@@ -474,95 +420,27 @@ async fn confirm_and_apply(
         origins.save(client).await;
         return Ok(Attempt::Done);
     }
-    options.rollout.may_go_back = true;
+    // The earlier specs of the services could not start without their directories.
+    let moved = directories.moved();
+    options.rollout.may_go_back = moved.is_empty();
     let mut access = WiderAccess::of(&plan);
     let finished = async {
         builds.publish(client).await?;
         Box::pin(directories.apply(client, &plan.stack)).await?;
-        let plan = apply::prepare(client, plan).await?;
+        let mut plan = apply::prepare(client, plan).await?;
         origins.save(client).await;
         project.is_failure_final.set(true);
+        if !moved.is_empty() {
+            Box::pin(unpinning::run(client, project, &moved, options.lock_deadline())).await?;
+            plan.cluster.services = Cluster::read_stored(client, &plan.stack.name).await?.services;
+            plan.check_services(client).await?;
+        }
         adopt::abandon(client, &plan).await?;
         apply::run(client, &plan, &options, Some(&release), builds).await
     };
     let finished = Box::pin(finished).await;
     access.narrow_to(&finished);
     access.conclude(release.end(finished).await).map(|()| Attempt::Done)
-}
-
-/// Prints the plan, and refuses it with all its obstacles.
-async fn review(
-    client: &Client,
-    project: &Project<'_>,
-    old: Option<&OldProject>,
-    flags: &DeployFlags,
-) -> Result<(Plan, Directories), Failure> {
-    let plan = project.plan(client, flags.project.prune, Fencing::Propose).await?;
-    let volumes = Survey::take(client, &plan.stack).await?;
-    report::print(&plan, &volumes)?;
-    if let Some(old) = old {
-        old.print(client).await?;
-        old.warn_of_neighbours(client).await?;
-    }
-    let unreplaced = old.filter(|old| !old.is_replaced);
-    let directories =
-        Directories::plan(client, project, &volumes, unreplaced, &flags.directories).await;
-    let (directories, filling) = match directories {
-        Ok(directories) => (directories, Ok(())),
-        Err(failure) => (Directories::default(), Err(failure)),
-    };
-    directories.print()?;
-    refuse_all([
-        filling,
-        unreplaced.map_or(Ok(()), |old| volumes.check_adoption(&plan.stack, &old.host.name)),
-        volumes.check_writers(&plan, project.directory(), old),
-        routes::check(&plan, &volumes.others),
-        domains::check(client, &plan).await,
-        ingress_ports::check(client, &plan).await,
-        Box::pin(successors::check(client, &plan)).await,
-        check_data(client, &plan, &volumes, unreplaced, &flags.project, flags.leave_data).await,
-    ])?;
-    Ok((plan, directories))
-}
-
-async fn check_data(
-    client: &Client,
-    plan: &Plan,
-    volumes: &Survey,
-    old: Option<&OldProject>,
-    flags: &ProjectFlags,
-    may_leave_data: bool,
-) -> Outcome {
-    anonymous::warn_of_unchanged(client, plan).await;
-    let mut losses = plan.data_left_behind(volumes);
-    losses.extend(old.iter().flat_map(|old| old.data_left_behind(&plan.stack)));
-    refuse_all([
-        check_deletions(plan),
-        check_losses(&losses, may_leave_data),
-        anonymous::check_images(client, plan, flags.with_registry_auth).await,
-    ])
-}
-
-fn check_deletions(plan: &Plan) -> Outcome {
-    let deleted = plan.data_deleted();
-    if deleted.is_empty() {
-        return Ok(());
-    }
-    Err(refuse(
-        "restarts would delete these anonymous volumes. If their data is temporary, set `x-shoal: {anonymous_volumes: {SERVICE: discard}}`. Otherwise save it with `docker cp` or a dump, mount a named volume there, and restore it",
-        &deleted,
-    ))
-}
-
-fn check_losses(losses: &[String], may_leave_data: bool) -> Outcome {
-    if !losses.is_empty() && !may_leave_data {
-        return Err(refuse(
-            "services would lose access to their data. If that is intended, add --leave-data",
-            losses,
-        ));
-    }
-    losses.iter().for_each(|loss| note(format!("warning: {loss}")));
-    Ok(())
 }
 
 fn refuse(summary: &str, reasons: &[String]) -> Failure {

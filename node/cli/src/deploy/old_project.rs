@@ -6,12 +6,13 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Deserialize;
 use shoal_compose::data::{is_system_path, pinned_host, written_mounts};
-use shoal_compose::{Service, Stack};
+use shoal_compose::{Directory, IMAGE_VOLUME_LABEL, Service, Stack};
 use shoal_model::spec::schema::{Mount, SubmittedSpec};
-use shoal_wire::containers::{InspectedContainer, ListedContainer};
+use shoal_model::spec::volumes::VolumeReplication;
+use shoal_wire::containers::{self, InspectedContainer, ListedContainer};
 use shoal_wire::v1::Member;
 
-use super::environment::{find_node, list_containers};
+use super::environment::{find_mountpoint, find_node, list_containers};
 use super::images::{PinnedImage, familiar_image};
 use super::original_states::OriginalStates;
 use super::plan::Cluster;
@@ -145,17 +146,57 @@ impl OldProject {
         Ok(())
     }
 
+    /// Keeps what the new services would otherwise change about the containers.
+    pub(super) async fn align(&self, client: &Client, stack: &mut Stack, pulls: bool) -> Outcome {
+        if !self.is_replaced && !pulls {
+            self.keep_images(client, stack).await?;
+        }
+        self.keep_hostnames(stack);
+        Ok(())
+    }
+
+    /// Returns the anonymous volumes whose data the stack's volumes get, as directories.
+    pub(super) async fn list_image_volumes(
+        &self,
+        client: &Client,
+        stack: &Stack,
+    ) -> Result<Vec<Directory>, Failure> {
+        let mut directories = Vec::new();
+        for container in &self.containers {
+            for mount in &container.mounts {
+                let Some((source, volume)) =
+                    mount.written_source().zip(find_successor(container, mount, stack))
+                else {
+                    continue;
+                };
+                let name = format!("{} of {}", mount.target, container.name());
+                let path = find_mountpoint(client, source).await?;
+                let path = path.ok_or_else(|| refuse(&format!("the volume at {name} is gone")))?;
+                directories.push(Directory { path: path.to_string_lossy().into(), name, volume });
+            }
+        }
+        Ok(directories)
+    }
+
+    /// The names of the volumes in [`Self::list_image_volumes`].
+    pub(super) fn name_image_volumes(&self, stack: &Stack) -> Vec<String> {
+        let mounts =
+            self.containers.iter().flat_map(|old| old.mounts.iter().map(move |mount| (old, mount)));
+        mounts.filter_map(|(old, mount)| find_successor(old, mount, stack)).collect()
+    }
+
     /// Programs such as RabbitMQ find their data by the host name.
-    pub(super) fn keep_hostnames(&self, stack: &mut Stack) {
+    fn keep_hostnames(&self, stack: &mut Stack) {
         for service in &mut stack.services {
-            if let Some(old) = self.containers.iter().find(|old| belongs_to(old, service)) {
+            let own = Vec::from_iter(self.containers.iter().filter(|old| belongs_to(old, service)));
+            if let [old] = own[..] {
                 service.adopt_hostname(&old.config.hostname);
             }
         }
     }
 
     /// Keeps the images that have written the data, even if their tags have moved since.
-    pub(super) async fn keep_images(&self, client: &Client, stack: &mut Stack) -> Outcome {
+    async fn keep_images(&self, client: &Client, stack: &mut Stack) -> Outcome {
         let tag_of = |service: &Service| service.fields().container().image.clone();
         let built: Vec<String> =
             stack.services.iter().filter(|service| service.is_built).map(tag_of).collect();
@@ -191,7 +232,9 @@ impl OldProject {
             pinned_host(&new).filter(|host| *host != self.host.name && *host != self.host.id);
         for mount in &container.mounts {
             let (Some(source), target) = (mount.written_source(), &mount.target) else { continue };
-            if is_system_path(source) || mount.is_anonymous() && service.discards_anonymous_volumes
+            if is_system_path(source)
+                || mount.is_anonymous() && service.discards_anonymous_volumes
+                || elsewhere.is_none() && find_successor(container, mount, stack).is_some()
             {
                 continue;
             }
@@ -223,10 +266,29 @@ impl OldProject {
     }
 }
 
+/// The volume that the container's replica has in place of an anonymous one.
+fn find_successor(
+    container: &InspectedContainer,
+    old: &containers::Mount,
+    stack: &Stack,
+) -> Option<String> {
+    let spec = stack.services.iter().find(|service| belongs_to(container, service))?.fields();
+    let slot = container.config.labels.compose_number()?;
+    let new = spec.container().mounts.iter().find(|new| {
+        new.volume_options.labels.contains_key(IMAGE_VOLUME_LABEL)
+            && Path::new(&new.target) == Path::new(&old.target)
+    })?;
+    let has_replica = spec.mode.count().is_some_and(|count| count >= slot.into());
+    if !has_replica || !old.is_anonymous() {
+        return None;
+    }
+    VolumeReplication::new(&spec, Vec::new(), 0).expand(&new.source, slot).ok()
+}
+
 /// The source that a mount has under Compose.
 fn original_source(mount: &Mount, stack: &Stack) -> PathBuf {
     match stack.directories.iter().find(|directory| directory.volume == mount.source) {
-        Some(directory) => Path::new(&directory.path).join(&mount.volume_options.subpath),
+        Some(directory) => directory.source_of(mount),
         None => PathBuf::from(&mount.source),
     }
 }

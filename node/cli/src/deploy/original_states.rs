@@ -60,6 +60,11 @@ impl OriginalStates {
             .await
     }
 
+    /// Whether an adoption has been interrupted before it has replaced the containers.
+    pub(super) async fn are_stored(client: &Client, stack: &str) -> Result<bool, Failure> {
+        Ok(read_record(client, stack).await?.value().is_some())
+    }
+
     /// Call it once the containers must not be started again.
     pub(super) async fn forget(client: &Client, stack: &str) -> Outcome {
         read_record(client, stack).await?.remove(client).await

@@ -1,9 +1,10 @@
 //! Compares a translated stack with the cluster, and asks the node for the consequences.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
 use serde_json::{Value, json};
-use shoal_compose::{Network, REPLICATION_NOTE, Service, Stack, data};
+use shoal_compose::{Directory, Network, REPLICATION_NOTE, Service, Stack, data};
 use shoal_model::io::progress::{ProgressState, ServiceProgress};
 use shoal_model::spec::PARTITION_LABEL;
 use shoal_model::spec::objects::NetworkSpec;
@@ -18,6 +19,7 @@ use super::{anonymous, refuse_all};
 use crate::client::docker::{self, Document};
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
+use crate::json::text;
 
 /// The stored services of a stack.
 #[derive(Clone)]
@@ -347,12 +349,27 @@ impl Plan {
         self.changed().next().is_none() && self.removals.is_empty()
     }
 
-    pub(super) fn data_left_behind(&self, volumes: &Survey) -> Vec<String> {
+    /// The directories `moved` go along into their volumes.
+    pub(super) fn data_left_behind(&self, volumes: &Survey, moved: &[Directory]) -> Vec<String> {
         let added = volumes.added_volumes(&self.stack);
         let mut all = Vec::new();
         for (service, change) in self.changed() {
-            let (old, new) =
-                (SubmittedSpec::of(self.cluster.spec_of(&service.name)), service.fields());
+            let mut stored = self.cluster.spec_of(&service.name).clone();
+            let new = service.fields();
+            let is_moved = |old: &Value| {
+                let mut kept =
+                    new.container().mounts.iter().filter(|own| old["Target"] == own.target);
+                let source = Path::new(text(&old["Source"]));
+                kept.any(|own| {
+                    moved.iter().any(|one| one.volume == own.source && one.source_of(own) == source)
+                })
+            };
+            if let Some(Value::Array(mounts)) =
+                stored.pointer_mut("/TaskTemplate/ContainerSpec/Mounts")
+            {
+                mounts.retain(|mount| !is_moved(mount));
+            }
+            let old = SubmittedSpec::of(&stored);
             let pin = data::pinned_host(&new);
             let has_data = |name: &str| {
                 let volume = added.iter().filter(|volume| volume.name == name);

@@ -19,8 +19,9 @@ use super::builds::Builds;
 use super::history;
 use super::plan::{Cluster, Fencing, Plan, Purpose};
 use super::release::{self, Release, stack_path};
+use super::review::check_losses;
 use super::volumes::Survey;
-use super::{StackFlag, Target, apply, check_losses, origin, refuse_all, report, routes};
+use super::{StackFlag, Target, apply, origin, refuse_all, report, routes};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
@@ -76,7 +77,7 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
     refuse_all([
         volumes.check_writers(&plan, "/nonexistent", None),
         routes::check(&plan, &volumes.others),
-        check_losses(&plan.data_left_behind(&volumes), flags.leave_data),
+        check_losses(&plan.data_left_behind(&volumes, &[]), flags.leave_data),
     ])?;
     if plan.is_empty() && !history::is_unsettled(&history) {
         if keeps_counts {

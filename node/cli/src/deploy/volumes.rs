@@ -210,9 +210,11 @@ impl Survey {
         Err(refuse("data would get a second writer", &reasons))
     }
 
-    /// Refuses an adoption if a task could start on other data than that of the containers on `host`.
-    pub(super) fn check_adoption(&self, stack: &Stack, host: &str) -> Outcome {
-        let reasons = Vec::from_iter(local_volumes(stack).into_iter().filter_map(|name| {
+    /// Refuses an adoption if a task could start on other data than that of the containers.
+    pub(super) fn check_adoption(&self, stack: &Stack, old: &OldProject) -> Outcome {
+        let host = &old.host.name;
+        let names = local_volumes(stack).into_iter().chain(old.name_image_volumes(stack));
+        let reasons = Vec::from_iter(names.filter_map(|name| {
             let is_replicated =
                 stack.services.iter().any(|service| is_replicated(&service.fields(), &name));
             self.describe_rival(&name, host, is_replicated)

@@ -41,15 +41,20 @@ pub(crate) struct Output {
     rename: Option<(TempPath, PathBuf)>,
 }
 
+impl From<File> for Output {
+    fn from(file: File) -> Self {
+        Self { file: file.into(), rename: None }
+    }
+}
+
 impl Output {
     pub(crate) fn open(path: Option<&Path>) -> io::Result<Self> {
-        let direct = |file: File| Self { file: file.into(), rename: None };
         let Some(path) = path else {
-            return Ok(direct(io::stdout().as_fd().try_clone_to_owned()?.into()));
+            return Ok(File::from(io::stdout().as_fd().try_clone_to_owned()?).into());
         };
         // A device or a pipe must not be replaced by a file.
         if path.metadata().is_ok_and(|metadata| !metadata.is_file()) {
-            return File::options().write(true).open(path).map(direct);
+            return File::options().write(true).open(path).map(Self::from);
         }
         let target = path.canonicalize().or_else(|_| std::path::absolute(path))?;
         let directory = target.parent().ok_or(io::ErrorKind::IsADirectory)?;
@@ -83,11 +88,25 @@ pub(super) async fn export(
         ));
     }
     let name = path.map_or("the archive".into(), Path::to_string_lossy);
-    // A closed pipe is a failure here, unlike for other commands: the backup is incomplete.
-    let unwritable = |error: io::Error| Failure::failed(format!("cannot write {name}: {error}"));
+    let output = Output::open(path).map_err(|error| unwritable(&name, &error))?;
+    export_to(client, volume, (&name, output), from, quiet).await
+}
+
+/// A closed pipe is a failure here, unlike for other commands: the backup is incomplete.
+fn unwritable(name: &str, error: &io::Error) -> Failure {
+    Failure::failed(format!("cannot write {name}: {error}"))
+}
+
+pub(crate) async fn export_to(
+    client: &Client,
+    volume: &str,
+    (name, mut output): (&str, Output),
+    from: Option<&str>,
+    quiet: bool,
+) -> Outcome {
+    let unwritable = |error: io::Error| unwritable(name, &error);
     let progress = Progress::default();
     progress.phase(format!("taking a snapshot of {volume}"), None);
-    let mut output = Output::open(path).map_err(unwritable)?;
     let work = async {
         let separator = if from.is_some() { '&' } else { '?' };
         let url = format!("{}{separator}error_trailer=true", action_path(volume, "export", from));

@@ -1,6 +1,6 @@
 //! Decides which of the volumes on all hosts may be deleted. This module does no IO.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use shoal_model::units::format_size;
@@ -90,6 +90,12 @@ impl FoundVolumes {
         for volume in self.list.iter_mut().filter(|volume| names.contains(&volume.name)) {
             volume.claims.push(reason.to_owned());
         }
+    }
+
+    /// Returns the reasons of each volume that must stay.
+    pub(crate) fn list_claims(&self) -> BTreeMap<String, String> {
+        let claimed = self.list.iter().filter(|volume| !volume.claims.is_empty());
+        claimed.map(|volume| (volume.name.clone(), volume.claims.join(", "))).collect()
     }
 
     /// The volumes that may be deleted.

@@ -11,7 +11,7 @@ use std::{fs, thread};
 use serde_json::Value;
 use shoal_secrets::credentials::hash;
 
-use super::moves;
+use super::marker;
 
 /// Files up to this total are compared by content, so that another checkout has the same fingerprint. The rest is compared by
 /// size and time.
@@ -37,7 +37,7 @@ pub(super) enum Content {
 /// none of these, because it may lead to a share.
 pub(in crate::deploy) fn is_directory(path: &Path) -> bool {
     match path.symlink_metadata() {
-        Ok(metadata) => metadata.is_dir() || moves::is_marker(path),
+        Ok(metadata) => metadata.is_dir() || marker::is_marker(path),
         Err(error) => error.kind() == io::ErrorKind::NotFound && path.extension().is_none(),
     }
 }
@@ -57,8 +57,8 @@ pub(super) fn is_source_code(path: &Path, model: &Value) -> bool {
 
 impl Content {
     pub(super) fn read(path: &Path, with_fingerprint: bool) -> Self {
-        if moves::is_marker(path) {
-            return if moves::is_set_aside(path) { Self::Moving } else { Self::Moved };
+        if marker::is_marker(path) {
+            return if marker::is_set_aside(path) { Self::Moving } else { Self::Moved };
         }
         let is_placeholder = |entry: io::Result<fs::DirEntry>| {
             entry.is_ok_and(|entry| PLACEHOLDERS.iter().any(|name| entry.file_name() == *name))

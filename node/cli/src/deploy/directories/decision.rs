@@ -20,7 +20,8 @@ pub(super) struct Facts<'a> {
     pub(super) has_volume: bool,
     pub(super) recorded: Option<&'a Decided>,
     pub(super) choice: Choice,
-    pub(super) adopts: bool,
+    /// The containers of an adoption or pinned services use the directory, so it has the latest data.
+    pub(super) moves: bool,
     /// The directory is on the node's host.
     pub(super) is_on_host: bool,
     pub(super) is_in_project: bool,
@@ -54,8 +55,8 @@ pub(super) enum Obstacle {
 
 impl Facts<'_> {
     pub(super) fn decide(self) -> Result<Action, Obstacle> {
-        if self.adopts {
-            return self.decide_adoption();
+        if self.moves {
+            return self.decide_move();
         }
         let Self { has_volume, choice, .. } = self;
         match self.content {
@@ -94,7 +95,7 @@ impl Facts<'_> {
         }
     }
 
-    fn decide_adoption(self) -> Result<Action, Obstacle> {
+    fn decide_move(self) -> Result<Action, Obstacle> {
         match self.content {
             _ if !self.is_on_host => Err(Obstacle::NotOnHost),
             Content::Missing => Err(Obstacle::NothingToFill),
@@ -142,7 +143,9 @@ impl Obstacle {
                 "{name} was moved into a volume, but the cluster has no data in {volume}. Check the cluster and the project's name, or restore the volume. To start empty, delete the file {name}"
             ),
             Self::UnfinishedMove => {
-                format!("the move of {name} was interrupted: run `shoal deploy --adopt` again")
+                format!(
+                    "the move of {name} was interrupted: repeat `shoal deploy --adopt` or `shoal down --to-compose`"
+                )
             }
             Self::OtherData => format!(
                 "volume {volume} already has data, for example from a trial. If {name} has the data that you want, run `shoal volume rm --data {volume}` first"
@@ -180,7 +183,7 @@ mod tests {
             has_volume: false,
             recorded: None,
             choice,
-            adopts: false,
+            moves: false,
             is_on_host: false,
             is_in_project: true,
             has_mounted_file: false,
@@ -253,7 +256,7 @@ mod tests {
             (Content::Moving, false, true, Ok(Action::Move)),
             (Content::Moved, true, true, Ok(Action::Move)),
         ] {
-            let facts = Facts { has_volume, is_on_host, adopts: true, ..on_laptop(&content) };
+            let facts = Facts { has_volume, is_on_host, moves: true, ..on_laptop(&content) };
             assert_eq!(facts.decide(), expected, "{facts:?}");
         }
     }

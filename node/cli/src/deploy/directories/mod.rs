@@ -5,8 +5,10 @@
 
 mod content;
 mod decision;
+pub(super) mod marker;
 pub(super) mod moves;
 pub(super) mod record;
+pub(super) mod unpinning;
 
 use std::path::{Path, PathBuf};
 
@@ -18,11 +20,12 @@ pub(super) use self::content::is_directory;
 use self::content::{Archive, Content};
 use self::decision::{Action, Choice, Facts};
 use self::record::{Decided, Entry, Record};
-use super::environment::list_containers;
+use super::environment::{find_node, list_containers};
 use super::old_project::OldProject;
 use super::volumes::Survey;
 use super::{Project, refuse};
 use crate::client::Client;
+use crate::client::docker::Service;
 use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::json::text;
@@ -88,7 +91,7 @@ fn find_bypassed(project: &Project<'_>, record: &Record, volumes: &Survey) -> Ve
     });
     let describe = |(name, Entry { volume, .. }): (&String, &Entry)| {
         format!(
-            "the data of {name} is in volume {volume}, which the changed mounts or pins would not use. Undo that change. Otherwise run `shoal down`, unpack `shoal volume export {volume}` into {name}, and run `shoal volume rm --data {volume}`"
+            "the data of {name} is in volume {volume}, which the changed mounts or pins would not use. Undo that change, or first put the data back with `sudo shoal down --to-compose`"
         )
     };
     bypassed.map(describe).collect()
@@ -100,6 +103,21 @@ fn find_pin(stack: &Stack, volume: &str) -> Option<String> {
     let mut users =
         specs.filter(|spec| spec.task_template.volume_names().any(|name| name == volume));
     users.find_map(|spec| pinned_host(&spec))
+}
+
+/// The hosts to which the stored services that mount a directory are pinned, or the obstacle to moving it.
+fn find_former_pins(project: &Project<'_>, directory: &Directory) -> Result<Vec<String>, String> {
+    let mut users = Vec::from_iter(project.cluster.services.values().map(Service::fields));
+    users.retain(|spec| unpinning::binds(spec, directory));
+    let pins = Vec::from_iter(users.iter().filter_map(pinned_host));
+    let is_left_out = |name: &str| project.stack.services.iter().all(|new| new.name != name);
+    match users.iter().find(|spec| is_left_out(&spec.name)) {
+        Some(other) if !pins.is_empty() => Err(format!(
+            "{} cannot be moved while {} mounts it: deploy that service too, or remove it first",
+            directory.name, other.name
+        )),
+        _ => Ok(pins),
+    }
 }
 
 impl Directories {
@@ -129,24 +147,37 @@ impl Directories {
         let (mut steps, mut reasons) = (Vec::new(), find_bypassed(project, &record, volumes));
         for directory in directories {
             let path = Path::new(&directory.path);
-            let content = Content::read(path, adopted.is_none());
+            let choice = flags.choice_for(directory);
+            let pins = find_former_pins(project, directory).unwrap_or_else(|reason| {
+                reasons.push(reason);
+                Vec::new()
+            });
+            let is_unpinned = !pins.is_empty() && choice == Choice::Undecided;
+            let mut is_on_host = is_on_host;
+            if is_unpinned {
+                let node = find_node(client).await?;
+                is_on_host &= pins.iter().all(|pin| *pin == node.name || *pin == node.id);
+            }
+            let moves = adopted.is_some() || is_unpinned;
+            let content = Content::read(path, !moves);
             let facts = Facts {
                 content: &content,
-                // An adoption has its own checks for the files on each host.
-                has_volume: match adopted {
-                    Some(_) => volumes.is_replicated(&directory.volume),
-                    None => volumes.may_have_data(&directory.volume),
+                // A move has its own checks for the files on each host.
+                has_volume: if moves {
+                    volumes.is_replicated(&directory.volume)
+                } else {
+                    volumes.may_have_data(&directory.volume)
                 },
                 recorded: record
                     .entries
                     .get(&directory.name)
                     .and_then(|entry| entry.files.as_ref()),
-                choice: flags.choice_for(directory),
-                adopts: adopted.is_some(),
+                choice,
+                moves,
                 is_on_host,
                 is_in_project: path.starts_with(&project.compose.directory),
                 has_mounted_file: binds.iter().any(|bind| bind.starts_with(path) && bind.is_file()),
-                is_source_code: adopted.is_some() && content::is_source_code(path, &project.model),
+                is_source_code: moves && content::is_source_code(path, &project.model),
             };
             match facts.decide() {
                 Ok(action) => steps.push(Step { directory: directory.clone(), content, action }),
@@ -155,7 +186,7 @@ impl Directories {
         }
         let directories = Self { steps };
         if is_on_host && !directories.steps.is_empty() {
-            reasons.extend(directories.find_other_writers(client, adopted).await?);
+            reasons.extend(directories.find_other_writers(client, project, adopted).await?);
         }
         if reasons.is_empty() {
             return Ok(directories);
@@ -167,6 +198,7 @@ impl Directories {
     async fn find_other_writers(
         &self,
         client: &Client,
+        project: &Project<'_>,
         adopted: Option<&OldProject>,
     ) -> Result<Vec<String>, Failure> {
         let mut containers = list_containers(client, "").await?;
@@ -175,15 +207,26 @@ impl Directories {
         let mut reasons = Vec::new();
         let taken =
             self.steps.iter().filter(|step| matches!(step.action, Action::Fill | Action::Move));
-        for Step { directory, .. } in taken {
-            let writers = containers
-                .iter()
-                .filter(|container| container.written().any(|path| directory.contains(path)));
+        for Step { directory, action, .. } in taken {
+            // A move stops the stack's own tasks.
+            let writers = containers.iter().filter(|container| {
+                let service = container.labels.service();
+                let is_own =
+                    service.is_some_and(|name| project.cluster.services.contains_key(name));
+                container.written().any(|path| directory.contains(path))
+                    && !(is_own && *action == Action::Move)
+            });
             reasons.extend(writers.map(|writer| {
                 format!("container {} writes {}: stop it first", writer.name(), directory.name)
             }));
         }
         Ok(reasons)
+    }
+
+    /// The directories that are moved into their volumes.
+    pub(super) fn moved(&self) -> Vec<Directory> {
+        let moved = self.steps.iter().filter(|step| step.action == Action::Move);
+        moved.map(|step| step.directory.clone()).collect()
     }
 
     pub(super) fn print(&self) -> Outcome {

@@ -1,59 +1,22 @@
-//! Moves a directory into its volume during an adoption, and back. It is renamed, or copied if the volume is on another
+//! Moves a directory into its volume and back. It is renamed, or copied if the volume is on another
 //! file system.
 //!
-//! The directory is first exchanged with a marker file, in one atomic step. Compose would start on an empty directory if the path
-//! were missing, but fails on a file. Each step is synced, and the next one follows from what is on the disk, so either direction
-//! can continue after a power cut.
+//! The directory is first exchanged with a [`marker`]. Each step is synced, and the next one follows from what is on the disk, so
+//! either direction can continue after a power cut.
 
-use std::fs::{self, File};
-use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{fs, io};
 
-use rustix::fs::{CWD, RenameFlags, renameat_with};
-use serde::Deserialize;
 use serde_json::json;
-use shoal_compose::{DIRECTORY_LABEL, Directory, Stack};
+use shoal_compose::{DIRECTORY_LABEL, Directory};
 
-use crate::client::{Client, url_encode};
+use super::marker::{self, aside, is_marker, is_set_aside, remove_if_present, rename};
+use crate::client::Client;
+use crate::deploy::Project;
+use crate::deploy::environment::{create_volume, find_mountpoint};
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
-use tempfile::NamedTempFile;
-
-/// The first line of a marker. Later releases must recognise it.
-const MARKER: &str = "shoal has moved this directory into a volume.\n";
-
-pub(super) fn is_marker(path: &Path) -> bool {
-    let mut start = [0; MARKER.len()];
-    path.symlink_metadata().is_ok_and(|metadata| metadata.is_file())
-        && File::open(path).and_then(|mut file| file.read_exact(&mut start)).is_ok()
-        && start == MARKER.as_bytes()
-}
-
-/// The path that holds the marker before the exchange, and the directory after it.
-fn aside(path: &Path) -> PathBuf {
-    let mut aside = path.as_os_str().to_owned();
-    aside.push(".shoal-move");
-    aside.into()
-}
-
-pub(super) fn is_set_aside(path: &Path) -> bool {
-    aside(path).is_dir()
-}
-
-fn sync_parent(path: &Path) -> io::Result<()> {
-    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
-}
-
-fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    fs::rename(from, to)?;
-    sync_parent(to).and(sync_parent(from))
-}
-
-fn exchange(one: &Path, other: &Path) -> io::Result<()> {
-    renameat_with(CWD, one, CWD, other, RenameFlags::EXCHANGE)?;
-    sync_parent(one)
-}
 
 /// Copies a directory, which appears at `to` once it is complete and on the disk.
 fn copy(from: &Path, to: &Path) -> io::Result<()> {
@@ -75,23 +38,20 @@ fn run(command: &mut Command) -> io::Result<()> {
     Err(io::Error::other(errors.lines().next().unwrap_or("the copy was interrupted").to_owned()))
 }
 
-fn remove_if_present(path: &Path) -> io::Result<()> {
-    if path.try_exists()? {
-        fs::remove_dir_all(path)?;
+/// A complete copy that is about to become the directory of the volume at `mountpoint`.
+fn incoming(mountpoint: &Path) -> PathBuf {
+    mountpoint.with_file_name("shoal-incoming")
+}
+
+pub(in crate::deploy) fn accept_copy(mountpoint: &Path) -> io::Result<()> {
+    if incoming(mountpoint).try_exists()? {
+        rename(&incoming(mountpoint), mountpoint)?;
     }
     Ok(())
 }
 
-/// A rename would fail on such a directory, or take a share or a disk along into the volume.
-fn has_mount_point(mountinfo: &str, directory: &Directory) -> bool {
-    let mut points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
-    points.any(|point| directory.contains(&point.replace("\\040", " ")))
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct EngineVolume {
-    mountpoint: PathBuf,
+fn is_moved(path: &Path) -> bool {
+    is_marker(path) && !is_set_aside(path)
 }
 
 struct Move {
@@ -107,89 +67,46 @@ impl Move {
         Path::new(&self.directory.path)
     }
 
-    /// A complete copy that is about to become the volume's directory.
-    fn incoming(&self) -> PathBuf {
-        self.mountpoint.with_file_name("shoal-incoming")
-    }
-
     /// Tries the operations of the move on temporary files.
     fn check(&mut self) -> io::Result<()> {
-        if has_mount_point(&fs::read_to_string("/proc/self/mountinfo")?, &self.directory) {
-            return Err(io::Error::other("a file system is mounted at or below it"));
-        }
-        let is_moved = is_marker(self.path()) && !is_set_aside(self.path());
-        if !is_moved {
+        marker::check(&self.directory)?;
+        if !is_moved(self.path()) {
             // It is missing after an interrupted way back.
             fs::create_dir_all(&self.mountpoint)?;
             if fs::read_dir(&self.mountpoint)?.next().is_some() {
                 return Err(io::ErrorKind::DirectoryNotEmpty.into());
             }
         }
-        let probe = |beside: &Path| NamedTempFile::new_in(beside.with_file_name(""));
-        let (one, other) = (probe(self.path())?, probe(self.path())?);
-        exchange(one.path(), other.path())?;
-        match fs::rename(probe(&self.mountpoint)?.path(), one.path()) {
-            Err(error) if error.kind() == io::ErrorKind::CrossesDevices => self.needs_copy = true,
-            renamed => renamed?,
-        }
+        self.needs_copy = !marker::can_rename(&self.mountpoint, self.path())?;
         Ok(())
-    }
-
-    fn set_aside(&self) -> io::Result<()> {
-        let (path, volume) = (self.path(), &self.directory.volume);
-        if is_marker(path) {
-            return Ok(());
-        }
-        let mut marker = File::create(aside(path))?;
-        write!(
-            marker,
-            "{MARKER}This file keeps Compose from starting without the data, which is in volume {volume}.\n\n\
-             To get the data back, run `shoal down`, replace this file with an empty directory, and run there:\n\
-             shoal volume export {volume} | sudo tar -xp --numeric-owner\n\n\
-             If {} exists, it has the data instead, because the move was interrupted.\n",
-            aside(path).display()
-        )?;
-        marker.sync_all()?;
-        exchange(path, &aside(path))
     }
 
     /// Takes the directory from its place beside the marker. The original of a copy is kept under another name.
     fn take(&self) -> io::Result<()> {
-        let (aside, path) = (aside(self.path()), &self.directory.path);
+        let aside = aside(self.path());
         if !is_set_aside(self.path()) {
             return Ok(());
         }
-        remove_if_present(&self.incoming())?;
+        remove_if_present(&incoming(&self.mountpoint))?;
         if !self.needs_copy {
             // This fails unless the volume is empty.
             return rename(&aside, &self.mountpoint);
         }
-        copy(&aside, &self.incoming())?;
-        let mut names = (1..u32::MAX).map(|number| format!("{path}.before-shoal-{number}"));
-        let kept = names.find(|name| !Path::new(name).exists()).unwrap_or_default();
-        rename(&aside, Path::new(&kept))?;
-        note(format!("the original is kept as {kept}: delete it once the stack works"));
-        Ok(())
-    }
-
-    fn accept_copy(&self) -> io::Result<()> {
-        if self.incoming().try_exists()? {
-            rename(&self.incoming(), &self.mountpoint)?;
-        }
-        Ok(())
+        copy(&aside, &incoming(&self.mountpoint))?;
+        marker::keep_original(self.path())
     }
 
     fn enter(&self) -> io::Result<()> {
-        self.set_aside()?;
+        marker::set_aside(&self.directory)?;
         self.take()?;
-        self.accept_copy()
+        accept_copy(&self.mountpoint)
     }
 
     fn leave_volume(&self) -> io::Result<()> {
-        if !is_marker(self.path()) || is_set_aside(self.path()) {
+        if !is_moved(self.path()) {
             return Ok(());
         }
-        self.accept_copy()?;
+        accept_copy(&self.mountpoint)?;
         if !self.needs_copy {
             return rename(&self.mountpoint, &aside(self.path()));
         }
@@ -199,38 +116,34 @@ impl Move {
 
     fn go_back(&self) -> io::Result<()> {
         self.leave_volume()?;
-        let (path, aside) = (self.path(), aside(self.path()));
-        if is_marker(path) {
-            exchange(path, &aside)?;
-        }
-        if is_marker(&aside) {
-            fs::remove_file(aside)?;
-        }
-        remove_if_present(&self.incoming())?;
-        fs::create_dir_all(&self.mountpoint)?;
-        sync_parent(&self.mountpoint)
+        marker::put_back(self.path())?;
+        remove_if_present(&incoming(&self.mountpoint))?;
+        marker::create_directory(&self.mountpoint)
     }
 }
 
-/// The directories of an adopted project.
+/// The directories of an adopted project, or of services that lose their pin.
 pub(in crate::deploy) struct Moves(Vec<Move>);
 
 impl Moves {
     /// Creates the volumes, and checks that each directory can be moved, while the containers still run.
     pub(in crate::deploy) async fn prepare(
         client: &Client,
-        stack: &Stack,
+        directories: &[Directory],
     ) -> Result<Self, Failure> {
         let mut moves = Vec::new();
-        for directory in stack.mounted_directories() {
+        for directory in directories {
             let Directory { path, name, volume } = directory;
             // The volume of a moved directory must not be created again, because it would be empty.
-            if !is_marker(Path::new(path)) || is_set_aside(Path::new(path)) {
-                let request = json!({"Name": volume, "Labels": {DIRECTORY_LABEL: name}});
-                client.post("/volumes/create", &request).await?;
-            }
-            let EngineVolume { mountpoint } =
-                client.get_as(&format!("/volumes/{}", url_encode(volume))).await?;
+            let mountpoint = if is_moved(Path::new(path)) {
+                find_mountpoint(client, volume).await?.ok_or_else(|| {
+                    Failure::failed(format!(
+                        "{name} was moved into volume {volume}, which this host does not have"
+                    ))
+                })?
+            } else {
+                create_volume(client, volume, &json!({DIRECTORY_LABEL: name})).await?
+            };
             let mut next = Move { directory: directory.clone(), mountpoint, needs_copy: false };
             next.check().map_err(|error| {
                 let remedy = if error.kind() == io::ErrorKind::PermissionDenied {
@@ -239,11 +152,11 @@ impl Moves {
                     format!("If {name} has the data that you want, run `shoal volume rm --data {volume}`")
                 } else {
                     format!(
-                        "To upload it instead, run `docker compose down`, and then `shoal deploy --fill {name}` as root"
+                        "To upload it instead, stop its containers, and run `shoal deploy --fill {name}` as root"
                     )
                 };
                 Failure::failed(format!(
-                    "cannot move {name} to {}: {error}. {remedy}. Compose's containers and their data are unchanged",
+                    "cannot move {name} to {}: {error}. {remedy}. The containers and their data are unchanged",
                     next.mountpoint.display()
                 ))
             })?;
@@ -257,12 +170,13 @@ impl Moves {
         Ok(Self(moves))
     }
 
-    pub(in crate::deploy) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+    /// Whether an earlier command has moved one of the directories.
+    pub(super) fn has_begun(&self) -> bool {
+        self.0.iter().any(|next| is_marker(next.path()))
     }
 
     /// No container may be using the directories.
-    pub(in crate::deploy) fn enter(&self) -> Outcome {
+    pub(in crate::deploy) fn enter(&self, project: &Project<'_>) -> Outcome {
         for next in &self.0 {
             let Directory { name, volume, .. } = &next.directory;
             let verb = if next.needs_copy { "copying" } else { "moving" };
@@ -271,7 +185,13 @@ impl Moves {
                 Failure::failed(format!("cannot move {name} into volume {volume}: {error}"))
             })?;
         }
-        Ok(())
+        // Compose's description of the project does not say which files it has read, such as an `env_file`.
+        if self.0.is_empty() || project.compose.load().is_ok_and(|model| model == project.loaded) {
+            return Ok(());
+        }
+        Err(Failure::failed(
+            "the project is no longer the same without its mounted directories: move the files that Compose reads, such as an env_file, out of them",
+        ))
     }
 
     /// Puts the directories back, with all that the stack has written. No task may be using them.
@@ -307,10 +227,10 @@ mod tests {
     #[test]
     fn a_move_continues_in_either_direction_after_each_of_its_steps() {
         let steps: [Step; 5] = [
-            |it| fs::write(aside(it.path()), MARKER),
-            Move::set_aside,
+            |it| fs::write(aside(it.path()), marker::MARKER),
+            |it| marker::set_aside(&it.directory),
             Move::take,
-            Move::accept_copy,
+            |it| accept_copy(&it.mountpoint),
             Move::leave_volume,
         ];
         let variants = [(false, false), (false, true), (true, false), (true, true)];
@@ -333,20 +253,8 @@ mod tests {
                 assert!(needs_copy || place.metadata().unwrap().ino() == inode);
                 assert_eq!(is_marker(it.path()), !goes_back);
                 assert_eq!(fs::read_dir(&it.mountpoint).unwrap().next().is_none(), goes_back);
-                assert!(!aside(it.path()).exists() && !it.incoming().exists());
+                assert!(!aside(it.path()).exists() && !incoming(&it.mountpoint).exists());
             }
-        }
-    }
-
-    #[test]
-    fn a_share_inside_a_directory_is_found() {
-        let path = "/my app/data".to_owned();
-        let directory = Directory { path, name: String::new(), volume: String::new() };
-        for (point, is_found) in
-            [("/data/media", true), ("/data", true), ("/database", false), ("", false)]
-        {
-            let line = format!("36 35 98:0 / /my\\040app{point} rw - nfs server:/media rw");
-            assert_eq!(has_mount_point(&line, &directory), is_found, "{point}");
         }
     }
 

@@ -1,10 +1,10 @@
 //! Decides what the removal of a stack removes and what it keeps. This module does no IO.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use shoal_compose::DIRECTORY_LABEL;
+use shoal_compose::{DIRECTORY_LABEL, IMAGE_VOLUME_LABEL};
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::spec::volumes::VolumeReplication;
@@ -16,6 +16,23 @@ use crate::volumes::found::FoundVolumes;
 /// The suffix of the config with a stack's [`Ownership`].
 pub(super) const RECORD: &str = "kept-volumes";
 
+/// What happens to the volumes of a stack.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Fate {
+    Kept,
+    Deleted,
+    /// Compose gets their data.
+    Returned,
+}
+
+/// Where a replica has mounted a volume for a `VOLUME` of its image.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct ImageMount {
+    pub(super) service: String,
+    pub(super) slot: u32,
+    pub(super) target: String,
+}
+
 /// The volumes that a stack's services have mounted.
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct Ownership {
@@ -25,6 +42,9 @@ pub(super) struct Ownership {
     /// The external volumes that replace directories of the project, which `docker compose down -v` would keep too.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(super) directories: BTreeSet<String>,
+    /// The own volumes that Compose would keep anonymous.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) images: BTreeMap<String, ImageMount>,
 }
 
 impl Ownership {
@@ -40,6 +60,10 @@ impl Ownership {
         ownership.add(stack, services);
         ownership.external.extend(external);
         ownership
+    }
+
+    pub(super) fn list_all(&self) -> BTreeSet<String> {
+        &self.own | &self.external
     }
 
     fn add(&mut self, stack: &str, services: &[Service]) {
@@ -60,8 +84,18 @@ impl Ownership {
                     self.directories.insert(mount.source.clone());
                 }
                 let slots = 1..=u32::try_from(replicas).unwrap_or(0).max(1);
-                let expanded = slots.filter_map(|slot| names.expand(&mount.source, slot).ok());
-                if is_own { own.extend(expanded) } else { external.extend(expanded) }
+                for slot in slots {
+                    let Ok(name) = names.expand(&mount.source, slot) else { continue };
+                    if mount.volume_options.labels.contains_key(IMAGE_VOLUME_LABEL) {
+                        let (service, target) = (spec.name.clone(), mount.target.clone());
+                        self.images.insert(name.clone(), ImageMount { service, slot, target });
+                    }
+                    if is_own {
+                        own.insert(name)
+                    } else {
+                        external.insert(name)
+                    };
+                }
             }
         }
         self.external.retain(|name| !own.contains(name));
@@ -93,11 +127,11 @@ pub(super) struct Plan {
     pub(super) volumes: FoundVolumes,
     pub(super) deletes_volumes: bool,
     assets: Vec<(AssetKind, Asset)>,
-    ownership: Ownership,
+    pub(super) ownership: Ownership,
 }
 
 impl Plan {
-    pub(super) fn new(stack: &str, inventory: Inventory, deletes_volumes: bool) -> Self {
+    pub(super) fn new(stack: &str, inventory: Inventory, fate: Fate) -> Self {
         let Inventory {
             services,
             others,
@@ -107,11 +141,13 @@ impl Plan {
             mut volumes,
             mut ownership,
         } = inventory;
-        volumes.protect(&(&ownership.external - &ownership.directories), "it is external");
-        volumes.protect(
-            &ownership.directories,
-            "it replaces a directory, so only `shoal volume rm --data` deletes it",
-        );
+        if fate != Fate::Returned {
+            volumes.protect(&(&ownership.external - &ownership.directories), "it is external");
+            volumes.protect(
+                &ownership.directories,
+                "it replaces a directory, so only `shoal volume rm --data` deletes it",
+            );
+        }
         volumes.mark_users(&others);
         for (other, kept) in all_configs.iter().filter_map(parse_record) {
             if other != stack {
@@ -120,6 +156,7 @@ impl Plan {
         }
         ownership.own.extend(volumes.list.iter().map(|volume| volume.name.clone()));
         networks.retain(|network| network.scope == "swarm");
+        let deletes_volumes = fate == Fate::Deleted;
         Self { services, networks, volumes, deletes_volumes, assets, ownership }
     }
 
@@ -225,12 +262,12 @@ mod tests {
 
     #[test]
     fn secrets_stay_for_as_long_as_volumes_do() {
-        for (volumes, with_volumes, line, is_empty) in [
-            (&["data"][..], false, "keep secret key", true),
-            (&["data"], true, "remove secret key", false),
-            (&[], false, "remove secret key", false),
+        for (volumes, fate, line, is_empty) in [
+            (&["data"][..], Fate::Kept, "keep secret key", true),
+            (&["data"], Fate::Deleted, "remove secret key", false),
+            (&[], Fate::Kept, "remove secret key", false),
         ] {
-            let plan = Plan::new("shop", inventory(volumes), with_volumes);
+            let plan = Plan::new("shop", inventory(volumes), fate);
             assert_eq!((plan.describe(), plan.is_empty()), (vec![line.to_owned()], is_empty));
         }
     }
@@ -248,7 +285,7 @@ mod tests {
             named(&format!("{stack}_{RECORD}"), json!({STACK_LABEL: stack, attempts::LABEL: value}))
         };
         inventory.all_configs = vec![record("blog", "kept"), record("shop", "own")];
-        let plan = Plan::new("shop", inventory, true);
+        let plan = Plan::new("shop", inventory, Fate::Deleted);
         assert_eq!(
             plan.volumes.describe(true),
             [
@@ -263,8 +300,8 @@ mod tests {
 
     #[test]
     fn the_record_lists_the_volumes_that_only_have_the_label_of_the_stack() {
-        assert_eq!(Plan::new("shop", inventory(&[]), false).record(), None);
-        let record = Plan::new("shop", inventory(&["data"]), false).record();
+        assert_eq!(Plan::new("shop", inventory(&[]), Fate::Kept).record(), None);
+        let record = Plan::new("shop", inventory(&["data"]), Fate::Kept).record();
         let ownership = Ownership::new("shop", record.as_deref(), &[], BTreeSet::new());
         assert_eq!(json!(ownership), json!({"own": ["data"], "external": []}));
     }
@@ -273,8 +310,11 @@ mod tests {
     fn a_network_of_the_engine_stays() {
         let networks =
             parse(&json!([{"Name": "a", "Scope": "local"}, {"Name": "b", "Scope": "swarm"}]));
-        let plan =
-            Plan::new("shop", Inventory { networks, assets: Vec::new(), ..inventory(&[]) }, false);
+        let plan = Plan::new(
+            "shop",
+            Inventory { networks, assets: Vec::new(), ..inventory(&[]) },
+            Fate::Kept,
+        );
         assert_eq!(plan.describe(), ["remove network b"]);
     }
 }

@@ -1,0 +1,151 @@
+//! Shows a plan, and finds the obstacles to it: a deploy is refused for them, and `shoal diff` warns of them.
+
+use serde_json::json;
+
+use super::directories::{Directories, DirectoryFlags};
+use super::old_project::OldProject;
+use super::origin::Origins;
+use super::plan::{Fencing, Plan};
+use super::volumes::Survey;
+use super::{
+    DeployFlags, DiffFlags, Project, ProjectFlags, Target, anonymous, domains, ingress_ports,
+    refuse, refuse_all, report, routes, successors,
+};
+use crate::client::Client;
+use crate::exit::{Failure, Outcome};
+use crate::output::{self, Format, note};
+
+pub(super) async fn show_difference(
+    target: &Target,
+    project: &Project<'_>,
+    flags: &DiffFlags,
+) -> Outcome {
+    let plan = project.plan(&target.client, flags.project.prune, Fencing::Propose).await?;
+    let volumes = Survey::take(&target.client, &plan.stack).await?;
+    let undecided = DirectoryFlags::default();
+    let directories = Directories::plan(&target.client, project, &volumes, None, &undecided).await;
+    let moved = directories.as_ref().map(Directories::moved).unwrap_or_default();
+    let losses = plan.data_left_behind(&volumes, &moved);
+    if flags.format == Format::Json {
+        let mut document = json!(plan.changes);
+        document["cluster"] = json!(plan.cluster.name);
+        document["orphans"] = json!(plan.cluster.orphans);
+        document["data_left_behind"] = json!(losses);
+        document["added_volumes"] = json!(volumes.added_volumes(&plan.stack));
+        output::json(&document)?;
+        volumes
+            .warnings(&plan.stack)
+            .iter()
+            .for_each(|warning| note(format!("warning: {warning}")));
+    } else {
+        report::print(&plan, &volumes)?;
+    }
+    let origin = Origins::read(&target.client, project).await?.check(project);
+    let writers = volumes.check_writers(&plan, project.directory(), None);
+    let containers = OldProject::find(&target.client, &plan.stack, &plan.cluster, false).await;
+    let data = check_data(&target.client, &plan, &losses, &flags.project, false).await;
+    let routes =
+        routes::check(&plan, &volumes.others).and(domains::check(&target.client, &plan).await);
+    let renames = Box::pin(successors::check(&target.client, &plan)).await;
+    let ports = ingress_ports::check(&target.client, &plan).await;
+    if let (Ok(directories), false) = (&directories, flags.format == Format::Json) {
+        directories.print()?;
+    }
+    let checks = [
+        origin,
+        containers.map(drop),
+        writers,
+        routes,
+        ports,
+        renames,
+        data,
+        directories.map(drop),
+    ];
+    for refusal in checks.into_iter().filter_map(Result::err) {
+        note(format!("warning: a deploy would be refused: {refusal}"));
+    }
+    for name in plan.cluster.unready() {
+        note(format!(
+            "warning: {name} lacks replicas or has a paused update; see `shoal service ps {name}`"
+        ));
+    }
+    if plan.is_empty() {
+        Ok(())
+    } else {
+        Err(Failure::not_converged(format!("stack {} differs from the project", plan.stack.name)))
+    }
+}
+
+/// Prints the plan, and refuses it with all its obstacles.
+pub(super) async fn review(
+    client: &Client,
+    project: &Project<'_>,
+    old: Option<&OldProject>,
+    flags: &DeployFlags,
+) -> Result<(Plan, Directories), Failure> {
+    let plan = project.plan(client, flags.project.prune, Fencing::Propose).await?;
+    let volumes = Survey::take(client, &plan.stack).await?;
+    report::print(&plan, &volumes)?;
+    if let Some(old) = old {
+        old.print(client).await?;
+        old.warn_of_neighbours(client).await?;
+    }
+    let unreplaced = old.filter(|old| !old.is_replaced);
+    let directories =
+        Directories::plan(client, project, &volumes, unreplaced, &flags.directories).await;
+    let (directories, filling) = match directories {
+        Ok(directories) => (directories, Ok(())),
+        Err(failure) => (Directories::default(), Err(failure)),
+    };
+    directories.print()?;
+    let mut losses = plan.data_left_behind(&volumes, &directories.moved());
+    losses.extend(unreplaced.iter().flat_map(|old| old.data_left_behind(&plan.stack)));
+    refuse_all([
+        filling,
+        unreplaced.map_or(Ok(()), |old| volumes.check_adoption(&plan.stack, old)),
+        volumes.check_writers(&plan, project.directory(), old),
+        routes::check(&plan, &volumes.others),
+        domains::check(client, &plan).await,
+        ingress_ports::check(client, &plan).await,
+        Box::pin(successors::check(client, &plan)).await,
+        check_data(client, &plan, &losses, &flags.project, flags.leave_data).await,
+    ])?;
+    Ok((plan, directories))
+}
+
+async fn check_data(
+    client: &Client,
+    plan: &Plan,
+    losses: &[String],
+    flags: &ProjectFlags,
+    may_leave_data: bool,
+) -> Outcome {
+    anonymous::warn_of_unchanged(client, plan).await;
+    refuse_all([
+        check_deletions(plan),
+        check_losses(losses, may_leave_data),
+        anonymous::check_images(client, plan, flags.with_registry_auth).await,
+    ])
+}
+
+fn check_deletions(plan: &Plan) -> Outcome {
+    let deleted = plan.data_deleted();
+    if deleted.is_empty() {
+        return Ok(());
+    }
+    Err(refuse(
+        "restarts would delete these anonymous volumes. If their data is temporary, set `x-shoal: {anonymous_volumes: {SERVICE: discard}}`. Otherwise save it with `docker cp` or a dump, mount a named volume there, and restore it",
+        &deleted,
+    ))
+}
+
+pub(super) fn check_losses(losses: &[String], may_leave_data: bool) -> Outcome {
+    if !losses.is_empty() && !may_leave_data {
+        return Err(refuse(
+            "services would lose access to their data. If that is intended, add --leave-data",
+            losses,
+        ));
+    }
+    losses.iter().for_each(|loss| note(format!("warning: {loss}")));
+    Ok(())
+}
