@@ -1,12 +1,13 @@
 //! Finds the data that a service keeps on a host, and the changes that would separate the two.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 
 use shoal_model::spec::member_group;
 use shoal_model::spec::schema::{Mount, SubmittedSpec};
 use shoal_model::spec::volumes::{COPIES, PER_HOST};
 
-use crate::Stack;
+use crate::{Directory, Stack};
 
 /// Paths that describe or control a host. A service that mounts one means that of whichever host it runs on.
 const SYSTEM_PATHS: [&str; 9] = [
@@ -159,12 +160,13 @@ fn describe_transfer(source: &str, new: &Mount) -> String {
 
 impl Stack {
     /// Describes the data that a service would no longer see after an update. `is_moving`: a replica changes its host.
-    /// `has_data` tells whether a volume that the stack does not mount yet has been filled.
+    /// The directories `moved` go along into their volumes. `has_data` tells whether a volume that the stack does not mount yet has been filled.
     pub fn left_behind(
         &self,
         old: &SubmittedSpec,
         new: &SubmittedSpec,
         is_moving: bool,
+        moved: &[Directory],
         has_data: impl Fn(&str) -> bool,
     ) -> Vec<String> {
         let (old_host, new_host) = (pinned_host(old), pinned_host(new));
@@ -185,7 +187,11 @@ impl Stack {
                     && other.kind == "volume"
                     && old.mode.count() == Some(0)
                     && has_data(&other.source);
-                if is_imported {
+                let is_moved = moved.iter().any(|directory| {
+                    directory.volume == other.source
+                        && directory.source_of(other) == Path::new(source)
+                });
+                if is_imported || is_moved {
                     continue;
                 }
                 let remedy = describe_transfer(source, other);

@@ -425,23 +425,27 @@ fn updates_that_separate_a_service_from_its_data_are_found() {
     };
     let all = stack(json!({"web": {}}));
     let shared = db(&[volume("nfs")], &[]);
-    assert!(all.left_behind(&shared, &shared, true, |_| false).is_empty());
+    assert!(all.left_behind(&shared, &shared, true, &[], |_| false).is_empty());
     assert_eq!(all.left_by_rename(&db(&[volume("data")], &[]), &shared).len(), 1);
     let pinned = db(&[volume("data")], &["node.hostname==a"]);
-    assert!(all.left_behind(&pinned, &db(&[volume("data")], &[]), false, |_| false).is_empty());
     assert!(
-        all.left_behind(&db(&[volume("data")], &[]), &pinned, false, |_| false)[0]
+        all.left_behind(&pinned, &db(&[volume("data")], &[]), false, &[], |_| false).is_empty()
+    );
+    assert!(
+        all.left_behind(&db(&[volume("data")], &[]), &pinned, false, &[], |_| false)[0]
             .contains("ends the replication")
     );
     let local = db(&[volume("cache")], &[]);
-    assert!(all.left_behind(&local, &local, true, |_| false)[0].contains("moves to another host"));
+    assert!(
+        all.left_behind(&local, &local, true, &[], |_| false)[0].contains("moves to another host")
+    );
     for (new, expected) in [
         (db(&[volume("data")], &["node.hostname==b"]), "not replicated"),
         (db(&[volume("cache")], &[]), "from shop_data to shop_cache"),
         (db(&[volume("cache")], &[]), "`name: shop_data`"),
         (db(&[], &[]), "no longer mounted"),
     ] {
-        assert!(all.left_behind(&pinned, &new, false, |_| false)[0].contains(expected));
+        assert!(all.left_behind(&pinned, &new, false, &[], |_| false)[0].contains(expected));
     }
 }
 
@@ -452,12 +456,14 @@ fn a_directory_that_becomes_a_volume_has_to_be_imported() {
         stack(json!({"db": {"volumes": [mount], "deploy": {"placement": {"constraints": ["node.hostname==a"]}}}}))
     });
     let losses =
-        new.left_behind(&old.services[0].fields(), &new.services[0].fields(), false, |_| false);
+        new.left_behind(&old.services[0].fields(), &new.services[0].fields(), false, &[], |_| {
+            false
+        });
     assert!(losses[0].contains("shoal volume import shop_data") && !losses[0].contains("name"));
     for (replicas, imported, count) in [(0, "shop_data", 0), (0, "data", 1), (1, "shop_data", 1)] {
         let old = SubmittedSpec::of(&with_replicas(&old.services[0].spec, replicas));
         let losses =
-            new.left_behind(&old, &new.services[0].fields(), false, |name| name == imported);
+            new.left_behind(&old, &new.services[0].fields(), false, &[], |name| name == imported);
         assert_eq!(losses.len(), count, "{replicas} replicas, {imported}");
     }
 }

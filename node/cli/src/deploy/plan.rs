@@ -1,7 +1,6 @@
 //! Compares a translated stack with the cluster, and asks the node for the consequences.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 
 use serde_json::{Value, json};
 use shoal_compose::{Directory, Network, REPLICATION_NOTE, Service, Stack, data};
@@ -19,7 +18,6 @@ use super::{anonymous, refuse_all};
 use crate::client::docker::{self, Document};
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
-use crate::json::text;
 
 /// The stored services of a stack.
 #[derive(Clone)]
@@ -354,29 +352,16 @@ impl Plan {
         let added = volumes.added_volumes(&self.stack);
         let mut all = Vec::new();
         for (service, change) in self.changed() {
-            let mut stored = self.cluster.spec_of(&service.name).clone();
-            let new = service.fields();
-            let is_moved = |old: &Value| {
-                let mut kept =
-                    new.container().mounts.iter().filter(|own| old["Target"] == own.target);
-                let source = Path::new(text(&old["Source"]));
-                kept.any(|own| {
-                    moved.iter().any(|one| one.volume == own.source && one.source_of(own) == source)
-                })
-            };
-            if let Some(Value::Array(mounts)) =
-                stored.pointer_mut("/TaskTemplate/ContainerSpec/Mounts")
-            {
-                mounts.retain(|mount| !is_moved(mount));
-            }
-            let old = SubmittedSpec::of(&stored);
+            let (old, new) =
+                (SubmittedSpec::of(self.cluster.spec_of(&service.name)), service.fields());
             let pin = data::pinned_host(&new);
             let has_data = |name: &str| {
                 let volume = added.iter().filter(|volume| volume.name == name);
                 let mut hosts = volume.flat_map(|volume| &volume.data_on);
                 hosts.any(|host| pin.as_ref().is_none_or(|pin| pin == host))
             };
-            let mut losses = self.stack.left_behind(&old, &new, !change.moves.is_empty(), has_data);
+            let mut losses =
+                self.stack.left_behind(&old, &new, !change.moves.is_empty(), moved, has_data);
             for path in
                 self.anonymous_paths(service).filter(|path| anonymous::is_covered(&new, path))
             {

@@ -58,8 +58,10 @@ fn a_service_with_a_volume_per_slot_becomes_a_group_and_back_without_a_restart()
     let (before, after) = (&plain.services[0], &grouped.services[0]);
     assert!(ServiceSpec::parse(&after.spec).unwrap().is_member_group);
     assert_eq!(template_id(&before.spec), template_id(&after.spec));
-    assert!(grouped.left_behind(&before.fields(), &after.fields(), true, |_| false).is_empty());
-    assert!(plain.left_behind(&after.fields(), &before.fields(), true, |_| false).is_empty());
+    assert!(
+        grouped.left_behind(&before.fields(), &after.fields(), true, &[], |_| false).is_empty()
+    );
+    assert!(plain.left_behind(&after.fields(), &before.fields(), true, &[], |_| false).is_empty());
 }
 
 #[test]
@@ -67,8 +69,8 @@ fn a_change_that_renames_the_volume_is_reported_as_a_loss() {
     let plain = stack(json!({"db": {"volumes": [volume("data")]}}));
     let grouped = stack(json!({"db": group("data")}));
     let (before, after) = (plain.services[0].fields(), grouped.services[0].fields());
-    assert_eq!(grouped.left_behind(&before, &after, false, |_| false).len(), 1);
-    assert_eq!(plain.left_behind(&after, &before, false, |_| false).len(), 1);
+    assert_eq!(grouped.left_behind(&before, &after, false, &[], |_| false).len(), 1);
+    assert_eq!(plain.left_behind(&after, &before, false, &[], |_| false).len(), 1);
 }
 
 #[test]
