@@ -7,7 +7,7 @@ use shoal_model::spec::member_group;
 use shoal_model::spec::schema::{Mount, SubmittedSpec};
 use shoal_model::spec::volumes::{COPIES, PER_HOST};
 
-use crate::{Directory, Stack};
+use crate::{DIRECTORY_LABEL, Directory, Stack};
 
 /// Paths that describe or control a host. A service that mounts one means that of whichever host it runs on.
 const SYSTEM_PATHS: [&str; 9] = [
@@ -146,7 +146,9 @@ pub fn redefined_volume<'s>(old: &'s SubmittedSpec, new: &SubmittedSpec) -> Opti
 
 /// A sentence on how the data of `source` can reach the mount that replaces it, if there is a way.
 fn describe_transfer(source: &str, new: &Mount) -> String {
-    if new.kind != "volume" || new.source.is_empty() {
+    // The file cannot name the volume of a directory.
+    let is_directory = new.volume_options.labels.contains_key(DIRECTORY_LABEL);
+    if new.kind != "volume" || new.source.is_empty() || is_directory && !source.starts_with('/') {
         String::new()
     } else if source.starts_with('/') {
         format!(

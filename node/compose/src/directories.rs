@@ -30,7 +30,8 @@ pub struct Directory {
 }
 
 impl Directory {
-    fn new(stack: &str, root: &str, path: &str) -> Self {
+    /// `root` is the project's directory.
+    pub fn new(stack: &str, root: &str, path: &str) -> Self {
         let inside = path.strip_prefix(root).and_then(|rest| rest.strip_prefix('/'));
         let name = inside.map_or_else(|| path.to_owned(), |relative| format!("./{relative}"));
         let volume = format!("{stack}_dir-{}", name_part(inside.unwrap_or(path)));

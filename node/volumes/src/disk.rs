@@ -425,12 +425,23 @@ impl LocalVolumes {
         volumes: &[String],
         fingerprints: &[u64],
     ) -> Result<(), Failure> {
-        if self.inspect(volumes).await?.fingerprints() != fingerprints {
+        let inspection = self.inspect(volumes).await?;
+        if inspection.fingerprints() != fingerprints {
             return Err("the copy has just been changed, and is not removed".into());
         }
         self.change(volumes, || Ok(())).await?;
-        for volume in volumes {
-            self.anchor.remove_volume(volume).await?;
+        for (volume, state) in volumes.iter().zip(&inspection.volumes) {
+            let removal = async {
+                // While this has waited for the anchor, a user may have removed the volume and reused its name.
+                let is_new = self.engine.volume(volume).await?.is_some_and(|found| {
+                    !found.image().exists() && !shoal_volume_sync::is_marked(&found.dirs())
+                });
+                if is_new && state.mark.is_some() {
+                    return Err("the volume has just been replaced, and is not removed".to_owned());
+                }
+                self.engine.remove_volume(volume).await
+            };
+            self.anchor.without(volume, removal).await??;
             info!(volume, "removed a copy that is no longer needed");
         }
         Ok(())

@@ -59,6 +59,10 @@ impl LastAttempt {
         Self::read(client, &owner, suffix, Some(stack)).await
     }
 
+    pub(super) fn name(&self) -> &str {
+        &self.name
+    }
+
     pub(super) fn is(&self, value: &str) -> bool {
         self.value().is_some_and(|last| last == value)
     }

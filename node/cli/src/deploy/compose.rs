@@ -139,16 +139,16 @@ impl<'a> Compose<'a> {
         parse(&output)
     }
 
-    /// Creates the containers of a service on the node's host, unless they exist, and does not start them.
-    pub(super) fn create_containers(&self, key: &str) -> Outcome {
+    /// Runs a command of Compose with the engine of the node's host.
+    pub(super) fn run_on_host(&self, arguments: &[&str]) -> Outcome {
         let mut command = self.command();
         self.target.configure(&mut command);
-        command.args(["create", "--no-recreate", "--", key]).stdout(io::stderr());
+        command.args(arguments).stdout(io::stderr());
         if command.status().map_err(|error| cannot_run(&error))?.success() {
             return Ok(());
         }
         crate::interrupt::check()?;
-        Err(Failure::failed(format!("Compose cannot create the containers of {key}")))
+        Err(Failure::failed(format!("`docker compose {}` has failed", arguments.join(" "))))
     }
 
     /// The names of the volumes that the project declares as external, in any profile.

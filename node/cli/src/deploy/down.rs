@@ -5,6 +5,7 @@
 //! volumes do, because one may be their key.
 
 mod plan;
+mod returning;
 mod to_compose;
 
 use std::collections::BTreeSet;
@@ -16,6 +17,7 @@ use shoal_model::spec::files::AssetKind;
 use shoal_wire::v1::NewRelease;
 
 use self::plan::{Fate, Inventory, Ownership, Plan, RECORD};
+pub(super) use self::returning::refuse_during_return;
 use super::attempts::LastAttempt;
 use super::compose::{self, Compose};
 use super::release::{self, Release};
@@ -78,9 +80,12 @@ async fn make_plan(
 ) -> Result<Plan, Failure> {
     let (services, others) = stacks::split_off(&client.services_with_counts().await?, stack);
     let record = read_record(client, stack).await?.value();
-    let ownership = Ownership::new(stack, record.as_deref(), &services, external);
-    let names = match fate {
-        Fate::Returned => ownership.list_all(),
+    let mut ownership = Ownership::new(stack, record.as_deref(), &services, external);
+    let names = match &fate {
+        Fate::Returned(returning) => {
+            ownership.returning = Some(returning.clone());
+            ownership.list_all()
+        }
         Fate::Kept | Fate::Deleted => &ownership.own | &ownership.directories,
     };
     let inventory = Inventory {
@@ -92,7 +97,7 @@ async fn make_plan(
         others,
         ownership,
     };
-    Ok(Plan::new(stack, inventory, fate))
+    Ok(Plan::new(stack, inventory, &fate))
 }
 
 pub(crate) async fn run(target: &Target, flags: &DownFlags) -> Outcome {
@@ -127,6 +132,7 @@ pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -
     }
     release::wait_until_free(client, stack, Instant::now() + flags.timeout).await?;
     let after = history::latest_number(&history::read(client, stack).await?);
+    refuse_during_return(client, stack).await?;
     let external =
         if flags.volumes { read_external_volumes(target, stack)? } else { BTreeSet::new() };
     let fate = if flags.volumes { Fate::Deleted } else { Fate::Kept };

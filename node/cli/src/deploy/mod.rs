@@ -348,6 +348,7 @@ async fn build_and_apply(
     mut project: Project<'_>,
     flags: &DeployFlags,
 ) -> Result<Attempt, Failure> {
+    down::refuse_during_return(client, &project.stack.name).await?;
     let origins = Origins::read(client, &project).await?;
     origins.check(&project)?;
     let old = OldProject::find(client, &project.stack, &project.cluster, flags.adopt).await?;

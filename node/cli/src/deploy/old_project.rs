@@ -86,6 +86,9 @@ impl OldProject {
         let has_new = containers
             .iter()
             .any(|container| new.iter().any(|service| belongs_to(container, service)));
+        // An adoption may have been interrupted after it has removed the last container.
+        let is_complete =
+            containers.is_empty() && new.is_empty() && is_held(stack, cluster) != Some(true);
         if !adopts {
             if !is_running && !has_new {
                 return Ok(None);
@@ -94,7 +97,7 @@ impl OldProject {
                 "`docker compose` has containers of project {name} on {}. Take them over with --adopt, or remove them and the files inside them with `docker compose down`",
                 host.name
             )));
-        } else if containers.is_empty() {
+        } else if containers.is_empty() && !is_complete {
             return Err(refuse(&format!(
                 "{} has no containers of the Compose project {name}: use the node on the project's host",
                 host.name
@@ -105,11 +108,15 @@ impl OldProject {
             )));
         }
         let original = OriginalStates::read(client, name, &containers).await?;
-        let is_replaced = !has_new && !is_held(stack, cluster).unwrap_or(original.has_running());
+        let is_replaced =
+            is_complete || !has_new && !is_held(stack, cluster).unwrap_or(original.has_running());
         Ok(Some(Self { containers, original, host, is_replaced, neighbours }))
     }
 
     pub(super) async fn print(&self, client: &Client) -> Outcome {
+        if self.containers.is_empty() {
+            return Ok(());
+        }
         let names = Vec::from_iter(self.containers.iter().map(InspectedContainer::name)).join(", ");
         let step = if self.is_replaced { "have been replaced" } else { "are stopped first" };
         print_line(format!(

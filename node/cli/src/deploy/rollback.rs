@@ -53,6 +53,7 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
     options.rollout.may_go_back = true;
     release::wait_until_free(client, &stack, options.lock_deadline()).await?;
     let history = history::read(client, &stack).await?;
+    super::down::refuse_during_return(client, &stack).await?;
     let chosen = choose(&history, &stack, flags.release)?;
     let (number, started) = (chosen.number, crate::age::ago(&chosen.started));
     let source = match chosen.returns_to {

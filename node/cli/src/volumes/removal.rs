@@ -49,10 +49,16 @@ impl FoundVolumes {
         Ok(())
     }
 
+    /// Like [`Self::delete`], without waiting for the copies on other hosts.
+    pub(crate) async fn request_deletion(&self, client: &Client) -> Outcome {
+        let unused = Vec::from_iter(self.unclaimed());
+        try_each(&unused, async |volume| volume.delete(client).await).await
+    }
+
     /// Deletes the volumes that nothing else claims.
     pub(crate) async fn delete(&self, client: &Client) -> Outcome {
+        self.request_deletion(client).await?;
         let unused = Vec::from_iter(self.unclaimed());
-        try_each(&unused, async |volume| volume.delete(client).await).await?;
         let names = unused.iter().map(|volume| volume.name.clone()).collect();
         let holders = unused.iter().flat_map(|volume| &volume.hosts).map(|(id, _)| id.as_str());
         wait_until_gone(&holders.collect(), async || ask_hosts(client, "", &names).await).await?;

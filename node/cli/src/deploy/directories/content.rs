@@ -1,6 +1,6 @@
 //! Reads a directory of the project: what is at its path, a fingerprint of its files, and an archive of them.
 
-use std::io::{self, PipeReader, Read};
+use std::io::{self, PipeReader, PipeWriter, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -106,6 +106,25 @@ fn read_entry(path: &Path, pending: &mut Vec<PathBuf>, budget: &mut u64) -> Opti
     }
 }
 
+/// Keeps hard links and extended attributes, and skips sockets.
+#[cfg(feature = "node")]
+fn write_archive(path: &Path, mut output: PipeWriter) -> io::Result<()> {
+    if let Some(skipped) = shoal_volume_sync::find_skipped(path).map_err(io::Error::other)? {
+        let text = format!("{} is a mount point or a subvolume, or too long", skipped.display());
+        return Err(io::Error::other(text));
+    }
+    shoal_volume_sync::export(path, &mut output, &mut |_| {}).map(drop).map_err(io::Error::other)
+}
+
+#[cfg(not(feature = "node"))]
+fn write_archive(path: &Path, output: PipeWriter) -> io::Result<()> {
+    let mut builder = tar::Builder::new(output);
+    builder.follow_symlinks(false);
+    builder.sparse(false);
+    builder.append_dir_all(".", path)?;
+    builder.finish()
+}
+
 /// A tar archive of a directory. Its last read fails if the archive is incomplete, or the directory has changed since the plan.
 pub(super) struct Archive {
     pipe: PipeReader,
@@ -116,11 +135,7 @@ impl Archive {
     pub(super) fn start(path: PathBuf, planned: Content) -> io::Result<Self> {
         let (pipe, input) = io::pipe()?;
         let writer = thread::spawn(move || {
-            let mut builder = tar::Builder::new(input);
-            builder.follow_symlinks(false);
-            builder.sparse(false);
-            builder.append_dir_all(".", &path)?;
-            builder.finish()?;
+            write_archive(&path, input)?;
             if Content::read(&path, true) == planned {
                 return Ok(());
             }
@@ -162,6 +177,9 @@ mod tests {
     #[test]
     fn an_archive_fails_if_the_directory_has_changed_since_the_plan() {
         let root = checkout();
+        if cfg!(feature = "node") {
+            std::os::unix::net::UnixListener::bind(root.path().join("socket")).unwrap();
+        }
         let planned = Content::read(root.path(), true);
         let read = || {
             let mut archive = Archive::start(root.path().to_owned(), planned.clone()).unwrap();

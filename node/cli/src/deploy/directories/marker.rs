@@ -114,12 +114,16 @@ pub(in crate::deploy) fn check(directory: &Directory) -> io::Result<()> {
         return Err(io::Error::other("a file system is mounted at or below it"));
     }
     let path = Path::new(&directory.path);
-    exchange(create_probe(path)?.path(), create_probe(path)?.path())
+    let exchanged = exchange(create_probe(path)?.path(), create_probe(path)?.path());
+    // Otherwise a power cut would bring the probes back.
+    exchanged.and(sync_parent(path))
 }
 
 /// Whether the two paths are on one mount, so that a rename can replace a copy.
 pub(in crate::deploy) fn can_rename(one: &Path, other: &Path) -> io::Result<bool> {
-    match fs::rename(create_probe(one)?.path(), create_probe(other)?.path()) {
+    let renamed = fs::rename(create_probe(one)?.path(), create_probe(other)?.path());
+    sync_parent(other)?;
+    match renamed {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => Ok(false),
         renamed => renamed.map(|()| true),
     }

@@ -1,10 +1,8 @@
 //! The directories that a stack has had as volumes. The record outlasts the stack for as long as one of these volumes does.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use shoal_compose::Directory;
 
 use crate::client::Client;
 use crate::deploy::attempts::LastAttempt;
@@ -27,30 +25,20 @@ pub(super) struct Entry {
     pub(super) files: Option<Decided>,
 }
 
-pub(in crate::deploy) struct Record {
+pub(super) struct Record {
     config: LastAttempt,
     /// By the directory's name.
     pub(super) entries: BTreeMap<String, Entry>,
 }
 
 impl Record {
-    pub(in crate::deploy) async fn read(client: &Client, stack: &str) -> Result<Self, Failure> {
+    pub(super) async fn read(client: &Client, stack: &str) -> Result<Self, Failure> {
         let config = LastAttempt::read_unique(client, stack, SUFFIX).await?;
         let entries = config.value().map(|text| serde_json::from_str(&text)).transpose();
         let entries = entries.map_err(|error| {
             Failure::failed(format!("cannot read the config {stack}_{SUFFIX}: {error}"))
         })?;
         Ok(Self { config, entries: entries.unwrap_or_default() })
-    }
-
-    /// `project` is the project's directory.
-    pub(in crate::deploy) fn list_directories(&self, project: &Path) -> Vec<Directory> {
-        let describe = |(name, entry): (&String, &Entry)| Directory {
-            path: PathBuf::from_iter(project.join(name).components()).to_string_lossy().into(),
-            name: name.clone(),
-            volume: entry.volume.clone(),
-        };
-        self.entries.iter().map(describe).collect()
     }
 
     pub(super) async fn save(self, client: &Client) -> Outcome {

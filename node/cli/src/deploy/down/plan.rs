@@ -9,6 +9,7 @@ use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_model::spec::volumes::VolumeReplication;
 
+use super::returning::Returning;
 use crate::client::docker::{Asset, Document, Network, Service};
 use crate::deploy::{attempts, directories};
 use crate::volumes::found::FoundVolumes;
@@ -17,12 +18,11 @@ use crate::volumes::found::FoundVolumes;
 pub(super) const RECORD: &str = "kept-volumes";
 
 /// What happens to the volumes of a stack.
-#[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fate {
     Kept,
     Deleted,
     /// Compose gets their data.
-    Returned,
+    Returned(Returning),
 }
 
 /// Where a replica has mounted a volume for a `VOLUME` of its image.
@@ -45,6 +45,8 @@ pub(super) struct Ownership {
     /// The own volumes that Compose would keep anonymous.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) images: BTreeMap<String, ImageMount>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) returning: Option<Returning>,
 }
 
 impl Ownership {
@@ -55,15 +57,19 @@ impl Ownership {
         services: &[Service],
         external: BTreeSet<String>,
     ) -> Self {
-        let mut ownership: Self =
-            record.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default();
+        let mut ownership = Self::parse(record);
         ownership.add(stack, services);
         ownership.external.extend(external);
         ownership
     }
 
+    pub(super) fn parse(record: Option<&str>) -> Self {
+        record.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
+    }
+
     pub(super) fn list_all(&self) -> BTreeSet<String> {
-        &self.own | &self.external
+        let of_file = self.returning.iter().flat_map(|returning| &returning.volumes);
+        self.own.iter().chain(&self.external).chain(of_file).cloned().collect()
     }
 
     fn add(&mut self, stack: &str, services: &[Service]) {
@@ -131,7 +137,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub(super) fn new(stack: &str, inventory: Inventory, fate: Fate) -> Self {
+    pub(super) fn new(stack: &str, inventory: Inventory, fate: &Fate) -> Self {
         let Inventory {
             services,
             others,
@@ -141,7 +147,7 @@ impl Plan {
             mut volumes,
             mut ownership,
         } = inventory;
-        if fate != Fate::Returned {
+        if !matches!(fate, Fate::Returned(_)) {
             volumes.protect(&(&ownership.external - &ownership.directories), "it is external");
             volumes.protect(
                 &ownership.directories,
@@ -154,9 +160,10 @@ impl Plan {
                 volumes.protect(&(&kept.own | &kept.external), &format!("stack {other} keeps it"));
             }
         }
-        ownership.own.extend(volumes.list.iter().map(|volume| volume.name.clone()));
+        let (known, found) = (ownership.list_all(), volumes.list.iter().map(|volume| &volume.name));
+        ownership.own.extend(found.filter(|name| !known.contains(*name)).cloned());
         networks.retain(|network| network.scope == "swarm");
-        let deletes_volumes = fate == Fate::Deleted;
+        let deletes_volumes = matches!(fate, Fate::Deleted);
         Self { services, networks, volumes, deletes_volumes, assets, ownership }
     }
 
@@ -267,7 +274,7 @@ mod tests {
             (&["data"], Fate::Deleted, "remove secret key", false),
             (&[], Fate::Kept, "remove secret key", false),
         ] {
-            let plan = Plan::new("shop", inventory(volumes), fate);
+            let plan = Plan::new("shop", inventory(volumes), &fate);
             assert_eq!((plan.describe(), plan.is_empty()), (vec![line.to_owned()], is_empty));
         }
     }
@@ -285,7 +292,7 @@ mod tests {
             named(&format!("{stack}_{RECORD}"), json!({STACK_LABEL: stack, attempts::LABEL: value}))
         };
         inventory.all_configs = vec![record("blog", "kept"), record("shop", "own")];
-        let plan = Plan::new("shop", inventory, Fate::Deleted);
+        let plan = Plan::new("shop", inventory, &Fate::Deleted);
         assert_eq!(
             plan.volumes.describe(true),
             [
@@ -300,8 +307,8 @@ mod tests {
 
     #[test]
     fn the_record_lists_the_volumes_that_only_have_the_label_of_the_stack() {
-        assert_eq!(Plan::new("shop", inventory(&[]), Fate::Kept).record(), None);
-        let record = Plan::new("shop", inventory(&["data"]), Fate::Kept).record();
+        assert_eq!(Plan::new("shop", inventory(&[]), &Fate::Kept).record(), None);
+        let record = Plan::new("shop", inventory(&["data"]), &Fate::Kept).record();
         let ownership = Ownership::new("shop", record.as_deref(), &[], BTreeSet::new());
         assert_eq!(json!(ownership), json!({"own": ["data"], "external": []}));
     }
@@ -313,7 +320,7 @@ mod tests {
         let plan = Plan::new(
             "shop",
             Inventory { networks, assets: Vec::new(), ..inventory(&[]) },
-            Fate::Kept,
+            &Fate::Kept,
         );
         assert_eq!(plan.describe(), ["remove network b"]);
     }

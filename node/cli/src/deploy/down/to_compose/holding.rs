@@ -9,6 +9,8 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use http_body_util::Empty;
+use hyper::Method;
 use serde_json::json;
 use shoal_compose::DIRECTORY_LABEL;
 use shoal_system::task::spawn_blocking;
@@ -108,6 +110,9 @@ impl<'a> Holding<'a> {
                 && is_ordinary(&data).map_err(fail)?
                 && marker::can_rename(&data, &self.path).map_err(fail)?
             {
+                // The node refuses to export data that is incomplete or being replaced.
+                let export = format!("/shoal/v1/volumes/{}/export", url_encode(volume));
+                drop(client.transfer(Method::GET, &export, Empty::new()).await?);
                 return Ok(Some(data));
             }
         }

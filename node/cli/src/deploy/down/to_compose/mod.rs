@@ -4,6 +4,7 @@
 //! put in place. For as long as the cluster has a volume, that is the source, so a repeated command never uses an outdated copy.
 //! The stack's records are removed last, because they list the volumes.
 
+mod checks;
 mod holding;
 mod plan;
 
@@ -15,22 +16,22 @@ use serde_json::{Value, json};
 use shoal_compose::data::written_mounts;
 use shoal_compose::service_name;
 use shoal_model::spec::files::AssetKind;
-use shoal_wire::containers::{ListedContainer, Storage};
-use shoal_wire::v1::{HostVolumeUsage, Member, Volume};
+use shoal_wire::containers::ListedContainer;
+use shoal_wire::v1::{HostVolumeUsage, Member};
 
 use self::holding::Holding;
-use self::plan::{Facts, Place, Return};
-use super::plan::{Fate, ImageMount, Plan, RECORD};
+use self::plan::{Place, Return};
+use super::plan::{ImageMount, Plan, RECORD};
+use super::returning::{self, Returning};
 use super::{POLL_INTERVAL, RemovalFlags};
-use crate::client::docker::Service;
 use crate::client::{Client, url_encode};
 use crate::deploy::compose::{self, Compose};
 use crate::deploy::directories::marker;
-use crate::deploy::directories::record::Record;
 use crate::deploy::environment::{create_volume, find_mountpoint, find_node, list_containers};
 use crate::deploy::original_states::OriginalStates;
-use crate::deploy::{ProjectFlags, Target, adopt, history, refuse, release};
+use crate::deploy::{ProjectFlags, Target, adopt, history, release};
 use crate::exit::{Code, Failure, Outcome};
+use crate::json::text;
 use crate::operation::{self, Ending, Operation, Tracker};
 use crate::output::{note, print_line, print_wrapped};
 use crate::volumes::found::FoundVolumes;
@@ -60,9 +61,12 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
     let after = history::latest_number(&history::read(client, stack).await?);
     let (plan, returns) = destination.plan().await?;
     let operation = describe_operation(stack, &destination.here.name);
-    if plan.services.is_empty() && plan.record().is_none() {
+    if plan.services.is_empty()
+        && returns.is_empty()
+        && super::read_record(client, stack).await?.value().is_none()
+    {
         // An earlier run may have been interrupted after its last change.
-        let _ = operation::dismiss(client, &operation.name).await;
+        Tracker::begin(client, operation).await?.end(Ending::Finished).await;
         note(format!("stack {stack} has neither services nor volumes at {}", client.address()));
         return Ok(());
     }
@@ -71,16 +75,21 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
         let question = format!("\nReturn stack {stack} to Compose on {}?", destination.here.name);
         prompt::confirm(client, &question, "nothing was changed", "--yes").await?;
     }
+    destination.fetch_images(&returns).await?;
     let remedy = operation.remedy.clone();
     let tracker = Tracker::begin(client, operation).await?;
     let outcome = Box::pin(destination.take_over(&plan, after, flags)).await;
+    if outcome.is_err() {
+        // For as long as no data has moved, the stack may be deployed again.
+        let withdrawn = returning::update(client, stack, |own| own.has_moved.then_some(own));
+        let _ = interrupt::shield(withdrawn).await;
+    }
     tracker.end(if outcome.is_ok() { Ending::Finished } else { Ending::Unfinished }).await;
     outcome.map_err(|failure| match failure.code {
         Code::Interrupted => Failure::not_converged(failure.message).after_change(&remedy),
         _ => failure.after_change(&remedy),
     })?;
     note(format!("the data is in place on {}: run `docker compose up -d`", destination.here.name));
-    destination.describe_hostnames(&plan).iter().for_each(|text| note(format!("warning: {text}")));
     Ok(())
 }
 
@@ -106,93 +115,28 @@ async fn read_usage(
 }
 
 impl Destination<'_> {
-    async fn plan(&self) -> Result<(Plan, Vec<Return>), Failure> {
-        let client = self.client;
-        let containers = list_containers(client, "all=true").await?;
-        if containers.iter().any(|container| self.is_of_project(container))
-            && OriginalStates::are_stored(client, self.stack).await?
+    /// Compose needs the images to create the containers that get anonymous volumes, and those that they depend on.
+    async fn fetch_images(&self, returns: &[Return]) -> Outcome {
+        if !returns.iter().any(|next| matches!(next.place, Place::Anonymous(..))) {
+            return Ok(());
+        }
+        let services = self.model["services"].as_object().into_iter().flatten();
+        for (key, service) in
+            services.filter(|(_, own)| own["build"].is_null() && own["profiles"].is_null())
         {
-            return Err(Failure::failed(
-                "an adoption was interrupted: first run `shoal deploy --adopt` again, which completes or undoes it. Nothing was changed",
-            ));
-        }
-        let record = Record::read(client, self.stack).await?;
-        let directories = record.list_directories(&self.compose.directory);
-        let volumes = directories.iter().map(|directory| directory.volume.clone());
-        let plan = super::make_plan(client, self.stack, volumes.collect(), Fate::Returned).await?;
-        let mut moved = directories.clone();
-        moved.retain(|directory| marker::is_marker(Path::new(&directory.path)));
-        let facts = Facts {
-            model: &self.model,
-            here: &self.here,
-            ownership: &plan.ownership,
-            directories: &directories,
-            moved: &moved,
-            services: &Vec::from_iter(plan.services.iter().map(Service::fields)),
-            replicated: &client.get_as::<Vec<Volume>>("/shoal/v1/volumes").await?,
-            hosts: &read_usage(client, &plan.ownership.list_all()).await?,
-            claims: &plan.volumes.list_claims(),
-        };
-        let summary = "the stack cannot return to Compose yet";
-        let returns = facts.decide().map_err(|obstacles| refuse(summary, &obstacles))?;
-        let mut obstacles = Vec::new();
-        // Towards the end of an earlier run, Compose may have created containers.
-        if !plan.services.is_empty() || returns.iter().any(|next| next.source.is_some()) {
-            obstacles
-                .extend(containers.iter().filter_map(|one| self.describe_rival(one, &returns)));
-        }
-        for next in &returns {
-            obstacles.extend(self.check_place(next).await?);
-        }
-        if obstacles.is_empty() { Ok((plan, returns)) } else { Err(refuse(summary, &obstacles)) }
-    }
-
-    fn is_of_project(&self, container: &ListedContainer) -> bool {
-        container.labels.compose_service().is_some_and(|own| own.project == self.stack)
-    }
-
-    /// A container that an adoption has kept has lost its restart policy and its anonymous volumes, so Compose must not reuse it.
-    fn describe_rival(&self, container: &ListedContainer, returns: &[Return]) -> Option<String> {
-        let name = container.name();
-        if self.is_of_project(container) {
-            return Some(format!(
-                "Compose still has container {name}. Save the files that you need from it, and run `docker compose down`"
-            ));
-        }
-        let uses = |next: &&Return| {
-            container.mounts.iter().any(|mount| match (&mount.storage, &next.place) {
-                (Storage::Volume { name }, _) => *name == next.volume,
-                (Storage::Bind { source }, Place::Directory(own)) => own.contains(source),
-                _ => false,
-            })
-        };
-        let used = returns.iter().filter(|next| next.source.is_some()).find(uses)?;
-        let reason = format!("container {name} uses {}: remove it first", used.volume);
-        (!container.labels.is_managed()).then_some(reason)
-    }
-
-    /// Finds the failures that would otherwise come after the services have been removed.
-    async fn check_place(&self, next: &Return) -> Result<Option<String>, Failure> {
-        let volume = &next.volume;
-        if let Place::Directory(directory) = &next.place {
-            let (path, name) = (Path::new(&directory.path), &directory.name);
-            let is_marker = marker::is_marker(path);
-            if next.source.is_none() {
-                return Ok((is_marker && !marker::is_set_aside(path)).then(|| format!(
-                    "{name} was moved into volume {volume}, which no host that responds has. To start without its data, delete the file {name}"
-                )));
-            }
-            if !is_marker && path.symlink_metadata().is_ok_and(|found| !found.is_dir()) {
-                return Ok(Some(format!("{name} is not a directory: move it away")));
-            }
-            let checked = marker::create_directory(&path.with_file_name(""))
-                .and_then(|()| marker::check(directory));
-            if let Err(error) = checked {
-                return Ok(Some(format!("cannot replace {name}: {error}")));
+            let image = text(&service["image"]);
+            match self.client.get(&format!("/images/{image}/json")).await {
+                Err(error) if error.is_not_found() => {
+                    self.compose.run_on_host(&["pull", "--", key]).map_err(|failure| {
+                        failure.with_state(format!(
+                            "Pull, load or tag {image} on this host first. Nothing was changed"
+                        ))
+                    })?;
+                }
+                found => drop(found?),
             }
         }
-        let needs_root = next.source.is_some() && !nix::unistd::geteuid().is_root();
-        Ok(needs_root.then(|| format!("only root can move the files of volume {volume}")))
+        Ok(())
     }
 
     fn print(&self, plan: &Plan, returns: &[Return]) -> Outcome {
@@ -200,6 +144,9 @@ impl Destination<'_> {
             print_line(format!("remove service {}", service.name()))?;
         }
         for next in returns {
+            if let Some(warning) = &next.warning {
+                print_wrapped("warning: ", &escape::line(warning))?;
+            }
             let Some(source) = &next.source else { continue };
             let (volume, place) = (&next.volume, next.describe_place());
             let line = format!(
@@ -207,8 +154,8 @@ impl Destination<'_> {
             );
             print_wrapped("", &escape::line(&line))?;
         }
-        let warnings = self.describe_hostnames(plan);
-        warnings.iter().try_for_each(|warning| print_wrapped("warning: ", warning))
+        let warning = self.describe_hostnames(plan);
+        warning.map_or(Ok(()), |warning| print_wrapped("warning: ", &warning))
     }
 
     /// Compose names each new container after its id.
@@ -246,7 +193,7 @@ impl Destination<'_> {
         self.gather(&holdings).await?;
         let sourced = returns.iter().filter(|next| next.source.is_some());
         let names = sourced.map(|next| next.volume.clone()).collect();
-        FoundVolumes::read(client, "", &names).await?.delete(client).await?;
+        FoundVolumes::read(client, "", &names).await?.request_deletion(client).await?;
         for holding in &holdings {
             Box::pin(self.put_in_place(holding, Instant::now() + flags.timeout)).await?;
         }
@@ -278,7 +225,12 @@ impl Destination<'_> {
                 }
             }
         }
-        for (holding, data) in staged {
+        returning::update(self.client, self.stack, |own| {
+            Some(Returning { has_moved: true, ..own })
+        })
+        .await?;
+        // The directories come first, because their markers keep Compose from starting.
+        for (holding, data) in staged.into_iter().rev() {
             holding.take(self.client, &data).await?;
         }
         Ok(())
@@ -339,7 +291,7 @@ impl Destination<'_> {
         key: &str,
         mount: &ImageMount,
     ) -> Result<Option<PathBuf>, Failure> {
-        self.compose.create_containers(key)?;
+        self.compose.run_on_host(&["create", "--no-recreate", "--", key])?;
         let containers = list_containers(self.client, "all=true").await?;
         let is_wanted = |container: &&ListedContainer| {
             let labels = &container.labels;

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use shoal_compose::data::{is_replicated, pinned_host, written_mounts};
 use shoal_compose::{Directory, service_name};
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_wire::v1::{HostVolumeUsage, Member, Volume};
+use shoal_wire::v1::{HostVolumeUsage, LocalVolume, Member, Volume};
 
 use crate::deploy::down::plan::{ImageMount, Ownership};
 use crate::json::{items, text};
@@ -28,6 +28,7 @@ pub(super) struct Return {
     pub(super) place: Place,
     /// The host with the latest data. There is none if an earlier run has deleted the cluster's volume.
     pub(super) source: Option<String>,
+    pub(super) warning: Option<String>,
 }
 
 pub(super) struct Facts<'a> {
@@ -35,9 +36,12 @@ pub(super) struct Facts<'a> {
     pub(super) model: &'a Value,
     pub(super) here: &'a Member,
     pub(super) ownership: &'a Ownership,
+    /// See [`list_directories`].
     pub(super) directories: &'a [Directory],
     /// Those of the directories that a marker has replaced.
     pub(super) moved: &'a [Directory],
+    /// An earlier run has begun to move the data.
+    pub(super) has_moved: bool,
     pub(super) services: &'a [SubmittedSpec],
     pub(super) replicated: &'a [Volume],
     pub(super) hosts: &'a [HostVolumeUsage],
@@ -47,6 +51,23 @@ pub(super) struct Facts<'a> {
 
 fn entries(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
     object.as_object().into_iter().flatten()
+}
+
+/// The directories that a volume may have replaced: those that the project mounts, and their parents.
+pub(super) fn list_directories(model: &Value, root: &str) -> Vec<Directory> {
+    let mounts = entries(&model["services"]).flat_map(|(_, service)| items(&service["volumes"]));
+    let sources =
+        mounts.filter(|mount| mount["type"] == "bind").map(|mount| text(&mount["source"]));
+    let paths = sources.flat_map(|source| Path::new(source.trim_end_matches('/')).ancestors());
+    let paths = BTreeSet::from_iter(paths.filter(|path| !Path::new(root).starts_with(path)));
+    let project = text(&model["name"]);
+    paths.iter().map(|path| Directory::new(project, root, &path.to_string_lossy())).collect()
+}
+
+/// The names of the project's volumes, and of those that its directories would have.
+pub(super) fn list_volumes(model: &Value, directories: &[Directory]) -> BTreeSet<String> {
+    let named = entries(&model["volumes"]).map(|(_, volume)| text(&volume["name"]).to_owned());
+    named.chain(directories.iter().map(|directory| directory.volume.clone())).collect()
 }
 
 impl Facts<'_> {
@@ -59,8 +80,12 @@ impl Facts<'_> {
                 Err(obstacle) => obstacles.push(obstacle),
             }
         }
-        // Compose must find all other data when it creates the containers.
-        returns.sort_by_key(|next| matches!(next.place, Place::Anonymous(..)));
+        // Compose would create missing volumes along with its containers. Until the end, the markers keep it from starting.
+        returns.sort_by_key(|next| match next.place {
+            Place::Named(_) => 0,
+            Place::Anonymous(..) => 1,
+            Place::Directory(_) => 2,
+        });
         if obstacles.is_empty() { Ok(returns) } else { Err(obstacles) }
     }
 
@@ -70,23 +95,36 @@ impl Facts<'_> {
         if let Some(claim) = self.claims.get(volume).filter(|_| source.is_some()) {
             return Err(format!("volume {volume} must stay in the cluster: {claim}"));
         }
-        match place {
-            Place::Directory(Directory { name, path, .. }) if !self.is_mounted(&path) => {
-                if source.is_some() {
-                    return Err(format!(
-                        "volume {volume} has the data of {name}, which this project does not mount. Run the command in the project's directory, or delete the data with `shoal volume rm --data {volume}`"
-                    ));
-                }
-                Ok(Return { volume: volume.to_owned(), place: Place::Named(json!({})), source })
-            }
-            place => Ok(Return { volume: volume.to_owned(), place, source }),
+        let is_named = matches!(place, Place::Named(_));
+        if is_named && source.is_some() && self.ownership.directories.contains(volume) {
+            return Err(format!(
+                "volume {volume} has the data of a directory that this project does not mount. Run the command in the project's directory, with its files in COMPOSE_FILE. If that data is no longer needed, remove the volume"
+            ));
         }
+        let holders = self
+            .list_unmarked(volume)
+            .filter(|(host, copy)| copy.has_files && **host != self.here.name);
+        let others = Vec::from_iter(holders.map(|(host, _)| host.as_str())).join(", ");
+        let warning = (source.is_none() && !others.is_empty()).then(|| {
+            format!("volume {volume} is not replicated, and its files on {others} are not used")
+        });
+        Ok(Return { volume: volume.to_owned(), place, source, warning })
     }
 
-    fn is_mounted(&self, path: &str) -> bool {
-        let services = entries(&self.model["services"]);
-        let mut mounts = services.flat_map(|(_, service)| items(&service["volumes"]));
-        mounts.any(|mount| mount["type"] == "bind" && Path::new(text(&mount["source"])) == path)
+    /// Whether the project keeps a volume on a host's own disk.
+    fn is_local(&self, volume: &str) -> bool {
+        entries(&self.model["volumes"]).any(|(_, own)| {
+            own["name"] == volume
+                && ["driver", "driver_opts", "external"].iter().all(|key| own[key].is_null())
+        })
+    }
+
+    /// Marked files without a replicated volume are a copy that is about to be deleted.
+    fn list_unmarked(&self, volume: &str) -> impl Iterator<Item = (&String, &LocalVolume)> {
+        let hosts = self.hosts.iter();
+        let copies =
+            hosts.filter_map(|host| Some((&host.host, host.usage.as_ref()?.volumes.get(volume)?)));
+        copies.filter(|(_, copy)| !copy.is_marked)
     }
 
     fn find_place(&self, volume: &str) -> Place {
@@ -112,12 +150,7 @@ impl Facts<'_> {
 
     fn find_source(&self, volume: &str, place: &Place) -> Result<Option<String>, String> {
         let here = &self.here.name;
-        let copies = self
-            .hosts
-            .iter()
-            .filter_map(|host| Some((&host.host, host.usage.as_ref()?.volumes.get(volume)?)));
-        // Marked files without a replicated volume are a copy that is about to be deleted.
-        let unmarked = Vec::from_iter(copies.filter(|(_, copy)| !copy.is_marked));
+        let unmarked = Vec::from_iter(self.list_unmarked(volume));
         let with_files = unmarked.iter().filter(|(_, copy)| copy.has_files);
         let with_files = Vec::from_iter(with_files.map(|(host, _)| host.as_str()));
         if let Some(Volume { host: writer, .. }) =
@@ -128,18 +161,36 @@ impl Facts<'_> {
                     "the latest data of volume {volume} is on {writer}, which does not respond. Bring it back, or accept a standby copy with `shoal volume force-promote {volume}`"
                 ));
             }
-            if writer != here && with_files.contains(&here.as_str()) {
+            if with_files.contains(&writer.as_str()) {
+                return Err(format!(
+                    "volume {volume} was created again on {writer}, so its data is in a standby copy. Deploy the stack, which restores it"
+                ));
+            }
+            if with_files.contains(&here.as_str()) {
                 return Err(format!(
                     "{here} has other files in its volume {volume}, which would be replaced. Save them, and remove that volume from the host's own engine"
                 ));
             }
             return Ok(Some(writer.clone()));
         }
+        let silent = self.hosts.iter().find(|host| host.usage.is_none());
         match (place, &with_files[..]) {
-            (Place::Named(_), [first, ..]) if !with_files.contains(&here.as_str()) => Err(format!(
+            // The data has been gathered, and other hosts may have left an empty volume.
+            (Place::Named(_), _) | (_, []) if self.has_moved => Ok(None),
+            (Place::Named(_), _) if with_files.contains(&here.as_str()) => Ok(None),
+            (Place::Named(_), [first, ..]) => Err(format!(
                 "volume {volume} is not replicated, and its files are on {first}. Run the command there, or deploy the volume with the label shoal.copies: \"1\" first"
             )),
-            (Place::Named(_), _) => Ok(None),
+            (Place::Named(_), []) => match silent {
+                Some(HostVolumeUsage { host, .. })
+                    if unmarked.is_empty() && self.is_local(volume) =>
+                {
+                    Err(format!(
+                        "volume {volume} is not replicated, and its files may be on {host}, which does not respond. Bring that host back, or remove it"
+                    ))
+                }
+                _ => Ok(None),
+            },
             // An adoption that was undone leaves an empty volume.
             (Place::Directory(own), []) if !self.moved.contains(own) => Ok(None),
             (_, []) => Ok(unmarked.first().map(|(host, _)| (*host).clone())),
@@ -183,7 +234,7 @@ impl Return {
 
 #[cfg(test)]
 mod tests {
-    use shoal_wire::v1::{LocalVolume, VolumeUsage};
+    use shoal_wire::v1::VolumeUsage;
 
     use super::*;
     use crate::client::docker::parse;
@@ -194,14 +245,9 @@ mod tests {
     fn decide(volume: &str, writer: Option<&str>, files: Files<'_>) -> Result<Return, String> {
         let model = json!({
             "name": "shop",
-            "services": {"db": {"volumes": [{"type": "bind", "source": "/shop/data"}]}},
+            "services": {"db": {"volumes": [{"type": "bind", "source": "/shop/data/db"}]}},
             "volumes": {"db": {"name": "named"}},
         });
-        let directory = |name: &str| Directory {
-            path: format!("/shop/{name}"),
-            name: format!("./{name}"),
-            volume: name.to_owned(),
-        };
         let hosts = ["h1", "h2"].map(|host| {
             let own = files.iter().filter(|(holder, _)| *holder == host).map(|(_, is_marked)| {
                 let copy = LocalVolume { has_files: true, ..LocalVolume::default() };
@@ -214,9 +260,12 @@ mod tests {
         let facts = Facts {
             model: &model,
             here: &parse(&json!({"name": "h1"})),
-            ownership: &Ownership::default(),
-            directories: &[directory("data"), directory("gone")],
+            ownership: &Ownership::parse(Some(
+                r#"{"own": [], "external": [], "directories": ["gone"]}"#,
+            )),
+            directories: &list_directories(&model, "/shop"),
             moved: &[],
+            has_moved: false,
             services: &[],
             replicated: replicated.as_slice(),
             hosts: &hosts,
@@ -230,8 +279,8 @@ mod tests {
         for (volume, writer, files, expected) in [
             ("named", Some("h2"), &[("h1", true), ("h2", true)][..], Some("h2")),
             ("named", None, &[("h1", false), ("h2", false)], None),
-            ("data", None, &[("h2", false)], Some("h2")),
-            ("data", None, &[("h1", true)], None),
+            ("shop_dir-data", None, &[("h2", false)], Some("h2")),
+            ("shop_dir-data", None, &[("h1", true)], None),
             ("used", None, &[("h1", false)], None),
         ] {
             let source = decide(volume, writer, files).unwrap().source;
@@ -244,8 +293,9 @@ mod tests {
         for (volume, writer, files, expected) in [
             ("named", Some("h3"), &[("h1", true)][..], "does not respond"),
             ("named", Some("h2"), &[("h1", false), ("h2", true)], "has other files"),
+            ("named", Some("h1"), &[("h1", false), ("h2", true)], "created again"),
             ("named", None, &[("h2", false)], "its files are on h2"),
-            ("data", None, &[("h1", false), ("h2", false)], "different files"),
+            ("shop_dir-data", None, &[("h1", false), ("h2", false)], "different files"),
             ("gone", Some("h1"), &[("h1", true)], "does not mount"),
             ("used", Some("h1"), &[("h1", true)], "service web uses it"),
         ] {

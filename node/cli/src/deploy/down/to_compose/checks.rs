@@ -1,0 +1,129 @@
+//! Collects the facts for the [plan](super::plan), and finds the obstacles on this host.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+
+use shoal_wire::containers::{ListedContainer, Storage};
+use shoal_wire::v1::Volume;
+
+use super::plan::{Facts, Place, Return, list_directories, list_volumes};
+use super::{Destination, read_usage};
+use crate::client::docker::Service;
+use crate::deploy::directories::marker;
+use crate::deploy::down::plan::{Fate, Ownership, Plan};
+use crate::deploy::down::returning::Returning;
+use crate::deploy::down::{make_plan, read_record};
+use crate::deploy::environment::list_containers;
+use crate::deploy::original_states::OriginalStates;
+use crate::deploy::refuse;
+use crate::exit::Failure;
+
+impl Destination<'_> {
+    pub(super) async fn plan(&self) -> Result<(Plan, Vec<Return>), Failure> {
+        let client = self.client;
+        let containers = list_containers(client, "all=true").await?;
+        if containers.iter().any(|container| self.is_of_project(container))
+            && OriginalStates::are_stored(client, self.stack).await?
+        {
+            return Err(Failure::failed(
+                "an adoption was interrupted: first run `shoal deploy --adopt` again, which completes or undoes it. Nothing was changed",
+            ));
+        }
+        let replicated: Vec<Volume> = client.get_as("/shoal/v1/volumes").await?;
+        let directories = list_directories(&self.model, &self.directory());
+        let mut moved = directories.clone();
+        moved.retain(|directory| marker::is_marker(Path::new(&directory.path)));
+        let mut returning = self.read_returning().await?;
+        returning.volumes.extend(moved.iter().map(|directory| directory.volume.clone()));
+        let of_file = list_volumes(&self.model, &directories);
+        let names = replicated.iter().map(|volume| &volume.name);
+        returning.volumes.extend(names.filter(|name| of_file.contains(*name)).cloned());
+        let (has_moved, fate) = (returning.has_moved, Fate::Returned(returning));
+        let plan = make_plan(client, self.stack, BTreeSet::new(), fate).await?;
+        let facts = Facts {
+            model: &self.model,
+            here: &self.here,
+            ownership: &plan.ownership,
+            directories: &directories,
+            moved: &moved,
+            has_moved,
+            services: &Vec::from_iter(plan.services.iter().map(Service::fields)),
+            replicated: &replicated,
+            hosts: &read_usage(client, &plan.ownership.list_all()).await?,
+            claims: &plan.volumes.list_claims(),
+        };
+        let summary = "the stack cannot return to Compose yet";
+        let returns = facts.decide().map_err(|obstacles| refuse(summary, &obstacles))?;
+        let mut obstacles = Vec::new();
+        // Towards the end of an earlier run, Compose may have created containers.
+        if !plan.services.is_empty() || returns.iter().any(|next| next.source.is_some()) {
+            obstacles
+                .extend(containers.iter().filter_map(|one| self.describe_rival(one, &returns)));
+        }
+        for next in &returns {
+            obstacles.extend(check_place(next));
+        }
+        if obstacles.is_empty() { Ok((plan, returns)) } else { Err(refuse(summary, &obstacles)) }
+    }
+
+    fn directory(&self) -> String {
+        self.compose.directory.to_string_lossy().into()
+    }
+
+    /// Continues the note of an earlier run.
+    async fn read_returning(&self) -> Result<Returning, Failure> {
+        let record = read_record(self.client, self.stack).await?;
+        let (host, directory) = (self.here.name.clone(), self.directory());
+        match Ownership::parse(record.value().as_deref()).returning {
+            Some(earlier) if earlier.host == host && earlier.directory == directory => Ok(earlier),
+            Some(other) => Err(other.refuse(self.stack, record.name())),
+            None => Ok(Returning { host, directory, ..Returning::default() }),
+        }
+    }
+
+    fn is_of_project(&self, container: &ListedContainer) -> bool {
+        container.labels.compose_service().is_some_and(|own| own.project == self.stack)
+    }
+
+    /// A container that an adoption has kept has lost its restart policy and its anonymous volumes, so Compose must not reuse it.
+    fn describe_rival(&self, container: &ListedContainer, returns: &[Return]) -> Option<String> {
+        let name = container.name();
+        if self.is_of_project(container) {
+            return Some(format!(
+                "Compose still has container {name}. Save the files that you need from it, and run `docker compose down`"
+            ));
+        }
+        let uses = |next: &&Return| {
+            container.mounts.iter().any(|mount| match (&mount.storage, &next.place) {
+                (Storage::Volume { name }, _) => *name == next.volume,
+                (Storage::Bind { source }, Place::Directory(own)) => own.contains(source),
+                _ => false,
+            })
+        };
+        let used = returns.iter().filter(|next| next.source.is_some()).find(uses)?;
+        let reason = format!("container {name} uses {}: remove it first", used.volume);
+        (!container.labels.is_managed()).then_some(reason)
+    }
+}
+
+/// Finds the failures that would otherwise come after the services have been removed.
+fn check_place(next: &Return) -> Option<String> {
+    let volume = &next.volume;
+    if next.source.is_some() && !nix::unistd::geteuid().is_root() {
+        return Some(format!("only root can move the files of volume {volume}"));
+    }
+    let Place::Directory(directory) = &next.place else { return None };
+    let (path, name) = (Path::new(&directory.path), &directory.name);
+    let is_marker = marker::is_marker(path);
+    if next.source.is_none() {
+        return (is_marker && !marker::is_set_aside(path)).then(|| format!(
+            "{name} was moved into volume {volume}, which no host that responds has. To start without its data, delete the file {name}"
+        ));
+    }
+    if !is_marker && path.symlink_metadata().is_ok_and(|found| !found.is_dir()) {
+        return Some(format!("{name} is not a directory: move it away"));
+    }
+    let parent = marker::create_directory(&path.with_file_name(""));
+    let error = parent.and_then(|()| marker::check(directory)).err()?;
+    Some(format!("cannot replace {name}: {error}"))
+}
