@@ -99,6 +99,7 @@ fn run_helper() -> Option<ExitCode> {
             let dir = arguments.next().unwrap_or_default();
             Some(shoal_volume_sync::keeper_main(std::path::Path::new(&dir)))
         }
+        Some(first) if first == shoal_daemon::NAME_KEEPER => Some(shoal_daemon::name_keeper_main()),
         _ => None,
     }
 }

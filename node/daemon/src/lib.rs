@@ -68,6 +68,7 @@ use zeroize::Zeroizing;
 pub use backend::LocalNode;
 pub use doctor::check_host;
 pub use enrol::EnrolError;
+pub use shoal_network::names::{KEEPER as NAME_KEEPER, keeper_main as name_keeper_main};
 
 use key_lock::{LOCKED_FILE, LockedKey};
 use startup::RunningNode;

@@ -1,13 +1,12 @@
 //! Starts and stops the network driver and the DNS server, which only the Docker runtime uses.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use gossip::GossipHandle;
 use shoal_engine::DockerClient;
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::network::devices::TUNNEL_PORT;
-use shoal_network::names::{self, Upstream};
+use shoal_network::names;
 use shoal_network::{DriverOptions, DriverStatus, WireguardIdentity, drive};
 use shoal_runtime::Runtime;
 use shoal_settings::{RuntimeKind, Settings};
@@ -19,13 +18,11 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 use zeroize::Zeroizing;
 
-/// The host's DNS resolver configuration.
-const RESOLV_CONF: &str = "/etc/resolv.conf";
-
 /// A handle to the running network driver.
 pub(super) struct NetworkDriverHandle {
     stop: CancellationToken,
     driver: JoinHandle<()>,
+    name_server: JoinHandle<()>,
 }
 
 impl NetworkDriverHandle {
@@ -34,9 +31,11 @@ impl NetworkDriverHandle {
         self.stop.cancel();
         // Wait for the driver, so that it cannot recreate what is removed below.
         let _ = self.driver.await;
+        let _ = self.name_server.await;
         if !left {
             return;
         }
+        names::dismiss_keeper().await;
         for text in engine.leave_networks().await {
             warn!(
                 "this node has left the cluster, but its engine still has a cluster network: {text}"
@@ -82,10 +81,8 @@ pub(super) fn start(
             wireguard,
         };
         let driver = spawn_task(drive(host, configs.subscribe(), report_tx, stop.clone()));
-        let upstream = Upstream::from_file(PathBuf::from(RESOLV_CONF), names::PORT);
-        let serving = names::serve(configs.subscribe(), names::PORT, upstream, problems.clone());
-        spawn_task(stop.clone().run_until_cancelled_owned(serving));
-        NetworkDriverHandle { stop, driver }
+        let serving = names::serve_with_keeper(configs.subscribe(), problems.clone(), stop.clone());
+        NetworkDriverHandle { stop, driver, name_server: spawn_task(serving) }
     });
     (network_reports, network_driver)
 }

@@ -7,6 +7,13 @@
 //! A suspected host may still be alive, so only the entries that it has never answered are deleted. The client's next SYN
 //! is then balanced again. A draining replica keeps such entries, because its answer may be on the way.
 //!
+//! A host that is down keeps the TCP connections that it has answered for as long as its addresses are awaited. When one is
+//! lost, all its entries are deleted, as a client's or a server's, and the surviving ends are [reset](super::resets). When one is
+//! back, those ends are only probed, because the host may have rebooted or have reset its own ends.
+//!
+//! A UDP flow that begins while its published port has no replica gets an untranslated entry, which every datagram refreshes. Such
+//! entries are deleted when the port has a replica again.
+//!
 //! The name of a primary must not lead to any other replica. Its entries are deleted as soon as their replica is no primary,
 //! and their TCP connections are [reset](super::resets). Connections by the replica's other names stay.
 //!
@@ -22,14 +29,16 @@ use std::ops::RangeInclusive;
 
 use membership::id::TaskId;
 use rtnetlink::sys::{AsyncSocket, AsyncSocketExt, SocketAddr, TokioSocket};
-use shoal_model::io::network::config::{DesiredNetworkConfig, Subnet};
+use shoal_model::io::network::config::{Absence, DesiredNetworkConfig, Subnet};
+use shoal_model::io::network::devices::bridge_name;
+use shoal_model::slot::Protocol;
 
 use super::NetworkError;
 use super::nfnetlink::{
     ACK, DONE, DUMP, ERROR, FAMILY, HEADER, HEADERS, REQUEST, attributes, find, message, messages,
     read_status,
 };
-use super::resets::{End, reset};
+use super::resets::{End, Neighbor, probe};
 
 /// The two request types used from the conntrack subsystem.
 const GET: u16 = (1 << 8) | 1;
@@ -46,14 +55,17 @@ const TUPLE_IP: u16 = 1;
 const TUPLE_PROTO: u16 = 2;
 const IP_SOURCE: u16 = 1;
 const IP_DESTINATION: u16 = 2;
+const PROTOCOL_NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
 const PROTOINFO_TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
 /// From `SYN_RECV` to `LAST_ACK`. In an earlier state the client repeats its SYN, and in a later one both ends have closed.
 const OPEN_STATES: RangeInclusive<u8> = 2..=6;
-/// Status bits: a packet has come back, and the destination is translated.
+const UDP: u8 = 17;
+/// Status bits: a packet has come back, and the source or the destination is translated.
 const SEEN_REPLY: u32 = 1 << 1;
+const SRC_NAT: u32 = 1 << 4;
 const DST_NAT: u32 = 1 << 5;
 
 /// The addresses of live replicas, and the subnets that can contain replicas.
@@ -69,6 +81,51 @@ pub(super) struct LiveReplicas {
     /// If there are network policies: the addresses of local tasks, and those that were just released.
     local: BTreeMap<Ipv4Addr, TaskId>,
     released: BTreeSet<Ipv4Addr>,
+    awaited: BTreeSet<Ipv4Addr>,
+    /// The published UDP ports that have a ready replica.
+    udp_ports: BTreeSet<u16>,
+}
+
+/// The addresses of absent hosts whose connections the next scan must deal with. Each is dealt with only once, because a
+/// replaced task may still run and connect again.
+#[derive(Debug, Default)]
+pub(super) struct AbsenceChanges {
+    /// Each with the bridge of its network.
+    lost: BTreeMap<Ipv4Addr, String>,
+    returned: BTreeSet<Ipv4Addr>,
+}
+
+impl AbsenceChanges {
+    pub(super) fn since(
+        before: &BTreeMap<Ipv4Addr, Absence>,
+        config: &DesiredNetworkConfig,
+    ) -> Self {
+        let changed = config
+            .absences
+            .iter()
+            .filter(|(address, absence)| before.get(address) != Some(absence));
+        let lost =
+            changed.filter(|(_, absence)| **absence == Absence::Lost).filter_map(|(address, _)| {
+                let (id, _) =
+                    config.networks.iter().find(|(_, one)| one.subnet.contains(*address))?;
+                Some((*address, bridge_name(*id)))
+            });
+        let returned = before.keys().filter(|address| !config.absences.contains_key(address));
+        Self { lost: lost.collect(), returned: returned.copied().collect() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.lost.is_empty() && self.returned.is_empty()
+    }
+
+    fn concerns(&self, end: End) -> bool {
+        self.lost.contains_key(end.local.ip()) || self.returned.contains(end.local.ip())
+    }
+
+    fn neighbor(&self, end: &End) -> Option<Neighbor> {
+        let bridge = self.lost.get(end.peer.ip())?.clone();
+        Some(Neighbor { bridge, container: *end.local.ip(), lost: *end.peer.ip() })
+    }
 }
 
 impl LiveReplicas {
@@ -88,20 +145,28 @@ impl LiveReplicas {
                 );
             }
         }
-        let Some(rules) = &config.policies else {
-            return Self { replicas, suspected, primaries, subnets, ..Self::default() };
-        };
+        let awaited =
+            config.absences.keys().copied().filter(|address| config.is_awaited(*address)).collect();
+        let served = config.ingress.iter().filter(|port| {
+            port.protocol == Protocol::Udp && port.backends.iter().any(|backend| backend.ready)
+        });
+        let udp_ports = served.map(|port| port.published).collect();
+        let live =
+            Self { replicas, suspected, primaries, subnets, awaited, udp_ports, ..Self::default() };
+        let Some(rules) = &config.policies else { return live };
         let held = before.into_iter().flat_map(|before| &before.local);
         let ended = held.filter(|(address, task)| rules.local.get(*address) != Some(*task));
         let released = ended.map(|(address, _)| *address).collect();
-        Self { replicas, suspected, primaries, subnets, local: rules.local.clone(), released }
+        Self { local: rules.local.clone(), released, ..live }
     }
 
-    /// Returns whether any replica in `before` no longer exists, has become suspected or is no longer a primary.
+    /// Returns whether any replica in `before` no longer exists, has become suspected or is no longer a primary, or a UDP port
+    /// has got its first replica.
     pub(super) fn lost_since(&self, before: &Self) -> bool {
         !self.released.is_empty()
             || !before.replicas.is_subset(&self.replicas)
             || self.suspected_since(before)
+            || !self.udp_ports.is_subset(&before.udp_ports)
             || before.primaries.iter().any(|(address, replicas)| {
                 replicas.iter().any(|replica| self.is_demoted(*address, *replica))
             })
@@ -131,7 +196,10 @@ fn within(range: Subnet, address: Ipv4Addr) -> bool {
 }
 
 /// Deletes the conntrack entries of replicas that no longer exist, and returns their number.
-pub(super) async fn delete_stale(live: &LiveReplicas) -> Result<usize, NetworkError> {
+pub(super) async fn delete_stale(
+    live: &LiveReplicas,
+    changes: &AbsenceChanges,
+) -> Result<usize, NetworkError> {
     let mut socket = TokioSocket::new(FAMILY).map_err(NetworkError::Netlink)?;
     socket.socket_mut().bind_auto().map_err(NetworkError::Netlink)?;
     let kernel = SocketAddr::new(0, 0);
@@ -147,15 +215,14 @@ pub(super) async fn delete_stale(live: &LiveReplicas) -> Result<usize, NetworkEr
                 read_status(body).map_err(NetworkError::Netlink)?;
                 break 'dump;
             }
-            if let Some(key) = key_if_stale(body, live) {
-                gone.push(key);
-                ends.extend(ends_to_reset(body, live).into_iter().flatten());
-            }
+            gone.extend(key_if_stale(body, live, changes));
+            ends.extend(ends_to_probe(body, live, changes));
         }
     }
     let deleted = delete(&socket, gone).await;
     // Also after an error, because the next scan cannot find the entries that were deleted.
-    reset(ends);
+    let neighbors = ends.iter().filter_map(|end| changes.neighbor(end)).collect();
+    probe(ends, neighbors);
     deleted
 }
 
@@ -176,15 +243,16 @@ async fn delete(socket: &TokioSocket, keys: Vec<Vec<u8>>) -> Result<usize, Netwo
 ///
 /// The entry is identified by its reply tuple, which contains the replica's address. By the time of the deletion, the
 /// client may have opened a connection from the same port to a live replica, and the kernel may reuse the ID for it.
-fn key_if_stale(body: &[u8], live: &LiveReplicas) -> Option<Vec<u8>> {
+fn key_if_stale(body: &[u8], live: &LiveReplicas, changes: &AbsenceChanges) -> Option<Vec<u8>> {
     let (mut key, mut status, mut replica) = (Vec::new(), 0, None);
-    let (mut client, mut destination) = (None, None);
+    let (mut client, mut destination, mut port) = (None, None, None);
     for (kind, value, raw) in attributes(body.get(HEADERS - HEADER..)?) {
         match kind {
             ID | ZONE => key.extend(raw),
             TUPLE_ORIG => {
                 client = address(value, IP_SOURCE);
                 destination = address(value, IP_DESTINATION);
+                port = udp_port(value);
             }
             TUPLE_REPLY => {
                 replica = address(value, IP_SOURCE);
@@ -194,22 +262,39 @@ fn key_if_stale(body: &[u8], live: &LiveReplicas) -> Option<Vec<u8>> {
             _ => {}
         }
     }
-    let is_released = [client, replica].iter().flatten().any(|end| live.released.contains(end));
+    let has_ended = |end| live.released.contains(end) || changes.lost.contains_key(end);
+    let is_released = [client, replica].iter().flatten().any(has_ended);
+    let is_kept = |replica| live.awaited.contains(&replica) && open_ends(body).is_some();
     let is_lost = |replica: Ipv4Addr| {
-        live.is_gone(replica)
+        live.is_gone(replica) && !is_kept(replica)
             || destination.is_some_and(|destination| live.is_demoted(destination, replica))
             || status & SEEN_REPLY == 0 && live.suspected.contains(&replica)
     };
-    (is_released || status & DST_NAT != 0 && is_lost(replica?)).then_some(key)
+    let is_unserved = status & (SEEN_REPLY | SRC_NAT | DST_NAT) == 0
+        && port.is_some_and(|port| live.udp_ports.contains(&port));
+    (is_released || is_unserved || status & DST_NAT != 0 && is_lost(replica?)).then_some(key)
 }
 
-/// Returns the client's and the replica's end, if the entry is that of an open TCP connection to the virtual IP of a primary.
-fn ends_to_reset(body: &[u8], live: &LiveReplicas) -> Option<[End; 2]> {
+/// Returns both ends of a connection to a former primary, and the other end of one with a lost or returned address.
+fn ends_to_probe(body: &[u8], live: &LiveReplicas, changes: &AbsenceChanges) -> Vec<End> {
+    let Some([client, server]) = open_ends(body) else { return Vec::new() };
+    let is_demoted = live.is_demoted(*client.peer.ip(), *server.local.ip());
+    let pairs = [(client, server), (server, client)].into_iter();
+    pairs.filter(|(_, other)| is_demoted || changes.concerns(*other)).map(|(end, _)| end).collect()
+}
+
+/// Returns the client's and the server's end, if the entry is that of an open TCP connection.
+fn open_ends(body: &[u8]) -> Option<[End; 2]> {
     let entry = body.get(HEADERS - HEADER..)?;
     let state = find(find(find(entry, PROTOINFO)?, PROTOINFO_TCP)?, TCP_STATE)?.first()?;
     let (client, replica) = (sender(find(entry, TUPLE_ORIG)?)?, sender(find(entry, TUPLE_REPLY)?)?);
-    (OPEN_STATES.contains(state) && live.primaries.contains_key(client.peer.ip()))
-        .then_some([client, replica])
+    OPEN_STATES.contains(state).then_some([client, replica])
+}
+
+/// The destination port of a tuple, if it is one of UDP.
+fn udp_port(tuple: &[u8]) -> Option<u16> {
+    let is_udp = find(find(tuple, TUPLE_PROTO)?, PROTOCOL_NUMBER)? == [UDP];
+    is_udp.then_some(sender(tuple)?.peer.port())
 }
 
 /// The end that sends the packets of a tuple.
@@ -233,6 +318,10 @@ mod tests {
     use super::*;
     use crate::nfnetlink::attribute;
 
+    fn key_if_stale(body: &[u8], live: &LiveReplicas) -> Option<Vec<u8>> {
+        super::key_if_stale(body, live, &AbsenceChanges::default())
+    }
+
     fn connection(replica: [u8; 4], status: u32) -> Vec<u8> {
         let nested = 1 << 15;
         let ip = attribute(IP_SOURCE, &replica);
@@ -243,6 +332,26 @@ mod tests {
         body.extend(attribute(STATUS, &status.to_be_bytes()));
         body.extend(attribute(ID, &[1, 2, 3, 4]));
         body
+    }
+
+    #[test]
+    fn a_udp_flow_that_has_missed_its_port_begins_again() {
+        let entry = |protocol: u8, status: u32| {
+            let ip = [IP_SOURCE, IP_DESTINATION].map(|kind| attribute(kind, &[192, 0, 2, 1]));
+            let ports = [SOURCE_PORT, DESTINATION_PORT].map(|kind| attribute(kind, &[0, 53]));
+            let ports = [attribute(PROTOCOL_NUMBER, &[protocol]), ports.concat()].concat();
+            let tuple =
+                [attribute(TUPLE_IP, &ip.concat()), attribute(TUPLE_PROTO, &ports)].concat();
+            let (tuple, status) =
+                (attribute(TUPLE_ORIG, &tuple), attribute(STATUS, &status.to_be_bytes()));
+            [vec![0; HEADERS - HEADER], tuple, status].concat()
+        };
+        let served = LiveReplicas { udp_ports: [53].into(), ..live() };
+        assert!(served.lost_since(&live()) && key_if_stale(&entry(UDP, 0), &served).is_some());
+        assert!(key_if_stale(&entry(UDP, 0), &live()).is_none());
+        for (protocol, status) in [(6, 0), (UDP, SEEN_REPLY), (UDP, SRC_NAT)] {
+            assert!(key_if_stale(&entry(protocol, status), &served).is_none());
+        }
     }
 
     fn live() -> LiveReplicas {
@@ -321,10 +430,11 @@ mod tests {
         assert!(after.lost_since(&before) && !before.lost_since(&after));
         let open = entry(of_primary, ESTABLISHED);
         assert!(key_if_stale(&open, &before).is_none() && key_if_stale(&open, &after).is_some());
-        assert_eq!(ends_to_reset(&open, &after), Some(ends(of_primary)));
-        assert_eq!(ends_to_reset(&entry(of_primary, TIME_WAIT), &after), None);
+        let probed = |entry: &[u8]| ends_to_probe(entry, &after, &AbsenceChanges::default());
+        assert_eq!(probed(&open), ends(of_primary));
+        assert_eq!(probed(&entry(of_primary, TIME_WAIT)), []);
         let other = entry(of_service, ESTABLISHED);
-        assert_eq!((key_if_stale(&other, &after), ends_to_reset(&other, &after)), (None, None));
+        assert_eq!((key_if_stale(&other, &after), probed(&other)), (None, Vec::new()));
     }
 
     #[test]

@@ -41,7 +41,7 @@ const RECONCILE_INTERVAL: Duration = Duration::from_secs(5);
 /// Device events arrive in bursts, so they are debounced for this long.
 const DEBOUNCE: Duration = Duration::from_millis(30);
 /// Abstract socket name that serves as a lock on a network namespace's networks. It is released when the process exits.
-const LOCK_NAME: &str = "shoal-networks";
+pub(super) const LOCK_NAME: &str = "shoal-networks";
 
 /// Host-specific options of the network driver.
 #[derive(Clone, Debug)]

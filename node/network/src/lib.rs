@@ -9,6 +9,7 @@
 //! that WireGuard does not reach. If the process is killed, other traffic keeps flowing and the next process adopts the
 //! existing state. If several nodes share a host, the first manages its networks, and the others report that and wait.
 
+mod arp;
 mod conntrack;
 mod container_ports;
 mod driver;

@@ -239,15 +239,16 @@ async fn connect_replica(
     None
 }
 
-/// Waits until the replica is removed from the desired network config.
+/// Waits until the replica is removed from the desired network config, and is not awaited either.
 async fn wait_until_removed(
     mut configs: watch::Receiver<Arc<DesiredNetworkConfig>>,
     port: u16,
     replica: Ipv4Addr,
 ) {
     let is_present = |config: &Arc<DesiredNetworkConfig>| {
-        proxied(config, port)
-            .is_some_and(|ingress| ingress.backends.iter().any(|one| one.address == replica))
+        proxied(config, port).is_some_and(|ingress| {
+            config.is_awaited(replica) || ingress.backends.iter().any(|one| one.address == replica)
+        })
     };
     // Without config updates, assume that the replica still exists.
     if configs.wait_for(|config| !is_present(config)).await.is_err() {

@@ -24,7 +24,7 @@ use std::sync::Arc;
 use gossip::GossipHandle;
 use membership::id::NetworkId;
 use shoal_engine::DockerClient;
-use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::network::config::{Absence, DesiredNetworkConfig};
 use shoal_model::io::network::confinement::Confinement;
 use shoal_model::io::network::devices::{DEFAULT_MTU, ENCRYPTED, IPV6_PROXY_PORT};
 use shoal_model::io::network::policy::PolicyRules;
@@ -34,7 +34,7 @@ use shoal_packet_rules::wireguard::{ObservedDevice, transports};
 use tokio::sync::watch;
 use tracing::{debug, info, warn};
 
-use super::conntrack::{LiveReplicas, delete_stale};
+use super::conntrack::{AbsenceChanges, LiveReplicas, delete_stale};
 use super::driver::DriverStatus;
 use super::encrypted::EncryptedDevice;
 use super::firewall::Openings;
@@ -81,6 +81,8 @@ pub(super) struct NetworkDriver {
     /// Bridges seen in the last scan. Configuring any other bridge is setup, not a repair.
     bridges: BTreeSet<String>,
     live_replicas: Option<LiveReplicas>,
+    /// The absences as of the last complete scan.
+    absences: BTreeMap<Ipv4Addr, Absence>,
     /// Stale conntrack entries may be left after the last scan.
     needs_rescan: bool,
     /// Why that scan has failed.
@@ -123,6 +125,7 @@ impl NetworkDriver {
             applied: None,
             bridges: BTreeSet::new(),
             live_replicas: None,
+            absences: BTreeMap::new(),
             needs_rescan: false,
             scan_error: None,
             wireguard: ObservedDevice::default(),
@@ -232,7 +235,9 @@ impl NetworkDriver {
         }
         let desired = desired_state(config, &self.host);
         // The second deletion covers the connections that the old rules translate meanwhile, and reports errors.
-        let _ = tokio::join!(self.reconcile_rules(&desired), delete_stale(&live_replicas));
+        let unchanged = AbsenceChanges::default();
+        let _ =
+            tokio::join!(self.reconcile_rules(&desired), delete_stale(&live_replicas, &unchanged));
         self.delete_stale_connections(config).await;
     }
 
@@ -417,12 +422,14 @@ impl NetworkDriver {
 
     async fn delete_stale_connections(&mut self, config: &DesiredNetworkConfig) {
         let live_replicas = LiveReplicas::from_config(config, self.live_replicas.as_ref());
+        let changes = AbsenceChanges::since(&self.absences, config);
         // After startup it is unknown which replicas were removed in the meantime.
         let needs_scan = self.needs_rescan
+            || !changes.is_empty()
             || self.live_replicas.as_ref().is_none_or(|before| live_replicas.lost_since(before));
         if needs_scan && !config.networks.is_empty() {
             self.scan_error = None;
-            match delete_stale(&live_replicas).await {
+            match delete_stale(&live_replicas, &changes).await {
                 Ok(0) => {}
                 Ok(many) => debug!(many, "deleted conntrack entries of removed replicas"),
                 Err(error) => {
@@ -434,21 +441,25 @@ impl NetworkDriver {
             self.needs_rescan = self.scan_error.is_some() || !self.tables.is_loaded();
         }
         self.live_replicas = Some(live_replicas);
+        if !self.needs_rescan {
+            self.absences.clone_from(&config.absences);
+        }
     }
 
-    /// Reports if this host's clients could stay connected to a former primary.
+    /// Reports if this host's connections could outlast a lost task or a former primary.
     fn check_resets(&mut self, config: &DesiredNetworkConfig) {
-        if config.primary_endpoints().next().is_none() {
+        let has_peers = config.networks.values().any(|network| !network.peers.is_empty());
+        if !has_peers && config.primary_endpoints().next().is_none() {
             return;
         }
         if let Some(error) = &self.scan_error {
             self.failed.insert(format!(
-                "connections from this host to a former primary may stay open: {error}. Check that the kernel has the module 'nf_conntrack_netlink'; retrying"
+                "connections from this host to a lost task or a former primary may stay open: {error}. Check that the kernel has the module 'nf_conntrack_netlink'; retrying"
             ));
         }
         if let Err(error) = resets::open_socket() {
             self.failed.insert(format!(
-                "idle connections from this host to a former primary are not reset: cannot open a raw socket, which needs CAP_NET_RAW: {error}"
+                "idle connections from this host to a lost task or a former primary are not reset: cannot open a raw socket, which needs CAP_NET_RAW: {error}"
             ));
         }
     }

@@ -7,6 +7,7 @@ mod isolation;
 mod policy;
 pub mod reload;
 pub mod repair;
+mod resets;
 pub mod rules;
 pub mod wireguard;
 pub mod withheld;

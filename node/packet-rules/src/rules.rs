@@ -17,7 +17,8 @@
 //! - A new connection that misses its translation during a [reload](super::reload) is dropped, so that the client
 //!   retransmits, instead of being refused.
 //!
-//! The isolation rules are in `isolation`, `confinement` and `policy`, and those for IPv6 clients in `ipv6_ports`.
+//! The isolation rules are in `isolation`, `confinement` and `policy`, those for IPv6 clients in `ipv6_ports`, and those that
+//! end connections in `resets`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,7 +36,7 @@ use shoal_model::spec::account::API_PORT;
 use crate::desired::{Host, Overlay, within};
 use crate::policy::PolicyScript;
 use crate::withheld::WithheldPorts;
-use crate::{confinement, ipv6_ports, isolation};
+use crate::{confinement, ipv6_ports, isolation, resets};
 
 /// The name of shoal's tables. There is one table for each of [`FAMILIES`].
 pub const TABLE: &str = "shoal";
@@ -131,9 +132,7 @@ pub(crate) fn script(
     script.snat_rules.insert_str(0, policies.postrouting);
     script.chains.push_str(&isolation::ipv4(config, overlays, host, &policies.forward));
     script.chains.push_str(&confinement::rules(config, withheld));
-    if config.primary_endpoints().next().is_some() {
-        script.chains.push_str(&chain("half_open", "filter hook output priority -300", UNTRACKED));
-    }
+    script.chains.push_str(&resets::rules(config));
     script.finish(overlays, host, &policies)
 }
 
@@ -344,10 +343,6 @@ const UNTRANSLATED: &str = "\
 \t\tip daddr . meta l4proto . th dport @served_bound fib daddr type local drop
 ";
 
-/// shoal resets a client of a former primary with a SYN from the virtual address. If that had a conntrack entry, the client's
-/// next connection from the same port would be taken for its reply, and would not be translated.
-const UNTRACKED: &str = "\t\ttcp flags == syn ip saddr @ranges notrack\n";
-
 /// Containers that joined a network after they started, or without shoal, send DNS queries to their host's resolvers.
 /// These map elements redirect the queries to this host's name server, which resolves the network's names and forwards
 /// the rest.
@@ -410,7 +405,7 @@ fn guards(overlays: &BTreeMap<String, Overlay>, policies: &str) -> String {
         + &chain("redirects", "filter hook output priority -5", &redirects)
 }
 
-/// The bridge table, whose own rules keep ARP traffic for virtual addresses from crossing between hosts, and clamp
+/// The bridge table, whose own rules keep ARP traffic for virtual and lost addresses from crossing between hosts, and clamp
 /// the size of TCP segments that may cross NAT.
 fn bridge_table(overlays: &BTreeMap<String, Overlay>, policies: &str) -> String {
     let (mut crossing, mut own) = (String::new(), String::new());
@@ -431,9 +426,13 @@ fn bridge_table(overlays: &BTreeMap<String, Overlay>, policies: &str) -> String 
         {
             let _ = writeln!(crossing, "\t\t{side} \"{name}\" arp {field} ip {range} drop");
         }
-        for field in ["daddr", "saddr"] {
-            let _ = writeln!(own, "\t\toifname \"{name}\" arp {field} ip {range} drop");
-        }
+        // The host speaks for virtual and lost addresses, but only to its own containers.
+        let (subnet, gateway) = (cidr(overlay.subnet), overlay.gateway);
+        let _ = writeln!(
+            own,
+            "\t\toifname \"{name}\" arp daddr ip {range} drop\n\
+             \t\toifname \"{name}\" arp saddr ip {subnet} arp saddr ip != {gateway} drop"
+        );
     }
     if !clamp.is_empty() {
         clamp = chain("clamp", "filter hook postrouting priority 0", &clamp);

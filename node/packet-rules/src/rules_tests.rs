@@ -123,8 +123,7 @@ fn the_address_of_a_primary_prefers_a_confirmed_one_and_never_leads_to_a_standby
     assert!(both.contains("dnat to 10.1.9.3\n") && !both.contains("10.1.9.2"), "{both}");
     // An address that is not translated is refused.
     let none = script(Vec::new());
-    assert!(!none.contains("10.1.0.6") && none.contains(UNTRACKED), "{none}");
-    assert!(!script_of(Vec::new()).contains(UNTRACKED));
+    assert!(!none.contains("10.1.0.6") && none.contains("window 0 notrack"), "{none}");
 }
 
 #[test]

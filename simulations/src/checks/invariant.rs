@@ -129,6 +129,8 @@ invariants! {
     Primary: "primary", floor(10, 100),
         "the name of a primary follows its probe, outlasts restarts of shoal, and does not lead to a lost host";
     LostTasks: "lost tasks", floor(10, 30), "a task that died with its host gets no traffic when the host returns";
+    Resets: "resets", floor(100, 50),
+        "connections with a task on a lost host are reset once it is replaced or a minute has passed, and no sooner";
     WriterTerm: "writer term", floor(200, 100),
         "no container writes to a replicated volume before its writer term is stored on two disks";
     NewestData: "newest data", floor(100, 20), "a replica resumes from the newest reachable data";

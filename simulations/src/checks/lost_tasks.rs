@@ -61,10 +61,16 @@ impl Check for LostTasks {
                     }
                 }
             }
-            Observation::Routed { host, tasks } => {
-                for task in
-                    self.forbidden.get(host).into_iter().flat_map(|dead| dead.intersection(tasks))
-                {
+            Observation::Routed { host, config } => {
+                let Some(dead) = self.forbidden.get(host) else { return };
+                let services =
+                    config.networks.values().flat_map(|network| network.services.values());
+                let backends = services
+                    .flat_map(|service| &service.backends)
+                    .chain(config.ingress.iter().flat_map(|port| &port.backends))
+                    .chain(config.routes.iter().flat_map(|route| &route.backends));
+                let tasks = backends.filter(|backend| backend.ready).map(|backend| backend.task);
+                for task in dead.intersection(&tasks.collect()) {
                     let task = ShortTask(*task);
                     let text = format!(
                         "{host} sends connections to {task}, which died before its host returned"

@@ -41,6 +41,7 @@ mod provisional;
 mod quiescence;
 mod rebalancing;
 mod removed;
+mod resets;
 mod responses;
 mod sharing;
 mod shutdown;
@@ -174,6 +175,7 @@ impl Default for Checks {
                 Box::new(files::Files::default()),
                 Box::new(networks::Networks),
                 Box::new(lost_tasks::LostTasks::default()),
+                Box::new(resets::Resets::default()),
                 Box::new(images::Images),
                 Box::new(load::Load::default()),
                 Box::new(hosts::Hosts),

@@ -5,12 +5,14 @@
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 
 use membership::clock::Stamp;
 use membership::id::{AssetId, Incarnation, NetworkId, NodeId, ServiceId, TaskId};
 use membership::member::{MemberState, Resources};
 use membership::record::{Digest, Key};
 use membership::time::Millis;
+use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::slot::{Epoch, Phase, SlotGaps, SlotId, TemplateId};
 use shoal_model::spec::Partition;
 
@@ -506,10 +508,10 @@ pub enum Observation {
         member: NodeId,
         incarnation: Incarnation,
     },
-    /// The tasks to which a node's new network config sends connections.
+    /// A node has a new network config.
     Routed {
         host: HostIx,
-        tasks: BTreeSet<TaskId>,
+        config: Arc<DesiredNetworkConfig>,
     },
     /// A node's view of a member has changed.
     Verdict {

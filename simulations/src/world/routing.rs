@@ -23,14 +23,7 @@ impl World {
                 }
             }
             Effect::Network(config) => {
-                let services =
-                    config.networks.values().flat_map(|network| network.services.values());
-                let backends = services
-                    .flat_map(|service| &service.backends)
-                    .chain(config.ingress.iter().flat_map(|port| &port.backends))
-                    .chain(config.routes.iter().flat_map(|route| &route.backends));
-                let tasks = backends.filter(|backend| backend.ready).map(|backend| backend.task);
-                self.observations.push(Observation::Routed { host, tasks: tasks.collect() });
+                self.observations.push(Observation::Routed { host, config: config.clone() });
             }
             _ => {}
         }

@@ -57,6 +57,30 @@ fn the_dead_tasks_of_a_returned_host_get_no_traffic() {
     assert!(reboot(mutated(Mutation::RevivesLostTasks)).contains(&"lost tasks"));
 }
 
+/// The second host is cut off for `secs`, with a replica that is replaced and one that is pinned.
+fn cut_off(maker: CoreFactory, secs: u64) -> Vec<&'static str> {
+    let mut script = Script { run: Run::new(&RunSpec::plain(4_703, 3), maker) };
+    script.pass(15);
+    let back = network(&mut script, h(0), "shop_back", None);
+    script.create(h(0), on(service("shop_web", "sim/web", 3), &[back]));
+    let mut pinned = on(service("shop_db", "sim/web", 1), &[back]);
+    pinned["TaskTemplate"]["Placement"]["Constraints"] = vec!["node.hostname==host-1"].into();
+    script.create(h(0), pinned);
+    script.wait_converged(60);
+    script.pass(5);
+    let partition = script.isolate(&[h(1)]);
+    script.pass(secs);
+    script.heal_partition(partition);
+    heal_and_check(script.run)
+}
+
+#[test]
+fn connections_are_reset_after_a_replacement_or_a_minute() {
+    assert_eq!(cut_off(real(), 130), NONE);
+    assert!(cut_off(mutated(Mutation::ResetsAtVerdict), 20).contains(&"resets"));
+    assert!(cut_off(mutated(Mutation::NeverResets), 130).contains(&"resets"));
+}
+
 #[test]
 fn a_replica_that_waits_for_its_host_stays_listed_while_the_host_returns() {
     let mut script = Script { run: Run::new(&RunSpec::plain(4_702, 3), real()) };

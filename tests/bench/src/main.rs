@@ -18,6 +18,7 @@ mod load;
 mod network;
 mod nodes;
 mod queue;
+mod reconnects;
 mod releases;
 mod scaling;
 mod sites;
@@ -56,6 +57,7 @@ enum Benchmark {
     Network(network::Arguments),
     Nodes(nodes::Arguments),
     Queue(queue::Arguments),
+    Reconnects(reconnects::Arguments),
     Releases(releases::Arguments),
     Scaling(scaling::Arguments),
     Sites(sites::Arguments),
@@ -81,6 +83,7 @@ fn main() -> anyhow::Result<()> {
         Benchmark::Network(arguments) => network::run(arguments, &setup),
         Benchmark::Nodes(arguments) => nodes::run(arguments, &setup),
         Benchmark::Queue(arguments) => queue::run(arguments, &setup),
+        Benchmark::Reconnects(arguments) => reconnects::run(arguments, &setup),
         Benchmark::Releases(arguments) => releases::run(arguments, &setup),
         Benchmark::Scaling(arguments) => scaling::run(arguments, &setup),
         Benchmark::Sites(arguments) => sites::run(arguments, &setup),

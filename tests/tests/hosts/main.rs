@@ -17,6 +17,7 @@ mod ci;
 mod cloud_init;
 mod confinement;
 mod conformance;
+mod connections;
 mod database;
 mod deploy;
 mod direct_io;

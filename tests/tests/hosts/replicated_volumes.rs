@@ -104,6 +104,14 @@ fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
         bed.host(third).docker_by_shoal(["service", "ps", "--no-trunc", "db"])
     })?;
 
+    // The next task has lost nothing.
+    bed.host(0).docker_by_shoal(["service", "update", "--force", "--detach", "db"])?;
+    wait_for("a task without the note", TIMEOUT, || {
+        let tasks = bed.host(third).docker_by_shoal(["service", "ps", "--no-trunc", "db"])?;
+        require(tasks.contains(" Running ") && !tasks.contains("continues as it was"), tasks)
+    })?;
+    bed.wait_running_on(&[third], "db", 1, TIMEOUT)?;
+
     // Writes that only the crashed host has become a conflict copy there.
     bed.restart(second)?;
     let conflict_copy = wait_for("a conflict copy of the last writes", TIMEOUT, || {

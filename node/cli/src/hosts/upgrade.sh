@@ -122,8 +122,8 @@ switch_to() {
     replace "$1" "$binary" && { is_running "$1" || systemctl restart shoal.service; } && wait_for_node
 }
 
-# Prints the end of the unit's log since the time $1. The lease keeper outlives the node on purpose, so systemd's warnings
-# about it are left out.
+# Prints the end of the unit's log since the time $1. The keepers of leases and names outlive the node on purpose, so systemd's
+# warnings about them are left out.
 print_log() {
     journalctl --unit shoal.service --since "@$1" --output cat --no-pager |
         grep -vE 'left-over process|indicates unclean termination|remains running after' | tail -n 10 | sed 's/^/  /'

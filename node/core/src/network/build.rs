@@ -78,6 +78,8 @@ impl Networking {
             "a service's network entry changed without being invalidated"
         );
         config.policies = self.build_policy_rules(env, tasks, &config);
+        config.absences = self.absences.update(env, &config.networks, now.at);
+        self.wake_at(self.absences.next_change());
         if config != *self.config {
             let config = Arc::new(config);
             self.config = Arc::clone(&config);
@@ -116,6 +118,7 @@ impl Networking {
             standalone: self.config_for_containers(env, &networks),
             confinement: Arc::new(confinement::build(env, tasks, &networks)),
             policies: None,
+            absences: BTreeMap::new(),
             networks,
         };
         pod_api::add_names(&mut config);

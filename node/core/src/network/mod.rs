@@ -14,9 +14,10 @@
 //!
 //! Modules: `networking` reconciles the networks of this node's tasks, `blocks` allocates parts of a range to nodes,
 //! `addresses` provides addresses to tasks, `build` builds the config, `routed` adds its HTTP routes, `plain` covers
-//! standalone containers, `primaries` the names of primaries, and [`policy`] resolves network policies. The network records
-//! are interpreted in [`desired`](crate::desired).
+//! standalone containers, `primaries` the names of primaries, `absences` the connections with hosts that are down, and
+//! [`policy`] resolves network policies. The network records are interpreted in [`desired`](crate::desired).
 
+mod absences;
 pub(crate) mod addresses;
 mod blocks;
 pub(crate) mod build;

@@ -24,6 +24,7 @@ use shoal_model::io::{Effect, Notice};
 
 use crate::desired::networks::Network;
 use crate::env::Env;
+use crate::network::absences::Absences;
 use crate::network::blocks::{OwnBlock, PeerBlocks, choose, is_lost};
 use crate::network::policy::identity::Identity;
 use crate::peers::state::Peers;
@@ -82,6 +83,7 @@ pub(crate) struct Networking {
     pub(super) released: BTreeMap<(NetworkId, Ipv4Addr), Instant>,
     /// The tasks in the latest policy rules.
     pub(super) identities: BTreeMap<TaskId, Arc<Identity>>,
+    pub(super) absences: Absences,
     /// The next timer deadline.
     pub(super) wake: Option<Instant>,
     pub(super) stale: bool,
@@ -194,7 +196,7 @@ impl Networking {
         needed
     }
 
-    fn wake_at(&mut self, at: Option<Instant>) {
+    pub(super) fn wake_at(&mut self, at: Option<Instant>) {
         let all = [self.wake, at];
         self.wake = all.into_iter().flatten().min();
     }

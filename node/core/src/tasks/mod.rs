@@ -281,11 +281,11 @@ impl Tasks {
         let at = if drains { now.at + self.settings.drain_period() } else { now.at };
         let request_wait =
             (drains && !run.is_preempted).then(|| RequestWait::new(at, now.at + grace));
-        let had_blocked_update = run.has_blocked_update();
         let (addresses, reservation) = (run.addresses, run.reservation);
         let mut status = run.status;
-        if had_blocked_update {
-            status.error = run.unready;
+        // A remark describes the running task. On a stopped one, it would read as a failure.
+        if run.remark.is_some() && status.error == run.remark {
+            status.error = None;
         }
         status.state = TaskState::Shutdown;
         status.since = now.wall;
@@ -297,7 +297,6 @@ impl Tasks {
         if !not_started {
             self.record(slot_id, status.id, status.state, reason, now.wall);
         }
-        // A remark about the running task is not the reason for its stop.
         self.log(slot_id, &TaskStatus { error: None, ..status.clone() });
         let stopping = StoppingTask::new(slot_id, status, grace, at);
         (!not_started).then_some(StoppingTask {

@@ -43,6 +43,11 @@ impl View {
         self.facts.get(member, key).is_some_and(|fact| fact.incarnation < floor)
     }
 
+    /// The process of a member that has published a fact.
+    pub(crate) fn reporter_of(&self, member: NodeId, key: FactKey) -> Incarnation {
+        self.facts.get(member, key).map_or(Incarnation(0), |fact| fact.incarnation)
+    }
+
     pub(super) fn track_return(&mut self, change: &StateChange, at: Instant) {
         if change.to == MemberState::Down {
             let next_incarnation = Incarnation(self.incarnation_of(change.id).0.saturating_add(1));

@@ -31,7 +31,7 @@ use membership::time::{Instant, Millis, Now, Wall};
 use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::WriterTermInfo;
 use shoal_model::io::volumes::VolumeAssignments;
-use shoal_model::slot::{Epoch, SlotId, short_text};
+use shoal_model::slot::{Epoch, SlotId};
 use shoal_model::spec::controller::UNREADY_PREDECESSOR;
 use shoal_model::spec::{Partition, ServiceSpec};
 
@@ -349,8 +349,7 @@ impl VolumeReconciler<'_> {
             let waiting =
                 run.filter(|run| pending && !stopping && run.is_unstarted()).map(TaskRun::id);
             let writes = run.is_some_and(|run| !run.is_unstarted());
-            let mut lost = volumes.iter().filter_map(|volume| self.volumes.lost.get(volume));
-            let remark = lost.find(|loss| loss.epoch == epoch).map(|loss| short_text(&loss.remark));
+            let remark = run.and_then(|run| self.volumes.loss_remark(&volumes, epoch, run));
             self.tasks.edit(slot_id, SlotEdit::Volume { pending, remark });
             let busy = volumes.iter().find(|volume| {
                 !self.volumes.may_write(&self.env.view, volume, spec, now.at)

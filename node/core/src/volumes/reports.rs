@@ -11,12 +11,15 @@ use shoal_model::io::volumes::{Loss, Origin, Takeover, VolumeReport};
 use shoal_model::io::{Effect, Notice};
 
 use super::names;
+use shoal_model::slot::short_text;
+
 use crate::desired::conflict_copies::ConflictCopyRecord;
 use crate::desired::writer_terms::{FailoverLoss, WriterTerm};
 use crate::env::Env;
 use crate::peers::state::Peers;
 use crate::records::{Records, json_body};
 use crate::tasks::Tasks;
+use crate::tasks::own_slot::TaskRun;
 use crate::volumes::lost_writes::LostWrites;
 use crate::volumes::takeover::lacks_majority_for;
 use crate::volumes::{VolumeReconciler, Volumes, own_slots_using, recorded_group, slot_of_term};
@@ -25,12 +28,29 @@ use crate::volumes::{VolumeReconciler, Volumes, own_slots_using, recorded_group,
 #[derive(Clone, Debug)]
 pub(super) struct ReportedLoss {
     pub(super) epoch: u64,
+    /// The first task that has started on the remaining data. Later ones have lost nothing.
+    pub(super) task: Option<TaskId>,
     /// The short form, for the status of the task.
     pub(super) remark: String,
     warning: String,
 }
 
 impl Volumes {
+    /// The remark about lost writes, if `run` is the task that has failed over.
+    pub(super) fn loss_remark(
+        &mut self,
+        volumes: &[String],
+        epoch: u64,
+        run: &TaskRun,
+    ) -> Option<String> {
+        let mut losses = self.lost.iter_mut().filter(|(volume, _)| volumes.contains(volume));
+        let (_, loss) = losses.find(|(_, loss)| loss.epoch == epoch)?;
+        if !run.is_unstarted() {
+            loss.task.get_or_insert(run.id());
+        }
+        loss.task.is_none_or(|task| task == run.id()).then(|| short_text(&loss.remark))
+    }
+
     /// Notes that a task's data is ready when the report arrives. Its command may wait long for a slow disk, and a promotion
     /// that is interrupted meanwhile must be repeated.
     pub(crate) fn on_report_received(&mut self, report: &VolumeReport) {
@@ -261,7 +281,7 @@ impl VolumeReconciler<'_> {
             let lost = terms.first().and_then(|term| LostWrites::of(&self.env.view, term));
             let warning = lost.map_or_else(|| remark.clone(), |lost| lost.to_string());
             self.env.warn(warning.clone());
-            self.volumes.lost.insert(first, ReportedLoss { epoch, remark, warning });
+            self.volumes.lost.insert(first, ReportedLoss { epoch, task: None, remark, warning });
         } else if origin.replaced
             // The other volumes of a group still lack the writes.
             && volumes.len() == 1

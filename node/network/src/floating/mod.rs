@@ -1,6 +1,5 @@
 //! The driver of floating addresses: one task per address, which executes the core's actions and makes no decisions.
 
-mod arp;
 mod interface;
 mod owner;
 mod worker;

@@ -5,8 +5,8 @@ use std::net::Ipv4Addr;
 use shoal_model::io::floating::AddressEvent;
 use shoal_model::spec::floating::Address;
 
-use super::arp::ArpSocket;
 use super::interface::Interfaces;
+use crate::arp::ArpSocket;
 use crate::resolvers;
 
 /// Describes the address's owner as this host knows it, such as "a gateway". Gateways and name servers count even while they are off.

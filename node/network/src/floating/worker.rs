@@ -16,9 +16,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tracing::{debug, info, warn};
 
-use super::arp::ArpSocket;
 use super::interface::{Interface, Interfaces};
 use crate::DriverStatus;
+use crate::arp::ArpSocket;
 
 /// Limits the inputs that a flood of ARP packets causes.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(20);

@@ -182,9 +182,18 @@ pub(super) struct ReplicaWatch {
 }
 
 impl ReplicaWatch {
-    /// Waits until the replica is removed from its service's backends.
+    /// Waits until the replica is removed from its service's backends, and is not awaited either. A response that has begun
+    /// cannot be retried, so it waits for a host that may return.
     pub(super) async fn wait_until_removed(mut self) {
-        self.wait_until_lost(None).await;
+        let (service, replica) = (self.service, *self.replica.ip());
+        let is_gone = |config: &Arc<DesiredNetworkConfig>| {
+            !Arc::ptr_eq(config, &self.picked_from)
+                && is_removed(config, service, replica)
+                && !config.is_awaited(replica)
+        };
+        if self.configs.wait_for(is_gone).await.is_err() {
+            pending::<()>().await;
+        }
     }
 
     async fn wait_until_lost(&mut self, failover: Option<Failover<'_>>) -> UpstreamError {

@@ -31,10 +31,11 @@ use crate::task_tls;
 
 /// Timeout for connecting to a replica.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// TCP keepalive settings for replica connections: idle time, probe interval and probe count.
+/// TCP keepalive settings for replica connections: idle time, probe interval and probe count. They outlast the minute
+/// for which a silent host is awaited.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(15);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEPALIVE_RETRIES: u32 = 3;
+const KEEPALIVE_RETRIES: u32 = 14;
 
 /// Why a replica did not respond.
 #[derive(Debug)]

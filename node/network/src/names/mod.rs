@@ -2,12 +2,13 @@
 //!
 //! It listens on this host's address in each network, which containers use as their name server. The core resolves
 //! names (`shoal_model::io::network::names`) from the current desired network config, and responses have a TTL of zero, so they
-//! are never staler than this node's view. Other names are forwarded to the host's resolvers. A container's second name
-//! server is on another host, so names still resolve while this process is down.
+//! are never staler than this node's view. Other names are forwarded to the host's resolvers. While this process restarts,
+//! the `keeper` answers in its place.
 //!
-//! That server is asked only if the first does not respond or returns SERVFAIL.
+//! A container's second name server is on another host. It is asked only if the first does not respond or returns SERVFAIL.
 
 mod handler;
+mod keeper;
 mod upstream;
 
 use std::collections::BTreeMap;
@@ -26,6 +27,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
 
 use handler::DnsHandler;
+pub use keeper::{KEEPER, dismiss_keeper, keeper_main, serve_with_keeper};
 pub use upstream::Upstream;
 
 /// The port on which containers expect a name server.
@@ -109,6 +111,8 @@ fn listen(address: SocketAddrV4) -> io::Result<(UdpSocket, TcpListener)> {
     let open = |kind, protocol| -> io::Result<Socket> {
         let socket = Socket::new(Domain::IPV4, kind, Some(protocol))?;
         socket.set_freebind_v4(true)?;
+        // The node and the keeper overlap. Only processes of the same user can share the port.
+        socket.set_reuse_port(true)?;
         socket.set_nonblocking(true)?;
         Ok(socket)
     };

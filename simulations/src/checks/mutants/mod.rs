@@ -35,7 +35,7 @@ use shoal_model::io::answers::{MemberInfo, ServiceInfo};
 use shoal_model::io::backups::BackupSource;
 use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::io::event::EventKind;
-use shoal_model::io::network::config::DesiredNetworkConfig;
+use shoal_model::io::network::config::{Absence, DesiredNetworkConfig};
 use shoal_model::io::notifications::AlertSnapshot;
 use shoal_model::io::releases::Release;
 use shoal_model::io::runtime::{
@@ -263,6 +263,12 @@ impl Mutant {
             (Mutation::SharesAllSecrets, effect) => members::add_secrets(&*self.core, effect),
             (Mutation::RevivesLostTasks, Effect::Network(config)) => {
                 self.backends.revive(&*self.core, Arc::make_mut(config))
+            }
+            (Mutation::ResetsAtVerdict, Effect::Network(config)) => {
+                routing::set_absences(config, Absence::Lost)
+            }
+            (Mutation::NeverResets, Effect::Network(config)) => {
+                routing::set_absences(config, Absence::Awaited)
             }
             (Mutation::NeverResponds, Effect::Reply { .. })
             | (Mutation::SkipsRecheck, Effect::Reply { id: volumes::FAKE_REPORT, .. })

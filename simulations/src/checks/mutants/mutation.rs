@@ -61,6 +61,10 @@ pub enum Mutation {
     KeepsStaleNetworkConfig,
     /// Sends connections to the old tasks of a member again as soon as it is no longer down.
     RevivesLostTasks,
+    /// Resets the connections with a host as soon as it is down.
+    ResetsAtVerdict,
+    /// Keeps the connections with a lost host forever.
+    NeverResets,
     /// Applies network policies only to the tasks that are ready.
     IsolatesOnlyReadyTasks,
     /// Stores network policies without their egress rules.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use membership::id::{ServiceId, TaskId};
-use shoal_model::io::network::config::{Backend, DesiredNetworkConfig};
+use shoal_model::io::network::config::{Absence, Backend, DesiredNetworkConfig};
 
 use crate::models::node_core::Core;
 
@@ -31,6 +31,10 @@ pub(super) fn ignore_zones(mut config: Arc<DesiredNetworkConfig>) -> Arc<Desired
         port.backends.iter_mut().for_each(|backend| backend.in_preferred_zone = false);
     }
     config
+}
+
+pub(super) fn set_absences(config: &mut Arc<DesiredNetworkConfig>, to: Absence) {
+    Arc::make_mut(config).absences.values_mut().for_each(|absence| *absence = to);
 }
 
 /// All tasks that have been ready.

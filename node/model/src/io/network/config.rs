@@ -45,6 +45,17 @@ pub struct DesiredNetworkConfig {
     pub confinement: Arc<Confinement>,
     /// `None` if the cluster has no network policy.
     pub policies: Option<Arc<PolicyRules>>,
+    /// The addresses on these networks whose host is down, or has not reported them since it was.
+    pub absences: BTreeMap<Ipv4Addr, Absence>,
+}
+
+/// What becomes of the open connections with an address of an absent host.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Absence {
+    /// They are kept, because the host may return with them.
+    Awaited,
+    /// They are reset.
+    Lost,
 }
 
 impl DesiredNetworkConfig {
@@ -75,6 +86,11 @@ impl DesiredNetworkConfig {
             && !port.is_private()
     }
 
+    /// Whether the connections to a replica are kept although it is no longer among the backends.
+    pub fn is_awaited(&self, address: Ipv4Addr) -> bool {
+        self.absences.get(&address) == Some(&Absence::Awaited)
+    }
+
     /// Finds a route that only middlewares use.
     pub fn internal_route(&self, name: &str) -> Option<&ServiceRoute> {
         self.routes.iter().rfind(|routed| routed.route.is_internal() && routed.route.name == name)
@@ -98,7 +114,7 @@ impl DesiredNetworkConfig {
 }
 
 /// One network, as this host sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
     pub name: String,
     pub subnet: Subnet,
@@ -140,7 +156,7 @@ impl Network {
 }
 
 /// Another host on a network.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     /// The tunnel destination for packets to its containers.
     pub address: IpAddr,
@@ -155,7 +171,7 @@ pub struct Peer {
 }
 
 /// A service on a network.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachedService {
     pub name: String,
     /// The service's DNS aliases on this network.
@@ -176,7 +192,7 @@ pub struct AttachedService {
 }
 
 /// A selector endpoint, or the primary of a service, on a network.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachedEndpoint {
     pub name: String,
     /// The virtual IP. `None` in mode `dnsrr`.
@@ -194,7 +210,7 @@ pub struct AttachedEndpoint {
 }
 
 /// A port of an endpoint.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MappedPort {
     /// The name in SRV records. May be empty.
     pub name: String,
@@ -207,7 +223,7 @@ pub struct MappedPort {
 }
 
 /// A standalone container on one of its networks.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandaloneEndpoint {
     pub network: NetworkId,
     pub address: Ipv4Addr,
@@ -221,7 +237,7 @@ pub struct StandaloneEndpoint {
 }
 
 /// One running replica of a service on a network.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
     pub address: Ipv4Addr,
     pub node: NodeId,

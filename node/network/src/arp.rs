@@ -45,7 +45,7 @@ impl ArpSocket {
     /// A probe has no source address, so it changes no ARP cache.
     pub(super) async fn probe(&self) -> io::Result<AddressEvent> {
         for _ in 0..PROBE_REQUESTS {
-            self.send_request(Ipv4Addr::UNSPECIFIED)?;
+            self.send_request(Ipv4Addr::UNSPECIFIED, self.ip)?;
             // The socket is read after the wait, so that a stall of this process cannot hide a reply.
             sleep(Duration::from_millis(PROBE_WAIT.0)).await;
             if let Ok(Some(event)) = self.try_receive() {
@@ -56,11 +56,11 @@ impl ArpSocket {
     }
 
     pub(super) fn announce(&self) -> io::Result<()> {
-        self.send_request(self.ip)
+        self.send_request(self.ip, self.ip)
     }
 
-    fn send_request(&self, source: Ipv4Addr) -> io::Result<()> {
-        let (mac, source, target) = (self.mac.0, source.octets(), self.ip.octets());
+    pub(super) fn send_request(&self, source: Ipv4Addr, target: Ipv4Addr) -> io::Result<()> {
+        let (mac, source, target) = (self.mac.0, source.octets(), target.octets());
         let fields: [&[u8]; 8] =
             [&[0xff; 6], &mac, &HEADER, &REQUEST, &mac, &source, &[0; 6], &target];
         let mut frame = fields.concat();
