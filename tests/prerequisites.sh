@@ -252,6 +252,7 @@ find_compose() {
     if found="$(provide docker-compose compose 'docker-compose>=2')"; then
         PATH="${found%/*}:$PATH"
     else
+        lacks "Docker Compose" applications::
         lacks "Docker Compose" builds::
         lacks "Docker Compose" ci::
         lacks "Docker Compose" deploy::

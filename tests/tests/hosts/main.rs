@@ -6,6 +6,7 @@
 
 mod added;
 mod ansible;
+mod applications;
 mod backup;
 mod backup_dumps;
 mod backup_pinned;
