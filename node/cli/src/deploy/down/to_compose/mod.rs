@@ -6,6 +6,7 @@
 
 mod checks;
 mod holding;
+mod images;
 mod plan;
 
 use std::collections::BTreeSet;
@@ -31,7 +32,6 @@ use crate::deploy::environment::{create_volume, find_mountpoint, find_node, list
 use crate::deploy::original_states::OriginalStates;
 use crate::deploy::{ProjectFlags, Target, adopt, history, release};
 use crate::exit::{Code, Failure, Outcome};
-use crate::json::text;
 use crate::operation::{self, Ending, Operation, Tracker};
 use crate::output::{note, print_line, print_wrapped};
 use crate::volumes::found::FoundVolumes;
@@ -44,6 +44,8 @@ struct Destination<'a> {
     compose: Compose<'a>,
     model: Value,
     here: Member,
+    /// The hosts that do not respond.
+    silent: Vec<String>,
 }
 
 pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> Outcome {
@@ -56,7 +58,9 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
     let project = ProjectFlags { project_name: Some(stack.to_owned()), ..ProjectFlags::default() };
     let compose = Compose::find(target, &project, None)?;
     let (model, here) = (compose.read_all_profiles()?, find_node(client).await?);
-    let destination = Destination { client, stack, compose, model, here };
+    let hosts = read_usage(client, &BTreeSet::new()).await?.into_iter();
+    let silent = hosts.filter(|host| host.usage.is_none()).map(|host| host.host).collect();
+    let destination = Destination { client, stack, compose, model, here, silent };
     release::wait_until_free(client, stack, Instant::now() + flags.timeout).await?;
     let after = history::latest_number(&history::read(client, stack).await?);
     let (plan, returns) = destination.plan().await?;
@@ -71,11 +75,12 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
         return Ok(());
     }
     destination.print(&plan, &returns)?;
+    let tags = destination.compare_images(&plan).await?;
     if !flags.yes {
         let question = format!("\nReturn stack {stack} to Compose on {}?", destination.here.name);
         prompt::confirm(client, &question, "nothing was changed", "--yes").await?;
     }
-    destination.fetch_images(&returns).await?;
+    destination.provide_images(&tags, &returns).await?;
     let remedy = operation.remedy.clone();
     let tracker = Tracker::begin(client, operation).await?;
     let outcome = Box::pin(destination.take_over(&plan, after, flags)).await;
@@ -115,30 +120,6 @@ async fn read_usage(
 }
 
 impl Destination<'_> {
-    /// Compose needs the images to create the containers that get anonymous volumes, and those that they depend on.
-    async fn fetch_images(&self, returns: &[Return]) -> Outcome {
-        if !returns.iter().any(|next| matches!(next.place, Place::Anonymous(..))) {
-            return Ok(());
-        }
-        let services = self.model["services"].as_object().into_iter().flatten();
-        for (key, service) in
-            services.filter(|(_, own)| own["build"].is_null() && own["profiles"].is_null())
-        {
-            let image = text(&service["image"]);
-            match self.client.get(&format!("/images/{image}/json")).await {
-                Err(error) if error.is_not_found() => {
-                    self.compose.run_on_host(&["pull", "--", key]).map_err(|failure| {
-                        failure.with_state(format!(
-                            "Pull, load or tag {image} on this host first. Nothing was changed"
-                        ))
-                    })?;
-                }
-                found => drop(found?),
-            }
-        }
-        Ok(())
-    }
-
     fn print(&self, plan: &Plan, returns: &[Return]) -> Outcome {
         for service in &plan.services {
             print_line(format!("remove service {}", service.name()))?;
@@ -153,6 +134,14 @@ impl Destination<'_> {
                 "move volume {volume} from {source} to {place}, and delete its other copies"
             );
             print_wrapped("", &escape::line(&line))?;
+        }
+        for host in &self.silent {
+            print_wrapped(
+                "warning: ",
+                &escape::line(&format!(
+                    "{host} does not respond. When it returns, it deletes its copies, with any writes that only it has"
+                )),
+            )?;
         }
         let warning = self.describe_hostnames(plan);
         warning.map_or(Ok(()), |warning| print_wrapped("warning: ", &warning))

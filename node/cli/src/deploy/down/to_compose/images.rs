@@ -1,0 +1,97 @@
+//! Checks that Compose will run the images that have written the data. The cluster pins its images, so the tags on this host may be
+//! missing or outdated.
+
+use serde_json::Value;
+use shoal_compose::service_name;
+
+use super::Destination;
+use super::plan::{Place, Return};
+use crate::client::url_encode;
+use crate::deploy::down::plan::Plan;
+use crate::deploy::images::{encode, familiar_image};
+use crate::escape;
+use crate::exit::{Failure, Outcome};
+use crate::json::text;
+use crate::output::print_wrapped;
+
+/// The label of a service with its image as the file has named it.
+const IMAGE_LABEL: &str = "com.docker.stack.image";
+
+/// A tag that this host lacks, although it has the stack's image.
+pub(super) struct MissingTag {
+    id: String,
+    tag: String,
+}
+
+impl Destination<'_> {
+    /// Returns the key and the description of each service that Compose does not build.
+    fn list_images(&self) -> impl Iterator<Item = (&String, &Value)> {
+        let services = self.model["services"].as_object().into_iter().flatten();
+        services.filter(|(_, service)| service["build"].is_null())
+    }
+
+    async fn find_id(&self, image: &str) -> Result<Option<String>, Failure> {
+        match self.client.get(&format!("/images/{}/json", encode(image))).await {
+            Ok(found) => Ok(Some(text(&found["Id"]).to_owned())),
+            Err(error) if error.is_not_found() => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Warns of the tags that name other images than the stack's.
+    pub(super) async fn compare_images(&self, plan: &Plan) -> Result<Vec<MissingTag>, Failure> {
+        let mut missing = Vec::new();
+        for (key, service) in self.list_images() {
+            let (name, tag) =
+                (service_name(self.stack, key), familiar_image(text(&service["image"])));
+            let Some(stored) = plan.services.iter().find(|own| own.name() == name) else {
+                continue;
+            };
+            let spec = stored.fields();
+            if spec.label(IMAGE_LABEL).map(familiar_image).as_ref() != Some(&tag)
+                || tag.contains('@')
+            {
+                continue;
+            }
+            let pinned = &spec.container().image;
+            match (self.find_id(pinned).await?, self.find_id(&tag).await?) {
+                (Some(id), None) => missing.push(MissingTag { id, tag }),
+                (own, Some(tagged)) if own.as_ref() != Some(&tagged) => print_wrapped(
+                    "warning: ",
+                    &escape::line(&format!(
+                        "on this host, {tag} is not the image that {key} runs, and may be too old for its data. Before you start Compose, pull it, or run `docker tag {pinned} {tag}`"
+                    )),
+                )?,
+                _ => {}
+            }
+        }
+        Ok(missing)
+    }
+
+    /// Compose needs the images to create the containers that get anonymous volumes, and those that they depend on.
+    pub(super) async fn provide_images(
+        &self,
+        missing: &[MissingTag],
+        returns: &[Return],
+    ) -> Outcome {
+        for MissingTag { id, tag } in missing {
+            let (repository, version) = tag.rsplit_once(':').unwrap_or((tag, "latest"));
+            let query = format!("repo={}&tag={}", url_encode(repository), url_encode(version));
+            self.client.post(&format!("/images/{id}/tag?{query}"), &Value::Null).await?;
+        }
+        if !returns.iter().any(|next| matches!(next.place, Place::Anonymous(..))) {
+            return Ok(());
+        }
+        for (key, service) in self.list_images().filter(|(_, own)| own["profiles"].is_null()) {
+            let image = text(&service["image"]);
+            if self.find_id(image).await?.is_none() {
+                self.compose.run_on_host(&["pull", "--", key]).map_err(|failure| {
+                    failure.with_state(format!(
+                        "Pull, load or tag {image} on this host first. Nothing was changed"
+                    ))
+                })?;
+            }
+        }
+        Ok(())
+    }
+}
