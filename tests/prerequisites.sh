@@ -259,6 +259,7 @@ find_compose() {
         lacks "Docker Compose" directories::
         lacks "Docker Compose" example::
         lacks "Docker Compose" hardware::a_cdi_
+        lacks "Docker Compose" interrupted_adoption::
         lacks "Docker Compose" laptop::
         lacks "Docker Compose" mounts::a_path_counts_
         lacks "Docker Compose" published_files::

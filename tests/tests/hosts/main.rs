@@ -40,6 +40,7 @@ mod http_nginx;
 mod image_backups;
 mod image_faults;
 mod images;
+mod interrupted_adoption;
 mod ipv6;
 mod isolation;
 mod jobs;
