@@ -85,6 +85,7 @@ pub(in crate::deploy) fn put_back(path: &Path) -> io::Result<()> {
     }
     if is_marker(&aside(path)) {
         fs::remove_file(aside(path))?;
+        sync_parent(path)?;
     }
     Ok(())
 }

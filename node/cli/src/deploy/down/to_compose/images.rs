@@ -1,7 +1,7 @@
 //! Checks that Compose will run the images that have written the data. The cluster pins its images, so the tags on this host may be
 //! missing or outdated.
 
-use serde_json::Value;
+use serde_json::{Value, json};
 use shoal_compose::service_name;
 
 use super::Destination;
@@ -77,7 +77,7 @@ impl Destination<'_> {
         for MissingTag { id, tag } in missing {
             let (repository, version) = tag.rsplit_once(':').unwrap_or((tag, "latest"));
             let query = format!("repo={}&tag={}", url_encode(repository), url_encode(version));
-            self.client.post(&format!("/images/{id}/tag?{query}"), &Value::Null).await?;
+            self.client.post(&format!("/images/{id}/tag?{query}"), &json!({})).await?;
         }
         if !returns.iter().any(|next| matches!(next.place, Place::Anonymous(..))) {
             return Ok(());
