@@ -18,7 +18,8 @@ const WORKER: &str = r"printf '%s\n' 'begin;' 'update counter set value = value 
     'insert into commits values (clock_timestamp());' 'commit;' >/script
 while :; do pgbench -n -c 3 -T 86400 -f /script; sleep 0.5; done";
 /// Each message has the time at which the container has started.
-const BROKER: &str = r"started=$(date +%s.%N); printf 'listener 1883\nallow_anonymous true\nuser root\n' >/conf
+const BROKER: &str = r"started=$(busybox sh -c 'echo $EPOCHREALTIME')
+printf 'listener 1883\nallow_anonymous true\nuser root\n' >/conf
 while :; do mosquitto_pub -t ticks -m $started; sleep 0.1; done & exec mosquitto -c /conf";
 const SUBSCRIBER: &str =
     "while :; do mosquitto_sub -h broker -t ticks -F '%U %p' >>/heard; sleep 0.5; done";
@@ -35,12 +36,7 @@ pub(crate) fn run(Arguments { crashes }: Arguments, setup: &Setup) -> Result<()>
     let flags = vec!["--backup-images=false".to_owned(), "--rebalance=false".to_owned()];
     let mut bed = Testbed::with(Options { flags, ..setup.options(3) })?;
     (POSTGRES.load_image)(&bed)?;
-    recipe_image::load_base(
-        &bed,
-        bed.hosts(),
-        MQTT_IMAGE,
-        &["mosquitto", "mosquitto-clients", "coreutils"],
-    )?;
+    recipe_image::load_base(&bed, bed.hosts(), MQTT_IMAGE, &["mosquitto", "mosquitto-clients"])?;
     bed.shoal_up_all()?;
     let docker =
         |line: &str, values: &[&str]| bed.host(0).docker_by_shoal_with(&words(line, values));
@@ -85,6 +81,7 @@ pub(crate) fn run(Arguments { crashes }: Arguments, setup: &Setup) -> Result<()>
 fn restart(bed: &mut Testbed, host: usize) -> Result<()> {
     bed.restart(host)?;
     bed.wait_members(&[0, 1, 2], TIMEOUT)?;
+    bed.wait_initial_sync()?;
     bed.wait_settled()
 }
 
@@ -107,7 +104,7 @@ fn wait_for_commit(bed: &Testbed, since: Duration) -> Result<f64> {
 
 /// Returns how long the first message of a broker that has started after `since` has taken.
 fn wait_for_message(bed: &Testbed, since: f64) -> Result<f64> {
-    let script = format!("awk '$2 > {since} {{ print $1 - $2; exit }}' /heard");
+    let script = format!("awk '$2 + 0 > {since} {{ print $1 - $2; exit }}' /heard");
     wait_for("a message", TIMEOUT, || {
         let output = run_in(bed, "subscriber", &script)?;
         require(!output.trim().is_empty(), "none yet")?;
