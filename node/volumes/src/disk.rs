@@ -433,7 +433,7 @@ impl LocalVolumes {
         for (volume, state) in volumes.iter().zip(&inspection.volumes) {
             let removal = async {
                 // While this has waited for the anchor, a user may have removed the volume and reused its name.
-                let is_new = self.engine.volume(volume).await?.is_some_and(|found| {
+                let is_new = self.engine.describe(volume).await?.is_some_and(|found| {
                     !found.image().exists() && !shoal_volume_sync::is_marked(&found.dirs())
                 });
                 if is_new && state.mark.is_some() {

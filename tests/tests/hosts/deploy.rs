@@ -125,9 +125,9 @@ fn a_compose_project_is_adopted_and_then_follows_git_and_a_tag() -> Result<()> {
         "the next restart of shop_web deletes its data in /db",
     )?;
     expect(
-        "echo 'services: {db: {image: shop-web}}' >db.yaml; shoal deploy -y -f db.yaml -p new",
-        1,
-        "- db: /db",
+        "echo 'services: {db: {image: shop-web}}' >db.yaml; shoal diff -f db.yaml -p new",
+        3,
+        "/db is a VOLUME of the image, and becomes volume",
     )?;
     expect(
         "sed -i 's|volumes: .\"|&data:/db\", \"|' compose.yaml; shoal deploy -y --no-build",
