@@ -41,6 +41,19 @@ pub(super) struct Proxy {
     pub(super) command: OnceLock<Pid>,
 }
 
+/// On a busy machine, the response could otherwise reach another thread of the command before the signal's handler runs.
+fn wait_until_delivered(command: Pid, signal: Signal) {
+    let is_pending = || {
+        let status = std::fs::read_to_string(format!("/proc/{command}/status")).ok()?;
+        let field = |name| status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim()));
+        let pending = u64::from_str_radix(field("ShdPnd:")?, 16).ok()?;
+        Some(pending & (1 << (signal as i32 - 1)) != 0 && !field("State:")?.starts_with('Z'))
+    };
+    while is_pending() == Some(true) {
+        thread::sleep(std::time::Duration::from_millis(1));
+    }
+}
+
 impl Proxy {
     /// `fault` comes with the index of its request.
     pub(super) fn start(
@@ -85,6 +98,7 @@ impl Proxy {
             Some((at, Fault::Signal(signal))) if at == index => {
                 // The command may have ended if it has sent two requests at once.
                 let _ = kill(*self.command.wait(), signal);
+                wait_until_delivered(*self.command.wait(), signal);
             }
             Some((at, Fault::Cut(bytes))) if at == index => limit = bytes as u64,
             _ => {}
