@@ -227,10 +227,10 @@ mod tests {
     #[test]
     fn a_move_continues_in_either_direction_after_each_of_its_steps() {
         let steps: [Step; 5] = [
-            |it| fs::write(aside(it.path()), marker::MARKER),
-            |it| marker::set_aside(&it.directory),
+            |moving| fs::write(aside(moving.path()), marker::MARKER),
+            |moving| marker::set_aside(&moving.directory),
             Move::take,
-            |it| accept_copy(&it.mountpoint),
+            |moving| accept_copy(&moving.mountpoint),
             Move::leave_volume,
         ];
         let variants = [(false, false), (false, true), (true, false), (true, true)];

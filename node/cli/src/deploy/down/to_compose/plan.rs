@@ -92,7 +92,9 @@ impl Facts<'_> {
     fn decide_on(&self, volume: &str) -> Result<Return, String> {
         let place = self.find_place(volume);
         let source = self.find_source(volume, &place)?;
-        if let Some(claim) = self.claims.get(volume).filter(|_| source.is_some()) {
+        if source.is_some()
+            && let Some(claim) = self.claims.get(volume)
+        {
             return Err(format!("volume {volume} must stay in the cluster: {claim}"));
         }
         let is_named = matches!(place, Place::Named(_));
