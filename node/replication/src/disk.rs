@@ -79,9 +79,15 @@ impl Inspection {
         if self.volumes.iter().all(|volume| volume.position() == first) { first } else { None }
     }
 
-    /// Whether all volumes are valid copies, but of different rounds. They were replicated separately until they joined a bundle.
-    pub(super) fn has_separate_copies(&self) -> bool {
-        self.position().is_none() && !self.any(|volume| volume.position().is_none())
+    /// Whether the volumes are as a standby has them until the first round after they have joined a bundle: valid copies of different
+    /// rounds, or valid copies beside new volumes that have none yet. Once any standby `is_copied`, a volume without a copy is lost
+    /// rather than new.
+    pub(super) fn has_separate_copies(&self, is_copied: bool) -> bool {
+        let is_new =
+            |volume: &VolumeState| !is_copied && !volume.has_files && volume.seal.is_none();
+        self.position().is_none()
+            && self.any(|volume| volume.position().is_some())
+            && !self.any(|volume| volume.position().is_none() && !is_new(volume))
     }
 
     /// The position of data that a task on this host wrote, if all volumes are from the same term. It ranks above every

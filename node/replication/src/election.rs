@@ -355,9 +355,11 @@ impl Election<'_> {
             Choice::Start { origin, create: true }
         } else if self.inspection.is_damaged() {
             self.wait_for_intact_copy()
-        } else if forced && self.inspection.has_separate_copies() {
-            // The writer was lost before the first round of a new bundle. Only an operator may accept copies of different moments.
-            Choice::Start { origin: Origin { replaced: true, ..Origin::default() }, create: false }
+        } else if forced && self.inspection.has_separate_copies(!self.promotion.in_sync.is_empty())
+        {
+            // The writer was lost before the first round of a new bundle. Only an operator may accept copies of different moments,
+            // and that a new volume starts empty.
+            Choice::Start { origin: Origin { replaced: true, ..Origin::default() }, create: true }
         } else if writer_has_nothing {
             Choice::Wait(format!(
                 "volume {volume} is missing on the host that wrote it, and no reachable host has a copy. Check its disk, then use shoal volume restore or import, or start empty with shoal volume force-promote {volume}"

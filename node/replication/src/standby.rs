@@ -371,7 +371,8 @@ impl Group {
         let position = if is_kept { inspection.position() } else { None };
         let reuses_data = self.standby.reuse.take_announcement() && self.can_reuse(&inspection);
         // A fill would overwrite the only copies of volumes that have just joined a bundle.
-        let is_valid = position.is_some() || is_kept && inspection.has_separate_copies();
+        let is_copied = self.assignment.as_ref().is_some_and(|assignment| assignment.copied);
+        let is_valid = position.is_some() || is_kept && inspection.has_separate_copies(is_copied);
         let request = self.subscription(source, is_valid || reuses_data, context.now.at);
         let stream = StreamId(context.next_id());
         let link = Link::new(stream, self.is_older(source), position, context.now.at);

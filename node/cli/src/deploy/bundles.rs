@@ -130,9 +130,9 @@ pub(super) fn describe_move(
 
 pub(super) fn warnings(decision: &Decision) -> Vec<String> {
     let mut warnings = Vec::from_iter(decision.separation.iter().map(describe_separation));
-    if decision.rebuilds_standby {
+    if decision.adds_volume {
         warnings.push(format!(
-            "the bundle gets a new volume, so its standby copy is rebuilt. Until `shoal volume ls` shows that in sync, the data of {} cannot fail over, and is lost if its host is lost: run `shoal backup run` first",
+            "the bundle gets a new volume. Until `shoal volume ls` shows that in sync, the data of {} fails over only with `shoal volume force-promote`, to its state before this deploy",
             join(&decision.services)
         ));
     }

@@ -52,8 +52,8 @@ pub struct Decision {
     pub services: Vec<String>,
     /// Whether the deploy joins volumes that no service mounts together.
     pub joins: bool,
-    /// Whether it adds a volume without a copy to volumes that are replicated already. The standby then receives them all anew.
-    pub rebuilds_standby: bool,
+    /// Whether it adds a volume without a copy to volumes that are replicated already. The standby is out of sync until it has that one too.
+    pub adds_volume: bool,
     /// The data that has to move for that.
     pub moves: Vec<Move>,
     /// The services of the bundle that have declined backups of their volumes, and get them because of the others.
@@ -105,7 +105,7 @@ impl Stack {
             labels: judge.labels(&selection),
             services: keys_of(inside.iter().copied()),
             joins,
-            rebuilds_standby: joins
+            adds_volume: joins
                 && situation.hosts.as_ref().is_some_and(|hosts| hosts.len() > 1)
                 && inside.iter().any(|unit| unit.is_settled())
                 && inside.iter().copied().any(lacks_copy),

@@ -476,12 +476,12 @@ fn a_volume_that_is_backed_up_against_its_labels_is_named() {
 }
 
 #[test]
-fn a_new_volume_in_a_running_bundle_rebuilds_its_standby() {
+fn a_new_volume_in_a_running_bundle_is_noticed() {
     for (mut cluster, has_standby) in [(Cluster::of_three(), true), (Cluster::of(&["h1"]), false)] {
-        assert!(!cluster.deploy(&project(&["db", "web"], &[])).rebuilds_standby);
+        assert!(!cluster.deploy(&project(&["db", "web"], &[])).adds_volume);
         let extended = project(&["db", "search", "web"], &[]);
-        assert_eq!(cluster.deploy(&extended).rebuilds_standby, has_standby);
-        assert!(!cluster.deploy(&extended).rebuilds_standby);
+        assert_eq!(cluster.deploy(&extended).adds_volume, has_standby);
+        assert!(!cluster.deploy(&extended).adds_volume);
     }
 }
 

@@ -11,10 +11,10 @@ fn separate_copies() -> Inspection {
 }
 
 /// Whether a standby with this disk tells the writer not to overwrite it.
-fn reports_valid_copy(disk: &Inspection) -> bool {
+fn reports_valid_copy(disk: &Inspection, is_copied: bool) -> bool {
     let mut assignments = assign(VolumeRole::Secondary { writer: NodeId(2) });
     let assignment = assignments.get_mut("db").unwrap();
-    assignment.epoch = 5;
+    (assignment.epoch, assignment.copied) = (5, is_copied);
     assignment.volumes.push(GroupVolume { name: "files".into(), ..assignment.volumes[0].clone() });
     let mut replicator = Replicator::new(NodeId(1), Incarnation(1), now(0));
     replicator.set_assignments(now(0), &assignments);
@@ -39,9 +39,20 @@ fn reports_valid_copy(disk: &Inspection) -> bool {
 #[test]
 fn separate_copies_are_kept_until_the_first_round_of_their_bundle() {
     let mut disk = separate_copies();
-    assert!(reports_valid_copy(&disk));
+    assert!(reports_valid_copy(&disk, false));
     disk.volumes[1].mark = Some(VolumeMark::Filling);
-    assert!(!reports_valid_copy(&disk));
+    assert!(!reports_valid_copy(&disk, false));
+}
+
+#[test]
+fn copies_are_kept_while_a_new_volume_gets_its_first() {
+    let mut disk = separate_copies();
+    disk.volumes[1] = VolumeState::default();
+    assert!(reports_valid_copy(&disk, false));
+    // The writer has to learn that a standby which it believes to be in sync has lost a volume.
+    assert!(!reports_valid_copy(&disk, true));
+    disk.volumes[0] = VolumeState::default();
+    assert!(!reports_valid_copy(&disk, false));
 }
 
 #[test]
@@ -53,5 +64,5 @@ fn only_an_operator_promotes_separate_copies() {
             .choose()
     };
     assert!(matches!(choose(None), Choice::Wait(_)));
-    assert!(matches!(choose(Some(Takeover::Local)), Choice::Start { create: false, .. }));
+    assert!(matches!(choose(Some(Takeover::Local)), Choice::Start { create: true, .. }));
 }

@@ -1,4 +1,4 @@
-//! The bundles of a random run: services with a volume each, which join and leave bundles while they are updated, scaled and drained.
+//! The bundles of a random run: services with a volume each, which are added, join and leave bundles while they are updated, scaled and drained.
 
 use super::draw::FIRST_BUNDLED;
 use super::{FAULT_FREE_MS, Schedule, UP_MS};
@@ -50,6 +50,13 @@ impl Schedule {
             };
             self.add_action(at_ms, act, rng);
             at_ms += rng.span(Span::ms(1), Span::secs(30)).as_ms();
+        }
+        // A later deploy adds a service, whose new volume joins volumes that have data.
+        if rng.per_mille(500) {
+            let draft = ServiceParams { bundle: Some(KEYS[0].into()), ..database };
+            let at_ms = rng.between(UP_MS + FAULT_FREE_MS, self.heal_ms);
+            let service = FIRST_BUNDLED + count as u32;
+            self.add_action(at_ms, OperatorAction::Create { service, draft }, rng);
         }
     }
 }
