@@ -130,7 +130,8 @@ impl Group {
         let volumes =
             assignment.as_ref().map_or_else(|| vec![self.name()], VolumeAssignment::names);
         // Streams and inspections cover the whole group, so none survives a change of its volumes.
-        if volumes != self.volumes {
+        let is_regrouped = volumes != self.volumes;
+        if is_regrouped {
             self.close_senders(context);
             self.standby.disconnect(context);
             (self.primary, self.standby) = Default::default();
@@ -145,7 +146,8 @@ impl Group {
             self.disk.invalidate();
             self.cleanup = Cleanup::new(context.now.at);
         }
-        self.update_primary(before.as_ref(), context);
+        // The writer's state has been reset, so the volumes of a running task are marked as if it had just started.
+        self.update_primary(if is_regrouped { None } else { before.as_ref() }, context);
         self.update_silence(context);
         self.update_promotion(context);
     }

@@ -180,7 +180,11 @@ fn is_current(volume: &VolumeState, member: &GroupVolume, assignment: &VolumeAss
     match volume.mark {
         // A directory that was emptied is treated like one that was removed.
         Some(mark) => {
-            mark.epoch() >= Some(assignment.epoch) && (volume.has_files || !volume.is_modified())
+            let oldest = match (mark, member.history.promoted_epoch) {
+                (VolumeMark::Written { .. }, Some(promoted)) => promoted.min(assignment.epoch),
+                _ => assignment.epoch,
+            };
+            mark.epoch() >= Some(oldest) && (volume.has_files || !volume.is_modified())
         }
         // Files without a mark count only if the term has adopted data that existed before replication began.
         None => volume.has_files && assignment.adopts(member),

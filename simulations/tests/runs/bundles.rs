@@ -5,7 +5,9 @@ use std::collections::BTreeSet;
 use membership::id::{ServiceId, TaskId};
 use serde_json::{Value, json};
 use shoal_core::what_if::PlanChange;
+use shoal_model::io::command::Command;
 use shoal_model::io::problem::texts;
+use shoal_model::io::volumes::VolumeMark;
 use shoal_model::spec::volume_policy::WITH;
 use simulations::checks::Invariant;
 use simulations::checks::mutants::Mutation;
@@ -204,6 +206,52 @@ fn a_crash_during_a_join_or_a_split_loses_nothing() {
             assert_eq!(heal_and_check(run), NONE, "seed {seed}: {victim} after {after_ms} ms");
         }
     }
+}
+
+#[test]
+fn a_crash_while_the_owner_changes_loses_nothing_that_is_on_the_disk() {
+    for (seed, after_ms) in (20..).zip([0, 10, 20, 40, 80, 160]) {
+        let mut stack = Stack::bundled(Script::of(seed, 1));
+        stack.script.scale(h(0), stack.db, 0).unwrap();
+        stack.script.run.pass(Span::ms(after_ms));
+        stack.script.crash(h(0));
+        stack.script.boot(h(0));
+        let app = stack.app;
+        stack.script.wait("the application", 60, |script| script.ready(app) == 1);
+        assert!(!stack.warnings().contains("failed over"), "{}", stack.warnings());
+        stack.done();
+    }
+}
+
+#[test]
+fn a_stopped_bundle_is_taken_over_after_its_owner_has_changed() {
+    let mut stack = Stack::bundled(Script::of(11, 3));
+    let host = stack.host();
+    for id in [stack.db, stack.app] {
+        stack.script.scale(h(0), id, 0).unwrap();
+        stack.script.pass(20);
+    }
+    // The command waits until a peer has confirmed the volume's own record, which none does if that is outdated.
+    stack.script.command(host, Command::TakeVolume { name: "db-1".to_owned() }).unwrap();
+    stack.done();
+}
+
+#[test]
+fn a_standby_keeps_its_copy_while_a_new_volume_joins() {
+    let mut script = Script::of(12, 2);
+    let db = script.create(h(0), member("db", "shop"));
+    script.pass(40);
+    let standby = 1 - script.host_of(db).i();
+    let app = script.create(h(0), member("app", "shop"));
+    let mark = |script: &Script, volume: &str| {
+        script.run.world.hosts[standby].volumes.local.get(volume).and_then(|volume| volume.mark)
+    };
+    for _ in 0..1_000 {
+        script.run.pass(Span::ms(10));
+        assert!(matches!(mark(&script, "db-1"), Some(VolumeMark::Copy(_))));
+    }
+    assert_eq!(mark(&script, "app-1"), mark(&script, "db-1"));
+    Stack { script, db, app }.done();
 }
 
 #[test]

@@ -79,6 +79,10 @@ pub struct WriterTerm {
     /// A group's member has written in this term, and a standby may lack some of that. This outlasts the removal of the service.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_member_writes: bool,
+    /// Set if the term began while its host was writing, as when a bundle gets another owner: the epoch of the last promotion. Such a
+    /// term is recorded before the volume is marked with it, and the host may stop in between.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promoted_epoch: Option<u64>,
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -161,6 +165,7 @@ impl WriterTerm {
             awaits_primary: false,
             follows_replacement: before.is_some_and(Self::is_replacement),
             has_member_writes: false,
+            promoted_epoch: None,
         };
         term.gaps.remove(&epoch);
         term.copies.remove(&writer);
@@ -245,9 +250,19 @@ impl WriterTerm {
         all.reduce(|one, other| &one & &other).unwrap_or_default()
     }
 
+    /// The latest epoch in which the record shows `node` as the writer.
+    pub(crate) fn last_epoch_of(&self, node: NodeId) -> Option<u64> {
+        let earlier = self.gaps.iter().filter(|(_, gap)| gap.writer == node);
+        earlier.map(|(epoch, _)| *epoch).chain((self.writer == node).then_some(self.epoch)).max()
+    }
+
     pub(crate) fn history(&self) -> History {
         let last_rounds = self.gaps.iter().map(|(epoch, gap)| (*epoch, gap.after)).collect_map();
-        History { last_rounds, epochs: self.known_epochs.clone() }
+        History {
+            last_rounds,
+            epochs: self.known_epochs.clone(),
+            promoted_epoch: self.promoted_epoch,
+        }
     }
 
     pub(crate) fn record_gap(&mut self, epoch: u64, gap: HistoryGap) {
@@ -394,6 +409,11 @@ impl WriterTerms {
         self.by_id(WriterTerm::key(volume).id)
     }
 
+    /// The term in the volume's own record, even if a later one of its group counts instead.
+    pub(crate) fn get_stored(&self, volume: &str) -> Option<&WriterTerm> {
+        self.stored.get(&WriterTerm::key(volume).id).map(|(_, term)| term)
+    }
+
     pub(crate) fn by_id(&self, id: u128) -> Option<&WriterTerm> {
         self.latest(id).filter(|term| !term.removed)
     }
@@ -465,6 +485,7 @@ mod tests {
             awaits_primary: false,
             follows_replacement: false,
             has_member_writes: false,
+            promoted_epoch: None,
         };
         let stored = term.stored();
         assert_eq!(serde_json::from_slice::<WriterTerm>(&stored).unwrap(), term);

@@ -291,7 +291,9 @@ impl Records {
             self.solo.note(&durable);
             return durable;
         }
-        for late in self.writes.take_where(|u| u.deadline <= now.at) {
+        let expired = self.writes.take_where(|u| u.deadline <= now.at);
+        self.solo.note(&expired);
+        for late in expired {
             let text = format!(
                 "saved on this node only: no second node confirmed it within {}. It is copied when another node can be reached; until then it is lost if this disk fails",
                 env.settings.store_deadline

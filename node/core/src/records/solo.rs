@@ -1,7 +1,8 @@
-//! Writer term records that were acknowledged from this node's disk alone, because no other member was alive.
+//! Writer term records that may be on this node's disk alone. No task starts in such a term while another member is alive.
 //!
-//! The task may start some time later. If a member has come back by then, the record must first reach a second disk,
-//! just as if the member had been alive when it was written.
+//! A term is acknowledged from one disk if no other member is alive. Its task may start some time later, and if a member has come
+//! back by then, the record must first reach a second disk. A term can also begin while its owner's task is running, and the other
+//! services of the bundle then wait for the second disk.
 
 use membership::id::ServiceId;
 use membership::record::Record;
@@ -22,10 +23,13 @@ pub(super) struct SingleDiskRecords {
 }
 
 impl SingleDiskRecords {
-    pub(super) fn note(&mut self, acknowledged: &[Unconfirmed]) {
-        let terms =
-            acknowledged.iter().filter(|pending| matches!(pending.reply, Reply::WriterTerm { .. }));
-        for record in terms.flat_map(|pending| &pending.records) {
+    /// Notes the terms of commands that no longer wait for a confirmation, although none has arrived.
+    pub(super) fn note(&mut self, commands: &[Unconfirmed]) {
+        self.insert(term_records(commands));
+    }
+
+    fn insert<'r>(&mut self, records: impl IntoIterator<Item = &'r Record>) {
+        for record in records {
             self.records.retain(|old| old.key != record.key);
             self.records.push(record.clone());
         }
@@ -36,10 +40,22 @@ impl SingleDiskRecords {
     }
 }
 
+fn term_records(commands: &[Unconfirmed]) -> impl Iterator<Item = &Record> {
+    let terms = commands.iter().filter(|command| matches!(command.reply, Reply::WriterTerm { .. }));
+    terms.flat_map(|command| &command.records)
+}
+
 impl Records {
+    /// Queues the records of a term that has begun without a promotion.
+    pub(crate) fn push_term(&mut self, records: Vec<Record>) {
+        self.solo.insert(&records);
+        self.push_own(records);
+    }
+
     /// The services that must not start tasks, because a member is alive but none has confirmed their record yet.
     pub(crate) fn services_awaiting_second_disk(&self, env: &Env) -> Vec<ServiceId> {
-        let solo = &self.solo.records;
+        let solo =
+            Vec::from_iter(self.solo.records.iter().chain(term_records(&self.writes.unconfirmed)));
         if solo.is_empty() || env.view.members().other_live(env.me).next().is_none() {
             return Vec::new();
         }
@@ -48,11 +64,9 @@ impl Records {
                 [WriterTerm::key(&term.volume), volume_generation(&term.volume, term.generation)];
             solo.iter().any(|record| keys.contains(&record.key))
         };
-        let waiting = env
-            .view
-            .services()
-            .volume_users()
-            .filter(|service| service.writer_terms.values().any(is_solo));
+        let waiting = env.view.services().volume_users().filter(|service| {
+            service.grouped_slots().any(|(_, group)| group.terms.iter().any(is_solo))
+        });
         waiting.map(|service| service.id).collect()
     }
 
@@ -60,7 +74,13 @@ impl Records {
     /// member confirms it, and no task starts in it.
     pub(super) fn resend_single_disk_records(&mut self, env: &mut Env, peers: &Peers, at: Instant) {
         let is_due = !self.solo.records.is_empty() && self.solo.resend_at <= at;
-        if !is_due || env.view.members().other_live(env.me).next().is_none() {
+        let is_queued = |record: &Record| {
+            self.writes.has_pending(record.key.kind, &(record.key.id..=record.key.id))
+        };
+        if !is_due
+            || env.view.members().other_live(env.me).next().is_none()
+            || self.solo.records.iter().any(is_queued)
+        {
             return;
         }
         self.solo.resend_at = at + RESEND_INTERVAL;

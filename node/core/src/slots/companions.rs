@@ -112,6 +112,7 @@ impl Reconciler<'_> {
             return;
         }
         let container = own_slot.run.as_ref().filter(|run| !run.is_unstarted());
+        let has_container = container.is_some();
         if let Some(volume) =
             container.and_then(|run| unfetched_volume(self.env, pass, slot_id, run, group))
         {
@@ -126,7 +127,10 @@ impl Reconciler<'_> {
         // Without a common writer, the group has been joined from volumes that were written on different hosts.
         let is_joined = group.writer().is_none();
         let has_outdated_epoch = own_slot.epoch.0 < latest_term.epoch;
-        if has_outdated_epoch && (latest_term.writer == self.env.me || is_joined) {
+        // A container keeps the epoch of its start, so a restart would forget a later one that cannot be recorded.
+        let may_record =
+            !has_container || self.volumes.is_leased(&self.env.view, group, pass.spec, pass.now);
+        if has_outdated_epoch && may_record && (latest_term.writer == self.env.me || is_joined) {
             self.apply_step(Step::Claim { replaces: None }, pass, slot_id);
         }
         if let Some(reason) = reason_to_move(self.env, pass, slot_id, group) {

@@ -13,7 +13,7 @@ use membership::id::TaskId;
 use membership::time::{Instant, Now};
 use shoal_model::io::runtime::{ContainerHealth, ContainerState, ObservedContainer};
 use shoal_model::reason::Activity;
-use shoal_model::slot::{SlotId, TaskState, TaskStatus};
+use shoal_model::slot::{Epoch, SlotId, TaskState, TaskStatus};
 
 use crate::desired::services::{Service, Services};
 use crate::tasks::Tasks;
@@ -187,6 +187,7 @@ impl Tasks {
                     && health != ContainerHealth::Unhealthy =>
             {
                 self.adopt(slot_id, found, service, now);
+                self.recover_term_epoch(slot_id, service, now);
                 self.on_running(slot_id, found, health, services, now);
                 // The container started before this process found it.
                 if let (Some(started), Some(run)) =
@@ -306,6 +307,18 @@ impl Tasks {
         if let Some(own) = self.slots.get_mut(&slot_id) {
             own.run = Some(run);
             own.waits_for.take_if(|task| *task == found.task);
+        }
+    }
+
+    /// Raises the epoch of an adopted slot to that of the last term in which this node has written its volumes. The claim may have
+    /// been raised after its container was created, when volumes joined its bundle or it became their owner.
+    fn recover_term_epoch(&mut self, slot_id: SlotId, service: &Service, now: Now) {
+        let terms = service.group_of(slot_id.slot).into_iter().flat_map(|group| &group.terms);
+        let mounted = terms.filter(|term| service.groups.contains_key(&term.volume));
+        if let Some(epoch) =
+            mounted.filter_map(|term| term.last_epoch_of(self.local_node.node)).max()
+        {
+            self.claim(slot_id, Epoch(epoch), now.at, None);
         }
     }
 

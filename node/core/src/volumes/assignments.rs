@@ -13,7 +13,7 @@ use shoal_model::io::volumes::{Labels, PromotionRequest, Takeover, VolumeAssignm
 use shoal_model::slot::SlotId;
 
 use super::roles::RoleInputs;
-use super::{may_mount, names, recorded_group};
+use super::{is_written_with, names, recorded_group};
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
@@ -216,7 +216,7 @@ impl Volumes {
                 // A volume that has joined the group of a running task, for a companion or for the next task.
                 let is_mine = |term: &WriterTerm| (term.writer, term.epoch) == (env.me, epoch);
                 !record.is_some_and(is_mine)
-                    && !may_mount(run, &volume)
+                    && !is_written_with(env, run, &volume)
                     && holds_best_claim(env, slot_id)
             };
             // A fenced volume is promoted only with its lease, so that nothing newer can be written elsewhere. A claim

@@ -351,6 +351,7 @@ mod tests {
             awaits_primary: false,
             follows_replacement: false,
             has_member_writes: false,
+            promoted_epoch: None,
         }
     }
 

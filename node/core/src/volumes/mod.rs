@@ -332,6 +332,13 @@ fn may_mount(run: &TaskRun, volume: &str) -> bool {
     run.task_spec.task_template.volume_names().any(|source| may_expand_to(source, volume))
 }
 
+/// Whether the task writes the volume as far as replication is concerned: it mounts it, or another volume that this host replicates
+/// together with it. Such a volume follows the task into a new term without a promotion.
+fn is_written_with(env: &Env, run: &TaskRun, volume: &str) -> bool {
+    let is_mounted = |term: &&WriterTerm| term.writer == env.me && may_mount(run, &term.volume);
+    may_mount(run, volume) || recorded_group(&env.view, volume).iter().any(is_mounted)
+}
+
 /// The volume state with the lower components that recording a writer term needs.
 pub(crate) struct VolumeReconciler<'a> {
     pub env: &'a mut Env,
@@ -479,8 +486,8 @@ impl VolumeReconciler<'_> {
             let record = self.env.view.writer_terms().get(volume);
             let is_mine =
                 record.is_some_and(|term| (term.writer, term.epoch) == (self.env.me, epoch));
-            // A volume that the task does not mount joins the group by a promotion.
-            if !is_mine && !may_mount(run, volume) {
+            // Any other volume joins the group by a promotion.
+            if !is_mine && !is_written_with(self.env, run, volume) {
                 continue;
             }
             let mut term = WriterTerm::begin(record, volume, self.env.me, epoch, now.wall);
@@ -489,7 +496,8 @@ impl VolumeReconciler<'_> {
             }
             term.set_group(volumes);
             asserts |= !is_mine;
-            before.extend(record.cloned());
+            // A term that only a partner's record has would be lost when that volume is removed.
+            before.extend(self.env.view.writer_terms().get_stored(volume).cloned());
             group.push(term);
         }
         let Some(mut first) = group.first().cloned() else { return };
@@ -516,7 +524,9 @@ impl VolumeReconciler<'_> {
         if asserts {
             self.volumes.asserted.insert(first.volume, now.at);
         }
+        let continues = asserts && group.iter().any(|term| term.promoted_epoch.is_some());
         match draft_terms(self.env, self.peers, self.store, &group, now) {
+            Ok(records) if continues => self.store.push_term(records),
             Ok(records) => self.store.push_own(records),
             Err(error) => {
                 self.env.warn(format!("the writer of a volume was not recorded: {error}"))
@@ -530,6 +540,7 @@ fn note_replaced_term(term: &mut WriterTerm, replaced: &WriterTerm, me: NodeId) 
     if replaced.writer == me {
         // The task continues on the same data, so it has all of them.
         term.record_gap(replaced.epoch, HistoryGap { writer: me, after: u64::MAX });
+        term.promoted_epoch = replaced.promoted_epoch.or(Some(replaced.epoch));
     } else {
         // It has none of them, and the standbys may have followed the other writer.
         term.record_gap(replaced.epoch, HistoryGap { writer: replaced.writer, after: 0 });

@@ -83,6 +83,8 @@ pub struct History {
     pub last_rounds: BTreeMap<u64, u64>,
     /// The latest terms that were known when the current one began, including itself. Empty in the oldest records.
     pub epochs: BTreeSet<u64>,
+    /// Set if the current term began while its host was writing: the epoch of the last promotion, which may still be the volume's mark.
+    pub promoted_epoch: Option<u64>,
 }
 
 impl History {
@@ -310,7 +312,8 @@ mod tests {
     #[test]
     fn rounds_after_the_base_of_the_next_term_are_excluded() {
         let last_rounds = [(0, 9), (10, 6), (15, 7)].into();
-        let history = History { last_rounds, epochs: [0, 5, 10, 15, 20].into() };
+        let history =
+            History { last_rounds, epochs: [0, 5, 10, 15, 20].into(), ..History::default() };
         assert_eq!(excluded(&history, false), [false, true, false, false, false]);
         let is_written = |round| !history.excludes(Position { epoch: 15, round }, true, 20);
         assert_eq!([6, 7, 8].map(is_written), [false, true, false]);

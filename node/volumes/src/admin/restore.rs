@@ -278,8 +278,7 @@ impl VolumeAdmin {
         loop {
             let command = Command::PromoteVolume { name: volume.to_owned(), from: from.to_owned() };
             let Err(error) = self.core.command(command).await else { return Ok(()) };
-            // The command waits for a peer to confirm the old term, which none does once the new one has replaced it. The copy is
-            // consumed only after a peer has confirmed the new term.
+            // The command waits for a peer to confirm the old term, which a slow peer no longer does once it has the new one.
             if error.kind == CommandErrorKind::NotStored
                 && self.has_promoted(volume, Some(from)).await
             {

@@ -56,6 +56,11 @@ fn run_cases(file: &str) {
 }
 
 #[test]
+fn cases_with_bundles_pass_and_hit_their_marks() {
+    run_cases(include_str!("bundles.toml"));
+}
+
+#[test]
 fn cases_with_members_pass_and_hit_their_marks() {
     run_cases(include_str!("members.toml"));
 }
