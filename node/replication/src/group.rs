@@ -201,6 +201,7 @@ impl Group {
                 context.close(stream);
             }
             Request::NoSpace { volume } => {
+                self.primary.followers.note_full_disk(from);
                 let report = Job::Report(VolumeReport::Full { volume, member: from });
                 context.start(&self.volumes, Owner::Detached, report);
                 context.close(stream);

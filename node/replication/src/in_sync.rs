@@ -27,6 +27,8 @@ pub(super) struct Followers {
 struct Follower {
     /// It has reported that it has no valid copy, and has confirmed no round since.
     is_invalid: bool,
+    /// It has reported a full disk, and has confirmed no round since.
+    is_full: bool,
     confirmed_at: Option<Instant>,
     /// When it last asked for changes, or lost its stream before the first round.
     seen_at: Instant,
@@ -43,6 +45,10 @@ impl Followers {
         self.known.insert(member, Follower { is_invalid: true, ..Follower::default() });
     }
 
+    pub(super) fn note_full_disk(&mut self, member: NodeId) {
+        self.known.entry(member).or_default().is_full = true;
+    }
+
     pub(super) fn note_contact(&mut self, member: NodeId, at: Instant) {
         self.known.entry(member).or_default().seen_at = at;
     }
@@ -54,7 +60,7 @@ impl Followers {
         at: Instant,
     ) {
         let follower = self.known.entry(member).or_default();
-        follower.is_invalid = false;
+        (follower.is_invalid, follower.is_full) = (false, false);
         follower.confirmed_at = Some(at);
         follower.equal_at = follower.equal_at.max(equal_at);
     }
@@ -69,10 +75,13 @@ impl Group {
         context: &mut Context,
     ) -> BTreeSet<NodeId> {
         let is_idle = matches!(self.role(), Some(VolumeRole::Primary { running: false, .. }));
+        let is_moving =
+            matches!(self.role(), Some(VolumeRole::Primary { running: true, moving: true, .. }));
         let Followers { since, known } = &self.primary.followers;
         let is_in_sync = |member: &NodeId| {
             let follower = known.get(member).copied().unwrap_or_default();
-            if follower.is_invalid {
+            // A task must not stop for a move to a host that cannot store its last changes.
+            if follower.is_invalid || follower.is_full && is_moving {
                 return false;
             }
             let is_recorded = recorded.contains(member);

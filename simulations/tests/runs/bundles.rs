@@ -186,6 +186,23 @@ fn a_service_keeps_running_and_warns_while_it_cannot_join() {
 }
 
 #[test]
+fn a_join_completes_soon_after_a_full_disk_has_space_again() {
+    // The commands go to the first host, which has to store them.
+    let mut stacks = (2..).map(|seed| Stack::spread(seed, 3));
+    let mut stack = stacks.find(|stack| stack.script.host_of(stack.db) != h(0)).unwrap();
+    let (db, app) = (stack.script.host_of(stack.db), stack.script.host_of(stack.app));
+    stack.script.set_disk_full(db, true);
+    stack.script.pass(10);
+    stack.join();
+    stack.script.pass(30);
+    assert_eq!(stack.script.host_of(stack.app), app);
+    stack.script.set_disk_full(db, false);
+    stack.script.pass(180);
+    assert_eq!(stack.host(), db);
+    stack.done();
+}
+
+#[test]
 fn a_crash_during_a_join_or_a_split_loses_nothing() {
     let step = if is_long_run() { 150 } else { 1_300 };
     for (seed, after_ms) in (10..).zip((0..6_000).step_by(step)) {

@@ -142,11 +142,12 @@ impl Volumes {
             count + usize::from(lacks_room(id))
         };
         let anchor = group.and_then(|group| group.anchor());
-        let is_free = |id: &NodeId| open.contains(id) && !full.contains(id);
-        let anchor_writer = anchor.and_then(|anchor| anchor.writer).filter(is_free);
-        let anchor_standbys = anchor.into_iter().flat_map(|anchor| &anchor.in_sync).copied();
+        let anchor_writer = anchor.and_then(|anchor| anchor.writer).filter(|id| open.contains(id));
+        let anchor_standbys = anchor.into_iter().flat_map(|anchor| &anchor.in_sync & &open);
         let anchor_standby =
-            anchor_standbys.filter(is_free).min_by_key(|id| !term.copies.contains(id));
+            anchor_standbys.min_by_key(|id| (full.contains(id), !term.copies.contains(id)));
+        // No other host would complete the join, so one that had no space keeps trying, and reports why it fails.
+        let full_anchor_standby = anchor_standby.filter(|id| full.contains(id));
         let is_drained = |id: &NodeId| env.view.members().state(*id) == Some(MemberState::Draining);
         let is_paused = |id: &NodeId| {
             let member = env.view.members().get(*id);
@@ -166,7 +167,7 @@ impl Volumes {
         };
         let standbys = || standbys_beside(env, slot_id);
         let mut chosen = choose(replication.copies as usize, &candidates, cluster, standbys, order);
-        chosen.extend(anchor_writer);
+        chosen.extend(anchor_writer.into_iter().chain(full_anchor_standby));
         let full = self.full.values().map(|since| *since + DISK_FULL_RETRY);
         let deadlines = away.into_values().flat_map(|since| [since + patience, since + grace]);
         if let Some(until) = deadlines.filter(|until| now.at < *until).chain(full).min() {

@@ -173,14 +173,19 @@ impl World {
                     self.observe_standby(ix, &volume, StandbyEvent::HasInterval(interval.into()));
                 }
             }
-            let was_standby = before
-                .get(name)
-                .is_some_and(|assignment| matches!(assignment.role, VolumeRole::Secondary { .. }));
-            if was_standby && matches!(assignment.role, VolumeRole::Idle { .. }) {
+            // A volume that has joined a bundle had an assignment under another name.
+            let was_standby = |volume: &String| {
+                before.values().any(|earlier| {
+                    matches!(earlier.role, VolumeRole::Secondary { .. })
+                        && earlier.volumes.iter().any(|member| member.name == *volume)
+                })
+            };
+            if matches!(assignment.role, VolumeRole::Idle { .. }) {
                 let change = VolumeChange::StandbyEnded;
                 let ended =
                     |volume| Observation::Volume { host: ix, volume, change: change.clone() };
-                self.observations.extend(assignment.names().into_iter().map(ended));
+                self.observations
+                    .extend(assignment.names().into_iter().filter(was_standby).map(ended));
             }
         }
     }
