@@ -1,6 +1,6 @@
 //! `bench crashes`: the commits that the crash of a host loses, and the downtime that a client on another host sees.
 //!
-//! PostgreSQL on a sized volume and SQLite on plain ones run on the same host, h1 or h2, so each crash hits both. PostgreSQL has
+//! PostgreSQL on a sized or plain volume and SQLite on plain ones run on the same host, h1 or h2, so each crash hits both. PostgreSQL has
 //! the health check of docs/production.md, and its client on h0 reaches it by name over an overlay network. The loss is the time
 //! from the oldest acknowledged commit that is missing to the crash.
 
@@ -52,12 +52,15 @@ pub(crate) struct Arguments {
     /// Use cgroup v2 and a current engine instead of the machine's
     #[arg(long)]
     current: bool,
+    /// Give PostgreSQL a plain volume instead of a sized one
+    #[arg(long)]
+    plain: bool,
 }
 
 /// The results of one crash, in seconds.
 struct Outcome {
-    sized_loss: f64,
-    plain_loss: f64,
+    postgres_loss: f64,
+    sqlite_loss: f64,
     downtime: f64,
 }
 
@@ -68,11 +71,11 @@ struct Bench {
 }
 
 pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
-    let Arguments { crashes, settle, seed, current } = arguments;
+    let Arguments { crashes, settle, seed, current, plain } = arguments;
     // Every host has the images, and compressing their backups would compete with the first crashes.
     let flags = vec!["--backup-images=false".to_owned()];
     let current_hosts = if current { 3 } else { 0 };
-    let mut bench = Bench::start(Options { flags, current_hosts, ..setup.options(3) })?;
+    let mut bench = Bench::start(Options { flags, current_hosts, ..setup.options(3) }, plain)?;
     let mut delays = Vec::from_iter((0..crashes).map(|index| ROUND_INTERVAL * index / crashes));
     delays.shuffle(&mut ChaCha8Rng::seed_from_u64(seed));
     let mut outcomes = Vec::new();
@@ -80,9 +83,9 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
         let started = Instant::now();
         let outcome =
             bench.crash(secs(settle) + delay).with_context(|| format!("crash {number}"))?;
-        let Outcome { sized_loss, plain_loss, downtime } = outcome;
+        let Outcome { postgres_loss, sqlite_loss, downtime } = outcome;
         println!(
-            "crash {number}: sized volume lost {sized_loss:.2} s, plain volume {plain_loss:.2} s; down for {downtime:.2} s; took {:.0?}",
+            "crash {number}: PostgreSQL lost {postgres_loss:.2} s, SQLite {sqlite_loss:.2} s; down for {downtime:.2} s; took {:.0?}",
             started.elapsed()
         );
         outcomes.push(outcome);
@@ -92,14 +95,14 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
         let max = outcomes.iter().map(figure).fold(0.0, f64::max);
         println!("{name}: median {middle:.2} s, maximum {max:.2} s");
     };
-    print("lost on a sized volume under light load", |outcome| outcome.sized_loss);
-    print("lost on a plain volume with occasional writes", |outcome| outcome.plain_loss);
+    print("lost by PostgreSQL under light load", |outcome| outcome.postgres_loss);
+    print("lost by SQLite with occasional writes", |outcome| outcome.sqlite_loss);
     print("downtime for a client on another host", |outcome| outcome.downtime);
     bench.bed.done()
 }
 
 impl Bench {
-    fn start(options: Options) -> Result<Self> {
+    fn start(options: Options, is_plain: bool) -> Result<Self> {
         let mut bed = Testbed::with(options)?;
         (POSTGRES.load_image)(&bed)?;
         (SQLITE.load_image)(&bed)?;
@@ -113,11 +116,14 @@ impl Bench {
         // Both databases start on h1, and from then on fail over together.
         docker("node update --availability drain h2", &[])?;
         bed.wait_synced()?;
-        let flags = words(
-            "--constraint node.hostname!=h0 --label shoal.copies.size=1g --network shop --env LISTEN=0.0.0.0 \
+        let mut flags = words(
+            "--constraint node.hostname!=h0 --network shop --env LISTEN=0.0.0.0 \
              --health-cmd {} --health-interval 5s --health-start-period 10m",
             &["pg_isready -h 127.0.0.1"],
         );
+        if !is_plain {
+            flags.extend(words("--label shoal.copies.size=1g", &[]));
+        }
         postgres.create_service_with(&bed, &flags)?;
         // The pauses between commits are random, and up to 4 s long.
         sqlite.create_service(&bed, 1, "--constraint node.hostname!=h0 --env PAUSE=RANDOM*122")?;
@@ -161,8 +167,8 @@ impl Bench {
         let acknowledged = postgres.acknowledged_since(since)?;
         let paused = acknowledged.range(..off).next_back().context("no commit before the crash")?;
         let outcome = Outcome {
-            sized_loss: measure_loss(bed, postgres, since, crashed)?,
-            plain_loss: measure_loss(bed, sqlite, since, crashed)?,
+            postgres_loss: measure_loss(bed, postgres, since, crashed)?,
+            sqlite_loss: measure_loss(bed, sqlite, since, crashed)?,
             downtime: (resumed - *paused).as_secs_f64(),
         };
 
