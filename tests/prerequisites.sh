@@ -243,6 +243,7 @@ find_rclone() {
     else
         lacks rclone backup_restic::
         lacks rclone backup_restore::
+        lacks rclone tutorial::
     fi
 }
 

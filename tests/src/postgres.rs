@@ -68,18 +68,18 @@ fn load_image(bed: &Testbed) -> Result<()> {
 }
 
 /// Loads an image that is configured like the official one: its password is in `POSTGRES_PASSWORD_FILE`, its data is below
-/// `/var/lib/postgresql`, and it listens on TCP.
+/// `/var/lib/postgresql`, and it listens on TCP. Clients in its container need no password.
 pub fn load_like_official(bed: &Testbed, name: &'static str) -> Result<()> {
     const START: &str = r#"#!/bin/sh
 export PGDATA=/var/lib/postgresql/data
-chmod 1777 /tmp; mkdir -p $PGDATA && chown postgres $PGDATA && chmod 700 $PGDATA || exit 1
+chmod 1777 /tmp; mkdir -p $PGDATA /var/run/postgresql && chown postgres $PGDATA /var/run/postgresql && chmod 700 $PGDATA || exit 1
 if ! [ -e $PGDATA/ready ]; then
     rm -rf $PGDATA/*
-    su postgres -c "initdb -N --locale=C -E UTF8 -A scram-sha-256 --pwfile=$POSTGRES_PASSWORD_FILE" || exit 1
+    su postgres -c "initdb -N --locale=C -E UTF8 --auth-local=trust --auth-host=scram-sha-256 --pwfile=$POSTGRES_PASSWORD_FILE" || exit 1
     echo 'host all all all scram-sha-256' >>$PGDATA/pg_hba.conf
     touch $PGDATA/ready
 fi
-exec su postgres -c 'exec postgres -k /tmp -c listen_addresses=* -c jit=off'
+exec su postgres -c 'exec postgres -k /var/run/postgresql -c listen_addresses=* -c jit=off'
 "#;
     load(bed, name, START)
 }

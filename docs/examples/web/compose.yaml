@@ -29,7 +29,7 @@ services:
     environment: { POSTGRES_PASSWORD_FILE: /run/secrets/password }
     secrets: [password]
     volumes: ["data:/var/lib/postgresql"]
-    labels: { shoal.probe.ready: "exec:pg_isready -h 127.0.0.1 -U postgres" }
+    healthcheck: { test: pg_isready -h 127.0.0.1 -U postgres, interval: 5s }
     stop_grace_period: 2m
 
 secrets:

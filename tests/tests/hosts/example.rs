@@ -10,7 +10,7 @@ use tests::acme_ca::AcmeCa;
 use tests::image::BUSYBOX;
 use tests::{Options, Testbed, load, postgres, require, secs, wait_for, worker};
 
-use crate::tutorial::{blocks, run_console, section, shell_setup};
+use crate::tutorial::{blocks, replace_web_service, run_console, section, shell_setup};
 
 const PAGE: &str = include_str!("../../../docs/production.md");
 const STACK: &str = include_str!("../../../docs/examples/shop/compose.yaml");
@@ -28,8 +28,7 @@ ENTRYPOINT []
 CMD until PGPASSWORD=$(cat $PASSWORD_FILE) psql -Atc "select 'welcome'" >/tmp/index.html; do sleep 1; done; httpd -f -p 3000 -h /tmp
 "#;
 
-/// Runs the page's `console` blocks. Its `sh` blocks need outside services: `laptop` covers `shoal node add`, `backup_restore` a
-/// bucket, and `status` the delivery of an alert.
+/// Runs the page's `console` blocks. Its `sh` block needs systemd and ssh, and is covered by `laptop`.
 #[test]
 fn the_way_to_production_works_as_written() -> Result<()> {
     const SERVERS: usize = 3;
@@ -42,30 +41,17 @@ fn the_way_to_production_works_as_written() -> Result<()> {
     bed.shoal_up(SERVERS)?;
     ca.set_dns(SHOP, &[0, 1, 2].map(|index| bed.host(index).address()))?;
     postgres::load_like_official(&bed, "postgres:18-alpine")?;
-    let (project, share) = (bed.directory(), bed.directory().join("share"));
-    fs::write(project.join("compose.yaml"), blocks(PAGE, "yaml").next().context("no file")?)?;
+    let (project, deploy) = (bed.directory(), section(PAGE, "Deploy your application")?);
+    let web = blocks(deploy, "yaml").next().context("the page has no service")?;
+    fs::write(project.join("compose.yaml"), replace_web_service(web)?)?;
     fs::write(project.join("Dockerfile"), DOCKERFILE)?;
-    fs::write(project.join(".dockerignore"), "*")?;
-    let follow = |heading: &str| {
-        let console = String::from_iter(blocks(section(PAGE, heading)?, "console"));
-        ensure!(!console.is_empty(), "the section '{heading}' has no commands");
-        run_console(&bed, 0, &console)
-    };
+    fs::write(project.join(".dockerignore"), "*\n")?;
 
-    follow("Deploy the application and its database")?;
+    run_console(&bed, 0, blocks(deploy, "console").next().context("the page has no commands")?)?;
     wait_for("the page over HTTPS", TIMEOUT, || {
         let response = ca.get(bed.host(1).address(), SHOP)?;
         require(response.text.trim_end().ends_with("welcome"), response.text)
     })?;
-
-    fs::create_dir(&share)?;
-    for index in 0..SERVERS {
-        let mount = r#"mount --bind "$0" /mnt; mount -o remount,bind,rw /mnt"#;
-        bed.host(index).tool(&["sh", "-ec", mount, &share.to_string_lossy()])?;
-    }
-    bed.host(0).shoal(["backup", "target", "add", "offsite", "/mnt"])?;
-    follow("Back up")?;
-    run_console(&bed, 0, "$ shoal backup verify | grep 'shop_data.*intact'")?;
     bed.done()
 }
 
@@ -130,8 +116,7 @@ fn the_shop_is_released_through_a_crash_at_each_stage() -> Result<()> {
     wait_for("a report", TIMEOUT, || {
         let db = bed.running("shop_db");
         let (host, db) = db.first()?;
-        let query =
-            "PGPASSWORD=change-me psql -h /tmp -U postgres -Atc 'select count(*) > 0 from reports'";
+        let query = "psql -U postgres -Atc 'select count(*) > 0 from reports'";
         let found = bed.host(host).exec(&db.id, query)?;
         require(found.trim() == "t", found)
     })?;

@@ -9,6 +9,7 @@ use shoal_compose::{Environment, ProjectFile, VolumeScope, translate};
 use tests::{run, secs};
 
 use crate::recipes::{EXAMPLES, PAGE};
+use crate::tutorial::replace_web_service;
 
 const DOMAIN: &str = "app.example.com";
 const COMPOSE: &str = r#"if docker compose version >/dev/null 2>&1; then docker compose "$@"; else docker-compose "$@"; fi"#;
@@ -65,6 +66,15 @@ fn the_page_shows_the_files_as_they_are() -> Result<()> {
         let file = fs::read_to_string(format!("{EXAMPLES}/{name}"))?;
         ensure!(PAGE.contains(&format!("\n{file}```\n")), "the page differs from {name}");
     }
+    Ok(())
+}
+
+#[test]
+fn the_web_application_has_the_database_of_the_tutorial() -> Result<()> {
+    let tutorial = replace_web_service("")?;
+    let (_, database) = tutorial.split_once("services:\n").context("no services")?;
+    let recipe = fs::read_to_string(format!("{EXAMPLES}/web/compose.yaml"))?;
+    ensure!(recipe.ends_with(database), "the recipe does not end with:\n{database}");
     Ok(())
 }
 

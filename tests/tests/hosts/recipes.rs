@@ -271,8 +271,7 @@ fn call_wordpress(
 
 /// Repeats a statement until the database on this host accepts it.
 fn query(bed: &Testbed, host: usize, sql: &str) -> Result<()> {
-    let psql =
-        format!("PGPASSWORD=$(cat /run/secrets/password) psql -h /tmp -U postgres -c '{sql}'");
+    let psql = format!("psql -U postgres -c '{sql}'");
     wait_for(&format!("`{sql}` to succeed on h{host}"), TIMEOUT, || {
         let running = bed.running_on(&[host], "shop_db");
         let (_, container) = running.first()?;

@@ -1,5 +1,5 @@
-//! Follows docs/guides/database.md, and then takes its database through each scenario of docs/operations/recovery.md,
-//! and through the replacement of a host in docs/operations/hosts.md.
+//! Takes the tutorial's database through the restore drill of docs/guides/database.md, each scenario of
+//! docs/operations/recovery.md, and the replacement of a host in docs/operations/hosts.md.
 //!
 //! The commands come from the pages' `console` blocks. A command without documented output must succeed at once. One
 //! with output is repeated until it prints that, where `...` stands for any text. `shoal node add` needs systemd and is
@@ -13,24 +13,27 @@ use anyhow::{Context, Result, ensure};
 use tests::{Options, Power, Testbed, postgres, require, secs, shoal, wait_for};
 
 use crate::example::wait_replicated;
-use crate::tutorial::{blocks, section, shell_setup};
+use crate::tutorial::{blocks, replace_web_service, section, shell_setup};
 
 const GUIDE: &str = include_str!("../../../docs/guides/database.md");
 const RECOVERY: &str = include_str!("../../../docs/operations/recovery.md");
 const HOST_GUIDE: &str = include_str!("../../../docs/operations/hosts.md");
 const TIMEOUT: Duration = secs(120);
 const HOSTS: usize = 4;
-/// The pages' backup directory, and their time shortly before the table was dropped.
-const TARGET: &str = "/mnt/backups";
+/// The pages' bucket, for which a directory stands in, and their time shortly before the table was dropped.
+const TARGET: &str =
+    "s3://backups/shop --endpoint https://s3.example.com --credentials-file s3.env";
 const TIME: &str = "2026-12-31T09:30:00Z";
 
 #[test]
 fn a_database_is_recovered_from_each_loss_as_documented() -> Result<()> {
     let mut site = Site::start()?;
-    site.follow(GUIDE, "Deploy it", 0)?;
+    site.shell(0, "shoal deploy --yes")?;
+    wait_replicated(&site.bed)?;
     site.wait_query("shop_db", "select 1", "1")?;
     site.query("shop_db", "create table orders as select 1 as id")?;
-    site.follow(GUIDE, "Back it up", 0)?;
+    site.shell(0, "shoal backup target add offsite $PWD/backups --keep 48 >backup.key")?;
+    site.shell(0, "shoal backup run")?;
     drill(&mut site)?;
     drop_the_table(&mut site)?;
     fill_the_writers_disk(&mut site)?;
@@ -82,7 +85,7 @@ fn drop_the_table(site: &mut Site) -> Result<()> {
     site.shell(0, "shoal backup run")?;
     site.follow(RECOVERY, "Data was deleted or damaged", 0)?;
     // Later scenarios expect this backup to be the latest, also if the test runs across a full hour.
-    site.shell(0, "shoal backup target pause nas")?;
+    site.shell(0, "shoal backup target pause offsite")?;
     site.wait_orders(1)
 }
 
@@ -147,11 +150,8 @@ impl Site {
             Testbed::with(Options { flags, disk_mib: Some(64), ..Options::hosts(HOSTS) })?;
         postgres::load_like_official(&bed, "postgres:18-alpine")?;
         bed.shoal_up(3)?;
-        // Unlike the official image, the testbed's has its socket in /tmp and asks local clients for the password.
-        let stack = blocks(GUIDE, "yaml").next().context("no Compose file")?;
-        let client = "environment:\n      PGHOST: /tmp\n      PGPASSWORD: secret";
-        fs::write(bed.directory().join("compose.yaml"), stack.replace("environment:", client))?;
-        fs::write(bed.directory().join("db-password"), "secret")?;
+        fs::write(bed.directory().join("compose.yaml"), replace_web_service("")?)?;
+        fs::write(bed.directory().join(".env"), "DB_PASSWORD=secret")?;
         fs::create_dir(bed.directory().join("backups"))?;
         Ok(Self { bed, installed: [0, 1, 2].into(), roles: [0, 1, 2], time: TIME.to_owned() })
     }
