@@ -36,7 +36,7 @@ pub(super) fn stack_path(stack: &str) -> String {
 }
 
 /// Waits while another release of the stack runs. Returns whether it had to, which outdates all that was read before.
-pub(super) async fn wait_until_free(
+pub(crate) async fn wait_until_free(
     client: &Client,
     stack: &str,
     deadline: Instant,
@@ -78,6 +78,10 @@ impl Release {
             match client.post_as(&path, request).await {
                 Err(ClientError::Refused { reason: Refusal::Conflict, message }) => {
                     return Ok(Err(escape::line(&message)));
+                }
+                Err(ClientError::Refused { reason: Refusal::Invalid, message }) => {
+                    let reason = escape::line(&message);
+                    return Err(Failure::failed(format!("{reason}. Nothing was changed")));
                 }
                 response => response?,
             };

@@ -1,15 +1,14 @@
 //! Commands that begin, renew, end and dismiss the records of clients' operations, and that dismiss the hint.
 
-use std::collections::BTreeMap;
-
 use membership::time::{Now, Wall};
-use shoal_model::collections::CollectMap;
 use shoal_model::io::command::{CommandError, Outcome, conflict, done, invalid, not_found};
 use shoal_model::io::operations::{Ending, Operation, OperationChange, OperationRecord};
 
 use crate::commands::drafter::Drafter;
 use crate::desired::operations::{DismissedHint, hint_key, operation_key, read_operations};
+use crate::desired::releases::read_all_releases;
 use crate::view::View;
+use crate::view::operations::{RestoreScope, concerns};
 
 const MAX_OPERATIONS: usize = 256;
 const MAX_RUN_BYTES: usize = 64;
@@ -75,10 +74,16 @@ fn begin(
         if !operation.subject.is_empty() && other.operation.subject == operation.subject {
             check_not_running(other, wall)?;
         }
+        if other.operation.name != operation.name {
+            check_no_overlap(view, &operation, other, wall)?;
+        }
+    }
+    if RestoreScope::of(&operation).is_some() {
+        check_no_release(view, &operation, wall)?;
     }
     if let Some(earlier) = &earlier {
         check_not_running(earlier, wall)?;
-        operation.stopped.extend(still_stopped(view, &earlier.operation));
+        operation.stopped.extend(view.still_stopped(&earlier.operation));
         operation.earlier_copies.clone_from(&earlier.operation.earlier_copies);
     } else if all.len() >= MAX_OPERATIONS {
         return Err(invalid(format!(
@@ -87,6 +92,48 @@ fn begin(
     }
     let is_repeat = earlier.is_some();
     Ok(OperationRecord { v: 1, operation, run: Some(run), last_seen: wall, is_repeat })
+}
+
+/// A restore runs beside no other operation on its services. The restore of a stack and that of one of its volumes also exclude
+/// each other while one is unfinished, because neither would finish the other, or start the services that it has stopped.
+fn check_no_overlap(
+    view: &View,
+    operation: &Operation,
+    other: &OperationRecord,
+    wall: Wall,
+) -> Result<(), CommandError> {
+    use RestoreScope::{Stack, Volume};
+    let overlaps = || {
+        let mut services = view.services().iter();
+        services.any(|service| concerns(operation, service) && concerns(&other.operation, service))
+    };
+    match (RestoreScope::of(operation), RestoreScope::of(&other.operation)) {
+        (None, None) => Ok(()),
+        _ if !overlaps() => Ok(()),
+        (Some(Stack(_)), Some(Volume(_))) | (Some(Volume(_)), Some(Stack(_))) => {
+            check_not_running(other, wall)?;
+            Err(refuse_unfinished(&other.operation))
+        }
+        _ => check_not_running(other, wall),
+    }
+}
+
+/// A release would start the services that the restore has stopped.
+fn check_no_release(view: &View, restore: &Operation, wall: Wall) -> Result<(), CommandError> {
+    for release in read_all_releases(view.registers()) {
+        if release.is_running(wall) && view.concerns_stack(restore, &release.stack) {
+            return Err(conflict(format!("{} is in progress", release.describe())));
+        }
+    }
+    Ok(())
+}
+
+/// The error is not a conflict, because clients retry after those, and only an operator can end this state.
+pub(super) fn refuse_unfinished(operation: &Operation) -> CommandError {
+    let Operation { name, description, remedy, .. } = operation;
+    invalid(format!(
+        "{description} is unfinished. {remedy}. To go on with the data as it is, first run `shoal status --dismiss {name}`"
+    ))
 }
 
 fn check_not_running(record: &OperationRecord, wall: Wall) -> Result<(), CommandError> {
@@ -101,13 +148,4 @@ fn check_not_running(record: &OperationRecord, wall: Wall) -> Result<(), Command
 fn held_by(stored: Option<OperationRecord>, run: &str) -> Result<OperationRecord, CommandError> {
     let held = stored.filter(|record| record.run.as_deref() == Some(run));
     held.ok_or_else(|| conflict("the operation was dismissed, or taken over by another command"))
-}
-
-/// The services that the operation has stopped, and that nobody has started or removed since.
-pub(crate) fn still_stopped(view: &View, operation: &Operation) -> BTreeMap<String, u64> {
-    let services = view.services().iter();
-    let idle = services.filter(|service| service.active().is_some_and(|spec| spec.replicas == 0));
-    idle.filter_map(|service| operation.stopped.get_key_value(service.name()))
-        .map(|(name, count)| (name.clone(), *count))
-        .collect_map()
 }

@@ -11,10 +11,12 @@ use shoal_model::io::releases::{
     Contents, MAX_LISTED, Release, ReleaseChange, ReleaseKind, ReleaseOutcome, ReleaseSpecs,
     ReleaseStep, find_winner, prune,
 };
+use shoal_model::reason::decode::is_removal;
 use shoal_model::slot::{Phase, TaskState, short_text};
 use shoal_model::spec::{Mode, ServiceSpec, spec_id, version_id, with_replicas};
 
 use crate::commands::drafter::Drafter;
+use crate::commands::operations::refuse_unfinished;
 use crate::desired::notifications::read_targets;
 use crate::desired::releases::{
     read_all_releases, read_releases, release_key, services_of, specs_key,
@@ -37,6 +39,7 @@ impl Drafter<'_> {
         match step {
             ReleaseStep::Begin { after, kind, author, origin } => {
                 check_free(&self.env.view, &stack, &stored, after, wall)?;
+                check_no_restore(&self.env.view, &stack, &origin, wall)?;
                 let origin = short_text(&origin.replace(char::is_control, " "));
                 let (started, last_seen) = (wall, wall);
                 let base = Release { v: 1, stack, started, last_seen, ..Release::default() };
@@ -240,6 +243,28 @@ fn check_free(
     });
     if running.len() >= MAX_RUNNING {
         return Err(invalid(format!("{MAX_RUNNING} releases are in progress: try again later")));
+    }
+    Ok(())
+}
+
+/// A release would start the services on data that is only partly restored. A removal starts nothing, so it may follow a restore
+/// that has failed.
+fn check_no_restore(
+    view: &View,
+    stack: &str,
+    origin: &str,
+    wall: Wall,
+) -> Result<(), CommandError> {
+    for restore in view.list_restores_of(stack, wall) {
+        if restore.is_running(wall) {
+            // After a conflict, a client would at once build and plan again.
+            return Err(invalid(format!(
+                "{} is in progress: try again when it has finished",
+                restore.operation.description
+            )));
+        } else if !is_removal(origin) {
+            return Err(refuse_unfinished(&restore.operation));
+        }
     }
     Ok(())
 }

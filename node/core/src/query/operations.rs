@@ -5,7 +5,6 @@ use shoal_model::io::operations::OperationRecord;
 use shoal_model::io::problem::{Problem, ProblemKind, Subject};
 use shoal_model::rfc3339::with_seconds;
 
-use crate::commands::operations::still_stopped;
 use crate::desired::operations::{read_operation, read_operations};
 use crate::node::Node;
 
@@ -30,18 +29,23 @@ impl Node {
         let operation = &record.operation;
         let (subject, description) =
             (Subject::Other(operation.subject.clone()), &operation.description);
+        let postponed = match self.env.view.list_postponed_jobs(record, now).join(", ").as_str() {
+            "" => String::new(),
+            jobs => format!("; the scheduled runs of {jobs} wait for it"),
+        };
         if record.is_running(now) {
             return Problem::new(
                 ProblemKind::Operation,
                 subject,
-                format!("{description} is in progress"),
+                format!("{description} is in progress{postponed}"),
             );
         }
         let last_seen = with_seconds(record.last_seen);
-        let summary =
-            format!("{description} is unfinished; its command was last seen at {last_seen}");
+        let summary = format!(
+            "{description} is unfinished; its command was last seen at {last_seen}{postponed}"
+        );
         let mut remedy = operation.remedy.clone();
-        let stopped = still_stopped(&self.env.view, operation);
+        let stopped = self.env.view.still_stopped(operation);
         if !stopped.is_empty() {
             let counts = stopped.iter().map(|(name, count)| format!("{name}={count}"));
             remedy += &format!(

@@ -64,6 +64,10 @@ impl Reconciler<'_> {
                 rules.is_some_and(|rules| state.postponed_tick(rules, wall).is_some());
             let is_tick_due = state.is_due(wall) || is_postponed && !self.has_active_run(&service);
             if is_tick_due {
+                // The tick stays due, so the job runs once when its data is complete.
+                if self.env.view.awaits_restore(&service, wall) {
+                    continue;
+                }
                 self.record_tick(&service, state, wall, now);
                 sleep = sleep.min(RETRY);
             } else {

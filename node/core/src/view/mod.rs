@@ -32,6 +32,7 @@ pub(crate) mod network_changes;
 mod network_facts;
 pub mod networks;
 pub(crate) mod occupancy;
+pub(crate) mod operations;
 pub(crate) mod paths;
 mod placement_state;
 pub(crate) mod plans;

@@ -37,6 +37,7 @@ mod registry_credentials;
 mod releases;
 mod removal;
 mod restore;
+mod restore_exclusion;
 mod retained;
 mod route_references;
 mod routes;
