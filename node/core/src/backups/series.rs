@@ -53,7 +53,7 @@ pub(crate) struct Series<'a> {
     pub candidates: Candidates,
     /// For the cluster state: the checksum and the end of the other backups, unless one of them is running.
     pub follows: Option<(u64, Wall)>,
-    /// For the cluster state: the target's series of replicated volumes.
+    /// For the cluster state: the target's series of replicated volumes, except those that are being restored.
     pub volume_series: Vec<VolumeSeries>,
 }
 
@@ -225,7 +225,9 @@ impl<'a> Series<'a> {
         let keep = Some(counts.fold(target.settings.keep, u32::max));
         let policy = BackupPolicy { keep, ..BackupPolicy::default() };
         let mut state = Self::new(view, target, name, &[policy], Ok(hosts.collect()));
-        for series in others.iter().filter(|series| !series.volumes.is_empty()) {
+        // An ended series is pruned only with its successors, and a restore may be reading it.
+        let may_prune = |series: &&Self| !series.volumes.is_empty() && !series.is_being_restored;
+        for series in others.iter().filter(may_prune) {
             let Self { name, volumes, rules, .. } = series;
             let (name, volumes, rules) = (name.clone(), volumes.clone(), rules.clone());
             state.volume_series.push(VolumeSeries { name, volumes, rules });

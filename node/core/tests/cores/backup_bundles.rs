@@ -76,3 +76,13 @@ fn one_stack_is_backed_up_on_request_but_not_during_its_restore() {
     assert!(complete_all(&mut host).is_empty());
     assert!(problems(&host).contains("its restore has not been finished"), "{}", problems(&host));
 }
+
+#[test]
+fn the_earlier_series_of_a_bundle_are_not_pruned_during_its_restore() {
+    let mut host = start(json!({}));
+    let operation = crate::restore_exclusion::restore_of_stack(&[]);
+    host.command(Command::Operation(OperationChange::Begin { run: "a".into(), operation }));
+    let jobs = complete_all(&mut host);
+    let successors = jobs["cluster"].volume_series.iter().map(|series| series.name.as_str());
+    assert_eq!(Vec::from_iter(successors), ["volume/other_data,other_wal"]);
+}
