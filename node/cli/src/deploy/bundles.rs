@@ -136,10 +136,10 @@ pub(super) fn warnings(decision: &Decision) -> Vec<String> {
             join(&decision.services)
         ));
     }
-    if !decision.backed_up_anyway.is_empty() {
+    if !decision.without_backups.is_empty() {
         warnings.push(format!(
-            "a bundle is backed up as a whole, so its backups include the volumes of {}, whose labels decline that",
-            join(&decision.backed_up_anyway)
+            "the backups of the bundle leave out the volumes of {}, as their labels request. After a restore, that data may not match the rest",
+            join(&decision.without_backups)
         ));
     }
     warnings

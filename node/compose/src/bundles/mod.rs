@@ -56,8 +56,8 @@ pub struct Decision {
     pub adds_volume: bool,
     /// The data that has to move for that.
     pub moves: Vec<Move>,
-    /// The services of the bundle that have declined backups of their volumes, and get them because of the others.
-    pub backed_up_anyway: Vec<String>,
+    /// The services of the bundle that have declined backups of their volumes, although others have not.
+    pub without_backups: Vec<String>,
     /// Set if the plan has to say that the stack's data is not one state.
     pub separation: Option<Separation>,
     /// Whether more knowledge of the cluster could change the decision.
@@ -110,7 +110,7 @@ impl Stack {
                 && inside.iter().any(|unit| unit.is_settled())
                 && inside.iter().copied().any(lacks_copy),
             moves: if joins { list_moves(&inside, situation) } else { Vec::new() },
-            backed_up_anyway: if inside.iter().any(|unit| unit.wants_backups()) {
+            without_backups: if inside.iter().any(|unit| unit.wants_backups()) {
                 keys_of(inside.iter().copied().filter(|unit| !unit.wants_backups()))
             } else {
                 Vec::new()

@@ -467,10 +467,10 @@ fn a_rollback_begins_no_bundle_and_keeps_one() {
 }
 
 #[test]
-fn a_volume_that_is_backed_up_against_its_labels_is_named() {
+fn a_service_that_the_backups_of_its_bundle_leave_out_is_named() {
     let edits = [("services/web/deploy", labelled("shoal.backup", "none"))];
     assert_eq!(
-        Cluster::of_three().deploy(&project(&["db", "web"], &edits)).backed_up_anyway,
+        Cluster::of_three().deploy(&project(&["db", "web"], &edits)).without_backups,
         ["web"]
     );
 }
