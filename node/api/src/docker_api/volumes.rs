@@ -4,6 +4,8 @@
 //! A shared volume's definition is stored in the cluster. It is created in the local engine before each list or inspect
 //! request, so that the engine shows it like any other volume. The engine mounts nothing until a container needs it.
 
+use std::time::Duration;
+
 use axum::Json;
 use axum::extract::{Path, Request};
 use axum::http::StatusCode;
@@ -24,6 +26,9 @@ use crate::error::ApiError;
 use crate::requests::filters::Params;
 use crate::requests::typed_with_nulls;
 use crate::state::Api;
+
+/// How long the removal of a replicated volume waits for this host's copy, which the host otherwise deletes later.
+const LOCAL_COPY_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn is_shared(spec: &VolumeSpec) -> bool {
     spec.labels.get(SHARED).is_some_and(|text| text.trim().eq_ignore_ascii_case("true"))
@@ -126,19 +131,29 @@ pub(crate) async fn remove(
         api.command(Command::RemoveVolume { name: name.clone(), idle_users: Vec::new() }).await?;
     }
     let forward = passthrough::forward_or_refuse(api.clone(), request);
-    let response = match api.backend.volume_admin() {
-        Some(admin) => {
-            let response = admin.anchor.without(&name, forward).await;
-            admin.wake();
-            response.map_err(ApiError::unavailable)
+    let admin = api.backend.volume_admin();
+    let removal = async {
+        match &admin {
+            Some(admin) => {
+                admin.anchor.without(&name, forward).await.map_err(ApiError::unavailable)
+            }
+            None => Ok(forward.await),
         }
-        None => Ok(forward.await),
     };
-    // The removal is stored, and each host completes it. An error would tell the client that the data is still there.
+    let response = if is_replicated {
+        // The removal is stored, and each host completes it. An error would tell the client that the data is still there.
+        let _ = tokio::time::timeout(LOCAL_COPY_TIMEOUT, removal).await;
+        Ok(StatusCode::NO_CONTENT.into_response())
+    } else {
+        removal.await
+    };
+    if let Some(admin) = &admin {
+        admin.wake();
+    }
     let is_absent_or_busy = |response: &Response| {
         matches!(response.status(), StatusCode::NOT_FOUND | StatusCode::CONFLICT)
     };
-    if is_replicated || known && response.as_ref().is_ok_and(is_absent_or_busy) {
+    if known && response.as_ref().is_ok_and(is_absent_or_busy) {
         return Ok(StatusCode::NO_CONTENT.into_response());
     }
     response

@@ -237,6 +237,7 @@ fn report_kept(stack: &str, plan: &Plan) {
 }
 
 async fn wait_until_stopped(client: &Client, stack: &str, deadline: Instant) -> Outcome {
+    let (started, mut has_announced) = (Instant::now(), false);
     loop {
         let hosts = removal::ask_hosts(client, stack, &BTreeSet::new()).await?;
         let busy = hosts
@@ -256,6 +257,10 @@ async fn wait_until_stopped(client: &Client, stack: &str, deadline: Instant) -> 
             return Err(Failure::not_converged(format!(
                 "the services are removed, but containers are still stopping on {busy}: run the command again to remove the rest"
             )));
+        }
+        if !has_announced && started.elapsed() >= removal::NOTICE_DELAY {
+            note(format!("waiting for the stack's containers on {busy} to stop"));
+            has_announced = true;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

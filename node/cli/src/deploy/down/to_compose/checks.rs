@@ -6,8 +6,8 @@ use std::path::Path;
 use shoal_wire::containers::{ListedContainer, Storage};
 use shoal_wire::v1::Volume;
 
+use super::Destination;
 use super::plan::{Facts, Place, Return, list_directories, list_volumes};
-use super::{Destination, read_usage};
 use crate::client::docker::Service;
 use crate::deploy::directories::marker;
 use crate::deploy::down::plan::{Fate, Ownership, Plan};
@@ -17,6 +17,7 @@ use crate::deploy::environment::list_containers;
 use crate::deploy::original_states::OriginalStates;
 use crate::deploy::refuse;
 use crate::exit::Failure;
+use crate::volumes::removal::read_usage;
 
 impl Destination<'_> {
     pub(super) async fn plan(&self) -> Result<(Plan, Vec<Return>), Failure> {

@@ -18,7 +18,7 @@ use shoal_compose::data::written_mounts;
 use shoal_compose::service_name;
 use shoal_model::spec::files::AssetKind;
 use shoal_wire::containers::ListedContainer;
-use shoal_wire::v1::{HostVolumeUsage, Member};
+use shoal_wire::v1::Member;
 
 use self::holding::Holding;
 use self::plan::{Place, Return};
@@ -35,6 +35,7 @@ use crate::exit::{Code, Failure, Outcome};
 use crate::operation::{self, Ending, Operation, Tracker};
 use crate::output::{note, print_line, print_wrapped};
 use crate::volumes::found::FoundVolumes;
+use crate::volumes::removal::read_usage;
 use crate::{escape, interrupt, prompt};
 
 /// The project that gets the data, on the node's host.
@@ -109,14 +110,6 @@ fn describe_operation(stack: &str, host: &str) -> Operation {
         is_outage: true,
         ..Operation::default()
     }
-}
-
-async fn read_usage(
-    client: &Client,
-    names: &BTreeSet<String>,
-) -> Result<Vec<HostVolumeUsage>, Failure> {
-    let names = Vec::from_iter(names.iter().map(|name| url_encode(name))).join(",");
-    Ok(client.get_as(&format!("/shoal/v1/volume-usage?names={names}")).await?)
 }
 
 impl Destination<'_> {
