@@ -12,7 +12,7 @@ use shoal_wire::v1::{NewOperation, OperationEnd, OperationRenewal, StartedOperat
 use tokio::time::sleep;
 
 use crate::client::{Client, ClientError, Refusal, url_encode};
-use crate::exit::Failure;
+use crate::exit::{Failure, Outcome};
 use crate::interrupt;
 use crate::lease::Lease;
 use crate::output::note;
@@ -41,6 +41,10 @@ fn path_of(name: &str) -> String {
     format!("{ROOT}/{}", url_encode(name))
 }
 
+fn renewal_path_of(name: &str) -> String {
+    format!("{}/renew", path_of(name))
+}
+
 impl Tracker {
     /// Call it before the first change. It fails if another command is performing the same operation.
     pub(crate) async fn begin(client: &Client, operation: Operation) -> Result<Self, Failure> {
@@ -50,7 +54,7 @@ impl Tracker {
         let NewOperation { run, operation: Operation { name, stopped, .. } } = request;
         match response {
             Ok(started) => {
-                let path = format!("{}/renew", path_of(&name));
+                let path = renewal_path_of(&name);
                 let renewal = json!(OperationRenewal { run: run.clone() });
                 let lease =
                     Lease::keep(client, path, renewal, |reason| note(format!("warning: {reason}")));
@@ -91,6 +95,19 @@ impl Tracker {
     /// The services to start at the end, including those that an earlier run has left stopped.
     pub(crate) fn stopped(&self) -> &BTreeMap<String, u64> {
         &self.started.stopped
+    }
+
+    /// Renews the lease, and fails if another command has taken it. Call it before each step that the other command could not
+    /// survive. Any other error leaves the lease with this run, and shows again in that step.
+    pub(crate) async fn check_lease(&self) -> Outcome {
+        let Some(Record { client, name, run, .. }) = &self.record else { return Ok(()) };
+        let renewal = json!(OperationRenewal { run: run.clone() });
+        match client.post(&renewal_path_of(name), &renewal).await {
+            Err(ClientError::Refused { reason: Refusal::Conflict, message }) => Err(
+                Failure::failed(format!("{message}, so this one has stopped: see `shoal status`")),
+            ),
+            _ => Ok(()),
+        }
     }
 
     pub(crate) async fn end(self, ending: Ending) {

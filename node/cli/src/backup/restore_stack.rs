@@ -3,14 +3,19 @@
 //!
 //! Services are created without replicas and start only after the last import, so none sees a part of the data. A repeated
 //! command skips the objects that exist, and imports all volumes again. Each import keeps the data that it replaces.
+//!
+//! While the record of the restore exists, the cluster postpones the stack's scheduled jobs, and refuses its releases and the
+//! restores of its volumes.
 
 mod definition;
+mod omissions;
 mod plan;
 #[cfg(test)]
 mod tests;
 mod twin;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE};
@@ -35,13 +40,17 @@ use super::source::{self, AtFlag, SourceFlags, describe_backup};
 use super::{file, inspect, restore_volume};
 use crate::client::docker::Service;
 use crate::client::{Client, url_encode};
+use crate::deploy::{history, release};
 use crate::exit::{Failure, Outcome};
 use crate::operation::{Ending, Operation, Tracker};
 use crate::output::{note, print_line};
 use crate::prompt;
-use crate::service::downtime::{OperationError, run_while_stopped};
-use crate::volumes::removal::ask_hosts;
+use crate::service::downtime::{OperationError, run_while_stopped, wait_for_jobs};
+use crate::volumes::removal::{ask_hosts, find_on_host, read_usage};
 use crate::volumes::way_back::{self, Attempt};
+
+/// How long a restore waits for a release of its stack.
+const RELEASE_TIMEOUT: Duration = Duration::from_mins(10);
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct StackFlags {
@@ -104,6 +113,8 @@ pub(super) async fn run(
         let opts_out = snapshot.saved.allows_backup_labels;
         definition = Twin { stack, name, opts_out }.derive(definition)?;
     }
+    release::wait_until_free(client, name, Instant::now() + RELEASE_TIMEOUT).await?;
+    let latest_release = history::latest_number(&history::read(client, name).await?);
     let cluster = restore.read_cluster(&definition).await?;
     let plan = Plan::new(&request, definition, &listing, &cluster)?;
     plan.describe(&request).iter().for_each(note);
@@ -124,14 +135,32 @@ pub(super) async fn run(
     let volumes = Vec::from_iter(plan.imports.iter().map(|import| import.volume.as_str()));
     operation.earlier_copies = way_back::list_ids(client, &volumes).await;
     operation.stopped = plan.stopped.clone();
-    Box::pin(restore.execute(&snapshot, &plan, &cluster, operation)).await?;
+    let remedy = operation.remedy.clone();
+    let tracker = Tracker::begin(client, operation).await?;
+    if let Err(failure) = restore.wait_until_quiet(&plan, latest_release).await {
+        tracker.end(Ending::Unchanged).await;
+        return Err(failure);
+    }
+    Box::pin(restore.execute(&snapshot, &plan, &cluster, tracker, &remedy)).await?;
+    report(&request, &plan)
+}
+
+fn report(request: &Request<'_>, plan: &Plan<'_>) -> Outcome {
+    let Request { stack, name, .. } = request;
+    let omitted = plan.omissions.summarize().map(|omitted| format!(", without {omitted}"));
+    let omitted = omitted.unwrap_or_default();
+    if !plan.withheld.is_empty() {
+        let failure = Failure::not_converged(format!("stack {stack} is restored in part{omitted}"));
+        let steps = plan.omissions.describe_dumps().chain(plan.withheld.iter().cloned());
+        return Err(steps.fold(failure, Failure::with_state));
+    }
     if request.is_twin() {
         note(format!(
             "Reach it with `shoal exec`, `shoal cp` or `shoal port-forward`, and remove it with `shoal down -p {name} --volumes`. `shoal deploy -p {name}` gives it the domains, ports, jobs and external volumes of a Compose file."
         ));
-        return print_line(format!("restored stack {stack} as {name}"));
+        return print_line(format!("restored stack {stack} as {name}{omitted}"));
     }
-    print_line(format!("restored stack {stack}"))
+    print_line(format!("restored stack {stack}{omitted}"))
 }
 
 fn describe_operation(
@@ -223,6 +252,7 @@ impl Restore<'_> {
         let mut cluster = Cluster {
             services: services.iter().filter(|one| !is_derived(one)).map(Service::fields).collect(),
             volumes: client.get_as("/shoal/v1/volumes").await?,
+            nodes: client.nodes().await?,
             ..Cluster::default()
         };
         if !definition.networks.is_empty() {
@@ -234,16 +264,45 @@ impl Restore<'_> {
             let assets = client.assets(kind, None).await?.into_iter();
             cluster.assets.extend(assets.map(|asset| ((kind, asset.name().to_owned()), asset)));
         }
-        let names = definition.services.iter().flat_map(ServiceDefinition::volumes).collect();
-        if self.request.is_twin() {
-            for host in ask_hosts(client, "", &names).await? {
-                match host.found {
-                    Some(found) => cluster.local_volumes.extend(found.volumes),
-                    None => note(format!("warning: cannot look for volumes on {}", host.host)),
-                }
+        let new = definition
+            .services
+            .iter()
+            .filter(|service| self.request.is_twin() || cluster.find(service.name()).is_none());
+        let names = new.flat_map(ServiceDefinition::volumes).collect();
+        cluster.local_volumes = self.find_volumes(&names).await?;
+        Ok(cluster)
+    }
+
+    /// Returns those of the volumes that some host has. For a restore in place, they must not be known to be empty.
+    async fn find_volumes(&self, names: &BTreeSet<String>) -> Result<BTreeSet<String>, Failure> {
+        let (mut existing, mut usage) = (BTreeSet::new(), Vec::new());
+        if names.is_empty() {
+            return Ok(existing);
+        } else if !self.request.is_twin() {
+            usage = read_usage(self.client, names).await?;
+        }
+        for host in ask_hosts(self.client, "", names).await? {
+            let may_have_files = |name: &String| {
+                find_on_host(&usage, &host.host, name).is_none_or(|volume| volume.has_files)
+            };
+            match host.found {
+                Some(found) => existing.extend(found.volumes.into_iter().filter(may_have_files)),
+                None => note(format!("warning: cannot look for volumes on {}", host.host)),
             }
         }
-        Ok(cluster)
+        Ok(existing)
+    }
+
+    /// Checks that no release has outdated the plan, and waits for the runs of jobs. The record of the restore prevents new ones
+    /// of both.
+    async fn wait_until_quiet(&self, plan: &Plan<'_>, latest_release: u64) -> Outcome {
+        let name = self.request.name;
+        if history::latest_number(&history::read(self.client, name).await?) != latest_release {
+            return Err(Failure::failed(format!(
+                "stack {name} has had a release since the plan was made: run the command again. Nothing was changed"
+            )));
+        }
+        wait_for_jobs(self.client, &plan.jobs).await
     }
 
     async fn execute(
@@ -251,10 +310,9 @@ impl Restore<'_> {
         snapshot: &Snapshot<'_>,
         plan: &Plan<'_>,
         cluster: &Cluster,
-        operation: Operation,
+        tracker: Tracker,
+        remedy: &str,
     ) -> Outcome {
-        let remedy = operation.remedy.clone();
-        let tracker = Tracker::begin(self.client, operation).await?;
         let mut asset_ids = BTreeMap::from_iter(
             cluster.assets.iter().map(|(key, asset)| (key.clone(), asset.id.clone())),
         );
@@ -265,14 +323,14 @@ impl Restore<'_> {
         for name in plan.idle.iter().filter(|name| !tracker.stopped().contains_key(*name)) {
             note(format!("{name} has 0 replicas, and will not be started"));
         }
-        let attempt = tracker.attempt();
-        let work = async {
+        let work = async |tracker: &Tracker| {
             let unfinished = |failure: Failure| OperationError {
-                failure: failure.after_change(&remedy),
+                failure: failure.after_change(remedy),
                 is_unchanged: false,
             };
             for (done, import) in plan.imports.iter().enumerate() {
-                match self.import(import, attempt.clone()).await {
+                tracker.check_lease().await.map_err(unfinished)?;
+                match self.import(import, tracker.attempt()).await {
                     // A new service must not start on an empty volume.
                     Err(error) if done > 0 || !error.is_unchanged || !plan.early.is_empty() => {
                         return Err(unfinished(error.failure));
@@ -281,6 +339,7 @@ impl Restore<'_> {
                 }
             }
             for service in &plan.late {
+                tracker.check_lease().await.map_err(unfinished)?;
                 self.create_service(plan, service, &asset_ids).await.map_err(unfinished)?;
             }
             Ok(())

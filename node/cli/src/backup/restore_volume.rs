@@ -15,15 +15,15 @@ use shoal_model::spec::backup::is_directory;
 use shoal_model::units::format_size;
 use shoal_wire::v1::Volume;
 
-use self::plan::{Cluster, Plan, Request, check_not_empty, check_not_shrunk};
+use self::plan::{Cluster, Plan, Request, check_host_is_up, check_not_empty, check_not_shrunk};
 use super::source::{self, AtFlag, SourceFlags, describe_backup};
 use super::{inspect, planner};
 use crate::client::docker::Service;
 use crate::client::{Client, ClientError};
 use crate::exit::{Failure, Outcome};
-use crate::operation::{Operation, Tracker};
+use crate::operation::{Ending, Operation, Tracker};
 use crate::output::note;
-use crate::service::downtime::{OperationError, count_replicas, run_while_stopped};
+use crate::service::downtime::{OperationError, count_replicas, run_while_stopped, wait_for_jobs};
 use crate::volumes::archive::{restore_failure, upload};
 use crate::volumes::progress::Progress;
 use crate::volumes::way_back::{self, Attempt};
@@ -83,6 +83,10 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
     let plan = plan.complete(&request, &cluster, flags.stop, &mut notes);
     notes.iter().for_each(note);
     let Plan { streams, services, pinned_host } = plan?;
+    let node = flags.node.clone().or(pinned_host);
+    if let Some(host) = &node {
+        check_host_is_up(&client.nodes().await?, host, volume)?;
+    }
     let mut operation = describe_operation(flags, backup, request.group.first().unwrap_or(volume));
     if flags.stop {
         operation.stopped = count_replicas(client, &services).await?;
@@ -90,14 +94,19 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
     let names =
         Vec::from_iter(streams.iter().map(|(backup, index)| backup.streams[*index].name.as_str()));
     operation.earlier_copies = way_back::list_ids(client, &names).await;
-    let node = flags.node.clone().or(pinned_host);
     let tracker = Tracker::begin(client, operation).await?;
     if flags.stop {
+        if let Err(failure) = wait_for_jobs(client, &services).await {
+            tracker.end(Ending::Unchanged).await;
+            return Err(failure);
+        }
         for name in services.iter().filter(|name| !tracker.stopped().contains_key(*name)) {
             note(format!("{name} is a job or already has 0 replicas, and will not be started"));
         }
     }
-    let imports = import_all(client, &repository, &streams, node.as_deref(), tracker.attempt());
+    let imports = async |tracker: &Tracker| {
+        import_all(client, &repository, &streams, node.as_deref(), tracker).await
+    };
     Box::pin(run_while_stopped(client, tracker, imports)).await
 }
 
@@ -132,13 +141,17 @@ async fn import_all(
     repository: &Repository,
     streams: &[(&Manifest, usize)],
     node: Option<&str>,
-    attempt: Attempt,
+    tracker: &Tracker,
 ) -> Result<(), OperationError> {
     let mut restored: Vec<&str> = Vec::new();
     for &(backup, index) in streams {
         let volume = &backup.streams[index].name;
+        tracker
+            .check_lease()
+            .await
+            .map_err(|failure| OperationError { failure, is_unchanged: false })?;
         if let Err(mut error) =
-            import(client, repository, (backup, index), volume, node, attempt.clone()).await
+            import(client, repository, (backup, index), volume, node, tracker.attempt()).await
         {
             if !restored.is_empty() {
                 error.is_unchanged = false;

@@ -39,11 +39,11 @@ pub(super) async fn get<T: serde::de::DeserializeOwned>(
     })
 }
 
-pub(super) async fn read(client: &Client, stack: &str) -> Result<ReleaseHistory, Failure> {
+pub(crate) async fn read(client: &Client, stack: &str) -> Result<ReleaseHistory, Failure> {
     get(client, &format!("{}/releases", stack_path(stack))).await
 }
 
-pub(super) fn latest_number(history: &ReleaseHistory) -> u64 {
+pub(crate) fn latest_number(history: &ReleaseHistory) -> u64 {
     history.releases.last().map_or(0, |release| release.number)
 }
 

@@ -40,7 +40,7 @@ mod plan;
 mod progress;
 pub(crate) mod pull;
 mod registry;
-mod release;
+pub(crate) mod release;
 mod report;
 pub(crate) mod required_cluster;
 pub(crate) mod restart;

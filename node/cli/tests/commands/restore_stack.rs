@@ -12,7 +12,9 @@ use serde_json::{Value, json};
 use shoal_api::backend::Backend;
 use shoal_backups::state::ClusterState;
 use shoal_backups::{CLUSTER_SERIES, Identity, Location, Repository, StreamKind, Target};
+use shoal_model::io::answers::JobState;
 use shoal_model::io::command::{Command, Reply};
+use shoal_model::io::operations::{Ending, Operation, OperationChange};
 use shoal_model::spec::files::AssetKind;
 use shoal_secrets::secret_key::SecretKey;
 use shoal_secrets::vault::Vault;
@@ -31,8 +33,12 @@ struct Imports {
     done: Vec<String>,
     /// The import of this volume fails.
     failing: &'static str,
-    /// The services that had replicas during an import.
+    /// The restore loses its lease during the import of this volume.
+    displacing: &'static str,
+    /// The services that had replicas during an import, and the jobs that ran.
     active: Vec<String>,
+    /// How often the client has asked for the states of jobs.
+    job_polls: usize,
 }
 
 struct Fixture {
@@ -105,6 +111,22 @@ fn create_shop(cluster: &mut Cluster) {
     }
 }
 
+fn list_running_jobs(node: &TestNode) -> Vec<String> {
+    let mut services = node.cluster().core().services();
+    services.retain(|service| service.job.is_some_and(|job| job.state == JobState::Running));
+    services.into_iter().map(|service| service.name).collect()
+}
+
+/// The jobs finish only for a client that has seen them run, and asks again.
+fn finish_awaited_jobs(node: &TestNode, log: &mut Imports) {
+    log.job_polls += 1;
+    if log.job_polls > 1 {
+        for job in list_running_jobs(node) {
+            node.cluster().exit(&format!("{job}.0"), 0, None);
+        }
+    }
+}
+
 fn answer_import(
     volume: &str,
     mut client: BufReader<UnixStream>,
@@ -116,6 +138,13 @@ fn answer_import(
     let services = node.cluster().core().services().into_iter();
     let active = services.filter(|service| service.job.is_none() && service.desired > 0);
     log.active.extend(active.map(|service| service.name));
+    log.active.extend(list_running_jobs(node));
+    if log.displacing == volume {
+        let (mut cluster, name) = (node.cluster(), Operation::stack_restore_name("shop"));
+        let run = cluster.core().operation(&name).unwrap().run.unwrap();
+        let end = OperationChange::End { name, run, ending: Ending::Unfinished };
+        cluster.execute(ALPHA, Command::Operation(end)).unwrap();
+    }
     let (status, body) = if log.failing == volume {
         ("409 Conflict", r#"{"message":"the disk is full"}"#)
     } else {
@@ -142,6 +171,8 @@ fn serve_proxy(server: &Server, imports: Arc<Mutex<Imports>>) {
                 let volume = start.rsplit('/').next().unwrap();
                 answer_import(volume, client, &node, &mut imports.lock().unwrap());
                 continue;
+            } else if line.contains("/shoal/v1/jobs") {
+                finish_awaited_jobs(&node, &mut imports.lock().unwrap());
             }
             let mut to_node = UnixStream::connect(&socket).unwrap();
             let mut from_node = to_node.try_clone().unwrap();
@@ -270,6 +301,54 @@ async fn a_stack_is_stopped_until_all_its_volumes_are_restored_also_after_a_fail
     shop.server.ok(&words(other)).await;
     Fixture::check(shop.restore("shop --yes").await, 1, "reader mounts volume uploads too");
     assert!(shop.take_imports().done.is_empty());
+}
+
+#[tokio::test]
+async fn a_restore_waits_for_the_running_jobs_of_its_stack() {
+    let shop = Fixture::start().await;
+    shop.server.cluster().runtime.completes_jobs = false;
+    let job = format!(
+        "service create -d --name shop_export --mode replicated-job --label {STACK}=shop x:1"
+    );
+    shop.server.ok(&words(&job)).await;
+    shop.server.cluster().settle();
+    shop.server.cluster().runtime.completes_jobs = true;
+    Fixture::check(shop.restore("shop --yes").await, 0, "jobs to finish: shop_export");
+    let imports = shop.take_imports();
+    assert!(imports.done.len() == 2 && imports.active.is_empty(), "{:?}", imports.active);
+}
+
+#[tokio::test]
+async fn a_restore_that_has_lost_its_lease_imports_and_starts_nothing_more() {
+    let shop = Fixture::start().await;
+    for (volume, imported) in [("shop_rows", 1), ("uploads", 2)] {
+        shop.imports.lock().unwrap().displacing = volume;
+        Fixture::check(shop.restore("shop --yes").await, 1, "taken over by another command, so");
+        assert_eq!(shop.take_imports().done.len(), imported);
+        assert_eq!(shop.list("shop"), "shop_db=0 shop_mail shop_seed shop_web=0");
+    }
+}
+
+#[tokio::test]
+async fn a_restore_on_an_unknown_host_stops_nothing() {
+    let shop = Fixture::start().await;
+    Fixture::check(shop.restore("shop --node omega").await, 1, "omega, which is not a member");
+    Fixture::check(shop.restore("shop --node alpha --yes").await, 0, "restored volume uploads");
+}
+
+#[tokio::test]
+async fn a_removed_service_without_a_backup_of_its_volume_returns_without_replicas() {
+    let shop = Fixture::start().await;
+    shop.server.ok(&words("service update -d --label-add shoal.backup=none shop_db")).await;
+    shop.back_up(6, &["uploads"]).await;
+    shop.back_up(7, &[]).await;
+    shop.server.ok(&words("service rm shop_db shop_web shop_mail shop_seed")).await;
+    shop.server.cluster().settle();
+    let removal = Command::RemoveVolume { name: "shop_rows".into(), idle_users: Vec::new() };
+    shop.server.cluster().execute(ALPHA, removal).unwrap();
+    Fixture::check(shop.restore("shop --yes").await, 3, "in part, without volume shop_rows");
+    assert_eq!(shop.take_imports().done, ["uploads=uploads@6"]);
+    assert_eq!(shop.list("shop"), "shop_db=0 shop_mail shop_web=1");
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 use shoal_model::io::restore::SavedStack;
-use shoal_model::spec::backup::is_directory;
+use shoal_model::spec::backup::{BackupPolicy, is_directory};
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
 use shoal_model::spec::registry_auth::RegistryAuth;
@@ -29,6 +29,8 @@ pub(super) struct Definition {
     pub(super) assets: BTreeMap<String, (AssetKind, Value)>,
     /// For each volume or directory that was backed up, the name of its data in the backups.
     pub(super) sources: BTreeMap<String, String>,
+    /// The services that have dumps, with their volumes. All names are those in the backups, also for a twin.
+    pub(super) dumped: BTreeMap<String, BTreeSet<String>>,
     pub(super) notes: Vec<String>,
 }
 
@@ -65,6 +67,14 @@ pub(super) fn list_volumes(spec: &SubmittedSpec) -> BTreeSet<String> {
     spec.task_template.volume_names().flat_map(|source| expand_source(spec, source)).collect()
 }
 
+pub(super) fn list_dumped(services: &[ServiceDefinition]) -> BTreeMap<String, BTreeSet<String>> {
+    let has_dump = |service: &&ServiceDefinition| {
+        BackupPolicy::parse(&service.fields()).is_ok_and(|policy| policy.dump.is_some())
+    };
+    let dumped = services.iter().filter(has_dump);
+    dumped.map(|service| (service.name().to_owned(), service.volumes())).collect()
+}
+
 impl ServiceDefinition {
     pub(super) fn name(&self) -> &str {
         name_of(&self.spec).unwrap_or_default()
@@ -99,6 +109,7 @@ impl Definition {
         services.sort_by(|one, other| one.name().cmp(other.name()));
         let assets = saved.assets.iter();
         Self {
+            dumped: list_dumped(&services),
             services,
             networks: saved.networks.clone(),
             assets: assets.map(|(id, one)| (id.clone(), (one.kind, one.spec.clone()))).collect(),

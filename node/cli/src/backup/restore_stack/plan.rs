@@ -17,10 +17,13 @@ use shoal_model::spec::{Mode, member_group, schedule, start_order};
 use shoal_wire::v1::Volume;
 
 use super::definition::{Definition, ServiceDefinition, list_volumes, retain_labels};
+use super::omissions::Omissions;
 use super::twin;
-use crate::backup::restore_volume::plan::{check_no_one_offs, check_not_shrunk, check_one_host};
+use crate::backup::restore_volume::plan::{
+    check_host_is_up, check_no_one_offs, check_not_shrunk, check_one_host,
+};
 use crate::backup::source::{self, describe_backup};
-use crate::client::docker::Asset;
+use crate::client::docker::{Asset, Node};
 use crate::exit::{Failure, Outcome};
 
 #[derive(Clone, Copy)]
@@ -40,8 +43,9 @@ pub(super) struct Cluster {
     pub(super) assets: BTreeMap<(AssetKind, String), Asset>,
     /// The replicated volumes.
     pub(super) volumes: Vec<Volume>,
-    /// For a twin: those of its volumes that some host has.
+    /// Those volumes of the new services that some host has. For a restore in place, empty ones do not count.
     pub(super) local_volumes: BTreeSet<String>,
+    pub(super) nodes: Vec<Node>,
 }
 
 pub(super) struct Import<'a> {
@@ -67,6 +71,11 @@ pub(super) struct Plan<'a> {
     pub(super) stopped: BTreeMap<String, u64>,
     /// The services that have no replicas already.
     pub(super) idle: Vec<String>,
+    /// The stack's jobs, whose runs must end before anything is stopped.
+    pub(super) jobs: BTreeSet<String>,
+    pub(super) omissions: Omissions,
+    /// For each missing service that would lack its data, a sentence about why it does not run, and how to start it.
+    pub(super) withheld: Vec<String>,
     notes: Vec<String>,
 }
 
@@ -108,8 +117,13 @@ impl Request<'_> {
 }
 
 impl Cluster {
-    fn find(&self, name: &str) -> Option<&SubmittedSpec> {
+    pub(super) fn find(&self, name: &str) -> Option<&SubmittedSpec> {
         self.services.iter().find(|spec| spec.name == name)
+    }
+
+    fn has_volume(&self, volume: &str) -> bool {
+        self.local_volumes.contains(volume)
+            || self.volumes.iter().any(|listed| listed.name == volume)
     }
 
     fn list_users<'s>(&'s self, volume: &'s str) -> impl Iterator<Item = &'s SubmittedSpec> {
@@ -215,6 +229,7 @@ impl<'a> Plan<'a> {
             let Some((backup, index)) = found else {
                 let state = if request.is_twin() { "starts empty" } else { "is not restored" };
                 self.notes.push(format!("warning: volume {volume} has no backup, and {state}"));
+                self.omissions.volumes.insert(volume.clone());
                 continue;
             };
             if !request.is_twin() {
@@ -228,6 +243,9 @@ impl<'a> Plan<'a> {
                     cluster.volumes.iter().find(|listed| Some(&listed.name) == source.as_ref());
                 node = node.or(original.map(|listed| listed.host.clone()));
             }
+            if let Some(host) = &node {
+                check_host_is_up(&cluster.nodes, host, volume)?;
+            }
             self.imports.push(Import { backup, index, volume: volume.clone(), node });
         }
         self.notes.extend(self.definition.directories().map(|name| {
@@ -235,6 +253,9 @@ impl<'a> Plan<'a> {
                 "warning: directory {name} is not restored: get it with `shoal backup fetch {name}`"
             )
         }));
+        self.omissions.directories.extend(self.definition.directories().cloned());
+        let restored = self.imports.iter().map(|import| &import.backup.streams[import.index].name);
+        self.omissions.find_dumps(&self.definition, &restored.collect(), listing, request.at);
         let mut sources = self.definition.sources.values();
         match sources.find(|name| !name.starts_with('/')) {
             Some(name) if self.imports.is_empty() => {
@@ -284,22 +305,40 @@ impl<'a> Plan<'a> {
         for spec in cluster.services.iter().filter(|spec| request.owns(&spec.labels)) {
             if can_be_stopped(spec) {
                 counts.push((spec.name.clone(), spec.mode.count().unwrap_or(1)));
-            } else if spec.label(schedule::LABEL).is_some() {
-                self.notes.push(format!("the schedule of {} continues meanwhile", spec.name));
+            } else if spec.mode.kind().is_job() && spec.one_off_origin().is_none() {
+                self.jobs.insert(spec.name.clone());
+                if spec.label(schedule::LABEL).is_some() {
+                    self.notes.push(format!("the schedule of {} pauses meanwhile", spec.name));
+                }
             }
         }
         if self.imports.is_empty() {
             counts.retain(|(_, count)| *count == 0);
+            self.jobs.clear();
         }
         let missing =
             self.definition.services.iter().filter(|own| cluster.find(own.name()).is_none());
-        for mut service in missing.cloned() {
+        let missing = Vec::from_iter(missing);
+        // A twin serves nobody, so it may start empty.
+        let has_data = |volume: &str| request.is_twin() || cluster.has_volume(volume);
+        let withheld = self.omissions.select_withheld(request.name, &missing, has_data);
+        for mut service in missing.into_iter().cloned() {
             self.prepare(&mut service, request, cluster);
             let fields = service.fields();
+            let (name, count) = (&fields.name, fields.mode.count().unwrap_or(1));
             if can_be_stopped(&fields) {
-                counts.push((fields.name, fields.mode.count().unwrap_or(1)));
+                match withheld.get(name) {
+                    Some(reason) => self.withheld.push(format!(
+                        "service {name} is created without replicas, because {reason}. To start it, run `shoal service scale {name}={count}`"
+                    )),
+                    None => counts.push((name.clone(), count)),
+                }
                 service.spec = with_replicas(&service.spec, 0);
                 self.early.push(service);
+            } else if let Some(reason) = withheld.get(name) {
+                self.withheld.push(format!(
+                    "service {name} is left out, because {reason}. To create it, run `shoal deploy`"
+                ));
             } else {
                 self.late.push(service);
             }
@@ -312,10 +351,13 @@ impl<'a> Plan<'a> {
             }
         }
         // A service without replicas may be waiting for the repetition of an interrupted restore.
-        if self.imports.len() + self.early.len() + self.late.len() + self.idle.len() == 0 {
+        let new_services = self.early.len() + self.late.len() + self.withheld.len();
+        if self.imports.len() + new_services + self.idle.len() == 0 {
+            let dumps = self.omissions.describe_dumps().map(|text| format!(". The {text}"));
             return refuse(format!(
-                "stack {} lacks no service, and none of its volumes was backed up: see `shoal backup status`",
-                request.name
+                "stack {} lacks no service, and none of its volumes was backed up: see `shoal backup status`{}",
+                request.name,
+                String::from_iter(dumps)
             ));
         }
         Ok(())
@@ -404,6 +446,15 @@ impl<'a> Plan<'a> {
             ));
         }
         lines.extend(self.notes.iter().cloned());
+        let gaps = self.omissions.describe_dumps().chain(self.withheld.iter().cloned());
+        lines.extend(gaps.map(|text| format!("warning: {text}")));
+        if !self.imports.is_empty()
+            && let Some(omitted) = self.omissions.summarize()
+        {
+            lines.push(format!(
+                "warning: only a part of the stack's data is restored, and may not match the rest ({omitted}). A database may refer to files that are missing"
+            ));
+        }
         lines
     }
 }
@@ -412,9 +463,7 @@ impl<'a> Plan<'a> {
 fn check_unused(request: &Request<'_>, volume: &str, cluster: &Cluster) -> Outcome {
     let users = cluster.list_users(volume).filter(|spec| spec.one_off_origin().is_none());
     let (own, others): (Vec<_>, Vec<_>) = users.partition(|spec| request.owns(&spec.labels));
-    let exists = cluster.local_volumes.contains(volume)
-        || cluster.volumes.iter().any(|listed| listed.name == volume);
-    if !others.is_empty() || exists && own.is_empty() {
+    if !others.is_empty() || cluster.has_volume(volume) && own.is_empty() {
         return request.refuse_taken("volume", volume);
     }
     Ok(())

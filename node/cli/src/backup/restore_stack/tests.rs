@@ -5,9 +5,10 @@ use shoal_backups::Listing;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::{STACK_LABEL, SubmittedSpec};
 
-use super::definition::{Definition, ServiceDefinition};
+use super::definition::{Definition, ServiceDefinition, list_dumped};
 use super::plan::{Cluster, Plan, Request};
 use super::twin::Twin;
+use crate::client::docker::parse;
 use crate::exit::Failure;
 
 fn service(labels: Value, mounts: &Value) -> Value {
@@ -26,8 +27,15 @@ fn volume(name: &str) -> Value {
 }
 
 fn define(spec: Value, backed_up: &[&str]) -> Definition {
+    define_all([spec], backed_up)
+}
+
+fn define_all(specs: impl IntoIterator<Item = Value>, backed_up: &[&str]) -> Definition {
+    let services = specs.into_iter().map(|spec| ServiceDefinition { spec, registry_auth: None });
+    let services = Vec::from_iter(services);
     Definition {
-        services: vec![ServiceDefinition { spec, registry_auth: None }],
+        dumped: list_dumped(&services),
+        services,
         networks: [("n1".into(), json!({"Name": "lan", "Driver": "macvlan"}))].into(),
         assets: [("s1".into(), (AssetKind::Secret, json!({"Name": "shop_key"})))].into(),
         sources: backed_up.iter().map(|name| (name.to_string(), name.to_string())).collect(),
@@ -187,4 +195,88 @@ fn a_restore_that_could_lose_or_mix_data_is_refused() {
     }
     let kept = Cluster { local_volumes: ["old_data".to_owned()].into(), ..Cluster::default() };
     assert!(find_refusal("old", &plain, &kept, &backups).starts_with("volume old_data exists"));
+}
+
+#[test]
+fn a_restore_is_refused_unless_the_host_of_each_import_is_up() {
+    let mut spec = service(json!({}), &json!([volume("shop_data")]));
+    spec["TaskTemplate"]["Placement"] = json!({"Constraints": ["node.hostname==h1"]});
+    let node = |name, state| json!({"Description": {"Hostname": name}, "Status": {"State": state}});
+    for (nodes, expected) in [
+        (json!([node("h1", "ready")]), ""),
+        (json!([node("h1", "down"), node("h1", "ready")]), ""),
+        (json!([node("h1", "down"), node("h2", "ready")]), "on h1, which is down"),
+        (json!([node("h2", "ready")]), "on h1, which is not a member"),
+    ] {
+        let cluster = Cluster { nodes: parse(&nodes), ..Cluster::default() };
+        let refusal = find_refusal("shop", &spec, &cluster, &[("volume/shop_data", 1)]);
+        assert!(
+            refusal.contains(expected) && refusal.is_empty() == expected.is_empty(),
+            "{refusal}"
+        );
+    }
+}
+
+/// The database has only a dump, `shop_web` has a backup of its volume, and `shop_worker` starts after the database.
+fn list_specs_with_dump() -> [Value; 3] {
+    let labels = json!({"shoal.backup.dump": "pg_dumpall", "shoal.backup.volumes": "false"});
+    let mut db = service(labels, &json!([volume("shop_rows")]));
+    let mut worker = service(json!({"shoal.after": "db"}), &json!([]));
+    (db["Name"], worker["Name"]) = (json!("shop_db"), json!("shop_worker"));
+    [db, service(json!({}), &json!([volume("shop_data")])), worker]
+}
+
+/// Returns the services that the restore starts, and the text of its plan.
+fn plan_with_dump(name: &str, specs: [Value; 3], cluster: &Cluster) -> (String, String) {
+    let streams = [("volume", "shop_data"), ("dump", "shop_db.1"), ("dump", "blog_db.1")];
+    let backups = streams.iter().enumerate().map(|(index, (kind, name))| {
+        let stream = json!({"kind": kind, "name": name, "bytes": 1, "parts": [1]});
+        let id = json!({"series": index, "sequence": 1, "attempt": 1});
+        let series = format!("{kind}/{name}");
+        let json = json!({"id": id, "series": series, "tick": 1, "taken": 1, "streams": [stream]});
+        serde_json::from_value(json).unwrap()
+    });
+    let listing = Listing { backups: backups.collect(), ..Listing::default() };
+    let request = Request { stack: "shop", name, at: None, node: None };
+    let mut definition = define_all(specs, &["shop_data"]);
+    if request.is_twin() {
+        definition = derive(definition).unwrap();
+    }
+    let plan = Plan::new(&request, definition, &listing, cluster).unwrap();
+    let started = plan.stopped.keys().map(String::as_str);
+    let started = Vec::from_iter(started.chain(plan.late.iter().map(ServiceDefinition::name)));
+    (started.join(" "), plan.describe(&request).join("\n"))
+}
+
+#[test]
+fn a_plan_names_the_dump_that_it_does_not_load_and_warns_of_the_mismatch() {
+    let services = list_specs_with_dump().iter().map(SubmittedSpec::of).collect();
+    let cluster = Cluster { services, ..Cluster::default() };
+    for name in ["shop", "old"] {
+        let (started, text) = plan_with_dump(name, list_specs_with_dump(), &cluster);
+        assert_eq!(started, format!("{name}_db {name}_web {name}_worker"));
+        for part in ["`shoal backup fetch --dump shop_db.1 --at 1970", "may not match the rest"] {
+            assert!(text.contains(part) && !text.contains("blog_db"), "{text}");
+        }
+    }
+}
+
+#[test]
+fn a_recreated_service_does_not_start_on_a_volume_that_has_lost_its_data() {
+    let (started, text) = plan_with_dump("shop", list_specs_with_dump(), &Cluster::default());
+    assert_eq!(started, "shop_web");
+    assert!(text.contains("`shoal service scale shop_db=2`"), "{text}");
+
+    let mut global = list_specs_with_dump();
+    global[0]["Mode"] = json!({"Global": {}});
+    assert_eq!(plan_with_dump("shop", global, &Cluster::default()).0, "shop_web");
+
+    let all = "shop_db shop_web shop_worker";
+    let kept = Cluster { local_volumes: ["shop_rows".to_owned()].into(), ..Cluster::default() };
+    assert_eq!(plan_with_dump("shop", list_specs_with_dump(), &kept).0, all);
+
+    let mut on_share = list_specs_with_dump();
+    on_share[0]["TaskTemplate"]["ContainerSpec"]["Mounts"][0]["VolumeOptions"] =
+        json!({"DriverConfig": {"Options": {"device": ":/export"}}});
+    assert_eq!(plan_with_dump("shop", on_share, &Cluster::default()).0, all);
 }

@@ -64,7 +64,7 @@ impl Twin<'_> {
     /// # Errors
     /// Two objects would get the same name, or one would get the name of an object of the original.
     pub(super) fn derive(&self, mut original: Definition) -> Result<Definition, Failure> {
-        let mut twin = Definition::default();
+        let mut twin = Definition { dumped: original.dumped.clone(), ..Definition::default() };
         let is_job = |service: &mut ServiceDefinition| service.fields().mode.kind().is_job();
         for job in original.services.extract_if(.., is_job) {
             twin.notes.push(format!("job {} is left out", job.name()));

@@ -239,6 +239,24 @@ pub(in crate::backup) fn check_one_host(specs: &[SubmittedSpec], volume: &str) -
     )))
 }
 
+/// The import would otherwise fail only after the services have been stopped. As on the node, `host` is a name, the start of an id,
+/// or `self`.
+pub(in crate::backup) fn check_host_is_up(nodes: &[Node], host: &str, volume: &str) -> Outcome {
+    let mut matching =
+        Vec::from_iter(nodes.iter().filter(|node| node.description.hostname == host));
+    if matching.is_empty() {
+        matching.extend(nodes.iter().filter(|node| node.id.starts_with(host)));
+    }
+    // A reinstalled host has the name of its predecessor.
+    if host == "self" || matching.iter().any(|node| !node.is_down()) {
+        return Ok(());
+    }
+    let state = if matching.is_empty() { "is not a member" } else { "is down" };
+    Err(Failure::failed(format!(
+        "volume {volume} would be restored on {host}, which {state}. Start that host, or choose another with --node or in the constraint that pins the service. Nothing was changed"
+    )))
+}
+
 /// It would keep the volume in use after the services have been stopped.
 pub(in crate::backup) fn check_no_one_offs(
     specs: &[SubmittedSpec],
