@@ -7,6 +7,8 @@ use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
 
+const DUMP_SERIES_PREFIX: &str = "dump/";
+
 /// Refuses an unknown stack, and warns about its volumes without backups.
 pub(super) async fn check(client: &Client, stack: &str) -> Outcome {
     let services = client.services_of(stack).await?;
@@ -27,19 +29,70 @@ pub(super) async fn check(client: &Client, stack: &str) -> Outcome {
     Ok(())
 }
 
-/// `results` has the series of the stack, and those of the cluster state.
-pub(super) fn warn_of_moments(stack: &str, targets: &[String], results: &[BackupSeries]) {
+/// Returns a warning for each target that gets none of the stack's data, or gets it from several moments. `results` has the
+/// series of the stack, and those of the cluster state.
+pub(super) fn list_warnings(
+    stack: &str,
+    targets: &[String],
+    results: &[BackupSeries],
+) -> Vec<String> {
+    let mut warnings = Vec::new();
     for target in targets {
-        let own =
-            results.iter().filter(|one| one.target == *target && one.series != CLUSTER_SERIES);
-        let names = Vec::from_iter(own.map(|one| one.series.as_str()));
-        match names.len() {
-            0 => note(format!("warning: {target} gets no data of stack {stack}")),
-            1 => {}
-            _ => note(format!(
+        let own = results.iter().filter(|one| one.target == *target && is_of_stack(one));
+        let mut names = Vec::from_iter(own.map(|one| one.series.as_str()));
+        if names.is_empty() {
+            warnings.push(format!("warning: {target} gets no data of stack {stack}"));
+        }
+        // No restore loads a dump together with the volumes.
+        names.retain(|name| !name.starts_with(DUMP_SERIES_PREFIX));
+        if names.len() > 1 {
+            warnings.push(format!(
                 "warning: the backups of stack {stack} on {target} are from different moments, because its data is not in one bundle: {}",
                 names.join(" and ")
-            )),
+            ));
         }
+    }
+    warnings
+}
+
+/// Fails if only the cluster state was backed up, so that a script does not rely on a backup that has none of the data.
+pub(super) fn check_has_data(stack: &str, results: &[BackupSeries]) -> Outcome {
+    if results.iter().any(is_of_stack) {
+        return Ok(());
+    }
+    Err(Failure::failed(format!(
+        "no data of stack {stack} was backed up, because it has no volume or dump for these targets: see `shoal backup status`"
+    )))
+}
+
+fn is_of_stack(result: &BackupSeries) -> bool {
+    result.series != CLUSTER_SERIES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the number of warnings, and whether the command may succeed.
+    fn judge(series: &[&str]) -> (usize, bool) {
+        let results = Vec::from_iter(series.iter().map(|name| BackupSeries {
+            target: "nas".into(),
+            series: (*name).into(),
+            ..BackupSeries::default()
+        }));
+        let warnings = list_warnings("shop", &["nas".to_owned()], &results);
+        (warnings.len(), check_has_data("shop", &results).is_ok())
+    }
+
+    #[test]
+    fn a_dump_is_data_but_not_another_moment() {
+        assert_eq!(judge(&["cluster", "volume/files,rows", "dump/db.1"]), (0, true));
+        assert_eq!(judge(&["cluster", "dump/db.1"]), (0, true));
+        assert_eq!(judge(&["cluster", "volume/files", "pinned/db"]), (1, true));
+    }
+
+    #[test]
+    fn the_cluster_state_alone_is_no_backup_of_a_stack() {
+        assert_eq!(judge(&["cluster"]), (1, false));
     }
 }

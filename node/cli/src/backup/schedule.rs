@@ -327,7 +327,8 @@ pub(super) async fn run_now(
     })?;
     print_series(&results)?;
     if let Some(stack) = stack {
-        run_stack::warn_of_moments(stack, &Vec::from_iter(requested.into_keys()), &results);
+        let targets = Vec::from_iter(requested.into_keys());
+        run_stack::list_warnings(stack, &targets, &results).iter().for_each(note);
     }
     let is_stopped = |series: &BackupSeries| series.state == SeriesState::Stopped.name();
     for series in results.iter().filter(|series| is_stopped(series)) {
@@ -342,7 +343,7 @@ pub(super) async fn run_now(
     if !results.iter().all(has_succeeded) {
         return Err(Failure::failed("not all backups have succeeded, or one needs attention"));
     }
-    Ok(())
+    stack.map_or(Ok(()), |stack| run_stack::check_has_data(stack, &results))
 }
 
 /// Says when a target is locked, because its backups then wait for minutes. It is only advice, so errors are ignored.
