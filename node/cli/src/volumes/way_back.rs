@@ -55,12 +55,17 @@ pub(super) fn describe(
     };
     let of_earlier_attempts =
         old.into_iter().filter(|copy| earlier_ids.is_some_and(|ids| !ids.contains(&copy.id)));
-    match (of_earlier_attempts.min_by_key(|copy| &copy.created), &new[..]) {
-        (Some(original), _) => format!(
-            "the data from before the first attempt is kept as {}: to go back, run {}. Later copies in {LIST} have what the later attempts replaced",
-            name(original),
-            promote(original)
-        ),
+    match (of_earlier_attempts.clone().min_by_key(|copy| &copy.created), &new[..]) {
+        (Some(original), _) => {
+            let later = of_earlier_attempts.chain(new.iter().copied());
+            let later = later.filter(|copy| copy.id != original.id);
+            format!(
+                "the data from before the first attempt is kept as {}: to go back, run {}. {}",
+                name(original),
+                promote(original),
+                describe_later(&Vec::from_iter(later))
+            )
+        }
         (None, [copy]) if earlier_ids.is_some() => format!(
             "the interrupted attempt has left no copy on a reachable host, and the data that this one replaced is kept as {}: to go back to it, run {}",
             name(copy),
@@ -70,6 +75,18 @@ pub(super) fn describe(
             "any previous data is kept: see {LIST}. An earlier attempt was interrupted, so the original is the first copy made since then, which may not be the latest"
         ),
     }
+}
+
+/// These copies usually have the imported data again, but a service may have written to it between two attempts.
+fn describe_later(copies: &[&ConflictCopy]) -> String {
+    if copies.is_empty() {
+        return format!("Later copies in {LIST} have what the later attempts replaced");
+    }
+    let ids = Vec::from_iter(copies.iter().map(|copy| short_id(&copy.id)));
+    format!(
+        "Once you have checked the data, `shoal volume rm {}` deletes what the later attempts replaced",
+        ids.join(" ")
+    )
 }
 
 #[cfg(test)]
@@ -101,5 +118,12 @@ mod tests {
             let named = text.split_once("volume promote ").map(|(_, rest)| &rest[..1]);
             assert_eq!(named, expected, "{attempt:?} {before:?}: {text}");
         }
+    }
+
+    #[test]
+    fn only_the_copies_of_later_attempts_are_offered_for_deletion() {
+        let repeated = Attempt::Repeated(Some(["a".to_owned()].into()));
+        let text = describe(&repeated, &copies(&["a", "b", "c"]), &copies(&["a", "b", "c", "d"]));
+        assert!(text.contains("`shoal volume rm c d`"), "{text}");
     }
 }
