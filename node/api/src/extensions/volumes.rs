@@ -21,8 +21,8 @@ use crate::requests::filters::Params;
 use crate::state::Api;
 use crate::v1;
 
-/// A replication round starts every five seconds, so a copy can lag that much more than its reported age.
-const ROUND_SECONDS: u64 = 5;
+/// The margin that the released wording of a copy's state adds to its age.
+const RELEASED_MARGIN_SECONDS: u64 = 5;
 
 /// Whether a copy is reported in `shoal status`: after a minute, or a fifth of a long allowed lag, beyond the
 /// interval that the labels ask for.
@@ -84,7 +84,7 @@ fn released_state(copy: Option<&CopyState>) -> String {
         None => "cannot be asked".to_owned(),
         Some(CopyState { reason, .. }) if !reason.is_empty() => reason.clone(),
         Some(CopyState { behind_ms: Some(behind), .. }) => {
-            format!("whole, {} s behind at most", behind.div_ceil(1_000) + ROUND_SECONDS)
+            format!("whole, {} s behind at most", behind.div_ceil(1_000) + RELEASED_MARGIN_SECONDS)
         }
         Some(CopyState { arrived, .. }) => {
             format!("being filled, {} MB have come", arrived / 1_000_000)
@@ -105,7 +105,8 @@ pub(super) fn copy_status(copy: Option<&CopyState>, policy: VolumePolicy) -> Str
         Some(CopyState { reason, .. }) if !reason.is_empty() => reason.clone(),
         Some(CopyState { behind_ms: Some(behind), .. }) => {
             let state = if is_lagging(*behind, policy) { "lagging" } else { "in sync" };
-            format!("{state}, {} s behind at most", behind.div_ceil(1_000) + ROUND_SECONDS)
+            // The copy has everything that was written until then. An idle volume is compared less often, so this is no loss.
+            format!("{state}, as of {} s ago", behind.div_ceil(1_000).max(1))
         }
         Some(CopyState { arrived, .. }) => format!("syncing, {} received", format_size(*arrived)),
     }

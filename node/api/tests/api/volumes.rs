@@ -164,14 +164,14 @@ async fn the_list_keeps_its_released_keys_and_status_names_only_unhealthy_copies
     assert_eq!((&good["bytes"], &good["services"]), (&json!(4_096), &json!(["good-user"])));
     let copy = json!({
         "host": "gamma", "state": "whole, 7 s behind at most", "behind_ms": 1_200, "age_ms": 1_200,
-        "status": "in sync, 7 s behind at most", "verified_ms": 9, "healthy": true, "mismatches": 0,
+        "status": "in sync, as of 2 s ago", "verified_ms": 9, "healthy": true, "mismatches": 0,
     });
     assert_eq!(good["copies"], json!([copy]));
 
     let status = server.get("/shoal/v1/status").await.json();
     let problems: Vec<String> = serde_json::from_value(status["volume_problems"].clone()).unwrap();
     let [edited, writer, slow] = &problems[..] else { panic!("{problems:?}") };
-    assert_eq!(slow, "volume slow, standby copy on gamma: lagging, 105 s behind at most");
+    assert_eq!(slow, "volume slow, standby copy on gamma: lagging, as of 100 s ago");
     assert_eq!(edited, "volume edited, standby copy on gamma: the copy was modified");
     assert!(writer.starts_with("volume lost, writer beta: unreachable, and no"), "{writer}");
 
