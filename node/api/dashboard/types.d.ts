@@ -137,6 +137,7 @@ export interface Volume {
   services: string[];
   problem: string | null;
   unprotected: string | null;
+  awaits_second_host: boolean;
   copies: StandbyCopy[];
 }
 

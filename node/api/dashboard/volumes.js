@@ -9,11 +9,12 @@ const CONFLICT_COLUMNS = [["Conflict copy", "name"], ["Host"], ["Size", "number"
 
 const copyLevel = (copy) => (!copy.healthy ? "warning" : copy.behind_ms === null ? "info" : "ok");
 
-export function volumeState(state, { name, problem, unprotected, copies }) {
+export function volumeState(state, { name, problem, unprotected, awaits_second_host, copies }) {
   const levels = copies.map(copyLevel);
   if (unprotected) return ["error", "unprotected"];
   if (problem) return ["error", "writer problem"];
   if (state.details.lost_writes.some((loss) => loss.subject === name)) return ["warning", "lost writes"];
+  if (awaits_second_host) return ["info", "one host"];
   if (levels.length === 0) return ["warning", "no standby"];
   if (levels.includes("warning")) return ["warning", "degraded"];
   return levels.includes("info") ? ["info", "syncing"] : ["ok", "in sync"];
@@ -27,7 +28,7 @@ export function volumeTable(state, volumes) {
     [badge(...volumeState(state, volume)), volume.problem && html("div", "reason", volume.problem)],
     volume.host,
     bytes(volume.bytes),
-    volume.copies.length ? volume.copies.map(copy) : "none",
+    volume.copies.length ? volume.copies.map(copy) : volume.awaits_second_host ? "none until there is a second host" : "none",
   ]);
   return table(COLUMNS, html("tbody", "", volumes.map(volumeRow)));
 }

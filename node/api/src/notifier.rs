@@ -94,7 +94,7 @@ async fn execute(node: &NodeView, core: &CoreHandle, action: Action) -> Completi
 }
 
 async fn survey_hosts(node: &NodeView, core: &CoreHandle) -> Survey {
-    let (reports, volumes) = tokio::join!(node.host_reports(), node.replicated_volumes());
+    let (reports, mut volumes) = tokio::join!(node.host_reports(), node.replicated_volumes());
     let healthy = core.read(Node::healthy_hosts).await.unwrap_or_default();
     let (mut survey, mut problems) = (Survey::default(), Vec::new());
     for member in
@@ -119,9 +119,8 @@ async fn survey_hosts(node: &NodeView, core: &CoreHandle) -> Survey {
     }
     problems.extend(unprotected::image_outages(&volumes));
     // The core reports the others itself, and knows whether a drain explains them.
-    let recorded_in_sync =
-        Vec::from_iter(volumes.into_iter().filter(|volume| !volume.term.usable.is_empty()));
-    problems.extend(unprotected::outages(&recorded_in_sync));
+    volumes.retain(|volume| !volume.term.usable.is_empty() || volume.term.awaits_second_host);
+    problems.extend(unprotected::outages(&volumes));
     survey.alerts = problems.iter().filter_map(Problem::alert).collect();
     survey
 }

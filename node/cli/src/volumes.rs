@@ -188,6 +188,9 @@ fn row(volume: Volume) -> Vec<String> {
         format!("{}: {}{verified}{mismatches}", copy.host, copy.status.unwrap_or(copy.state))
     };
     let mut copies = or_none(volume.copies.into_iter().map(copy).collect::<Vec<_>>().join("; "));
+    if volume.awaits_second_host {
+        copies.push_str(" until there is a second host");
+    }
     if volume.method.as_deref() == Some("snapshots") {
         copies.push_str("; from snapshots");
     }

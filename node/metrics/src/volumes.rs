@@ -16,8 +16,8 @@ pub(super) fn write(page: &mut Page, terms: &[WriterTermInfo], local: &HostVolum
     };
     write(
         "shoal_volume_copies_desired{volume}",
-        "Standby copies that the volume's services ask for; 0 if no service mounts it.",
-        &|term| Some(term.desired_copies.into()),
+        "Standby copies that the volume's services ask for; 0 if no service mounts it, and until the cluster has had a second host.",
+        &|term| Some(if term.awaits_second_host { 0.0 } else { term.desired_copies.into() }),
     );
     write(
         "shoal_volume_copies_usable{volume}",

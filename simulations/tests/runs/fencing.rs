@@ -2,7 +2,8 @@
 
 use serde_json::json;
 use shoal_core::Settings;
-use shoal_model::io::command::Maintenance;
+use shoal_model::io::answers::TaskInfo;
+use shoal_model::io::command::{Command, Maintenance};
 use shoal_model::slot::TaskState;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
@@ -86,6 +87,50 @@ fn joining_the_only_host_does_not_freeze_its_database() {
             assert!(expiry > Some(run.world.now), "seed {seed}: frozen at {:?}", run.world.now);
         }
         assert_eq!(run.core(h(0)).members().len(), 2);
+    }
+}
+
+/// Creates a database on one host, adds two, and asks to fence it until the node agrees. Its writer must hardly notice.
+fn grow_and_fence(seed: u64) -> Run {
+    let mut run = Run::new(&RunSpec { spare: 2, ..RunSpec::plain(seed, 3) }, real());
+    run.pass(Span::secs(10));
+    let mut db = service("db", "sim/web", 1);
+    mount(&mut db, 1);
+    run.operators.create(&mut run.world, h(0), db);
+    run.pass(Span::secs(30));
+    let task = run.core(h(0)).tasks()[0].id();
+    run.world.join(h(1));
+    run.world.join(h(2));
+    let mut frozen = Span::ZERO;
+    for step in 0..3_000 {
+        if step % 20 == 0 {
+            run.operators.command(&mut run.world, h(0), Command::FenceServices);
+        }
+        run.pass(Span::ms(10));
+        if run.world.hosts[0].leases.values().any(|expiry| *expiry <= run.world.now) {
+            frozen += Span::ms(10);
+        }
+    }
+    assert!(frozen <= Span::ms(50), "seed {seed}: frozen for {frozen:?}");
+    assert_eq!(Vec::from_iter(run.core(h(0)).tasks().iter().map(TaskInfo::id)), [task]);
+    run.world.reread_partition_policies();
+    run
+}
+
+#[test]
+fn a_database_from_one_host_is_fenced_without_a_restart_once_there_are_three() {
+    for seed in 1..=3 {
+        let violations = |bug| {
+            let mut run = grow_and_fence(seed);
+            run.world.volume_bug = bug;
+            run.isolate(&[h(0)]);
+            run.pass(Span::secs(60));
+            heal_and_check(run)
+        };
+        assert_eq!(violations(None), NONE, "seed {seed}");
+        // The check applies only to a database that is stored as fenced.
+        let violated = violations(Some(VolumeBug::WritesAfterLeaseExpiry));
+        assert!(violated.contains(&"fenced data"), "seed {seed}: {violated:?}");
     }
 }
 

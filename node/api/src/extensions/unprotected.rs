@@ -35,7 +35,7 @@ pub(crate) fn unwritable(volume: &str, host: &str, state: &ReplicationState) -> 
     })
 }
 
-/// Returns why no standby could take over, or `None` if one could.
+/// Returns why no standby could take over, or `None` if one could, or if the volume only awaits a second host.
 pub(super) fn reason(
     ReplicatedVolume { term, writer, copies, .. }: &ReplicatedVolume,
 ) -> Option<String> {
@@ -46,11 +46,13 @@ pub(super) fn reason(
         // Without an age, the copy is damaged or its process has restarted. Only the former leaves a problem.
         state.behind_ms.map_or(!state.reason.is_empty(), |behind| behind > max_lag.0)
     };
-    if !term.is_unprotected(is_ruled_out) {
+    let impaired_writer = writer.as_ref().filter(|state| !state.reason.is_empty());
+    // With a problem on the writer, a second host would not be enough.
+    if !term.is_unprotected(is_ruled_out) || term.awaits_second_host && impaired_writer.is_none() {
         return None;
     }
     let mut reasons = Vec::new();
-    if let Some(writer) = writer.as_ref().filter(|state| !state.reason.is_empty()) {
+    if let Some(writer) = impaired_writer {
         reasons.push(format!("on {}, {}", term.writer, writer.reason));
     }
     for (host, state) in copies {

@@ -70,6 +70,7 @@ pub(super) fn show(volumes: &[ReplicatedVolume], catalog: &VolumeCatalog) -> Vec
             owner: volume.owner.clone(),
             problem: writer_problem(volume, catalog),
             unprotected: super::unprotected::reason(volume),
+            awaits_second_host: volume.term.awaits_second_host,
             method: round.map(|(method, _)| method.name().to_owned()),
             freeze_ms: round.map(|(_, frozen)| frozen.0),
             copies: volume.copies.iter().map(|standby| copy(standby, volume.term.policy)).collect(),

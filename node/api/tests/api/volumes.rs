@@ -206,6 +206,37 @@ async fn a_volume_without_a_standby_within_its_lag_is_an_outage_with_the_cause()
     assert!(listed(&server, "slow").await["unprotected"].is_null());
 }
 
+#[tokio::test]
+async fn a_missing_standby_is_only_a_hint_until_there_is_a_second_host() {
+    let server = Server::alone().await;
+    server.cluster().runtime.unsynced_volumes.insert("db");
+    let mut spec = service_spec("db-user", "db", 1);
+    spec["Labels"] = json!({ "shoal.copies.db": "1" });
+    spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+        json!([{ "Type": "volume", "Source": "db", "Target": "/data" }]);
+    let created = server.post("/services/create", &spec).await.expect(201).json();
+    assert!(!created.to_string().contains("partition"), "{created}");
+    // Whether there is an outage, a hint and a need for copies in the metrics.
+    let verdicts = async || {
+        let status = server.get("/shoal/v1/status").await.json();
+        let has_outage = status["outages"].to_string().contains("no standby copy could take over");
+        assert_eq!(listed(&server, "db").await["unprotected"].is_string(), has_outage);
+        let has_hint = status["hint"].to_string().contains("until there is a second host");
+        assert_eq!(listed(&server, "db").await["awaits_second_host"], has_hint);
+        let metrics = server.get("/metrics").await.text();
+        [has_outage, has_hint, metrics.contains("shoal_volume_copies_desired{volume=\"db\"} 1")]
+    };
+    assert_eq!(verdicts().await, [false, true, false]);
+
+    let reason = "the image is damaged".to_owned();
+    report(&server, ALPHA, "db", ReplicationState { reason, ..ReplicationState::default() });
+    assert_eq!(verdicts().await, [true, true, false]);
+
+    report(&server, ALPHA, "db", ReplicationState::default());
+    server.cluster().join(BETA);
+    assert_eq!(verdicts().await, [true, false, true]);
+}
+
 /// Returns the status after the hosts that are down have been so for ten minutes. Until then it suggests no removal.
 async fn status_after_long_outage(server: &Server) -> String {
     let early = status_text(server).await;

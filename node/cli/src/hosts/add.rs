@@ -21,7 +21,7 @@ use super::settings::{self, Corrections, Merge};
 use super::setup::{HostSetup, INSTALL_PATH};
 use super::ssh::{Ssh, SshTarget};
 use super::{
-    PROBE_SCRIPT, checkup, first_host, is_current, mail, new_cluster, readdress, release,
+    PROBE_SCRIPT, checkup, fencing, first_host, is_current, mail, new_cluster, readdress, release,
     shell_quote,
 };
 use crate::client::Client;
@@ -199,6 +199,7 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
         Some(name) => new_cluster::save_context(&client, name).await?,
         None => selection.refresh_roster(&client).await?,
     }
+    let fenced = fencing::run(&client).await;
     let mut problems = Vec::new();
     if failed > 0 {
         problems.push(format!(
@@ -212,7 +213,7 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
             installer.unusable.join(", ")
         ));
     }
-    if problems.is_empty() { Ok(()) } else { Err(Failure::failed(problems.join("\n"))) }
+    if problems.is_empty() { fenced } else { Err(Failure::failed(problems.join("\n"))) }
 }
 
 async fn probe(login: &SshTarget) -> Result<HostProbe, String> {

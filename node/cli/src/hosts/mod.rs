@@ -4,6 +4,7 @@ mod add;
 mod advertise;
 mod checkup;
 mod config_file;
+mod fencing;
 mod first_host;
 mod health;
 mod mail;

@@ -16,6 +16,7 @@ mod deploy;
 mod events;
 mod failover;
 mod failures;
+mod growth;
 mod import;
 mod ingress;
 mod inputs;

@@ -21,7 +21,7 @@ use crate::view::View;
 /// The result of accepting the volumes of a spec.
 #[derive(Default)]
 pub(super) struct Accepted {
-    /// The partition policy to store, where the spec has no label for it. It is stored once and does not change under written data.
+    /// The partition policy to store, where the spec has no label for it. No later update of the service changes it.
     pub partition: Option<String>,
     /// The mount sources that are replicated.
     pub replicated: Vec<String>,
@@ -168,9 +168,12 @@ fn decide_partition(view: &View, new: &Service, volumes: &str, accepted: &mut Ac
     } else if view.members().count() >= 3 {
         Partition::Fenced
     } else {
-        accepted.warnings.push(format!(
-            "with fewer than three hosts, both sides of a network partition keep writing volume {volumes}: both states are kept, and you choose. With three, label {PARTITION_LABEL}=fenced allows only one writer"
-        ));
+        // A single host cannot be partitioned.
+        if view.members().count() > 1 {
+            accepted.warnings.push(format!(
+                "with fewer than three hosts, both sides of a network partition keep writing volume {volumes}: both states are kept, and you choose. With a third host, `shoal node add` fences the service, which allows only one writer"
+            ));
+        }
         Partition::Available
     };
     let name = match policy {

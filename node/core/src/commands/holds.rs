@@ -186,7 +186,7 @@ impl Drafter<'_> {
         Ok((self.draft_hold(&service, &body, now)?, done()))
     }
 
-    /// Stores a body that differs from the service's in its hold or its credentials.
+    /// Stores a body that differs from the service's in its hold, its credentials or its default partition policy.
     pub(super) fn draft_hold(
         &mut self,
         service: &Service,

@@ -16,6 +16,7 @@ mod durations;
 mod floating;
 pub(crate) mod gates;
 mod groups;
+pub(crate) mod growth;
 pub(crate) mod holds;
 pub(crate) mod join_policy;
 pub(crate) mod leave;
@@ -307,6 +308,7 @@ impl Executor<'_> {
                 self.drafter().end_maintenance_page(&stack, now)
             }
             Command::DismissHint => self.drafter().dismiss_hint(now),
+            Command::FenceServices => self.drafter().fence_services(now),
             Command::SetIpv6Ingress { is_enabled } => {
                 self.drafter().set_ipv6_ingress(is_enabled, now)
             }
@@ -414,6 +416,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         | Command::Address(_)
         | Command::Notification(_)
         | Command::DismissHint
+        | Command::FenceServices
         | Command::BackupTarget(_)
         | Command::BackupResult { .. }
         | Command::ConflictCopy(_)

@@ -68,7 +68,8 @@ impl Node {
     pub(super) fn volumes_without_standby(&self, now: Now) -> Vec<Problem> {
         let (terms, moving) = (self.replicated_volumes(), self.urgency_of_moves(now));
         // Only the records count here: no standby is ruled out by its own report.
-        let unprotected = terms.iter().filter(|term| term.is_unprotected(|_| false));
+        let unprotected =
+            terms.iter().filter(|term| term.is_unprotected(|_| false) && !term.awaits_second_host);
         let problems = unprotected.map(|term| {
             let summary = format!("no standby copy could take over from {}", term.writer);
             Problem::of_volume(ProblemKind::NoStandby, &term.volume, summary).with_urgency(moving)

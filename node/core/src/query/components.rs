@@ -17,6 +17,7 @@ use shoal_model::spec::files::AssetKind;
 
 use crate::certificates::status::list_certificates;
 use crate::commands::cluster::cluster_spec;
+use crate::commands::growth::has_had_second_host;
 use crate::commands::leave::{check_can_switch_cluster, is_untouched};
 use crate::desired::assets::Asset;
 use crate::desired::volumes;
@@ -123,7 +124,16 @@ impl Node {
 
     /// Lists the replicated volumes.
     pub fn replicated_volumes(&self) -> Vec<WriterTermInfo> {
-        self.volumes.replicated_volumes(&self.env.view)
+        let view = &self.env.view;
+        let mut volumes = self.volumes.replicated_volumes(view);
+        if !has_had_second_host(view, self.env.me) {
+            for volume in volumes.iter_mut().filter(|volume| volume.desired_copies > 0) {
+                let term = view.writer_terms().get(&volume.volume);
+                volume.awaits_second_host =
+                    term.is_some_and(|term| term.writer == self.env.me && !term.missing);
+            }
+        }
+        volumes
     }
 
     /// Copies the state needed for what-if plans. Takes time linear in the number of claims.

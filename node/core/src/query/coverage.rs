@@ -1,4 +1,4 @@
-//! What is not protected: the volumes that no backup target covers, and the hint about missing targets.
+//! What is not protected: the volumes that no backup target covers, and the hint about what a new cluster lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,7 +52,7 @@ impl Node {
         uncovered.into_values().collect()
     }
 
-    /// Says which kinds of target a cluster with replicated volumes lacks, unless an operator has dismissed the hint.
+    /// Says what a cluster with replicated volumes lacks to protect them, unless an operator has dismissed the hint.
     pub fn protection_hint(&self) -> Option<String> {
         let view = &self.env.view;
         let is_dismissed = hint_key().exists(view.registers());
@@ -60,19 +60,20 @@ impl Node {
             return None;
         }
         let mut gaps = Vec::new();
+        if self.replicated_volumes().iter().any(|volume| volume.awaits_second_host) {
+            gaps.push("the volumes have no standby copies until there is a second host (`shoal node add`)");
+        }
         if self.backup_targets().is_empty() {
             gaps.push("the replicated volumes have no backups (`shoal backup target add`)");
         }
         if self.notification_targets().is_empty() {
             gaps.push("nobody is notified of outages and lost writes (`shoal notify add`)");
         }
-        if gaps.is_empty() {
-            return None;
-        }
-        Some(format!(
-            "{}. To hide this hint, run `shoal status --dismiss hint`",
-            gaps.join(", and ")
-        ))
+        let list = match gaps.split_last()? {
+            (only, []) => (*only).to_owned(),
+            (last, others) => format!("{}, and {last}", others.join(", ")),
+        };
+        Some(format!("{list}. To hide this hint, run `shoal status --dismiss hint`"))
     }
 }
 

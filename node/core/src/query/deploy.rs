@@ -187,7 +187,9 @@ fn may_fence(view: &View, old: Option<&Service>, new: &ServiceSpec) -> bool {
     let mut partners = groups
         .flat_map(|group| &group.services)
         .filter(|id| old.is_none_or(|old| old.id != **id))
-        .filter_map(|id| view.services().get(*id));
+        .filter_map(|id| view.services().get(*id))
+        // The label of a predeploy job is not the user's.
+        .filter(|partner| partner.origin.is_none());
     // Without a majority, a new label would stop the service.
     let keeps_running =
         view.members().has_majority() || old.and_then(chosen) == Some(Partition::Fenced);

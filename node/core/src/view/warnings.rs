@@ -153,21 +153,32 @@ impl View {
         }
     }
 
-    /// Warns of services that became `available` by default in a small cluster, which has grown since.
-    fn unfenced_warning(&self) -> Option<String> {
-        let is_chosen = |service: &Service| service.submitted.label(PARTITION_LABEL).is_some();
+    /// The services with standby copies that became `available` in a small cluster, without anybody's choice.
+    pub(crate) fn services_unfenced_by_default(&self) -> impl Iterator<Item = &Service> {
+        // A derived service, such as a predeploy job, has a label that is not the user's.
+        let is_chosen = |service: &Service| {
+            service.origin.is_none() && service.submitted.label(PARTITION_LABEL).is_some()
+        };
         // A label on any service that shares the volumes counts as a choice.
-        let has_default_policy = |service: &Service| {
+        let has_default_policy = move |service: &Service| {
             let members = service.groups.values().flat_map(|group| &group.services);
             !members.filter_map(|id| self.services().get(*id)).any(is_chosen)
         };
-        let unfenced_services = self.replicating_services().filter(|(service, spec)| {
-            spec.partition == Partition::Available && has_default_policy(service)
+        let unfenced = self.replicating_services().filter(move |(service, spec)| {
+            spec.partition == Partition::Available
+                && service.origin.is_none()
+                && has_default_policy(service)
         });
+        unfenced.map(|(service, _)| service)
+    }
+
+    /// Warns of services that became `available` by default in a small cluster, which has grown since.
+    fn unfenced_warning(&self) -> Option<String> {
         if self.members().count() < 3 {
             return None;
         }
-        let services = names(unfenced_services)?;
+        let unfenced = self.services_unfenced_by_default();
+        let services = names(unfenced.filter_map(|service| Some((service, service.active()?))))?;
         Some(format!(
             "services {services} were created with fewer than three hosts, so both sides of a network partition would write their volumes. Set the label {PARTITION_LABEL}=fenced on each to allow one writer, or {PARTITION_LABEL}=available to keep this"
         ))

@@ -293,6 +293,7 @@ impl Volumes {
                 .mounted_group(&term.volume)
                 .filter(|group| !awaits_first_start(view, group))
                 .map_or(0, |group| group.copies),
+            awaits_second_host: false,
             policy: view
                 .services()
                 .mounted_group(&term.volume)

@@ -16,6 +16,7 @@ mod conflict_copies;
 mod coverage;
 mod finished_work;
 mod floating;
+mod growth;
 mod harness;
 mod host;
 mod host_subnets;

@@ -19,7 +19,7 @@ fn spec(mode: &str, mounts: Value) -> Value {
 }
 
 /// Restores the host's records on another host, a day later.
-fn restore(old: Host) -> Host {
+pub(crate) fn restore(old: Host) -> Host {
     let records = old.disk.into_values().collect();
     let records =
         shoal_core::restored_records(records, id(1), &RedactedBytes::default(), now(DAY).wall)

@@ -248,6 +248,8 @@ pub struct WriterTermInfo {
     pub usable: BTreeSet<NodeId>,
     /// The number of standby copies that its services ask for; 0 if no service mounts it.
     pub desired_copies: u32,
+    /// It lacks its standby copies only because the cluster has never had a second host.
+    pub awaits_second_host: bool,
     pub policy: VolumePolicy,
 }
 

@@ -189,8 +189,11 @@ pub enum Command {
     EndMaintenancePage {
         stack: String,
     },
-    /// Hide the hint about missing backup and notification targets on all nodes.
+    /// Hide the hint about missing standby copies, backups and notification targets on all nodes.
     DismissHint,
+    /// Fence the services that are `available` only because they were created with fewer than three hosts, as far as that is
+    /// safe now.
+    FenceServices,
     /// Open the HTTP ingress and the published TCP ports to IPv6 clients, or close them.
     SetIpv6Ingress {
         is_enabled: bool,
@@ -277,6 +280,7 @@ impl Command {
             | Self::Notification(_)
             | Self::Operation(_)
             | Self::DismissHint
+            | Self::FenceServices
             | Self::SetIpv6Ingress { .. }
             | Self::BackupTarget(_)
             | Self::BackupResult { .. }

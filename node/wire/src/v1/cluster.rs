@@ -230,6 +230,8 @@ responses! {
         pub problem: Option<String>,
         /// Why no standby copy could take over, although the volume should have one.
         pub unprotected: Option<String>,
+        /// It has no standby copy because the cluster has never had a second host, which is no outage.
+        pub awaits_second_host: bool,
         /// How the latest round found the changes: `scan` or `snapshots`.
         pub method: Option<String>,
         /// How long that round froze the containers.

@@ -144,6 +144,11 @@ impl World {
         self.observe_bundled_write(ix, name);
     }
 
+    /// Makes the checks judge later writes by the partition policies that are stored now.
+    pub fn reread_partition_policies(&mut self) {
+        self.writes.fenced.clear();
+    }
+
     /// Whether the service is fenced, by its label or by the policy chosen at its creation.
     fn is_fenced(&mut self, service: ServiceId) -> bool {
         if let Some(known) = self.writes.fenced.get(&service) {

@@ -152,35 +152,48 @@ impl Cluster {
         self.cores.clear();
         self.stopped = members.to_vec();
         for &me in members {
-            let mut init = NodeInit {
-                me,
-                cluster: ClusterId(99),
-                cell: CellId(0),
-                incarnation: Incarnation(1),
-                profile: profile(me),
-                wireguard: None,
-                settings: Settings::lan(),
-                records: members.iter().copied().map(admission).collect(),
-                seed: u64::try_from(me.0 >> 64).unwrap(),
-                now: self.now,
-            };
-            if self.older == Some(me) {
-                init.profile.protocol_version = 16;
-                init.profile.started = Wall(START.0 - 1);
-            }
-            if self.arm64 == Some(me) {
-                init.profile.arch = "aarch64".to_owned();
-            }
-            let (core, effects) = Node::new(init, Box::new(Unsigned));
-            self.cores.insert(me, core);
-            self.run_effects(me, effects);
-            self.connect(me);
+            self.start(me, members);
         }
         self.run_until("the initial sync", |cluster| !cluster.cores.values().any(Node::is_syncing));
         self.settle();
     }
 
     /// The core whose API is served.
+    /// Starts a further member, and waits until the others list it as alive.
+    pub(crate) fn join(&mut self, member: NodeId) {
+        self.start(member, &Vec::from_iter(self.cores.keys().copied().chain([member])));
+        self.run_until("the new member", |cluster| {
+            let members = cluster.core().members();
+            members.iter().any(|one| one.id == member && one.state == MemberState::Alive)
+        });
+    }
+
+    fn start(&mut self, me: NodeId, members: &[NodeId]) {
+        let mut init = NodeInit {
+            me,
+            cluster: ClusterId(99),
+            cell: CellId(0),
+            incarnation: Incarnation(1),
+            profile: profile(me),
+            wireguard: None,
+            settings: Settings::lan(),
+            records: members.iter().copied().map(admission).collect(),
+            seed: u64::try_from(me.0 >> 64).unwrap(),
+            now: self.now,
+        };
+        if self.older == Some(me) {
+            init.profile.protocol_version = 16;
+            init.profile.started = Wall(START.0 - 1);
+        }
+        if self.arm64 == Some(me) {
+            init.profile.arch = "aarch64".to_owned();
+        }
+        let (core, effects) = Node::new(init, Box::new(Unsigned));
+        self.cores.insert(me, core);
+        self.run_effects(me, effects);
+        self.connect(me);
+    }
+
     pub(crate) fn core(&self) -> &Node {
         &self.cores[&ALPHA]
     }
