@@ -2,8 +2,9 @@
 //!
 //! The table of settings and the page of [`options`] are built from clap's model instead of its help output, which depends on
 //! the terminal width and on the values of environment variables. [`sources`] generates the tables of labels and metrics, and
-//! [`compose_keys`] those of Compose's keys.
+//! [`compose_keys`] those of Compose's keys. [`budget`] limits how much there is to document.
 
+mod budget;
 mod compose_keys;
 mod options;
 mod sources;

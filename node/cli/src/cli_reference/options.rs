@@ -19,7 +19,7 @@ fn escape(text: &str) -> String {
 }
 
 /// Returns all commands below `command`, each followed by its subcommands, with paths such as `target add`.
-fn descendants(command: &Command) -> Vec<(String, &Command)> {
+pub(super) fn descendants(command: &Command) -> Vec<(String, &Command)> {
     let mut all = Vec::new();
     for subcommand in visible_subcommands(command) {
         let name = subcommand.get_name();
@@ -65,12 +65,17 @@ fn describe_argument(arg: &Arg) -> String {
     text
 }
 
-/// Renders the table of the command's own arguments, or of the global ones. It is empty if there are none.
-fn render_arguments(command: &Command, is_global: bool) -> String {
-    let mut listed = Vec::from_iter(command.get_arguments().filter(|arg| {
+/// The visible arguments of the command itself, or the global ones.
+pub(super) fn listed_arguments(command: &Command, is_global: bool) -> impl Iterator<Item = &Arg> {
+    command.get_arguments().filter(move |arg| {
         let is_built_in = matches!(arg.get_action(), ArgAction::Help | ArgAction::Version);
         !is_built_in && !arg.is_hide_set() && arg.is_global_set() == is_global
-    }));
+    })
+}
+
+/// Renders the table of the command's own arguments, or of the global ones. It is empty if there are none.
+fn render_arguments(command: &Command, is_global: bool) -> String {
+    let mut listed = Vec::from_iter(listed_arguments(command, is_global));
     if listed.is_empty() {
         return String::new();
     }

@@ -117,6 +117,16 @@ fn label_table(code: &str, kind: &str) -> String {
     table("Label", rows.into_iter())
 }
 
+fn code_with_labels() -> String {
+    ["node", "placement"].map(|dir| product_code(&repository().join(dir))).concat()
+}
+
+/// The number of labels in the tables of labels.md.
+pub(super) fn count_labels() -> usize {
+    let code = code_with_labels();
+    LABEL_TABLES.iter().map(|kind| label_table(&code, kind).matches("\n| `").count()).sum()
+}
+
 #[test]
 fn the_tables_of_metrics_match_their_help_texts() {
     let prefixes = ["shoal_", "process_"];
@@ -145,7 +155,7 @@ fn the_tables_of_metrics_match_their_help_texts() {
 #[test]
 fn the_tables_of_labels_match_the_comments_of_their_constants() {
     let prefixes = ["shoal.", "io.shoal."];
-    let code = ["node", "placement"].map(|dir| product_code(&repository().join(dir))).concat();
+    let code = code_with_labels();
     assert_current("labels.md", &LABEL_TABLES.map(|kind| label_table(&code, kind)));
     assert_current(INTERNAL_LABELS_PAGE, &[label_table(&code, "Internal")]);
 
