@@ -90,7 +90,7 @@ fn joining_the_only_host_does_not_freeze_its_database() {
     }
 }
 
-/// Creates a database on one host, adds two, and asks to fence it until the node agrees. Its writer must hardly notice.
+/// Creates a database on one host, adds two, and asks to fence it until the node agrees. Its writer is never frozen.
 fn grow_and_fence(seed: u64) -> Run {
     let mut run = Run::new(&RunSpec { spare: 2, ..RunSpec::plain(seed, 3) }, real());
     run.pass(Span::secs(10));
@@ -111,7 +111,7 @@ fn grow_and_fence(seed: u64) -> Run {
             frozen += Span::ms(10);
         }
     }
-    assert!(frozen <= Span::ms(50), "seed {seed}: frozen for {frozen:?}");
+    assert_eq!(frozen, Span::ZERO, "seed {seed}");
     assert_eq!(Vec::from_iter(run.core(h(0)).tasks().iter().map(TaskInfo::id)), [task]);
     run.world.reread_partition_policies();
     run

@@ -75,6 +75,8 @@ pub(crate) struct LeaseState {
     extension: LeaseExtension,
     /// In a minority: when the tasks of fenced services must be gone.
     stop_deadline: Option<Instant>,
+    /// By volume that has just become fenced: until when its containers run without their first grant.
+    first_grant_deadlines: BTreeMap<String, Instant>,
 }
 
 /// A volume that local tasks write or are about to write.
@@ -192,10 +194,28 @@ impl Volumes {
         self.stale |= std::mem::replace(&mut leases.waits_with_majority, waits) != waits;
     }
 
+    /// Gives the running writer of a volume that becomes fenced the time of one lease to obtain its first. It would otherwise be frozen
+    /// at once, and thawed only after a check of all its files.
+    fn note_new_fencing(&mut self, env: &Env, uses: &BTreeMap<String, VolumeUse>, at: Instant) {
+        let LeaseState { last_reported, first_grant_deadlines, .. } = &mut self.leases;
+        first_grant_deadlines.retain(|_, deadline| at < *deadline);
+        for (volume, used) in uses {
+            if used.is_fenced
+                && last_reported.get(volume).is_some_and(|lease| !lease.can_expire())
+                && !used.containers.is_empty()
+                && env.view.writer_terms().get(volume).is_some_and(|term| term.writer == env.me)
+            {
+                let deadline = at + env.view.shortest_timeouts().lease_hold;
+                first_grant_deadlines.insert(volume.clone(), deadline);
+            }
+        }
+    }
+
     /// The lease that the driver must enforce for a volume. One that is not fenced never expires.
     fn lease_for(&self, view: &View, volume: &str, used: VolumeUse) -> Lease {
         let until = if used.is_fenced {
-            self.lease_expiry(view, WriterTerm::key(volume).id)
+            let deadline = self.leases.first_grant_deadlines.get(volume).copied();
+            self.lease_expiry(view, WriterTerm::key(volume).id).max(deadline.unwrap_or_default())
         } else {
             Instant(u64::MAX)
         };
@@ -363,6 +383,7 @@ impl VolumeReconciler<'_> {
         if is_due || change.has_new || !change.released.is_empty() {
             self.request_leases(&needed, &change.released, now.at);
         }
+        self.volumes.note_new_fencing(self.env, &uses, now.at);
         self.report_leases(uses, deadline);
     }
 
