@@ -139,6 +139,10 @@ pub(crate) async fn run_while_stopped(
         Ok((Err(error), _)) => {
             (Ending::Unchanged, error.failure, "The services are starting again".to_owned())
         }
+        // The command that has taken over needs the services to stay stopped.
+        Err(failure) if interrupt::shield(tracker.check_lease()).await.is_err() => {
+            return Err(failure);
+        }
         Err(failure) => {
             (Ending::Unfinished, failure, format!("To start the services again, run {remedy}"))
         }

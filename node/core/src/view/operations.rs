@@ -63,9 +63,12 @@ impl View {
     /// unfinished restore has stopped accepts the data as it is.
     pub(crate) fn is_suspending(&self, record: &OperationRecord, wall: Wall) -> bool {
         let operation = &record.operation;
+        // A service that was removed would start on that data when it is deployed again.
+        let is_removed = |name: &String| self.services().iter().all(|it| it.name() != name);
         RestoreScope::of(operation).is_some()
             && (record.is_running(wall)
                 || operation.stopped.is_empty()
+                || operation.stopped.keys().all(is_removed)
                 || !self.still_stopped(operation).is_empty())
     }
 
@@ -96,9 +99,18 @@ impl View {
         records
     }
 
-    /// Whether the operation restores the stack, or [`concerns`] one of its services.
+    /// Whether the operation restores the stack, a volume that the stack has left behind, or [`concerns`] one of its services.
     pub(crate) fn concerns_stack(&self, operation: &Operation, stack: &str) -> bool {
-        RestoreScope::of(operation) == Some(RestoreScope::Stack(stack))
+        let is_left_behind = |volume: &str| {
+            volume.strip_prefix(stack).is_some_and(|rest| rest.starts_with('_'))
+                && !self.services().iter().any(|service| depends_on(service, volume))
+        };
+        let is_restored = match RestoreScope::of(operation) {
+            Some(RestoreScope::Stack(name)) => name == stack,
+            Some(RestoreScope::Volume(name)) => is_left_behind(name),
+            None => false,
+        };
+        is_restored
             || self.services().iter().any(|service| {
                 service.submitted.stack() == Some(stack) && concerns(operation, service)
             })

@@ -143,6 +143,21 @@ fn no_release_begins_during_a_restore_and_only_a_removal_after_its_failure() {
 }
 
 #[test]
+fn neither_a_removal_nor_a_return_to_compose_gets_around_a_failed_restore() {
+    let mut host = Host::new(&service("shop_db", "shop", "shop_rows"));
+    let restore = operation(Operation::restore_name("shop_rows"), "shop_rows", &["shop_db"]);
+    begin(&mut host, &restore);
+    scale(&mut host, 0);
+    end(&mut host, &restore, Ending::Unfinished);
+    let reply = begin(&mut host, &operation("to-compose:shop".into(), "shop", &[]));
+    assert!(reply.contains("is unfinished"), "{reply}");
+    let id = host.node.find_service("shop_db").unwrap().id;
+    host.command(Command::RemoveService { id });
+    assert!(begin_release(&mut host, "shop", "/shop").contains("is unfinished"));
+    assert_eq!(begin_release(&mut host, "sho", "/sho"), "done");
+}
+
+#[test]
 fn no_restore_begins_during_a_release_of_its_stack() {
     for restore in [restore_of_stack(&[]), restore_of_volume("rows")] {
         let mut host = shop();
