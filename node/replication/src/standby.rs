@@ -372,7 +372,10 @@ impl Group {
         let reuses_data = self.standby.reuse.take_announcement() && self.can_reuse(&inspection);
         // A fill would overwrite the only copies of volumes that have just joined a bundle.
         let is_copied = self.assignment.as_ref().is_some_and(|assignment| assignment.copied);
-        let is_valid = position.is_some() || is_kept && inspection.has_separate_copies(is_copied);
+        // Without the space for a catch-up, however, it is the only way to get a current copy again.
+        let keeps_copies = is_kept && self.standby.no_space_step == 0;
+        let is_valid =
+            position.is_some() || keeps_copies && inspection.has_separate_copies(is_copied);
         let request = self.subscription(source, is_valid || reuses_data, context.now.at);
         let stream = StreamId(context.next_id());
         let link = Link::new(stream, self.is_older(source), position, context.now.at);

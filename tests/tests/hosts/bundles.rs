@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use tests::{Testbed, require, secs, wait_for};
@@ -46,6 +46,45 @@ volumes:
   rows:
   uploads:
 "#;
+
+/// A later deploy adds this service, which fills its new volume at once.
+const SEARCH: &str = r#"
+services:
+  search:
+    image: shoal/busybox:1
+    command: [sh, -c, '[ -e /data/index ] || { head -c 40000000 /dev/urandom >/data/index; md5sum /data/index >/data/sum; sync; }; sleep 1d']
+    stop_signal: SIGKILL
+    volumes: ["index:/data"]
+volumes:
+  index:
+"#;
+
+#[test]
+fn a_volume_that_is_added_to_a_running_stack_fails_over_with_it() -> Result<()> {
+    let mut bed = Testbed::cluster(HOSTS.len())?;
+    let project = bed.directory().join("shop");
+    fs::create_dir(&project)?;
+    fs::write(project.join("compose.yaml"), COMPOSE)?;
+    run(&bed, "shoal deploy -y", "+ bundle: db and web run on one host")?;
+    wait_volume_replicated(&bed, "shop_db", "shop_rows")?;
+    let database = bed.running("shop_db").ids();
+    fs::write(project.join("compose.override.yaml"), SEARCH)?;
+    run(&bed, "shoal deploy -y", "the bundle gets a new volume")?;
+    let check = "md5sum -c /data/sum";
+    read_names(&bed, "shop_search", check)?;
+    ensure!(bed.running("shop_db").ids() == database, "the deploy has restarted the database");
+    let written = Instant::now();
+    wait_for("a round after the index was written", TIMEOUT, || {
+        let (waited, volumes) = (written.elapsed(), bed.host(0).shoal_json(["volume", "ls"])?);
+        let age = volumes[0]["copies"][0]["age_ms"].as_u64().context("no copy")?;
+        require(Duration::from_millis(age) + secs(1) < waited, volumes.to_string())
+    })?;
+    let sum = read_names(&bed, "shop_search", "cat /data/sum")?;
+    crash_and_check(&mut bed, "shop")?;
+    read_names(&bed, "shop_search", check)?;
+    ensure!(read_names(&bed, "shop_search", "cat /data/sum")? == sum, "the index was lost");
+    bed.done()
+}
 
 #[test]
 fn every_recorded_file_outlasts_twenty_crashes_and_a_join() -> Result<()> {

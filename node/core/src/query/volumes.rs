@@ -118,6 +118,11 @@ impl VolumeCatalog {
 }
 
 impl Node {
+    /// The volumes that are replicated together with this one, including it. Empty if it is replicated alone.
+    pub fn bundled_volumes(&self, volume: &str) -> Vec<String> {
+        self.env.view.writer_terms().get(volume).map(|term| term.group.clone()).unwrap_or_default()
+    }
+
     /// The size in bytes that a replicated volume's services ask for. The volume may not exist yet.
     pub fn volume_size(&self, volume: &str) -> Option<u64> {
         let mut users = self.env.view.services().volume_users();

@@ -19,6 +19,7 @@ use shoal_model::spec::volume_size::SIZE;
 use shoal_model::spec::volumes::{is_partial_copy, refuse_partial_copy};
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
+use shoal_volume_sync::{Copy, Mark};
 use tokio::time::{Instant, sleep};
 use tracing::{debug, info};
 
@@ -119,6 +120,7 @@ impl VolumeAdmin {
     }
 
     pub(super) async fn force_promote(&self, volume: &str) -> Result<(), Failure> {
+        self.check_partners_are_here(volume).await?;
         self.core.command(Command::TakeVolume { name: volume.to_owned() }).await?;
         if self.await_takeover(volume, None).await {
             return Ok(());
@@ -128,6 +130,30 @@ impl VolumeAdmin {
             self.host_name().await,
             PROMOTION_TIMEOUT.as_secs()
         )))
+    }
+
+    /// Fails if this host has a standby copy of the volume, but none of another in its bundle. That one may have to start empty, so the
+    /// operator has to name it.
+    async fn check_partners_are_here(&self, volume: &str) -> Result<(), Failure> {
+        let name = volume.to_owned();
+        let partners = self.core.read(move |node| node.bundled_volumes(&name)).await;
+        let partners = partners.unwrap_or_default();
+        if partners.is_empty() || !matches!(self.read_mark(volume).await?, Some(Mark::Copy(_))) {
+            return Ok(());
+        }
+        for partner in partners {
+            if self.read_mark(&partner).await?.is_none() {
+                return Err(FailureKind::Conflict.because(format!(
+                    "this host has a copy of volume {volume}, but none of {partner} in the same bundle. To take the bundle over anyway, run `shoal volume force-promote {partner}`, which starts that volume empty unless another host has it. Nothing was changed"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    async fn read_mark(&self, volume: &str) -> Result<Option<Mark>, Failure> {
+        let Some(dirs) = self.engine.find(volume).await? else { return Ok(None) };
+        Ok(blocking(move || Copy::mark_of(&dirs.metadata).map_err(|e| e.to_string())).await?)
     }
 
     /// Fails if a container on this host can write to the volume. Tasks that are already stopping are waited for.
