@@ -23,6 +23,8 @@ use crate::output::{print_line, print_wrapped};
 
 /// The files that the engine puts into a container, and the directories for sockets and process ids.
 const RUNTIME_PATHS: [&str; 4] = ["/sbin/docker-init", "/usr/sbin/docker-init", "/run", "/var/run"];
+/// The engine lists such a directory as changed even if the files in it are gone.
+const TEMPORARY_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
 const MAX_LISTED_FILES: usize = 5;
 
 pub(super) struct OldProject {
@@ -384,6 +386,7 @@ fn own_files<'c>(changes: &'c [Change], mount_targets: &[&str]) -> Vec<&'c str> 
         let path = Path::new(&change.path);
         change.kind != Change::DELETED
             && !parents.contains(path)
+            && !TEMPORARY_DIRECTORIES.contains(&change.path.as_str())
             && !mount_targets.iter().any(|target| path == Path::new(target))
             && !RUNTIME_PATHS.iter().any(|runtime| path.starts_with(runtime))
     };
@@ -411,6 +414,8 @@ mod tests {
             ("/www/setup.php", 2),
             ("/tmp", 0),
             ("/tmp/queue", 1),
+            ("/var", 0),
+            ("/var/tmp", 0),
         ];
         let changes = changes.map(|(path, kind)| Change { path: path.to_owned(), kind });
         assert_eq!(

@@ -103,7 +103,7 @@ impl FoundVolumes {
         Ok(())
     }
 
-    /// Like [`Self::delete`], without waiting for the copies on other hosts.
+    /// Like [`Self::delete`] for volumes whose data is kept elsewhere. It reports no deletion, and does not wait for other hosts.
     pub(crate) async fn request_deletion(&self, client: &Client) -> Outcome {
         let unused = Vec::from_iter(self.unclaimed());
         try_each(&unused, async |volume| volume.delete(client).await).await
@@ -111,8 +111,13 @@ impl FoundVolumes {
 
     /// Deletes the volumes that nothing else claims.
     pub(crate) async fn delete(&self, client: &Client) -> Outcome {
-        self.request_deletion(client).await?;
         let unused = Vec::from_iter(self.unclaimed());
+        try_each(&unused, async |volume| {
+            volume.delete(client).await?;
+            note(format!("deleted volume {}", volume.name));
+            Ok(())
+        })
+        .await?;
         let names = unused.iter().map(|volume| volume.name.clone()).collect();
         let holders = unused.iter().flat_map(|volume| &volume.hosts).map(|(id, _)| id.as_str());
         let ask = async || ask_hosts(client, "", &names).await;
@@ -203,7 +208,6 @@ impl FoundVolume {
                 }
             }
         }
-        note(format!("deleted volume {}", self.name));
         Ok(())
     }
 

@@ -54,7 +54,12 @@ impl Destination<'_> {
                 continue;
             }
             let pinned = &spec.container().image;
-            match (self.find_id(pinned).await?, self.find_id(&tag).await?) {
+            let own = match (self.find_id(pinned).await?, pinned.split_once('@')) {
+                // An image that no registry has is pinned by its id.
+                (None, Some((_, id))) => self.find_id(id).await?,
+                (found, _) => found,
+            };
+            match (own, self.find_id(&tag).await?) {
                 (Some(id), None) => missing.push(MissingTag { id, tag }),
                 (own, Some(tagged)) if own.as_ref() != Some(&tagged) => print_wrapped(
                     "warning: ",
