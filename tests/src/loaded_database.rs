@@ -57,6 +57,10 @@ impl LoadedDatabase {
         bed.host(0).docker_by_shoal_with(&arguments).map(drop)
     }
 
+    pub(crate) fn log_directory(&self) -> &Path {
+        &self.log_directory
+    }
+
     /// The value of `--mount` that puts the logs at `/log`.
     pub fn log_mount(&self) -> String {
         format!("type=bind,source={},target=/log", self.log_directory.display())

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 
 use super::clock;
+use super::schedule::DATABASES;
 use crate::wait::secs;
 
 /// The job runs every minute, and a busy machine or a fault may cost one run.
@@ -22,9 +23,9 @@ pub(super) struct Tolerance {
     /// The number of other failed requests. A connection does not follow the floating address to another host.
     pub broken_connections: usize,
     /// The period whose transactions each database may lose.
-    pub losing: [Range<Duration>; 2],
+    pub losing: [Range<Duration>; DATABASES],
     /// Whether each database may get a new container.
-    pub may_restart: [bool; 2],
+    pub may_restart: [bool; DATABASES],
 }
 
 pub(super) fn judge_requests(errors: &[(Duration, String)], tolerance: &Tolerance) -> Result<()> {

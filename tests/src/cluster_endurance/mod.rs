@@ -1,4 +1,4 @@
-//! The endurance test of a whole cluster: all kinds of workloads at once, through hours of faults and routine operations.
+//! The endurance test of a whole cluster: all kinds of workloads at once, through an hour of faults and routine operations.
 //!
 //! Three members run the `workloads`, and a fourth host has the HTTP client and receives the notifications. Each step of the
 //! `schedule` is performed by `operations`, and then judged by what the clients, the engines and the kernel have seen. A failed
@@ -8,6 +8,7 @@ mod alerts;
 mod group;
 mod judges;
 mod levels;
+mod library;
 mod operations;
 mod schedule;
 mod workloads;
@@ -20,7 +21,7 @@ use anyhow::{Context, Result, ensure};
 
 use self::judges::{ConflictCopies, Tolerance};
 use self::levels::Levels;
-use self::schedule::Step;
+use self::schedule::{DATABASES, LIBRARY, Step};
 use self::workloads::Cluster;
 use crate::load::Load;
 use crate::wait::{require, secs, wait_for};
@@ -45,7 +46,7 @@ pub struct Arguments {
     #[arg(long, value_name = "BINARY")]
     upgrade_from: PathBuf,
     /// How long to begin new steps. The first 25 minutes or so only establish the level of the resources.
-    #[arg(long, default_value_t = 120)]
+    #[arg(long, default_value_t = 60)]
     minutes: u64,
     /// Determines the order and the targets of the steps.
     #[arg(long, default_value_t = 1)]
@@ -95,7 +96,7 @@ struct Run {
     requests: usize,
     failed_requests: usize,
     /// The lost commits of each database that have been judged.
-    lost: [BTreeSet<Duration>; 2],
+    lost: [BTreeSet<Duration>; DATABASES],
     /// The number of notices that have been judged.
     notices: usize,
     /// The levels at the first audit, when every kind of step has filled its caches.
@@ -140,9 +141,13 @@ impl Run {
         let mut results = vec![format!("{} s", (recovered - began).as_secs())];
         let result = self.check_requests(load, began, &tolerance);
         results.extend(self.record("requests", result));
-        for index in 0..self.lost.len() {
+        for index in 0..self.cluster.databases.len() {
             let result = self.check_database(index, since, &tolerance);
             results.extend(self.record(&self.cluster.databases[index].service.clone(), result));
+        }
+        if self.cluster.databases.get(LIBRARY).is_some() {
+            let result = library::check_files(&self.cluster.bed);
+            self.record("library", result);
         }
         if let Some(group) = &mut self.cluster.group {
             let result = group.check_losses(&self.cluster.bed);

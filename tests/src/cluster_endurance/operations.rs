@@ -7,11 +7,11 @@ use anyhow::{Context, Result};
 
 use super::group::Group;
 use super::judges::Tolerance;
-use super::schedule::{POSTGRES, SQLITE, Step, Target};
+use super::schedule::{DATABASES, LIBRARY, POSTGRES, SQLITE, Step, Target};
 use super::workloads::Cluster;
-use super::{ALL_MEMBERS, CLIENT, LONG_LIVED, TIMEOUT, alerts};
+use super::{ALL_MEMBERS, CLIENT, LONG_LIVED, TIMEOUT, alerts, library};
 use crate::engine_proxy::EngineFault;
-use crate::loaded_database::CRASH_WINDOW;
+use crate::loaded_database::{CRASH_WINDOW, LoadedDatabase};
 use crate::wait::{require, secs, wait_for};
 use crate::watch::now;
 
@@ -33,6 +33,7 @@ impl Cluster {
         let find = |target| match target {
             Target::Postgres => self.databases[POSTGRES].database(&self.bed).host(),
             Target::Sqlite => self.databases[SQLITE].database(&self.bed).host(),
+            Target::Library => self.database(LIBRARY)?.database(&self.bed).host(),
             Target::Address => self.holder_among(&ALL_MEMBERS),
         };
         Ok(match step {
@@ -94,6 +95,13 @@ impl Cluster {
                 self.group = Some(Group::create(&self.bed)?);
                 Ok(())
             }
+            Step::Adopt => {
+                tolerance.may_restart[LIBRARY] = true;
+                // The next crash must be able to hit its host.
+                self.workstation.host = LONG_LIVED + 1;
+                self.databases.push(library::adopt(&self.bed, &self.workstation)?);
+                Ok(())
+            }
             Step::UpdateGroup => self.group.as_ref().context("there is no group")?.update(&self.bed),
             Step::Release => self.release(),
             Step::FailedRelease => {
@@ -115,8 +123,13 @@ impl Cluster {
             Step::Backup => self.play("$ shoal backup run; shoal backup verify\nintact"),
             Step::Restore(index) => {
                 tolerance.may_restart[index] = true;
-                let (oldest, volume) = (now() - MAX_BACKUP_AGE, self.databases[index].main_volume());
-                let restored = self.play(&format!("$ shoal volume restore {volume} --stop"));
+                let (oldest, volume) = (now() - MAX_BACKUP_AGE, self.database(index)?.main_volume());
+                let restored = if index == LIBRARY {
+                    // The restore of a volume would leave the photos as they are.
+                    self.play("$ shoal restore --stack library --yes")
+                } else {
+                    self.play(&format!("$ shoal volume restore {volume} --stop"))
+                };
                 tolerance.losing[index] = oldest..now();
                 restored
             }
@@ -128,7 +141,7 @@ impl Cluster {
                 self.bed.heal()
             }
             Step::Outage => {
-                (tolerance.is_fault, tolerance.may_restart) = (true, [true; 2]);
+                (tolerance.is_fault, tolerance.may_restart) = (true, [true; DATABASES]);
                 tolerance.failing = now()..Duration::MAX;
                 self.bed.crash_together(&ALL_MEMBERS)?;
                 self.bed.restart_together(&ALL_MEMBERS)
@@ -206,10 +219,16 @@ impl Cluster {
         self.bed.restart(host)
     }
 
+    fn database(&self, index: usize) -> Result<&LoadedDatabase> {
+        self.databases.get(index).context("the library has not been adopted")
+    }
+
     /// Returns whether each database runs on this host.
-    fn databases_on(&self, host: usize) -> Result<[bool; 2]> {
-        let is_on =
-            |index: usize| self.databases[index].database(&self.bed).host().map(|on| on == host);
-        Ok([is_on(POSTGRES)?, is_on(SQLITE)?])
+    fn databases_on(&self, host: usize) -> Result<[bool; DATABASES]> {
+        let mut all = [false; DATABASES];
+        for (is_on, loaded) in all.iter_mut().zip(&self.databases) {
+            *is_on = loaded.database(&self.bed).host()? == host;
+        }
+        Ok(all)
     }
 }

@@ -1,6 +1,6 @@
 //! The steps of a run, in an order that depends only on the seed.
 //!
-//! The upgrade comes first. After it, each round has every operation and every fault in a random order, and ends with an audit.
+//! The upgrade and the adoption come first. After them, each round has every operation and every fault in a random order, and ends with an audit.
 
 use rand::SeedableRng;
 use rand::seq::SliceRandom;
@@ -9,12 +9,15 @@ use rand_chacha::ChaCha8Rng;
 /// The indices of the databases.
 pub(super) const POSTGRES: usize = 0;
 pub(super) const SQLITE: usize = 1;
+pub(super) const LIBRARY: usize = 2;
+pub(super) const DATABASES: usize = 3;
 
 /// Selects a host by what it is doing when the step begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Target {
     Postgres,
     Sqlite,
+    Library,
     Address,
 }
 
@@ -22,8 +25,9 @@ pub(super) enum Target {
 pub(super) enum Step {
     /// shoal is restarted on this host, with the binary under test.
     Upgrade(usize),
-    /// The older version has no groups, so this follows the upgrade.
     CreateGroup,
+    /// The library starts under Compose, and is adopted. The older version has no bundles, so this follows the upgrade.
+    Adopt,
     UpdateGroup,
     Release,
     /// The new version exits at once, so the deploy has to go back.
@@ -59,11 +63,14 @@ pub(super) enum Step {
 pub(super) fn draw(seed: u64) -> impl Iterator<Item = Step> {
     // The outage restarts every process, so a later one would hide leaks.
     let beginning = [
+        Step::CreateGroup,
         Step::Upgrade(1),
         Step::Drain(Target::Postgres),
         Step::Upgrade(0),
         Step::Upgrade(2),
-        Step::CreateGroup,
+        Step::Adopt,
+        Step::Crash(Target::Library),
+        Step::Backup,
         Step::Release,
         Step::HelmUpgrade,
         Step::Outage,
@@ -81,6 +88,7 @@ fn draw_round(round: usize, random: &mut ChaCha8Rng) -> Vec<Step> {
         Step::HelmRollback,
         Step::Backup,
         Step::Restore([POSTGRES, SQLITE][round % 2]),
+        Step::Restore(LIBRARY),
         Step::PacketLoss,
         Step::SlowEngine,
         Step::UpdateGroup,
@@ -91,7 +99,7 @@ fn draw_round(round: usize, random: &mut ChaCha8Rng) -> Vec<Step> {
         &[Step::Drain, Step::Drain],
     ];
     for group in groups {
-        let mut targets = [Target::Postgres, Target::Sqlite, Target::Address];
+        let mut targets = [Target::Postgres, Target::Sqlite, Target::Library, Target::Address];
         targets.shuffle(random);
         steps.extend(group.iter().zip(targets).map(|(step, target)| step(target)));
     }

@@ -10,7 +10,8 @@ use serde_json::Value;
 
 use super::alerts::{self, Notice};
 use super::group::Group;
-use super::{ALL_MEMBERS, CLIENT, LONG_LIVED, MEMBERS, TIMEOUT};
+use super::schedule::LIBRARY;
+use super::{ALL_MEMBERS, CLIENT, LONG_LIVED, MEMBERS, TIMEOUT, library};
 use crate::engine_proxy::EngineProxy;
 use crate::host::Power;
 use crate::kubernetes::Workstation;
@@ -56,7 +57,8 @@ $ mkdir ../backups; shoal backup target add nas $(realpath ../backups) --schedul
 pub(super) struct Cluster {
     pub bed: Testbed,
     pub workstation: Workstation,
-    pub databases: [LoadedDatabase; 2],
+    /// That of the library is added by its adoption.
+    pub databases: Vec<LoadedDatabase>,
     pub group: Option<Group>,
     /// Between shoal and the engine of the long-lived host.
     pub proxy: EngineProxy,
@@ -80,7 +82,7 @@ impl Cluster {
         let mut bed = Testbed::with(options)?;
         let proxy = EngineProxy::install(bed.host_mut(LONG_LIVED))?;
         let workstation = Workstation::set_up_on(&mut bed, MEMBERS)?;
-        let databases = [
+        let databases = vec![
             LoadedDatabase::new(&bed, &postgres::POSTGRES, "postgres-")?,
             LoadedDatabase::new(&bed, &sqlite::SQLITE, "sqlite-")?,
         ];
@@ -88,6 +90,7 @@ impl Cluster {
             (loaded.dbms.load_image)(&bed)?;
             loaded.create_service(&bed, RATE, flags)?;
         }
+        (library::MARIADB.load_image)(&bed)?;
         for loaded in &databases {
             loaded.database(&bed).fill(2)?;
         }
@@ -221,6 +224,9 @@ impl Cluster {
         }
         for loaded in &self.databases {
             self.bed.host(0).scale(&loaded.service, 1)?;
+        }
+        if self.databases.get(LIBRARY).is_some() {
+            self.bed.host(0).scale(library::APPLICATION, 1)?;
         }
         self.release()?;
         self.wait_healthy()
