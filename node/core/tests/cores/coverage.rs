@@ -5,6 +5,7 @@ use shoal_model::io::command::Command;
 use shoal_model::io::notifications::{NotificationChange, NotificationSettings};
 
 use crate::backups::{add_target, database};
+use crate::growth::admissions_of;
 use crate::harness::SERVICE;
 use crate::host::Host;
 
@@ -66,6 +67,8 @@ fn the_hint_names_the_missing_targets_until_they_exist_or_it_is_dismissed() {
         deploys: false,
     };
     host.command(Command::Notification(add));
+    assert_eq!(names(&host), [false, false]);
+    host.receive_records(1, admissions_of(1));
     assert_eq!(host.node.protection_hint(), None);
     host.command(Command::Notification(NotificationChange::Remove { name: "ops".into() }));
     assert_eq!(names(&host), [false, true]);

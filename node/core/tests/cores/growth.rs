@@ -1,6 +1,6 @@
 //! A volume without a standby causes an alert only once the cluster has had a second host.
 
-use membership::record::Kind;
+use membership::record::{Key, Kind, Record};
 use serde_json::json;
 use shoal_model::io::command::Command;
 use shoal_model::io::problem::ProblemKind;
@@ -18,10 +18,14 @@ fn has_alert(host: &Host) -> bool {
     !has_hint
 }
 
+pub(crate) fn admissions_of(host: usize) -> Vec<Record> {
+    let mut admissions = records(host + 1, 1);
+    admissions.retain(|record| record.key == Key { kind: Kind::Admission, id: id(host).0 });
+    admissions
+}
+
 fn add_and_remove_host(host: &mut Host) {
-    let mut admissions = records(3, 1);
-    admissions.retain(|record| record.key.kind == Kind::Admission && record.key.id == id(2).0);
-    host.receive_records(2, admissions);
+    host.receive_records(2, admissions_of(2));
     assert!(has_alert(host));
     host.command(Command::RemoveNode { id: id(2), force: true, allow_partition: false });
     assert_eq!(host.replies.last().map(String::as_str), Some("done"));
