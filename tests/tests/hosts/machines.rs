@@ -1,4 +1,4 @@
-//! The README with a release's files, on two virtual machines with their own kernels. The second is arm64.
+//! A release, installed from a laptop on two virtual machines with their own kernels. The second is arm64.
 //!
 //! It covers what namespaces on one kernel cannot: WireGuard, limits under systemd's cgroups, a real shutdown, and a lost page cache.
 //! A run is slow, so it goes on after a failed check where it can, and fails at the end.
@@ -62,7 +62,7 @@ fn a_release_runs_on_virtual_machines_through_a_reboot_and_a_power_cut() -> Resu
     std::os::unix::fs::symlink(release, machines.home().join("dist"))?;
 
     let mut run = Run { machines, is_mixed, failures: Vec::new() };
-    let result = run.follow_readme();
+    let result = run.install_and_fail_over();
     run.record("the run", result);
     let Run { machines, failures, .. } = run;
     if failures.is_empty() {
@@ -85,7 +85,7 @@ struct Run {
 }
 
 impl Run {
-    fn follow_readme(&mut self) -> Result<()> {
+    fn install_and_fail_over(&mut self) -> Result<()> {
         self.install()?;
         let plan = self.deploy()?;
         self.record("placement", self.check_placement(&plan));
