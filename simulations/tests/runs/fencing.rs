@@ -1,5 +1,6 @@
 //! Fencing and leases: faults of cgroups, hosts that join, majorities that change, and mixed timing profiles.
 
+use membership::time::Wall;
 use serde_json::json;
 use shoal_core::Settings;
 use shoal_model::io::answers::TaskInfo;
@@ -101,13 +102,17 @@ fn grow_and_fence(seed: u64) -> Run {
     let task = run.core(h(0)).tasks()[0].id();
     run.world.join(h(1));
     run.world.join(h(2));
+    // The new hosts become voters within about four seconds, and then refuse new leases for five. The seeds begin to ask
+    // before and within that time.
+    run.pass(Span::secs(seed * 2));
     let mut frozen = Span::ZERO;
     for step in 0..3_000 {
         if step % 20 == 0 {
             run.operators.command(&mut run.world, h(0), Command::FenceServices);
         }
         run.pass(Span::ms(10));
-        if run.world.hosts[0].leases.values().any(|expiry| *expiry <= run.world.now) {
+        let has_lease = run.world.hosts[0].leases.values().any(|expiry| *expiry > run.world.now);
+        if !has_lease && run.core(h(0)).node().unfenced_services(Wall(0)).is_empty() {
             frozen += Span::ms(10);
         }
     }
