@@ -70,7 +70,7 @@ pub(crate) enum VolumeCommand {
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Replace the data of a volume and the rest of its bundle with a backup; the previous data is kept as conflict copies
+    /// Replace the data of a volume, and of the others that its services mount, with a backup; the previous data is kept as conflict copies
     ///
     /// Scale the volume's services to 0 first, or pass --stop.
     Restore(Box<VolumeRestoreFlags>),
