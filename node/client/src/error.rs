@@ -175,7 +175,7 @@ pub(crate) fn error_from_response(status: StatusCode, body: &[u8]) -> ClientErro
     let message = if message.starts_with("This node is not a swarm manager") {
         "this is the socket of a Docker engine, not of a shoal node: pass the node's socket with --host (the default is unix:///run/shoal/docker.sock)".to_owned()
     } else if message == "page not found" {
-        "page not found: is this the socket of a shoal node, and does its version support this command?".to_owned()
+        "page not found: is this the socket of a shoal node, and does its version support this command? DOCKER_HOST may name a Docker engine".to_owned()
     } else {
         message
     };

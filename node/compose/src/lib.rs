@@ -94,6 +94,8 @@ pub struct Service {
     pub discards_anonymous_volumes: bool,
     /// The paths of the files that it mounts without `:ro`, and gets as read-only copies.
     pub copied_files: Vec<String>,
+    /// The paths that it mounts with `:ro`, and gets as copies.
+    pub read_only_copies: Vec<String>,
     /// The names in its `x-shoal.domain`.
     pub domains: Vec<String>,
     /// Explains where the service behaves differently than under Compose.

@@ -111,6 +111,9 @@ impl Translator<'_> {
                 }
                 match self.check_bind(origin, volume["read_only"] == true, service) {
                     Ok(Some(files)) => {
+                        if volume["read_only"] == true {
+                            service.read_only_copies.push(origin.to_owned());
+                        }
                         self.attach_files(source, (origin, target), files, service);
                         return Ok(());
                     }

@@ -80,6 +80,8 @@ fn an_adopted_service_keeps_its_host_name_and_the_plan_names_who_loses_its_netwo
     run(&format!("export DOCKER_HOST={engine}; compose up -d --wait queue"), 0, "")?;
     let proxy = "run -d --name proxy --network shared shoal/busybox:1 sleep 1d";
     run(&format!("docker -H {engine} {proxy}"), 0, "")?;
+    run("echo edited >>app.conf; shoal deploy -y --adopt", 1, "add :ro")?;
+    run("sed -i 's|/etc/app/app.conf|&:ro|' compose.yaml", 0, "")?;
     run("shoal deploy -y --adopt --timeout 60s", 0, "stay on the local network shared")?;
     run("echo changed >app.conf; shoal deploy -y", 0, "")?;
     bed.wait_running("shop_queue", 1, secs(60))?;

@@ -32,7 +32,7 @@ pub(super) async fn get<T: serde::de::DeserializeOwned>(
         // A node takes an unknown path for one of its engine, which only an admin may use.
         ClientError::Refused { reason: Refusal::NotFound | Refusal::NotImplemented | Refusal::Forbidden { needs_admin: true }, .. } => {
             Failure::failed(
-                "this is an older shoal or a plain Docker engine, which has no releases: use an upgraded member, or `docker stack deploy`. Nothing was changed",
+                "this is an older shoal or a plain Docker engine, which has no releases: unset DOCKER_HOST if it names an engine, or use an upgraded member. Nothing was changed",
             )
         }
         _ => error.into(),

@@ -241,7 +241,9 @@ impl OldProject {
             pinned_host(&new).filter(|host| *host != self.host.name && *host != self.host.id);
         for mount in &container.mounts {
             let (Some(source), target) = (mount.written_source(), &mount.target) else { continue };
+            // The container may have started before `:ro` was added.
             if is_system_path(source)
+                || service.read_only_copies.iter().any(|path| path == source)
                 || mount.is_anonymous() && service.discards_anonymous_volumes
                 || elsewhere.is_none() && find_successor(container, mount, stack).is_some()
             {
