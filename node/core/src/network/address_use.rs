@@ -12,6 +12,9 @@ use crate::tasks::own_slot::OwnSlot;
 /// How long a released address is not reused, so that all nodes learn of the release first.
 const COOLDOWN: Millis = Millis(10_000);
 
+/// Cooldowns end at multiples of this, so that a node whose tasks keep failing does not wake for each of their addresses.
+const COOLDOWN_STEP_MS: u64 = 250;
+
 type Address = (NetworkId, Ipv4Addr);
 
 /// The addresses that are not free, as of the last [`Self::update`].
@@ -35,8 +38,9 @@ impl AddressUse {
         let cooling_count = self.cooling.len();
         self.cooling.retain(|_, until| *until > at);
         let has_cooldown_ended = self.cooling.len() < cooling_count;
+        let until = Instant((at + COOLDOWN).0.next_multiple_of(COOLDOWN_STEP_MS));
         for released in self.taken.difference(&taken) {
-            self.cooling.insert(*released, at + COOLDOWN);
+            self.cooling.insert(*released, until);
             if has_policies {
                 self.released_at.insert(*released, at);
             }
