@@ -96,7 +96,6 @@ impl Election<'_> {
         // The position of data that the recorded writer has written is above all rounds of its term.
         let own = Position { epoch: self.epoch, round: u64::MAX };
         let first_or_own = self.promotion.last.is_none_or(|last| last == self.me);
-        let forced = self.promotion.takeover.is_some();
         if self.inspection.any(|volume| volume.external) {
             // It has no copies, so it can only be used where it is.
             return match first_or_own {
@@ -115,7 +114,7 @@ impl Election<'_> {
             return self.check_for_successor().unwrap_or(start(origin));
         }
         // An operator's takeover uses the files that were written on this host, whatever the other hosts have.
-        if forced && self.inspection.any(|volume| volume.has_local_data()) {
+        if self.overrules_writer() && self.inspection.any(|volume| volume.has_local_data()) {
             let origin =
                 Origin { base: self.inspection.written(), replaced: true, ..Origin::default() };
             return Choice::Start { origin, create: true };
@@ -124,6 +123,15 @@ impl Election<'_> {
         match self.promotion.last {
             Some(last) => self.take_over_from(last, responses),
             None => self.adopt(responses),
+        }
+    }
+
+    /// Whether an operator has chosen the data on this host over the writer's. A restore does so only for the volume that it replaces, and
+    /// needs the latest state of the rest of its bundle.
+    fn overrules_writer(&self) -> bool {
+        match self.promotion.takeover {
+            Some(Takeover::Restore { .. }) => !self.promotion.writer_alive,
+            ref takeover => takeover.is_some(),
         }
     }
 
@@ -136,7 +144,7 @@ impl Election<'_> {
             last == self.me || matches!(response, Some(Response::Missing { .. }));
         let reached = self.promotion.writer_alive || response.is_some();
         // A takeover that finds no copy anywhere would wait forever, although the writer offers its data.
-        let asks_writer = if forced {
+        let asks_writer = if self.overrules_writer() {
             response.is_some() && self.candidates(responses).is_empty()
         } else {
             reached

@@ -56,6 +56,20 @@ fn copies_are_kept_while_a_new_volume_gets_its_first() {
 }
 
 #[test]
+fn the_restore_of_one_volume_fetches_the_others_from_a_live_writer() {
+    let disk = disk_with(VolumeMark::Copy(Position { epoch: 3, round: 1 }));
+    let choose = |writer_alive| {
+        let takeover = Some(Takeover::Restore { volume: "db".into(), from: "db.kept".into() });
+        let last = Some(NodeId(2));
+        let promotion =
+            PromotionRequest { epoch: 6, last, writer_alive, takeover, ..first_promotion() };
+        Election { responses: Some(&BTreeMap::new()), ..election(&promotion, &disk) }.choose()
+    };
+    assert_eq!(choose(true), Choice::Fetch(NodeId(2)));
+    assert!(matches!(choose(false), Choice::Start { .. }));
+}
+
+#[test]
 fn only_an_operator_promotes_separate_copies() {
     let choose = |takeover| {
         let promotion =
