@@ -84,6 +84,12 @@ fn a_stack_under_load_is_restored_as_a_twin_and_in_place_with_every_recorded_fil
     ensure!(!shoal(host, "backup status", 0)?.contains("volume/drill"));
     shoal(host, "down -p drill --volumes --yes", 0)?;
 
+    // A job keeps its replica count after it has run, and must not pass for a service that still uses the volume.
+    let job = format!(
+        "service create --name shop_report --label com.docker.stack.namespace=shop --mode replicated-job \
+        --mount type=volume,source=shop_rows,target=/data {BUSYBOX} true"
+    );
+    host.docker_by_shoal_with(&Vec::from_iter(job.split_whitespace()))?;
     shoal(host, "restore --stack shop --yes", 0)?;
     let (rows, missing) = wait_recorded(host, "shop", 0)?;
     ensure!(rows.starts_with(&saved) && missing.is_empty(), "production lacks {missing:?}");

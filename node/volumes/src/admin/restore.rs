@@ -163,7 +163,7 @@ impl VolumeAdmin {
             let writers = self.engine.writers(volume).await?;
             let Some(writer) = writers.first() else { return Ok(()) };
             let services = self.services_of(volume).await;
-            let active = services.iter().filter(|service| service.desired > 0);
+            let active = services.iter().filter(|service| keeps_running(service));
             let active = Vec::from_iter(active.map(|service| service.name.as_str()));
             let grace = services.iter().map(stop_grace).max().unwrap_or_default();
             let is_task =
@@ -313,7 +313,7 @@ impl VolumeAdmin {
             // The core learns a little later than the engine that the last task has stopped.
             let is_transient =
                 error.kind == CommandErrorKind::Conflict && Instant::now() < deadline;
-            if !is_transient || self.services_of(volume).await.iter().any(|one| one.desired > 0) {
+            if !is_transient || self.services_of(volume).await.iter().any(keeps_running) {
                 return Err(error.into());
             }
             sleep(POLL_INTERVAL).await;
@@ -351,6 +351,11 @@ impl VolumeAdmin {
             && catalog.writers.get(volume).is_some_and(|writer| writer.is_me)
             && from.is_none_or(|from| catalog.local_conflict_copy(from).is_none())
     }
+}
+
+/// Whether the service uses its volumes until it is scaled to 0. A job has a replica count too, but its tasks end by themselves.
+fn keeps_running(service: &ServiceInfo) -> bool {
+    service.desired > 0 && service.job.is_none()
 }
 
 /// An image that is not mounted hides whether the import is complete.
