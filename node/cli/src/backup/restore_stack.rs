@@ -10,6 +10,7 @@
 mod definition;
 mod omissions;
 mod plan;
+mod standby;
 #[cfg(test)]
 mod tests;
 mod twin;
@@ -338,6 +339,8 @@ impl Restore<'_> {
                     imported => imported?,
                 }
             }
+            let volumes = Vec::from_iter(plan.imports.iter().map(|import| import.volume.as_str()));
+            standby::wait_for_copies(self.client, &volumes).await.map_err(unfinished)?;
             for service in &plan.late {
                 tracker.check_lease().await.map_err(unfinished)?;
                 self.create_service(plan, service, &asset_ids).await.map_err(unfinished)?;
