@@ -36,7 +36,7 @@ fn scale(host: &mut Host, replicas: u64) {
 }
 
 fn has_job_run(host: &Host) -> bool {
-    !host.node.find_service("shop_mail").unwrap().job.unwrap().is_idle
+    !host.node.find_service("shop_mail").and_then(|mail| mail.job).expect("it is a job").is_idle
 }
 
 fn operation(name: String, subject: &str, stopped: &[&str]) -> Operation {
@@ -61,7 +61,7 @@ fn restore_of_volume(volume: &str) -> Operation {
 /// Returns the reply.
 fn send(host: &mut Host, command: Command) -> String {
     host.command(command);
-    host.replies.last().unwrap().clone()
+    host.replies.last().expect("the command has a reply").clone()
 }
 
 fn begin(host: &mut Host, operation: &Operation) -> String {
