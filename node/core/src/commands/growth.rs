@@ -69,7 +69,10 @@ pub(crate) fn has_had_second_host(view: &View, me: NodeId) -> bool {
     let lineage = Lineage::read(view.registers().get(&Lineage::KEY));
     let is_replaced = |member: &MemberEntry| {
         member.is_removed()
-            && member.admission.as_ref().is_some_and(|it| it.since_ms <= lineage.restored.0)
+            && member
+                .admission
+                .as_ref()
+                .is_some_and(|admission| admission.since_ms <= lineage.restored.0)
     };
     others
         .enumerate()
@@ -82,8 +85,9 @@ pub(crate) fn unfenced_services(view: &View, now: Now) -> Vec<UnfencedService> {
     let describe = |service: &Service| {
         // One fenced service fences its whole group, so they wait for each other.
         let mut group = service.groups.values().flat_map(|group| &group.services);
-        let is_updating =
-            group.any(|id| view.services().get(*id).is_some_and(|it| is_updating(view, it, now)));
+        let is_updating = group.any(|id| {
+            view.services().get(*id).is_some_and(|partner| is_updating(view, partner, now))
+        });
         UnfencedService {
             id: service.id,
             name: service.name().to_owned(),
@@ -113,7 +117,10 @@ fn cluster_obstacle(view: &View, now: Now) -> Option<FencingObstacle> {
     let grants_leases = |member: &MemberEntry| {
         member.is_at_admitted_addr()
             && member.voter_since.is_some_and(|since| now.at.since(since) > lease_term)
-            && member.profile.as_ref().is_some_and(|it| now.wall.since(it.started) > lease_term)
+            && member
+                .profile
+                .as_ref()
+                .is_some_and(|profile| now.wall.since(profile.started) > lease_term)
     };
     if let Some(name) = name_of(&|member| !grants_leases(member)) {
         return Some(FencingObstacle::NewMember(name));

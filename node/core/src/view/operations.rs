@@ -64,7 +64,8 @@ impl View {
     pub(crate) fn is_suspending(&self, record: &OperationRecord, wall: Wall) -> bool {
         let operation = &record.operation;
         // A service that was removed would start on that data when it is deployed again.
-        let is_removed = |name: &String| self.services().iter().all(|it| it.name() != name);
+        let is_removed =
+            |name: &String| self.services().iter().all(|service| service.name() != name);
         RestoreScope::of(operation).is_some()
             && (record.is_running(wall)
                 || operation.stopped.is_empty()
