@@ -10,8 +10,6 @@ use crate::desired::releases::read_all_releases;
 use crate::view::View;
 use crate::view::operations::{RestoreScope, concerns};
 
-/// Begins the name of the operation that returns a stack to Compose.
-const RETURN_PREFIX: &str = "to-compose:";
 const MAX_OPERATIONS: usize = 256;
 const MAX_RUN_BYTES: usize = 64;
 
@@ -117,16 +115,12 @@ fn check_no_overlap(
             Err(refuse_unfinished(&other.operation))
         }
         // Compose would start on data that is only partly restored.
-        (None, Some(_)) if is_return(operation) && view.is_suspending(other, wall) => {
+        (None, Some(_)) if operation.is_return_to_compose() && view.is_suspending(other, wall) => {
             check_not_running(other, wall)?;
             Err(refuse_unfinished(&other.operation))
         }
         _ => check_not_running(other, wall),
     }
-}
-
-fn is_return(operation: &Operation) -> bool {
-    operation.name.starts_with(RETURN_PREFIX)
 }
 
 /// A release would start the services that the restore has stopped.

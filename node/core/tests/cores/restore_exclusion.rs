@@ -1,4 +1,4 @@
-//! What must wait for the restore of a stack or a volume: scheduled jobs, releases and other restores.
+//! Scheduled jobs, releases and other restores wait for the restore of a stack or a volume.
 
 use serde_json::{Value, json};
 use shoal_model::io::command::Command;
@@ -149,7 +149,7 @@ fn neither_a_removal_nor_a_return_to_compose_gets_around_a_failed_restore() {
     begin(&mut host, &restore);
     scale(&mut host, 0);
     end(&mut host, &restore, Ending::Unfinished);
-    let reply = begin(&mut host, &operation("to-compose:shop".into(), "shop", &[]));
+    let reply = begin(&mut host, &operation(Operation::return_name("shop"), "shop", &[]));
     assert!(reply.contains("is unfinished"), "{reply}");
     let id = host.node.find_service("shop_db").unwrap().id;
     host.command(Command::RemoveService { id });

@@ -49,6 +49,15 @@ impl Operation {
         format!("restore-stack:{stack}")
     }
 
+    /// The name of the operation that returns a stack to Compose.
+    pub fn return_name(stack: &str) -> String {
+        format!("to-compose:{stack}")
+    }
+
+    pub fn is_return_to_compose(&self) -> bool {
+        self.name == Self::return_name(&self.subject)
+    }
+
     /// # Errors
     /// Names the first text that is too long, or missing.
     pub fn check(&self) -> Result<(), String> {

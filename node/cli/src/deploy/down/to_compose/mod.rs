@@ -101,7 +101,7 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
 
 fn describe_operation(stack: &str, host: &str) -> Operation {
     Operation {
-        name: format!("to-compose:{stack}"),
+        name: Operation::return_name(stack),
         subject: stack.to_owned(),
         description: format!("the return of stack {stack} to Compose on {host}"),
         remedy: format!(
