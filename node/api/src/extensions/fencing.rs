@@ -18,12 +18,19 @@ pub(crate) async fn list(api: Api) -> ListResult {
         obstacle: obstacle.map(|obstacle| obstacle.to_string()),
     };
     let services = api.backend.unfenced_services().await;
-    let services = services.ok_or_else(|| ApiError::unavailable("this node is stopping"))?;
+    let mut services = services.ok_or_else(|| ApiError::unavailable("this node is stopping"))?;
+    if !api.backend.as_admin()?.can_freeze() {
+        for service in &mut services {
+            service.obstacle = Some(FencingObstacle::NoFreezer);
+        }
+    }
     Ok(Json(services.into_iter().map(show).collect()))
 }
 
 /// Fences the services that have no obstacle, and lists the others.
 pub(crate) async fn fence(api: Api) -> ListResult {
-    api.command(Command::FenceServices).await?;
+    if api.backend.as_admin()?.can_freeze() {
+        api.command(Command::FenceServices).await?;
+    }
     list(api).await
 }

@@ -116,6 +116,16 @@ async fn nothing_is_fenced_while_a_host_is_down_and_the_status_keeps_warning() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_host_that_cannot_freeze_containers_fences_nothing() {
+    let server = start_with_shop().await;
+    grow(&server);
+    server.node.calls().lacks_freezer = true;
+    let output = run_node_add(&server).await;
+    assert!(output.err.contains("not fenced: shoal cannot freeze containers"), "{output:?}");
+    assert_eq!(unfenced(&server).len(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_label_on_one_service_of_a_bundle_is_a_choice_but_that_of_a_predeploy_job_is_not() {
     let server = start_with_shop().await;
     let choose = "service update -d --label-add shoal.partition=available shop_web";

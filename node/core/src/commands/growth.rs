@@ -1,5 +1,4 @@
-//! What changes as a cluster grows: from its second host on volumes need standby copies, and with the third their services can
-//! be fenced.
+//! The growth of a cluster. From its second host on, volumes need standby copies, and with the third their services can be fenced.
 //!
 //! Fencing replaces the policy that is stored beside the spec. The spec stays as it is, so no task restarts, no deploy sees a
 //! difference, and no rollback undoes it.
@@ -41,6 +40,8 @@ pub enum FencingObstacle {
     NewMember(String),
     /// Another node may write the service's record, and one of the two writes would lose.
     Update,
+    /// The host that was asked cannot freeze containers, and would stop a fenced task. It is usually the first host, which runs them all.
+    NoFreezer,
 }
 
 impl FencingObstacle {
@@ -58,6 +59,7 @@ impl fmt::Display for FencingObstacle {
             Self::OlderMember(name) => write!(f, "{name} runs an older shoal"),
             Self::NewMember(name) => write!(f, "{name} has only just joined or started"),
             Self::Update => f.write_str("an update is in progress"),
+            Self::NoFreezer => f.write_str("shoal cannot freeze containers on this host"),
         }
     }
 }

@@ -47,6 +47,7 @@ pub(crate) struct Calls {
     /// Each with the member that holds it.
     pub(crate) saved_logs: Vec<(NodeId, SavedLog)>,
     pub(crate) advertised_network: Option<String>,
+    pub(crate) lacks_freezer: bool,
 }
 
 pub(crate) struct TestNode {
@@ -130,6 +131,10 @@ impl Backend for TestNode {
 
     fn address(&self) -> SocketAddr {
         profile(ALPHA).addr
+    }
+
+    fn can_freeze(&self) -> bool {
+        !self.calls().lacks_freezer
     }
 
     fn process_status(&self) -> ProcessStatus {
