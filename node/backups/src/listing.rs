@@ -10,6 +10,13 @@ use crate::{BackupId, CLUSTER_SERIES, Error, Manifest};
 /// How long after a backup of data the matching backup of the cluster state is expected.
 const STATE_DELAY_MS: u64 = 3_600_000;
 
+impl Manifest {
+    /// Whether this backup of the cluster state is too late to have been taken with data of that time.
+    pub fn is_much_later_than(&self, data: Wall) -> bool {
+        self.taken.0.saturating_sub(data.0) > STATE_DELAY_MS
+    }
+}
+
 #[derive(Clone, Debug, Default)]
 pub struct Listing {
     /// Grouped by series, oldest first.
@@ -48,7 +55,7 @@ impl Listing {
         let later =
             self.backups.iter().find(|backup| is_state(backup) && backup.taken >= newest.taken);
         later
-            .filter(|state| earlier.is_none() || state.taken.0 - newest.taken.0 <= STATE_DELAY_MS)
+            .filter(|state| earlier.is_none() || !state.is_much_later_than(newest.taken))
             .or(earlier)
     }
 

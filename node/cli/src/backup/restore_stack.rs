@@ -119,9 +119,16 @@ pub(super) async fn run(
     let cluster = restore.read_cluster(&definition).await?;
     let plan = Plan::new(&request, definition, &listing, &cluster)?;
     plan.describe(&request).iter().for_each(note);
-    if !request.is_twin() {
+    let until = plan.backups().last().unwrap_or(&snapshot.backup).taken;
+    if plan.creates_services() && snapshot.backup.is_much_later_than(until) {
+        note(format!(
+            "warning: the new services are those in {}, because no cluster state was saved with the data. Their images may be newer than it",
+            describe_backup(snapshot.backup)
+        ));
+    }
+    if !request.is_twin() || cluster.is_running(&request) {
         if !flags.yes {
-            let question = format!("Stop stack {stack}, and replace its data?");
+            let question = format!("Stop stack {name}, and replace its data?");
             prompt::confirm(client, &question, "nothing was changed", "--yes").await?;
         }
         // A damaged backup must not stop services, or leave their volumes at different times.
@@ -131,7 +138,6 @@ pub(super) async fn run(
                 .map_err(|failure| Failure::failed(format!("{failure}. Nothing was changed")))?;
         }
     }
-    let until = plan.backups().last().unwrap_or(&snapshot.backup).taken;
     let mut operation = describe_operation(&request, until, source, time);
     let volumes = Vec::from_iter(plan.imports.iter().map(|import| import.volume.as_str()));
     operation.earlier_copies = way_back::list_ids(client, &volumes).await;

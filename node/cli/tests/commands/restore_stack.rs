@@ -213,10 +213,10 @@ impl Fixture {
     }
 
     /// Without volumes, it backs up the cluster state.
-    async fn back_up(&self, minute: u64, volumes: &[&str]) {
+    async fn back_up(&self, minute: i64, volumes: &[&str]) {
         let series = format!("volume/{}", volumes.join(","));
         let series = if volumes.is_empty() { CLUSTER_SERIES } else { &series };
-        let tick = Wall(FUTURE + minute * 60_000);
+        let tick = Wall(FUTURE.strict_add_signed(minute * 60_000));
         let mut upload = self.repository.begin(&identity(), series, tick).await.unwrap();
         for volume in volumes {
             upload.start_stream(StreamKind::Volume, volume).await.unwrap();
@@ -369,6 +369,16 @@ async fn a_removed_stack_returns_without_the_jobs_that_would_run_again() {
 }
 
 #[tokio::test]
+async fn a_restore_warns_if_its_services_are_from_a_much_later_backup() {
+    let shop = Fixture::start().await;
+    let warning = "no cluster state was saved with the data";
+    let usual = Fixture::check(shop.restore("shop --as one").await, 0, "create service");
+    assert!(!usual.err.contains(warning), "{usual:#?}");
+    shop.back_up(-120, &["shop_rows", "uploads"]).await;
+    Fixture::check(shop.restore("shop --as two --at 2099-12-31T22:30:00Z").await, 0, warning);
+}
+
+#[tokio::test]
 async fn a_twin_has_its_own_objects_and_leaves_the_original_alone() {
     let shop = Fixture::start().await;
     let versions = || {
@@ -384,6 +394,8 @@ async fn a_twin_has_its_own_objects_and_leaves_the_original_alone() {
     Fixture::check(shop.restore("shop --as drill").await, 0, "shoal deploy -p drill");
     assert_eq!(shop.take_imports().done, ["drill_rows=shop_rows@4", "drill_uploads=uploads@4"]);
     assert_eq!((shop.list("drill").as_str(), versions()), ("drill_db=1 drill_web=1", before));
+    Fixture::check(shop.restore("shop --as drill").await, 1, "add --yes");
+    assert!(shop.take_imports().done.is_empty());
 
     let twin = format!("{}{}", shop.spec_of("drill_db"), shop.spec_of("drill_web"));
     let (networks, secrets) = {

@@ -121,6 +121,12 @@ impl Cluster {
         self.services.iter().find(|spec| spec.name == name)
     }
 
+    /// Whether the stack that is restored has replicas. An interrupted restore has left it without any.
+    pub(super) fn is_running(&self, request: &Request<'_>) -> bool {
+        let mut own = self.services.iter().filter(|spec| request.owns(&spec.labels));
+        own.any(|spec| spec.mode.count() != Some(0))
+    }
+
     fn has_volume(&self, volume: &str) -> bool {
         self.local_volumes.contains(volume)
             || self.volumes.iter().any(|listed| listed.name == volume)
@@ -419,6 +425,10 @@ impl<'a> Plan<'a> {
             }
         }
         Ok(())
+    }
+
+    pub(super) fn creates_services(&self) -> bool {
+        !self.early.is_empty() || !self.late.is_empty()
     }
 
     /// The backups that the volumes come from, oldest first.
