@@ -40,7 +40,7 @@ pub(crate) async fn read_usage(
     Ok(client.get_as(&format!("/shoal/v1/volume-usage?names={names}")).await?)
 }
 
-/// What a host reports about a volume on its disk. `None` also if several members have that host name.
+/// A host's report about a volume on its disk. `None` also if several members have that host name.
 pub(crate) fn find_on_host<'a>(
     usage: &'a [HostVolumeUsage],
     host: &str,

@@ -1,4 +1,4 @@
-//! What is not protected: the volumes that no backup target covers, and the hint about what a new cluster lacks.
+//! Lists the volumes that no backup target covers, and gives the hint about the safeguards that a new cluster lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 

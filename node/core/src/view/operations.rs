@@ -13,7 +13,7 @@ use crate::desired::operations::read_operations;
 use crate::desired::services::Service;
 use crate::view::View;
 
-/// What a restore replaces.
+/// The stack or volume that a restore replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RestoreScope<'a> {
     Stack(&'a str),
