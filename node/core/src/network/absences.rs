@@ -138,7 +138,15 @@ impl Absences {
     /// Adds the addresses of absent hosts, and removes those that are in use again.
     fn read_listings(&mut self, listings: &[Listing], networks: &BTreeMap<NetworkId, Network>) {
         self.absent.values_mut().for_each(|absent| absent.is_listed = false);
-        for &Listing { address, holder, .. } in listings.iter().filter(|one| !one.is_present) {
+        // A fact of a host's earlier process may list the same address for a task that has ended.
+        let mut latest: BTreeMap<Ipv4Addr, &Listing> = BTreeMap::new();
+        for listing in listings.iter().filter(|one| !one.is_present) {
+            let other = latest.entry(listing.address).or_insert(listing);
+            if listing.reporter > other.reporter {
+                *other = listing;
+            }
+        }
+        for &Listing { address, holder, .. } in latest.into_values() {
             let known = self.absent.entry(address).or_insert(AbsentAddress::new(holder));
             if known.holder != holder {
                 *known = AbsentAddress::new(holder);
@@ -251,4 +259,28 @@ fn listings<'a>(
         })
     });
     tasks.chain(containers).chain(gateways)
+}
+
+#[cfg(test)]
+mod tests {
+    use membership::id::ServiceId;
+    use shoal_model::slot::Slot;
+
+    use super::*;
+
+    #[test]
+    fn an_address_that_two_processes_of_a_host_list_belongs_to_the_later_one() {
+        let address = Ipv4Addr::new(10, 0, 0, 2);
+        let listing = |process: u64| {
+            let slot_id = SlotId { service: ServiceId(process.into()), slot: Slot::Index(1) };
+            let holder = Holder { node: NodeId(1), task: Some((slot_id, TaskId(process.into()))) };
+            let reporter = Incarnation(process);
+            Listing { address, holder, is_present: false, is_starting: false, reporter }
+        };
+        for processes in [[1, 2], [2, 1]] {
+            let mut absences = Absences::default();
+            absences.read_listings(&processes.map(listing), &BTreeMap::new());
+            assert_eq!(absences.absent[&address].holder, listing(2).holder);
+        }
+    }
 }
