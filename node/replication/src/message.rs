@@ -115,9 +115,12 @@ pub struct DatedRound {
     /// Nothing writes the volume any more.
     pub last: bool,
     /// The round has everything that was written before this time on the receiver's clock. Unlike an age, a time stays
-    /// true however long the message is delayed.
+    /// true however long the message is delayed. It may be [`UNKNOWN_TIME`].
     pub as_of_ms: u64,
 }
+
+/// The date of a round that a standby passes on.
+pub(super) const UNKNOWN_TIME: u64 = 0;
 
 impl Versioned for Response {
     const TAG: u8 = b's';

@@ -20,7 +20,7 @@ use self::heartbeat::{Haste, Heartbeat};
 use super::disk::Ticket;
 use super::group::Group;
 use super::job::{Failure, Job, JobResult, Outcome, StreamId};
-use super::message::{DatedRound, Response};
+use super::message::{DatedRound, Response, UNKNOWN_TIME};
 use super::pacing::Pacing;
 use super::primary::Offer;
 use super::standby::{COMPARISON_INTERVAL, COMPARISON_SHARE};
@@ -188,6 +188,8 @@ pub(super) struct Sender {
     clock: ClockPair,
     /// When the latest round was last known to equal the volumes.
     compared: ClockPair,
+    /// This host is not the recorded writer, so its data is older than any comparison with it.
+    is_secondhand: bool,
     pacing: Pacing,
     /// The member waits for a comparison that has not begun yet. The next [`Attempt`] takes the request over.
     is_awaited: bool,
@@ -222,6 +224,7 @@ impl Sender {
             haste: Haste::None,
             clock,
             compared: clock,
+            is_secondhand: false,
             pacing: Pacing::new(volumes),
             is_awaited: false,
             is_rereading: false,
@@ -339,7 +342,8 @@ impl Sender {
 
     /// Dates the latest round on the member's clock.
     fn add_date(&self, SentRound { position, is_final }: SentRound) -> DatedRound {
-        DatedRound { position, last: is_final, as_of_ms: self.compared.remote_ms }
+        let as_of_ms = if self.is_secondhand { UNKNOWN_TIME } else { self.compared.remote_ms };
+        DatedRound { position, last: is_final, as_of_ms }
     }
 }
 
@@ -433,6 +437,7 @@ impl Group {
         sender: &mut Sender,
         context: &mut Context,
     ) -> Result<(), String> {
+        sender.is_secondhand = !self.is_writer(context.me);
         let can_begin_step = match sender.step {
             Step::Accepted(ticket) => self.disk.has_inspected_or_failed(ticket),
             Step::Idle | Step::NeedsBulk => true,

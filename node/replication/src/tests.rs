@@ -293,6 +293,22 @@ fn assign_in_term(role: VolumeRole) -> VolumeAssignments {
 }
 
 #[test]
+fn a_round_without_a_date_says_nothing_about_the_lag() {
+    let lag_after = |as_of_ms| {
+        let position = Position { epoch: 5, round: 1 };
+        let role = VolumeRole::Secondary { writer: NodeId(2) };
+        let mut host = Host::new(&assign_in_term(role), disk_with(VolumeMark::Copy(position)));
+        let opening = host.jobs_at(0);
+        let receiving = host.finish(&opening, Ok(Outcome::Done));
+        let round = Response::DatedRound(DatedRound { position, last: true, as_of_ms });
+        let applying = host.finish(&receiving, Ok(Outcome::Response(round)));
+        host.replicator.finish(now(30), applying[0].0, Ok(Outcome::Done));
+        host.replicator.status(Instant(30))["db"].behind
+    };
+    assert_eq!([10, crate::message::UNKNOWN_TIME].map(lag_after), [Some(Millis(20)), None]);
+}
+
+#[test]
 fn a_standby_that_has_lost_confirmed_rounds_reconnects() {
     let (mut host, applying) = Host::applying();
     host.finish(&applying, Ok(Outcome::Done));

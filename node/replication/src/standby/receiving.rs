@@ -8,7 +8,7 @@ use super::{Shortage, Standby, Step, Transfer};
 use crate::freshness::Freshness;
 use crate::group::Group;
 use crate::job::{Failure, Job, JobResult, Outcome, StreamId};
-use crate::message::{DatedRound, Request, Response};
+use crate::message::{DatedRound, Request, Response, UNKNOWN_TIME};
 use crate::reuse::Reuse;
 use crate::{Context, Owner, ROUND_INTERVAL};
 
@@ -193,8 +193,10 @@ impl Group {
         }
         (link.position, link.complete, self.standby.problem) = (Some(position), last, None);
         self.standby.no_space_step = 0;
-        // A copy fetched from another standby is as old as that one, whenever it arrives.
-        if self.assignment.as_ref().and_then(VolumeAssignment::writer) == Some(source) {
+        // A copy fetched from another standby is as old as that one, whenever it arrives. The source may know better than this
+        // host's record that it is only a standby.
+        let writer = self.assignment.as_ref().and_then(VolumeAssignment::writer);
+        if writer == Some(source) && as_of_ms != UNKNOWN_TIME {
             let freshness = Freshness {
                 writer: Some(source),
                 position,
