@@ -7,8 +7,8 @@
 //!   epoch of an older container.
 //! - Epochs derive from the clock. A node that restarts after its clock was set back picks epochs below earlier ones
 //!   that every node has forgotten.
-//! - The same applies to a node that outbid a peer whose clock runs ahead and has since released the slot: the epoch is
-//!   stored on the container and disappears with it.
+//! - The same applies to a node that outbid a peer whose clock runs ahead and has since released the slot, or that used
+//!   its own wrong clock before it knew the cluster's time: the epoch is stored on the container and disappears with it.
 //! - An engine may execute an earlier process's request late, with the epoch of that time.
 //!
 //! A lower epoch is harmless, because a node has only one claim per slot at a time.
@@ -24,6 +24,7 @@ use crate::kernel::time::At;
 use crate::models::engine::Transition;
 use crate::models::links::HostIx;
 use crate::world::format::ShortSlot;
+use crate::world::impairments::Component;
 use crate::world::observation::Observation;
 
 #[derive(Debug, Default)]
@@ -102,6 +103,7 @@ impl Check for Monotonic {
                 }
             }
             Observation::Claim { host, id, slot_id, epoch, phase: Phase::Ready } => {
+                self.was_wrong |= !truth.health.is_calm(*host, &[Component::Clock], at..);
                 let before = self.ready.insert((*id, *slot_id), *epoch);
                 let here =
                     |task: &&Task| task.slot_id == *slot_id && task.host == *host && task.ready;

@@ -256,14 +256,15 @@ impl Volumes {
     ) {
         let Some(id) = truth.processes.get(&host) else { return };
         // A service that shares the volume starts in its owner's term, which is the node's latest on this host. A clone
-        // of the node has terms of its own, and a restored disk may have erased a term with a higher epoch.
+        // of the node has terms of its own, and a restored disk may have erased a term with a higher epoch. A former owner keeps
+        // the epoch of its claim, whose term has ended.
         let shared = self.shared.get(&(host, volume.to_owned())) == Some(&at);
         let latest =
             if shared { self.latest_terms.get(&(host, volume.to_owned(), *id)) } else { None };
         let owners =
             latest.and_then(|latest| self.stored_terms.get(&(volume.to_owned(), *id, *latest)));
         let own = self.stored_terms.get(&(volume.to_owned(), *id, epoch));
-        let disks = own.or(owners).map_or(0, BTreeSet::len);
+        let disks = owners.or(own).map_or(0, BTreeSet::len);
         findings.judge(Invariant::WriterTerm);
         if disks < alive.clamp(1, 2) {
             let text = format!(

@@ -173,10 +173,10 @@ impl World {
                     self.observe_standby(ix, &volume, StandbyEvent::HasInterval(interval.into()));
                 }
             }
-            // A volume that has joined a bundle had an assignment under another name.
+            // A volume that has joined a bundle had an assignment under another name. A cancelled promotion has received data too.
             let was_standby = |volume: &String| {
                 before.values().any(|earlier| {
-                    matches!(earlier.role, VolumeRole::Secondary { .. })
+                    matches!(earlier.role, VolumeRole::Secondary { .. } | VolumeRole::Promoting(_))
                         && earlier.volumes.iter().any(|member| member.name == *volume)
                 })
             };
