@@ -272,6 +272,34 @@ fn a_standby_keeps_its_copy_while_a_new_volume_joins() {
 }
 
 #[test]
+fn no_volume_joins_a_bundle_that_the_other_side_of_a_partition_may_write() {
+    let unfenced = |name| {
+        let mut spec = member(name, "shop");
+        spec["Labels"]["shoal.partition"] = "available".into();
+        spec
+    };
+    let mut script = Script::of(1, 2);
+    let db = script.create(h(0), unfenced("db"));
+    script.pass(40);
+    let standby = h(1 - script.host_of(db).0);
+    let partition = script.isolate(&[standby]);
+    script.pass(15);
+    let app = script.create(standby, unfenced("app"));
+    script.pass(30);
+    assert_eq!(script.host_of(app), standby);
+    let warnings = texts(&script.run.core(standby).node().active_warnings()).join("\n");
+    assert!(warnings.contains("the bundle is not fenced, so it waits until"), "{warnings}");
+
+    // The side that has added the volume loses.
+    script.crash(standby);
+    script.heal_partition(partition);
+    script.pass(5);
+    script.boot(standby);
+    script.pass(120);
+    Stack { script, db, app }.done();
+}
+
+#[test]
 fn a_change_of_one_service_does_not_restart_the_other() {
     for changes_owner in [true, false] {
         let mut stack = Stack::bundled(Script::of(6, 3));

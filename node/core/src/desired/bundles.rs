@@ -8,6 +8,8 @@
 //! 2. Once the records show one writer and a common standby, both are one group. The records then list each other's volumes, which
 //!    keeps them together from there on.
 //!
+//! No volume joins while an unfenced bundle may be written on both sides of a network partition, because the other side may win.
+//!
 //! Each step follows from the records alone, so all nodes agree on it.
 
 use std::collections::BTreeSet;
@@ -36,12 +38,15 @@ pub(crate) struct Anchor {
     pub owner: Option<SlotId>,
     pub writer: Option<NodeId>,
     pub in_sync: BTreeSet<NodeId>,
+    /// See [`WriterTerm::absent`].
+    pub absent: BTreeSet<NodeId>,
 }
 
 impl Anchor {
     pub(super) fn of(group: &ReplicationGroup) -> Self {
         let in_sync = WriterTerm::in_sync_for_all(&group.terms);
-        Self { name: group.name(), owner: group.owner, writer: group.writer(), in_sync }
+        let absent = group.absent_hosts().collect();
+        Self { name: group.name(), owner: group.owner, writer: group.writer(), in_sync, absent }
     }
 }
 
@@ -82,6 +87,15 @@ impl ReplicationGroup {
         self.is_shared || self.bundle.as_ref().is_some_and(|bundle| bundle.services.len() > 1)
     }
 
+    /// See [`WriterTerm::absent`].
+    pub(crate) fn absent_hosts(&self) -> impl Iterator<Item = NodeId> {
+        self.terms.iter().flat_map(|term| &term.absent).copied()
+    }
+
+    fn may_grow(&self) -> bool {
+        self.absent_hosts().next().is_none()
+    }
+
     /// Whether the records show that the two are replicated together, or can be so without a transfer.
     fn can_merge_with(&self, other: &Self) -> bool {
         // A volume that was left behind still lists its former bundle, which may have moved since.
@@ -95,7 +109,9 @@ impl ReplicationGroup {
         let has_no_standby = |group: &Self| group.terms.iter().all(|term| term.copies.is_empty());
         let has_same_hosts = self.writer().is_some_and(|writer| other.is_written_by(writer))
             && (!own.is_disjoint(&theirs) || has_no_standby(self) || has_no_standby(other));
-        lists(self, other) || lists(other, self) || has_same_hosts
+        lists(self, other)
+            || lists(other, self)
+            || has_same_hosts && self.may_grow() && other.may_grow()
     }
 }
 
@@ -115,8 +131,11 @@ pub(super) fn merge(groups: &[&ReplicationGroup]) -> Vec<Vec<usize>> {
         sets.push(set);
     }
     match sets.first_mut() {
-        Some(anchor) => anchor.extend(unwritten),
-        None => sets.push(unwritten),
+        Some(anchor) if anchor.iter().all(|member| groups[*member].may_grow()) => {
+            anchor.extend(unwritten);
+        }
+        _ if unwritten.is_empty() => {}
+        _ => sets.push(unwritten),
     }
     sets
 }

@@ -83,6 +83,9 @@ pub struct WriterTerm {
     /// term is recorded before the volume is marked with it, and the host may stop in between.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promoted_epoch: Option<u64>,
+    /// The hosts that may be writing this unfenced bundle on the other side of a network partition.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub absent: BTreeSet<NodeId>,
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -166,6 +169,7 @@ impl WriterTerm {
             follows_replacement: before.is_some_and(Self::is_replacement),
             has_member_writes: false,
             promoted_epoch: None,
+            absent: BTreeSet::new(),
         };
         term.gaps.remove(&epoch);
         term.copies.remove(&writer);

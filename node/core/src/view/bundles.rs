@@ -153,7 +153,12 @@ impl View {
             return "it moves only while its service and the bundle are running".to_owned();
         };
         let host = self.node_name(writer);
-        if group.is_written_by(writer) {
+        if let Some(absent) = anchor.absent.first().copied().or(group.absent_hosts().next()) {
+            format!(
+                "the bundle is not fenced, so it waits until {} is back, or is removed with `shoal node rm`",
+                self.node_name(absent)
+            )
+        } else if group.is_written_by(writer) {
             "it needs a standby copy on the same host as the bundle's".to_owned()
         } else if !self.suits_all(&group.services, writer) {
             format!("{host} does not satisfy its constraints")

@@ -13,7 +13,7 @@ use shoal_model::io::volumes::{Labels, PromotionRequest, Takeover, VolumeAssignm
 use shoal_model::slot::SlotId;
 
 use super::roles::RoleInputs;
-use super::{is_written_with, names, recorded_group};
+use super::{is_written_with, may_mount, names, recorded_group};
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
 use crate::env::Env;
@@ -232,16 +232,27 @@ impl Volumes {
             let labels = mount_labels(&env.view, service, &volume);
             let starts_empty =
                 record.is_some_and(|term| term.starts_empty && term.writer == env.me);
-            let promotion = PromotionRequest {
+            let mut promotion = PromotionRequest {
                 task: Some(task),
                 labels,
                 takeover: starts_empty.then_some(Takeover::Empty),
                 ..promotion_params(env, &group, Some(slot_id), epoch)
             };
+            // The volume joins while a companion writes it. Nothing is replicated during a wait for a possible successor.
+            if promotion.last == Some(env.me) && !run.is_unstarted() && is_mounted(tasks, &group) {
+                promotion.peers.clear();
+            }
             promotions.insert(names(&group).into_iter().next().unwrap_or(volume), promotion);
         }
         promotions
     }
+}
+
+/// Whether a task that has started on this host mounts one of the volumes.
+fn is_mounted(tasks: &Tasks, group: &[&WriterTerm]) -> bool {
+    let runs = tasks.slots().values().filter_map(|own| own.run.as_ref());
+    let mut started = runs.filter(|run| !run.is_unstarted());
+    started.any(|run| group.iter().any(|term| may_mount(run, &term.volume)))
 }
 
 /// Builds the parameters of a promotion. `group` is empty for a volume without a record, in which case any member

@@ -353,6 +353,7 @@ mod tests {
             follows_replacement: false,
             has_member_writes: false,
             promoted_epoch: None,
+            absent: BTreeSet::new(),
         }
     }
 

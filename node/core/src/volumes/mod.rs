@@ -8,6 +8,7 @@
 //! claim -> lease -> promotion (fetch and verify) -> ready -> record on two disks -> task starts -> primary (rounds)
 //! ```
 
+mod absent_hosts;
 mod assignments;
 mod copies;
 pub(crate) mod idle;
@@ -518,6 +519,7 @@ impl VolumeReconciler<'_> {
         let copies = self.standbys_for(slot_id, service, &first, now);
         for term in &mut group {
             (term.in_sync, term.copies) = (&first.in_sync & &copies, copies.clone());
+            term.absent = absent_hosts::find(self.env, &term.volume, now.at);
         }
         if group == before {
             return;

@@ -269,9 +269,12 @@ impl VolumeReconciler<'_> {
             term.joined.extend(separate.map(|volume| (volume.clone(), epoch)));
             term
         };
-        let terms: Vec<WriterTerm> = volumes.iter().map(term).collect();
-        let mut records = draft_terms(self.env, self.peers, self.store, &terms, now)?;
+        let mut terms: Vec<WriterTerm> = volumes.iter().map(term).collect();
         let previous_writer = recorded.first().map(|term| term.writer);
+        for term in &mut terms {
+            term.absent = super::absent_hosts::find(self.env, &term.volume, now.at);
+        }
+        let mut records = draft_terms(self.env, self.peers, self.store, &terms, now)?;
         if let Some(Takeover::Restore { from, .. }) = operator_takeover {
             record_replacement(self.env, &first, epoch, now);
             let key = ConflictCopyRecord::key(self.env.me, &from);
