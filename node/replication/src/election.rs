@@ -20,6 +20,8 @@ const WRITER_TIMEOUT: Millis = Millis(300_000);
 const MEMBER_TIMEOUT: Millis = Millis(8_000);
 /// How long to wait for one that is still inspecting its data. A host with a hung disk must not block a volume for good.
 const SLOW_MEMBER_TIMEOUT: Millis = Millis(300_000);
+/// How long to wait for a slow standby if the local copy has kept up, so that the other can have only a few more seconds.
+const SLOW_STANDBY_TIMEOUT: Millis = Millis(30_000);
 /// How long to wait for the term of an apparent successor. It may instead be a standby whose copy was edited.
 const SUCCESSOR_TIMEOUT: Millis = Millis(15_000);
 /// A copy that is no older than this is as good as one that is recorded as in sync. It covers a round and a failover.
@@ -274,11 +276,17 @@ impl Election<'_> {
         let is_stale =
             self.promotion.takeover.is_none() && self.promotion.suspects.iter().any(responds);
         let reason = format!("asking the other hosts about their copies of volume {}", self.volume);
-        // A slow standby can hardly have more than a copy that kept up with the writer.
         let has_kept_up = self.lag.is_some_and(|lag| lag <= RECENT_AGE + self.policy.interval());
-        let is_worth_waiting =
-            self.has_slow_peer && !has_kept_up && self.promotion.takeover.is_none();
-        let limit = if is_worth_waiting { SLOW_MEMBER_TIMEOUT } else { MEMBER_TIMEOUT };
+        let mut standbys = self.promotion.peers.intersection(&self.promotion.in_sync);
+        let limit = if !self.has_slow_peer || self.promotion.takeover.is_some() {
+            MEMBER_TIMEOUT
+        } else if !has_kept_up {
+            SLOW_MEMBER_TIMEOUT
+        } else if standbys.any(|host| !has_responded(responses, host)) {
+            SLOW_STANDBY_TIMEOUT
+        } else {
+            MEMBER_TIMEOUT
+        };
         ((lacks_response || is_stale) && self.waited < limit).then_some(Choice::Wait(reason))
     }
 

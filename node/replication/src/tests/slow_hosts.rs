@@ -90,8 +90,8 @@ fn a_planned_move_waits_for_a_writer_however_slow_it_is() {
 }
 
 #[test]
-fn a_failover_waits_for_a_slow_standby_unless_the_local_copy_has_kept_up() {
-    let starts = |lag, takeover| {
+fn a_failover_waits_for_a_slow_standby_but_briefly_if_the_local_copy_has_kept_up() {
+    let starts = |lag, waited, takeover| {
         let promotion = PromotionRequest {
             epoch: 7,
             last: Some(NodeId(3)),
@@ -106,14 +106,14 @@ fn a_failover_waits_for_a_slow_standby_unless_the_local_copy_has_kept_up() {
             lag: Some(Millis(lag)),
             responses: Some(&[(PEER, None)].into()),
             has_slow_peer: true,
-            waited: Millis(60_000),
+            waited: Millis(waited),
             ..election(&promotion, &disk)
         };
         matches!(election.choose(), Choice::Start { .. })
     };
-    assert!(!starts(120_000, None));
-    assert!(starts(5_000, None));
-    assert!(starts(120_000, Some(Takeover::Local)));
+    assert!(!starts(120_000, 60_000, None));
+    assert_eq!([20_000, 30_000].map(|waited| starts(5_000, waited, None)), [false, true]);
+    assert!(starts(120_000, 20_000, Some(Takeover::Local)));
 }
 
 #[test]
