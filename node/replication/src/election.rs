@@ -20,8 +20,9 @@ const WRITER_TIMEOUT: Millis = Millis(300_000);
 const MEMBER_TIMEOUT: Millis = Millis(8_000);
 /// How long to wait for one that is still inspecting its data. A host with a hung disk must not block a volume for good.
 const SLOW_MEMBER_TIMEOUT: Millis = Millis(300_000);
-/// How long to wait for a slow standby if the local copy has kept up, so that the other can have only a few more seconds.
-const SLOW_STANDBY_TIMEOUT: Millis = Millis(30_000);
+/// How long to wait for a slow standby if the local copy has kept up, so that the other can have only a few more seconds. Each poll
+/// lasts as long as all before it, and the third ends just after this time.
+const SLOW_STANDBY_TIMEOUT: Millis = Millis(25_000);
 /// How long to wait for the term of an apparent successor. It may instead be a standby whose copy was edited.
 const SUCCESSOR_TIMEOUT: Millis = Millis(15_000);
 /// A copy that is no older than this is as good as one that is recorded as in sync. It covers a round and a failover.

@@ -188,8 +188,8 @@ pub(super) struct Sender {
     clock: ClockPair,
     /// When the latest round was last known to equal the volumes.
     compared: ClockPair,
-    /// This host is not the recorded writer, so its data is older than any comparison with it.
-    is_secondhand: bool,
+    /// The latest date that a round may have. A comparison says how new the data is only while this host is the recorded writer.
+    max_date_ms: u64,
     pacing: Pacing,
     /// The member waits for a comparison that has not begun yet. The next [`Attempt`] takes the request over.
     is_awaited: bool,
@@ -224,7 +224,7 @@ impl Sender {
             haste: Haste::None,
             clock,
             compared: clock,
-            is_secondhand: false,
+            max_date_ms: UNKNOWN_TIME,
             pacing: Pacing::new(volumes),
             is_awaited: false,
             is_rereading: false,
@@ -342,7 +342,7 @@ impl Sender {
 
     /// Dates the latest round on the member's clock.
     fn add_date(&self, SentRound { position, is_final }: SentRound) -> DatedRound {
-        let as_of_ms = if self.is_secondhand { UNKNOWN_TIME } else { self.compared.remote_ms };
+        let as_of_ms = self.compared.remote_ms.min(self.max_date_ms);
         DatedRound { position, last: is_final, as_of_ms }
     }
 }
@@ -437,7 +437,11 @@ impl Group {
         sender: &mut Sender,
         context: &mut Context,
     ) -> Result<(), String> {
-        sender.is_secondhand = !self.is_writer(context.me);
+        sender.max_date_ms = if self.is_writer(context.me) {
+            u64::MAX
+        } else {
+            sender.max_date_ms.min(sender.compared.remote_ms)
+        };
         let can_begin_step = match sender.step {
             Step::Accepted(ticket) => self.disk.has_inspected_or_failed(ticket),
             Step::Idle | Step::NeedsBulk => true,

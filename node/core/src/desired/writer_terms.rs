@@ -83,7 +83,7 @@ pub struct WriterTerm {
     /// term is recorded before the volume is marked with it, and the host may stop in between.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promoted_epoch: Option<u64>,
-    /// The hosts that may be writing this unfenced bundle on the other side of a network partition.
+    /// The hosts that may be writing this unfenced volume on the other side of a network partition.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub absent: BTreeSet<NodeId>,
 }
@@ -490,6 +490,7 @@ mod tests {
             follows_replacement: false,
             has_member_writes: false,
             promoted_epoch: None,
+            absent: BTreeSet::new(),
         };
         let stored = term.stored();
         assert_eq!(serde_json::from_slice::<WriterTerm>(&stored).unwrap(), term);
