@@ -50,10 +50,12 @@ impl Stack {
         Self::deploy(script, [member("db", "shop"), member("app", "shop")])
     }
 
+    /// With a few seeds, both services get the same host. Another seed is then used.
     fn spread(seed: u64, hosts: usize) -> Self {
-        let stack = Self::deploy(Script::of(seed, hosts), [member("db", ""), member("app", "")]);
-        assert_ne!(stack.script.host_of(stack.db), stack.script.host_of(stack.app));
-        stack
+        let specs = || [member("db", ""), member("app", "")];
+        let mut stacks = (0..5).map(|n| Self::deploy(Script::of(seed + 1_000 * n, hosts), specs()));
+        let is_spread = |it: &Self| it.script.host_of(it.db) != it.script.host_of(it.app);
+        stacks.find(is_spread).expect("the services spread")
     }
 
     fn set_key(&mut self, id: ServiceId, key: &str) {
