@@ -67,7 +67,7 @@ fn a_stack_under_load_is_restored_as_a_twin_and_in_place_with_every_recorded_fil
         saved = wait_recorded(host, "shop", saved.len() + 20)?.0;
         let taken = shoal(host, "backup run --stack shop", 0)?;
         ensure!(taken.contains("volume/shop_rows,shop_uploads"), "{taken}");
-        let restored = shoal(host, "restore --stack shop --as drill", 0)?;
+        let restored = shoal(host, "restore --stack shop --as drill --yes", 0)?;
         ensure!(!(taken + &restored).contains("different moments"), "{restored}");
         let (rows, missing) = wait_recorded(host, "drill", 0)?;
         ensure!(rows.starts_with(&saved), "the twin has {} of {} rows", rows.len(), saved.len());
