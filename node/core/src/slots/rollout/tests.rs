@@ -1,4 +1,5 @@
 use membership::time::Wall;
+use shoal_model::reason::Reason;
 use shoal_model::slot::Epoch;
 use shoal_model::slot::Phase;
 use shoal_model::slot::TemplateId;
