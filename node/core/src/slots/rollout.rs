@@ -2,8 +2,8 @@
 //!
 //! A record lists the slots that may be replaced with the new template. The service's coordinator (chosen by hash)
 //! writes it, every node reads it, and each owner replaces its own slots once they are permitted. If the coordinator
-//! dies midway, the next one resumes from the record and the claims. The only in-memory state is the timer of a delay,
-//! which then restarts.
+//! dies midway, the next one resumes from the record and the claims. The timer of a delay is only in
+//! memory, and then restarts.
 //!
 //! Parallelism, delay, order, monitor, failure action and failure ratio have the same meaning as in Swarm. A Kubernetes workload
 //! also waits for `minReadySeconds`. Like a group, it counts the replicas that are unavailable for other reasons than the update.
@@ -43,6 +43,24 @@ pub(crate) struct RolloutTimer {
     /// Since when no permitted slot has been updating.
     idle_since: Option<Instant>,
     gates: GateTimer,
+    /// The release that this node has last coordinated, and the slots that its record then permitted.
+    permitted: (u64, Vec<Slot>),
+}
+
+impl RolloutTimer {
+    /// Both sides of a network partition coordinate, and one record wins. Returns it with the slots that only this side had
+    /// permitted, if there are any. They may still be updating.
+    fn restore_permits(&mut self, rollout: &Rollout) -> Option<Rollout> {
+        let (release, known) = &self.permitted;
+        let current = BTreeSet::from_iter(&rollout.permitted);
+        let lost = Vec::from_iter(known.iter().filter(|slot| !current.contains(slot)).copied());
+        if *release == rollout.release() && !lost.is_empty() {
+            let permitted = [&rollout.permitted[..], &lost].concat();
+            return Some(Rollout { permitted, ..rollout.clone() });
+        }
+        self.permitted = (rollout.release(), rollout.permitted.clone());
+        None
+    }
 }
 
 /// The coordinator's next action.
@@ -87,6 +105,9 @@ pub(crate) fn next_action(
         && !(outdated_slots.is_empty() && slots.vacant_slots.is_empty());
     if !rollout.state.is_running() || awaits_deletions {
         return RolloutAction::Wait(None);
+    }
+    if let Some(restored) = timer.restore_permits(rollout) {
+        return RolloutAction::Write(restored);
     }
     let config = rollout.config(spec);
     let failed_tasks = failed_tasks(spec, rollout, best_claims, latest_failure);

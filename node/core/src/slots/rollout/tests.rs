@@ -70,3 +70,16 @@ fn other_failures_pause_or_roll_back() {
     let back = after_a_failure(json!({"FailureAction": "rollback"}));
     assert!(matches!(back, RolloutAction::RollBack(_)), "{back:?}");
 }
+
+#[test]
+fn permits_that_the_other_side_of_a_partition_has_overwritten_are_restored() {
+    let record = |started, slots: &[u32]| Rollout {
+        permitted: slots.iter().copied().map(Slot::Index).collect(),
+        ..Rollout::begin(TemplateId(7), false, UPDATING, Wall(started))
+    };
+    let mut timer = RolloutTimer::default();
+    assert_eq!(timer.restore_permits(&record(10, &[1, 2])), None);
+    assert_eq!(timer.restore_permits(&record(10, &[1, 3])), Some(record(10, &[1, 3, 2])));
+    assert_eq!(timer.restore_permits(&record(10, &[1, 3, 2])), None);
+    assert_eq!(timer.restore_permits(&record(20, &[])), None, "a resumed update starts anew");
+}
