@@ -270,6 +270,8 @@ fn copy_that_does_not_fit_is_discarded() -> Result<()> {
 /// Builds an image with the shared libraries of the shoal binary. The binary is large, so the container mounts it.
 fn import_shoal(bed: &Testbed, program: &str) -> Result<()> {
     let root = bed.directory().join("own");
+    // The binary of a release has no shared libraries.
+    std::fs::create_dir(&root)?;
     let linked = std::process::Command::new("ldd").arg(program).output()?;
     let linked = String::from_utf8(linked.stdout)?;
     let libraries = linked.split_whitespace().filter(|word| word.starts_with('/'));
