@@ -305,7 +305,7 @@ fn a_round_without_a_date_says_nothing_about_the_lag() {
         host.replicator.finish(now(30), applying[0].0, Ok(Outcome::Done));
         host.replicator.status(Instant(30))["db"].behind
     };
-    assert_eq!([10, crate::message::UNKNOWN_TIME].map(lag_after), [Some(Millis(20)), None]);
+    assert_eq!([10, message::UNKNOWN_TIME].map(lag_after), [Some(Millis(20)), None]);
 }
 
 #[test]
