@@ -77,6 +77,8 @@ impl Run {
     fn repair_and_update(&mut self, service: ServiceId) -> Result<(), String> {
         let Some(on) = self.first_active_host() else { return Ok(()) };
         let Some((desired, _, spec)) = self.agreed()?.remove(&service) else { return Ok(()) };
+        // A host takes no member while it is syncing with its peers, which takes long if their clocks were wrong.
+        self.wait_for(Self::check_hosts_synced)?;
         for index in self.slots_of(service, desired) {
             let slot = SlotId { service, slot: Slot::Index(index) };
             if self.checks.truth.holders(slot).is_empty() && self.waits_for_data(&spec, slot) {
@@ -89,6 +91,15 @@ impl Run {
         });
         self.wait_for_reply(update.ok_or("the group is gone")?)?;
         self.wait_for(|run| run.check_members(service))
+    }
+
+    fn check_hosts_synced(&self) -> Result<(), String> {
+        let cores = self.world.active_hosts().filter_map(|host| host.core());
+        let mut own = cores.flat_map(|core| core.members()).filter(|member| member.is_me);
+        match own.find(|member| member.health.as_ref().is_some_and(|health| health.settling)) {
+            Some(member) => Err(format!("{} is still syncing", member.name)),
+            None => Ok(()),
+        }
     }
 
     fn check_members(&self, service: ServiceId) -> Result<(), String> {
