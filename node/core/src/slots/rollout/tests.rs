@@ -81,5 +81,5 @@ fn permits_that_the_other_side_of_a_partition_has_overwritten_are_restored() {
     assert_eq!(timer.restore_permits(&record(10, &[1, 2])), None);
     assert_eq!(timer.restore_permits(&record(10, &[1, 3])), Some(record(10, &[1, 3, 2])));
     assert_eq!(timer.restore_permits(&record(10, &[1, 3, 2])), None);
-    assert_eq!(timer.restore_permits(&record(20, &[])), None, "a resumed update starts anew");
+    assert_eq!(timer.restore_permits(&record(20, &[])), None, "a resumed update has no permits");
 }
