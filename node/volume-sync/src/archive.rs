@@ -10,6 +10,7 @@ mod live;
 mod sparse;
 #[cfg(test)]
 mod tests;
+mod unwritten;
 
 pub use export::{export, outline};
 pub use import::import;

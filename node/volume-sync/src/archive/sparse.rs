@@ -3,10 +3,15 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::os::unix::fs::FileExt;
 
 use rustix::fs::{SeekFrom, seek};
 use rustix::io::Errno;
+use shoal_archive::CHUNK;
 use shoal_archive::header::{self, BLOCK};
+
+use super::unwritten::find_unwritten;
+use crate::pages::{PAGE, is_zeros};
 
 /// Files with fewer bytes in holes are stored in full, because busybox reads no sparse format.
 const MIN_SAVED_BYTES: u64 = 1024 * 1024;
@@ -16,6 +21,7 @@ const MAX_HOLES: u64 = 1024 * 1024;
 pub(super) struct SparseMap {
     /// The last extent ends at the file's end, and may be empty. GNU tar takes the file's length from it.
     pub(super) extents: Vec<Range<u64>>,
+    len: u64,
 }
 
 impl SparseMap {
@@ -24,7 +30,14 @@ impl SparseMap {
         if len < MIN_SAVED_BYTES {
             return Ok(None);
         }
-        let (mut extents, mut end) = (Vec::<Range<u64>>::new(), 0);
+        let Some(reported) = Self::seek_data(file, len)? else { return Ok(None) };
+        let map = reported.without_cached_zeros(file)?;
+        Ok((len - map.data_bytes() >= MIN_SAVED_BYTES).then_some(map))
+    }
+
+    /// Returns `None` if the file system does not report holes.
+    fn seek_data(file: &File, len: u64) -> io::Result<Option<Self>> {
+        let (mut map, mut end) = (Self { extents: Vec::new(), len }, 0);
         while end < len {
             let start = match seek(file, SeekFrom::Data(end)) {
                 Err(Errno::NXIO) => len,
@@ -35,13 +48,60 @@ impl SparseMap {
             // GNU tar reads each extent from a new block, and other readers do not, so extents must fill their blocks.
             end = start + end.saturating_sub(start).max(1).next_multiple_of(BLOCK as u64);
             end = end.min(len);
-            match extents.last_mut() {
-                Some(last) if start - last.end <= len / MAX_HOLES => last.end = end,
-                _ => extents.push(start..end),
+            map.push(start..end);
+        }
+        Ok(Some(map))
+    }
+
+    /// ext4 and XFS report preallocated space as data while it is in the page cache. The size of a database's backup would
+    /// then depend on whether something has read its log, and a sharp drop in that size raises an alert.
+    fn without_cached_zeros(self, file: &File) -> io::Result<Self> {
+        let mut map = Self { extents: Vec::new(), len: self.len };
+        for extent in self.extents {
+            let mut start = extent.start;
+            for unwritten in find_unwritten(file, &extent) {
+                map.push_unless_empty(start..unwritten.start);
+                start = unwritten.end;
+                map.push_pages_with_data(file, unwritten)?;
+            }
+            map.push_unless_empty(start..extent.end);
+        }
+        map.push(self.len..self.len);
+        Ok(map)
+    }
+
+    fn push_pages_with_data(&mut self, file: &File, range: Range<u64>) -> io::Result<()> {
+        let mut buffer = vec![0; (range.end - range.start).min(CHUNK as u64) as usize];
+        for at in range.clone().step_by(CHUNK) {
+            let chunk = &mut buffer[..(range.end - at).min(CHUNK as u64) as usize];
+            match file.read_exact_at(chunk, at) {
+                // The file has been truncated, which the caller handles when it reads the extent.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    self.push(at..range.end);
+                    return Ok(());
+                }
+                read => read?,
+            }
+            for (page, start) in chunk.chunks(PAGE).zip((at..).step_by(PAGE)) {
+                if !is_zeros(page) {
+                    self.push(start..start + page.len() as u64);
+                }
             }
         }
-        let map = Self { extents };
-        Ok((len - map.data_bytes() >= MIN_SAVED_BYTES).then_some(map))
+        Ok(())
+    }
+
+    fn push_unless_empty(&mut self, extent: Range<u64>) {
+        if !extent.is_empty() {
+            self.push(extent);
+        }
+    }
+
+    fn push(&mut self, extent: Range<u64>) {
+        match self.extents.last_mut() {
+            Some(last) if extent.start - last.end <= self.len / MAX_HOLES => last.end = extent.end,
+            _ => self.extents.push(extent),
+        }
     }
 
     pub(super) fn data_bytes(&self) -> u64 {

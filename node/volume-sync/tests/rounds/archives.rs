@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
-use rustix::fs::{CWD, FileType, Mode, XattrFlags, mknodat, setxattr};
+use rustix::fs::{CWD, FallocateFlags, FileType, Mode, XattrFlags, fallocate, mknodat, setxattr};
 use shoal_volume_sync::{Error, export, import};
 use tempfile::TempDir;
 
@@ -238,4 +238,28 @@ fn a_file_that_changes_fails_the_export() {
     let result = export(volume.path(), &mut archive, &mut |_| fs::write(&path, "longer").unwrap());
     assert!(result.unwrap_err().to_string().contains("changed during the export"));
     assert!(import_error(&archive).contains("truncated"));
+}
+
+#[test]
+fn the_archive_of_a_preallocated_log_does_not_depend_on_the_page_cache() {
+    const LEN: u64 = (8 << 20) + 100;
+    let data = directory();
+    let path = data.path().join("log");
+    let log = File::create(&path).unwrap();
+    fallocate(&log, FallocateFlags::empty(), 0, LEN).unwrap();
+    // These make more extents than the kernel lists in one call.
+    (0..100).for_each(|n| log.write_all_at(b"synced", n * 65_536).unwrap());
+    log.sync_all().unwrap();
+    log.write_all_at(b"only in the page cache", (7 << 20) + 4090).unwrap();
+    let before = exported(data.path());
+    let content = fs::read(&path).unwrap();
+    let after = exported(data.path());
+    assert_eq!(after.len(), before.len());
+
+    let (restored, unpacked) = (directory(), directory());
+    import(&mut after.as_slice(), restored.path(), &mut |_| {}).unwrap();
+    assert!(fs::read(restored.path().join("log")).unwrap() == content);
+    assert!(fs::metadata(restored.path().join("log")).unwrap().blocks() * 512 >= LEN);
+    fs::write(unpacked.path().join("archive"), after).unwrap();
+    assert!(shell(unpacked.path(), "tar -xf archive 2>/dev/null; cat log") == content);
 }
