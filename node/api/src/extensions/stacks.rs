@@ -8,6 +8,7 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use serde_json::Value;
 use shoal_core::query::deploy::{DeployPreview, ServiceDraft, ServicePreview};
+use shoal_core::query::volumes::FencingObstacle;
 use shoal_core::what_if::{MoveKind, ServiceForecast, Snapshot};
 use shoal_model::access::role::Role;
 use shoal_model::io::answers::{AssetInfo, ServiceInfo};
@@ -17,7 +18,7 @@ use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
 use shoal_model::spec::objects::AssetSpec;
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_model::spec::{routes, template_id};
+use shoal_model::spec::{PARTITION_LABEL, routes, template_id};
 use shoal_secrets::credentials;
 
 use crate::docker_api::{auxiliary_images, local_images, networks, platforms, user_images};
@@ -251,6 +252,9 @@ async fn plan_services(
             preview.runs_predeploy = false;
             preview.warnings.retain(|text| *text != shoal_core::promotion_warning(&change.name));
         }
+        if preview.needs_fencing && !api.backend.can_freeze() {
+            leave_unfenced(&mut preview, current.as_ref());
+        }
         describe_spec(change, &preview, current.as_ref(), skips_gates, &networks);
         if let Some(index) = forecasts.iter().position(|forecast| forecast.id == preview.id) {
             describe_tasks(change, &preview, &forecasts.remove(index), &before);
@@ -270,6 +274,15 @@ async fn plan_services(
     plan.unshared_paths = texts(&Box::pin(shared_paths::check(api, paths)).await);
     plan.warnings.extend_from_slice(&plan.unshared_paths);
     Ok(())
+}
+
+/// A host that cannot freeze containers would stop a fenced task. A service that an earlier deploy has fenced stays so.
+fn leave_unfenced(preview: &mut ServicePreview, current: Option<&ServiceInfo>) {
+    let label = current.and_then(|current| current.spec.fields().label(PARTITION_LABEL));
+    if label != Some("fenced") {
+        preview.needs_fencing = false;
+        preview.warnings.push(format!("not fenced: {}", FencingObstacle::NoFreezer));
+    }
 }
 
 /// Applies the checks of a create or update request to a normalised spec.

@@ -123,6 +123,10 @@ async fn a_host_that_cannot_freeze_containers_fences_nothing() {
     let output = run_node_add(&server).await;
     assert!(output.err.contains("not fenced: shoal cannot freeze containers"), "{output:?}");
     assert_eq!(unfenced(&server).len(), 2);
+
+    let warning = "not fenced: shoal cannot freeze containers";
+    expect(&server, "deploy -y", &shop(2), 0, warning).await;
+    assert_eq!(unfenced(&server).len(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
