@@ -37,7 +37,7 @@ pub fn export(
     write_archive(data, out, progress, Form::Archive).map(|(bytes, _)| bytes)
 }
 
-/// Describes the archive that [`export`] would write, without reading the contents of any file.
+/// Describes the archive that [`export`] would write, without reading any file except for cached preallocated space.
 ///
 /// # Errors
 /// When the directory cannot be read, or has something that restic can store but cannot dump.

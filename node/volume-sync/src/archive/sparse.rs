@@ -44,7 +44,11 @@ impl SparseMap {
                 Err(Errno::INVAL | Errno::NOTSUP) => return Ok(None),
                 start => start?.min(len),
             };
-            end = if start < len { seek(file, SeekFrom::Hole(start))? } else { len };
+            end = match seek(file, SeekFrom::Hole(start)) {
+                // There is no further data, or the file has just been truncated.
+                Err(Errno::NXIO) => start,
+                end => end?,
+            };
             // GNU tar reads each extent from a new block, and other readers do not, so extents must fill their blocks.
             end = start + end.saturating_sub(start).max(1).next_multiple_of(BLOCK as u64);
             end = end.min(len);
