@@ -173,6 +173,11 @@ fn restart_near_expiry(bed: &mut Testbed, hosts: &[usize]) -> Result<()> {
     let library = faketime_library()?;
     for &index in hosts {
         let host = bed.host_mut(index);
+        let pid = host.shoal_process().context("shoal is not running")?.pid;
+        ensure!(
+            std::fs::read_to_string(format!("/proc/{pid}/maps"))?.contains("/libc.so"),
+            "libfaketime cannot change the clock of a static binary: run this test without SHOAL_BIN"
+        );
         host.stop_shoal()?;
         let env = [
             ("LD_PRELOAD", library.as_str()),
