@@ -215,9 +215,7 @@ impl Drafter<'_> {
             Some(rollout) => json_body(rollout)?,
             None if service.rollout.as_ref().is_none_or(Rollout::is_running) => return Ok(None),
             // The status is cleared, but the record must still say that this template's update had paused.
-            None if service.paused.is_some() => {
-                json_body(&NoopUpdate { v: 1, noop_update: None, paused: service.paused })?
-            }
+            None if service.paused.is_some() => json_body(&NoopUpdate::of(service, None))?,
             None => None,
         };
         self.draft(Kind::Rollout, service.id.0, body, now)
@@ -234,7 +232,7 @@ impl Drafter<'_> {
         let running = service.rollout.clone().filter(Rollout::is_running);
         let body = match running.or_else(|| continued_rollout(&self.env.view, service, now.wall)) {
             Some(running) => json_body(&Rollout { noop_update: taken, ..running })?,
-            None => json_body(&NoopUpdate { v: 1, noop_update: taken, paused: service.paused })?,
+            None => json_body(&NoopUpdate::of(service, taken))?,
         };
         self.draft(Kind::Rollout, service.id.0, body, now)
     }

@@ -5,7 +5,6 @@
 //! They have no records. Every node computes them from the records of their origin, so they cannot diverge from it, and
 //! placement, failover, capacity and logs treat them like any other service.
 
-use membership::clock::Stamp;
 use membership::id::{ServiceId, TaskId};
 use membership::record::{Digest, Key, Kind, Record};
 use membership::registers::Registers;
@@ -141,12 +140,12 @@ impl Service {
             && self.active().is_some_and(|spec| spec.canary().is_some())
     }
 
-    /// Reads the last fully rolled out version, if an update is in progress. `stored` is the stamp of the spec's record.
-    pub(super) fn load_fallback(&self, stored: Stamp, registers: &Registers) -> Option<Self> {
+    /// Reads the last fully rolled out version, if an update is in progress.
+    pub(super) fn load_fallback(&self, registers: &Registers) -> Option<Self> {
         let is_updating = match &self.rollout {
             Some(rollout) => rollout.is_pending_update(),
             // The rollout's record may not have arrived yet, unless a later update has cleared it.
-            None => self.body.gates.is_some() && self.noop_update.is_none_or(|noop| noop < stored),
+            None => self.body.gates.is_some() && !self.is_repeated,
         };
         let spec = self.spec.as_ref().ok().filter(|spec| is_updating && !spec.mode.is_job())?;
         let (stable, auth) = self.body.stable_spec()?;
@@ -308,6 +307,7 @@ pub fn released_template(record: &Record) -> Option<TemplateId> {
 
 #[cfg(test)]
 mod tests {
+    use membership::clock::Stamp;
     use membership::id::CellId;
     use membership::time::Wall;
 

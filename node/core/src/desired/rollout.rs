@@ -86,6 +86,22 @@ pub(crate) struct NoopUpdate {
     /// The template whose update had paused before its status was cleared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub paused: Option<u64>,
+    /// The template that the service had. A concurrent update may have replaced it. Release 0.6.0 leaves it out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<u64>,
+}
+
+impl NoopUpdate {
+    /// The record that clears the status of a service's last rollout.
+    pub(crate) fn of(service: &Service, noop_update: Option<Stamp>) -> Self {
+        let template = service.spec.as_ref().ok().map(|spec| spec.template.0);
+        Self { v: 1, noop_update, paused: service.paused, template }
+    }
+
+    /// Whether the update has repeated the spec with this template, whose record has the stamp `stored`.
+    pub(super) fn repeats(&self, template: Option<u64>, stored: Stamp) -> bool {
+        self.noop_update >= Some(stored) && (self.template.is_none() || self.template == template)
+    }
 }
 
 impl Rollout {
@@ -178,10 +194,13 @@ mod tests {
         let stored = r#"{"v":1,"template":7,"state":"updating","started_ms":9,"completed_ms":null,"message":"update in progress","permitted":[]}"#;
         assert_eq!(serde_json::to_string(&rollout).unwrap(), stored);
         assert_eq!(serde_json::from_str::<NoopUpdate>(stored).unwrap().noop_update, None);
-        let taken =
-            NoopUpdate { v: 1, noop_update: Some(Stamp { ms: 5, counter: 6 }), paused: None };
+        let noop_update = Some(Stamp { ms: 5, counter: 6 });
+        let taken = NoopUpdate { v: 1, noop_update, paused: None, template: None };
         let stored = serde_json::to_string(&taken).unwrap();
         assert_eq!(stored, r#"{"v":1,"taken":{"ms":5,"counter":6}}"#);
+        assert!(serde_json::from_str::<Rollout>(&stored).is_err());
+        let stored = serde_json::to_string(&NoopUpdate { template: Some(7), ..taken }).unwrap();
+        assert_eq!(stored, r#"{"v":1,"taken":{"ms":5,"counter":6},"template":7}"#);
         assert!(serde_json::from_str::<Rollout>(&stored).is_err());
     }
 }

@@ -5,12 +5,14 @@
 //! then id) owns the name and runs. The other is shown as shadowed, with advice on resolving the conflict, and runs no
 //! tasks. The rule is deterministic and needs no coordination.
 
+mod reading;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::clock::Stamp;
 use membership::id::{ID_CHARS, ServiceId};
-use membership::record::{Key, Kind, Record};
+use membership::record::{Key, Kind};
 use membership::registers::Registers;
 use membership::time::Wall;
 use shoal_model::access::namespace::{Namespace, Namespaces};
@@ -21,11 +23,12 @@ use shoal_model::spec::json::{JsonText, LazySpec};
 use shoal_model::spec::schema::{SubmittedSpec, TaskTemplate};
 use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec, pool, with_replicas};
 
+use self::reading::read_service;
 use crate::desired::completions::FinishedSlots;
 use crate::desired::derived::{self, Derived, PredeployState};
 use crate::desired::groups::{self, GroupMembership, ReplicationGroup};
 use crate::desired::job::{Job, last_runs};
-use crate::desired::rollout::{NoopUpdate, Rollout};
+use crate::desired::rollout::Rollout;
 use crate::desired::schedule::{ScheduleState, TickRecord};
 use crate::desired::service_index::ServiceIndex;
 pub(crate) use crate::desired::service_records::{
@@ -44,6 +47,8 @@ pub(crate) struct Service {
     pub stamp: Stamp,
     /// Stamp of the last update that changed nothing.
     pub noop_update: Option<Stamp>,
+    /// Whether such an update has repeated the current spec, and has thereby cleared the status of its rollout.
+    pub is_repeated: bool,
     /// The current template, if its update has paused. This outlasts the update's status.
     pub paused: Option<u64>,
     pub body: ServiceBody,
@@ -103,6 +108,7 @@ impl Service {
             created,
             stamp: created,
             noop_update: None,
+            is_repeated: false,
             paused: None,
             api_spec: scaled.as_ref().map_or_else(|| body.spec.clone(), JsonText::from),
             task_template: Arc::clone(&submitted.task_template),
@@ -399,7 +405,7 @@ impl Services {
             {
                 it.apply(spec);
             }
-            let fallback = service.load_fallback(record.stamp, registers).map(Arc::new);
+            let fallback = service.load_fallback(registers).map(Arc::new);
             self.insert(Service { fallback, ..service }.with_declared());
         }
     }
@@ -557,44 +563,4 @@ impl Services {
     pub(crate) fn named(&self, name: &str) -> Option<&Service> {
         self.get(self.index.named(name).next()?)
     }
-}
-
-fn read_service(
-    id: ServiceId,
-    record: &Record,
-    body: &[u8],
-    scale: Option<&Record>,
-    rollout: Option<&Record>,
-) -> Option<Service> {
-    let body: ServiceBody = serde_json::from_slice(body).ok()?;
-    let chosen = scale.and_then(|record| {
-        let body: ScaleBody = serde_json::from_slice(record.body.as_deref()?).ok()?;
-        Some((body, Wall(record.stamp.ms)))
-    });
-    let replicas = chosen.as_ref().map(|(scale, _)| scale.replicas);
-    let mut service = Service::of(id, body, replicas);
-    if let (Ok(spec), Some((scale, _))) = (&mut service.spec, &chosen) {
-        spec.gaps = scale.gaps.clone();
-    }
-    let scaled = chosen.and_then(|(scale, when)| Some((scale.reason?, when)));
-    let rollout = rollout.and_then(|r| r.body.as_deref());
-    let noop = rollout.and_then(|bytes| serde_json::from_slice::<NoopUpdate>(bytes).ok());
-    let noop_update = noop.and_then(|noop| noop.noop_update);
-    let template = service.spec.as_ref().ok().map(|spec| spec.template.0);
-    let rollout = rollout
-        .and_then(|bytes| serde_json::from_slice::<Rollout>(bytes).ok())
-        // A coordinator that had not seen this spec yet may have written a rollout for the previous one. Clients would
-        // display it and wait for it forever.
-        .filter(|rollout| template == Some(rollout.template));
-    // A job's ticks do not change its version, or they would make concurrent updates fail.
-    let scale = if service.body.job.is_none() { scale } else { None };
-    let stamp = record
-        .stamp
-        .max(scale.map(|r| r.stamp).unwrap_or_default())
-        .max(noop_update.unwrap_or_default());
-    let paused = match &rollout {
-        Some(rollout) => rollout.state.is_paused().then_some(rollout.template),
-        None => noop.and_then(|noop| noop.paused).filter(|paused| template == Some(*paused)),
-    };
-    Some(Service { stamp, noop_update, paused, rollout, scaled, ..service })
 }
