@@ -165,8 +165,10 @@ impl Run {
             for slot in self.slots_of(service, desired) {
                 let slot_id = SlotId { service, slot: Slot::Index(slot) };
                 used.extend(replicated.volumes(slot).unwrap_or_default());
-                let is_blocked = cannot_start && self.checks.truth.holders(slot_id).is_empty();
-                if !is_blocked && !self.waits_for_data(&text, slot_id) {
+                // A service that has not joined its bundle yet runs even if the bundle's data is lost.
+                let is_blocked = (cannot_start || self.waits_for_data(&text, slot_id))
+                    && self.checks.truth.holders(slot_id).is_empty();
+                if !is_blocked && !self.has_lost_data(&text, slot_id) {
                     for volume in replicated.volumes(slot).map_err(|error| error.to_string())? {
                         self.check_volume_copies(
                             &volume,
