@@ -12,7 +12,7 @@ use super::workloads::Cluster;
 use super::{ALL_MEMBERS, CLIENT, LONG_LIVED, TIMEOUT, alerts, library};
 use crate::engine_proxy::EngineFault;
 use crate::loaded_database::{CRASH_WINDOW, LoadedDatabase};
-use crate::wait::{require, secs, wait_for};
+use crate::wait::{holds_for, require, secs, wait_for};
 use crate::watch::now;
 
 /// How long requests may fail after a fault: the failover, and the timeout of a request that began before it.
@@ -22,6 +22,8 @@ const FAULT_DURATION: Duration = secs(45);
 /// Long enough for shoal to report the engine as slow.
 const ENGINE_DELAY: Duration = secs(4);
 const SLOW_ENGINE_WARNING: &str = "engine is slow";
+/// A problem can still be announced for about 40 s after its end, and that alert belongs to the step that has caused it.
+const ALERT_RECOVERY: Duration = secs(45);
 /// The age of the latest backup, if one of those that are scheduled every five minutes was delayed.
 const MAX_BACKUP_AGE: Duration = secs(600);
 /// A host keeps its copy of a volume for about a minute after a move. That must not count towards the level of the resources.
@@ -159,10 +161,12 @@ impl Cluster {
         self.bed.wait_output(LONG_LIVED, &["status"], SLOW_ENGINE_WARNING, TIMEOUT)?;
         self.release()?;
         self.proxy.set_faults(&[]);
-        wait_for("the warning about the engine to end", TIMEOUT, || {
+        let has_ended = || {
             let status = self.bed.host(LONG_LIVED).shoal(["status"])?;
             require(!status.contains(SLOW_ENGINE_WARNING), status)
-        })
+        };
+        wait_for("the warning about the engine to end", TIMEOUT, has_ended)?;
+        holds_for("the absence of that warning", ALERT_RECOVERY, has_ended)
     }
 
     fn fail_host(
