@@ -56,6 +56,8 @@ impl Tasks {
                 run.status.error = run.note();
             }
             Some(reason) => {
+                // The files may have been written, so even a return to the earlier content needs a refresh.
+                run.config_digests = None;
                 run.refresh_at = now.at + RETRY_DELAY;
                 run.status.error =
                     Some(short_reason(Remark::StaleFiles { error: reason.to_owned() }));
