@@ -35,7 +35,7 @@ pub(crate) struct Host {
     pub(crate) warnings: Vec<String>,
     /// If set, writes are queued here instead of completing immediately.
     pub(crate) slow_disk: Option<Vec<PersistId>>,
-    /// If set, starts and stops are queued here instead of completing immediately.
+    /// If set, starts, stops and refreshes are queued here instead of completing immediately.
     pub(crate) slow_engine: Option<Vec<(ActionId, RuntimeAction)>>,
     /// If set, requests for images are queued here instead of completing immediately.
     pub(crate) slow_pulls: Option<Vec<ActionId>>,
@@ -188,7 +188,10 @@ impl Host {
                 }
                 Effect::Runtime {
                     id,
-                    action: action @ (RuntimeAction::Start(_) | RuntimeAction::Stop { .. }),
+                    action:
+                        action @ (RuntimeAction::Start(_)
+                        | RuntimeAction::Stop { .. }
+                        | RuntimeAction::Refresh { .. }),
                 } if self.slow_engine.is_some() => {
                     self.slow_engine
                         .iter_mut()

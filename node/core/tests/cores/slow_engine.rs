@@ -3,11 +3,13 @@
 use membership::time::Millis;
 use serde_json::{Value, json};
 use shoal_model::io::Input;
+use shoal_model::io::command::Command;
 use shoal_model::io::runtime::{
     ActionResult, ContainerHealth, ContainerState, ObservedContainer, RuntimeAction, RuntimeEvent,
     StartFailure,
 };
 use shoal_model::slot::TaskState;
+use shoal_model::spec::files::{AssetKind, RedactedBytes};
 
 use crate::harness::started_container;
 use crate::host::Host;
@@ -123,4 +125,33 @@ fn a_task_whose_share_is_not_mounted_waits_and_says_why() {
     host.advance(1_000);
     let shown = format!("{:?}", host.node.tasks());
     assert!(shown.contains("waiting for a mount") && shown.contains("/mnt/nfs is not"), "{shown}");
+}
+
+#[test]
+fn a_config_that_is_changed_back_after_a_failed_refresh_is_written_again() {
+    let mut host =
+        Host::new(&json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": "x" } } }));
+    let content = |text: &str| RedactedBytes::new(text.as_bytes().to_vec());
+    let (kind, spec) = (AssetKind::Config, json!({ "Name": "site" }));
+    host.command(Command::CreateAsset { kind, spec, content: content("old") });
+    let id = host.node.assets(kind)[0].id;
+    let file = json!({ "Name": "site", "UID": "0", "GID": "0", "Mode": 292 });
+    let configs = json!([{ "ConfigID": id.to_string(), "ConfigName": "site", "File": file }]);
+    host.update(|spec| spec["TaskTemplate"]["ContainerSpec"]["Configs"] = configs);
+    host.advance(MINUTE);
+
+    host.slow_engine = Some(Vec::new());
+    for text in ["new", "old"] {
+        let (version, signal) = (host.node.assets(kind)[0].version, Some("HUP".to_owned()));
+        host.command(Command::ReplaceConfig { id, version, content: content(text), signal });
+        host.advance(MINUTE / 6);
+        let Some((id, RuntimeAction::Refresh { files, .. })) =
+            host.slow_engine.as_mut().and_then(Vec::pop)
+        else {
+            panic!("the task does not get the {text} content");
+        };
+        assert_eq!(files.files[0].content, content(text));
+        let result = ActionResult::RefreshFailed { message: "cannot send the signal".to_owned() };
+        host.feed(Input::Done { id, result });
+    }
 }

@@ -112,6 +112,10 @@ impl Engine {
             if let RuntimeAction::Start(start) = &job.action {
                 out.abandoned_starts.push(start.task);
             }
+            // The driver writes the files of a refresh itself, so only the signal can be late.
+            if job.begun {
+                self.write_files(&job.action);
+            }
             // One in three is abandoned while its container is being created.
             job.create_only |= id.0 % 3 == 2;
         }
@@ -132,6 +136,16 @@ impl Engine {
             job.create_only = exists
                 || missing_image(self.behavior, &self.images, &start.task_template).is_some();
             job.created = (!job.create_only).then(|| self.create(start));
+        }
+    }
+
+    /// Does nothing unless the action is a refresh of a running container.
+    pub(super) fn write_files(&mut self, action: &RuntimeAction) {
+        let RuntimeAction::Refresh { task, container, files } = action else { return };
+        let name = self.find_container(*task, container);
+        let target = name.and_then(|name| self.containers.get_mut(&name));
+        if let Some(target) = target.filter(|target| target.is_running()) {
+            target.configs.extend(files.files.iter().map(|file| (file.id, file.content.clone())));
         }
     }
 

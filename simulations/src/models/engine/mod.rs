@@ -412,13 +412,9 @@ impl Engine {
                 }
                 ActionResult::Stopped
             }
-            RuntimeAction::Refresh { task, container, files } => {
-                let name = self.find_container(*task, container);
-                let target = name.and_then(|name| self.containers.get_mut(&name));
-                if let Some(target) = target.filter(|target| target.is_running()) {
-                    for file in &files.files {
-                        target.configs.insert(file.id, file.content.clone());
-                    }
+            RuntimeAction::Refresh { .. } => {
+                if !job.answered {
+                    self.write_files(&job.action);
                 }
                 ActionResult::Refreshed
             }
