@@ -54,7 +54,8 @@ fn exits() -> Vec<(Value, u8, Option<&'static str>)> {
 #[rustfmt::skip]
 const WITHOUT_CASE: [(&str, &str); 6] = [
     ("Compose ignores or refuses them", "services.*.deploy.update_config services.*.deploy.rollback_config services.*.deploy.placement \
-      x-shoal.cluster services.*.x-shoal services.*.deploy.endpoint_mode services.*.deploy.labels services.*.deploy.restart_policy.delay services.*.deploy.restart_policy.window \
+      x-shoal.cluster x-shoal.bundle x-shoal.per_host x-shoal.volumes_from_paths services.*.x-shoal \
+      services.*.deploy.endpoint_mode services.*.deploy.labels services.*.deploy.restart_policy.delay services.*.deploy.restart_policy.window \
       services.*.deploy.resources.reservations.cpus services.*.deploy.resources.reservations.generic_resources \
       secrets.*.external secrets.*.content secrets.*.template_driver configs.*.external configs.*.template_driver"),
     ("no container can observe them", "networks.*.labels networks.*.attachable networks.*.external volumes.*.labels volumes.*.external \
