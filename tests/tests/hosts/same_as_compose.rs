@@ -169,6 +169,10 @@ impl<'a> Side<'a> {
         let id = self.container(service)?;
         let mut lines =
             BTreeSet::from_iter(self.host.exec(&id, REPORT)?.lines().map(str::to_owned));
+        // Compose leaves the host name to the engine, and shoal makes up a stable one for a service with data.
+        if lines.remove(&format!("hostname {}-{service}-1", self.name)) {
+            lines.insert("hostname ID".to_owned());
+        }
         let inspected: Value = serde_json::from_str(&self.host.docker(["inspect", &id])?)?;
         // shoal rotates the logs of a service that has no `logging`.
         let logging =
