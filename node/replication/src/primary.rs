@@ -383,8 +383,10 @@ impl Group {
         else {
             return;
         };
+        // A node whose data directory was restored may not know its latest term yet. An earlier mark would disown that term's data.
         let is_marked = |volume: &VolumeState| {
-            volume.mark == Some(VolumeMark::Written { epoch }) && volume.former.is_none()
+            matches!(volume.mark, Some(VolumeMark::Written { epoch: marked }) if marked >= epoch)
+                && volume.former.is_none()
         };
         let may_be_marked = |(volume, member): (&VolumeState, &GroupVolume)| {
             let is_known =
