@@ -11,6 +11,7 @@ use super::*;
 
 mod bundles;
 mod intervals;
+mod marks;
 mod member_groups;
 mod mixed;
 mod rereads;
