@@ -174,10 +174,15 @@ impl World {
                 }
             }
             // A volume that has joined a bundle had an assignment under another name. A cancelled promotion has received data too.
+            // A standby counts as the writer in between if its clone has begun a term.
             let was_standby = |volume: &String| {
                 before.values().any(|earlier| {
-                    matches!(earlier.role, VolumeRole::Secondary { .. } | VolumeRole::Promoting(_))
-                        && earlier.volumes.iter().any(|member| member.name == *volume)
+                    matches!(
+                        earlier.role,
+                        VolumeRole::Secondary { .. }
+                            | VolumeRole::Promoting(_)
+                            | VolumeRole::Primary { .. }
+                    ) && earlier.volumes.iter().any(|member| member.name == *volume)
                 })
             };
             if matches!(assignment.role, VolumeRole::Idle { .. }) {
