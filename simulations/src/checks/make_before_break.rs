@@ -42,10 +42,11 @@ fn has_duplicate(at: At, truth: &GroundTruth, slot_id: SlotId, task: TaskId, hos
     let window = |other: HostIx| {
         let is_stable = at.since(truth.stable_since()) > PROPAGATION;
         let needed = [Component::Process, Component::Engine];
-        let is_calm =
-            is_stable || truth.health.is_pair_calm((host, other), &needed, at - PROPAGATION..);
-        // A node whose clone has replaced another host takes that host for stalled, and believes its claims meanwhile.
-        if is_calm && !truth.has_clone(at, host) { PROPAGATION } else { PROPAGATION_AFTER_FAULT }
+        if is_stable || truth.health.is_pair_calm((host, other), &needed, at - PROPAGATION..) {
+            PROPAGATION
+        } else {
+            PROPAGATION_AFTER_FAULT
+        }
     };
     let ready = truth.ready.get(&slot_id);
     let just_gone = truth.last_ready.get(&slot_id);
