@@ -185,3 +185,27 @@ fn restarted_observer_does_not_revive_dead_members() {
     }
     script.done();
 }
+
+/// Until the restarted node has probed the dead member itself, it sees only the accusation of the third host.
+#[test]
+fn restarted_node_does_not_yield_its_replicas_to_a_dead_member() {
+    let mut script = Script::of(39, 3);
+    let mut spec = service("web", "sim/web", 12);
+    spec["Labels"] = json!({ "shoal.partition": "majority" });
+    let web = script.create(h(0), spec);
+    script.wait_converged(30);
+    let (tasks, slots) = (script.running(h(2)), script.slots(web, &[h(2)]));
+    script.kill_shoal(h(2));
+    script.wait("the failover", 60, |script| script.slots(web, &[h(0), h(1)]).len() == 12);
+    let lost = script.slots(web, &[h(0)]).intersection(&slots).count();
+    assert!(lost > 0);
+    // One host is no majority, so it takes nothing over.
+    script.crash(h(0));
+    script.pass(30);
+    script.start_shoal(h(2));
+    script.pass(40);
+    assert_eq!(script.running(h(2)).intersection(&tasks).count(), lost);
+    script.boot(h(0));
+    script.wait_converged(60);
+    script.done();
+}

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use membership::id::NodeId;
 use membership::time::{Instant, Millis};
 use placement::misplaced;
-use shoal_model::reason::{Activity, Reason, Stop};
+use shoal_model::reason::{Activity, MemberReason, Reason, Stop};
 use shoal_model::slot::{Claim, Phase, Slot, SlotId};
 
 use crate::env::Env;
@@ -20,9 +20,10 @@ use crate::slots::step::Step;
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::{OwnSlot, Stage};
+use crate::view::members::MemberEntry;
 use crate::view::occupancy::{serves, strongest};
 
-/// How often a conflict is decided again while a restarted member has not confirmed its claims.
+/// How often a conflict is decided again while the claims of a member are in doubt.
 const RECHECK_INTERVAL: Millis = Millis(1_000);
 
 /// Another live member whose claim beats this node's.
@@ -34,7 +35,7 @@ pub(super) struct Rival {
     pub serves: bool,
     /// Whether its task has completed with a template other than the service's current one.
     pub ended_outdated: bool,
-    /// If the member was recently down or has restarted: the time until which its claims may be stale.
+    /// If the member was recently down, has restarted or may be dead: the time until which its claims may be stale.
     pub stale_until: Option<Instant>,
 }
 
@@ -141,14 +142,28 @@ impl Reconciler<'_> {
         }
     }
 
-    /// A member that has restarted may have lost the tasks that its previous process claimed.
+    /// A member that has restarted may have lost the tasks that its previous process claimed, and one that has died cannot
+    /// withdraw its claims. Tasks that must not overlap do not wait for the verdict on such a member.
     fn claims_stale_until(&self, node: NodeId, pass: ServicePass) -> Option<Instant> {
         let view = &self.env.view;
         let at = pass.now.at;
-        let has_restarted = view.members().get(node).is_some_and(|member| {
+        let is_doubtful = view.members().get(node).is_some_and(|member| {
             view.facts().has_earlier_claims(node, pass.service.id, member.incarnation)
+                || self.may_be_dead(member, at) && !pass.spec.moves_stop_first()
         });
-        self.peers.stale_until(node, at).or(has_restarted.then_some(at + RECHECK_INTERVAL))
+        self.peers.stale_until(node, at).or(is_doubtful.then_some(at + RECHECK_INTERVAL))
+    }
+
+    /// A node that has just started may see only the accusations of others. A member can also stay partly reachable
+    /// indefinitely, so that counts only for as long as a verdict may take.
+    fn may_be_dead(&self, member: &MemberEntry, at: Instant) -> bool {
+        match member.reason {
+            MemberReason::ProcessGone => true,
+            MemberReason::PartlyReachable { .. } => {
+                at < member.since + self.env.settings.timing.gone_grace
+            }
+            _ => false,
+        }
     }
 }
 
