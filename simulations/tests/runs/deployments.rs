@@ -4,6 +4,7 @@ use membership::id::ServiceId;
 use serde_json::{Value, json};
 use shoal_model::io::command::Command;
 use shoal_model::reason::Reason;
+use shoal_model::spec::registry_auth::{AuthChange, RegistryAuth};
 use shoal_model::spec::routes::PORTS_LABEL;
 use shoal_model::spec::schema::STACK_LABEL;
 use simulations::checks::mutants::Mutation;
@@ -157,6 +158,50 @@ fn error_rates_roll_a_broken_canary_back_and_promote_a_good_one() {
         versions(script, "web").contains(&"sim/new".to_owned())
     });
     assert!(took >= Span::secs(15), "{took}");
+    script.done();
+}
+
+#[test]
+fn a_completed_release_outlasts_an_update_without_changes_in_a_partition() {
+    let (mut script, id) = deploy(4119, Features::WatchedCanary, 1);
+    // Otherwise the isolated host would start an old replica, and thereby cause a new rollout.
+    script.availability(h(0), h(2), "drain");
+    script.pass(30);
+    let partition = script.isolate(&[h(2)]);
+    script.update(h(0), id, image("sim/new")).unwrap();
+    script.wait("the release", 120, |script| status(script, id) == "update completed");
+    script.wait("the canary's end", 30, |script| versions(script, "web.canary").is_empty());
+    script.update(h(2), id, |_| {}).unwrap();
+    script.heal_partition(partition);
+    for _ in 0..60 {
+        script.pass(1);
+        assert!(versions(&script, "web.canary").is_empty(), "the release runs again");
+    }
+    script.scale(h(0), id, 0).unwrap();
+    script.wait("the replica's end", 30, |script| versions(script, "web").is_empty());
+    script.scale(h(0), id, 2).unwrap();
+    script.wait("both replicas", 60, |script| versions(script, "web").len() == 2);
+    assert_eq!(versions(&script, "web"), ["sim/new"; 2]);
+    script.done();
+}
+
+#[test]
+fn scaling_with_new_credentials_does_not_return_to_the_version_before_a_canary() {
+    let (mut script, id) = deploy(4120, Features::WatchedCanary, 1);
+    script.update(h(0), id, image("sim/new")).unwrap();
+    script.wait("the release", 120, |script| status(script, id) == "update completed");
+    // This clears the status of the release.
+    script.update(h(0), id, |_| {}).unwrap();
+    script.scale(h(0), id, 0).unwrap();
+    script.wait("the replica's end", 30, |script| versions(script, "web").is_empty());
+    let service = script.service(h(0), id);
+    let mut spec = (*service.spec).clone();
+    spec["Mode"]["Replicated"]["Replicas"] = 2.into();
+    let auth = AuthChange::Set(RegistryAuth::new(r#"{"username":"ann"}"#.to_owned()));
+    let update = Command::UpdateService { id, version: service.version, spec, auth };
+    script.command(h(0), update).unwrap();
+    script.wait("both replicas", 60, |script| versions(script, "web").len() == 2);
+    assert_eq!(versions(&script, "web"), ["sim/new"; 2]);
     script.done();
 }
 

@@ -195,8 +195,7 @@ impl Drafter<'_> {
     ) -> Result<Vec<Record>, CommandError> {
         let mut records =
             Vec::from_iter(self.draft(Kind::Service, service.id.0, json_body(body)?, now)?);
-        if body.gates.is_some() && service.rollout.is_none() && service.fallback.is_none() {
-            // A gated spec that is newer than its rollout register would count as an update in progress.
+        if service.has_cleared_rollout() {
             records.extend(self.draft_noop_update(service, now)?);
         }
         Ok(records)

@@ -121,7 +121,8 @@ impl Drafter<'_> {
         let retries = is_forward && gates::has_failed_predeploy(service) && !scaled;
         // Tasks are replaced only if the template, the part of the spec that defines them, has changed.
         let rolls = old.is_none_or(|old| old.template != parsed.template);
-        if changed || retries || is_edited || auth != current.registry_auth {
+        let is_stored = changed || retries || is_edited || auth != current.registry_auth;
+        if is_stored {
             // New credentials alone are not a spec change, so the rollback target stays the same.
             let mut body = ServiceBody {
                 v: BODY_VERSION,
@@ -171,7 +172,7 @@ impl Drafter<'_> {
             let rollout = rollout.or_else(|| continued_rollout(&self.env.view, service, now.wall));
             records.extend(self.draft_rollout(service, rollout.as_ref(), now)?);
         }
-        if !changed && !scaled && !is_edited {
+        if !changed && (!scaled && !is_edited || is_stored && service.has_cleared_rollout()) {
             records.extend(self.draft_noop_update(service, now)?);
         }
         Ok((records, Reply::Done { warnings }))

@@ -133,6 +133,18 @@ impl Service {
         self.has_canary() && !self.rollout.as_ref().is_some_and(|rollout| rollout.is_promoted)
     }
 
+    /// Whether the coordinator has an update to finish. One that has lost its record still gives new replicas the old version.
+    pub(crate) fn needs_coordinator(&self) -> bool {
+        self.rollout.as_ref().is_some_and(Rollout::is_running)
+            || self.is_rollout_lost && self.fallback.is_some()
+    }
+
+    /// Whether an update with gates has completed, and its status was cleared. If the spec's record is stored again, a no-op update
+    /// must follow it, or the spec would count as an update in progress.
+    pub(crate) fn has_cleared_rollout(&self) -> bool {
+        self.body.gates.is_some() && self.rollout.is_none() && self.fallback.is_none()
+    }
+
     /// Whether an update with a canary is in progress. A canary needs an old version, the fallback, to run beside.
     fn has_canary(&self) -> bool {
         self.body.gates.is_some()

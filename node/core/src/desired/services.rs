@@ -49,6 +49,8 @@ pub(crate) struct Service {
     pub noop_update: Option<Stamp>,
     /// Whether such an update has repeated the current spec, and has thereby cleared the status of its rollout.
     pub is_repeated: bool,
+    /// Whether such an update has repeated an earlier spec concurrently, and has thereby replaced the current spec's rollout.
+    pub is_rollout_lost: bool,
     /// The current template, if its update has paused. This outlasts the update's status.
     pub paused: Option<u64>,
     pub body: ServiceBody,
@@ -109,6 +111,7 @@ impl Service {
             stamp: created,
             noop_update: None,
             is_repeated: false,
+            is_rollout_lost: false,
             paused: None,
             api_spec: scaled.as_ref().map_or_else(|| body.spec.clone(), JsonText::from),
             task_template: Arc::clone(&submitted.task_template),

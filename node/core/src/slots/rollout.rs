@@ -171,6 +171,20 @@ fn begin_missing_rollout(spec: &ServiceSpec, best_claims: &BestClaims, now: Now)
     }
 }
 
+/// Whether the replicas show that the update has completed, so that neither its canary nor its watch must be repeated.
+fn has_rolled_out(
+    ServicePass { service, spec, .. }: ServicePass,
+    best_claims: &BestClaims,
+) -> bool {
+    let is_updated = |claim: &Claim| {
+        let has_passed = !is_watched(&claim.task) && !has_failed_watch(&claim.task);
+        claim.task.template == spec.template && serves(claim) && has_passed
+    };
+    service.predeploy.is_none()
+        && !best_claims.is_empty()
+        && best_claims.values().all(|(_, claim)| is_updated(claim))
+}
+
 /// A rollout that is running, and whose failures so far are tolerated. Its methods are the steps of [`next_action`].
 ///
 /// An outdated slot *waits* until the record permits its replacement, and is then *updating* until its new task is available.
@@ -396,7 +410,8 @@ impl Reconciler<'_> {
         let occupancy = self.env.view.occupancy(service.id)?;
         let current_rollout =
             service.rollout.as_ref().filter(|rollout| rollout.template == spec.template.0);
-        if !current_rollout.map_or(occupancy.has_outdated(), Rollout::is_running) {
+        let is_missing = current_rollout.is_none() && occupancy.has_outdated();
+        if !service.needs_coordinator() && !is_missing {
             return None;
         }
         if self.env.view.members().coordinator(service.id, None) != Some(self.env.me)
@@ -442,6 +457,11 @@ impl Reconciler<'_> {
         let latest_failure = |slot, node| self.latest_failed_task(service, slot, node).cloned();
         let slots =
             NotableSlots { vacant_slots, primary_slots: self.env.view.primary_slots(service.id) };
+        if service.is_rollout_lost && has_rolled_out(pass, &best_claims) {
+            let rollout = Rollout::begin(spec.template, false, UPDATING, now.wall);
+            let is_promoted = spec.canary().is_some();
+            return finish(&Rollout { is_promoted, ..rollout }, now.at, now);
+        }
         let rollout = service.rollout.as_ref();
         next_action(spec, rollout, &best_claims, &slots, latest_failure, timer, now)
     }

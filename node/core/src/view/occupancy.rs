@@ -66,10 +66,7 @@ impl DesiredSlots {
             due: service.job.as_ref().map(|job| Arc::clone(&job.due)).unwrap_or_default(),
             first_excess: u32::MAX,
             template: spec.template,
-            rolling: service
-                .rollout
-                .as_ref()
-                .is_some_and(crate::desired::rollout::Rollout::is_running),
+            rolling: service.needs_coordinator(),
             restart: spec.restart,
             stop_first: spec.moves_stop_first(),
             movable: spec.rebalancing().allows(spec.replicas),

@@ -29,8 +29,10 @@ pub(super) fn read_service(
     let noop = rollout.and_then(|bytes| serde_json::from_slice::<NoopUpdate>(bytes).ok());
     let noop_update = noop.and_then(|noop| noop.noop_update);
     let template = service.spec.as_ref().ok().map(|spec| spec.template.0);
+    let rollout = rollout.and_then(|bytes| serde_json::from_slice::<Rollout>(bytes).ok());
+    let is_repeated = noop.is_some_and(|noop| noop.repeats(template, record.stamp));
+    let is_rollout_lost = rollout.is_none() && noop_update >= Some(record.stamp) && !is_repeated;
     let rollout = rollout
-        .and_then(|bytes| serde_json::from_slice::<Rollout>(bytes).ok())
         // A coordinator that had not seen this spec yet may have written a rollout for the previous one. Clients would
         // display it and wait for it forever.
         .filter(|rollout| template == Some(rollout.template));
@@ -44,6 +46,14 @@ pub(super) fn read_service(
         Some(rollout) => rollout.state.is_paused().then_some(rollout.template),
         None => noop.and_then(|noop| noop.paused).filter(|paused| template == Some(*paused)),
     };
-    let is_repeated = noop.is_some_and(|noop| noop.repeats(template, record.stamp));
-    Some(Service { stamp, noop_update, is_repeated, paused, rollout, scaled, ..service })
+    Some(Service {
+        stamp,
+        noop_update,
+        is_repeated,
+        is_rollout_lost,
+        paused,
+        rollout,
+        scaled,
+        ..service
+    })
 }
