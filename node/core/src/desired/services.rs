@@ -49,7 +49,7 @@ pub(crate) struct Service {
     pub noop_update: Option<Stamp>,
     /// Whether such an update has repeated the current spec, and has thereby cleared the status of its rollout.
     pub is_repeated: bool,
-    /// Whether such an update has repeated an earlier spec concurrently, and has thereby replaced the current spec's rollout.
+    /// Whether the record of such an update, which repeated an earlier spec, stands in place of the current spec's rollout.
     pub is_rollout_lost: bool,
     /// The current template, if its update has paused. This outlasts the update's status.
     pub paused: Option<u64>,

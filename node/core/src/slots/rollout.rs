@@ -171,18 +171,21 @@ fn begin_missing_rollout(spec: &ServiceSpec, best_claims: &BestClaims, now: Now)
     }
 }
 
-/// Whether the replicas show that the update has completed, so that neither its canary nor its watch must be repeated.
-fn has_rolled_out(
-    ServicePass { service, spec, .. }: ServicePass,
-    best_claims: &BestClaims,
-) -> bool {
-    let is_updated = |claim: &Claim| {
-        let has_passed = !is_watched(&claim.task) && !has_failed_watch(&claim.task);
-        claim.task.template == spec.template && serves(claim) && has_passed
-    };
-    service.predeploy.is_none()
+/// Replaces the lost record of an update that has passed its gates and reached all replicas. It completes at once, without
+/// another canary, unless a replica must still show that it works.
+fn restore_lost_rollout(pass: ServicePass, best_claims: &BestClaims) -> Option<RolloutAction> {
+    let ServicePass { service, spec, now } = pass;
+    let is_updated = |claim: &Claim| claim.task.template == spec.template && serves(claim);
+    let is_rolled_out = service.predeploy.is_none()
         && !best_claims.is_empty()
-        && best_claims.values().all(|(_, claim)| is_updated(claim))
+        && best_claims.values().all(|(_, claim)| is_updated(claim));
+    (service.is_rollout_lost && is_rolled_out).then(|| {
+        let rollout = begin_missing_rollout(spec, best_claims, now);
+        match rollout.permitted.is_empty() {
+            true => finish(&rollout, now.at, now),
+            false => RolloutAction::Write(rollout),
+        }
+    })
 }
 
 /// A rollout that is running, and whose failures so far are tolerated. Its methods are the steps of [`next_action`].
@@ -457,10 +460,8 @@ impl Reconciler<'_> {
         let latest_failure = |slot, node| self.latest_failed_task(service, slot, node).cloned();
         let slots =
             NotableSlots { vacant_slots, primary_slots: self.env.view.primary_slots(service.id) };
-        if service.is_rollout_lost && has_rolled_out(pass, &best_claims) {
-            let rollout = Rollout::begin(spec.template, false, UPDATING, now.wall);
-            let is_promoted = spec.canary().is_some();
-            return finish(&Rollout { is_promoted, ..rollout }, now.at, now);
+        if let Some(action) = restore_lost_rollout(pass, &best_claims) {
+            return action;
         }
         let rollout = service.rollout.as_ref();
         next_action(spec, rollout, &best_claims, &slots, latest_failure, timer, now)

@@ -31,7 +31,7 @@ pub(super) fn read_service(
     let template = service.spec.as_ref().ok().map(|spec| spec.template.0);
     let rollout = rollout.and_then(|bytes| serde_json::from_slice::<Rollout>(bytes).ok());
     let is_repeated = noop.is_some_and(|noop| noop.repeats(template, record.stamp));
-    let is_rollout_lost = rollout.is_none() && noop_update >= Some(record.stamp) && !is_repeated;
+    let is_rollout_lost = rollout.is_none() && noop.is_some() && !is_repeated;
     let rollout = rollout
         // A coordinator that had not seen this spec yet may have written a rollout for the previous one. Clients would
         // display it and wait for it forever.
