@@ -4,6 +4,8 @@
 //! by slot. Once it has no tasks and other hosts have its replicated volumes, it records that it has left and exits.
 //! Otherwise the command fails and the node stays.
 
+use std::collections::BTreeSet;
+
 use membership::message::Message;
 use membership::record::{Key, Kind};
 use membership::time::{Instant, Millis, Now};
@@ -18,6 +20,7 @@ use crate::backups::Lineage;
 use crate::commands::Executor;
 use crate::commands::cluster::require_no_partition;
 use crate::commands::drafter::Drafter;
+use crate::desired::conflict_copies;
 use crate::desired::networks::INGRESS;
 use crate::env::Env;
 use crate::peers::state::Peers;
@@ -200,7 +203,10 @@ pub(crate) fn check_can_switch_cluster(
     let is_object = |key: &Key| {
         key.kind != Kind::Cluster || ![0, AUTOLOCK.id, Lineage::KEY.id].contains(&key.id)
     };
-    let mut user_keys = user_record_keys(&env.view).filter(is_object);
+    // Conflict copies stay on the host, which records them again in its new cluster.
+    let copies = BTreeSet::from_iter(conflict_copies::list_keys(env.view.registers()));
+    let mut user_keys =
+        user_record_keys(&env.view).filter(|key| is_object(key) && !copies.contains(key));
     if user_keys.next().is_some() || has_users(&env.view) {
         let text = "this node has services, networks, secrets, configs, users, namespaces, floating addresses, backup targets or notification targets, which would be lost: save them with `shoal backup FILE`, and remove them first";
         return refuse(CommandErrorKind::Conflict, text);

@@ -140,6 +140,13 @@ fn bodies<T: DeserializeOwned>(registers: &Registers) -> impl Iterator<Item = (u
     })
 }
 
+/// The keys of the records of all conflict copies, and of the requests to delete them.
+pub(crate) fn list_keys(registers: &Registers) -> impl Iterator<Item = Key> {
+    with_discarded(registers).flat_map(|(_, copy, _)| {
+        [ConflictCopyRecord::key(copy.host, &copy.name), Discard::key(&copy)]
+    })
+}
+
 /// Every conflict copy with its id and whether it has been discarded.
 pub(crate) fn with_discarded(
     registers: &Registers,

@@ -7,6 +7,7 @@ use shoal_core::Input;
 use shoal_model::io::CommandId;
 use shoal_model::io::command::{Command, ConflictCopyChange as Change};
 
+use crate::harness::SERVICE;
 use crate::host::Host;
 
 fn host(index: usize) -> Host {
@@ -57,6 +58,16 @@ fn dismissing_a_copy_unprotects_it_without_deleting_it() {
     run(&mut host, Command::DismissConflict { id });
     assert_eq!(host.node.volume_catalog().conflict_copies, []);
     assert!(!host.node.volume_catalog().protects("data.kept-1"));
+}
+
+#[test]
+fn copies_do_not_keep_a_host_from_joining_a_cluster() {
+    let (mut host, id) = with_copy();
+    assert!(host.node.check_can_switch_cluster().is_err(), "it has a service");
+    run(&mut host, Command::RemoveService { id: SERVICE });
+    host.node.check_can_switch_cluster().unwrap();
+    change(&mut host, Change::Discard { id });
+    host.node.check_can_switch_cluster().unwrap();
 }
 
 #[test]
