@@ -141,7 +141,7 @@ fn volumes_survive_prunes_and_are_backed_up_and_restored_from_any_node() -> Resu
     ensure!(!beside.contains("shoal-export"), "the snapshot was not removed: {beside}");
 
     let refused = bed.host(third).shoal_refuses(["volume", "import", "db", &path])?;
-    ensure!(refused.contains("docker service scale db=0"), "{refused}");
+    ensure!(refused.contains("shoal service scale db=0"), "{refused}");
     bed.host(0).scale("db", 0)?;
     bed.wait_running("db", 0, TIMEOUT)?;
     let newest = export(bed.host(standby), "db", &bed.directory().join("idle.tar"), &[])?;

@@ -172,7 +172,7 @@ fn one_command_restores_a_lost_cluster_from_s3_and_can_be_repeated() -> Result<(
     ensure!(saved >= written, "the backup ends at {saved}, before {written}");
     bed.wait_running("web", 1, TIMEOUT)?;
 
-    ensure!(shoal(host, "volume restore wal", 1)?.contains("docker service scale db=0"));
+    ensure!(shoal(host, "volume restore wal", 1)?.contains("shoal service scale db=0"));
     host.scale("db", 0)?;
     bed.wait_running("db", 0, TIMEOUT)?;
     let newest = host.read_volume_file("db", "starts")?;

@@ -148,8 +148,8 @@ pub(crate) async fn remove(target: &Target, stack: &str, flags: &RemovalFlags) -
     plan.describe().iter().try_for_each(print_line)?;
     plan.volumes.print(flags.volumes)?;
     if !flags.yes {
-        let data =
-            if flags.volumes && !plan.volumes.is_empty() { " and delete its data" } else { "" };
+        let deletes_data = flags.volumes && plan.volumes.unclaimed().next().is_some();
+        let data = if deletes_data { " and delete its data" } else { "" };
         let question = format!("\nRemove stack {stack} from {}{data}?", client.address());
         prompt::confirm(client, &question, "nothing was changed", "--yes").await?;
     }

@@ -147,7 +147,7 @@ fn group_obstacle(view: &View, volume: &str, is_restore: bool) -> Option<String>
             && service.active().is_some_and(|spec| spec.replicas > 0 && !spec.mode.is_job())
     })?;
     Some(format!(
-        "volume {volume} is replicated together with {other}: run `docker service scale {}=0` first, so that no task starts before all its volumes are restored",
+        "volume {volume} is replicated together with {other}: run `shoal service scale {}=0` first, so that no task starts before all its volumes are restored",
         service.name()
     ))
 }

@@ -170,7 +170,7 @@ impl VolumeAdmin {
                 writer.labels.as_ref().is_some_and(|labels| labels.contains_key(label::NODE));
             let remedy = if is_task && !active.is_empty() {
                 format!(
-                    "stop the service first, with `docker service scale {}=0`",
+                    "stop the service first, with `shoal service scale {}=0`",
                     active.join("=0 ")
                 )
             } else if is_task && started.elapsed() < STOP_TIMEOUT + grace {

@@ -189,6 +189,8 @@ impl Moves {
         if self.0.is_empty() || project.compose.load().is_ok_and(|model| model == project.loaded) {
             return Ok(());
         }
+        // A signal also ends Compose, which then says nothing about the project.
+        crate::interrupt::check()?;
         Err(Failure::failed(
             "the project is no longer the same without its mounted directories: move the files that Compose reads, such as an env_file, out of them",
         ))
