@@ -122,3 +122,26 @@ impl SparseMap {
         map
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_may_be_truncated_while_its_holes_are_listed() {
+        let file = tempfile::tempfile().unwrap();
+        let len = 4 * MIN_SAVED_BYTES;
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                for _ in 0..2_000 {
+                    file.write_all_at(b"x", len - 1).unwrap();
+                    file.set_len(0).unwrap();
+                }
+            });
+            while !writer.is_finished() {
+                let map = SparseMap::read(&file, len).unwrap();
+                assert!(map.is_none_or(|map| map.extents.last().unwrap().end == len));
+            }
+        });
+    }
+}
