@@ -5,9 +5,10 @@
 //! `tests/released-8` has a plugin secret, a /28 network and a service with an SCTP port. `tests/released-16`
 //! (commit efc0cce) is encrypted. It has users, a namespace, Kubernetes objects, a completed migration and a waiting canary, and
 //! comes with a backup of that state. `tests/released-17` (commit d70ccf1e) is of one of two hosts, with a sized volume, a backup
-//! target, a notification target and events. `tests/released-20` (commit 462f6af7) has a stack with a good and a failed release, an
-//! unfinished operation, a floating address and a backup. `tests/released-21` (commit b16f4395) is of one of three hosts, with a group
-//! whose members have a volume each. These fixtures are never regenerated.
+//! target, a notification target and events. `tests/released-20-first` (commit cc5e69db) is of a standby's host, with two releases
+//! and a restic target. `tests/released-20` (commit 462f6af7) has a stack with a good and a failed release, an unfinished operation, a
+//! floating address and a backup. `tests/released-21` (commit b16f4395) is of one of three hosts, with a group whose members have a
+//! volume each. These fixtures are never regenerated.
 
 use std::collections::BTreeSet;
 
@@ -202,6 +203,25 @@ async fn data_directory_of_protocol_17_opens() {
     let lines = include_str!("../../tests/released-17/events.jsonl").lines();
     let events = Vec::from_iter(lines.map(|line| serde_json::from_str::<Event>(line).unwrap()));
     assert_eq!(events[2].text, "db was created from busybox:test");
+}
+
+#[tokio::test]
+async fn first_data_directory_of_protocol_20_opens() {
+    let wall = Wall(1_799_511_400_000);
+    let (node, _) = started_from("tests/released-20-first", wall).await;
+    let history = node.release_history("shop");
+    let [first, second] = &history.releases[..] else { panic!("{:?}", history.releases) };
+    assert_eq!(history.rollback_target(), Some(first));
+    assert_eq!(second.digest(), Some(history.digest), "the same specs have the same digest");
+    let specs = node.release_specs("shop", first.id).unwrap();
+    assert_eq!(specs[0]["TaskTemplate"]["ContainerSpec"]["Env"][0], "VERSION=1");
+
+    let volume = &node.replicated_volumes()[0];
+    assert_eq!((volume.writer.as_str(), volume.in_sync.len()), ("h1", 1));
+    assert_eq!(node.backup_targets()[0].settings.schedule, "@yearly");
+    let series = node.backup_series(wall).into_iter().filter(|series| series.last.is_some());
+    let series = BTreeSet::from_iter(series.map(|series| series.series));
+    assert_eq!(series, ["cluster".to_owned(), "volume/shop_data".to_owned()].into());
 }
 
 #[tokio::test]
