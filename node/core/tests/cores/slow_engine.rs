@@ -133,8 +133,11 @@ fn a_config_that_is_changed_back_after_a_failed_refresh_is_written_again() {
         Host::new(&json!({ "Name": "web", "TaskTemplate": { "ContainerSpec": { "Image": "x" } } }));
     let content = |text: &str| RedactedBytes::new(text.as_bytes().to_vec());
     let (kind, spec) = (AssetKind::Config, json!({ "Name": "site" }));
-    host.command(Command::CreateAsset { kind, spec, content: content("old") });
-    let id = host.node.assets(kind)[0].id;
+    host.command(Command::CreateAsset { kind, spec, content: content("first") });
+    let (id, version) = (host.node.assets(kind)[0].id, host.node.assets(kind)[0].version);
+    // A task notes the content of a config only if that has been replaced before.
+    let signal = Some("HUP".to_owned());
+    host.command(Command::ReplaceConfig { id, version, content: content("old"), signal });
     let file = json!({ "Name": "site", "UID": "0", "GID": "0", "Mode": 292 });
     let configs = json!([{ "ConfigID": id.to_string(), "ConfigName": "site", "File": file }]);
     host.update(|spec| spec["TaskTemplate"]["ContainerSpec"]["Configs"] = configs);
