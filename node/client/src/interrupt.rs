@@ -61,16 +61,20 @@ pub fn install(print: fn(&str)) -> io::Result<()> {
     if !children::ignores(Pid::this(), Signal::SIGHUP) {
         numbers.push(Signal::SIGHUP as i32);
     }
-    let signals = Signals::new(&numbers)?;
-    for number in numbers {
+    // The handler's actions run in this order, so `check` already fails when the supervisor wakes up.
+    for &number in &numbers {
         signal_hook::flag::register_usize(number, Arc::clone(&STATE.signal), number as usize)?;
     }
+    let signals = Signals::new(numbers)?;
     thread::Builder::new().name("signals".to_owned()).spawn(|| supervise(signals)).map(drop)
 }
 
 /// Runs on a thread of its own, because the command's thread may be blocked.
 fn supervise(mut signals: Signals) {
-    signals.forever().next();
+    // A signal may have arrived before `signals` was registered.
+    if signal().is_none() {
+        signals.forever().next();
+    }
     STATE.first.cancel();
     let (received, mut last_busy, mut has_children) = (Instant::now(), Instant::now(), true);
     while last_busy.elapsed() < BLOCKED_TIMEOUT {

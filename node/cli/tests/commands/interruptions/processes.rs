@@ -1,26 +1,28 @@
 //! Signals and the programs that a command starts: ssh and Compose.
 
-use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
+use std::{fs, thread};
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde_json::json;
 
 use super::nodes::{Cores, project};
-use super::rows;
+use super::{rows, signals};
 use crate::deploy;
 use crate::harness::{ALPHA, BETA};
 use crate::real_node::wait_for;
 use crate::run::{output_of, words};
 
-/// Logs its last argument, and signals shoal in call number `AT`. It is not OpenSSH, so each call is a remote command.
+/// Logs its last argument. In call number `AT`, it writes shoal's pid to the file `paused`, and waits until that is removed. It is not
+/// OpenSSH, so each call is a remote command.
 const SSH_FOR_HOSTS: &str = r#"#!/bin/sh
 [ "$1" != -V ] || exit
 echo "$3" | tail -n 1 >>calls
-[ "$(wc -l <calls)" = "$AT" ] && kill -s "$SIGNAL" $PPID
+[ "$(wc -l <calls)" = "$AT" ] && echo $PPID >pid && mv pid paused
+while [ -e paused ]; do sleep 0.01; done
 cat >/dev/null
 case "$3" in
 "sh -s") cat "probe-$2" ;;
@@ -48,6 +50,13 @@ fn is_running(pid_file: &Path) -> bool {
     status.is_ok_and(|status| !status.contains("State:\tZ"))
 }
 
+fn signal_when_paused(paused: &Path, signal: Signal) {
+    wait_for("the call of ssh", || paused.exists());
+    let pid = fs::read_to_string(paused).unwrap().trim().parse().unwrap();
+    signals::deliver(Pid::from_raw(pid), signal);
+    fs::remove_file(paused).unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn no_step_on_a_host_follows_a_signal() {
     let Cores(server) = &Cores::start(&[]).await;
@@ -64,10 +73,13 @@ async fn no_step_on_a_host_follows_a_signal() {
         // An upgrade probes and stages on two hosts, and then activates the first. An addition probes both, and then
         // probes the first again and copies the binary.
         let calls = if row.line.contains("upgrade") { 5 } else { 4 };
-        for (at, signal) in (1..=calls).flat_map(|at| [(at, "INT"), (at, "TERM")]) {
+        for (at, signal) in (1..=calls).flat_map(|at| [(at, Signal::SIGINT), (at, Signal::SIGTERM)])
+        {
             let mut command = deploy::command(server, row.line, &json!({}));
-            command.env("PATH", "/usr/bin:/bin").env("AT", at.to_string()).env("SIGNAL", signal);
+            command.env("PATH", "/usr/bin:/bin").env("AT", at.to_string());
             fs::write(server.dir().join("calls"), "").unwrap();
+            let paused = server.dir().join("paused");
+            let sender = thread::spawn(move || signal_when_paused(&paused, signal));
             let output = output_of(&mut command).await;
             let calls = fs::read_to_string(server.dir().join("calls")).unwrap();
             assert!(
@@ -78,6 +90,7 @@ async fn no_step_on_a_host_follows_a_signal() {
                 "{}, {signal} in call {at}: {output:#?}\n{calls}",
                 row.line
             );
+            sender.join().unwrap();
         }
     }
 }

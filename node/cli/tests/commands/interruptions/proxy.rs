@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::thread;
 
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 
-use super::{conversion, stand_ins};
+use super::{conversion, signals, stand_ins};
 
 /// The client opens a connection for each request.
 #[derive(Clone, Debug)]
@@ -41,19 +41,6 @@ pub(super) enum Fault {
 pub(super) struct Proxy {
     pub(super) exchanges: Mutex<Vec<Exchange>>,
     pub(super) command: OnceLock<Pid>,
-}
-
-/// On a busy machine, the response could otherwise reach another thread of the command before the signal's handler runs.
-fn wait_until_delivered(command: Pid, signal: Signal) {
-    let is_pending = || {
-        let status = std::fs::read_to_string(format!("/proc/{command}/status")).ok()?;
-        let field = |name| status.lines().find_map(|line| Some(line.strip_prefix(name)?.trim()));
-        let pending = u64::from_str_radix(field("ShdPnd:")?, 16).ok()?;
-        Some(pending & (1 << (signal as i32 - 1)) != 0 && !field("State:")?.starts_with('Z'))
-    };
-    while is_pending() == Some(true) {
-        thread::sleep(std::time::Duration::from_millis(1));
-    }
 }
 
 impl Proxy {
@@ -98,9 +85,7 @@ impl Proxy {
         let mut limit = u64::MAX;
         match fault {
             Some((at, Fault::Signal(signal))) if at == index => {
-                // The command may have ended if it has sent two requests at once.
-                let _ = kill(*self.command.wait(), signal);
-                wait_until_delivered(*self.command.wait(), signal);
+                signals::deliver(*self.command.wait(), signal);
             }
             Some((at, Fault::Cut(bytes))) if at == index => limit = bytes as u64,
             _ => {}
