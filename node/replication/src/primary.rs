@@ -29,7 +29,6 @@ const RECONNECT_TIMEOUT: Millis = Millis(10_000);
 const SMALL_GROUP_BYTES: u64 = 1 << 30;
 
 pub(super) const EXTERNAL: &str = "the volume has mount options or another driver, so its data is not in its own directory and cannot be replicated";
-const IN_USE: &str = "a container outside the service is writing the volume; replication continues when it has stopped";
 
 /// The data that this host can send at the moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -302,10 +301,14 @@ impl Group {
 
     /// Why the writer's changes do not reach its standbys, for operators.
     fn describe_problem(&self, offer: &Offer, has_standbys: bool) -> Option<String> {
-        let in_use = self.disk.peek().is_some_and(Inspection::has_exclusive_writer);
-        match offer {
-            Offer::Refused(reason) => Some(reason.clone()),
-            Offer::Later if in_use && self.primary.unmarked.is_none() => Some(IN_USE.to_owned()),
+        let in_use = self.disk.peek().filter(|inspection| inspection.has_exclusive_writer());
+        match (offer, in_use) {
+            (Offer::Refused(reason), _) => Some(reason.clone()),
+            // A second writer is refused, so this is a container of shoal, such as a task that is still stopping.
+            (Offer::Later, Some(inspection)) if self.primary.unmarked.is_none() => Some(format!(
+                "{} still writes the volume; replication continues when it has stopped",
+                inspection.name_writer()
+            )),
             _ if has_standbys => self.primary.read_problem.clone(),
             _ => None,
         }

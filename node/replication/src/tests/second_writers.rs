@@ -84,6 +84,21 @@ fn a_task_waits_only_for_an_undeclared_container_and_names_it() {
 }
 
 #[test]
+fn a_task_that_is_still_stopping_is_not_reported_as_a_second_writer() {
+    let (copies, in_sync) = ([OTHER].into(), [OTHER].into());
+    let idle =
+        VolumeRole::Primary { copies, in_sync, running: false, moving: false, recheck: None };
+    let mut replicator = replicator_with(idle);
+    run_on(&mut replicator, &written_by(WriterKind::Managed, WRITTEN), now(0));
+    assert_eq!(
+        replicator.status(Instant(0))["db"].problem.as_deref(),
+        Some(
+            "container shop-db-1 still writes the volume; replication continues when it has stopped"
+        )
+    );
+}
+
+#[test]
 fn the_wait_for_a_container_does_not_shorten_the_wait_for_a_successor() {
     let promotion = PromotionRequest { peers: [OTHER].into(), ..promotion_after(ME) };
     let mut replicator = replicator_with(VolumeRole::Promoting(promotion));
