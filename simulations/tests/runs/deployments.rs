@@ -7,6 +7,7 @@ use shoal_model::reason::Reason;
 use shoal_model::spec::registry_auth::{AuthChange, RegistryAuth};
 use shoal_model::spec::routes::PORTS_LABEL;
 use shoal_model::spec::schema::STACK_LABEL;
+use shoal_model::spec::update::{DEFAULT_WATCH, WATCH_LABEL};
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::run::faults::{Fault, Kind};
@@ -161,28 +162,52 @@ fn error_rates_roll_a_broken_canary_back_and_promote_a_good_one() {
     script.done();
 }
 
-#[test]
-fn a_completed_release_outlasts_an_update_without_changes_in_a_partition() {
+/// Completes a release on one side of a partition, updates the service without changes on the other, and heals the partition.
+fn lose_the_record_of_a_release(change: impl FnOnce(&mut Value)) -> (Script, ServiceId) {
     let (mut script, id) = deploy(4119, Features::WatchedCanary, 1);
     // Otherwise the isolated host would start an old replica, and thereby cause a new rollout.
     script.availability(h(0), h(2), "drain");
     script.pass(30);
     let partition = script.isolate(&[h(2)]);
-    script.update(h(0), id, image("sim/new")).unwrap();
+    script.update(h(0), id, change).unwrap();
     script.wait("the release", 120, |script| status(script, id) == "update completed");
     script.wait("the canary's end", 30, |script| versions(script, "web.canary").is_empty());
     script.update(h(2), id, |_| {}).unwrap();
     script.heal_partition(partition);
-    for _ in 0..60 {
-        script.pass(1);
-        assert!(versions(&script, "web.canary").is_empty(), "the release runs again");
-    }
+    (script, id)
+}
+
+fn assert_new_replicas_get_the_new_version(mut script: Script, id: ServiceId) {
     script.scale(h(0), id, 0).unwrap();
     script.wait("the replica's end", 30, |script| versions(script, "web").is_empty());
     script.scale(h(0), id, 2).unwrap();
     script.wait("both replicas", 60, |script| versions(script, "web").len() == 2);
     assert_eq!(versions(&script, "web"), ["sim/new"; 2]);
     script.done();
+}
+
+#[test]
+fn a_completed_release_outlasts_an_update_without_changes_in_a_partition() {
+    let (mut script, id) = lose_the_record_of_a_release(image("sim/new"));
+    for _ in 0..60 {
+        script.pass(1);
+        assert!(versions(&script, "web.canary").is_empty(), "the release runs again");
+    }
+    assert_new_replicas_get_the_new_version(script, id);
+}
+
+/// The result of the watch is lost with the record, and may have been a failure.
+#[test]
+fn a_watched_release_that_has_lost_its_record_is_watched_again() {
+    let (mut script, id) = lose_the_record_of_a_release(|spec| {
+        image("sim/new")(spec);
+        spec["Labels"][WATCH_LABEL] = "true".into();
+        spec["TaskTemplate"]["ContainerSpec"]["Healthcheck"] = json!({ "Test": ["CMD", "true"] });
+    });
+    script.wait("the second watch", 60, |script| status(script, id) == "update in progress");
+    let took = script.wait("its end", 60, |script| status(script, id) == "update completed");
+    assert!(took >= Span::ms(DEFAULT_WATCH.0 / 2), "{took}");
+    assert_new_replicas_get_the_new_version(script, id);
 }
 
 #[test]
