@@ -74,6 +74,9 @@ fn supervise(mut signals: Signals) {
     // A signal may have arrived before `signals` was registered.
     if signal().is_none() {
         signals.forever().next();
+    } else {
+        // If it came later, it must not count as a second signal.
+        signals.pending().for_each(drop);
     }
     STATE.first.cancel();
     let (received, mut last_busy, mut has_children) = (Instant::now(), Instant::now(), true);
