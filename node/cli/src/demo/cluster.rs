@@ -158,6 +158,11 @@ impl DemoCluster {
             .dir
             .close()
             .map_err(|error| Failure::failed(format!("cannot remove {}: {error}", path.display())));
+        if matches!(self.runtime, DemoRuntime::Process { .. }) {
+            for node in &self.nodes {
+                super::crash::kill_starting_processes(&node.data_dir);
+            }
+        }
         let containers = containers?;
         removed?;
         let summary = match self.runtime {

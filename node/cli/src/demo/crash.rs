@@ -5,11 +5,11 @@
 //! killed node's ports immediately and never responds on them.
 
 use std::net::{SocketAddr, TcpStream, UdpSocket};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
-use nix::sys::signal::{Signal, killpg};
+use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -60,20 +60,34 @@ pub(super) fn kill_processes(data_dir: &Path) -> usize {
     killed
 }
 
+/// Kills the tasks that a node was starting when it was killed. They had no environment yet, but their standard output is a log in
+/// its data directory. Call this after removing that directory, because a task that has not got that far then fails to start.
+pub(super) fn kill_starting_processes(data_dir: &Path) {
+    let tasks = data_dir.join("process");
+    for (pid, dir) in list_processes() {
+        if fs::read_link(dir.join("fd/1")).is_ok_and(|log| log.starts_with(&tasks)) {
+            // It may not lead a group yet.
+            let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+            let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
+        }
+    }
+}
+
+/// Each process with its directory in `/proc`.
+fn list_processes() -> impl Iterator<Item = (i32, PathBuf)> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| Some((entry.file_name().to_str()?.parse().ok()?, entry.path())))
+}
+
 fn marked_processes() -> Vec<(i32, String)> {
-    let parse_entry = |entry: fs::DirEntry| {
-        let pid = entry.file_name().to_str()?.parse::<i32>().ok()?;
-        let environ = fs::read(entry.path().join("environ")).ok()?;
+    let read_task = |(pid, dir): (i32, PathBuf)| {
+        let environ = fs::read(dir.join("environ")).ok()?;
         let task = environ.split(|byte| *byte == 0).find_map(|variable| {
             std::str::from_utf8(variable).ok()?.strip_prefix(TASK_ID_PREFIX)
         })?;
         Some((pid, task.to_owned()))
     };
-    fs::read_dir("/proc")
-        .into_iter()
-        .flatten()
-        .filter_map(|entry| parse_entry(entry.ok()?))
-        .collect()
+    list_processes().filter_map(read_task).collect()
 }
 
 #[cfg(test)]
@@ -111,6 +125,24 @@ mod tests {
         foreign.kill().unwrap();
         foreign.wait().unwrap();
         assert_eq!(kill_processes(Path::new("/nonexistent")), 0);
+    }
+
+    #[test]
+    fn a_task_without_its_environment_is_found_by_its_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let data_dir = dir.path().canonicalize().unwrap();
+        fs::create_dir(data_dir.join("process")).unwrap();
+        let start = |log: &str| {
+            let log = fs::File::create(data_dir.join(log)).unwrap();
+            Command::new("sleep").arg("60").stdout(log).spawn().unwrap()
+        };
+        let (mut task, mut foreign) = (start("process/stdout"), start("notes"));
+        dir.close().unwrap();
+        kill_starting_processes(&data_dir);
+        assert!(!task.wait().unwrap().success());
+        assert!(foreign.try_wait().unwrap().is_none(), "a foreign process was killed");
+        foreign.kill().unwrap();
+        foreign.wait().unwrap();
     }
 
     #[tokio::test]

@@ -9,6 +9,7 @@ use nix::unistd::Pid;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 
+use crate::real_node::wait_for;
 use crate::run::output;
 
 const TIMEOUT: Duration = Duration::from_secs(150);
@@ -28,6 +29,14 @@ fn leftover_processes(dir: &Path) -> Vec<String> {
         .filter_map(|path| Some(path.file_name()?.to_str()?.to_owned()))
         .filter(|name| name.parse::<u32>().is_ok())
         .collect()
+}
+
+fn assert_nothing_is_left(dir: &Path, stage: &str) {
+    assert_eq!(std::fs::read_dir(dir).unwrap().count(), 0, "after '{stage}'");
+    // A killed process stays until it is next scheduled.
+    wait_for(&format!("all processes to end after '{stage}'"), || {
+        leftover_processes(dir).is_empty()
+    });
 }
 
 fn demo(dir: &Path) -> Command {
@@ -57,8 +66,7 @@ async fn the_demo_recovers_and_leaves_nothing_behind() {
     ] {
         assert!(out.contains(expected), "{expected}: {out}");
     }
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-    assert_eq!(leftover_processes(dir.path()), Vec::<String>::new());
+    assert_nothing_is_left(dir.path(), "the demo");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -86,8 +94,7 @@ async fn demo_cleans_up_when_interrupted_at_any_stage() {
         };
         let status = tokio::time::timeout(TIMEOUT, run).await.expect("the demo exits");
         assert_eq!(status.code(), Some(3), "after '{line}'");
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0, "after '{line}'");
-        assert_eq!(leftover_processes(dir.path()), Vec::<String>::new(), "after '{line}'");
+        assert_nothing_is_left(dir.path(), line);
     }
 }
 
@@ -101,8 +108,7 @@ async fn demo_cleans_up_when_stdout_is_closed() {
     drop(stdout);
     let status = tokio::time::timeout(TIMEOUT, child.wait()).await.unwrap().unwrap();
     assert!(status.success(), "{status}");
-    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
-    assert_eq!(leftover_processes(dir.path()), Vec::<String>::new());
+    assert_nothing_is_left(dir.path(), "the demo");
 }
 
 #[tokio::test(flavor = "multi_thread")]
