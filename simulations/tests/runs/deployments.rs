@@ -1,4 +1,5 @@
 //! Probes, held updates, predeploy jobs, canaries and scaling to zero.
+#![allow(clippy::unwrap_used, reason = "tests panic on failure")]
 
 use membership::id::ServiceId;
 use serde_json::{Value, json};
