@@ -165,6 +165,8 @@ pub enum Feature {
     RoundIntervals,
     /// The label `shoal.copies.with`. Older members would place and replicate the services of a bundle separately.
     Bundles,
+    /// The records and messages behind the safe defaults of 0.8. Older members keep the defaults of 0.7.
+    SafeDefaults,
 }
 
 impl Feature {
@@ -244,6 +246,7 @@ impl Feature {
             | Self::JobTimeouts
             | Self::ExtendedNotifications => 21,
             Self::PrimaryHandover | Self::CheckOutput | Self::RoundIntervals | Self::Bundles => 22,
+            Self::SafeDefaults => 23,
         }
     }
 }

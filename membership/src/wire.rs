@@ -12,7 +12,7 @@ use serde::de::DeserializeOwned;
 /// The peer protocol version, exchanged in every handshake. The cluster uses the lowest version among its members.
 ///
 /// It rises at most once per release. The released versions are 4, 8, 16 and 17.
-pub const PROTOCOL_VERSION: u16 = 22;
+pub const PROTOCOL_VERSION: u16 = 23;
 
 /// The oldest peer protocol version that this build accepts in a handshake.
 pub const MIN_PROTOCOL_VERSION: u16 = 4;
