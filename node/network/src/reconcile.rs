@@ -3,7 +3,8 @@
 //! It manages these objects, checks them every five seconds and whenever a device changes, and logs each repair:
 //! - For each overlay network, a bridge network in the engine, named `sh` and the start of the network's id.
 //! - For the tasks of a namespace that have no other network, `shoal-namespace-NAME`, with the device `sn...`.
-//! - A VXLAN device `sv...` in each bridge. Unencrypted networks have a second one, `svn...`, for hosts across NAT.
+//! - A VXLAN device `sv...` in each bridge. Unencrypted networks have a second one, `svn...`, for hosts across NAT
+//!   or the internet.
 //! - For encrypted networks, `shoal1` (WireGuard) and `shoal0` (the QUIC tunnel). Both have the same MTU, so two hosts
 //!   can switch at any time. They use WireGuard if they have completed a handshake within the last three minutes.
 //! - The nftables tables `shoal`, for virtual IPs and published ports: see `nft list table ip shoal`. A first packet
@@ -138,7 +139,7 @@ impl NetworkDriver {
         let failed = self.failed.iter().chain(&self.failed_rules);
         // WireGuard is not used across NAT.
         let encrypts = config.networks.values().any(|network| {
-            let has_routable_peer = network.peers.values().any(|peer| !peer.is_across_nat);
+            let has_routable_peer = network.peers.values().any(|peer| !peer.needs_quic);
             network.encrypted && (has_routable_peer || network.peers.is_empty())
         });
         let missing = self.missing.warnings(encrypts);
@@ -164,7 +165,7 @@ impl NetworkDriver {
             let networks = config.networks.values();
             networks
                 .filter_map(|network| network.peers.get(&one.peer))
-                .any(|peer| peer.address == one.addr.ip() && !peer.is_across_nat)
+                .any(|peer| peer.address == one.addr.ip() && !peer.needs_quic)
         });
         let text = |one: &gossip::ConnectionStats| {
             format!(
@@ -335,7 +336,7 @@ impl NetworkDriver {
         }
         let mut desired = desired_state(config, &self.host);
         let peers = || config.networks.values().flat_map(|network| network.peers.values());
-        let is_all_tunnelled = peers().next().is_some() && peers().all(|peer| peer.is_across_nat);
+        let is_all_tunnelled = peers().next().is_some() && peers().all(|peer| peer.needs_quic);
         if !desired.overlays.is_empty()
             && !is_all_tunnelled
             && !scan.mtus.contains_key(&self.host.address)

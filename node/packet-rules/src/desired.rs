@@ -4,8 +4,9 @@
 //! virtual addresses, and some sysctls. Shared by all networks are the packet [`rules`](crate::rules)
 //! and the list of bridges for which the engine's firewall must allow published ports.
 //!
-//! If either host of a pair reaches the other across NAT or through a relay, both use the QUIC tunnel. An unencrypted
-//! network then has two VXLAN devices, which are isolated bridge ports so that no frame loops between them.
+//! If either host of a pair reaches the other across NAT or through a relay, both use the QUIC tunnel. So they do on an
+//! unencrypted network if one has a public address. Such a network then has two VXLAN devices, which are isolated bridge
+//! ports so that no frame loops between them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -13,7 +14,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use membership::id::{NetworkId, NodeId};
 use shoal_model::io::network::config::{DesiredNetworkConfig, Network, Subnet, Wireguard};
 use shoal_model::io::network::devices::{
-    ENCRYPTED, OVERHEAD_V6, WIREGUARD, bridge_name, mtu, nat_tunnel_name, tunnel_name,
+    ENCRYPTED, OVERHEAD_V6, WIREGUARD, bridge_name, mtu, quic_tunnel_name, tunnel_name,
 };
 use shoal_model::io::network::encryption;
 
@@ -95,16 +96,16 @@ pub struct Overlay {
     pub virtual_range: Subnet,
     /// In bytes.
     pub mtu: u32,
-    /// `None` if packets must not leave the host.
+    /// `None` if packets must not leave the host, or all take `quic_tunnel`.
     pub tunnel: Option<Tunnel>,
-    /// For an unencrypted network: the encrypted tunnel to the hosts across NAT, which plain VXLAN cannot reach.
-    pub nat_tunnel: Option<Tunnel>,
-    pub crosses_nat: bool,
+    /// For an unencrypted network: the encrypted tunnel to the hosts across NAT or the internet.
+    pub quic_tunnel: Option<Tunnel>,
+    pub uses_quic: bool,
 }
 
 impl Overlay {
     pub fn tunnels(&self) -> impl Iterator<Item = &Tunnel> {
-        self.tunnel.iter().chain(&self.nat_tunnel)
+        self.tunnel.iter().chain(&self.quic_tunnel)
     }
 }
 
@@ -152,29 +153,31 @@ pub fn desired_state(config: &DesiredNetworkConfig, host: &Host) -> DesiredKerne
         );
     }
     let sysctls = sysctls(&overlays, host);
-    // Running containers keep their MTU when a host behind NAT joins, so the device must fit their packets.
-    let across_nat = overlays.values().filter(|overlay| overlay.nat_tunnel.is_some());
+    // Running containers keep their MTU when a distant host joins, so the devices must fit their packets.
+    let tunnelled = overlays.values().filter(|overlay| overlay.quic_tunnel.is_some());
     let device_mtu =
-        across_nat.map(|overlay| overlay.mtu + OVERHEAD_V6).fold(encryption::DEVICE_MTU, u32::max);
+        tunnelled.map(|overlay| overlay.mtu + OVERHEAD_V6).fold(encryption::DEVICE_MTU, u32::max);
     let device = (host.can_encrypt && config.needs_encryption()).then(|| Device {
         name: ENCRYPTED.to_owned(),
         address: IpAddr::V6(encryption::address(host.me)),
         prefix: encryption::RANGE_BITS,
         mtu: device_mtu,
     });
-    let wireguard = wireguard::device(config, host);
+    let wireguard = wireguard::device(config, host, device_mtu);
     DesiredKernelState { device, wireguard, overlays, rules, published, sysctls, warnings }
 }
 
 fn overlay(id: NetworkId, network: &Network, host: &Host, warnings: &mut Vec<String>) -> Overlay {
+    let quic_tunnel = quic_tunnel(id, network, host, warnings);
     let (tunnel, mtu) = if network.encrypted {
         (
             encrypted_tunnel(id, network, host, warnings),
             mtu(encryption::DEVICE_MTU, true, network.mtu),
         )
     } else {
+        let is_replaced = host.address.is_ipv6() && quic_tunnel.is_some();
         (
-            Some(plain_tunnel(id, network, host, warnings)),
+            (!is_replaced).then(|| plain_tunnel(id, network, host, warnings)),
             mtu(host.path_mtu, host.address.is_ipv6(), network.mtu),
         )
     };
@@ -187,24 +190,24 @@ fn overlay(id: NetworkId, network: &Network, host: &Host, warnings: &mut Vec<Str
         virtual_range: network.virtual_range,
         mtu,
         tunnel,
-        nat_tunnel: nat_tunnel(id, network, host, warnings),
-        crosses_nat: network.crosses_nat(),
+        quic_tunnel,
+        uses_quic: network.uses_quic(),
     }
 }
 
-fn nat_tunnel(
+fn quic_tunnel(
     id: NetworkId,
     network: &Network,
     host: &Host,
     warnings: &mut Vec<String>,
 ) -> Option<Tunnel> {
-    if !network.crosses_nat() {
+    if !network.uses_quic() {
         return None;
     }
     if !host.can_encrypt {
         warnings.push(format!(
-            "network '{}' cannot reach the hosts across NAT: their packets need the TUN device {ENCRYPTED}, which this \
-             host cannot create",
+            "network '{}' cannot reach the hosts across NAT or the internet: their packets need the TUN device \
+             {ENCRYPTED}, which this host cannot create",
             network.name
         ));
         return None;
@@ -213,7 +216,7 @@ fn nat_tunnel(
         return None;
     }
     // The two tunnels would need the same VNI on the same IPv6 port.
-    if host.address.is_ipv6() {
+    if host.address.is_ipv6() && network.peers.values().any(|peer| !peer.needs_quic) {
         warnings.push(format!(
             "network '{}' cannot reach the hosts across NAT, because it is unencrypted and this host advertises an IPv6 \
              address. Advertise an IPv4 address, or create all networks with --opt encrypted",
@@ -221,9 +224,9 @@ fn nat_tunnel(
         ));
         return None;
     }
-    let peers = network.peers.iter().filter(|(_, peer)| peer.is_across_nat);
+    let peers = network.peers.iter().filter(|(_, peer)| peer.needs_quic);
     Some(Tunnel {
-        name: nat_tunnel_name(id),
+        name: quic_tunnel_name(id),
         vni: network.vni,
         port: host.port,
         local: IpAddr::V6(encryption::address(host.me)),
@@ -239,7 +242,7 @@ fn plain_tunnel(
     warnings: &mut Vec<String>,
 ) -> Tunnel {
     let same_version = |peer: &IpAddr| peer.is_ipv4() == host.address.is_ipv4();
-    let routable = network.peers.values().filter(|peer| !peer.is_across_nat);
+    let routable = network.peers.values().filter(|peer| !peer.needs_quic);
     let (peers, other): (BTreeSet<IpAddr>, BTreeSet<IpAddr>) =
         routable.map(|peer| peer.address).partition(same_version);
     if !other.is_empty() {
@@ -250,23 +253,6 @@ fn plain_tunnel(
             network.name,
             list.join(", "),
             host.address
-        ));
-    }
-    let exposed: BTreeSet<IpAddr> = peers
-        .iter()
-        .chain([&host.address])
-        .filter(|address| !network.encryption_disabled && !encryption::is_private(**address))
-        .copied()
-        .collect();
-    if !exposed.is_empty() && !peers.is_empty() {
-        let list: Vec<String> = exposed.iter().map(ToString::to_string).collect();
-        warnings.push(format!(
-            "network '{}' is not encrypted, and some of its hosts have public addresses ({}): traffic between its \
-             containers can be read in transit. Networks created now are encrypted automatically: create a new \
-             network and move the services to it, or confirm that this is intended with --opt \
-             encrypted=false",
-            network.name,
-            list.join(", ")
         ));
     }
     Tunnel {

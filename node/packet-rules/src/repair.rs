@@ -364,7 +364,7 @@ fn reconcile_tunnel(
         steps.push(Step::Attach { port: name(), bridge: overlay.bridge.clone() });
     }
     // Split horizon: every host floods to all others itself, so a frame that passed between the two tunnels would loop.
-    if overlay.nat_tunnel.is_some() && !link.isolated {
+    if overlay.quic_tunnel.is_some() && !link.isolated {
         steps.push(Step::Isolate { port: name() });
     }
     if link.mtu != overlay.mtu {

@@ -32,7 +32,7 @@ fn network(second: u8, peers: &[u8]) -> Network {
             gateway: None,
             wireguard: None,
             compact_packets: true,
-            is_across_nat: false,
+            needs_quic: false,
         };
         (NodeId(u128::from(*n) << 48), peer)
     };
@@ -43,7 +43,6 @@ fn network(second: u8, peers: &[u8]) -> Network {
         vni: u32::from(second),
         internal: false,
         encrypted: false,
-        encryption_disabled: false,
         mtu: None,
         virtual_range: subnet(0, 22),
         gateway: Ipv4Addr::new(10, second, 8, 1),
@@ -315,21 +314,16 @@ fn surplus_devices_are_removed_and_foreign_devices_kept() {
 }
 
 #[test]
-fn unencrypted_network_over_public_addresses_warns_unless_explicit() {
+fn a_host_with_ipv6_replaces_its_plain_tunnel_if_all_peers_need_encryption() {
     let mut config = two_networks();
-    let warnings = |config: &DesiredNetworkConfig| desired_state(config, &host()).warnings;
-    assert!(warnings(&config).is_empty());
-    let network = config.networks.get_mut(&ONE).unwrap();
-    let peer = network.peers.values_mut().next().unwrap();
-    peer.address = "203.0.113.9".parse().unwrap();
-    let messages = warnings(&config);
-    assert!(
-        messages.len() == 1
-            && messages[0].contains("203.0.113.9")
-            && messages[0].contains("not encrypted")
-    );
-    config.networks.get_mut(&ONE).unwrap().encryption_disabled = true;
-    assert!(warnings(&config).is_empty());
+    let peers = &mut config.networks.get_mut(&ONE).unwrap().peers;
+    peers.values_mut().for_each(|peer| peer.needs_quic = true);
+    let host = Host { address: "2001:db8::1".parse().unwrap(), can_encrypt: true, ..host() };
+    let (_, mut observed) = converged();
+    observed.links.insert(ENCRYPTED.to_owned(), Link::default());
+    converge(&desired_state(&config, &host), &mut observed);
+    assert!(!observed.links.contains_key(TUNNEL_1));
+    assert_eq!(observed.links["svnf5lxx1zz5pno"].floods.len(), 2);
 }
 
 #[test]
@@ -386,7 +380,7 @@ fn ipv6_is_switched_on_for_the_encrypting_devices_before_they_get_their_addresse
 #[test]
 fn plain_network_reaches_only_the_peers_across_nat_through_the_encrypting_device() {
     let mut config = two_networks();
-    config.networks.get_mut(&ONE).unwrap().peers.get_mut(&NodeId(2 << 48)).unwrap().is_across_nat =
+    config.networks.get_mut(&ONE).unwrap().peers.get_mut(&NodeId(2 << 48)).unwrap().needs_quic =
         true;
     let (without_nat, mut observed) = converged();
     observed.links.insert(ENCRYPTED.to_owned(), Link::default());

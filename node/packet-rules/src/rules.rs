@@ -49,9 +49,9 @@ const SCTP: &str = "132";
 /// The type of a set of addresses with protocols and ports.
 pub(super) const SOCKET: &str = "ipv4_addr . inet_proto . inet_service";
 
-/// The largest TCP segment on tunnels that cross NAT, in bytes. It fits into one QUIC datagram, also through a relay and
+/// The largest TCP segment on tunnels over QUIC, in bytes. It fits into one QUIC datagram, also through a relay and
 /// over PPPoE. Larger packets arrive too, but as streams, which are slower.
-const NAT_MSS: u16 = 1200;
+const QUIC_MSS: u16 = 1200;
 
 /// Up to this many replicas are balanced with one rule each, and more with an anonymous map. The kernel's time to load such maps
 /// grows with the square of their number, so most services must do without one.
@@ -406,7 +406,7 @@ fn guards(overlays: &BTreeMap<String, Overlay>, policies: &str) -> String {
 }
 
 /// The bridge table, whose own rules keep ARP traffic for virtual and lost addresses from crossing between hosts, and clamp
-/// the size of TCP segments that may cross NAT.
+/// the size of TCP segments that may take the QUIC tunnel.
 fn bridge_table(overlays: &BTreeMap<String, Overlay>, policies: &str) -> String {
     let (mut crossing, mut own) = (String::new(), String::new());
     let mut clamp = String::new();
@@ -415,10 +415,10 @@ fn bridge_table(overlays: &BTreeMap<String, Overlay>, policies: &str) -> String 
         .flat_map(|overlay| overlay.tunnels().map(move |tunnel| (overlay, tunnel)));
     for (overlay, tunnel) in tunnels {
         let (name, range) = (&tunnel.name, cidr(overlay.virtual_range));
-        if overlay.crosses_nat && tunnel.lower_device.is_some() {
+        if overlay.uses_quic && tunnel.lower_device.is_some() {
             let _ = writeln!(
                 clamp,
-                "\t\ttcp flags & syn == syn oifname \"{name}\" tcp option maxseg size set {NAT_MSS}"
+                "\t\ttcp flags & syn == syn oifname \"{name}\" tcp option maxseg size set {QUIC_MSS}"
             );
         }
         for (side, field) in

@@ -40,7 +40,6 @@ fn config(backends: Vec<Backend>, ingress: Vec<Ingress>) -> DesiredNetworkConfig
         vni: 7,
         internal: false,
         encrypted: false,
-        encryption_disabled: false,
         mtu: None,
         virtual_range: subnet(0, 22),
         gateway: Ipv4Addr::new(10, 1, 8, 1),

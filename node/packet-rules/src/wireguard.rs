@@ -132,7 +132,10 @@ impl fmt::Display for Change {
 }
 
 /// Returns the desired device, or `None` if there is no encrypted network or the kernel has no WireGuard.
-pub(crate) fn device(config: &DesiredNetworkConfig, host: &Host) -> Option<Device> {
+///
+/// It needs the `mtu` of the QUIC tunnel's device, because the route to a peer with a session also takes the packets that an
+/// unencrypted network encrypts for that peer.
+pub(crate) fn device(config: &DesiredNetworkConfig, host: &Host, mtu: u32) -> Option<Device> {
     let identity = host.wireguard?;
     let mut encrypted = config.networks.values().filter(|network| network.encrypted).peekable();
     encrypted.peek()?;
@@ -140,7 +143,7 @@ pub(crate) fn device(config: &DesiredNetworkConfig, host: &Host) -> Option<Devic
     for (node, peer) in encrypted.flat_map(|network| &network.peers) {
         // WireGuard has no relays, and would keep sending to a NAT mapping that has expired.
         if let Some(wireguard) = peer.wireguard
-            && !peer.is_across_nat
+            && !peer.needs_quic
         {
             let endpoint = SocketAddr::new(peer.address, wireguard.port);
             let remote = Remote { address: encryption::address(*node), endpoint };
@@ -150,7 +153,7 @@ pub(crate) fn device(config: &DesiredNetworkConfig, host: &Host) -> Option<Devic
     }
     peers.remove(&identity.public_key);
     let address = encryption::address(host.me);
-    Some(Device { address, mtu: encryption::DEVICE_MTU, identity, peers })
+    Some(Device { address, mtu, identity, peers })
 }
 
 /// Appends the steps that bring the device to the desired state, in order.
@@ -210,7 +213,7 @@ pub fn transports(
         let by_kernel = |node| observed.routes.contains(&(encryption::address(node), HOST_PREFIX));
         let count = network.peers.keys().filter(|node| by_kernel(**node)).count();
         match count {
-            _ if !network.encrypted && network.crosses_nat() => OverlayTransport::PlainAndQuic,
+            _ if !network.encrypted && network.uses_quic() => OverlayTransport::PlainAndQuic,
             _ if !network.encrypted || network.peers.is_empty() => {
                 OverlayTransport::expected(network.encrypted, host.wireguard.is_some())
             }

@@ -65,6 +65,48 @@ fn encrypted_network_hides_payload_on_the_wire() -> Result<()> {
     bed.done()
 }
 
+#[test]
+fn an_existing_network_is_encrypted_for_a_host_with_a_public_address() -> Result<()> {
+    let mut bed =
+        Testbed::with(Options { public: true, private_network: true, ..Options::hosts(2) })?;
+    for index in [0, 1] {
+        bed.host_mut(index).shoal_settings().advertise = Some("eth1".to_owned());
+    }
+    bed.host_mut(0).start_shoal()?;
+    let member = format!("{}:{}", bed.private_address(0)?, tests::shoal::PORT);
+    let token = bed.host(0).shoal(["token"])?;
+    bed.host_mut(1).shoal_settings().join(&member, token.trim());
+    bed.host_mut(1).start_shoal()?;
+    bed.wait_members(&[0, 1], secs(90))?;
+    bed.host(0).shoal_with(&words(
+        "service create --detach --name web --publish 8080:80 --constraint node.hostname==h1 \
+         --stop-signal SIGKILL {} sh -c {}",
+        &[BUSYBOX, SERVER],
+    ))?;
+    bed.wait_running("web", 1, secs(90))?;
+    let tasks = bed.running("web").ids();
+    ensure!(count_plain_packets(&bed)? > 0, "the private network should carry plain packets");
+
+    bed.host_mut(1).stop_shoal()?;
+    bed.host_mut(1).shoal_settings().advertise = Some("eth0".to_owned());
+    bed.host_mut(1).start_shoal()?;
+    let public = bed.host(1).address().to_owned();
+    bed.wait_output(0, &["node", "ls", "--paths"], &public, secs(90))?;
+    ensure!(count_plain_packets(&bed)? == 0, "plaintext was visible on the wire");
+    ensure!(bed.running("web").ids() == tasks, "the task was restarted");
+    bed.done()
+}
+
+/// Fetches the page through h0, once that works, and counts the packets on its interfaces that show the marker.
+fn count_plain_packets(bed: &Testbed) -> Result<u64> {
+    let host = bed.host(0);
+    let fetch =
+        || host.tool(&["curl", "-fsS", "--noproxy", "*", "-m", "10", "http://127.0.0.1:8080/"]);
+    let taps = [Tap::on_host(host, "eth0", &[MARKER])?, Tap::on_host(host, "eth1", &[MARKER])?];
+    ensure!(wait_for("the page", secs(90), fetch)?.contains(MARKER));
+    taps.into_iter().map(|tap| Ok(tap.close()?.matches[0])).sum()
+}
+
 /// Waits until every host reports the network's expected encryption option and transport.
 fn wait_options(bed: &Testbed, network: &str, encrypted: bool) -> Result<()> {
     for host in bed.hosts() {

@@ -17,7 +17,7 @@ const TRANSPORT_OPTIONS: [&str; 2] = ["shoal.network.transport", "shoal.network.
 fn transport_name(view: &NetworkInfo) -> &'static str {
     match view.transport {
         OverlayTransport::Plain => "vxlan",
-        OverlayTransport::PlainAndQuic => "vxlan, across nat over tun and quic",
+        OverlayTransport::PlainAndQuic => "vxlan, across nat or the internet over tun and quic",
         OverlayTransport::Quic => "vxlan over tun and quic",
         OverlayTransport::Wireguard => "vxlan over wireguard",
         OverlayTransport::Both => "vxlan over wireguard, to some hosts over tun and quic",

@@ -32,6 +32,7 @@ use crate::env::Env;
 use crate::network::canaries::add_canaries;
 use crate::network::confinement;
 use crate::network::documents::{add_documents, task_versions};
+use crate::network::exposure::Exposure;
 use crate::network::networking::Networking;
 use crate::network::pod_api;
 use crate::network::primaries::primary_endpoints;
@@ -141,7 +142,6 @@ impl Networking {
             vni: network.vni,
             internal: engine.internal,
             encrypted: network.encrypted,
-            encryption_disabled: network.encryption_disabled,
             mtu: network.mtu,
             virtual_range: network.layout.virtual_range(),
             gateway: engine.gateway,
@@ -211,6 +211,8 @@ impl Networking {
 /// The other hosts that have a block of the network's addresses, and how to tunnel to each.
 fn config_for_peers(env: &Env, id: NetworkId) -> BTreeMap<NodeId, Peer> {
     let Some(network) = env.view.networks().get(id) else { return BTreeMap::new() };
+    let is_open_to_choice = !network.encrypted && !network.encryption_disabled;
+    let exposure = is_open_to_choice.then(|| Exposure::of(env.view.members()));
     let blocks_by_node = env.view.blocks().get(&id).into_iter().flatten();
     blocks_by_node
         .filter(|(node, _)| **node != env.me)
@@ -224,8 +226,9 @@ fn config_for_peers(env: &Env, id: NetworkId) -> BTreeMap<NodeId, Peer> {
                 .profile
                 .as_ref()
                 .is_some_and(|profile| profile.supports(Feature::CompactPackets));
-            let is_across_nat = env.view.needs_nat_tunnel(env.me, *node);
-            Some((*node, Peer { address, gateway, wireguard, compact_packets, is_across_nat }))
+            let needs_quic = env.view.needs_nat_tunnel(env.me, *node)
+                || exposure.as_ref().is_some_and(|exposure| exposure.separates(env.me, *node));
+            Some((*node, Peer { address, gateway, wireguard, compact_packets, needs_quic }))
         })
         .collect()
 }

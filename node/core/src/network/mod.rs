@@ -27,6 +27,7 @@ mod canary_routes;
 pub(crate) mod confinement;
 mod documents;
 mod engine_requests;
+mod exposure;
 pub(crate) mod networking;
 mod plain;
 mod pod_api;

@@ -94,7 +94,7 @@ pub(super) fn list(
             };
             // Nodes that share a host, or that use different IP versions, have warnings of their own.
             if let Some(gateway) = peer.gateway
-                && (peer.address != address || peer.is_across_nat)
+                && (peer.address != address || peer.needs_quic)
                 && local.is_ipv4() == remote.is_ipv4()
             {
                 let path =

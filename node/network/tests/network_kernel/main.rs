@@ -53,7 +53,7 @@ fn network(id: NetworkId, me: u8, backends: Vec<Backend>) -> Network {
                 gateway: Some(gateway(id, host)),
                 wireguard: None,
                 compact_packets: true,
-                is_across_nat: false,
+                needs_quic: false,
             },
         )
     });
@@ -71,7 +71,6 @@ fn network(id: NetworkId, me: u8, backends: Vec<Backend>) -> Network {
         vni: u32::from(second(id)),
         internal: false,
         encrypted: false,
-        encryption_disabled: false,
         mtu: None,
         virtual_range: range(0, 22),
         gateway: gateway(id, me),

@@ -120,7 +120,7 @@ impl Testbed {
                         gateway,
                         wireguard,
                         compact_packets: other == 1,
-                        is_across_nat: false,
+                        needs_quic: false,
                     },
                 )
             });
@@ -132,7 +132,6 @@ impl Testbed {
                 vni: 231,
                 internal: false,
                 encrypted: true,
-                encryption_disabled: false,
                 mtu: None,
                 virtual_range: range(0, 22),
                 gateway: address(number, 1),

@@ -37,7 +37,6 @@ fn network(gateway: Ipv4Addr, services: Vec<AttachedService>) -> Network {
         vni: 1,
         internal: false,
         encrypted: false,
-        encryption_disabled: false,
         mtu: None,
         virtual_range: Subnet { first: Ipv4Addr::new(127, 77, 0, 0), prefix: 24 },
         gateway,

@@ -66,7 +66,7 @@ impl DesiredNetworkConfig {
 
     /// Whether the host needs the device of the QUIC tunnel.
     pub fn needs_encryption(&self) -> bool {
-        self.networks.values().any(|network| network.encrypted || network.crosses_nat())
+        self.networks.values().any(|network| network.encrypted || network.uses_quic())
     }
 
     /// The rules of the network policies, if these select a task on one of this host's networks.
@@ -122,10 +122,8 @@ pub struct Network {
     pub vni: u32,
     /// Whether containers are denied access to anything outside the network.
     pub internal: bool,
-    /// Whether traffic between hosts is encrypted.
+    /// Whether all traffic between hosts is encrypted.
     pub encrypted: bool,
-    /// Whether the operator explicitly disabled encryption.
-    pub encryption_disabled: bool,
     /// The MTU that was requested, or chosen at creation. If `None`, it is derived from the path MTU between the hosts.
     pub mtu: Option<u32>,
     /// The part of the subnet reserved for virtual IPs. Every host treats it as local and forwards its traffic. No
@@ -145,13 +143,13 @@ pub struct Network {
 }
 
 impl Network {
-    pub fn crosses_nat(&self) -> bool {
-        self.peers.values().any(|peer| peer.is_across_nat)
+    pub fn uses_quic(&self) -> bool {
+        self.peers.values().any(|peer| peer.needs_quic)
     }
 
     /// Whether the packets to a peer pass through an encrypting device.
     pub fn encrypts_to(&self, peer: &Peer) -> bool {
-        self.encrypted || peer.is_across_nat
+        self.encrypted || peer.needs_quic
     }
 }
 
@@ -166,8 +164,9 @@ pub struct Peer {
     pub wireguard: Option<Wireguard>,
     /// Whether it accepts packets without their addresses through the QUIC tunnel.
     pub compact_packets: bool,
-    /// Whether NAT may lie between the two hosts. `address` is then unusable, and packets take the QUIC tunnel.
-    pub is_across_nat: bool,
+    /// Whether packets take the QUIC tunnel instead of going to `address`: NAT may lie between the two hosts, or the plain
+    /// packets of an unencrypted network could cross the internet.
+    pub needs_quic: bool,
 }
 
 /// A service on a network.

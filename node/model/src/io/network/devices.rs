@@ -18,7 +18,7 @@ const SHORT_ID_LEN: usize = 12;
 pub const BRIDGE: &str = "sh";
 /// Name prefix of tunnels.
 pub const TUNNEL: &str = "sv";
-/// Name prefix of the second tunnel of an unencrypted network, which leads to the hosts across NAT.
+/// Name prefix of the second tunnel of an unencrypted network, which leads to the hosts across NAT or the internet.
 pub const NAT_TUNNEL: &str = "svn";
 /// Name prefix of the bridges of namespaces.
 pub const NAMESPACE_BRIDGE: &str = "sn";
@@ -60,7 +60,7 @@ pub fn tunnel_name(network: NetworkId) -> String {
     device_name(TUNNEL, network)
 }
 
-pub fn nat_tunnel_name(network: NetworkId) -> String {
+pub fn quic_tunnel_name(network: NetworkId) -> String {
     device_name(NAT_TUNNEL, network)
 }
 
@@ -107,7 +107,7 @@ mod tests {
         let all =
             [bridge_name(one), tunnel_name(other), ENCRYPTED.to_owned(), WIREGUARD.to_owned()];
         assert!(all.iter().all(|name| is_ours(name)));
-        assert!(is_ours(&nat_tunnel_name(one)) && nat_tunnel_name(one).len() <= MAX_NAME);
+        assert!(is_ours(&quic_tunnel_name(one)) && quic_tunnel_name(one).len() <= MAX_NAME);
         assert!(!["shop0", "eth0", "sh-office-lan0", "svlan"].into_iter().any(is_ours));
     }
 

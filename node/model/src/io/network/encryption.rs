@@ -2,8 +2,8 @@
 //!
 //! Operators can choose when they create a network. Otherwise the choice is made at creation from the members' current
 //! addresses, and stored with the network. Deciding later or repeatedly would change the MTU under running containers,
-//! and would flap as members join and leave. If a host with a public address later joins an unencrypted network, a
-//! warning is reported instead. The MTU of an encrypted network is chosen in the same way, from the members' links.
+//! and would flap as members join and leave. If a host of an unencrypted network has a public address later, only
+//! the traffic that could cross the internet is encrypted. The MTU of an encrypted network is chosen in the same way, from the members' links.
 //!
 //! Each host has one tunnel address, derived from its id, so no allocation or lookup is needed. The addresses exist
 //! only on the hosts, on two devices that encrypt their traffic: the daemons carry one device's packets over QUIC, and
@@ -81,7 +81,7 @@ pub fn auto_enable(choice: Option<bool>, mut members: impl Iterator<Item = IpAdd
 pub enum OverlayTransport {
     /// Unencrypted.
     Plain,
-    /// Unencrypted, except to the hosts across NAT, which are reached over QUIC.
+    /// Unencrypted, except to the hosts across NAT or the internet, which are reached over QUIC.
     PlainAndQuic,
     /// Encrypted and carried by shoal.
     Quic,

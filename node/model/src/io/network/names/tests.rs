@@ -45,7 +45,6 @@ fn network(name: &str, services: Vec<AttachedService>) -> Network {
         vni: 1,
         internal: false,
         encrypted: false,
-        encryption_disabled: false,
         mtu: None,
         virtual_range: Subnet { first: at("10.1.0.0"), prefix: 22 },
         gateway: at("10.1.4.1"),
