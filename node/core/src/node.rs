@@ -298,7 +298,8 @@ impl Node {
                 self.members_changed(now);
             }
             Input::Measured(measured) if measured.host => {
-                self.provisioning.host_measured(&mut self.env, &measured, now)
+                let (env, store) = (&mut self.env, &mut self.store);
+                self.provisioning.host_measured(env, &self.peers, store, &measured, now)
             }
             Input::Measured(measured) => {
                 self.scaling.measured(&mut self.env, &self.tasks, &measured, now)

@@ -502,8 +502,13 @@ impl CoreLoop {
                 }
                 Effect::Measure(query) => {
                     let (gauges, to_loop) = (self.gauges.clone(), state.to_loop.clone());
+                    let admin = self.reporter.volume_admin.clone();
+                    let admin = if query.lists_volumes { admin } else { None };
                     self.work.spawn(async move {
-                        let Some(measured) = gauges.read(query).await else { return };
+                        let Some(mut measured) = gauges.read(query).await else { return };
+                        if let Some(admin) = admin {
+                            measured.volumes = admin.volumes_with_files().await;
+                        }
                         let _ = to_loop.send(Completion::Measured(measured)).await;
                     });
                 }

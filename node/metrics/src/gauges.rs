@@ -94,7 +94,7 @@ impl Gauges {
             open.insert(container, meter);
         }
         *self.meters() = open;
-        Measured { host, used, gauges, requests: received }
+        Measured { host, used, gauges, requests: received, volumes: None }
     }
 
     /// Reads memory usage and the loads that replicas report.

@@ -7,7 +7,7 @@
 //! | `Cluster` | Odd hashes | Namespaces |
 //! | `Cluster` | Even hashes | Backup targets, notification targets, floating addresses |
 //! | `Hosts` | 0 | The provisioned hosts |
-//! | `Hosts` | From 1 to 2^64 - 1 | Silences, unfinished operations, the dismissed hint, skipped members of groups |
+//! | `Hosts` | From 1 to 2^64 - 1 | Silences, unfinished operations, the dismissed hint, skipped members of groups, the volumes of provisioned hosts |
 //! | `Hosts` | A target's id in the upper half | Its request for a backup or its delivery log; with a lower half, the progress of a series |
 //! | `Hosts` | One of the two highest upper halves | Releases, and their specs |
 //! | `Hosts` | The third highest upper half | Maintenance pages |
@@ -28,7 +28,7 @@ pub const IPV6_INGRESS: Key = Key { kind: Kind::Cluster, id: 4 };
 pub const LINEAGE: Key = Key { kind: Kind::Cluster, id: 0x6c69_6e65_6167_6500 };
 /// There is a single record, because the hook always receives the complete list.
 pub const PROVISIONED_HOSTS: Key = Key { kind: Kind::Hosts, id: 0 };
-/// The ids of silences, operations, the dismissed hint and skipped members.
+/// The ids of silences, operations, the dismissed hint, skipped members and the volumes of provisioned hosts.
 pub const SHORT_IDS: RangeInclusive<u128> = 1..=u64::MAX as u128;
 /// The ids of the releases of all stacks.
 pub const RELEASE_IDS: RangeInclusive<u128> = u128::MAX << 64..=u128::MAX;
@@ -79,6 +79,10 @@ pub fn dismissed_hint() -> Key {
 
 pub fn skipped_member(service: ServiceId, slot: impl Display) -> Key {
     Key { kind: Kind::Hosts, id: short_hash(&format!("skipped member {service}.{slot}")) }
+}
+
+pub fn host_volumes(host: NodeId) -> Key {
+    Key { kind: Kind::Hosts, id: short_hash(&format!("volumes of host {host}")) }
 }
 
 /// A backup target's request for a backup, or a notification target's delivery log. The ids of targets are never 0.
@@ -155,6 +159,7 @@ mod tests {
             silence("a"),
             operation("a"),
             dismissed_hint(),
+            host_volumes(NodeId(1)),
             target_state(1),
             backup_progress(1, "a"),
             release("a", 1),

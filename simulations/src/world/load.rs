@@ -32,6 +32,8 @@ pub struct Loads {
     pub workers: BTreeSet<String>,
     used: BTreeMap<TaskId, (At, u64)>,
     taken: BTreeMap<(HostIx, ServiceId), (At, u64)>,
+    /// The volumes that a running container has had on each host. They are never removed.
+    volumes: BTreeMap<HostIx, BTreeSet<String>>,
 }
 
 impl World {
@@ -104,6 +106,12 @@ impl World {
             let used = used + each * self.now.since(at).0 / 1_000;
             self.loads.used.insert(*task, (self.now, used));
             measured.used.insert(*task, used);
+        }
+        if request.lists_volumes {
+            let known = self.loads.volumes.entry(ix).or_default();
+            let running = self.hosts[ix.i()].engine.running();
+            known.extend(running.flat_map(|container| container.named_volumes.iter().cloned()));
+            measured.volumes = Some(known.iter().cloned().collect());
         }
         let hosts = self.active_hosts().count().max(1) as u64;
         for (service, name) in &request.services {

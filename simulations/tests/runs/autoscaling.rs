@@ -1,11 +1,13 @@
 //! Autoscaling cases that the named scenarios do not cover.
 
+use membership::id::ServiceId;
 use serde_json::json;
 use shoal_model::io::command::Command;
 use shoal_model::io::hosts::LABEL;
 use shoal_model::io::volumes::VolumeReport;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::{At, Span};
+use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
 use simulations::models::volumes::mount;
 use simulations::run::operators::service;
@@ -143,5 +145,52 @@ fn a_provisioned_host_that_is_down_is_deleted_only_if_it_has_no_data_of_its_own(
     assert_eq!(kept(&script), 2);
     let plain = script.run.operators.services()[2];
     script.remove(h(0), plain).unwrap();
+    script.pass(60);
+    assert_eq!(kept(&script), 2, "the volume of a removed service is still data");
+    let id = script.id(h(4));
+    script.command(h(0), Command::RemoveNode { id, force: true, allow_partition: false }).unwrap();
     script.wait("the deletion", 60, |script| kept(script) == 1);
+}
+
+/// Creates a service on a provisioned host, with a volume that has a standby copy if it `is_replicated`.
+fn create_database_on(script: &mut Script, host: HostIx, is_replicated: bool) -> ServiceId {
+    let mut db = service("db", "sim/web", 1);
+    db["TaskTemplate"]["ContainerSpec"]["Mounts"] =
+        json!([{ "Type": "volume", "Source": "plain", "Target": "/d" }]);
+    if is_replicated {
+        mount(&mut db, 1);
+    }
+    let others = Vec::from_iter((0..6).map(h).filter(|other| *other != host));
+    let members = Vec::from_iter(
+        others.into_iter().filter(|other| script.run.world.hosts[other.i()].powered),
+    );
+    members.iter().for_each(|other| script.availability(h(0), *other, "pause"));
+    let db = script.create(h(0), db);
+    script.wait("the task runs", 60, |script| script.counts(db)[host.i()] == 1);
+    members.iter().for_each(|other| script.availability(h(0), *other, "active"));
+    script.pass(120);
+    db
+}
+
+#[test]
+fn a_provisioned_host_keeps_the_writes_that_a_failover_has_left_on_it() {
+    let mut script = Script { run: with_provisioning(real()) };
+    let db = create_database_on(&mut script, h(3), true);
+    script.crash(h(3));
+    script.pass(1_000);
+    assert_eq!(script.ready(db), 1, "the volume has failed over");
+    let hosts = script.run.core(h(0)).node().provisioned_hosts().hosts;
+    assert!(hosts.iter().any(|host| host.reason.contains("not deleted")), "{hosts:?}");
+}
+
+#[test]
+fn a_host_with_the_volume_of_a_removed_service_is_not_deprovisioned() {
+    let mut script = Script { run: with_provisioning(real()) };
+    let web = script.run.operators.services()[0];
+    let db = create_database_on(&mut script, h(4), false);
+    script.remove(h(0), db).unwrap();
+    script.scale(h(0), web, 10).unwrap();
+    script.pass(2_400);
+    let powered = script.run.world.hosts.iter().filter(|host| host.powered);
+    assert_eq!(Vec::from_iter(powered.map(|host| host.ix)), [0, 1, 2, 4].map(h));
 }

@@ -6,6 +6,7 @@
 //! | Bodies | Their keys are in |
 //! | --- | --- |
 //! | `HostsRecord` | `hosts::stored` |
+//! | `Inventory` | `hosts::inventory` |
 //! | `RunRequest`, `Progress` | `backups::stored` |
 //! | `DeliveryLog`, `Silence` | [`super::notifications`] |
 //! | `OperationRecord`, `DismissedHint` | [`super::operations`] |

@@ -12,15 +12,17 @@ use shoal_model::spec::volumes::is_writable;
 use crate::desired::conflict_copies::ConflictCopyRecord;
 use crate::desired::services::Service;
 use crate::desired::writer_terms::WriterTerm;
+use crate::hosts::inventory;
 use crate::subsystem::duties_of;
 use crate::view::View;
 use crate::volumes::idle::last_copies_on;
+use crate::volumes::may_expand_to;
 
-/// Whether the host has the last copy of a replicated volume, a conflict copy, or a local volume that a replica or a job has
-/// written.
+/// Whether the host has the last copy of a replicated volume, a conflict copy, or a local volume with data.
 pub(super) fn has_only_copy(view: &View, host: NodeId) -> bool {
     last_copies_on(view, host).next().is_some()
         || ConflictCopyRecord::all(view.registers()).any(|(_, copy)| copy.host == host)
+        || !inventory::read(view, host).local.is_empty()
         || view
             .services()
             .volume_users()
@@ -38,9 +40,24 @@ pub(super) fn is_drained(view: &View, host: NodeId, wall: Wall) -> bool {
         && duties_of(view, host, wall).is_empty()
 }
 
-/// Like [`has_only_copy`], for a host that is down. A volume whose writer it still is has not failed over.
+/// Like [`has_only_copy`], for a host that is down. It has the last writes of the volumes whose writer it was, whether or not
+/// these have failed over.
 pub(super) fn has_stranded_data(view: &View, host: NodeId) -> bool {
-    has_only_copy(view, host) || view.writer_terms().iter().any(|term| term.writer == host)
+    let (hosts, written) = (BTreeSet::from([host]), inventory::read(view, host).written);
+    // A host that has reported since a failover has been back, and has set those writes aside.
+    let reported_ms = inventory::changed_ms(view, host);
+    let has_missed = |term: &WriterTerm| {
+        term.last_failover().is_some_and(|failover| reported_ms <= failover.since_ms)
+            && describe_left_behind(view, term, &hosts).is_some()
+    };
+    has_only_copy(view, host)
+        || view.writer_terms().iter().any(|term| term.writer == host)
+        || wanted_terms(view).any(|term| written.contains(&term.volume) || has_missed(term))
+}
+
+/// The terms of the volumes whose data nobody has asked to delete. That includes those that have moved out of the cluster.
+fn wanted_terms(view: &View) -> impl Iterator<Item = &WriterTerm> {
+    view.writer_terms().with_removed().filter(|term| !term.removed || term.moved)
 }
 
 /// Returns one sentence for each volume whose only or newest data is on `hosts`.
@@ -48,15 +65,24 @@ pub(crate) fn describe_losses(view: &View, hosts: &BTreeSet<NodeId>) -> Vec<Stri
     let terms = view.writer_terms().iter();
     let mut losses =
         Vec::from_iter(terms.filter_map(|term| describe_replicated(view, term, hosts)));
-    losses.extend(
-        view.writer_terms().iter().filter_map(|term| describe_left_behind(view, term, hosts)),
-    );
+    losses.extend(wanted_terms(view).filter_map(|term| describe_left_behind(view, term, hosts)));
     for service in view.services().volume_users() {
         for host in hosts {
             losses.extend(local_volumes(view, service, *host).into_iter().map(|volume| {
                 let (host, service) = (view.node_name(*host), service.name());
                 format!("volume {volume} is not replicated, and service {service} has written it on {host}")
             }));
+        }
+    }
+    for host in hosts {
+        let is_mounted = |volume: &str| {
+            let users = view.services().volume_users();
+            let mut sources = users.flat_map(|service| local_volumes(view, service, *host));
+            sources.any(|source| may_expand_to(&source, volume))
+        };
+        for volume in inventory::read(view, *host).local.iter().filter(|name| !is_mounted(name)) {
+            let host = view.node_name(*host);
+            losses.push(format!("volume {volume} is not replicated, and has files on {host}"));
         }
     }
     for (_, copy) in ConflictCopyRecord::all(view.registers()) {

@@ -9,7 +9,9 @@
 //! host that has not joined, or has been down, for 15 minutes is deleted as well, unless that would destroy [`data`].
 
 pub(crate) mod data;
+mod inventory;
 mod policy;
+pub(crate) mod report;
 mod stored;
 
 use std::collections::BTreeMap;
@@ -24,10 +26,7 @@ use membership::time::{Instant, Millis, Now, Wall};
 use rand::RngExt;
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::{Outcome, done};
-use shoal_model::io::hosts::{
-    CapacityQuery, CapacityReport, HostLists, HostsInfo, LABEL, ProvisionResult,
-    ProvisionedHostInfo,
-};
+use shoal_model::io::hosts::{CapacityQuery, CapacityReport, HostLists, LABEL, ProvisionResult};
 use shoal_model::io::{Effect, HostChange, MeasureRequest, Measured, Notice};
 use shoal_model::reason::ProvisionReason;
 use shoal_model::settings::HostPool;
@@ -40,6 +39,7 @@ use crate::tasks::Tasks;
 use crate::view::View;
 use crate::view::members::{Admission, MemberEntry};
 use policy::{PoolStatus, ProvisionDecision, ProvisionPolicy};
+use report::problems;
 use stored::{HostStage, HostsRecord, KEY};
 
 /// The id that is hashed to choose the provisioner.
@@ -245,6 +245,14 @@ impl ProvisionerState {
                     body.set(&name, HostStage::Desired, ProvisionReason::DrainCancelled, now.wall);
                     continue;
                 }
+                // It needs time to set its last writes aside as a conflict copy, and seems to have no data until then.
+                (HostStage::Leaving, Some((id, ..)))
+                    if entry.reason == ProvisionReason::KeptForData =>
+                {
+                    records.extend(set_availability(env, peers, store, id, "active", now));
+                    body.set(&name, HostStage::Desired, ProvisionReason::Returned, now.wall);
+                    continue;
+                }
                 (HostStage::Leaving, Some((id, ..)))
                     if data::is_drained(&env.view, id, now.wall) =>
                 {
@@ -256,7 +264,7 @@ impl ProvisionerState {
                     }
                     ProvisionReason::Drained
                 }
-                (HostStage::Desired | HostStage::Leaving, Some((_, _, false, ..)))
+                (HostStage::Desired, Some((_, _, false, ..)))
                     if entry.reason == ProvisionReason::KeptForData =>
                 {
                     body.set(&name, entry.stage, ProvisionReason::Returned, now.wall);
@@ -276,7 +284,15 @@ impl ProvisionerState {
                                 now,
                             ));
                         }
-                        None | Some((_, false, ..)) if deleted => drop(body.hosts.remove(&name)),
+                        None | Some((_, false, ..)) if deleted => {
+                            body.hosts.remove(&name);
+                            if let Some((key, _)) =
+                                entry.node.map(|id| inventory::key_of(id).delete())
+                            {
+                                let deletion = store.draft(env, peers, key.kind, key.id, None, now);
+                                records.extend(deletion.ok().flatten());
+                            }
+                        }
                         // The host joined after it was abandoned. Drain it so that nothing depends on it.
                         Some((id, true, false, _, Availability::Active)) => {
                             records.extend(set_availability(env, peers, store, id, "drain", now));
@@ -386,7 +402,17 @@ impl ProvisionerState {
         }
     }
 
-    pub(crate) fn host_measured(&mut self, env: &mut Env, measured: &Measured, now: Now) {
+    pub(crate) fn host_measured(
+        &mut self,
+        env: &mut Env,
+        peers: &Peers,
+        store: &mut Records,
+        measured: &Measured,
+        now: Now,
+    ) {
+        if is_provisioned(env) {
+            inventory::update(env, peers, store, measured.volumes.as_deref(), now);
+        }
         let before = std::mem::take(&mut self.used);
         let mut sum = 0;
         for (task, total) in &measured.used {
@@ -458,19 +484,6 @@ impl ProvisionerState {
         self.last_notified = after;
         env.out.extend(notices.into_iter().map(Effect::Notice));
     }
-}
-
-fn problems(record: &HostsRecord) -> Notice {
-    let failure =
-        record.error.iter().map(|reason| format!("cannot provision hosts: {reason}. Retrying"));
-    let kept =
-        record.hosts.iter().filter(|(_, entry)| entry.reason == ProvisionReason::KeptForData);
-    let texts = failure
-        .chain(kept.map(|(name, entry)| {
-            format!("provisioned host {name}: {}, and the host is then deleted", entry.reason)
-        }))
-        .collect();
-    Notice::Problems { about: "host provisioning".into(), texts }
 }
 
 fn provisioner(view: &View) -> Option<NodeId> {
@@ -565,36 +578,22 @@ fn new_host_name(env: &mut Env) -> String {
     PREFIX.chars().chain(letters).collect()
 }
 
+fn is_provisioned(env: &Env) -> bool {
+    let hosts = HostsRecord::read(env.view.registers()).hosts;
+    hosts.values().any(|entry| entry.node == Some(env.me) && entry.stage != HostStage::Gone)
+}
+
 fn measure_host(env: &mut Env, own_tasks: &Tasks) {
     let runs = own_tasks.slots().values().filter_map(|held| held.run.as_ref());
     let ready = runs.filter(|run| run.is_ready());
     let task = |run: &crate::tasks::own_slot::TaskRun| {
         (run.id(), run.status.container.clone(), run.status.pid)
     };
-    let measured = ready.map(task).collect();
+    let (measured, lists_volumes) = (ready.map(task).collect(), is_provisioned(env));
     env.out.push(Effect::Measure(MeasureRequest {
         host: true,
         tasks: measured,
+        lists_volumes,
         ..MeasureRequest::default()
     }));
-}
-
-pub(crate) fn provisioned_hosts(view: &View) -> HostsInfo {
-    let body = HostsRecord::read(view.registers());
-    let provisioner = provisioner(view);
-    let known = provisioner.and_then(|id| view.members().get(id));
-    let label = known.and_then(|known| known.profile.as_ref()?.labels.get(LABEL).cloned());
-    let info = |(name, entry): (&String, &stored::HostEntry)| ProvisionedHostInfo {
-        name: name.clone(),
-        state: match entry.stage {
-            HostStage::Desired if member_named(view, name).is_some() => "here",
-            HostStage::Desired => "ordered",
-            HostStage::Leaving => "leaving",
-            HostStage::Gone => "gone",
-        },
-        since: Wall(entry.since_ms),
-        reason: entry.reason.to_string(),
-    };
-    let hosts = body.hosts.iter().map(info).collect();
-    HostsInfo { provisioner, range: label, hosts, error: body.error }
 }

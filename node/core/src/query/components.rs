@@ -21,7 +21,7 @@ use crate::commands::growth::has_had_second_host;
 use crate::commands::leave::{check_can_switch_cluster, is_untouched};
 use crate::desired::assets::Asset;
 use crate::desired::volumes;
-use crate::hosts::provisioned_hosts;
+use crate::hosts::report::provisioned_hosts;
 use crate::network::routed::closed_routes;
 use crate::node::Node;
 use crate::slots::gates::describe_gate;

@@ -323,7 +323,7 @@ fn names(group: &[&WriterTerm]) -> Vec<String> {
 }
 
 /// Whether a mount's source, which may be a template, can expand to the volume's name.
-fn may_expand_to(source: &str, volume: &str) -> bool {
+pub(crate) fn may_expand_to(source: &str, volume: &str) -> bool {
     match source.split_once("{{").zip(source.rsplit_once("}}")) {
         Some(((prefix, _), (_, suffix))) => volume.starts_with(prefix) && volume.ends_with(suffix),
         None => source == volume,

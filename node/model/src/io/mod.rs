@@ -250,6 +250,8 @@ pub struct MeasureRequest {
     pub gauges: BTreeMap<TaskId, crate::spec::scale::Metric>,
     /// Services whose requests are counted, with their names.
     pub services: Vec<(ServiceId, String)>,
+    /// Whether to fill in [`Measured::volumes`].
+    pub lists_volumes: bool,
 }
 
 /// Measurement results. Counters are monotonic for the lifetime of their task or service.
@@ -263,6 +265,8 @@ pub struct Measured {
     pub gauges: BTreeMap<TaskId, u64>,
     /// Number of requests received.
     pub requests: BTreeMap<ServiceId, u64>,
+    /// The named volumes that have files on this host's disks. `None` if they were not listed.
+    pub volumes: Option<Vec<String>>,
 }
 
 /// The addresses of the replicas that get traffic from this host.

@@ -12,6 +12,7 @@ use hyper::Method;
 use shoal_compose::data::is_system_path;
 use shoal_core::query::volumes::VolumeHost;
 use shoal_model::spec::schema::STACK_LABEL;
+use shoal_model::spec::volumes::COPIES;
 use shoal_system::lock::locked;
 use shoal_system::task::spawn_task;
 use shoal_wire::containers::ListedContainer;
@@ -22,10 +23,13 @@ use tracing::debug;
 
 use super::{VolumeAdmin, blocking};
 use crate::WriterKind;
+use crate::engine::Volume;
 use crate::second_writers::{SHARES_VOLUMES, writer_kind};
 
 /// A slow engine must not delay the rest of the host's report.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Shorter than the interval between two lists, so that they do not pile up.
+const LIST_TIMEOUT: Duration = Duration::from_secs(8);
 /// The member that asks for the usage does not wait for long, so the lookups must not add up on a slow engine.
 const CONCURRENT_LOOKUPS: usize = 8;
 
@@ -60,6 +64,23 @@ impl VolumeAdmin {
                 volumes.insert(name.clone(), inspected.await?);
             }
             Ok(VolumeUsage { volumes, second_writers: self.second_writers(&containers).await })
+        })
+    }
+
+    /// The named volumes whose files would be lost with this host, unless they are replicated. Returns `None` if the engine
+    /// fails or is slow.
+    pub fn volumes_with_files(&self) -> BoxFuture<'_, Option<Vec<String>>> {
+        let list = async {
+            let volumes = self.engine.local_volumes().await?;
+            blocking(move || {
+                let with_data = volumes.into_iter().filter(has_lasting_files);
+                Ok(with_data.map(|volume| volume.name).collect())
+            })
+            .await
+        };
+        Box::pin(async {
+            let listed = timeout(LIST_TIMEOUT, list).await.ok()?;
+            listed.inspect_err(|error| debug!(%error, "cannot list the volumes")).ok()
         })
     }
 
@@ -107,6 +128,14 @@ async fn wait_briefly(turn: &Arc<Mutex<()>>, search: impl Future<Output = ()> + 
         .await
     })
     .await;
+}
+
+/// A directory that cannot be read counts as having files.
+fn has_lasting_files(volume: &Volume) -> bool {
+    let is_anonymous =
+        volume.name.len() == 64 && volume.name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    let is_expendable = is_anonymous || volume.label(COPIES) == Some("0");
+    !is_expendable && !volume.is_external() && !volume.is_empty()
 }
 
 fn is_suspect(container: &ListedContainer) -> bool {

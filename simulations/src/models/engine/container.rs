@@ -111,6 +111,8 @@ pub struct Container {
     pub configs: BTreeMap<AssetId, RedactedBytes>,
     /// The replicated volumes that it writes.
     pub volumes: Vec<String>,
+    /// All named volumes that it mounts.
+    pub named_volumes: Vec<String>,
     /// A requested stop is in progress, so the container no longer counts as running.
     pub stopping: bool,
     /// A stop was started at some point. The mark is stored on the container, so it outlives both the stop and the
@@ -166,6 +168,7 @@ impl Container {
             addresses: start.networks.iter().map(|on| (on.network.id, on.address)).collect(),
             configs: start.files.files.iter().map(|f| (f.id, f.content.clone())).collect_map(),
             volumes: mounted(&start.task_template),
+            named_volumes: start.task_template.volume_names().map(str::to_owned).collect(),
             stopping: false,
             marked: false,
             predates_engine: false,
