@@ -259,6 +259,8 @@ fn own_routes() -> Vec<Route> {
         post("/shoal/v1/stacks/{name}/releases/{id}", DEPLOYER, extensions::releases::update).audit(Audit::Never, ""),
         post("/shoal/v1/stacks/{name}/maintenance", DEPLOYER, extensions::maintenance_pages::show).named("maintenance on"),
         delete("/shoal/v1/stacks/{name}/maintenance", DEPLOYER, extensions::maintenance_pages::end).named("maintenance off"),
+        post("/shoal/v1/stacks/{name}/ports", DEPLOYER, extensions::project_ports::confirm).named("ports confirm"),
+        get("/shoal/v1/closed-ports", ADMIN, extensions::project_ports::list),
         get("/shoal/v1/stacks/{name}/progress", DEPLOYER, extensions::releases::progress_of_stack),
         get("/shoal/v1/services/{id}/progress", DEPLOYER, extensions::releases::progress_of_service),
         get(extensions::releases::LOCAL_PATH, ADMIN, extensions::releases::of_this_node).for_peers(),

@@ -61,6 +61,7 @@ mod output;
 mod plan;
 mod plan_table;
 mod port_forward;
+mod project_ports;
 mod prompt;
 mod remote;
 mod rosters;

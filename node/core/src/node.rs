@@ -490,7 +490,8 @@ impl Node {
         let may_start =
             |service: &&Service| !waiting.contains(&service.id) && !is_forbidden(view, service, me);
         let service = |id| view.services().get(id).filter(may_start);
-        self.tasks.start_queued(now, self.env.view.assets(), allocator, service);
+        let is_closed = |service: &Service, port: &_| view.is_port_closed(service, port, me);
+        self.tasks.start_queued(now, view.assets(), allocator, service, is_closed);
         self.peers.publish_changes(&mut self.env, &mut self.tasks);
         self.tasks.flush(&mut self.env);
     }

@@ -20,6 +20,7 @@ pub mod preview;
 mod primaries;
 mod problems;
 mod progress;
+pub mod project_ports;
 mod releases;
 mod sharing;
 mod spec_warnings;

@@ -5,7 +5,7 @@
 //! | --- | --- | --- |
 //! | `Cluster` | 0, 2, 4 and one other even constant | The cluster's spec, the unlock key, the switch for IPv6, the lineage of restores |
 //! | `Cluster` | Odd hashes | Namespaces |
-//! | `Cluster` | Even hashes | Backup targets, notification targets, floating addresses |
+//! | `Cluster` | Even hashes | Backup targets, notification targets, floating addresses, the confirmed ports of stacks |
 //! | `Hosts` | 0 | The provisioned hosts |
 //! | `Hosts` | From 1 to 2^64 - 1 | Silences, unfinished operations, the dismissed hint, skipped members of groups, the volumes of provisioned hosts |
 //! | `Hosts` | A target's id in the upper half | Its request for a backup or its delivery log; with a lower half, the progress of a series |
@@ -62,6 +62,10 @@ pub fn notification_target(name: &str) -> Key {
 
 pub fn floating_address(address: &dyn Display) -> Key {
     even_cluster_key(&format!("floating address {address}"))
+}
+
+pub fn confirmed_ports(stack: &str) -> Key {
+    even_cluster_key(&format!("confirmed ports {stack}"))
 }
 
 pub fn silence(subject: &str) -> Key {
@@ -156,6 +160,7 @@ mod tests {
             backup_target("a"),
             notification_target("a"),
             floating_address(&"a"),
+            confirmed_ports("a"),
             silence("a"),
             operation("a"),
             dismissed_hint(),

@@ -19,6 +19,7 @@ use shoal_model::io::network::confinement::Confinement;
 use shoal_model::io::network::devices::DEFAULT_MTU;
 use shoal_model::io::network::encryption::OverlayTransport;
 use shoal_model::io::network::policy::PolicyRules;
+use shoal_model::slot::Protocol;
 use shoal_packet_rules::desired::{DesiredKernelState, Host};
 use shoal_packet_rules::repair::{KernelState, repair};
 use tokio::sync::watch;
@@ -73,6 +74,8 @@ pub struct DriverStatus {
     pub confinement: Arc<Confinement>,
     /// The network policies that the loaded packet rules enforce.
     pub policies: Option<Arc<PolicyRules>>,
+    /// The ports in host mode that the loaded packet rules close to other machines.
+    pub closed_host_ports: BTreeSet<(Protocol, u16)>,
     /// The replicas to which the loaded packet rules may send new connections.
     pub targets: Arc<BTreeSet<Ipv4Addr>>,
     /// The MTU in bytes of each network whose bridge exists.

@@ -38,8 +38,8 @@ impl SocketOwners {
         &mut self,
         config: &DesiredNetworkConfig,
     ) -> Vec<Listener> {
-        let ports: BTreeSet<(Protocol, u16)> =
-            config.ingress.iter().map(|ingress| (ingress.protocol, ingress.published)).collect();
+        let mut ports = config.closed_host_ports();
+        ports.extend(config.ingress.iter().map(|ingress| (ingress.protocol, ingress.published)));
         let protocols = BTreeSet::from_iter(ports.iter().map(|(protocol, _)| *protocol));
         let mut found = Vec::from_iter(protocols.into_iter().flat_map(list_listeners));
         found.retain(|(_, one)| ports.contains(&(one.protocol, one.port)));
@@ -222,6 +222,7 @@ mod tests {
         let ingress = shoal_model::io::network::config::Ingress {
             service: membership::id::ServiceId(1),
             addresses: [].into(),
+            is_unconfirmed: false,
             protocol: Protocol::Tcp,
             published: port,
             target: 80,

@@ -124,7 +124,8 @@ fn proxied(config: &DesiredNetworkConfig, port: u16) -> Option<&Ingress> {
 }
 
 /// Whether network policies let a client through to this replica. The packet rules cannot decide that for an IPv6 client,
-/// because the connection that they see comes from this host. A client on loopback passes, as it does over IPv4.
+/// because the connection that they see comes from this host. A client on loopback passes, as it does over IPv4, and
+/// is the only one that passes an unconfirmed port.
 fn is_permitted(
     config: &DesiredNetworkConfig,
     ingress: &Ingress,
@@ -132,9 +133,9 @@ fn is_permitted(
     replica: Ipv4Addr,
 ) -> bool {
     let policies = config.policies.as_deref();
-    is_proxied(ingress)
-        || client.ip().is_loopback()
-        || policies.is_none_or(|rules| rules.allows_ipv6_client(replica, ingress.target))
+    let is_allowed = is_proxied(ingress)
+        || policies.is_none_or(|rules| rules.allows_ipv6_client(replica, ingress.target));
+    client.ip().to_canonical().is_loopback() || is_allowed && !ingress.is_unconfirmed
 }
 
 pub(super) async fn accept(
@@ -290,6 +291,7 @@ mod tests {
         let ingress = Ingress {
             service: ServiceId(1),
             addresses: [].into(),
+            is_unconfirmed: false,
             protocol: Protocol::Tcp,
             published,
             target: replica.port(),
@@ -321,6 +323,8 @@ mod tests {
         let on = DesiredNetworkConfig { accepts_ipv6: true, ..off.clone() };
         let mut private = on.clone();
         private.ingress[0].addresses = [Ipv4Addr::LOCALHOST].into();
+        let mut unconfirmed = Arc::unwrap_or_clone(config(8080, at, true));
+        unconfirmed.ingress[0].is_unconfirmed = true;
         let with_policy = |clients: &str, port: u16| {
             let mut rules = PolicyRules::default();
             rules.ingress.isolated.insert(*at.ip());
@@ -332,6 +336,8 @@ mod tests {
         let (visitor, localhost) = ("[2001:db8::1]:5", "[::1]:5");
         for (case, from, config, passes) in [
             ("on", visitor, on.clone(), true),
+            ("unconfirmed", visitor, unconfirmed.clone(), false),
+            ("unconfirmed, on loopback", "[::ffff:127.0.0.1]:5", unconfirmed, true),
             ("off", localhost, off, false),
             ("private", localhost, private, false),
             ("everyone", visitor, with_policy("0.0.0.0/0", at.port()), true),

@@ -29,6 +29,7 @@ use shoal_model::io::network::config::{Absence, DesiredNetworkConfig};
 use shoal_model::io::network::confinement::Confinement;
 use shoal_model::io::network::devices::{DEFAULT_MTU, ENCRYPTED, IPV6_PROXY_PORT};
 use shoal_model::io::network::policy::PolicyRules;
+use shoal_model::slot::Protocol;
 use shoal_packet_rules::desired::{DesiredKernelState, Host, desired_state};
 use shoal_packet_rules::repair::{KernelState, Step, repair};
 use shoal_packet_rules::wireguard::{ObservedDevice, transports};
@@ -63,6 +64,8 @@ pub(super) struct NetworkDriver {
     confinement: Arc<Confinement>,
     /// Likewise, the network policies.
     policies: Option<Arc<PolicyRules>>,
+    /// Likewise, the closed ports in host mode.
+    closed_host_ports: BTreeSet<(Protocol, u16)>,
     /// The ready replicas in the tables. A failed load leaves the previous tables in place.
     targets: Arc<BTreeSet<Ipv4Addr>>,
     /// The input of the task that maintains the firewall rules.
@@ -115,6 +118,7 @@ impl NetworkDriver {
             tables: Tables::default(),
             confinement: Arc::default(),
             policies: None,
+            closed_host_ports: BTreeSet::new(),
             targets: Arc::default(),
             openings: watch::Sender::new(None),
             mtus: BTreeMap::new(),
@@ -152,6 +156,7 @@ impl NetworkDriver {
             has_rules: Some(self.failed_rules.is_empty()),
             confinement: Arc::clone(&self.confinement),
             policies: self.policies.clone(),
+            closed_host_ports: self.closed_host_ports.clone(),
             targets: Arc::clone(&self.targets),
             mtus: self.mtus.clone(),
         }
@@ -204,11 +209,13 @@ impl NetworkDriver {
             self.reconcile_rules(&desired).await;
             if self.tables.is_loaded() {
                 self.confinement = Arc::clone(&config.confinement);
+                self.closed_host_ports = config.closed_host_ports();
                 let ready =
                     config.balanced_backends().filter(|backend| backend.ready && !backend.draining);
                 self.targets = Arc::new(ready.map(|backend| backend.address).collect());
             } else {
                 self.confinement = Arc::default();
+                self.closed_host_ports.clear();
             }
             let is_enforcing = self.tables.is_loaded() && self.host.br_netfilter;
             self.policies = if is_enforcing { config.policies.clone() } else { None };

@@ -114,8 +114,11 @@ fn proxied_targets(config: &DesiredNetworkConfig) -> BTreeSet<String> {
         config.routes.iter().flat_map(|routed| targets(&routed.backends, routed.route.port));
     let (mut proxied, mut direct) = (BTreeSet::from_iter(routes), BTreeSet::new());
     for port in config.ingress.iter().filter(|port| port.protocol == Protocol::Tcp) {
-        let kind =
-            if port.proxy.is_some() || port.is_private() { &mut proxied } else { &mut direct };
+        let kind = if port.proxy.is_some() || port.is_private_everywhere() {
+            &mut proxied
+        } else {
+            &mut direct
+        };
         kind.extend(targets(&port.backends, port.target));
     }
     &proxied - &direct

@@ -63,7 +63,7 @@ pub struct DesiredKernelState {
     pub wireguard: Option<wireguard::Device>,
     /// Keyed by bridge name.
     pub overlays: BTreeMap<String, Overlay>,
-    /// The script for `nft`. `None` if there are no networks and no confined namespaces.
+    /// The script for `nft`. `None` if the host needs no rules.
     pub rules: Option<String>,
     /// Bridges that packets from outside may be forwarded to if their destination was a published port.
     pub published: BTreeSet<String>,

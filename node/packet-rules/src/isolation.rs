@@ -63,7 +63,7 @@ pub(super) fn ipv4(
     let peers = ingress.into_iter().flat_map(|network| network.peers.values());
     let peers = BTreeSet::from_iter(peers.filter_map(|peer| peer.gateway));
     let (private, public): (Vec<_>, Vec<_>) =
-        config.ingress.iter().partition(|port| port.is_private());
+        config.ingress.iter().partition(|port| port.is_private_everywhere());
     [
         set("gateways", "ipv4_addr", gateways),
         set("targets", SOCKET, targets(&public, &config.routes).into_iter()),

@@ -2,6 +2,7 @@
 
 mod confinement;
 pub mod desired;
+mod host_mode;
 mod ipv6_ports;
 mod isolation;
 mod policy;

@@ -17,8 +17,8 @@
 //! - A new connection that misses its translation during a [reload](super::reload) is dropped, so that the client
 //!   retransmits, instead of being refused.
 //!
-//! The isolation rules are in `isolation`, `confinement` and `policy`, those for IPv6 clients in `ipv6_ports`, and those that
-//! end connections in `resets`.
+//! The isolation rules are in `isolation`, `confinement` and `policy`, those for IPv6 clients in `ipv6_ports`, those that
+//! close the engine's ports in `host_mode`, and those that end connections in `resets`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ use shoal_model::spec::account::API_PORT;
 use crate::desired::{Host, Overlay, within};
 use crate::policy::PolicyScript;
 use crate::withheld::WithheldPorts;
-use crate::{confinement, ipv6_ports, isolation, resets};
+use crate::{confinement, host_mode, ipv6_ports, isolation, resets};
 
 /// The name of shoal's tables. There is one table for each of [`FAMILIES`].
 pub const TABLE: &str = "shoal";
@@ -117,6 +117,9 @@ pub(crate) fn script(
     if host.has_ipv6_proxy {
         script.ipv6_ports = ipv6_ports::rules(config, withheld);
     }
+    let closed = host_mode::rules(config, &host.listening);
+    script.chains.push_str(&closed);
+    script.ipv6_ports.push_str(&closed);
     let per_address = withheld.per_address.iter().filter(|(address, ..)| address.is_ipv4());
     let per_address = per_address.map(|(address, protocol, port)| {
         format!("{address} . {} . {port}", protocol_name(*protocol))

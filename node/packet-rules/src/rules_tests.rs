@@ -90,6 +90,7 @@ fn ingress(protocol: Protocol, published: u16, backends: Vec<Backend>) -> Ingres
     Ingress {
         service: ServiceId(3),
         addresses: [].into(),
+        is_unconfirmed: false,
         protocol,
         published,
         target: 80,
@@ -351,4 +352,31 @@ fn a_reload_does_not_grow_with_the_unchanged_services() {
     });
     assert_eq!(few.script, many.script);
     assert_eq!(many.flushed_balancers, [1, 2].map(|port| format!("p_{}_tcp_{port}", ServiceId(3))));
+}
+
+#[test]
+fn an_unconfirmed_port_is_on_loopback_but_its_replicas_stay_open_to_other_hosts() {
+    let port = Ingress {
+        addresses: [Ipv4Addr::LOCALHOST].into(),
+        is_unconfirmed: true,
+        ..ingress(Protocol::Udp, 53_000, vec![backend(2, true, true, false)])
+    };
+    let script = desired_for(&config(Vec::new(), vec![port]), true).rules.unwrap();
+    let body_of = |name| script.split(name).nth(1).unwrap().split("\t}").next().unwrap();
+    assert!(body_of("map bound {").contains("127.0.0.1 . udp . 53000"));
+    assert!(!body_of("map published {").contains("53000"));
+    assert!(body_of("set targets {").contains("10.1.9.2 . udp . 80"));
+}
+
+#[test]
+fn an_unconfirmed_port_in_host_mode_is_filtered_unless_a_host_process_has_it() {
+    let host_mode_tasks = [(TaskId(1), [(Protocol::Tcp, 22)].into())].into();
+    let config = DesiredNetworkConfig { host_mode_tasks, ..DesiredNetworkConfig::default() };
+    assert!(config.needs_rules());
+    for (program, is_closed) in [(Some("docker-proxy"), true), (None, true), (Some("sshd"), false)]
+    {
+        let program = program.map(str::to_owned);
+        let listener = Listener { protocol: Protocol::Tcp, port: 22, address: None, program };
+        assert_eq!(host_mode::rules(&config, &[listener]).contains("tcp . 22"), is_closed);
+    }
 }

@@ -123,6 +123,7 @@ mod tests {
         Ingress {
             service: ServiceId(3),
             addresses: [].into(),
+            is_unconfirmed: false,
             protocol,
             published: port,
             target: 80,

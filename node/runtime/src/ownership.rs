@@ -164,6 +164,7 @@ mod tests {
             name_servers: Vec::new(),
             confined_in: None,
             awaits_policies: false,
+            awaits_closed_ports: false,
             is_new_version: false,
             priority: 0,
         }

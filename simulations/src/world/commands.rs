@@ -70,6 +70,7 @@ pub(super) fn subject_of(command: &Command) -> u128 {
         | Command::Notification(_)
         | Command::Operation(_)
         | Command::Release(_)
+        | Command::ConfirmPorts { .. }
         | Command::ShowMaintenancePage { .. }
         | Command::EndMaintenancePage { .. }
         | Command::DismissHint

@@ -5,6 +5,8 @@ use serde_json::{Value, json};
 use shoal_model::io::command::{Command, Reply};
 use shoal_model::io::network::config::Subnet;
 use shoal_model::io::network::subnets::HostSubnets;
+use shoal_model::spec::schema::{STACK_LABEL, SubmittedSpec};
+use shoal_model::spec::update::WATCH_LABEL;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
@@ -419,6 +421,35 @@ fn checker_detects_network_mutants() {
         let checks = with_networks(mutated(mutation));
         assert!(checks.contains(&"networks"), "{mutation:?}: {checks:?}");
     }
+}
+
+/// Deploys a project on two hosts, and adds a third. Returns the hosts that have its port open before and after a confirmation.
+fn with_a_later_host(maker: CoreFactory) -> [[bool; 3]; 2] {
+    let mut script =
+        Script { run: Run::new(&RunSpec { spare: 1, ..RunSpec::plain(4_602, 3) }, maker) };
+    script.pass(30);
+    let mut spec = service("shop_web", "sim/web", 3);
+    spec["Labels"] = json!({ STACK_LABEL: "shop", WATCH_LABEL: "true" });
+    spec["EndpointSpec"] = json!({ "Ports": [{ "TargetPort": 80, "PublishedPort": 8_000 }] });
+    let ports = SubmittedSpec::of(&spec).public_ports();
+    script.create(h(0), spec);
+    script.run.world.join(h(2));
+    let open_hosts = |script: &mut Script| {
+        script.pass(60);
+        [0, 1, 2].map(|host| !script.run.core(h(host)).network_config().ingress[0].is_private())
+    };
+    let before = open_hosts(&mut script);
+    let hosts = [script.id(h(2))].into();
+    script
+        .command(h(1), Command::ConfirmPorts { stack: "shop".into(), ports, hosts })
+        .expect("it is stored");
+    [before, open_hosts(&mut script)]
+}
+
+#[test]
+fn a_later_host_opens_the_port_of_a_project_only_once_it_is_confirmed() {
+    assert_eq!(with_a_later_host(real()), [[true, true, false], [true; 3]]);
+    assert_eq!(with_a_later_host(mutated(Mutation::ExposesPrivatePorts))[0], [true; 3]);
 }
 
 /// Creates networks on h0 while the routes of a restarted host and of a crashed one cover 10.0.0.0 to 10.223.255.255, and

@@ -214,6 +214,7 @@ fn run_stages(bed: &mut Testbed, application: &Application) -> Result<()> {
 
     // The standby's first copy begins after the last write, so the crash may lose nothing.
     add_hosts(bed)?;
+    run_in_project(bed, bed.host(0), "shoal deploy --yes", 0, "+ open ports on h1, h2")?;
     let volumes = bed.host(0).shoal_json(["volume", "ls"])?;
     let volume = volumes[0]["name"].as_str().with_context(|| format!("no volume in {volumes}"))?;
     bed.wait_standby(volume, 0, TIMEOUT)?;

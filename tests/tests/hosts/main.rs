@@ -71,6 +71,7 @@ mod primary;
 mod private_images;
 mod private_network;
 mod private_ports;
+mod project_ports;
 mod prometheus;
 mod provisioning;
 mod published_files;

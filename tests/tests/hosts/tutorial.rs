@@ -164,7 +164,9 @@ fn follow(bed: &Testbed, host: usize, heading: &str) -> Result<()> {
     for step in console.split("\n$ ").skip(1) {
         let (command, documented) = step.split_once('\n').unwrap_or((step, ""));
         // A reader answers the question.
-        let asks = command.starts_with("shoal deploy") || command.starts_with("shoal down");
+        let asks = ["shoal deploy", "shoal down", "shoal node add"]
+            .iter()
+            .any(|name| command.starts_with(name));
         let answer = if asks { "--yes" } else { "" };
         let script = format!("exec 2>&1; cd {directory}; {command} {answer}");
         let path = "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";

@@ -29,6 +29,7 @@ pub(super) mod operations;
 mod peers;
 pub(super) mod port_forward;
 mod problems;
+pub(super) mod project_ports;
 pub(super) mod releases;
 pub(super) mod shared_paths;
 mod stack_room;

@@ -24,8 +24,8 @@ use shoal_secrets::credentials;
 use crate::docker_api::{auxiliary_images, local_images, networks, platforms, user_images};
 use crate::error::ApiError;
 use crate::extensions::shared_paths::{self, Requirement};
-use crate::extensions::stack_room;
 use crate::extensions::what_if::{PLANNERS, run_blocking};
+use crate::extensions::{project_ports, stack_room};
 use crate::requests::normalise::normalise;
 use crate::requests::unsupported::refuse_networks;
 use crate::requests::validate::validate;
@@ -225,6 +225,9 @@ async fn plan_services(
     let permit = PLANNERS.acquire().await;
     let DeployPreview { services, before, after } =
         api.backend.preview_deploy(drafts, removed).await?;
+    let specs = services.iter().flatten().map(|preview| preview.spec.clone()).collect();
+    let ports = api.backend.ports_to_confirm(stack, specs).await?;
+    plan.ports = ports.into_iter().map(project_ports::show).collect();
     let question = stack_room::Question::prepare(api, stack, &services).await;
     let paths_of =
         |preview: &ServicePreview| Requirement::all_of(&preview.spec.submitted, preview.id, &after);

@@ -5,11 +5,13 @@ use std::collections::BTreeSet;
 use membership::id::ServiceId;
 use serde_json::Value;
 use shoal_core::Node;
+use shoal_core::query::project_ports::ClosedPorts;
 use shoal_handle::node_stopping;
 use shoal_model::io::command::{CommandError, forbidden};
 use shoal_model::io::maintenance_page::MaintenancePage;
 use shoal_model::io::progress::ServiceProgress;
 use shoal_model::io::releases::{History, Release};
+use shoal_model::spec::ServiceSpec;
 use shoal_system::clock::wall_now;
 
 use super::NodeView;
@@ -37,6 +39,19 @@ impl NodeView {
         let mut pages = self.read(Node::maintenance_pages).await;
         pages.retain(|page| self.scope.shows(&page.stack));
         pages
+    }
+
+    pub(crate) async fn closed_ports(&self) -> Result<Vec<ClosedPorts>, CommandError> {
+        self.require_admin()?;
+        self.handles.core.read(Node::closed_ports).await.ok_or_else(node_stopping)
+    }
+
+    pub(crate) async fn ports_to_confirm(
+        &self,
+        stack: &str,
+        specs: Vec<ServiceSpec>,
+    ) -> Result<Vec<ClosedPorts>, CommandError> {
+        self.read_stack(stack, move |node, stack| node.ports_to_confirm(stack, &specs)).await
     }
 
     pub(crate) async fn releases(&self, stack: &str) -> Result<Vec<Release>, CommandError> {

@@ -218,6 +218,7 @@ async fn every_change_that_is_declared_for_deployers_reaches_the_core() {
             "networks" => json!({"Name": "shop_a", "Driver": "overlay"}),
             _ if pattern.ends_with("/releases") => json!({"after": 0, "origin": "here"}),
             _ if pattern.ends_with("/maintenance") => json!({}),
+            _ if pattern.ends_with("/ports") => json!({"ports": [], "hosts": []}),
             "stacks" => json!({"step": "renew"}),
             _ if pattern.ends_with("/update") => json!({"Name": "shop_a"}),
             _ => json!({"Name": "shop_a", "Data": "YQ=="}),

@@ -67,6 +67,7 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
     ))?;
     note("\nThe cluster has a new join token. Join the other hosts with empty data directories.");
     file::print_next_steps(&client.get_as("/shoal/v1/status").await?, &state);
+    crate::project_ports::warn_of_closed(client, None).await;
     print_misplaced_volumes(client).await
 }
 

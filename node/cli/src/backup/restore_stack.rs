@@ -31,7 +31,9 @@ use shoal_model::io::restore::SavedStack;
 use shoal_model::rfc3339::with_seconds;
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 use shoal_model::spec::json::name_of;
+use shoal_model::spec::schema::SubmittedSpec;
 use shoal_secrets::vault::Vault;
+use shoal_wire::v1::PortConfirmation;
 use zeroize::Zeroizing;
 
 use self::definition::{Definition, ServiceDefinition};
@@ -45,10 +47,10 @@ use crate::deploy::{history, release};
 use crate::exit::{Failure, Outcome};
 use crate::operation::{Ending, Operation, Tracker};
 use crate::output::{note, print_line};
-use crate::prompt;
 use crate::service::downtime::{OperationError, run_while_stopped, wait_for_jobs};
 use crate::volumes::removal::{ask_hosts, find_on_host, read_usage};
 use crate::volumes::way_back::{self, Attempt};
+use crate::{project_ports, prompt};
 
 /// How long a restore waits for a release of its stack.
 const RELEASE_TIMEOUT: Duration = Duration::from_mins(10);
@@ -149,6 +151,7 @@ pub(super) async fn run(
         return Err(failure);
     }
     Box::pin(restore.execute(&snapshot, &plan, &cluster, tracker, &remedy)).await?;
+    project_ports::warn_of_closed(client, Some(name)).await;
     report(&request, &plan)
 }
 
@@ -391,6 +394,14 @@ impl Restore<'_> {
             let created = self.client.submit(&format!("/{}s/create", kind.name()), &body).await?;
             let name = name_of(spec).unwrap_or_default().to_owned();
             asset_ids.insert((*kind, name), created.id().unwrap_or_default().to_owned());
+        }
+        // The ports open only where they were open at the time of the backup.
+        if let (Some(hosts), true) = (&snapshot.saved.hosts_with_ports, plan.creates_services()) {
+            let specs =
+                plan.definition.services.iter().map(|service| SubmittedSpec::of(&service.spec));
+            let ports = specs.flat_map(|spec| spec.public_ports()).collect();
+            let request = PortConfirmation { ports, hosts: hosts.clone() };
+            project_ports::confirm(self.client, self.request.name, &request).await?;
         }
         for service in &plan.early {
             self.create_service(plan, service, asset_ids).await?;

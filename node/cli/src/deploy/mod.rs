@@ -84,7 +84,7 @@ use self::volumes::Survey;
 use crate::client::Client;
 use crate::exit::{Code, Failure, Outcome};
 use crate::output::{Format, note};
-use crate::prompt;
+use crate::{project_ports, prompt};
 
 /// Both of two simultaneous releases may give way, so each waits for a random part of this time.
 const MAX_BACKOFF_MS: u64 = 1_000;
@@ -395,16 +395,17 @@ async fn confirm_and_apply(
     flags: &DeployFlags,
 ) -> Result<Attempt, Failure> {
     let (has_changes, mut options) = (!plan.is_empty() || old.is_some(), flags.options());
+    if (has_changes || !plan.changes.ports.is_empty()) && !flags.yes {
+        let answer = prompt::confirm(client, "\nDeploy?", "nothing was changed", "--yes").await;
+        project.is_failure_final.set(answer.is_err());
+        answer?;
+    }
     if !has_changes && (flags.detach || !history::is_unsettled(&project.history)) {
+        project_ports::confirm_all(client, &plan.changes.ports).await?;
         builds.publish(client).await?;
         Box::pin(directories.apply(client, &plan.stack)).await?;
         origins.save(client).await;
         return apply::check(client, &plan, &options).await.map(|()| Attempt::Done);
-    }
-    if has_changes && !flags.yes {
-        let answer = prompt::confirm(client, "\nDeploy?", "nothing was changed", "--yes").await;
-        project.is_failure_final.set(answer.is_err());
-        answer?;
     }
     image_copies::secure_all(client, &plan, options.rollout.timeout).await;
     let (after, origin) =
@@ -416,6 +417,7 @@ async fn confirm_and_apply(
     };
     if let Some(old) = old {
         let adopted = async {
+            project_ports::confirm_all(client, &plan.changes.ports).await?;
             builds.publish(client).await?;
             Box::pin(directories.apply(client, &plan.stack)).await?;
             Box::pin(adopt::run(client, &old, project, &options, &release)).await
@@ -429,6 +431,7 @@ async fn confirm_and_apply(
     options.rollout.may_go_back = moved.is_empty();
     let mut access = WiderAccess::of(&plan);
     let finished = async {
+        project_ports::confirm_all(client, &plan.changes.ports).await?;
         builds.publish(client).await?;
         Box::pin(directories.apply(client, &plan.stack)).await?;
         let mut plan = apply::prepare(client, plan).await?;

@@ -10,6 +10,7 @@ use super::volumes::{AddedVolume, Survey};
 use crate::escape;
 use crate::exit::Outcome;
 use crate::output::{Colour, Palette, print_line, print_wrapped};
+use crate::project_ports;
 
 const MAX_LISTED_REPLICAS: usize = 8;
 
@@ -64,6 +65,9 @@ pub(super) fn print(plan: &Plan, volumes: &Survey) -> Outcome {
             }
         }
     }
+    for closed in &plan.changes.ports {
+        heading(Colour::Green, &format!("+ open ports {}", project_ports::describe(closed)))?;
+    }
     let kept = plan.cluster.orphans.iter().filter(|name| !plan.removals.contains(name));
     let kept = kept.map(|name| {
         format!("{name} is no longer in the file and keeps running; --prune removes it")
@@ -77,6 +81,9 @@ pub(super) fn print(plan: &Plan, volumes: &Survey) -> Outcome {
     if plan.is_empty() {
         let unready = plan.cluster.unready();
         return print_line(match unready[..] {
+            [] if !plan.changes.ports.is_empty() => {
+                format!("Stack {name} is up to date, except for these ports")
+            }
             [] => format!("Stack {name} is up to date"),
             _ => format!("Stack {name} is up to date, but not ready: {}", unready.join(", ")),
         });

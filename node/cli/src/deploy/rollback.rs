@@ -25,7 +25,7 @@ use super::{StackFlag, Target, apply, origin, refuse_all, report, routes};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
-use crate::prompt;
+use crate::{project_ports, prompt};
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RollbackFlags {
@@ -80,6 +80,7 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
         routes::check(&plan, &volumes.others),
         check_losses(&plan.data_left_behind(&volumes, &[]), flags.leave_data),
     ])?;
+    let has_changes = !plan.is_empty() || !plan.changes.ports.is_empty();
     if plan.is_empty() && !history::is_unsettled(&history) {
         if keeps_counts {
             return Err(Failure::failed(format!(
@@ -91,9 +92,11 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
                 "release {number} differs only in its lack of a bundle, which a rollback keeps: deploy with `x-shoal: {{bundle: false}}`, or name another release. Nothing was changed"
             )));
         }
-        return apply::check(client, &plan, &options).await;
+        if !has_changes {
+            return apply::check(client, &plan, &options).await;
+        }
     }
-    if !plan.is_empty() && !flags.yes {
+    if has_changes && !flags.yes {
         prompt::confirm(client, "\nRoll back?", "nothing was changed", "--yes").await?;
     }
     let (after, origin) = (history::latest_number(&history), origin::describe_user());
@@ -102,7 +105,11 @@ pub(crate) async fn run(target: &Target, flags: &RollbackFlags) -> Outcome {
     let release = Release::begin(client, &stack, &request).await?;
     let release =
         release.map_err(|reason| Failure::failed(format!("{reason}. Nothing was changed")))?;
-    let finished = apply::run(client, &plan, &options, Some(&release), &Builds::default()).await;
+    let finished = async {
+        project_ports::confirm_all(client, &plan.changes.ports).await?;
+        apply::run(client, &plan, &options, Some(&release), &Builds::default()).await
+    };
+    let finished = Box::pin(finished).await;
     access.narrow_to(&finished);
     access.conclude(release.end(finished).await)
 }

@@ -6,13 +6,13 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use clap::Args;
-use shoal_settings::{DEFAULT_CONFIG, DEFAULT_DATA_DIR, SharedSettings};
+use shoal_settings::{DEFAULT_CONFIG, SharedSettings};
 use shoal_wire::v1::{JoinToken, Member, Status};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
+use super::admission::{probe, wait_for_admission};
 use super::advertise::{Advertise, describe_unused_network};
 use super::config_file::read_config;
 use super::probe::{HostProbe, LocalInfo, SetupStep};
@@ -21,18 +21,15 @@ use super::settings::{self, Corrections, Merge};
 use super::setup::{HostSetup, INSTALL_PATH};
 use super::ssh::{Ssh, SshTarget};
 use super::{
-    PROBE_SCRIPT, checkup, fencing, first_host, is_current, mail, new_cluster, readdress, release,
-    shell_quote,
+    checkup, fencing, first_host, is_current, mail, new_cluster, readdress, release, shell_quote,
 };
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::host::{self, Failover, Selection};
 use crate::output::{note, print_line};
+use crate::project_ports;
 use crate::rosters::remember_destination;
 
-/// How long a host may take to appear among the cluster's members.
-const ADMISSION_TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const TOKEN_PATH: &str = "/shoal/v1/token";
 /// Prints those of its further arguments that exist, a marker, and then the file `$1`.
 const READ_CONFIG: &str = r#"config="$1"; shift
@@ -66,6 +63,9 @@ pub(crate) struct AddFlags {
     /// Install no packages, and refuse a host without Docker
     #[arg(long)]
     no_install_docker: bool,
+    /// Open the published ports of Compose projects on the hosts without a prompt
+    #[arg(long, short = 'y')]
+    yes: bool,
     /// SSH command and its options, separated by spaces
     #[arg(long, value_name = "COMMAND", default_value = "ssh")]
     ssh: String,
@@ -141,6 +141,8 @@ struct Installer<'a> {
     moved_at: Option<Instant>,
     /// The hosts that `doctor` has found unable to serve.
     unusable: Vec<String>,
+    /// The ids of the listed hosts that are members.
+    admitted: Vec<String>,
 }
 
 pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
@@ -200,6 +202,7 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
         None => selection.refresh_roster(&client).await?,
     }
     let fenced = fencing::run(&client).await;
+    project_ports::offer(&client, &installer.admitted, flags.yes).await?;
     let mut problems = Vec::new();
     if failed > 0 {
         problems.push(format!(
@@ -214,48 +217,6 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
         ));
     }
     if problems.is_empty() { fenced } else { Err(Failure::failed(problems.join("\n"))) }
-}
-
-async fn probe(login: &SshTarget) -> Result<HostProbe, String> {
-    Ok(HostProbe::parse(&login.run("sh -s", PROBE_SCRIPT.as_bytes()).await?))
-}
-
-/// The host's own word is not enough: one that was removed while it was cut off still takes itself for a member.
-async fn wait_for_admission(
-    client: &Client,
-    login: &SshTarget,
-    mut host: HostProbe,
-) -> Result<(), String> {
-    let (deadline, mut pause) = (Instant::now() + ADMISSION_TIMEOUT, Duration::ZERO);
-    loop {
-        host.check_not_removed()?;
-        let members: Vec<Member> = client
-            .get_as("/shoal/v1/members")
-            .await
-            .map_err(|error| format!("cannot check that it has joined: {error}"))?;
-        let checked = check_admission(&members, host.node_id());
-        if checked.is_ok() {
-            remember_destination(host.node_id(), &login.destination);
-        }
-        if checked.is_ok() || Instant::now() >= deadline {
-            return checked;
-        }
-        sleep(std::mem::replace(&mut pause, POLL_INTERVAL)).await;
-        // The node may have started, or got another id, since the last probe.
-        host = probe(login).await?;
-    }
-}
-
-fn check_admission(members: &[Member], id: &str) -> Result<(), String> {
-    match members.iter().find(|member| member.id == id) {
-        Some(member) if member.state == "pending" => {
-            Err(format!("it waits for `shoal node approve {}`", member.name))
-        }
-        Some(member) if member.state != "left" => Ok(()),
-        _ => Err(format!(
-            "the cluster does not list its node as a member: see `shoal status` there. If the host was removed, stop shoal there, move {DEFAULT_DATA_DIR} aside, and add it again"
-        )),
-    }
 }
 
 /// A line of the report about a host, with the step that has changed the host, if any.
@@ -300,6 +261,7 @@ impl<'a> Installer<'a> {
             restarting: None,
             moved_at: None,
             unusable: Vec::new(),
+            admitted: Vec::new(),
         })
     }
 
@@ -364,7 +326,7 @@ impl<'a> Installer<'a> {
         let before = probe(login).await?;
         let done = self.set_up(login, &before).await?;
         let admitted = wait_for_admission(client, login, before.clone()).await;
-        admitted.map_err(|reason| with_steps(reason, &done))?;
+        self.admitted.push(admitted.map_err(|reason| with_steps(reason, &done))?);
         let mut lines = describe(done);
         lines.extend(self.check_host(login, &before).await);
         Ok(lines)
@@ -561,20 +523,6 @@ async fn merge_settings(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_host_is_added_only_once_the_cluster_lists_it_as_a_member() {
-        let check = |id: &str, state: &str| {
-            check_admission(
-                &[Member { id: id.into(), state: state.into(), ..Member::default() }],
-                "n1",
-            )
-        };
-        assert_eq!(check("n1", "alive"), Ok(()));
-        assert!(check("n2", "alive").unwrap_err().contains("If the host was removed"));
-        assert!(check("n1", "left").is_err());
-        assert!(check("n1", "pending").unwrap_err().contains("shoal node approve"));
-    }
 
     #[test]
     fn a_failure_lists_the_steps_that_stay() {

@@ -1,6 +1,7 @@
 //! [Adds](add) and [upgrades](upgrade) hosts over ssh, and lists provisioned hosts.
 
 mod add;
+mod admission;
 mod advertise;
 mod checkup;
 mod config_file;

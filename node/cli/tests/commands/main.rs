@@ -28,6 +28,7 @@ mod member_groups;
 mod notify;
 mod pools;
 mod profiles;
+mod project_ports;
 mod real_node;
 mod releases;
 mod restore;

@@ -20,6 +20,7 @@ use crate::backups::Lineage;
 use crate::commands::Executor;
 use crate::commands::cluster::require_no_partition;
 use crate::commands::drafter::Drafter;
+use crate::desired::confirmed_ports::ConfirmedPorts;
 use crate::desired::conflict_copies;
 use crate::desired::networks::INGRESS;
 use crate::env::Env;
@@ -239,8 +240,11 @@ fn user_record_keys(view: &View) -> impl Iterator<Item = Key> {
         | Kind::Entry => false,
         // The built-in ingress network is stored with the first service that publishes a port.
         Kind::Network => key.id != INGRESS.0,
-        // Every new cluster has this one.
-        Kind::Cluster => *key != IPV6_INGRESS,
+        // Every new cluster has the first, and a failed restore can leave the others behind.
+        Kind::Cluster => {
+            *key != IPV6_INGRESS
+                && !view.registers().get(key).is_some_and(ConfirmedPorts::is_record)
+        }
         Kind::Service
         | Kind::Scale
         | Kind::Rollout

@@ -31,6 +31,7 @@ mod notifications;
 pub(crate) mod operations;
 mod pools;
 pub(crate) mod predeploy;
+mod project_ports;
 mod ranges;
 mod reinstalled;
 pub(crate) mod releases;
@@ -307,6 +308,9 @@ impl Executor<'_> {
             Command::EndMaintenancePage { stack } => {
                 self.drafter().end_maintenance_page(&stack, now)
             }
+            Command::ConfirmPorts { stack, ports, hosts } => {
+                self.drafter().confirm_ports(&stack, &ports, &hosts, now)
+            }
             Command::DismissHint => self.drafter().dismiss_hint(now),
             Command::FenceServices => self.drafter().fence_services(now),
             Command::SetIpv6Ingress { is_enabled } => {
@@ -385,6 +389,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         Command::ShowMaintenancePage { stack, .. } | Command::EndMaintenancePage { stack } => {
             return vec![record_keys::maintenance_page(stack)];
         }
+        Command::ConfirmPorts { stack, .. } => return vec![record_keys::confirmed_ports(stack)],
         Command::UpdateCluster { .. } => (0, &[Kind::Cluster]),
         Command::SetIpv6Ingress { .. } => return vec![record_keys::IPV6_INGRESS],
         Command::Volume(event) => return crate::volumes::report_keys(event),

@@ -57,6 +57,7 @@ impl Drafter<'_> {
             fingerprint: None,
             behind_nat: false,
             timing_profile: None,
+            needs_confirmed_ports: true,
             pool: Some(pool),
         };
         records.extend(self.draft(Kind::Admission, id.0, json_body(&body)?, now)?);

@@ -17,6 +17,7 @@ use shoal_model::spec::{Mode, ServiceSpec, spec_id, version_id, with_replicas};
 
 use crate::commands::drafter::Drafter;
 use crate::commands::operations::refuse_unfinished;
+use crate::desired::confirmed_ports;
 use crate::desired::notifications::read_targets;
 use crate::desired::releases::{
     read_all_releases, read_releases, release_key, services_of, specs_key,
@@ -81,6 +82,7 @@ impl Drafter<'_> {
                     });
                     releases.iter_mut().for_each(|release| release.contents = None);
                     records.extend(self.delete_maintenance_page(&stack, now)?);
+                    records.extend(self.draft_all(vec![confirmed_ports::delete(&stack)], now)?);
                 }
             }
         }
@@ -169,7 +171,11 @@ impl Drafter<'_> {
         });
         in_use.extend(needed.map(|release| release.stack.clone()));
         leftovers.retain(|release| !in_use.contains(&release.stack));
-        self.replace_releases(&leftovers, &[], now)
+        let stacks = BTreeSet::from_iter(leftovers.iter().map(|release| release.stack.as_str()));
+        let mut records =
+            self.draft_all(stacks.into_iter().map(confirmed_ports::delete).collect(), now)?;
+        records.extend(self.replace_releases(&leftovers, &[], now)?);
+        Ok(records)
     }
 
     /// Copies the stack's specs into the release. It gets no contents if they do not fit into a record.

@@ -15,9 +15,11 @@ use crate::commands::backups::pause_targets;
 use crate::commands::floating::pause_addresses;
 use crate::commands::holds::hold_services;
 use crate::commands::notifications::pause_notifications;
+use crate::desired::confirmed_ports::ConfirmedPorts;
 use crate::desired::trust::{LATEST_ROTATION, Trust, TrustRecord};
 use crate::records::json_body;
 use crate::view::members::{Admission, AdmissionBody};
+use crate::view::project_ports::project_of;
 
 /// Removes the old members, and rotates the join token to the encrypted `secret`. An old member that returns could otherwise
 /// merge records whose tombstones one side has dropped.
@@ -33,6 +35,7 @@ pub fn restored_records(
     secret: &RedactedBytes,
     wall: Wall,
 ) -> Result<Vec<Record>, CommandError> {
+    let projects = BTreeSet::from_iter(records.iter().filter_map(project_of));
     // The records about the old hosts do not apply to the new cluster, and this node must not be marked as removed
     // below.
     let own = Key { kind: Kind::Admission, id: me.0 };
@@ -55,6 +58,10 @@ pub fn restored_records(
     let mut registers = Registers::load(CellId(0), records);
     let mut changes =
         vec![(LATEST_ROTATION, json_body(&rotation)?), (Lineage::KEY, json_body(&lineage)?)];
+    // Without their releases, the projects of an earlier version would open their ports on every new host.
+    for stack in projects.iter().filter(|stack| ConfirmedPorts::read(&registers, stack).is_none()) {
+        changes.push(ConfirmedPorts::none(stack).write()?);
+    }
     for (_, record) in registers.live(Kind::Admission) {
         let body =
             serde_json::from_slice::<AdmissionBody>(record.body.as_deref().unwrap_or_default());

@@ -1,5 +1,6 @@
 //! Reads the definition of one stack from the records of a backup.
 
+use membership::id::NodeId;
 use membership::record::Record;
 use membership::time::Wall;
 use serde_json::Value;
@@ -19,6 +20,7 @@ pub fn read_saved_stack(records: &[Record], stack: &str, wall: Wall) -> SavedSta
             && service.body.document.is_none()
             && service.submitted.one_off_origin().is_none()
     };
+    let mut hosts_with_ports: Option<Vec<NodeId>> = None;
     for service in view.services().iter().filter(is_member) {
         let policy = BackupPolicy::parse(&service.submitted).unwrap_or_default();
         saved.backed_up.extend(covered_volumes(&view, service));
@@ -39,8 +41,18 @@ pub fn read_saved_stack(records: &[Record], stack: &str, wall: Wall) -> SavedSta
                     .insert(file.id.to_string(), SavedAsset { kind: file.kind, spec, content });
             }
         }
+        if let Some(confirmed) = view.confirmations_for(&service.submitted) {
+            let ports = service.submitted.public_ports();
+            let hosts = hosts_with_ports.get_or_insert_with(|| {
+                let members = view.members().iter().filter(|(_, member)| member.belongs());
+                members.map(|(id, _)| id).collect()
+            });
+            hosts.retain(|host| view.closed_among(&ports, &confirmed, *host).is_empty());
+        }
         let registry_auth = service.body.registry_auth.clone();
         saved.services.push(SavedService { spec: service.api_spec.parse(), registry_auth });
     }
+    saved.hosts_with_ports =
+        hosts_with_ports.map(|hosts| hosts.iter().map(ToString::to_string).collect());
     saved
 }

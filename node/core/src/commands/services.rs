@@ -63,6 +63,7 @@ impl Drafter<'_> {
         };
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);
+        records.extend(self.confirm_unplanned_ports(None, &parsed, now)?);
         records.extend(self.draft(Kind::Service, id.0, json_body(&body)?, now)?);
         if parsed.mode == Mode::Replicated {
             let scale = ScaleBody::manual(parsed.replicas, None);
@@ -99,6 +100,10 @@ impl Drafter<'_> {
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);
         records.extend(self.clear_completions(service, &parsed, now)?);
+        // A failed deploy goes back without asking anyone.
+        if direction == Direction::Forward {
+            records.extend(self.confirm_unplanned_ports(Some(service), &parsed, now)?);
+        }
         let count = old.map_or(0, |old| old.replicas);
         // The replica count has its own register, so compare the specs without it.
         let changed = with_replicas(&spec, count) != service.api_spec.parse();
@@ -288,6 +293,7 @@ impl Drafter<'_> {
         if let Some(stack) = stack {
             records.extend(self.forget_releases_with(id, &stack, now)?);
             records.extend(self.forget_maintenance_page_with(id, &stack, now)?);
+            records.extend(self.forget_confirmed_ports_with(id, &stack, now)?);
         }
         for kind in [Kind::Service, Kind::Scale, Kind::Rollout] {
             let key = Key { kind, id: id.0 };

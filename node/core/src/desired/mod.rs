@@ -5,6 +5,7 @@ pub mod assets;
 pub(crate) mod attached;
 pub(crate) mod bundles;
 pub(crate) mod completions;
+pub(crate) mod confirmed_ports;
 pub mod conflict_copies;
 pub mod derived;
 pub mod documents;

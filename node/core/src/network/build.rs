@@ -6,7 +6,7 @@
 //! returns, as after a network partition, they get them within two takeover delays.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use membership::fact::FactKey;
@@ -33,6 +33,7 @@ use crate::network::canaries::add_canaries;
 use crate::network::confinement;
 use crate::network::documents::{add_documents, task_versions};
 use crate::network::exposure::Exposure;
+use crate::network::host_mode;
 use crate::network::networking::Networking;
 use crate::network::pod_api;
 use crate::network::primaries::primary_endpoints;
@@ -57,7 +58,9 @@ impl Networking {
             return;
         }
         // Adopted tasks are in the view only after the next pass. A config without them would end their connections.
-        if !self.config.is_synced && !tasks.changed().is_empty() {
+        if !self.config.is_synced
+            && (!tasks.changed().is_empty() || host_mode::awaits_containers(env, tasks))
+        {
             return;
         }
         let next = self.built_at + MIN_REBUILD_INTERVAL;
@@ -112,6 +115,7 @@ impl Networking {
             accepts_ipv6: ipv6_ingress::is_enabled(env.view.registers(), env.cluster_id),
             ingress_network: ingress,
             ingress: ingress.map(|id| self.config_for_ports(env, id, outdated)).unwrap_or_default(),
+            host_mode_tasks: host_mode::closed_ports(env, tasks, &self.config),
             routes: config_for_routes(env, ingress),
             standalone: self.config_for_containers(env, &networks),
             confinement: Arc::new(confinement::build(env, tasks, &networks)),
@@ -311,11 +315,18 @@ fn config_for_port(
     if port.is_host_mode {
         backends.retain(|backend| backend.local);
     }
+    let is_unconfirmed =
+        !port.is_private() && env.view.is_port_closed(service, &port.mapping(), env.me);
     Some(Ingress {
         service: service.id,
         protocol,
         published,
-        addresses: port.addresses.clone(),
+        addresses: if is_unconfirmed {
+            [Ipv4Addr::LOCALHOST].into()
+        } else {
+            port.addresses.clone()
+        },
+        is_unconfirmed,
         target: port.target,
         prefer_local: spec.locality == Locality::Host,
         on_other_networks: !spec.networks.is_empty(),

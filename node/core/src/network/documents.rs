@@ -56,6 +56,7 @@ pub(super) fn add_documents(env: &Env, config: &mut DesiredNetworkConfig) {
             config.ingress.extend(port.node_ports().filter(is_granted).map(|published| Ingress {
                 service: endpoint_id(&document.name),
                 addresses: [].into(),
+                is_unconfirmed: false,
                 protocol: port.protocol,
                 published,
                 target: mapped.target,

@@ -28,6 +28,7 @@ pub(crate) mod confinement;
 mod documents;
 mod engine_requests;
 mod exposure;
+mod host_mode;
 pub(crate) mod networking;
 mod plain;
 mod pod_api;

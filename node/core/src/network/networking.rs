@@ -26,6 +26,7 @@ use crate::network::absences::Absences;
 use crate::network::address_use::AddressUse;
 use crate::network::blocks::{OwnBlock, PeerBlocks, choose, is_lost};
 use crate::network::engine_requests::{EngineRequests, RETRY_DELAY};
+use crate::network::host_mode;
 use crate::network::policy::identity::Identity;
 use crate::peers::state::Peers;
 use crate::tasks::Tasks;
@@ -103,7 +104,7 @@ impl Networking {
     ) {
         env.view.refresh_attached();
         if !self.has_networks(&env.view, peers) {
-            self.advance_without_networks(&mut env.view, peers);
+            self.advance_without_networks(&mut env.view, tasks, peers);
             return;
         }
         let due = self.wake.is_some_and(|at| at <= now.at);
@@ -141,7 +142,7 @@ impl Networking {
     }
 
     /// Without networks there are no blocks to recover, but the ingress still needs a config.
-    fn advance_without_networks(&mut self, view: &mut View, peers: &Peers) {
+    fn advance_without_networks(&mut self, view: &mut View, tasks: &Tasks, peers: &Peers) {
         // Clear the timer: an expired deadline would wake this node forever.
         self.wake = None;
         if !self.is_synced && !peers.in_initial_sync() {
@@ -152,6 +153,11 @@ impl Networking {
             || !view.attached().routed.is_empty()
             || view.documents().routing().next().is_some();
         self.stale |= has_routes && view.take_network_changed();
+        if tasks.is_dirty()
+            || !self.config.host_mode_tasks.is_empty() && view.take_network_changed()
+        {
+            self.stale |= host_mode::is_in_use(tasks, &self.config);
+        }
     }
 
     /// Returns all networks that are required on this host.

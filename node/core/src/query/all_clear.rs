@@ -26,7 +26,10 @@ impl Subsystem {
             Self::Operations => node.operation_warnings(wall),
             Self::Releases => node.release_warnings(wall),
             Self::Routes => ProblemKind::Route.of_cluster(node.closed_routes()).collect(),
-            Self::Networks => ProblemKind::Network.of_cluster(node.network_remarks()).collect(),
+            Self::Networks => {
+                let remarks = ProblemKind::Network.of_cluster(node.network_remarks());
+                remarks.chain(node.closed_port_warnings()).collect()
+            }
             Self::Volumes => node.active_warnings(),
             Self::Notifications => node.notification_warnings(),
             Self::Addresses => node.address_warnings(),

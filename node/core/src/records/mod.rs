@@ -412,6 +412,7 @@ impl Records {
             fingerprint: known.recorded_fingerprint(),
             behind_nat: known.admission.as_ref().is_some_and(|admission| admission.behind_nat),
             timing_profile: None,
+            needs_confirmed_ports: true,
             pool: known.pool.clone(),
         };
         let bytes = serde_json::to_vec(&body).ok()?;
@@ -577,6 +578,9 @@ fn own_admission(
         behind_nat: recorded.is_some_and(|admission| admission.behind_nat)
             || peers.is_nat_confirmed() && !env.view.has_recorded_nat(),
         timing_profile: Some(env.settings.profile),
+        needs_confirmed_ports: recorded.is_none_or(|earlier| {
+            earlier.needs_confirmed_ports || earlier.state != Admission::Admitted
+        }),
         pool: None,
     }
 }

@@ -21,6 +21,7 @@ pub(crate) struct TaskNetworking {
     /// The name of the task's namespace, if that confines its traffic.
     pub confined_in: Option<String>,
     pub awaits_policies: bool,
+    pub awaits_closed_ports: bool,
 }
 
 /// The addresses available to one pass.

@@ -8,7 +8,7 @@ use membership::time::Now;
 use rand::{Rng, RngExt};
 use shoal_model::io::runtime::RuntimeAction;
 use shoal_model::reason::{Activity, Reason, Wait};
-use shoal_model::slot::{SlotId, TaskState};
+use shoal_model::slot::{PortStatus, SlotId, TaskState};
 use shoal_model::spec::controller::{renamed_id, retry_id};
 
 use crate::desired::assets::Assets;
@@ -74,6 +74,7 @@ impl Tasks {
         assets: &Assets,
         allocator: impl FnOnce() -> AddressAllocator,
         service: impl Fn(ServiceId) -> Option<&'s Service>,
+        is_closed: impl Fn(&Service, &PortStatus) -> bool,
     ) {
         if self.is_cache_valid() && !self.cached.has_queued_attempts {
             return;
@@ -113,7 +114,8 @@ impl Tasks {
             if let Some(service) = service {
                 // An attempt that waits for a file does not count against the limit.
                 let before = self.in_flight.len();
-                self.start(slot_id, task, service, assets, allocator, now);
+                let is_closed = |port: &PortStatus| is_closed(service, port);
+                self.start((slot_id, task), service, assets, allocator, &is_closed, now);
                 budget -= self.in_flight.len().saturating_sub(before).min(budget);
             }
         }
@@ -123,11 +125,11 @@ impl Tasks {
     /// shows why.
     fn start(
         &mut self,
-        slot_id: SlotId,
-        task: TaskId,
+        (slot_id, task): (SlotId, TaskId),
         service: &Service,
         assets: &Assets,
         allocator: &mut AddressAllocator,
+        is_closed: &dyn Fn(&PortStatus) -> bool,
         now: Now,
     ) {
         let Some(own) = self.slots.get(&slot_id) else { return };
@@ -147,12 +149,13 @@ impl Tasks {
             }
         };
         let namespace = service.namespace.as_deref();
-        let networking = match allocator.allocate(&run.task_spec, namespace, &run.addresses) {
+        let mut networking = match allocator.allocate(&run.task_spec, namespace, &run.addresses) {
             Ok(networking) => networking,
             Err(reason) => {
                 return self.wait_for(slot_id, task, Wait::Address, Reason::decode(&reason), now);
             }
         };
+        networking.awaits_closed_ports = run.task_spec.ports.iter().any(is_closed);
         let addresses = networking.networks.iter().map(|n| (n.network.id, n.address)).collect();
         let request = start_task(
             &self.local_node,

@@ -209,6 +209,7 @@ pub(crate) fn start_task(
         name_servers: networking.name_servers,
         confined_in: networking.confined_in,
         awaits_policies: networking.awaits_policies,
+        awaits_closed_ports: networking.awaits_closed_ports,
         is_new_version: service.rollout.as_ref().is_some_and(|rollout| {
             rollout.is_pending_update()
                 && rollout.template == task_spec.template.0

@@ -22,6 +22,7 @@ use crate::desired::assets::Asset;
 use crate::view::View;
 use crate::view::members::StateChange;
 use crate::view::networks::{Endpoint, Endpoints};
+use crate::view::project_ports::project_of;
 
 /// The time, in takeover delays, that a restarted member has to republish its claims on slots before those of its
 /// previous incarnation (its previous process) expire. It starts when the member has synced with its peers, and allows
@@ -316,11 +317,15 @@ impl View {
     /// Merges a stored record. State that depends on several records is updated after the entire batch is merged.
     pub(crate) fn merge(&mut self, record: Record) -> Merge {
         let key = record.key;
+        let project = self.registers.get(&key).and_then(project_of);
         let merge = self.registers.merge(record);
         if merge.changed && key.kind == Kind::Volume {
             self.writer_terms.refresh(key.id, &self.registers);
         }
-        if merge.changed && record_keys::is_maintenance_page(key) {
+        // These decide which ports of Compose projects are open.
+        let affects_ports = matches!(key.kind, Kind::Cluster | Kind::Admission)
+            || project != self.registers.get(&key).and_then(project_of);
+        if merge.changed && (affects_ports || record_keys::is_maintenance_page(key)) {
             self.network_changes.request_full_config();
         }
         merge

@@ -53,6 +53,9 @@ pub struct AdmissionBody {
     /// Missing for restricted hosts, and for members before protocol 17.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub timing_profile: Option<TimingProfile>,
+    /// It opens only the ports of Compose projects that were confirmed for it. Unset if it joined before protocol 23.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_confirmed_ports: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -39,6 +39,7 @@ pub(crate) mod plans;
 mod pools;
 pub mod preemption;
 pub mod primaries;
+pub(crate) mod project_ports;
 pub mod quorum;
 pub mod ranks;
 pub(crate) mod relays;

@@ -220,6 +220,7 @@ impl View {
         keys.extend(service.task_template.volume_names().map(volumes::key));
         keys.extend(service.namespace.iter().map(|namespace| Namespace::key(&namespace.name)));
         keys.extend(service.submitted.stack().map(record_keys::maintenance_page));
+        keys.extend(service.submitted.stack().map(record_keys::confirmed_ports));
     }
 
     /// On a restricted host, drops and returns the records that its pool no longer needs.

@@ -42,6 +42,7 @@ pub(super) fn of_revoked(member: &MemberEntry) -> AdmissionBody {
         fingerprint: member.recorded_fingerprint(),
         behind_nat: member.admission.as_ref().is_some_and(|admission| admission.behind_nat),
         timing_profile: None,
+        needs_confirmed_ports: true,
         pool: member.pool.clone(),
     }
 }

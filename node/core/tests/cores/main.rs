@@ -33,6 +33,7 @@ mod overtaking;
 mod pauses;
 mod pods;
 mod preloads;
+mod project_ports;
 mod ranges;
 mod registry_credentials;
 mod releases;

@@ -38,6 +38,7 @@ fn admission(state: Admission, writer: NodeId, at: u64) -> Record {
         fingerprint: None,
         behind_nat: false,
         timing_profile: None,
+        needs_confirmed_ports: true,
         pool: None,
     };
     Record {

@@ -3,6 +3,7 @@
 //! Any node accepts any command. A change is acknowledged once it is on the disks of two nodes, or of one if only one
 //! is alive.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use membership::id::{AssetId, NetworkId, NodeId, ServiceId};
@@ -23,6 +24,7 @@ use crate::spec::SpecError;
 use crate::spec::document::{Definition, StoredContent};
 use crate::spec::files::{AssetKind, RedactedBytes};
 use crate::spec::json::{JsonText, name_of};
+use crate::spec::public_ports::PublicPort;
 use crate::spec::registry_auth::{AuthChange, RegistryAuth};
 
 #[derive(Clone, Debug, PartialEq)]
@@ -189,6 +191,12 @@ pub enum Command {
     EndMaintenancePage {
         stack: String,
     },
+    /// Open these ports of a Compose project to other machines on these hosts. On the others, they stay as they are.
+    ConfirmPorts {
+        stack: String,
+        ports: BTreeSet<PublicPort>,
+        hosts: BTreeSet<NodeId>,
+    },
     /// Hide the hint about missing standby copies, backups and notification targets on all nodes.
     DismissHint,
     /// Fence the services that are `available` only because they were created with fewer than three hosts, as far as that is
@@ -256,6 +264,7 @@ impl Command {
             Self::RemoveNetwork { id } => Subject::Network(*id),
             Self::RemoveVolume { name, .. } => Subject::Named(name),
             Self::Release(change) => Subject::Named(&change.stack),
+            Self::ConfirmPorts { stack, .. } => Subject::Named(stack),
             Self::ShowMaintenancePage { stack, .. } | Self::EndMaintenancePage { stack } => {
                 Subject::Named(stack)
             }

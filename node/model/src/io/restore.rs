@@ -54,6 +54,9 @@ pub struct SavedStack {
     pub backed_up: BTreeSet<String>,
     /// Whether the stack's namespace in the restoring cluster, if there is one, allows the labels `shoal.backup*`.
     pub allows_backup_labels: bool,
+    /// For a Compose project: the ids of the hosts that had all its ports open.
+    #[serde(default)]
+    pub hosts_with_ports: Option<Vec<String>>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -112,6 +112,8 @@ pub struct StartTask {
     pub confined_in: Option<String>,
     /// A network policy may select the task. If one does, no container may start before its rules are loaded.
     pub awaits_policies: bool,
+    /// Whether the container must wait for the packet rules that close its ports in host mode to other machines.
+    pub awaits_closed_ports: bool,
     /// An update without a watch is introducing the task's version, so older tasks are stopped as soon as it is ready.
     pub is_new_version: bool,
 }

@@ -33,6 +33,7 @@ pub mod pod;
 pub mod pool;
 pub mod private_ports;
 pub mod proxy_protocol;
+pub mod public_ports;
 pub mod reader;
 pub mod rebalance;
 pub mod registry_auth;

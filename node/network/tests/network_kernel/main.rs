@@ -105,6 +105,7 @@ fn config(me: u8, replicas: &[(u8, u8)]) -> DesiredNetworkConfig {
     let ingress = Ingress {
         service: WEB,
         addresses: [].into(),
+        is_unconfirmed: false,
         protocol: Protocol::Tcp,
         published: PUBLISHED,
         target: sandbox::PORT,

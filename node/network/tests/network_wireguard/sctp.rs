@@ -64,6 +64,7 @@ pub(crate) fn published_port_reaches_replicas_on_all_hosts(testbed: &mut Testbed
         let ingress = Ingress {
             service: ServiceId(7),
             addresses: [].into(),
+            is_unconfirmed: false,
             protocol: Protocol::Sctp,
             published: PUBLISHED,
             target: TARGET,

@@ -72,6 +72,22 @@ impl NetworkWatch {
         }
         Some(())
     }
+
+    /// Waits until those of the task's ports that are not confirmed are closed. Returns `None` if the node is stopping.
+    async fn wait_for_closed_ports(&self, task: TaskId) -> Option<()> {
+        let (mut desired, mut status) = (self.desired.clone(), self.status.clone());
+        loop {
+            let closed = desired.borrow_and_update().host_mode_tasks.get(&task).cloned();
+            let loaded = status.borrow_and_update().closed_host_ports.clone();
+            if closed.is_some_and(|closed| closed.is_subset(&loaded)) {
+                return Some(());
+            }
+            tokio::select! {
+                changed = desired.changed() => changed.ok()?,
+                changed = status.changed() => changed.ok()?,
+            }
+        }
+    }
 }
 
 /// Waits until the kernel has the rules that confine or isolate the task, so that they apply to its first packet.
@@ -83,6 +99,13 @@ pub(super) async fn wait_for_rules(
         let loaded = async { shared.network_watch.get()?.wait_for_policies(task.task).await };
         if !matches!(timeout(RULES_TIMEOUT, loaded).await, Ok(Some(()))) {
             let message = "this host has not loaded the packet rules of its network policies: an admin's `shoal status` names the cause";
+            return Err(StartError::new(StartFailure::DidNotStart, message.to_owned()));
+        }
+    }
+    if task.awaits_closed_ports {
+        let loaded = async { shared.network_watch.get()?.wait_for_closed_ports(task.task).await };
+        if !matches!(timeout(RULES_TIMEOUT, loaded).await, Ok(Some(()))) {
+            let message = "this host has not loaded the packet rules that close its unconfirmed ports: an admin's `shoal status` names the cause";
             return Err(StartError::new(StartFailure::DidNotStart, message.to_owned()));
         }
     }

@@ -42,6 +42,7 @@ pub(crate) fn task_of(template: Value) -> StartTask {
         name_servers: Vec::new(),
         confined_in: None,
         awaits_policies: false,
+        awaits_closed_ports: false,
         is_new_version: false,
         priority: 0,
     }

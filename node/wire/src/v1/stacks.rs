@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use shoal_model::spec::files::AssetKind;
 
-use super::VolumeUsage;
+use super::{ClosedPorts, VolumeUsage};
 
 /// Secret and config label: Set by `shoal deploy`: the name of which this is a [version](docs/reference/compose.md).
 pub const VERSION_OF_LABEL: &str = "shoal.version-of";
@@ -51,6 +51,8 @@ responses! {
     pub struct StackPlan {
         pub assets: Vec<AssetVersion>,
         pub services: Vec<ServiceChange>,
+        /// The ports that the deploy opens to other machines, once it has confirmed them.
+        pub ports: Vec<ClosedPorts>,
         pub warnings: Vec<String>,
         /// Those of the `warnings` that are about host paths which are not known to be shared.
         pub unshared_paths: Vec<String>,

@@ -69,6 +69,7 @@ impl Bench {
             name_servers: Vec::new(),
             confined_in: None,
             awaits_policies: false,
+            awaits_closed_ports: false,
             is_new_version: false,
             priority: 0,
         };

@@ -64,8 +64,7 @@ pub(crate) fn profile(member: NodeId) -> Profile {
 
 fn admission(member: NodeId) -> Record {
     let Profile { name, addr, .. } = profile(member);
-    let body =
-        json!({"v": 1, "state": "admitted", "name": name, "addr": addr, "since_ms": START.0});
+    let body = json!({"v": 1, "state": "admitted", "name": name, "addr": addr, "since_ms": START.0, "needs_confirmed_ports": true});
     Record {
         cell: CellId(0),
         key: Key { kind: Kind::Admission, id: member.0 },

@@ -14,6 +14,7 @@ use membership::id::{NetworkId, NodeId, ServiceId, TaskId};
 
 use crate::io::network::confinement::Confinement;
 use crate::io::network::policy::PolicyRules;
+use crate::slot::Protocol;
 use crate::spec::proxy_protocol::ProxyProtocol;
 use crate::spec::routes::Route;
 use crate::spec::routes::middleware::Middleware;
@@ -38,6 +39,8 @@ pub struct DesiredNetworkConfig {
     pub ingress_network: Option<NetworkId>,
     /// Ports that are published on every node, whether it runs a replica or not.
     pub ingress: Vec<Ingress>,
+    /// This host's tasks that have ports in host mode, each with those that other machines must not reach.
+    pub host_mode_tasks: BTreeMap<TaskId, BTreeSet<(Protocol, u16)>>,
     /// HTTP routes, which every node serves.
     pub routes: Vec<ServiceRoute>,
     /// Standalone containers on this host's networks, with one entry per container and network.
@@ -61,7 +64,14 @@ pub enum Absence {
 impl DesiredNetworkConfig {
     /// Whether the host needs any packet rules.
     pub fn needs_rules(&self) -> bool {
-        !self.networks.is_empty() || !self.confinement.namespaces.is_empty()
+        !self.networks.is_empty()
+            || !self.confinement.namespaces.is_empty()
+            || !self.closed_host_ports().is_empty()
+    }
+
+    /// The ports that the engine binds on all addresses, and that the packet rules close to other machines.
+    pub fn closed_host_ports(&self) -> BTreeSet<(Protocol, u16)> {
+        self.host_mode_tasks.values().flatten().copied().collect()
     }
 
     /// Whether the host needs the device of the QUIC tunnel.
@@ -81,7 +91,7 @@ impl DesiredNetworkConfig {
     /// Whether shoal proxies the IPv6 connections to a port whose IPv4 connections the kernel forwards.
     pub fn proxies_ipv6(&self, port: &Ingress) -> bool {
         self.accepts_ipv6
-            && port.protocol == crate::slot::Protocol::Tcp
+            && port.protocol == Protocol::Tcp
             && port.proxy.is_none()
             && !port.is_private()
     }
@@ -213,7 +223,7 @@ pub struct AttachedEndpoint {
 pub struct MappedPort {
     /// The name in SRV records. May be empty.
     pub name: String,
-    pub protocol: crate::slot::Protocol,
+    pub protocol: Protocol,
     pub port: u16,
     /// In the containers.
     pub target: u16,
@@ -270,11 +280,14 @@ impl Backend {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ingress {
     pub service: ServiceId,
-    pub protocol: crate::slot::Protocol,
+    pub protocol: Protocol,
     /// On the hosts.
     pub published: u16,
     /// The only addresses on which a private port is open. Empty for any other port.
     pub addresses: BTreeSet<Ipv4Addr>,
+    /// The port is private only on this host, because nobody has confirmed it for the host. Other hosts still forward their
+    /// clients to its replicas here.
+    pub is_unconfirmed: bool,
     /// In the containers.
     pub target: u16,
     /// New connections go to replicas on this host, as long as one is ready.
@@ -291,6 +304,11 @@ pub struct Ingress {
 impl Ingress {
     pub fn is_private(&self) -> bool {
         !self.addresses.is_empty()
+    }
+
+    /// Whether only the hosts may connect to its replicas on the ingress network.
+    pub fn is_private_everywhere(&self) -> bool {
+        self.is_private() && !self.is_unconfirmed
     }
 }
 

@@ -31,6 +31,7 @@ fn task(template: Value, ports: Vec<PortStatus>) -> StartTask {
         name_servers: Vec::new(),
         confined_in: None,
         awaits_policies: false,
+        awaits_closed_ports: false,
         is_new_version: false,
         priority: 0,
     }
