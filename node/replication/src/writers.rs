@@ -1,4 +1,4 @@
-//! The containers that write a volume. Anyone can start one on the engine, as `docker compose up` does while shoal is off.
+//! The containers that write a volume. Anyone can start one on the engine, for example with `docker run`.
 //!
 //! No task starts beside such a second writer, and no data is replaced beneath it. Its writes are replicated if it runs on the
 //! writer's host, and become a conflict copy on any other.

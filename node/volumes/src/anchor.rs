@@ -27,6 +27,7 @@ use shoal_engine::features::is_in_snap;
 use shoal_engine::owner::Owner;
 use shoal_model::io::runtime::label;
 use shoal_system::lock::locked;
+use shoal_wire::containers::PLACEHOLDER_LABEL;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
@@ -51,6 +52,8 @@ pub struct Anchor {
     pub(crate) owner: Owner,
     /// Serialises all changes.
     update_lock: Arc<tokio::sync::Mutex<()>>,
+    /// Keeps an anchor and a placeholder from both importing the image.
+    creation_lock: Arc<tokio::sync::Mutex<()>>,
     warning: Arc<Mutex<Option<String>>>,
 }
 
@@ -60,6 +63,7 @@ impl Anchor {
             engine: Engine { client },
             owner,
             update_lock: Arc::default(),
+            creation_lock: Arc::default(),
             warning: Arc::default(),
         }
     }
@@ -122,8 +126,11 @@ impl Anchor {
         Ok(action.await)
     }
 
-    /// Removes the anchor and its image, when the node leaves the cluster.
+    /// Removes the placeholders, the anchor and their image, when the node leaves the cluster.
     pub async fn remove(&self) {
+        if let Err(error) = self.guard(&[]).await {
+            warn!(%error, "cannot remove the placeholder containers: remove them with docker rm -f");
+        }
         if let Err(error) = self.protect(&BTreeSet::new()).await {
             warn!(%error, "cannot remove the anchor container: remove it with docker rm -f");
         }
@@ -131,7 +138,8 @@ impl Anchor {
 
     fn is_own(&self, container: &Container) -> bool {
         let value = |key: &str| container.labels.as_ref()?.get(key).cloned();
-        value(LABEL) == Some(self.owner.node.to_string())
+        value(PLACEHOLDER_LABEL).is_none()
+            && value(LABEL) == Some(self.owner.node.to_string())
             && value(label::CLUSTER) == Some(self.owner.cluster.to_string())
     }
 
@@ -192,13 +200,7 @@ impl Anchor {
         if is_snap {
             body["HostConfig"]["SecurityOpt"] = Value::Null;
         }
-        let mut created = self.create_container(&path, body.clone()).await?;
-        if created.is_none() {
-            self.import_image().await?;
-            created = self.create_container(&path, body).await?;
-        }
-        let id = created.as_ref().and_then(|created| created["Id"].as_str());
-        let id = id.ok_or("the anchor's image was removed right after its import")?.to_owned();
+        let id = self.create_from_image(&path, body).await?;
         // The engine recreates, empty, any volume deleted since the listing. That must not be mistaken for the data.
         let mut recreated = self.engine.local_volumes().await?;
         recreated.retain(|volume| volume.label(CREATED_FOR) == Some(&name) && volume.is_empty());
@@ -210,6 +212,22 @@ impl Anchor {
             self.engine.remove_volume(&volume.name).await?;
         }
         Err("a volume was deleted while the anchor container was being created".to_owned())
+    }
+
+    /// Creates a container of the built-in image, which is imported if the engine lacks it. Returns the container's id.
+    pub(crate) async fn create_from_image(
+        &self,
+        path: &str,
+        body: Value,
+    ) -> Result<String, String> {
+        let _guard = self.creation_lock.lock().await;
+        let mut created = self.create_container(path, body.clone()).await?;
+        if created.is_none() {
+            self.import_image().await?;
+            created = self.create_container(path, body).await?;
+        }
+        let id = created.as_ref().and_then(|created| created["Id"].as_str());
+        Ok(id.ok_or("the anchor's image was removed right after its import")?.to_owned())
     }
 
     /// Docker does not document covered mounts, so an engine that refuses them gets plain ones.
@@ -291,7 +309,7 @@ impl Anchor {
         failure.map_or(Ok(()), Err)
     }
 
-    async fn remove_container(&self, id: &str) -> Result<(), String> {
+    pub(crate) async fn remove_container(&self, id: &str) -> Result<(), String> {
         self.engine.call(Method::DELETE, &format!("/containers/{id}?force=1"), None).await.map(drop)
     }
 
@@ -301,7 +319,7 @@ impl Anchor {
         }
         if !anchors.is_empty() {
             let image = format!("/images/{REPOSITORY}:{TAG}");
-            // The engine refuses while another node's anchor or a sandbox uses it.
+            // The engine refuses while another node's anchor, a placeholder or a sandbox uses it.
             if let Err(error) = self.engine.call(Method::DELETE, &image, None).await {
                 debug!(%error, "cannot remove the anchor's image");
             }

@@ -2,11 +2,13 @@
 //!
 //! It passes assignments, requests and job results to the [`Replicator`] and runs the resulting jobs: on the [`disk`],
 //! over the peer connections ([`transfer`]), and in the core. It makes no decisions. The `shoal-volume-sync` crate compares and
-//! changes directories. The [`anchor`] protects volumes from `docker system prune`.
+//! changes directories. The [`anchor`] protects volumes from `docker system prune`, and the [`compose_guard`] from
+//! `docker compose up`.
 
 pub mod admin;
 mod anchor;
 mod anchor_image;
+mod compose_guard;
 mod disk;
 pub(crate) mod disk_space;
 pub(crate) mod engine;

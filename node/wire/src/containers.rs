@@ -12,6 +12,10 @@ use shoal_model::io::runtime::label;
 
 /// Internal label: On the container that protects volumes from pruning: the node's id.
 pub const ANCHOR_LABEL: &str = "shoal.anchor";
+/// Internal label: On a container that keeps Compose from starting a stack's services again: the name of that stack.
+pub const PLACEHOLDER_LABEL: &str = "shoal.anchor.placeholder";
+/// A node appends this to the name of a container of Compose for as long as a placeholder needs that name.
+pub const RENAMED_SUFFIX: &str = "-before-shoal";
 
 /// An entry of `GET /containers/json`.
 #[derive(Clone, Debug, Deserialize)]
@@ -190,7 +194,7 @@ impl Labels {
         self.0.get(name).map(String::as_str)
     }
 
-    /// Whether a node has created the container: it belongs to a task, or is an anchor.
+    /// Whether a node has created the container: it belongs to a task, or is an anchor or a placeholder.
     pub fn is_managed(&self) -> bool {
         self.get(label::NODE).or(self.get(ANCHOR_LABEL)).is_some()
     }

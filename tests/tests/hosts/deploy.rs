@@ -199,20 +199,20 @@ fn an_adoption_on_two_hosts_keeps_the_projects_data_and_its_only_writer() -> Res
     // The command is killed after it has stopped the containers, and the status says so.
     expect(live, &kill_adoption_at(live, "] shop_db")?, 0, "shop_db")?;
     eventually(trial, "shoal status", 0, "the adoption of project shop on h1")?;
-    expect(live, "shoal deploy -y --adopt", 0, "kept the stopped container shop-db-1")?;
+    expect(live, "shoal deploy -y --adopt", 0, "container shop-db-1-before-shoal")?;
     expect(live, "shoal exec shop_db cat /d/rows", 0, "production")?;
-    expect(live, "docker cp shop-db-1:/uploads - | tar -xO", 0, "only")?;
+    expect(live, "docker cp shop-db-1-before-shoal:/uploads - | tar -xO", 0, "only")?;
     expect(live, "docker inspect shop-web-1", 1, "")?;
     bed.wait_copied("shop_data", 1, secs(60))?;
 
     expect(live, "compose run --rm -T web true", 1, "shoal run shop_db")?;
-    expect(live, "docker start shop-db-1", 1, "shoal run shop_db")?;
+    expect(live, "docker start shop-db-1-before-shoal", 1, "shoal run shop_db")?;
     expect(live, "docker run --rm -v shop_data:/d shoal/busybox:1 cat /d/rows", 0, "production")?;
-    live.docker(["start", "shop-db-1"])?;
-    let report = "on h1: container shop-db-1 writes volume shop_data";
+    live.docker(["run", "-d", "--name=other", "-vshop_data:/d", "shoal/busybox:1", "sleep", "1d"])?;
+    let report = "on h1: container other writes volume shop_data";
     eventually(trial, "shoal status", 0, report)?;
     expect(trial, "shoal deploy -y -p shop", 0, report)?;
-    live.docker(["stop", "shop-db-1"])?;
-    eventually(trial, "shoal status | grep -E 'shop-db-1|adoption'", 1, "")?;
+    live.docker(["kill", "other"])?;
+    eventually(trial, "shoal status | grep -E 'container other|adoption'", 1, "")?;
     bed.done()
 }

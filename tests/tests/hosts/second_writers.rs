@@ -1,4 +1,4 @@
-//! Containers of Compose that write the replicated volume of a service: no task starts beside one, and its writes are kept.
+//! Containers of another Compose project that write the replicated volume of a service: no task starts beside one, and its writes are kept.
 #![expect(clippy::print_stdout, reason = "progress of a long test")]
 
 use std::fs;
@@ -12,7 +12,7 @@ use crate::deploy::run_in_project;
 
 const TIMEOUT: Duration = secs(120);
 const REASON: &str =
-    "container shop-db-1 writes volume shop_data outside the service. Stop and remove";
+    "container copy-db-1 writes volume shop_data outside the service. Stop and remove";
 const COMPOSE: &str = r#"
 services:
   db:
@@ -21,7 +21,7 @@ services:
     stop_signal: SIGKILL
     volumes: ["data:/d"]
 volumes:
-  data:
+  data: {name: shop_data}
 "#;
 
 fn expect(bed: &Testbed, host: usize, script: &str, text: &str) -> Result<()> {
@@ -36,11 +36,11 @@ fn host_of_task(bed: &Testbed) -> usize {
     usize::from(bed.running_on(&[0], "shop_db").ids().is_empty())
 }
 
-/// Starts the project on a host's engine, and appends a row to its data.
+/// Starts the file as another project on a host's engine, and appends a row to its data.
 fn compose_up(bed: &Testbed, host: usize, row: &str) -> Result<()> {
     let engine = bed.host(host).engine().url();
-    expect(bed, host, &format!("export DOCKER_HOST={engine}; compose up -d"), "")?;
-    bed.host(host).exec("shop-db-1", &format!("echo {row} >>/d/rows")).map(drop)
+    expect(bed, host, &format!("export DOCKER_HOST={engine}; compose -p copy up -d"), "")?;
+    bed.host(host).exec("copy-db-1", &format!("echo {row} >>/d/rows")).map(drop)
 }
 
 /// Checks that the service waits for Compose's container on a host, and then removes that.
@@ -50,10 +50,10 @@ fn remove_awaited_container(bed: &Testbed, host: usize, service: &str) -> Result
         bed,
         host,
         "shoal status --format json",
-        "container shop-db-1 writes volume shop_data",
+        "container copy-db-1 writes volume shop_data",
     )?;
     ensure!(bed.running(service).ids().is_empty(), "{service} runs beside Compose");
-    bed.host(host).docker(["rm", "-f", "shop-db-1"]).map(drop)
+    bed.host(host).docker(["rm", "-f", "copy-db-1"]).map(drop)
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn a_frozen_task_is_not_thawed_on_data_that_compose_has_changed() -> Result<()> 
     println!("Compose has ended");
     let task = freeze(&mut bed, &kill)?;
     compose_up(&bed, 0, "two")?;
-    bed.host(0).docker(["rm", "-f", "shop-db-1"])?;
+    bed.host(0).docker(["rm", "-f", "copy-db-1"])?;
     bed.host_mut(0).start_shoal()?;
     eventually(&bed, 0, rows, "zero one two")?;
     ensure!(!bed.running("shop_db").ids().contains(&task), "the task was thawed");
@@ -176,7 +176,7 @@ fn a_frozen_task_is_not_thawed_on_data_that_compose_has_changed() -> Result<()> 
     let shoal = bed.host(0).shoal_process().context("shoal has ended")?;
     let task = freeze(&mut bed, &|_| shoal.stop())?;
     compose_up(&bed, 0, "three")?;
-    bed.host(0).docker(["rm", "-f", "shop-db-1"])?;
+    bed.host(0).docker(["rm", "-f", "copy-db-1"])?;
     shoal.signal(Signal::SIGCONT)?;
     eventually(&bed, 0, rows, "zero one two three")?;
     ensure!(!bed.running("shop_db").ids().contains(&task), "the task was thawed");

@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use shoal_engine::http::send_over;
 use shoal_model::io::answers::{MemberInfo, TaskInfo};
 use shoal_model::io::runtime::label;
+use shoal_wire::containers::PLACEHOLDER_LABEL;
 use tokio_util::io::InspectReader;
 
 use crate::backend::TaskQuery;
@@ -117,8 +118,9 @@ pub(crate) async fn route(api: &Api, mut request: Request) -> Result<Routed, Api
 /// The node and container of the task that `reference` names, unless the local engine has such a container.
 async fn locate(api: &Api, reference: &str) -> Option<(NodeId, String)> {
     let is_absent = match api.engine.find(&format!("/containers/{reference}/json")).await {
-        Ok(Some(_)) => return None,
-        Ok(None) | Err(EngineError::None) => true,
+        // A placeholder has the `container_name` of a service.
+        Ok(Some(found)) if found["Config"]["Labels"][PLACEHOLDER_LABEL].is_null() => return None,
+        Ok(_) | Err(EngineError::None) => true,
         Err(EngineError::Unresponsive { .. }) => false,
     };
     let (tasks, members) = tokio::join!(api.backend.tasks(TaskQuery::All), api.backend.members());

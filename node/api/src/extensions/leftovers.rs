@@ -14,6 +14,7 @@ use shoal_model::collections::IndirectSort;
 use shoal_model::io::runtime::label;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_volumes::admin::check_name;
+use shoal_wire::containers::{ANCHOR_LABEL, PLACEHOLDER_LABEL};
 
 use super::peers;
 use crate::docker_api::{containers, passthrough};
@@ -67,8 +68,16 @@ async fn read(api: &Api, stack: &str, names: &str) -> Result<Leftovers, EngineEr
     let names = BTreeSet::from_iter(names.split_terminator(','));
     let of_stack = filters(&json!({ "label": [format!("{STACK_LABEL}={stack}"), label::NODE] }));
     let containers = format!("/containers/json?{of_stack}");
-    let (listed, running): (Value, Value) =
-        tokio::try_join!(api.engine.get_json("/volumes"), api.engine.get_json(&containers))?;
+    // Compose cannot take over until the placeholders are gone. Those of an earlier node are not this one's to remove.
+    let me = api.node.members().await.into_iter().find(|member| member.is_me);
+    let owner = format!("{ANCHOR_LABEL}={}", me.map(|me| me.id.to_string()).unwrap_or_default());
+    let reserved = filters(&json!({ "label": [format!("{PLACEHOLDER_LABEL}={stack}"), owner] }));
+    let placeholders = format!("/containers/json?all=1&{reserved}");
+    let (listed, running, placeholders): (Value, Value, Value) = tokio::try_join!(
+        api.engine.get_json("/volumes"),
+        api.engine.get_json(&containers),
+        api.engine.get_json(&placeholders)
+    )?;
     let (mut volumes, mut creators) = (BTreeSet::new(), BTreeMap::new());
     for volume in listed["Volumes"].as_array().into_iter().flatten() {
         let name = volume["Name"].as_str().unwrap_or_default();
@@ -78,7 +87,8 @@ async fn read(api: &Api, stack: &str, names: &str) -> Result<Leftovers, EngineEr
             creators.extend(creator.map(|creator| (name.to_owned(), creator.to_owned())));
         }
     }
-    Ok(Leftovers { volumes, creators, containers: running.as_array().map_or(0, Vec::len) })
+    let containers = [running, placeholders].iter().filter_map(Value::as_array).map(Vec::len).sum();
+    Ok(Leftovers { volumes, creators, containers })
 }
 
 /// `DELETE /shoal/v1/members/{id}/volumes/{name}`.

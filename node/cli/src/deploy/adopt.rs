@@ -28,7 +28,7 @@ use crate::interrupt;
 use crate::operation::{self, Ending, Operation, Tracker};
 use crate::output::note;
 
-/// The cluster releases a removed service's ports within a few seconds, unless the host is overloaded.
+/// The cluster releases a removed service's ports, and unblocks Compose's containers, within a few seconds, unless the host is overloaded.
 const START_ATTEMPTS: usize = 60;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
@@ -212,7 +212,10 @@ async fn finish_adoption(
     let mut removed = Vec::new();
     for container in &old.containers {
         if let Some(data) = describe_own_data(client, old, container, &project.stack).await {
-            let name = container.name();
+            // The node may have renamed it.
+            let current: InspectedContainer =
+                client.get_as(&format!("/containers/{}/json", container.id)).await?;
+            let name = current.name();
             // `docker cp` mounts the container's directories, and fails on the marker of a moved one.
             let command = if moves_data(old, &project.stack) { "export" } else { "cp" };
             note(escape::line(&format!(

@@ -8,7 +8,7 @@ use membership::record::Record;
 use membership::time::{Now, Wall};
 use serde_json::{Value, json};
 use shoal_model::collections::{CollectMap, IndirectSort};
-use shoal_model::io::answers::VolumeInfo;
+use shoal_model::io::answers::{ServiceInfo, VolumeInfo};
 use shoal_model::spec::template;
 
 use crate::commands::growth::unfenced_services;
@@ -152,6 +152,20 @@ impl Node {
     /// Describes the data that the cluster would give up by removing these members.
     pub fn removal_losses(&self, hosts: &BTreeSet<NodeId>) -> Vec<String> {
         describe_losses(&self.env.view, hosts)
+    }
+
+    /// The services of stacks that have a writable mount: all of them, or only the one with this name.
+    pub fn writing_stack_services(&self, name: Option<&str>) -> Vec<ServiceInfo> {
+        let writers = self.env.view.services().iter().filter(|service| {
+            name.is_none_or(|name| service.name() == name)
+                && service.submitted.stack().is_some()
+                && service.task_template.has_writable_mounts()
+        });
+        writers.map(|service| self.service_view(service)).collect()
+    }
+
+    pub fn own_volume_host(&self) -> VolumeHost {
+        self.volume_host(self.env.me)
     }
 
     pub fn volume_catalog(&self) -> VolumeCatalog {

@@ -22,7 +22,7 @@ use crate::engine::Volume;
 const CATALOG_INTERVAL: Duration = Duration::from_secs(2);
 /// Volumes are often created in bursts, and each change replaces the anchor.
 const DEBOUNCE: Duration = Duration::from_millis(700);
-const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
+pub(super) const REPAIR_INTERVAL: Duration = Duration::from_secs(60);
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// New volumes lack their protection for at most this long after the cause of a failure has gone.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);

@@ -3,6 +3,7 @@
 //! | module | job |
 //! | --- | --- |
 //! | `housekeeping` | keeps the anchor current, and removes leftovers and stale shared volumes |
+//! | `guarding` | keeps Compose from starting a second writer |
 //! | `orphans` | removes the tasks, networks and anchor of this host's previous node |
 //! | `conflict_copies` | measures, expires and deletes this host's conflict copies |
 //! | `compaction` | moves conflict copies out of their images |
@@ -16,6 +17,7 @@ mod backup;
 mod compaction;
 mod conflict_copies;
 mod export;
+mod guarding;
 mod housekeeping;
 mod messages;
 mod operations;
@@ -35,6 +37,7 @@ use membership::time::Millis;
 use shoal_core::query::volumes::VolumeCatalog;
 use shoal_handle::CoreHandle;
 use shoal_settings::Settings;
+use shoal_system::lock::locked;
 use shoal_system::task::spawn_blocking;
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -66,6 +69,9 @@ pub struct VolumeAdmin {
     conflict_expiry: Option<Millis>,
     /// Requests a housekeeping pass.
     wake: Notify,
+    /// Requests a pass of the guard against Compose.
+    wake_guard: Notify,
+    guard_warning: Mutex<Option<String>>,
     /// The volumes that imports, promotions and deletions are using.
     reserved: Mutex<BTreeSet<String>>,
     /// The volumes that are being exported, once for each export.
@@ -100,6 +106,8 @@ impl VolumeAdmin {
             protect: settings.protect_volumes,
             conflict_expiry: settings.conflict_expiry,
             wake: Notify::new(),
+            wake_guard: Notify::new(),
+            guard_warning: Mutex::default(),
             reserved: Mutex::default(),
             exported: Mutex::default(),
             snapshotting: Mutex::default(),
@@ -119,6 +127,8 @@ impl VolumeAdmin {
                 () = self.serve(calls) => {}
                 _ = async { tokio::join!(self.watch_engine(), self.remove_orphans()) } => {}
                 () = self.run_housekeeping(passes) => {}
+                () = Box::pin(self.run_compose_guard()) => {}
+                () = Box::pin(self.watch_compose()) => {}
                 () = self.maintain_conflict_copies(catalogs.clone()) => {}
                 () = Box::pin(self.compact_conflict_copies(catalogs)) => {}
                 () = self.sized.maintain(self.assignments.clone()) => {}
@@ -139,12 +149,19 @@ impl VolumeAdmin {
 
     /// Returns the warnings for `shoal status`.
     pub fn warnings(&self) -> Vec<String> {
-        self.anchor.warning().into_iter().chain(self.sized.problems.list()).collect()
+        let of_guard = locked(&self.guard_warning).clone();
+        self.anchor
+            .warning()
+            .into_iter()
+            .chain(of_guard)
+            .chain(self.sized.problems.list())
+            .collect()
     }
 
-    /// Requests a housekeeping pass.
+    /// Requests a pass of the housekeeping and of the guard, because a volume has changed.
     pub fn wake(&self) {
         self.wake.notify_one();
+        self.wake_guard.notify_one();
     }
 }
 

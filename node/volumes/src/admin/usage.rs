@@ -1,6 +1,6 @@
 //! Reports what this host has in its volumes, and the containers outside the cluster that write the data of a service.
 //!
-//! The engine lets anyone start such a container, so it can only be reported, and delay the start of a task. Nothing stops it.
+//! Such a container delays the start of a task. It is [stopped](crate::compose_guard) only if it is Compose's copy of that service.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
