@@ -75,7 +75,7 @@ pub fn plan_removals(
         (
             target,
             if has_volume {
-                Command::RemoveVolume { name, idle_users: idle_users.clone() }
+                Command::RemoveVolume { name, idle_users: idle_users.clone(), is_move: false }
             } else {
                 commands::remove_document(claim)
             },

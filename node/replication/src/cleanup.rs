@@ -87,8 +87,13 @@ impl Group {
     }
 
     /// The next job that frees the name of a removed volume. Data of a term that the volume is not known to have had may be
-    /// another cluster's, so it is kept.
-    pub(super) fn next_removal(&self, inspection: &Inspection) -> Job {
+    /// another cluster's, so it is kept. If the volume was only moved, so are the writes that the move has left out.
+    pub(super) fn next_removal(&self, inspection: &Inspection, me: NodeId) -> Job {
+        if self.assignment.as_ref().is_some_and(|assignment| assignment.keeps_unique_writes)
+            && let Some(job @ Job::KeepAsConflict { .. }) = self.next_conflict(inspection, me)
+        {
+            return job;
+        }
         let members = self.assignment.iter().flat_map(|assignment| &assignment.volumes);
         for (state, member) in inspection.volumes.iter().zip(members) {
             let known = &member.history.epochs;
@@ -143,7 +148,7 @@ impl Group {
                     Cleanup { since: context.now.at, removing: Some(self.disk.ticket()) };
             }
         } else if inspection.any(|volume| self.is_removed(volume)) {
-            self.advance_removal(self.next_removal(&inspection), context);
+            self.advance_removal(self.next_removal(&inspection, context.me), context);
         } else {
             self.cleanup.removing = None;
         }

@@ -33,6 +33,7 @@ fn assign(role: VolumeRole) -> VolumeAssignments {
         copied: false,
         has_several_standbys: false,
         removed: None,
+        keeps_unique_writes: false,
         policy: VolumePolicy::default(),
         older_members: BTreeSet::new(),
         suspects: BTreeSet::new(),

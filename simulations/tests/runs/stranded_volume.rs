@@ -2,6 +2,7 @@
 
 use membership::id::ServiceId;
 use serde_json::{Value, json};
+use shoal_model::io::command::Command;
 use shoal_model::io::volumes::{Position, VolumeMark};
 use simulations::run::operators::service;
 use simulations::workloads::script::{Script, h};
@@ -117,4 +118,31 @@ fn a_pending_replica_does_not_name_the_volume_of_another_slot() {
     let named =
         reasons.iter().filter(|reason| reason.contains("volume data-{{.Task.Slot}} is missing"));
     assert_eq!(named.count(), 2, "{reasons:?}");
+}
+
+/// The former writer is down while the volume is removed, with writes that its successor lacks.
+#[test]
+fn a_move_out_of_the_cluster_keeps_the_writes_that_only_a_down_host_has() {
+    for is_move in [true, false] {
+        let (mut script, id, _) = idle_database("!=", 2);
+        script.scale(h(0), id, 1).expect("the service exists");
+        script.pass(30);
+        let writer = script.host_of(id);
+        script.crash(writer);
+        let successor = 1 - writer.i();
+        script.wait("the failover", 120, |script| script.counts(id)[successor] == 1);
+        script.remove(h(2), id).expect("the service exists");
+        script.pass(30);
+        let removal =
+            Command::RemoveVolume { name: "data".into(), idle_users: Vec::new(), is_move };
+        script.command(h(2), removal).expect("no service uses it");
+        script.pass(30);
+        script.boot(writer);
+        script.pass(120);
+        for host in &script.run.world.hosts {
+            let expected = usize::from(is_move && host.ix == writer);
+            assert_eq!(host.volumes.conflict_copies.len(), expected, "{is_move} {:?}", host.ix);
+        }
+        script.done();
+    }
 }

@@ -114,21 +114,28 @@ async fn show(api: Api, request: Request) -> Response {
     passthrough::forward_or_refuse(api, request).await
 }
 
+/// With the parameter `moved`, the client has taken the writer's data of a replicated volume, and any other writes are kept.
 pub(crate) async fn remove(
     api: Api,
     Path(name): Path<String>,
+    params: Params,
     request: Request,
 ) -> Result<Response, ApiError> {
     let request = restrict(&api, &name, request)?;
     let catalog = api.backend.volume_catalog().await;
-    let is_replicated = catalog.writers.contains_key(&name);
+    let (is_replicated, is_move) = (catalog.writers.contains_key(&name), params.flag("moved"));
     let known = is_replicated || catalog.shared.iter().any(|volume| volume.name == name);
     if known {
         // If a service uses the volume, the core's refusal names it.
         if catalog.mounts.iter().all(|mount| mount.source != name) {
             check_unused(&api, &name).await?;
         }
-        api.command(Command::RemoveVolume { name: name.clone(), idle_users: Vec::new() }).await?;
+        let idle_users = Vec::new();
+        api.command(Command::RemoveVolume { name: name.clone(), idle_users, is_move }).await?;
+    }
+    // Only the replication can tell whether this host's copy has writes of its own.
+    if is_move && catalog.writers.get(&name).is_some_and(|writer| !writer.is_me) {
+        return Ok(StatusCode::NO_CONTENT.into_response());
     }
     let forward = passthrough::forward_or_refuse(api.clone(), request);
     let admin = api.backend.volume_admin();

@@ -92,7 +92,7 @@ pub(crate) async fn remove(
             ));
         }
     }
-    volumes::remove(api, Path(name), request).await
+    volumes::remove(api, Path(name), params, request).await
 }
 
 /// Whether the caller may remove this volume, but neither the cluster's records nor the local engine have it.

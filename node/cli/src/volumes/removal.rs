@@ -103,17 +103,18 @@ impl FoundVolumes {
         Ok(())
     }
 
-    /// Like [`Self::delete`] for volumes whose data is kept elsewhere. It reports no deletion, and does not wait for other hosts.
-    pub(crate) async fn request_deletion(&self, client: &Client) -> Outcome {
+    /// Like [`Self::delete`] for volumes whose data has been moved elsewhere. It reports no deletion, and does not wait for other
+    /// hosts. A host that has writes which the moved data lacks keeps them as a conflict copy.
+    pub(crate) async fn remove_moved(&self, client: &Client) -> Outcome {
         let unused = Vec::from_iter(self.unclaimed());
-        try_each(&unused, async |volume| volume.delete(client).await).await
+        try_each(&unused, async |volume| volume.delete(client, true).await).await
     }
 
     /// Deletes the volumes that nothing else claims.
     pub(crate) async fn delete(&self, client: &Client) -> Outcome {
         let unused = Vec::from_iter(self.unclaimed());
         try_each(&unused, async |volume| {
-            volume.delete(client).await?;
+            volume.delete(client, false).await?;
             note(format!("deleted volume {}", volume.name));
             Ok(())
         })
@@ -175,9 +176,10 @@ async fn wait_until_gone(
 }
 
 impl FoundVolume {
-    async fn delete(&self, client: &Client) -> Outcome {
+    async fn delete(&self, client: &Client, is_moved: bool) -> Outcome {
         // The cluster deletes all copies of a replicated volume, also on a host that returns later.
         let paths = match self.replicated {
+            Some(_) if is_moved => vec![format!("/volumes/{}?moved=1", url_encode(&self.name))],
             Some(_) => vec![format!("/volumes/{}", url_encode(&self.name))],
             None => self.hosts.iter().map(|(id, _)| path_on_host(id, &self.name)).collect(),
         };

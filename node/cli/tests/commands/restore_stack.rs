@@ -344,7 +344,8 @@ async fn a_removed_service_without_a_backup_of_its_volume_returns_without_replic
     shop.back_up(7, &[]).await;
     shop.server.ok(&words("service rm shop_db shop_web shop_mail shop_seed")).await;
     shop.server.cluster().settle();
-    let removal = Command::RemoveVolume { name: "shop_rows".into(), idle_users: Vec::new() };
+    let removal =
+        Command::RemoveVolume { name: "shop_rows".into(), idle_users: Vec::new(), is_move: false };
     shop.server.cluster().execute(ALPHA, removal).unwrap();
     Fixture::check(shop.restore("shop --yes").await, 3, "in part, without volume shop_rows");
     assert_eq!(shop.take_imports().done, ["uploads=uploads@6"]);

@@ -274,8 +274,8 @@ impl Executor<'_> {
                 self.issuing.on_acme_event(self.env, self.peers, self.store, event, now)
             }
             Command::CreateVolume { spec } => self.drafter().create_volume(spec, now),
-            Command::RemoveVolume { name, idle_users } => {
-                self.drafter().remove_volume(&name, &idle_users, now)
+            Command::RemoveVolume { name, idle_users, is_move } => {
+                self.drafter().remove_volume(&name, &idle_users, is_move, now)
             }
             Command::Volume(event) => self.volume_reconciler().on_volume_report(event, now),
             Command::TakeVolume { name } => self.volume_reconciler().take_volume(&name, None, now),

@@ -51,6 +51,7 @@ impl Drafter<'_> {
         &mut self,
         name: &str,
         idle_users: &[ServiceId],
+        is_move: bool,
         now: Now,
     ) -> Outcome {
         let key = volumes::key(name);
@@ -76,7 +77,7 @@ impl Drafter<'_> {
         // A replicated volume has a writer term. That record is marked instead of deleted, so that the hosts remove
         // their copies.
         if let Some(term) = term {
-            let removed = [WriterTerm { removed: true, ..term.clone() }];
+            let removed = [WriterTerm { removed: true, moved: is_move, ..term.clone() }];
             return Ok((draft_terms(self.env, self.peers, self.store, &removed, now)?, done()));
         }
         let record = self.draft(key.kind, key.id, None, now)?;

@@ -58,6 +58,9 @@ pub struct WriterTerm {
     /// An operator has removed the volume, with all its copies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub removed: bool,
+    /// The removal has only moved the writer's data out of the cluster, so writes that this data lacks become conflict copies.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub moved: bool,
     /// Set if the term began with a failover. Members before protocol 18 set it only while there is a notification target.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<FailoverLoss>,
@@ -159,6 +162,7 @@ impl WriterTerm {
             joined: before.map(|term| term.joined.clone()).unwrap_or_default(),
             missing: false,
             removed: false,
+            moved: false,
             loss: None,
             earlier_failover: before
                 .and_then(Self::last_failover)
@@ -482,6 +486,7 @@ mod tests {
             joined: [("logs".to_owned(), 7)].into(),
             missing: false,
             removed: false,
+            moved: false,
             earlier_failover: None,
             loss: None,
             generation: 0,

@@ -345,6 +345,7 @@ mod tests {
             joined: BTreeMap::new(),
             missing: false,
             removed: false,
+            moved: false,
             loss: None,
             earlier_failover: None,
             generation: 0,

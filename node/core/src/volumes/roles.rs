@@ -85,6 +85,10 @@ impl RoleInputs {
         // Copies of the data that the first term adopted are removed too.
         let adopted = term.gaps.get(&0).map(|gap| (0, gap.after));
         assignment.volumes[0].history.last_rounds.extend(adopted);
+        assignment.keeps_unique_writes = term.moved && term.writer != self.me;
+        if assignment.keeps_unique_writes {
+            assignment.volumes[0].history = term.history();
+        }
         assignment
     }
 
@@ -151,6 +155,7 @@ fn new_assignment(volume: &str, role: VolumeRole) -> VolumeAssignment {
         copied: false,
         has_several_standbys: false,
         removed: None,
+        keeps_unique_writes: false,
         policy: VolumePolicy::default(),
         older_members: BTreeSet::new(),
         suspects: BTreeSet::new(),

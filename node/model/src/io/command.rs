@@ -156,6 +156,8 @@ pub enum Command {
     RemoveVolume {
         name: String,
         idle_users: Vec<ServiceId>,
+        /// The writer's data is kept elsewhere, and nobody has asked to delete what only other hosts have.
+        is_move: bool,
     },
     /// From the driver: a report about a replicated volume.
     Volume(VolumeEvent),

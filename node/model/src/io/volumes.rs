@@ -59,6 +59,8 @@ pub struct VolumeAssignment {
     pub has_several_standbys: bool,
     /// An operator removed the volume during the term with this epoch.
     pub removed: Option<u64>,
+    /// The removal has moved another host's data out of the cluster. Local writes that this data lacks must not be deleted.
+    pub keeps_unique_writes: bool,
     pub policy: VolumePolicy,
     /// The members that run a protocol before 17.
     pub older_members: BTreeSet<NodeId>,

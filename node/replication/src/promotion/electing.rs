@@ -106,7 +106,7 @@ impl Group {
             // A volume that is used again soon after its removal, or on a host that missed that, must start empty.
             None if inspection.any(|volume| self.is_removed(volume) && !volume.external) => {
                 let goal = format!("the removed volume {} is deleted from this host", self.name());
-                (self.next_removal(inspection), goal)
+                (self.next_removal(inspection, context.me), goal)
             }
             Some(Takeover::Empty) => {
                 let mut local = inspection.volumes.iter().zip(&self.volumes);

@@ -92,6 +92,7 @@ async fn only_a_standby_logs_and_only_if_no_other_needs_its_snapshots() {
             copied: true,
             has_several_standbys,
             removed: None,
+            keeps_unique_writes: false,
             policy: Default::default(),
             older_members: Default::default(),
             suspects: Default::default(),

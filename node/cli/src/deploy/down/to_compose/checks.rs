@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use membership::feature::Feature;
 use shoal_wire::containers::{ListedContainer, Storage};
-use shoal_wire::v1::Volume;
+use shoal_wire::v1::{HostVolumeUsage, Member, Volume};
 
 use super::Destination;
 use super::plan::{Facts, Place, Return, list_directories, list_volumes};
@@ -64,6 +65,10 @@ impl Destination<'_> {
         for next in &returns {
             obstacles.extend(check_place(next));
         }
+        if returns.iter().any(|next| replicated.iter().any(|volume| volume.name == next.volume)) {
+            let members: Vec<Member> = client.get_as("/shoal/v1/members").await?;
+            obstacles.extend(check_absent_hosts(facts.hosts, &members, &self.here));
+        }
         if obstacles.is_empty() { Ok((plan, returns)) } else { Err(refuse(summary, &obstacles)) }
     }
 
@@ -105,6 +110,24 @@ impl Destination<'_> {
         let reason = format!("container {name} uses {}: remove it first", used.volume);
         (!container.labels.is_managed()).then_some(reason)
     }
+}
+
+/// A host that does not respond may have writes of its own. It keeps them only if both it and this node know about moves.
+fn check_absent_hosts(hosts: &[HostVolumeUsage], members: &[Member], here: &Member) -> Vec<String> {
+    let is_older = |member: &Member| {
+        member.protocol_version.is_some_and(|version| version < Feature::SafeDefaults.since())
+    };
+    let is_absent = |member: &&Member| {
+        hosts.iter().any(|host| host.host == member.name && host.usage.is_none())
+    };
+    let describe = |absent: &Member| {
+        let older = [absent, here].into_iter().find(|member| is_older(member))?;
+        Some(format!(
+            "{} does not respond, and would delete the writes that only it has, because {} runs an older shoal. Bring it back first, or remove it with `shoal node rm`",
+            absent.name, older.name
+        ))
+    };
+    members.iter().filter(is_absent).filter_map(describe).collect()
 }
 
 /// Finds the failures that would otherwise come after the services have been removed.

@@ -9,7 +9,6 @@ mod holding;
 mod images;
 mod plan;
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
@@ -45,8 +44,6 @@ struct Destination<'a> {
     compose: Compose<'a>,
     model: Value,
     here: Member,
-    /// The hosts that do not respond.
-    silent: Vec<String>,
 }
 
 pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> Outcome {
@@ -59,9 +56,7 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
     let project = ProjectFlags { project_name: Some(stack.to_owned()), ..ProjectFlags::default() };
     let compose = Compose::find(target, &project, None)?;
     let (model, here) = (compose.read_all_profiles()?, find_node(client).await?);
-    let hosts = read_usage(client, &BTreeSet::new()).await?.into_iter();
-    let silent = hosts.filter(|host| host.usage.is_none()).map(|host| host.host).collect();
-    let destination = Destination { client, stack, compose, model, here, silent };
+    let destination = Destination { client, stack, compose, model, here };
     release::wait_until_free(client, stack, Instant::now() + flags.timeout).await?;
     let after = history::latest_number(&history::read(client, stack).await?);
     let (plan, returns) = destination.plan().await?;
@@ -128,14 +123,6 @@ impl Destination<'_> {
             );
             print_wrapped("", &escape::line(&line))?;
         }
-        for host in &self.silent {
-            print_wrapped(
-                "warning: ",
-                &escape::line(&format!(
-                    "{host} does not respond. When it returns, it deletes its copies, with any writes that only it has"
-                )),
-            )?;
-        }
         let warning = self.describe_hostnames(plan);
         warning.map_or(Ok(()), |warning| print_wrapped("warning: ", &warning))
     }
@@ -175,7 +162,7 @@ impl Destination<'_> {
         self.gather(&holdings).await?;
         let sourced = returns.iter().filter(|next| next.source.is_some());
         let names = sourced.map(|next| next.volume.clone()).collect();
-        FoundVolumes::read(client, "", &names).await?.request_deletion(client).await?;
+        FoundVolumes::read(client, "", &names).await?.remove_moved(client).await?;
         for holding in &holdings {
             Box::pin(self.put_in_place(holding, Instant::now() + flags.timeout)).await?;
         }
