@@ -102,7 +102,7 @@ fn a_path_counts_as_shared_only_while_every_host_sees_the_same_directory() -> Re
     let warning =
         format!("{path} is not shared, so on another host the service would start on other data");
     let holder = usize::from(bed.running_on(&[0], "shop_db").ids().is_empty());
-    expect(&bed, "shoal deploy -y 2>&1 | tail -n 1", 0, &warning)?;
+    expect(&bed, "shoal deploy -y", 1, &warning)?;
     expect(&bed, status, 0, &warning)?;
     expect(&bed, &format!("shoal plan --kill h{holder} --format json"), 0, &warning)?;
 

@@ -274,7 +274,9 @@ async fn plan_services(
         plan.warnings.push(format!("replicas of {name} that stop: {}", other.stops.len()));
     }
     plan.warnings.extend(before.caveats);
-    plan.unshared_paths = texts(&Box::pin(shared_paths::check(api, paths)).await);
+    let verdict = Box::pin(shared_paths::judge(api, paths)).await;
+    plan.refused_paths = texts(&verdict.unshared);
+    plan.unshared_paths = [plan.refused_paths.clone(), texts(&verdict.unconfirmed)].concat();
     plan.warnings.extend_from_slice(&plan.unshared_paths);
     Ok(())
 }

@@ -122,9 +122,18 @@ async fn check_data(
     anonymous::warn_of_unchanged(client, plan).await;
     refuse_all([
         check_deletions(plan),
+        check_host_paths(plan),
         check_losses(losses, may_leave_data),
         anonymous::check_images(client, plan, flags.with_registry_auth).await,
     ])
+}
+
+fn check_host_paths(plan: &Plan) -> Outcome {
+    let paths = &plan.changes.refused_paths;
+    if paths.is_empty() {
+        return Ok(());
+    }
+    Err(refuse("after a failover, services would not find their data", paths))
 }
 
 fn check_deletions(plan: &Plan) -> Outcome {

@@ -108,13 +108,12 @@ async fn a_path_that_is_not_known_to_be_shared_is_reported_until_it_is_per_host_
     let mut project = json!({"name": "shop", "x-shoal": {"host_paths": [path]}, "services": {
         "db": {"image": "db", "volumes": mounts},
     }});
-    let missing = format!("service shop_db: {path} is not shared");
-    expect(&server, "diff", &project, 3, "x-shoal.per_host").await;
-    let output = expect(&server, "deploy -y", &project, 0, "x-shoal.per_host").await;
-    assert!(output.err.lines().last().unwrap().contains(&missing), "{output:#?}");
+    expect(&server, "diff", &project, 3, "create the directory").await;
 
     fs::create_dir(&path).unwrap();
     let unknown = format!("service shop_db: {path} is not known to be shared");
+    let output = expect(&server, "deploy -y", &project, 0, &unknown).await;
+    assert!(output.err.lines().last().unwrap().contains(&unknown), "{output:#?}");
     let before = server.cluster().task("shop_db.1");
     let host = crate::harness::profile(before.node.unwrap()).name;
     let is_reported = async |line: &str| {
@@ -123,7 +122,6 @@ async fn a_path_that_is_not_known_to_be_shared_is_reported_until_it_is_per_host_
             .await
             .contains(&format!("{path} is not"))
     };
-    expect(&server, "deploy -y", &project, 0, &unknown).await;
     assert!(is_reported("status").await && is_reported(&format!("plan --kill {host}")).await);
 
     project["x-shoal"] = json!({"per_host": [path]});

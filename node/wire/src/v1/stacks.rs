@@ -56,6 +56,9 @@ responses! {
         pub warnings: Vec<String>,
         /// Those of the `warnings` that are about host paths which are not known to be shared.
         pub unshared_paths: Vec<String>,
+        /// Those of the `unshared_paths` that are known to differ between hosts, for which `shoal deploy` stops.
+        #[serde(skip_serializing_if = "Vec::is_empty")]
+        pub refused_paths: Vec<String>,
         /// `None` if no service has a local volume, and from a node that does not support bundles.
         #[serde(skip_serializing_if = "Option::is_none")]
         pub room: Option<StackRoom>,

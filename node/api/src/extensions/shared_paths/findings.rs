@@ -54,6 +54,14 @@ impl<'a> Findings<'a> {
         self.groups.len() > 1 && !self.has_different_directories()
     }
 
+    /// Whether some host is known to have another directory than the others, or none that it can write.
+    pub(super) fn is_unshared(&self) -> bool {
+        let is_missing_everywhere = self.groups.is_empty() && self.read_only.is_empty();
+        self.has_different_directories()
+            || !self.read_only.is_empty()
+            || !self.missing.is_empty() && !is_missing_everywhere
+    }
+
     /// Returns `None` if every host is known to see the same writable directory.
     pub(super) fn describe(&self, path: &str) -> Option<String> {
         let (mut problems, mut doubts) = (Vec::new(), Vec::new());
@@ -87,7 +95,7 @@ impl<'a> Findings<'a> {
                 doubts.join("; ")
             ));
         }
-        if self.groups.is_empty() && self.read_only.is_empty() && self.unknown.is_empty() {
+        if !self.is_unshared() {
             return Some(format!(
                 "{path} is not known to be shared: {}. Check that the network share is mounted, and create the directory on it once",
                 problems.join("; ")
@@ -96,7 +104,7 @@ impl<'a> Findings<'a> {
         let failure =
             if self.missing.is_empty() && self.read_only.is_empty() { "" } else { ", or fail" };
         Some(format!(
-            "{path} is not shared, so on another host the service would start on other data{failure}: {}. Use a named volume, or stop the service and move its data to a network share that every host mounts there, or take the path out of x-shoal.host_paths and pin the service to the host that has its data. If each host may have its own files, list the path in x-shoal.per_host, or for docker stack deploy in the label shoal.per-host",
+            "{path} is not shared, so on another host the service would start on other data{failure}: {}. Use a named volume, or stop the service and move its data to a network share that every host mounts there, or take the path out of x-shoal.host_paths and pin the service to the host that has its data, or drain the hosts that lack the share. If each host may have its own files, list the path in x-shoal.per_host, or for docker stack deploy in the label shoal.per-host",
             problems.join("; ")
         ))
     }

@@ -1,4 +1,4 @@
-//! Warns of a service that writes a host's directory, unless all hosts that may run it see the same one.
+//! Reports a service that writes a host's directory, unless all hosts that may run it see the same one.
 //!
 //! The hosts are asked for each status and each plan, and nothing is stored. A host that has joined, or has lost its mount,
 //! therefore shows at once. [`shoal_volumes::host_paths`] explains what they compare.
@@ -52,7 +52,7 @@ impl Requirement {
         paths.into_iter().map(require).collect()
     }
 
-    /// Covers the hosts that have one of the service's tasks, and those that are not drained and satisfy its constraints.
+    /// Covers the hosts that have one of the service's tasks, and the active ones that satisfy its constraints.
     pub(super) fn all_of(spec: &SubmittedSpec, id: ServiceId, snapshot: &Snapshot) -> Vec<Self> {
         let Some(service) = snapshot.services.get(&id) else { return Vec::new() };
         let Some(desired) = service.desired.as_ref() else { return Vec::new() };
@@ -65,7 +65,7 @@ impl Requirement {
             let is_suited = member.host.as_ref().is_none_or(|host| {
                 desired.request.constraints.iter().all(|constraint| constraint.holds(host))
             });
-            let is_open = is_suited && member.availability != Availability::Drain;
+            let is_open = is_suited && member.availability == Availability::Active;
             member.belongs && (is_open || holders.contains(id))
         });
         Self::all_on(spec, &members.map(|(id, member)| (*id, member.name.clone())).collect_map())
@@ -116,8 +116,21 @@ pub(super) async fn of_moves(api: &Api, plan: &WhatIfPlan) -> Vec<String> {
 }
 
 /// Returns a warning for each requirement that is not known to be met.
-pub(super) async fn check(api: &Api, mut requirements: Vec<Requirement>) -> Vec<Problem> {
-    let mut warnings = Vec::new();
+async fn check(api: &Api, requirements: Vec<Requirement>) -> Vec<Problem> {
+    let Verdict { unshared, unconfirmed } = judge(api, requirements).await;
+    unshared.into_iter().chain(unconfirmed).collect()
+}
+
+#[derive(Default)]
+pub(super) struct Verdict {
+    /// The paths that are known not to be shared.
+    pub(super) unshared: Vec<Problem>,
+    /// The paths about which some host could not tell.
+    pub(super) unconfirmed: Vec<Problem>,
+}
+
+pub(super) async fn judge(api: &Api, mut requirements: Vec<Requirement>) -> Verdict {
+    let mut verdict = Verdict::default();
     for attempt in 1..=MAX_ATTEMPTS {
         if requirements.is_empty() {
             break;
@@ -136,12 +149,17 @@ pub(super) async fn check(api: &Api, mut requirements: Vec<Requirement>) -> Vec<
             let is_repeated = findings.is_inconclusive() && attempt < MAX_ATTEMPTS;
             if !is_repeated {
                 let problem = |text| Problem::of_service(ProblemKind::Storage, service, text);
-                warnings.extend(findings.describe(path).map(problem));
+                let list = if findings.is_unshared() {
+                    &mut verdict.unshared
+                } else {
+                    &mut verdict.unconfirmed
+                };
+                list.extend(findings.describe(path).map(problem));
             }
             is_repeated
         });
     }
-    warnings
+    verdict
 }
 
 /// Asks each host only for the paths that it needs, because a lookup can trigger an automount.
