@@ -4,6 +4,7 @@
 //! neither a restart nor a difference in `shoal diff`.
 
 use serde_json::{Value, json};
+use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::template_id;
 
 use crate::Service;
@@ -23,6 +24,8 @@ enum Part {
     Field(String),
     /// The mount with this target.
     Mount(String),
+    /// The owner and the mode of a secret or config. It has the `File` of the reference without them.
+    Permissions(Value),
 }
 
 impl Addition {
@@ -41,6 +44,12 @@ impl Addition {
         spec.pointer(&self.pointer()).is_some_and(|parent| match &self.part {
             Part::Field(name) => !parent[name].is_null(),
             Part::Mount(target) => items(parent).any(|mount| mount["Target"] == *target),
+            Part::Permissions(earlier) => !items(parent).any(|reference| {
+                is_same_file(&reference["File"], earlier)
+                    && ["UID", "GID", "Mode"]
+                        .iter()
+                        .all(|key| reference["File"][key] == earlier[key])
+            }),
         })
     }
 
@@ -50,9 +59,23 @@ impl Addition {
             (Some(Value::Array(mounts)), Part::Mount(target)) => {
                 mounts.retain(|mount| mount["Target"] != *target)
             }
+            (Some(Value::Array(references)), Part::Permissions(earlier)) => {
+                let files = references.iter_mut().map(|reference| &mut reference["File"]);
+                for file in files.filter(|file| file["Name"] == earlier["Name"]) {
+                    file.clone_from(earlier);
+                }
+            }
             _ => {}
         }
     }
+}
+
+/// `docker stack deploy` may spell out the default directory of a target.
+fn is_same_file(one: &Value, other: &Value) -> bool {
+    let [one, other] = [one, other].map(|file| {
+        text(&file["Name"]).trim_start_matches("/run/secrets/").trim_start_matches('/')
+    });
+    one == other
 }
 
 impl Service {
@@ -76,6 +99,15 @@ impl Service {
         let mount = json!({"Type": "tmpfs", "Target": target, "ReadOnly": true, "TmpfsOptions": {"Mode": 0o755}});
         push(field(&mut self.spec, parent), mount);
         self.additions.push(Addition { parent, part: Part::Mount(target.to_owned()), note: None });
+    }
+
+    /// Records the `File` that a reference has if it lacks the owner and the mode of the project's file.
+    pub(crate) fn note_earlier_file(&mut self, kind: AssetKind, earlier: Value) {
+        let parent = match kind {
+            AssetKind::Secret => "TaskTemplate.ContainerSpec.Secrets",
+            AssetKind::Config => "TaskTemplate.ContainerSpec.Configs",
+        };
+        self.additions.push(Addition { parent, part: Part::Permissions(earlier), note: None });
     }
 
     pub(crate) fn has_added(&self, parent: &str, name: &str) -> bool {

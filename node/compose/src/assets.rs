@@ -5,7 +5,7 @@ use shoal_model::spec::files::{AssetKind, RedactedBytes};
 
 use crate::json::{items, push, remove_nulls, text};
 use crate::translator::Translator;
-use crate::{Asset, ProjectFile, Service};
+use crate::{Asset, Permissions, ProjectFile, Service};
 
 /// The fields of a container spec: the list of references, and the name and the id in a reference.
 pub(crate) fn reference_fields(kind: AssetKind) -> [&'static str; 3] {
@@ -18,6 +18,21 @@ pub(crate) fn reference_fields(kind: AssetKind) -> [&'static str; 3] {
 /// Reads a file mode, which is a number or an octal string.
 pub(crate) fn parse_mode(mode: &Value) -> Option<u64> {
     mode.as_u64().or_else(|| u64::from_str_radix(text(mode), 8).ok())
+}
+
+/// What Swarm gives a secret or config by default.
+const SWARM_PERMISSIONS: Permissions = Permissions { uid: 0, gid: 0, mode: 0o444 };
+
+impl Permissions {
+    /// The permissions of a read-only copy. If everyone can read the file, its owner and the others' write bits change nothing, but
+    /// differ between checkouts, which would restart the service.
+    fn of_copy(self) -> Self {
+        if self.mode & 0o044 == 0o044 {
+            Self { mode: self.mode & 0o755, ..SWARM_PERMISSIONS }
+        } else {
+            Self { mode: self.mode & 0o777, ..self }
+        }
+    }
 }
 
 /// A secret cannot be empty, but its template can expand to nothing.
@@ -38,27 +53,22 @@ impl Translator<'_> {
                         Err(reason) => refusals.push(format!("{section}: {key}: {reason}")),
                     }
                 }
-                if reference["mode"].is_null() && self.has_special_mode(definition) {
-                    service.notes.push(format!(
-                        "{} {key} gets the mode 0444, not that of its file; `mode` changes that",
-                        kind.name()
-                    ));
-                }
                 let mut target = reference["target"].as_str().unwrap_or(key);
                 if kind == AssetKind::Secret {
                     target = target.strip_prefix("/run/secrets/").unwrap_or(target);
                 }
-                add_reference(service, kind, &name, target, reference);
+                let permissions = [self.permissions_of(definition), SWARM_PERMISSIONS];
+                add_reference(service, kind, &name, target, reference, permissions);
             }
         }
         refusals
     }
 
-    /// Whether the file of a secret or config is private or executable. Compose mounts the file itself, with its mode.
-    fn has_special_mode(&self, definition: &Value) -> bool {
+    /// Compose mounts the file of a secret or config itself, with its owner and mode.
+    fn permissions_of(&self, definition: &Value) -> Permissions {
         let files =
             definition["file"].as_str().and_then(|path| self.environment.read_files(path).ok());
-        files.iter().flatten().any(|file| file.mode & 0o104 != 0o004)
+        files.iter().flatten().next().map_or(SWARM_PERMISSIONS, |file| file.permissions.of_copy())
     }
 
     fn read_content(
@@ -106,11 +116,8 @@ impl Translator<'_> {
         let stem = format!("{}_{file_name}", self.stack.name)
             .replace(|letter: char| !letter.is_ascii_alphanumeric() && !"._".contains(letter), "-");
         let name = format!("{stem:.48}-{hash:08x}");
-        // Only the executable bit is kept, because the others differ between checkouts.
-        if file.mode & 0o004 == 0 {
-            service.notes.push(format!("every user in the container can read {target}; to restrict it, list it under `secrets` with a uid and a mode"));
-        }
-        let mode = if file.mode & 0o100 != 0 { 0o555 } else { 0o444 };
+        let mode = if file.permissions.mode & 0o100 != 0 { 0o555 } else { 0o444 };
+        let permissions = [file.permissions.of_copy(), Permissions { mode, ..SWARM_PERMISSIONS }];
         if !self.has_asset(AssetKind::Secret, &name) {
             let (definition, content) = if file.content.bytes().is_empty() {
                 (json!({"template_driver": "golang"}), RedactedBytes::new(EMPTY_TEMPLATE))
@@ -119,7 +126,7 @@ impl Translator<'_> {
             };
             self.add_asset(AssetKind::Secret, &name, &definition, Some(content));
         }
-        add_reference(service, AssetKind::Secret, &name, target, &json!({"mode": mode}));
+        add_reference(service, AssetKind::Secret, &name, target, &Value::Null, permissions);
     }
 
     fn has_asset(&self, kind: AssetKind, name: &str) -> bool {
@@ -141,20 +148,27 @@ impl Translator<'_> {
     }
 }
 
+/// The `options` override the permissions. The second of those is what the file has in a service of an earlier release.
 fn add_reference(
     service: &mut Service,
     kind: AssetKind,
     name: &str,
     target: &str,
     options: &Value,
+    permissions: [Permissions; 2],
 ) {
     let [list, name_field, _] = reference_fields(kind);
-    let file = json!({
-        "Name": target,
-        "UID": options["uid"].as_str().unwrap_or("0"),
-        "GID": options["gid"].as_str().unwrap_or("0"),
-        "Mode": parse_mode(&options["mode"]).unwrap_or(0o444),
+    let [file, earlier] = permissions.map(|Permissions { uid, gid, mode }| {
+        json!({
+            "Name": target,
+            "UID": options["uid"].as_str().map_or_else(|| uid.to_string(), str::to_owned),
+            "GID": options["gid"].as_str().map_or_else(|| gid.to_string(), str::to_owned),
+            "Mode": parse_mode(&options["mode"]).unwrap_or(mode.into()),
+        })
     });
+    if file != earlier {
+        service.note_earlier_file(kind, earlier);
+    }
     let references = &mut service.container()[list];
     push(references, json!({"File": file, name_field: name}));
     if let Value::Array(references) = references {

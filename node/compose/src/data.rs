@@ -38,7 +38,7 @@ pub fn is_remote_device(device: &str) -> bool {
 }
 
 /// The constraint that allows only one host, if there is one.
-pub(crate) fn pin_constraint(spec: &SubmittedSpec) -> Option<&str> {
+pub fn pin_constraint(spec: &SubmittedSpec) -> Option<&str> {
     let mut constraints = spec.task_template.placement.constraints.iter().map(String::as_str);
     constraints.find(|constraint| is_pin(constraint))
 }

@@ -89,7 +89,7 @@ pub struct Service {
     pub is_built: bool,
     /// Its `build` section without the tags, or null.
     pub build: Value,
-    pub always_pulls: bool,
+    pub pull_policy: PullPolicy,
     /// The file accepts that a restart deletes its anonymous volumes.
     pub discards_anonymous_volumes: bool,
     /// The paths of the files that it mounts without `:ro`, and gets as read-only copies.
@@ -106,6 +106,15 @@ pub struct Service {
     pub advice: Option<&'static str>,
     /// The parts of the spec that [`Self::align_with`] may postpone.
     pub additions: Vec<Addition>,
+}
+
+/// When the registry is asked for an image that is not built.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PullPolicy {
+    Always,
+    #[default]
+    IfMissing,
+    Never,
 }
 
 #[derive(Clone, Debug)]
@@ -131,10 +140,17 @@ pub struct ProjectFile {
     /// Relative to the directory that was read, with a leading slash. Empty if a single file was read.
     pub path: String,
     pub content: RedactedBytes,
-    /// The permission bits.
-    pub mode: u32,
+    pub permissions: Permissions,
     /// It is a symbolic link to another file of the directory, and has that file's content.
     pub is_link: bool,
+}
+
+/// The owner, the group and the permission bits of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Permissions {
+    pub uid: u32,
+    pub gid: u32,
+    pub mode: u32,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

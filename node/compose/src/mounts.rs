@@ -275,9 +275,7 @@ impl Translator<'_> {
         if files.iter().any(|file| !file.path.is_empty()) {
             service.add_empty_directory(target);
         }
-        service.notes.push(format!(
-            "{target} is a copy that belongs to root, and changes only with a deploy"
-        ));
+        service.notes.push(format!("{target} is a copy, and changes only with a deploy"));
         for file in files {
             let [from, to] =
                 [origin, target].map(|base| format!("{}{}", base.trim_end_matches('/'), file.path));

@@ -7,7 +7,9 @@ use shoal_model::spec::{bundle, volume_policy};
 
 use crate::json::{entries, field, items, push, scalar, text};
 use crate::translator::Translator;
-use crate::{CONTAINER_NAME_LABEL, Service, container, domains, keys, member_groups, ports};
+use crate::{
+    CONTAINER_NAME_LABEL, PullPolicy, Service, container, domains, keys, member_groups, ports,
+};
 
 impl Service {
     pub fn fields(&self) -> SubmittedSpec {
@@ -77,7 +79,11 @@ impl Translator<'_> {
             "EndpointSpec": {},
         });
         spec["Labels"]["com.docker.stack.image"] = json!(image);
-        let policy = text(&source["pull_policy"]);
+        let pull_policy = match text(&source["pull_policy"]) {
+            "" | "missing" | "if_not_present" => PullPolicy::IfMissing,
+            "never" | "build" => PullPolicy::Never,
+            _ => PullPolicy::Always,
+        };
         let anonymous = &self.project["x-shoal"]["anonymous_volumes"];
         let mut service = Service {
             key: key.to_owned(),
@@ -85,7 +91,7 @@ impl Translator<'_> {
             spec,
             is_built: !source["build"].is_null(),
             build: without_tags(&source["build"]),
-            always_pulls: !matches!(policy, "" | "missing" | "if_not_present" | "never" | "build"),
+            pull_policy,
             discards_anonymous_volumes: anonymous == "discard" || anonymous[key] == "discard",
             ..Service::default()
         };

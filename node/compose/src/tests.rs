@@ -6,6 +6,7 @@ mod directories;
 mod domains;
 mod hardware;
 mod member_groups;
+mod permissions;
 mod published_files;
 
 use serde_json::{Value, json};
@@ -15,7 +16,7 @@ use shoal_model::spec::{is_equivalent, template, template_id, with_replicas};
 
 use crate::data::{pinned_host, redefined_volume};
 use crate::writers::contested_volumes;
-use crate::{Environment, ProjectFile, Stack, VolumeScope, translate};
+use crate::{Environment, Permissions, ProjectFile, Service, Stack, VolumeScope, translate};
 
 struct Machine {
     host: Option<&'static str>,
@@ -38,12 +39,20 @@ impl Environment for Machine {
             path: path.to_owned(),
             content: RedactedBytes::new(if path.ends_with(".py") { "" } else { "text" }.as_bytes()),
             is_link: false,
-            mode: if path.ends_with(".sh") { 0o755 } else { 0o644 },
+            permissions: Permissions {
+                uid: 1000,
+                gid: 100,
+                mode: if path.ends_with(".sh") { 0o775 } else { 0o664 },
+            },
         };
         match path {
             "/src/shop/init" => Ok(vec![file("/a.sh"), file("/b.sql")]),
             "/src/shop/module" => Ok(vec![file("/__init__.py")]),
             "/src/shop/app.conf" | "/src/shop/acme.json" => Ok(vec![file("")]),
+            "/src/shop/tls.key" => {
+                let permissions = Permissions { uid: 70, gid: 71, mode: 0o640 };
+                Ok(vec![ProjectFile { permissions, ..file("") }])
+            }
             "/src/shop/empty" => {
                 Ok(vec![ProjectFile { content: RedactedBytes::new(&[][..]), ..file("") }])
             }
@@ -303,7 +312,7 @@ fn read_only_project_files_are_copied() {
     let files = fields.container().secrets.iter().flat_map(|secret| &secret.file);
     assert_eq!(
         Vec::from_iter(files.map(|file| (file.name.as_str(), file.mode))),
-        [("/mnt/a.sh", Some(0o555)), ("/mnt/b.sql", Some(0o444))]
+        [("/mnt/a.sh", Some(0o755)), ("/mnt/b.sql", Some(0o644))]
     );
     assert_eq!(stack.assets.len(), 2);
     let [mount] = &fields.container().mounts[..] else { panic!("{fields:?}") };

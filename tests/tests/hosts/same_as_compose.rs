@@ -19,18 +19,6 @@ const INSPECTED: &str = "/Config/Tty /Config/OpenStdin /Config/Labels/team /Conf
     /Config/Healthcheck /HostConfig/NanoCpus /HostConfig/PidsLimit /HostConfig/Memory /HostConfig/MemorySwap \
     /HostConfig/MemoryReservation /HostConfig/MemorySwappiness /HostConfig/OomScoreAdj";
 
-/// The known differences: a service, the beginning of a line of its report, and the text with which the plan announces it.
-const DIFFERENCES: [(&str, &str, &str); 8] = [
-    ("files", "/case/sites/shop.conf mode", "/case/sites is a copy"),
-    ("files", "/case/sites/bin/run mode", "/case/sites is a copy"),
-    ("files", "/case/single mode", "/case/single is a copy"),
-    ("files", "/case/key mode", "secret key gets the mode 0444"),
-    ("files", "/case/page mode", "config page gets the mode 0444"),
-    ("copies", "/case/modules/empty mode", "/case/modules is a copy"),
-    ("copies", "/case/modules/file mode", "/case/modules is a copy"),
-    ("copies", "/case/modules/link mode", "/case/modules is a copy"),
-];
-
 /// The settings of a service, its exit code, and the plan's text if only shoal restarts it.
 fn exits() -> Vec<(Value, u8, Option<&'static str>)> {
     let mut cases = vec![
@@ -117,6 +105,7 @@ fn write_project(directory: &Path) -> Result<()> {
         fs::write(&path, text)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(mode))?;
     }
+    std::os::unix::fs::chown(directory.join("key"), Some(7), Some(8))?;
     Ok(symlink("file", directory.join("modules/link"))?)
 }
 
@@ -210,27 +199,16 @@ impl<'a> Side<'a> {
     }
 }
 
-fn compare_reports(compose: &Side<'_>, shoal: &Side<'_>, plan: &str) -> Result<()> {
-    let (mut unknown, mut seen) = (Vec::new(), BTreeSet::new());
+fn compare_reports(compose: &Side<'_>, shoal: &Side<'_>) -> Result<()> {
+    let mut differences = Vec::new();
     for service in ["process", "files", "copies", "web", "hidden", "db", "app"] {
         let (expected, found) = (compose.report(service)?, shoal.report(service)?);
         for line in expected.symmetric_difference(&found) {
             let side = if found.contains(line) { shoal.name } else { compose.name };
-            match DIFFERENCES
-                .iter()
-                .find(|(name, start, _)| *name == service && line.starts_with(start))
-            {
-                Some(known) => _ = seen.insert(known),
-                None => unknown.push(format!("{service}, only in {side}: {line}")),
-            }
+            differences.push(format!("{service}, only in {side}: {line}"));
         }
     }
-    ensure!(unknown.is_empty(), "{}", unknown.join("\n"));
-    for known @ (_, _, note) in &DIFFERENCES {
-        ensure!(seen.contains(known), "this is no longer a difference: {known:?}");
-        ensure!(plan.contains(note), "the plan does not say '{note}': {plan}");
-    }
-    Ok(())
+    require(differences.is_empty(), differences.join("\n"))
 }
 
 fn compare_restarts(compose: &Side<'_>, shoal: &Side<'_>, plan: &str) -> Result<()> {
@@ -283,7 +261,7 @@ fn a_project_means_the_same_as_under_compose() -> Result<()> {
     shoal.run("shoal diff --no-build")?;
     compose.run("compose up -d")?;
 
-    compare_reports(&compose, &shoal, &plan)?;
+    compare_reports(&compose, &shoal)?;
     compare_restarts(&compose, &shoal, &plan)?;
     for (side, stop) in
         [(&compose, "compose stop app"), (&shoal, "shoal service scale -d stack_app=0")]

@@ -3,13 +3,14 @@
 //!
 //! A registry that knows the name wins, as in Swarm. Otherwise the name resolves to this host's image or, failing that,
 //! to the members' image if they all agree. A pulled image is only a copy and may be outdated, so it is used only if
-//! its registry reports that the name does not exist.
+//! its registry reports that the name does not exist. With the parameter `offline`, which `shoal deploy` sets for
+//! `pull_policy: never`, no registry is asked.
 
 use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, Request};
+use axum::extract::{FromRequestParts, Path, Request};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
@@ -21,6 +22,7 @@ use shoal_model::access::role::Role;
 use crate::docker_api::{local_images, passthrough, user_images};
 use crate::engine::OPTIONAL_TIMEOUT;
 use crate::error::ApiError;
+use crate::requests::filters::Params;
 use crate::requests::registry_auth;
 use crate::state::{Api, read_body, read_json};
 
@@ -32,9 +34,12 @@ const MEDIA_TYPE: &str = "application/vnd.docker.distribution.manifest.v2+json";
 pub(crate) async fn inspect(
     api: Api,
     Path(path): Path<String>,
-    mut request: Request,
+    request: Request,
 ) -> Result<Response, ApiError> {
     let name = path.strip_suffix("/json").filter(|name| is_valid_name(name));
+    let (mut head, body) = request.into_parts();
+    let is_offline = Params::from_request_parts(&mut head, &()).await?.flag("offline");
+    let mut request = Request::from_parts(head, body);
     let mut may_use_hosts = api.caller.is_admin();
     if !may_use_hosts {
         let name = name.unwrap_or_default();
@@ -44,6 +49,7 @@ pub(crate) async fn inspect(
             && namespaces.any(|namespace| namespace.owns_image(local_images::repository(name)));
     }
     Ok(match name.filter(|_| may_use_hosts) {
+        name if is_offline && api.engine.exists() => Box::pin(resolve_offline(&api, name)).await?,
         Some(name) => resolve(&api, name, request).await,
         None => Box::pin(ask_registry(&api, name.unwrap_or_default(), request)).await,
     })
@@ -101,6 +107,22 @@ pub(super) async fn ask_registry(api: &Api, name: &str, request: Request) -> Res
         }
     }
     Response::from_parts(head, Body::from(body))
+}
+
+/// Resolves a name from the hosts' images only. It is `None` if the caller may not use those.
+async fn resolve_offline(api: &Api, name: Option<&str>) -> Result<Response, ApiError> {
+    let missing = || {
+        let text =
+            "no host has an image of this name that you may use, and `pull_policy` forbids a pull";
+        ApiError::new(StatusCode::NOT_FOUND, text)
+    };
+    let name = name.ok_or_else(missing)?;
+    let local = api.engine.find(&format!("/images/{name}/json")).await;
+    let local = local.map_err(|error| passthrough::to_api_error(&error))?;
+    match local.as_ref().and_then(describe) {
+        Some(body) => Ok(Json(body).into_response()),
+        None => resolve_from_peers(api, name).await.ok_or_else(missing),
+    }
 }
 
 /// Resolves a name with `request` at its registry, or else from the hosts' images.

@@ -1,13 +1,13 @@
 //! Provides the files, variables and volumes that a translation asks for.
 
-use std::collections::BTreeMap;
-use std::os::unix::fs::PermissionsExt;
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use shoal_compose::{Environment, ProjectFile, Stack, VolumeScope, data};
+use shoal_compose::{Environment, Permissions, ProjectFile, Stack, VolumeScope, data};
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 use shoal_model::units::format_size;
 use shoal_wire::containers::ListedContainer;
@@ -15,7 +15,7 @@ use shoal_wire::v1;
 
 use super::compose::Compose;
 use super::{ProjectFlags, images};
-use crate::client::docker::VolumeList;
+use crate::client::docker::{self, VolumeList};
 use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::Failure;
 
@@ -34,6 +34,18 @@ pub(super) async fn list_volumes(client: &Client) -> Result<Option<VolumeList>, 
         Err(ClientError::Refused { reason: Refusal::NotImplemented, .. }) => Ok(None),
         response => response,
     }
+}
+
+fn is_shared(volume: &docker::Volume) -> bool {
+    volume.driver != "local"
+        || volume.options.get("device").is_some_and(|device| data::is_remote_device(device))
+        || volume.labels.get("shoal.shared").is_some_and(|value| value == "true")
+}
+
+/// The names of the volumes whose data is on a storage server.
+pub(crate) async fn list_shared_volumes(client: &Client) -> Result<BTreeSet<String>, ClientError> {
+    let volumes = list_volumes(client).await?.unwrap_or_default().volumes;
+    Ok(volumes.into_iter().filter(is_shared).map(|volume| volume.name).collect())
 }
 
 /// Lists the containers of the node's engine. There are none if the node runs plain processes.
@@ -114,11 +126,7 @@ impl<'a> LocalEnvironment<'a> {
         let node = find_node(client).await?.name;
         let mut volumes = BTreeMap::new();
         for volume in list_volumes(client).await?.unwrap_or_default().volumes {
-            let is_remote =
-                data::is_remote_device(volume.options.get("device").map_or("", String::as_str));
-            let is_shared = volume.driver != "local"
-                || is_remote
-                || volume.labels.get("shoal.shared").is_some_and(|value| value == "true");
+            let is_shared = is_shared(&volume);
             volumes.insert(
                 volume.name,
                 if is_shared { VolumeScope::Shared } else { VolumeScope::Local(node.clone()) },
@@ -151,6 +159,12 @@ impl Environment for LocalEnvironment<'_> {
         let mut files = Vec::new();
         collect(Path::new(path), Path::new(path), "", &mut files)
             .map_err(|error| format!("{path}: {error}"))?;
+        // Git stores only the executable bit. The others come from the umask of whoever deploys.
+        if self.compose.checkout_root().is_some() {
+            for ProjectFile { permissions, .. } in &mut files {
+                permissions.mode = if permissions.mode & 0o100 != 0 { 0o755 } else { 0o644 };
+            }
+        }
         files.sort_by(|one, other| one.path.cmp(&other.path));
         Ok(files)
     }
@@ -188,6 +202,20 @@ fn is_internal_link(root: &Path, link: &Path) -> io::Result<bool> {
     Ok(is_copied && target.is_file() && fs::read_link(link)?.is_relative())
 }
 
+fn permissions_of(metadata: &fs::Metadata) -> Permissions {
+    Permissions { uid: metadata.uid(), gid: metadata.gid(), mode: metadata.mode() }
+}
+
+/// The directories of a copy are open to everyone, so a file in a private directory has to keep others out by itself.
+fn behind(directory: Permissions, file: Permissions) -> Permissions {
+    if directory.mode & 0o001 != 0 {
+        return file;
+    }
+    let allowed = if directory.mode & 0o010 != 0 { 0o770 } else { 0o700 };
+    let is_public = file.mode & 0o004 != 0;
+    Permissions { mode: file.mode & allowed, ..if is_public { directory } else { file } }
+}
+
 fn collect(
     root: &Path,
     path: &Path,
@@ -203,7 +231,8 @@ fn collect(
     }
     let metadata = fs::metadata(path)?;
     if metadata.is_dir() {
-        return fs::read_dir(path)?.try_for_each(|entry| {
+        let first = files.len();
+        fs::read_dir(path)?.try_for_each(|entry| {
             let entry = entry?;
             let name = entry
                 .file_name()
@@ -214,7 +243,11 @@ fn collect(
                 return Ok(());
             }
             collect(root, &entry.path(), &format!("{relative}/{name}"), files)
-        });
+        })?;
+        for file in &mut files[first..] {
+            file.permissions = behind(permissions_of(&metadata), file.permissions);
+        }
+        return Ok(());
     }
     let (name, limit) =
         (relative.strip_prefix('/').unwrap_or("it"), AssetKind::Config.limit() as u64);
@@ -232,7 +265,7 @@ fn collect(
     files.push(ProjectFile {
         path: relative.to_owned(),
         content: RedactedBytes::new(fs::read(path)?),
-        mode: metadata.permissions().mode(),
+        permissions: permissions_of(&metadata),
         is_link,
     });
     Ok(())
@@ -241,6 +274,22 @@ fn collect(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_in_a_private_directory_is_private() {
+        use std::os::unix::fs::PermissionsExt;
+
+        let root = tempfile::tempdir().unwrap();
+        let key = root.path().join("key");
+        fs::write(&key, "text").unwrap();
+        fs::set_permissions(&key, fs::Permissions::from_mode(0o644)).unwrap();
+        for (directory, expected) in [(0o755, 0o644), (0o750, 0o640), (0o700, 0o600)] {
+            fs::set_permissions(&root, fs::Permissions::from_mode(directory)).unwrap();
+            let mut files = Vec::new();
+            collect(root.path(), root.path(), "", &mut files).unwrap();
+            assert_eq!(files[0].permissions.mode & 0o777, expected, "{directory:o}");
+        }
+    }
 
     #[test]
     fn only_links_within_the_directory_are_copied() {

@@ -1,14 +1,14 @@
 //! Pins each service's image to a digest, so that all hosts run the same one.
 //!
-//! As with `docker compose up`, a tag that is already running is not resolved again. A deploy therefore does not upgrade a
-//! database by accident.
+//! As with `docker compose up`, a tag that is already running is not resolved again, and the host's own image comes before the
+//! registry's. A deploy therefore neither upgrades a database by accident, nor runs a stranger's image of the same name.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::future::join_all;
 use hyper::Method;
 use serde_json::{Value, json};
-use shoal_compose::{Service, set_image};
+use shoal_compose::{PullPolicy, Service, set_image};
 use shoal_model::images::tags::local_tag;
 use shoal_model::images::{ImageDigest, registry_of};
 use shoal_model::spec::schema::SubmittedSpec;
@@ -64,7 +64,7 @@ impl PinnedImage {
         tag: &str,
         with_registry_auth: bool,
     ) -> Result<Self, Failure> {
-        let found = Self::look_up(client, tag, with_registry_auth).await;
+        let found = Self::look_up(client, tag, PullPolicy::Always, with_registry_auth).await;
         found.map_err(|reason| {
             let advice = choose_advice(&reason);
             Failure::failed(format!(
@@ -73,10 +73,41 @@ impl PinnedImage {
         })
     }
 
-    async fn look_up(client: &Client, tag: &str, with_registry_auth: bool) -> Result<Self, String> {
+    /// Finds the image that Compose would run on the node's host. `local` is the result of inspecting the tag there.
+    async fn choose(
+        client: &Client,
+        tag: &str,
+        policy: PullPolicy,
+        local: Option<&Image>,
+        with_registry_auth: bool,
+    ) -> Result<Self, String> {
+        let Some(local) = local else {
+            return Self::look_up(client, tag, policy, with_registry_auth).await;
+        };
+        let own = Self::from_inspected(tag, local);
+        if policy == PullPolicy::Never || local.repo_digests.is_empty() {
+            return Ok(own);
+        }
+        // The host has one platform of a pulled image. Without the registry's list, the service stays on hosts of that platform.
+        let digest = own.reference.rsplit('@').next().unwrap_or_default();
+        match Self::look_up(client, &own.reference, policy, with_registry_auth).await {
+            Ok(listed) if listed.reference.ends_with(digest) => {
+                Ok(Self { platforms: listed.platforms, ..own })
+            }
+            _ => Ok(own),
+        }
+    }
+
+    async fn look_up(
+        client: &Client,
+        tag: &str,
+        policy: PullPolicy,
+        with_registry_auth: bool,
+    ) -> Result<Self, String> {
         let auth = if with_registry_auth { registry::credentials(tag) } else { Ok(None) };
         let auth = auth.map_err(|failure| failure.to_string())?;
-        let path = format!("/distribution/{}/json", encode(tag));
+        let query = if policy == PullPolicy::Never { "?offline=1" } else { "" };
+        let path = format!("/distribution/{}/json{query}", encode(tag));
         match client.send_with_registry_auth(Method::GET, &path, None, auth.as_deref()).await {
             Ok(found) => {
                 let Distribution { descriptor, platforms } = parse(&found);
@@ -165,10 +196,13 @@ async fn build_and_pin(
     let built = project.stack.services.iter().filter(|service| service.is_built);
     let built = BTreeSet::from_iter(built.map(image_of));
     builds.run(project)?;
+    let is_inspected = |tag: &&String| flags.no_build || !built.contains(*tag);
+    let inspected = tags.iter().filter(is_inspected).cloned();
+    let local = look_up_each(inspected, async |tag: &str| find_local(client, tag).await).await;
     let mut unresolved = Vec::new();
     for (service, tag) in project.stack.services.iter_mut().zip(&tags) {
         let stored = project.cluster.spec_of(&service.name);
-        let is_refreshed = flags.pull || service.always_pulls;
+        let is_refreshed = flags.pull || service.pull_policy == PullPolicy::Always;
         if !is_refreshed {
             service.keep_auxiliary_images(stored);
         }
@@ -177,13 +211,25 @@ async fn build_and_pin(
         if service.is_built && !flags.no_build {
             continue;
         }
+        let found = local.get(tag).and_then(|found| found.as_ref().ok()?.as_ref());
+        let is_resolved_again = match service.pull_policy {
+            // The host's tag is the only source of a new version.
+            PullPolicy::Never if let Some(found) = found => {
+                !is_pinned_to(&SubmittedSpec::of(stored).container().image, found)
+            }
+            _ => is_refreshed || service.is_built,
+        };
         if tag.contains('@') {
             service.keep_image(stored);
-        } else if is_refreshed || service.is_built || !service.keep_image(stored) {
-            unresolved.push((service, tag));
+        } else if is_resolved_again || !service.keep_image(stored) {
+            let policy = match service.pull_policy {
+                PullPolicy::IfMissing if flags.pull => PullPolicy::Always,
+                policy => policy,
+            };
+            unresolved.push(Unresolved { service, tag, policy });
         }
     }
-    resolve_all(client, unresolved, flags.with_registry_auth).await?;
+    resolve_all(client, unresolved, &local, flags.with_registry_auth).await?;
     for (tag, build) in &mut builds.images {
         match &builds.builder {
             Builder::Local { engine, .. } => {
@@ -192,33 +238,74 @@ async fn build_and_pin(
             builder => pin_build(client, builder, project, tag, build).await?,
         }
     }
-    // This is only advice. A deployer may not inspect images, and the node's host need not have them.
-    let pulled = tags.iter().filter(|tag| !built.contains(*tag)).cloned();
-    let local = look_up_each(pulled, async |tag: &str| inspect(client, tag).await).await;
     for (service, tag) in project.stack.services.iter().zip(&tags) {
-        if let Some(Ok(local)) = local.get(tag) {
+        if let Some(Ok(Some(local))) = local.get(tag) {
             compare_with_local_image(service, tag, local);
         }
     }
     Ok(())
 }
 
+/// The images of the node's host, by tag.
+type LocalImages = BTreeMap<String, Result<Option<Image>, String>>;
+
+/// A deployer may not inspect images, and a node that runs plain processes has none.
+async fn find_local(client: &Client, tag: &str) -> Result<Option<Image>, String> {
+    match inspect(client, tag).await {
+        Ok(found) => Ok(Some(found)),
+        Err(ClientError::Refused {
+            reason: Refusal::NotFound | Refusal::Forbidden { .. } | Refusal::NotImplemented,
+            ..
+        }) => Ok(None),
+        Err(error) => Err(format!("it is unknown whether the node's host has it: {error}")),
+    }
+}
+
+struct Unresolved<'a> {
+    service: &'a mut Service,
+    tag: &'a String,
+    policy: PullPolicy,
+}
+
+/// Compose does not use an image that is for another platform than the service names.
+fn has_platform_of(service: &Service, image: &Image) -> bool {
+    let spec = service.fields();
+    let wanted = spec.task_template.placement.platforms.first();
+    wanted.is_none_or(|wanted| wanted.architecture == image.architecture)
+}
+
 async fn resolve_all(
     client: &Client,
-    services: Vec<(&mut Service, &String)>,
+    services: Vec<Unresolved<'_>>,
+    local: &LocalImages,
     with_registry_auth: bool,
 ) -> Outcome {
-    let tags = Vec::from_iter(services.iter().map(|(_, tag)| (*tag).clone()));
-    let look_up = async |tag: &str| PinnedImage::look_up(client, tag, with_registry_auth).await;
-    let resolved = look_up_each(tags, look_up).await;
-    for (service, tag) in services {
-        if let Some(Ok(image)) = resolved.get(tag) {
-            image.write_to(&mut service.spec);
-        }
+    let mut by_source: BTreeMap<(PullPolicy, bool), Vec<Unresolved<'_>>> = BTreeMap::new();
+    for next in services {
+        let is_usable = next.policy != PullPolicy::Always
+            && !matches!(local.get(next.tag), Some(Ok(Some(image))) if !has_platform_of(next.service, image));
+        by_source.entry((next.policy, is_usable)).or_default().push(next);
     }
-    let errors = Vec::from_iter(resolved.iter().filter_map(|(tag, found)| {
-        found.as_ref().err().map(|reason| format!("cannot resolve the image {tag}: {reason}"))
-    }));
+    let mut errors = Vec::new();
+    for ((policy, may_use_local), services) in by_source {
+        let look_up = async |tag: &str| {
+            let found = match local.get(tag) {
+                Some(found) if may_use_local => found.as_ref().map_err(String::clone)?.as_ref(),
+                _ => None,
+            };
+            PinnedImage::choose(client, tag, policy, found, with_registry_auth).await
+        };
+        let tags = Vec::from_iter(services.iter().map(|next| next.tag.clone()));
+        let resolved = look_up_each(tags, look_up).await;
+        for Unresolved { service, tag, .. } in services {
+            if let Some(Ok(image)) = resolved.get(tag) {
+                image.write_to(&mut service.spec);
+            }
+        }
+        errors.extend(resolved.iter().filter_map(|(tag, found)| {
+            found.as_ref().err().map(|reason| format!("cannot resolve the image {tag}: {reason}"))
+        }));
+    }
     if errors.is_empty() {
         return Ok(());
     }
@@ -314,14 +401,18 @@ fn content_of(image: &Image) -> (&Value, Value) {
     (&image.root_fs, config)
 }
 
+fn is_pinned_to(reference: &str, image: &Image) -> bool {
+    reference.split_once('@').is_some_and(|(_, digest)| {
+        image.repo_digests.iter().chain([&image.id]).any(|known| known.ends_with(digest))
+    })
+}
+
 fn compare_with_local_image(service: &Service, tag: &str, local: &Image) {
     let fields = service.fields();
-    let (name, container) = (&fields.name, fields.container());
-    if let Some((_, digest)) = container.image.split_once('@')
-        && !local.repo_digests.iter().chain([&local.id]).any(|known| known.ends_with(digest))
-    {
+    let (name, image) = (&fields.name, &fields.container().image);
+    if !service.is_built && image.contains('@') && !is_pinned_to(image, local) {
         note(format!(
-            "{name} uses another version of {tag} than the node's host has; `shoal service pull {name}` looks for the latest"
+            "{name} uses another version of {tag} than the node's host has; `pull_policy: never` selects the host's, and `shoal service pull {name}` the registry's latest"
         ));
     }
 }

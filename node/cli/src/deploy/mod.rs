@@ -21,7 +21,7 @@ mod directories;
 mod domains;
 pub(crate) mod down;
 mod driver;
-mod environment;
+pub(crate) mod environment;
 mod git;
 pub(crate) mod history;
 mod image_copies;
