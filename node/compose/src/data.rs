@@ -54,7 +54,7 @@ pub fn pinned_host(spec: &SubmittedSpec) -> Option<String> {
 }
 
 /// The number of standby copies that the service asks for, as written.
-pub(crate) fn copies<'s>(spec: &'s SubmittedSpec, volume: &str) -> Option<&'s str> {
+pub fn copies<'s>(spec: &'s SubmittedSpec, volume: &str) -> Option<&'s str> {
     let mut mounts = spec.container().mounts.iter().filter(|mount| mount.source == volume);
     let on_volume = mounts.find_map(|mount| mount.volume_options.labels.get(COPIES));
     spec.label(&format!("{COPIES}.{volume}")).or(on_volume.map(String::as_str))

@@ -44,7 +44,7 @@ fn spec_reaches_the_containers(bed: &Testbed) -> Result<()> {
     let bind = format!("type=bind,source={},target=/given,readonly", bed.directory().display());
     let args = words(
         "service create --name web --replicas 3 --env COLOUR=blue --label team=a \
-         --container-label part=front --mount {} --mount type=volume,source=data,target=/data \
+         --container-label part=front --mount {} --mount type=volume,source=data,target=/data,volume-label=shoal.copies=0 \
          --limit-memory 64m --limit-cpu 0.5 --reserve-memory 16m --workdir /tmp \
          --user 1000:1000 --hostname {{.Service.Name}}-{{.Task.Slot}} --stop-signal SIGKILL {} \
          sleep 1d",

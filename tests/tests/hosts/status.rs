@@ -43,8 +43,18 @@ fn status_reports_the_problems_of_all_hosts() -> Result<()> {
         bed.host(2).tool(&get)
     })?;
 
-    let mistakes = ["--label=shoal.something=1", "--mount=type=volume,source=cache,target=/c"];
-    create(&bed, "broken", &mistakes, &["false"])?;
+    // Unlike shoal's own command, Docker's leaves a volume unreplicated.
+    bed.host(0).docker_by_shoal([
+        "service",
+        "create",
+        "--detach",
+        "--no-resolve-image",
+        "--name=broken",
+        "--label=shoal.something=1",
+        "--mount=type=volume,source=cache,target=/c",
+        BUSYBOX,
+        "false",
+    ])?;
     let status = wait_status(&bed, 2, "crash loop")?;
     for text in ["service broken: ", "shoal.something has no effect", "broken (cache)"] {
         ensure!(status.contains(text), "{text}: {status}");

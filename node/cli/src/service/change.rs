@@ -8,6 +8,7 @@ use shoal_model::spec::scale::{KEEP_LABEL, SCALE_LABEL};
 use shoal_model::spec::schema::SubmittedSpec;
 
 use super::flags::{ChangeFlags, CreateFlags, WaitFlags};
+use super::replication::Surroundings;
 use super::{assets, attach, converge, spec};
 use crate::client::docker::{Receipt, Service};
 use crate::client::{Client, Rollback};
@@ -28,6 +29,7 @@ pub(super) async fn create(client: &Client, flags: &CreateFlags) -> Outcome {
     for (kind, files) in [(assets::SECRETS, &flags.secret), (assets::CONFIGS, &flags.config)] {
         assets::change(container, kind, &assets::references(client, kind, files).await?, &[]);
     }
+    Surroundings::read(client, &flags.mount, None).await?.protect_volumes(&mut new_spec)?;
     let created = client.submit("/services/create", &new_spec).await?;
     print_warnings(&created);
     let id = created.id().unwrap_or_default().to_owned();
@@ -89,7 +91,7 @@ pub(super) async fn set_replicas(
 
 pub(crate) async fn set_label(client: &Client, service: &str, name: &str, value: &str) -> Outcome {
     let change = |spec: &mut Value| {
-        spec["Labels"][name] = json!(value);
+        spec::set_label(spec, name, value);
         Ok(())
     };
     edit(client, service, None, change).await.map(drop)
@@ -120,8 +122,11 @@ pub(super) async fn update(client: &Client, flags: &ChangeFlags) -> Outcome {
     let detached = attach::ids(client, &flags.network_rm).await?;
     let secrets = assets::references(client, assets::SECRETS, &flags.secret_add).await?;
     let configs = assets::references(client, assets::CONFIGS, &flags.config_add).await?;
+    let unpinned = if flags.constraint_rm.is_empty() { None } else { Some(flags.service.as_str()) };
+    let surroundings = Surroundings::read(client, &flags.mount_add, unpinned).await?;
     let before = edit(client, &flags.service, None, |spec| {
         spec::change(spec, flags)?;
+        surroundings.protect_volumes(spec)?;
         attach::change(&mut spec["TaskTemplate"], &networks, &detached);
         let container = &mut spec["TaskTemplate"]["ContainerSpec"];
         assets::change(container, assets::SECRETS, &secrets, &flags.secret_rm);

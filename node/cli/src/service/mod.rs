@@ -25,6 +25,7 @@ mod ls;
 mod members;
 mod ports;
 mod ps;
+mod replication;
 mod spec;
 mod values;
 

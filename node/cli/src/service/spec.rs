@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 use shoal_model::collections::CollectMap;
+use shoal_model::spec::{ServiceSpec, SpecError};
 
 use super::flags::{ChangeFlags, CreateFlags, HealthFlags, ProcessFlags, SharedFlags, value_name};
 use super::{ports, values};
@@ -379,4 +380,17 @@ fn health(container: &mut Value, flags: &HealthFlags) {
         *map = Map::new();
     }
     set_section(container, "Healthcheck", &json!({}), &given);
+}
+
+/// Parses a spec as the node will, which first makes up a name if there is none.
+pub(super) fn parse(spec: &Value) -> Result<ServiceSpec, SpecError> {
+    let mut named = spec.clone();
+    if named["Name"].as_str().is_none_or(str::is_empty) {
+        named["Name"] = json!("unnamed");
+    }
+    ServiceSpec::parse(&named)
+}
+
+pub(super) fn set_label(spec: &mut Value, name: &str, value: &str) {
+    spec["Labels"][name] = json!(value);
 }

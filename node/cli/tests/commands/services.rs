@@ -1,6 +1,7 @@
 //! `shoal service …`
 
 use serde_json::json;
+use shoal_model::io::command::Command;
 
 use crate::run::{Server, words};
 
@@ -190,4 +191,42 @@ async fn history_and_failures_are_shown() {
     assert!(truncated.contains("Failed") && truncated.contains('…'), "{truncated}");
     let full = server.ok(&["service", "ps", "--no-trunc", "web"]).await;
     assert!(full.contains(&"x".repeat(80)), "{full}");
+}
+
+#[tokio::test]
+async fn a_named_volume_is_replicated_unless_something_else_decides_where_its_data_is() {
+    let server = Server::start().await;
+    let create =
+        async |flags: &str| server.run(&words(&format!("service create -d {flags} busybox"))).await;
+    let copies = |volume: &str| match server.cluster().commands.last() {
+        Some(Command::CreateService { spec, .. } | Command::UpdateService { spec, .. }) => {
+            spec["Labels"][format!("shoal.copies.{volume}")].as_str().map(str::to_owned)
+        }
+        other => panic!("no spec was sent: {other:?}"),
+    };
+    for (volume, flags, expected) in [
+        ("rows", "--name db", Some("1")),
+        ("rows", "--name reader", Some("1")),
+        ("unnamed", "--replicas 1", Some("1")),
+        ("part-{{.Task.Slot}}", "--name parts --replicas 2", Some("1")),
+        ("cache", "--name web --replicas 2 --label shoal.copies.cache=0", Some("0")),
+        ("cache", "--name worker", None),
+        ("pinned", "--name pinned --constraint node.hostname==alpha", None),
+        ("logs", "--name agent --mode global", None),
+        ("scratch-{{.Task.ID}}", "--name scratch", None),
+    ] {
+        let output = create(&format!("{flags} --mount source={volume},target=/data")).await;
+        assert_eq!((output.code, copies(volume).as_deref()), (0, expected), "{flags}: {output:?}");
+    }
+    server.ok(&["service", "update", "-d", "--mount-add", "source=more,target=/more", "db"]).await;
+    assert_eq!(copies("more").as_deref(), Some("1"));
+    for (flags, remedy) in [
+        ("--replicas 2 --mount source=common,target=/data", "shoal.copies.common=0"),
+        ("--mount source=pinned,target=/data", "node.hostname==alpha"),
+    ] {
+        let output = create(flags).await;
+        assert!(output.code == 1 && output.err.contains(remedy), "{output:?}");
+    }
+    server.ok(&words("service update -d --constraint-rm node.hostname==alpha pinned")).await;
+    assert_eq!(copies("pinned").as_deref(), Some("1"));
 }
