@@ -256,6 +256,8 @@ find_compose() {
         lacks "Docker Compose" applications::
         lacks "Docker Compose" builds::
         lacks "Docker Compose" ci::
+        lacks "Docker Compose" compose_guard::
+        lacks "Docker Compose" compose_images::
         lacks "Docker Compose" deploy::
         lacks "Docker Compose" directories::
         lacks "Docker Compose" example::

@@ -18,6 +18,8 @@ mod bundles;
 mod certificates;
 mod ci;
 mod cloud_init;
+mod compose_guard;
+mod compose_images;
 mod confinement;
 mod conformance;
 mod connections;
