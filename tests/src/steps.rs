@@ -54,6 +54,14 @@ impl Testbed {
         self.wait_initial_sync()
     }
 
+    /// Starts shoal on a host outside the cluster, with the first host's token.
+    pub fn join_with_token(&mut self, host: usize) -> Result<()> {
+        let token = self.host(0).shoal(["token"])?;
+        let first = self.host(0).endpoint(shoal::PORT);
+        self.host_mut(host).shoal.join(&first, token.trim());
+        self.host_mut(host).start_shoal()
+    }
+
     /// Kills shoal on all hosts before starting any again, and waits until they are one cluster.
     pub fn kill_and_restart_all(&mut self) -> Result<()> {
         self.state.hosts.iter_mut().try_for_each(Host::kill_shoal)?;

@@ -76,9 +76,6 @@ pub trait Backend: Send + Sync + 'static {
 
     fn process_status(&self) -> ProcessStatus;
 
-    /// Whether this host can freeze containers, which fencing needs.
-    fn can_freeze(&self) -> bool;
-
     /// Describes the machine that the address belongs to, such as "a gateway". `None` if this host knows of none.
     async fn describe_owner(&self, _address: &Address) -> Option<String> {
         None

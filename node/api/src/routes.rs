@@ -289,8 +289,6 @@ fn own_routes() -> Vec<Route> {
         delete("/shoal/v1/ipv6", ADMIN, extensions::ipv6::disable).change("ipv6 off"),
         post("/shoal/v1/cluster-name", ADMIN, extensions::cluster_name::set).change("cluster name").on_members(),
         get("/shoal/v1/uncovered-volumes", VIEWER, backup_targets::uncovered).on_members(),
-        get("/shoal/v1/unfenced-services", ADMIN, extensions::fencing::list).on_members(),
-        post("/shoal/v1/unfenced-services/fence", ADMIN, extensions::fencing::fence).change("services fence").on_members(),
         // Released names. The CLI uses them, because older daemons have no others.
         post("/shoal/v1/ticket", ADMIN, extensions::single_use_token).change("token create").on_members(),
         post("/shoal/v1/volumes/{name}/take", ADMIN, backup::force_promote).change("volume force-promote"),

@@ -30,11 +30,13 @@ mod storage;
 mod tests;
 mod translator;
 mod update;
+mod workers;
 pub mod writers;
 
 use std::collections::BTreeSet;
 
 use serde_json::Value;
+use shoal_model::spec::ServiceSpec;
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 
 pub use additions::Addition;
@@ -69,6 +71,14 @@ impl Stack {
         };
         self.directories.iter().filter(is_mounted).collect()
     }
+}
+
+/// Leaves out what has no bearing on placement, and is valid only once the node has completed it.
+fn parse_unbound(spec: &Value) -> Option<ServiceSpec> {
+    let mut spec = spec.clone();
+    spec.as_object_mut()?.retain(|name, _| name != "UpdateConfig" && name != "RollbackConfig");
+    spec.get_mut("TaskTemplate")?.as_object_mut()?.retain(|name, _| name != "Networks");
+    ServiceSpec::parse(&spec).ok()
 }
 
 /// The name in the cluster of a service of a Compose file. A key may have dots, unlike that name. It remains the service's DNS alias.

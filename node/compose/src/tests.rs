@@ -8,6 +8,7 @@ mod hardware;
 mod member_groups;
 mod permissions;
 mod published_files;
+mod workers;
 
 use serde_json::{Value, json};
 use shoal_model::spec::files::RedactedBytes;
@@ -122,7 +123,11 @@ fn specs_equal_those_of_docker_stack_deploy() {
         // The API fills in a missing replica count.
         let sent = &expected[&service.name];
         let stored = with_replicas(sent, SubmittedSpec::of(sent).mode.count().unwrap_or(1));
-        let service = service.without_new_additions(&stored);
+        let mut service = service.without_new_additions(&stored);
+        service.spec["Labels"]
+            .as_object_mut()
+            .unwrap()
+            .remove(shoal_model::spec::LONE_WORKER_LABEL);
         assert!(is_equivalent(&service.spec, &stored), "{}", service.spec);
         assert_eq!(template_id(&service.spec), template_id(&stored), "{}", service.name);
     }

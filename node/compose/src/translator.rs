@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use shoal_model::spec::schema::STACK_LABEL;
 
 use crate::json::{entries, items, remove_nulls, scalar, text};
-use crate::{Environment, Stack, defaults, directories, keys};
+use crate::{Environment, Stack, defaults, directories, keys, workers};
 
 pub(crate) struct Translator<'a> {
     pub(crate) project: &'a Value,
@@ -52,6 +52,7 @@ pub fn translate_partially(project: &Value, environment: &dyn Environment) -> (S
         remove_nulls(&mut service.spec);
         defaults::apply(&project["services"][&service.key], service);
     }
+    workers::mark(project, &mut stack);
     (stack, refusals)
 }
 

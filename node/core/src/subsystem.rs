@@ -191,9 +191,11 @@ fn describe_relaying(view: &View, host: NodeId) -> Option<String> {
         return None;
     }
     let fenced = view.services().iter().find(|service| {
-        service
-            .active()
-            .is_some_and(|spec| spec.partition == Partition::Fenced && spec.replicas > 0)
+        service.active().is_some_and(|spec| {
+            spec.partition == Partition::Fenced
+                && spec.replicas > 0
+                && !(spec.has_tie_breaker && spec.mode.is_job())
+        })
     })?;
     let live = view.members().iter().filter(|(id, member)| {
         member.is_member() && member.state.holds_claims() && view.pool_of(*id).is_none()

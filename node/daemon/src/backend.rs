@@ -33,7 +33,6 @@ use shoal_network::DriverStatus;
 use shoal_runtime::Runtime;
 use shoal_runtime::archive::{EndedTask, SavedLog};
 use shoal_secrets::vault::Vault;
-use shoal_settings::RuntimeKind;
 use shoal_system::clock::wall_now;
 use shoal_system::lock::locked;
 use shoal_system::problems::Problems;
@@ -164,10 +163,6 @@ impl Backend for LocalNode {
 
     async fn describe_owner(&self, address: &Address) -> Option<String> {
         shoal_network::floating::describe_owner(address).await
-    }
-
-    fn can_freeze(&self) -> bool {
-        self.joiner.settings.runtime != RuntimeKind::Docker || shoal_volume_sync::has_freezer()
     }
 
     fn process_status(&self) -> ProcessStatus {

@@ -10,7 +10,7 @@ use placement::PLACEMENT_VERSION;
 use shoal_api::v1::TLS_API_LABEL;
 use shoal_network::resolvers;
 use shoal_runtime::{HostError, HostInfo, Runtime, process};
-use shoal_settings::{Profile, Settings};
+use shoal_settings::{Profile, RuntimeKind, Settings};
 use shoal_system::clock::wall_now;
 use tracing::warn;
 
@@ -126,5 +126,7 @@ pub(super) fn core_settings(settings: &Settings) -> shoal_core::Settings {
     }
     core.pool = settings.hosts.as_ref().map(|hosts| hosts.pool.clone());
     core.name_servers = resolvers::of_host();
+    core.can_freeze = settings.runtime != RuntimeKind::Docker
+        || shoal_volume_sync::has_freezer() && !shoal_volume_sync::ends_with_container();
     core
 }

@@ -58,6 +58,8 @@ pub struct Settings {
     pub restricted_to: Option<String>,
     /// This host's name servers. Automatically chosen subnets avoid them.
     pub name_servers: Vec<Ipv4Addr>,
+    /// Whether this host can freeze containers, which the writer of a fenced volume needs.
+    pub can_freeze: bool,
     /// Number of finished tasks kept per slot, like Swarm's `TaskHistoryRetentionLimit`.
     pub history: usize,
 }
@@ -95,6 +97,7 @@ impl Settings {
             pool: None,
             restricted_to: None,
             name_servers: Vec::new(),
+            can_freeze: true,
             history: 5,
         }
     }

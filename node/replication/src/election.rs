@@ -176,8 +176,10 @@ impl Election<'_> {
     /// standbys show whether that is so. Returns `None` if the task may start from the local data.
     fn check_for_successor(&self) -> Option<Choice> {
         let PromotionRequest { epoch, takeover, peers, suspects, in_sync, .. } = self.promotion;
-        // A member's data is sealed only when a standby has confirmed the final round, with which it may have started.
-        let is_handed_over = self.policy.never_fails_over && self.inspection.position().is_some();
+        // The data is sealed only when a standby has confirmed the final round, with which it may have started. No lease tells a
+        // group's member or an unfenced writer of that.
+        let is_handed_over = (self.policy.never_fails_over || self.policy.is_unfenced)
+            && self.inspection.position().is_some();
         let successors =
             if is_handed_over { in_sync & &(peers | suspects) } else { BTreeSet::new() };
         if *epoch == self.epoch || takeover.is_some() || peers.is_empty() && successors.is_empty() {
@@ -318,7 +320,9 @@ impl Election<'_> {
     /// The writer may return with its data, and the volume's labels do not allow a failover to the local copy.
     fn wait_by_policy(&self) -> Option<Choice> {
         let volume = self.volume;
-        let reason = if self.policy.waits_for_host {
+        let reason = if self.policy.is_unfenced {
+            "it may still be writing".to_owned()
+        } else if self.policy.waits_for_host {
             format!("it has {}=wait", volume_policy::FAILOVER)
         } else {
             let lag = self.lag.filter(|lag| *lag > self.policy.max_lag())?;

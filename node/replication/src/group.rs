@@ -87,6 +87,12 @@ impl Group {
         self.assignment.as_ref().map(|assignment| assignment.policy).unwrap_or_default()
     }
 
+    /// Whether volumes have joined the group empty, and a standby may still lack them.
+    pub(super) fn has_empty_joiners(&self) -> bool {
+        let mut members = self.assignment.iter().flat_map(|assignment| &assignment.volumes);
+        members.any(|member| member.history.joined_empty)
+    }
+
     /// The interval that the labels ask for. It does not apply ahead of a planned move, whose final round should have little to send.
     pub(super) fn min_interval(&self) -> Millis {
         match self.role() {

@@ -41,6 +41,13 @@ impl Followers {
         Self { since, known: BTreeMap::new() }
     }
 
+    /// Whether each of these standbys has confirmed a round of the group as it is now.
+    pub(super) fn have_confirmed(&self, members: &BTreeSet<NodeId>) -> bool {
+        members.iter().all(|member| {
+            self.known.get(member).is_some_and(|follower| follower.confirmed_at.is_some())
+        })
+    }
+
     pub(super) fn note_invalid_copy(&mut self, member: NodeId) {
         self.known.insert(member, Follower { is_invalid: true, ..Follower::default() });
     }

@@ -222,10 +222,22 @@ impl Replicator {
         self.context.now = now;
         let names: BTreeSet<String> =
             self.groups.keys().chain(assignments.keys()).cloned().collect();
+        // A copy keeps its age when empty volumes join its group, which may change the group's name.
+        let mut ages = BTreeMap::new();
+        for (name, assignment) in assignments.iter() {
+            if assignment.volumes.iter().any(|member| member.history.joined_empty) {
+                let mut earlier =
+                    assignment.volumes.iter().filter_map(|member| self.groups.get(&member.name));
+                ages.extend(
+                    earlier.find_map(|group| group.standby.freshness).map(|age| (name, age)),
+                );
+            }
+        }
         for name in names {
             let group = self.groups.entry(name.clone()).or_insert_with(|| Group::new(&name));
             if group.assignment.as_ref() != assignments.get(&name) {
                 group.set_assignment(assignments.get(&name).cloned(), &mut self.context);
+                group.standby.freshness = group.standby.freshness.or(ages.remove(&name));
                 self.advance(&name);
             }
         }

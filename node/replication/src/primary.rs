@@ -351,6 +351,8 @@ impl Group {
             VolumeReport::Flushed { volume, epoch, to: reported_flushed & flushed }
         } else if in_sync != *recorded {
             VolumeReport::Copied { volume, epoch, to: in_sync }
+        } else if self.has_empty_joiners() && self.primary.followers.have_confirmed(recorded) {
+            VolumeReport::CopiedNewVolumes { volume, epoch }
         } else if self.primary.reported_missing != Some(epoch) && self.is_missing() {
             VolumeReport::Missing { volume, epoch }
         } else if !self.disk.is_damaged && !self.disk.has_skipped && self.is_verified(context) {

@@ -181,7 +181,7 @@ pub(super) struct Standby {
     pub(super) has_pending_reread: bool,
     /// When a task was last known to run on the source.
     live_at: Option<Instant>,
-    freshness: Option<Freshness>,
+    pub(super) freshness: Option<Freshness>,
     /// The position of the local copy when the last stream ended, unless it was damaged.
     last_position: Option<Position>,
     reuse: Reuse,

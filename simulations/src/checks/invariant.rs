@@ -141,6 +141,10 @@ invariants! {
     Bundles: "bundles", floor(5, 50), "after healing, exactly the services with one key are replicated together";
     SecondWriters: "second writers", floor(5, 100), "no task starts beside a container outside the cluster that writes its volume";
     FencedData: "fenced data", floor(5_000, 90), "fenced data is not written in two network partitions";
+    KeptWriter: "kept writer", floor(2_000, 50),
+        "with default settings, the side that has kept a volume's writer never loses its data to a standby";
+    LoneWorkers: "lone workers", floor(30, 100), "a lone worker never runs on both sides of a partition";
+    MajorityTasks: "majority tasks", floor(10, 10), "when a partition heals, the task that has kept the majority stays";
     FencedMoves: "fenced moves", floor(10, 5), "a fenced replica stops before it starts on another healthy host";
     FencedTakeovers: "fenced takeovers", floor(10, 30),
         "a fenced replica has stopped before the other side of a partition starts it";

@@ -1,5 +1,6 @@
 //! Guarantee 6: a minority partition takes over no slot of a service that must not run twice (`majority`, `fenced`), and
-//! eventually stops its `fenced` replicas.
+//! eventually stops its `fenced` replicas. Of two members, one continues with the services that have a tie-breaker. The
+//! [growing cluster](crate::run) checks that the other does not.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,11 +50,20 @@ pub(super) struct Minority {
     /// When each host was last in a majority of the members it knows, without knowing all. It cannot count hosts that
     /// joined on the other side of a partition, and a host that was reinstalled while isolated is a whole cluster.
     alone: BTreeMap<HostIx, At>,
+    /// When each host last ran a task as one of two members.
+    tied_at: BTreeMap<HostIx, At>,
     /// Tasks whose node has decided to stop them.
     released: BTreeSet<TaskId>,
 }
 
 impl Minority {
+    /// The members on the host's disk. Hosts are counted instead of nodes, because a reinstalled host retires its predecessor.
+    fn count_known(&self, host: HostIx, truth: &GroundTruth) -> usize {
+        let keys = truth.disks.get(&host).into_iter().flat_map(BTreeMap::keys);
+        let admitted = keys.filter(|key| key.kind == Kind::Admission);
+        admitted.filter_map(|key| self.members.get(&NodeId(key.id))).collect::<BTreeSet<_>>().len()
+    }
+
     /// A side that does not know of new members may keep its fenced replicas. The new members are learners, so their
     /// side must not run the same slots.
     fn check_split(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
@@ -121,7 +131,9 @@ impl Check for Minority {
                 self.claimed_since.entry((*host, *slot_id)).or_insert(at);
             }
             Observation::Start { host, slot_id, view: Some(view), .. }
-                if view.partition != Partition::Available && !view.global =>
+                if view.partition != Partition::Available
+                    && !view.global
+                    && !(view.has_tie_breaker && self.count_known(*host, truth) == 2) =>
             {
                 let alone = self.alone.get(host).copied().unwrap_or_default();
                 let since = self.minority_since.get(host).map(|since| alone.max(*since));
@@ -145,13 +157,7 @@ impl Check for Minority {
 
     fn tick(&mut self, at: At, truth: &GroundTruth, findings: &mut Findings) {
         for host in self.minority_since.keys() {
-            // Hosts are counted instead of nodes, because a reinstalled host retires its predecessor.
-            let keys = truth.disks.get(host).into_iter().flat_map(BTreeMap::keys);
-            let admitted = keys.filter(|key| key.kind == Kind::Admission);
-            let known = admitted
-                .filter_map(|key| self.members.get(&NodeId(key.id)))
-                .collect::<BTreeSet<_>>()
-                .len();
+            let known = self.count_known(*host, truth);
             let reachable =
                 truth.partition_of.get(host).map_or(1, |part| truth.partition_sizes[*part]);
             if known > 0 && known < truth.capacity.len() && reachable * 2 > known {
@@ -175,6 +181,12 @@ impl Check for Minority {
                 &[Component::Process, Component::Engine],
                 at - RECOVERY..,
             );
+            if task.has_tie_breaker && self.count_known(task.host, truth) == 2 {
+                self.tied_at.insert(task.host, at);
+                continue;
+            }
+            let elapsed =
+                elapsed.min(at.since(self.tied_at.get(&task.host).copied().unwrap_or_default()));
             let is_judged = is_calm && alone < at && truth.partition_of.contains_key(&task.host);
             if findings.applies(Invariant::MinorityPartition, is_judged)
                 && elapsed > limit

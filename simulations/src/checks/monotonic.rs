@@ -9,13 +9,15 @@
 //!   that every node has forgotten.
 //! - The same applies to a node that outbid a peer whose clock runs ahead and has since released the slot, or that used
 //!   its own wrong clock before it knew the cluster's time: the epoch is stored on the container and disappears with it.
+//! - A running task that outbids a peer's copy after a partition gets an epoch that is not on its container. After a restart
+//!   it has the container's epoch again, and never a lower one.
 //! - An engine may execute an earlier process's request late, with the epoch of that time.
 //!
 //! A lower epoch is harmless, because a node has only one claim per slot at a time.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use membership::id::{Incarnation, NodeId};
+use membership::id::{Incarnation, NodeId, TaskId};
 use shoal_model::slot::{Epoch, Phase, SlotId};
 
 use super::truth::Task;
@@ -38,6 +40,24 @@ pub(super) struct Monotonic {
     started: BTreeMap<NodeId, Incarnation>,
     published: BTreeMap<NodeId, (Incarnation, u64)>,
     ready: BTreeMap<(NodeId, SlotId), Epoch>,
+    /// The epoch that each container was started with.
+    container_epochs: BTreeMap<TaskId, Epoch>,
+    /// The epochs with which nodes have outbid a peer's ready replica while their own was ready.
+    outbids: BTreeSet<(NodeId, SlotId, Epoch)>,
+}
+
+impl Monotonic {
+    fn resume_with_container_epochs(&mut self, host: HostIx, id: NodeId, truth: &GroundTruth) {
+        for (&(of, slot_id), epoch) in &mut self.ready {
+            if of == id && self.outbids.contains(&(id, slot_id, *epoch)) {
+                let containers = truth.tasks.iter().filter(|(_, task)| {
+                    task.host == host && task.slot_id == slot_id && task.created
+                });
+                let stored = containers.filter_map(|(task, _)| self.container_epochs.get(task));
+                *epoch = stored.copied().min().unwrap_or(*epoch);
+            }
+        }
+    }
 }
 
 impl Check for Monotonic {
@@ -72,6 +92,7 @@ impl Check for Monotonic {
                 let kept: BTreeSet<SlotId> = containers.map(|task| task.slot_id).collect();
                 self.ready
                     .retain(|(of, slot_id), _| of != id || !set_back && kept.contains(slot_id));
+                self.resume_with_container_epochs(*host, *id, truth);
                 self.ids.entry(*host).or_default().insert(*id);
                 if let Some(before) =
                     self.started.insert(*id, *incarnation).filter(|before| before >= incarnation)
@@ -80,6 +101,9 @@ impl Check for Monotonic {
                         format!("{id} starts as incarnation {} after {}", incarnation.0, before.0);
                     findings.push(at, Invariant::MonotonicCounters, text);
                 }
+            }
+            Observation::Start { task, epoch, .. } => {
+                self.container_epochs.insert(*task, *epoch);
             }
             Observation::Published { id, incarnation, seq } => {
                 let now = (*incarnation, *seq);
@@ -105,6 +129,15 @@ impl Check for Monotonic {
             Observation::Claim { host, id, slot_id, epoch, phase: Phase::Ready } => {
                 self.was_wrong |= !truth.health.is_calm(*host, &[Component::Clock], at..);
                 let before = self.ready.insert((*id, *slot_id), *epoch);
+                let is_outbid = |(&(of, slot), rival): (&(NodeId, SlotId), &Epoch)| {
+                    of != *id
+                        && slot == *slot_id
+                        && before.is_some_and(|before| (before..*epoch).contains(rival))
+                };
+                if before.is_some_and(|before| before < *epoch) && self.ready.iter().any(is_outbid)
+                {
+                    self.outbids.insert((*id, *slot_id, *epoch));
+                }
                 let here =
                     |task: &&Task| task.slot_id == *slot_id && task.host == *host && task.ready;
                 let late = truth.tasks.values().filter(here).any(|task| task.cancelled);

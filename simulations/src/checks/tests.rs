@@ -264,6 +264,19 @@ fn epochs_and_incarnations_never_decrease() {
 }
 
 #[test]
+fn a_task_that_has_outbid_a_peer_resumes_with_the_epoch_of_its_container() {
+    let (id, slot_id, phase) = (NodeId(1), slot_id(), Phase::Ready);
+    let rival = Observation::Claim { host: B, id: NodeId(2), slot_id, epoch: Epoch(5), phase };
+    let again = Observation::ProcessStarted { host: A, id, incarnation: Incarnation(2) };
+    for (has_rival, resumed, is_valid) in [(true, 1, true), (true, 0, false), (false, 1, false)] {
+        let mut script = Script::new();
+        script.feed(runs(A, 1)).feed([claim(1)]).feed(has_rival.then(|| rival.clone()));
+        script.feed([claim(7), again.clone(), claim(resumed)]);
+        assert_eq!(!script.violated().contains(&"rising"), is_valid, "{has_rival} {resumed}");
+    }
+}
+
+#[test]
 fn an_epoch_outlives_a_restart_with_the_containers_of_its_slot() {
     let (id, host) = (NodeId(1), A);
     let again = Observation::ProcessStarted { host, id, incarnation: Incarnation(2) };

@@ -31,6 +31,8 @@ pub struct Task {
     pub per_node: u64,
     /// The task must be stopped in a minority partition.
     pub fenced: bool,
+    /// That does not hold for one of exactly two members.
+    pub has_tie_breaker: bool,
     /// It was started as the member of a group.
     pub is_member: bool,
     /// Its container exists.
@@ -167,6 +169,7 @@ impl GroundTruth {
                     reservation,
                     per_node,
                     fenced,
+                    has_tie_breaker: view.as_ref().is_some_and(|view| view.has_tie_breaker),
                     is_member: view.as_ref().is_some_and(|view| view.is_member_group),
                     created: false,
                     running: false,
@@ -254,6 +257,7 @@ impl GroundTruth {
             reservation: Resources::default(),
             per_node: 0,
             fenced: false,
+            has_tie_breaker: false,
             is_member: false,
             created: false,
             running: false,

@@ -13,7 +13,7 @@ use super::{Check, Findings, GroundTruth, Invariant};
 use crate::kernel::time::{At, Span};
 use crate::models::links::HostIx;
 use crate::models::volumes::{Entry, NOTHING};
-use crate::world::observation::{Observation, StoredRecord, VolumeChange};
+use crate::world::observation::{Observation, StoredRecord, VolumeChange, WritePolicy};
 
 /// Hosts that have been connected for this long know of each other.
 const KNOWN: Span = Span::secs(30);
@@ -62,6 +62,8 @@ pub(super) struct Volumes {
     taken_over: BTreeMap<String, At>,
     /// Until when a container outside the cluster writes a host's volume. Only the next term there is judged by it.
     second_writers: BTreeMap<(HostIx, String), At>,
+    /// A member has been removed, or has lost its records and is a cluster of its own until it meets another.
+    has_lost_member: bool,
     reported: BTreeSet<(HostIx, HostIx, String)>,
 }
 
@@ -143,21 +145,53 @@ impl Volumes {
         truth: &GroundTruth,
         findings: &mut Findings,
     ) {
-        let order = self.order.entry(volume.to_owned()).or_default();
-        let Some(turn) = order.iter().position(|(known, ..)| *known == task) else {
-            order.push((task, host, truth.processes.get(&host).copied()));
-            return;
-        };
-        // Leases are granted to nodes, so they cannot fence a host from its own clone.
-        let is_clone = |node: Option<NodeId>| node.is_some() && node == order[turn].2;
-        let mut later = order.iter().skip(turn).filter(|(.., node)| !is_clone(*node));
-        let Some(&(_, other, _)) = later.find(|(_, other, _)| *other != host) else { return };
-        let key = (host.min(other), host.max(other), volume.to_owned());
-        if !truth.has_clone(at, other) && self.reported.insert(key) {
+        if let Some(other) = self.overtaken_by(at, (host, volume), task, truth) {
             let text =
                 format!("{volume} is fenced, but {host} keeps writing after {other} has started");
             findings.push(at, Invariant::FencedData, text);
         }
+    }
+
+    /// Checks that no standby has taken over from a writer that is still at work. An operator may ask for that, or remove the writer.
+    fn check_kept_writer(
+        &mut self,
+        at: At,
+        (host, volume): (HostIx, &str),
+        task: TaskId,
+        truth: &GroundTruth,
+        findings: &mut Findings,
+    ) {
+        let is_judged = !self.has_lost_member
+            && !self.taken_over.contains_key(volume)
+            && truth.cloned.is_empty();
+        if findings.applies(Invariant::KeptWriter, is_judged)
+            && let Some(other) = self.overtaken_by(at, (host, volume), task, truth)
+        {
+            let text =
+                format!("{other} has started on {volume} by itself, while {host} keeps writing");
+            findings.push(at, Invariant::KeptWriter, text);
+        }
+    }
+
+    /// Notes a write, and returns another host that has started to write since the task did. Each pair of hosts is returned once.
+    fn overtaken_by(
+        &mut self,
+        at: At,
+        (host, volume): (HostIx, &str),
+        task: TaskId,
+        truth: &GroundTruth,
+    ) -> Option<HostIx> {
+        let order = self.order.entry(volume.to_owned()).or_default();
+        let Some(turn) = order.iter().position(|(known, ..)| *known == task) else {
+            order.push((task, host, truth.processes.get(&host).copied()));
+            return None;
+        };
+        // Leases are granted to nodes, so they cannot fence a host from its own clone.
+        let is_clone = |node: Option<NodeId>| node.is_some() && node == order[turn].2;
+        let mut later = order.iter().skip(turn).filter(|(.., node)| !is_clone(*node));
+        let &(_, other, _) = later.find(|(_, other, _)| *other != host)?;
+        let key = (host.min(other), host.max(other), volume.to_owned());
+        (!truth.has_clone(at, other) && self.reported.insert(key)).then_some(other)
     }
 
     /// Checks that two partitions never write at the same time. A write from before the partition may be the last one of a
@@ -319,18 +353,23 @@ impl Check for Volumes {
             Observation::Written { host, records } | Observation::Rewritten { host, records } => {
                 self.stored(at, *host, records, findings);
             }
+            Observation::NodeRemoved { .. } | Observation::DiskLost { .. } => {
+                self.has_lost_member = true
+            }
             Observation::VolumesLost { host } => self.begun.retain(|(of, _), _| of != host),
             Observation::Volume { host, volume, change } => match change {
                 VolumeChange::Starts { epoch, alive } => {
                     self.check_term_stored(at, *host, volume, (*epoch, *alive), truth, findings);
                 }
-                VolumeChange::Wrote { task, fenced, .. } => {
+                VolumeChange::Wrote { task, policy, .. } => {
                     self.check_history(at, (*host, volume), change, truth, findings);
-                    if *fenced
+                    if *policy == WritePolicy::Fenced
                         && findings.applies(Invariant::FencedData, !truth.has_clone(at, *host))
                     {
                         self.check_writer_order(at, (*host, volume), *task, truth, findings);
                         self.check_single_writer(at, *host, volume, truth, findings);
+                    } else if *policy == WritePolicy::Default {
+                        self.check_kept_writer(at, (*host, volume), *task, truth, findings);
                     }
                 }
                 VolumeChange::SecondWriter { until } => {

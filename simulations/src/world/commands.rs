@@ -74,7 +74,6 @@ pub(super) fn subject_of(command: &Command) -> u128 {
         | Command::ShowMaintenancePage { .. }
         | Command::EndMaintenancePage { .. }
         | Command::DismissHint
-        | Command::FenceServices
         | Command::SetIpv6Ingress { .. }
         | Command::BackupTarget(_)
         | Command::BackupResult { .. }

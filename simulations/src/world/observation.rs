@@ -65,6 +65,16 @@ pub struct ScalingSample {
     pub ready: u64,
 }
 
+/// What a service's partition policy promises about the writers of its volumes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WritePolicy {
+    /// Two partitions must not write concurrently.
+    Fenced,
+    /// The service began unfenced, without anybody's choice. Only an operator may give it a second writer.
+    Default,
+    BothSides,
+}
+
 /// An event on a replicated volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeChange {
@@ -73,13 +83,12 @@ pub enum VolumeChange {
         epoch: u64,
         alive: usize,
     },
-    /// A container wrote an entry. `after`: the previous last entry. `fenced`: two partitions must not write
-    /// concurrently.
+    /// A container wrote an entry. `after`: the previous last entry.
     Wrote {
         task: TaskId,
         entry: Entry,
         after: Entry,
-        fenced: bool,
+        policy: WritePolicy,
     },
     /// The content was replaced by a copy, or cleared.
     Replaced {
@@ -161,6 +170,8 @@ pub struct OwnView {
     pub gaps: SlotGaps,
     pub global: bool,
     pub partition: Partition,
+    /// Of two members, one may run the service without the other.
+    pub has_tie_breaker: bool,
     /// An outdated task on this node may be stopped before its successor is ready.
     pub stop_first: bool,
     /// A running slot must not be started a second time.

@@ -387,6 +387,7 @@ impl World {
                     gaps: view.gaps,
                     global: spec.mode.is_global(),
                     partition: spec.partition,
+                    has_tie_breaker: spec.has_tie_breaker,
                     stop_first: !spec.update.start_first || !spec.host_ports.is_empty(),
                     // Two tasks would write the same volume, or break the promise of the partition policy.
                     once: spec.runs_once()

@@ -273,6 +273,29 @@ fn a_standby_keeps_its_copy_while_a_new_volume_joins() {
     Stack { script, db, app }.done();
 }
 
+/// The writer is lost at various times between the arrival of the new service and the first round of the larger bundle.
+#[test]
+fn a_bundle_fails_over_by_itself_while_an_empty_volume_joins() {
+    for (name, delay_ms) in [("app", 100), ("app", 1_000), ("web", 2_500), ("app", 4_000)] {
+        let mut script = Script::of(12, 3);
+        let db = script.create(h(0), member("db", "shop"));
+        script.pass(40);
+        let writer = script.host_of(db);
+        let set_scan_time = |script: &mut Script, span| {
+            script.run.world.hosts.iter_mut().for_each(|host| host.volumes.read_cost.scan = span);
+        };
+        set_scan_time(&mut script, Span::secs(5));
+        let app = script.create(writer, member(name, "shop"));
+        script.run.pass(Span::ms(delay_ms));
+        script.crash(writer);
+        set_scan_time(&mut script, Span::ZERO);
+        script.pass(45);
+        assert_eq!([db, app].map(|id| script.ready(id)), [1, 1], "{name} after {delay_ms} ms");
+        script.boot(writer);
+        Stack { script, db, app }.done();
+    }
+}
+
 #[test]
 fn no_volume_joins_a_bundle_that_the_other_side_of_a_partition_may_write() {
     let unfenced = |name| {

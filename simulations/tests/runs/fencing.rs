@@ -1,10 +1,9 @@
 //! Fencing and leases: faults of cgroups, hosts that join, majorities that change, and mixed timing profiles.
 
-use membership::time::Wall;
 use serde_json::json;
 use shoal_core::Settings;
 use shoal_model::io::answers::TaskInfo;
-use shoal_model::io::command::{Command, Maintenance};
+use shoal_model::io::command::Maintenance;
 use shoal_model::slot::TaskState;
 use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
@@ -91,7 +90,7 @@ fn joining_the_only_host_does_not_freeze_its_database() {
     }
 }
 
-/// Creates a database on one host, adds two, and asks to fence it until the node agrees. Its writer is never frozen.
+/// Creates a database on one host, and adds two. Its writer fences it, and is never frozen.
 fn grow_and_fence(seed: u64) -> Run {
     let mut run = Run::new(&RunSpec { spare: 2, ..RunSpec::plain(seed, 3) }, real());
     run.pass(Span::secs(10));
@@ -102,23 +101,15 @@ fn grow_and_fence(seed: u64) -> Run {
     let task = run.core(h(0)).tasks()[0].id();
     run.world.join(h(1));
     run.world.join(h(2));
-    // The new hosts become voters within about four seconds, and then refuse new leases for five. The seeds begin to ask
-    // before and within that time.
-    run.pass(Span::secs(seed * 2));
     let mut frozen = Span::ZERO;
-    for step in 0..3_000 {
-        if step % 20 == 0 {
-            run.operators.command(&mut run.world, h(0), Command::FenceServices);
-        }
+    for _ in 0..3_000 {
         run.pass(Span::ms(10));
-        let has_lease = run.world.hosts[0].leases.values().any(|expiry| *expiry > run.world.now);
-        if !has_lease && run.core(h(0)).node().unfenced_services(Wall(0)).is_empty() {
+        if run.world.hosts[0].leases.values().any(|expiry| *expiry <= run.world.now) {
             frozen += Span::ms(10);
         }
     }
     assert_eq!(frozen, Span::ZERO, "seed {seed}");
     assert_eq!(Vec::from_iter(run.core(h(0)).tasks().iter().map(TaskInfo::id)), [task]);
-    run.world.reread_partition_policies();
     run
 }
 
@@ -133,9 +124,8 @@ fn a_database_from_one_host_is_fenced_without_a_restart_once_there_are_three() {
             heal_and_check(run)
         };
         assert_eq!(violations(None), NONE, "seed {seed}");
-        // The check applies only to a database that is stored as fenced.
         let violated = violations(Some(VolumeBug::WritesAfterLeaseExpiry));
-        assert!(violated.contains(&"fenced data"), "seed {seed}: {violated:?}");
+        assert!(violated.contains(&"kept writer"), "seed {seed}: {violated:?}");
     }
 }
 

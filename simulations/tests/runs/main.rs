@@ -17,6 +17,7 @@ mod fencing;
 mod fleet;
 mod floating;
 mod generic;
+mod growth;
 mod harness;
 mod hash_caches;
 mod hazards;

@@ -217,7 +217,10 @@ fn copies(run: &Run, at: HostIx) -> Copies {
 #[test]
 fn failover_also_considers_a_recent_standby() {
     let mut tried = 0;
-    for wait in 0..8 {
+    for wait in 0..40 {
+        if wait >= 8 && tried > 0 {
+            break;
+        }
         let mut run = formed_cluster(93, 5, real());
         let mut db = service("db", "sim/web", 1);
         mount(&mut db, 1);

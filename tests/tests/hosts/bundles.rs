@@ -69,7 +69,7 @@ fn a_volume_that_is_added_to_a_running_stack_fails_over_with_it() -> Result<()> 
     wait_volume_replicated(&bed, "shop_db", "shop_rows")?;
     let database = bed.running("shop_db").ids();
     fs::write(project.join("compose.override.yaml"), SEARCH)?;
-    run(&bed, "shoal deploy -y", "the bundle gets a new volume")?;
+    run(&bed, "shoal deploy -y", "1 to create")?;
     let check = "md5sum -c /data/sum";
     read_names(&bed, "shop_search", check)?;
     ensure!(bed.running("shop_db").ids() == database, "the deploy has restarted the database");

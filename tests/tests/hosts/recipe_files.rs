@@ -59,7 +59,6 @@ fn the_page_shows_the_files_as_they_are() -> Result<()> {
     for name in [
         "web/compose.yaml",
         "wordpress/compose.yaml",
-        "two-servers/compose.override.yaml",
         "staging/staging.env",
         "cloud-init/user-data.yaml",
     ] {
@@ -83,7 +82,6 @@ fn the_web_application_has_the_database_of_the_tutorial() -> Result<()> {
 fn each_project_translates_without_warnings_and_replicates_its_volumes() -> Result<()> {
     for (flags, name, volumes) in [
         ("-f web/compose.yaml", "shop", 1),
-        ("-f web/compose.yaml -f two-servers/compose.override.yaml", "shop", 1),
         ("-f web/compose.yaml --env-file staging/staging.env", "staging", 1),
         ("-f wordpress/compose.yaml", "blog", 2),
     ] {

@@ -94,7 +94,7 @@ fn wordpress_keeps_a_post_and_an_upload_through_crashes() -> Result<()> {
 }
 
 #[test]
-fn two_servers_both_write_in_a_partition_unless_the_database_waits() -> Result<()> {
+fn with_two_servers_the_database_waits_for_its_host_or_for_the_command() -> Result<()> {
     let flags = vec![NO_IMAGE_BACKUPS.to_owned()];
     let mut bed = Testbed::cluster_with(Options { flags, ..Options::hosts(2) })?;
     postgres::load_like_official(&bed, POSTGRES)?;
@@ -103,24 +103,12 @@ fn two_servers_both_write_in_a_partition_unless_the_database_waits() -> Result<(
     in_project(&bed, "shoal deploy --yes db")?;
 
     wait_volume_replicated(&bed, "shop_db", "shop_data")?;
-    bed.partition(&[&[0], &[1]])?;
-    for host in [0, 1] {
-        query(&bed, host, &format!("create table if not exists written_on_h{host} ()"))?;
-    }
-    bed.heal()?;
-    bed.wait_members(&[0, 1], TIMEOUT)?;
-    bed.wait_output(0, &["volume", "ls", "--conflicts"], "shop_data.kept", TIMEOUT)?;
-    bed.wait_running("shop_db", 1, TIMEOUT)?;
-
-    copy_example(&bed, "two-servers")?;
-    in_project(&bed, "shoal deploy --yes db")?;
-    bed.wait_synced()?;
-    wait_volume_replicated(&bed, "shop_db", "shop_data")?;
     let writer = bed.wait_host_of("shop_db", TIMEOUT)?;
     let standby = 1 - writer;
     let expect_waiting = |bed: &Testbed| -> Result<()> {
         bed.wait_state(standby, writer, "down", TIMEOUT)?;
-        bed.wait_output(standby, &["status"], "shoal.copies.failover=wait", TIMEOUT)?;
+        let command = format!("shoal volume force-promote shop_data --node h{standby}");
+        bed.wait_output(standby, &["status"], &command, TIMEOUT)?;
         bed.running_on(&[standby], "shop_db").is_exactly(0)
     };
     bed.partition(&[&[0], &[1]])?;

@@ -125,6 +125,37 @@ fn volume_data_survives_a_drain_and_a_crash() -> Result<()> {
     bed.done()
 }
 
+/// Nobody chooses a partition policy, and the hosts join with the token.
+#[test]
+fn a_standby_that_is_cut_off_never_replaces_the_writer_of_a_growing_cluster() -> Result<()> {
+    let mut bed = Testbed::up(3)?;
+    bed.shoal_up(1)?;
+    create(&bed, 1, &[])?;
+    let task = bed.running("db").ids();
+    for (members, reason) in [(2, "force-promote numbers --node h1"), (3, "no majority")] {
+        bed.join_with_token(members - 1)?;
+        let all = Vec::from_iter(0..members);
+        bed.wait_members(&all, TIMEOUT)?;
+        let standby = bed.wait_standby("numbers", 0, TIMEOUT)?;
+        wait_for("the failover to be manual only with two hosts", TIMEOUT, || {
+            let volumes = bed.host(standby).shoal(["volume", "ls"])?;
+            require(volumes.contains("manual failover") == (members == 2), volumes)
+        })?;
+        let others = Vec::from_iter((0..3).filter(|host| *host != standby));
+        bed.partition(&[&others, &[standby]])?;
+        bed.wait_output(standby, &["status"], reason, TIMEOUT)?;
+        let before = last_number(&bed, 0, "numbers")?;
+        bed.heal()?;
+        bed.wait_members(&all, TIMEOUT)?;
+        wait_for("the counter to advance", TIMEOUT, || is_advancing(&bed, 0, before))?;
+        ensure!(bed.running("db").ids() == task, "the task was replaced among {members} hosts");
+    }
+    bed.wait_standby("numbers", 0, TIMEOUT)?;
+    bed.crash(0)?;
+    bed.wait_running_on(&[1, 2], "db", 1, TIMEOUT)?;
+    bed.done()
+}
+
 /// An operator deletes the volume on the writer's engine while the service is stopped. The resulting empty volume must
 /// not replace the data.
 fn pruned_volume_is_restored(bed: &mut Testbed, host: usize) -> Result<()> {

@@ -27,6 +27,12 @@ pub(super) fn notes(plan: &WhatIfPlan, volumes: &[ReplicatedVolume]) -> Vec<Stri
                 term.volume, term.writer
             );
         }
+        if term.policy.is_unfenced {
+            return format!(
+                "volume {} would wait for {}, because it is not fenced. `shoal volume force-promote` could start it from {left}",
+                term.volume, term.writer
+            );
+        }
         if term.policy.waits_for_host {
             return format!(
                 "volume {} would wait for {}, because it has {FAILOVER}=wait",

@@ -9,7 +9,6 @@ pub(super) mod cluster_backup;
 pub(super) mod cluster_name;
 pub(super) mod dashboard;
 pub(super) mod events;
-pub(super) mod fencing;
 pub(super) mod image_copies;
 pub(super) mod image_credentials;
 pub(super) mod image_uploads;

@@ -8,7 +8,6 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use serde_json::Value;
 use shoal_core::query::deploy::{DeployPreview, ServiceDraft, ServicePreview};
-use shoal_core::query::volumes::FencingObstacle;
 use shoal_core::what_if::{MoveKind, ServiceForecast, Snapshot};
 use shoal_model::access::role::Role;
 use shoal_model::io::answers::{AssetInfo, ServiceInfo};
@@ -18,7 +17,7 @@ use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
 use shoal_model::spec::objects::AssetSpec;
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_model::spec::{PARTITION_LABEL, routes, template_id};
+use shoal_model::spec::{routes, template_id};
 use shoal_secrets::credentials;
 
 use crate::docker_api::{auxiliary_images, local_images, networks, platforms, user_images};
@@ -255,9 +254,6 @@ async fn plan_services(
             preview.runs_predeploy = false;
             preview.warnings.retain(|text| *text != shoal_core::promotion_warning(&change.name));
         }
-        if preview.needs_fencing && !api.backend.can_freeze() {
-            leave_unfenced(&mut preview, current.as_ref());
-        }
         describe_spec(change, &preview, current.as_ref(), skips_gates, &networks);
         if let Some(index) = forecasts.iter().position(|forecast| forecast.id == preview.id) {
             describe_tasks(change, &preview, &forecasts.remove(index), &before);
@@ -279,15 +275,6 @@ async fn plan_services(
     plan.unshared_paths = [plan.refused_paths.clone(), texts(&verdict.unconfirmed)].concat();
     plan.warnings.extend_from_slice(&plan.unshared_paths);
     Ok(())
-}
-
-/// A host that cannot freeze containers would stop a fenced task. A service that an earlier deploy has fenced stays so.
-fn leave_unfenced(preview: &mut ServicePreview, current: Option<&ServiceInfo>) {
-    let label = current.and_then(|current| current.spec.fields().label(PARTITION_LABEL));
-    if label != Some("fenced") {
-        preview.needs_fencing = false;
-        preview.warnings.push(format!("not fenced: {}", FencingObstacle::NoFreezer));
-    }
 }
 
 /// Applies the checks of a create or update request to a normalised spec.
@@ -354,7 +341,6 @@ fn describe_spec(
     change.starts_tasks = preview.is_paused || !keeps_template;
     change.is_changed = change.starts_tasks || !change.fields.is_empty();
     change.runs_predeploy = change.is_changed && preview.runs_predeploy;
-    change.needs_fencing = preview.needs_fencing;
     change.warnings.extend_from_slice(&preview.warnings);
     let spec = &preview.spec;
     let notes = [

@@ -107,7 +107,8 @@ pub(super) fn copy_status(copy: Option<&CopyState>, policy: VolumePolicy) -> Str
         Some(CopyState { behind_ms: Some(behind), .. }) => {
             let state = if is_lagging(*behind, policy) { "lagging" } else { "in sync" };
             // The copy has everything that was written until then. An idle volume is compared less often, so this is no loss.
-            format!("{state}, as of {} s ago", behind.div_ceil(1_000).max(1))
+            let failover = if policy.is_unfenced { " (manual failover)" } else { "" };
+            format!("{state}, as of {} s ago{failover}", behind.div_ceil(1_000).max(1))
         }
         Some(CopyState { arrived, .. }) => format!("syncing, {} received", format_size(*arrived)),
     }
@@ -151,7 +152,7 @@ fn lost_writer(volume: &ReplicatedVolume, writer: &VolumeHost, catalog: &VolumeC
         let is_recorded = copies.any(|(id, name)| name == host && volume.term.in_sync.contains(id));
         is_recorded && state.as_ref().is_some_and(|state| state.bytes.is_some())
     };
-    if volume.copies.iter().any(is_usable) {
+    if volume.copies.iter().any(is_usable) && !volume.term.policy.is_unfenced {
         return state.to_owned();
     }
     let dated =

@@ -35,10 +35,6 @@ impl NodeView {
         Ok(&*self.backend)
     }
 
-    pub(crate) fn can_freeze(&self) -> bool {
-        self.backend.can_freeze()
-    }
-
     pub(crate) fn vault(&self) -> &Vault {
         &self.handles.vault
     }

@@ -25,7 +25,7 @@ use shoal_core::query::networks::NetworkInfo;
 use shoal_core::query::preview::{ActionPreview, ServiceAction};
 use shoal_core::query::tasks::TaskList;
 use shoal_core::query::trust::TrustInfo;
-use shoal_core::query::volumes::{LostWrites, UnfencedService, VolumeCatalog};
+use shoal_core::query::volumes::{LostWrites, VolumeCatalog};
 use shoal_core::what_if::Snapshot;
 use shoal_handle::Changes;
 use shoal_model::access::allowance::AllowanceKind;
@@ -318,10 +318,6 @@ impl NodeView {
 
     pub(crate) async fn removal_losses(&self, hosts: BTreeSet<NodeId>) -> Option<Vec<String>> {
         self.read_as_admin(move |node| Some(node.removal_losses(&hosts))).await
-    }
-
-    pub(crate) async fn unfenced_services(&self) -> Option<Vec<UnfencedService>> {
-        self.read_as_admin(|node| Some(node.unfenced_services(wall_now()))).await
     }
 
     pub(crate) async fn records_digest(&self) -> Option<Digest> {

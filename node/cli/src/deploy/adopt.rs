@@ -19,7 +19,7 @@ use super::driver::Finished;
 use super::environment::list_containers;
 use super::old_project::{OldProject, describe_own_files, is_pinned};
 use super::original_states::OriginalStates;
-use super::plan::{Cluster, Fencing, Plan, Purpose};
+use super::plan::{Cluster, Plan, Purpose};
 use super::release::{Release, describe_failure};
 use crate::client::{Client, ClientError, Filters, Refusal, url_encode};
 use crate::escape;
@@ -206,8 +206,7 @@ async fn finish_adoption(
 ) -> Outcome {
     OriginalStates::forget(client, &project.stack.name).await?;
     let cluster = Cluster::read(client, &project.stack, &project.compose).await?;
-    let mut plan = Plan::new(client, project.stack.clone(), cluster, Purpose::Deploy).await?;
-    plan.fence(client, Fencing::Propose).await?;
+    let plan = Plan::new(client, project.stack.clone(), cluster, Purpose::Deploy).await?;
     roll_out(client, &apply::prepare(client, plan).await?, options, release).await?;
     let mut removed = Vec::new();
     for container in &old.containers {

@@ -130,12 +130,6 @@ pub(super) fn describe_move(
 
 pub(super) fn warnings(decision: &Decision) -> Vec<String> {
     let mut warnings = Vec::from_iter(decision.separation.iter().map(describe_separation));
-    if decision.adds_volume {
-        warnings.push(format!(
-            "the bundle gets a new volume. Until `shoal volume ls` shows that in sync, the data of {} fails over only with `shoal volume force-promote`, to its state before this deploy",
-            join(&decision.services)
-        ));
-    }
     if !decision.without_backups.is_empty() {
         warnings.push(format!(
             "the backups of the bundle leave out the volumes of {}, as their labels request. After a restore, that data may not match the rest",

@@ -75,7 +75,7 @@ use self::environment::translate;
 use self::git::Checkout;
 use self::old_project::OldProject;
 use self::origin::Origins;
-use self::plan::{Cluster, Fencing, Plan, Purpose};
+use self::plan::{Cluster, Plan, Purpose};
 use self::release::Release;
 use self::review::{review, show_difference};
 pub(crate) use self::stack_flag::StackFlag;
@@ -246,10 +246,9 @@ impl<'a> Project<'a> {
         Ok(refusals)
     }
 
-    async fn plan(&self, client: &Client, prune: bool, fencing: Fencing) -> Result<Plan, Failure> {
+    async fn plan(&self, client: &Client, prune: bool) -> Result<Plan, Failure> {
         let purpose = if prune { Purpose::Prune } else { Purpose::Deploy };
         let mut plan = Plan::new(client, self.stack.clone(), self.cluster.clone(), purpose).await?;
-        plan.fence(client, fencing).await?;
         WiderAccess::of(&plan).add_to(&mut plan);
         Ok(plan)
     }
@@ -336,7 +335,7 @@ async fn deploy_if_new(
         return outcome;
     }
     images::keep_all(&mut project);
-    let plan = project.plan(client, flags.project.prune, Fencing::Keep).await?;
+    let plan = project.plan(client, flags.project.prune).await?;
     report::print(&plan, &Survey::take(client, &plan.stack).await?)?;
     if plan.is_empty() {
         return apply::check(client, &plan, &flags.options()).await.map(|()| Attempt::Done);

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use serde_json::{Value, json};
-use shoal_compose::bundles::{Decision, share_bundle};
+use shoal_compose::bundles::Decision;
 use shoal_compose::{Directory, Network, Service, Stack, data};
 use shoal_model::io::progress::{ProgressState, ServiceProgress};
-use shoal_model::spec::PARTITION_LABEL;
 use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_secrets::credentials;
@@ -114,14 +113,6 @@ pub(super) struct Plan {
     anonymous: BTreeMap<String, Vec<String>>,
 }
 
-/// What to do with a service that would be fenced if it were created now.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fencing {
-    Propose,
-    /// Keep only the label that an earlier deploy has added.
-    Keep,
-}
-
 async fn request(
     client: &Client,
     stack: &str,
@@ -220,40 +211,6 @@ impl Plan {
         bundles::add_moves(&self.bundle, &mut planned.services);
         self.changes = StackPlan { assets: std::mem::take(&mut self.changes.assets), ..planned };
         Ok(())
-    }
-
-    /// Fences the services that were created with fewer than three hosts, unless the file has a policy for their volumes.
-    pub(super) async fn fence(&mut self, client: &Client, fencing: Fencing) -> Outcome {
-        let mut decided = Vec::from_iter(self.stack.services.iter().map(Service::fields));
-        decided.retain(|spec| spec.label(PARTITION_LABEL).is_some());
-        let changes = self.stack.services.iter().zip(&self.changes.services);
-        let unfenced = changes.filter(|(_, change)| change.needs_fencing);
-        let unfenced = Vec::from_iter(unfenced.map(|(service, _)| service.fields()));
-        let mut has_changed = false;
-        for (service, change) in self.stack.services.iter_mut().zip(&self.changes.services) {
-            let stored = SubmittedSpec::of(self.cluster.spec_of(&service.name));
-            let is_fenced = stored.label(PARTITION_LABEL) == Some("fenced");
-            let fields = service.fields();
-            let shares_data = |other: &SubmittedSpec| {
-                !data::common_data(other, &fields).is_empty() || share_bundle(other, &fields)
-            };
-            // A service that got the label together with its partners would now inherit their policy, and keeps the label too.
-            let needs_label = change.needs_fencing || is_fenced && unfenced.iter().any(shares_data);
-            if !needs_label
-                || fencing == Fencing::Keep && !is_fenced
-                || decided.iter().any(shares_data)
-            {
-                continue;
-            }
-            service.set_label(PARTITION_LABEL, "fenced");
-            has_changed = true;
-            if !is_fenced {
-                service.notes.push(format!(
-                    "becomes fenced, now that there are three hosts: only the majority side of a network partition writes its volumes. To let both sides write, set {PARTITION_LABEL}: available in deploy.labels"
-                ));
-            }
-        }
-        if has_changed { self.check_services(client).await } else { Ok(()) }
     }
 
     fn check_orphans(&self) -> Outcome {

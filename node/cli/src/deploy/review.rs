@@ -5,7 +5,7 @@ use serde_json::json;
 use super::directories::{Directories, DirectoryFlags};
 use super::old_project::OldProject;
 use super::origin::Origins;
-use super::plan::{Fencing, Plan};
+use super::plan::Plan;
 use super::volumes::Survey;
 use super::{
     DeployFlags, DiffFlags, Project, ProjectFlags, Target, anonymous, bundles, domains,
@@ -20,7 +20,7 @@ pub(super) async fn show_difference(
     project: &Project<'_>,
     flags: &DiffFlags,
 ) -> Outcome {
-    let plan = project.plan(&target.client, flags.project.prune, Fencing::Propose).await?;
+    let plan = project.plan(&target.client, flags.project.prune).await?;
     let volumes = Survey::take(&target.client, &plan.stack).await?;
     let undecided = DirectoryFlags::default();
     let directories = Directories::plan(&target.client, project, &volumes, None, &undecided).await;
@@ -82,7 +82,7 @@ pub(super) async fn review(
     old: Option<&OldProject>,
     flags: &DeployFlags,
 ) -> Result<(Plan, Directories), Failure> {
-    let plan = project.plan(client, flags.project.prune, Fencing::Propose).await?;
+    let plan = project.plan(client, flags.project.prune).await?;
     let volumes = Survey::take(client, &plan.stack).await?;
     report::print(&plan, &volumes)?;
     if let Some(old) = old {

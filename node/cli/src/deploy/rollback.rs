@@ -17,7 +17,7 @@ use shoal_wire::v1::{self, NewRelease, ReleaseHistory, ReleaseSpecs};
 use super::access::WiderAccess;
 use super::builds::Builds;
 use super::history;
-use super::plan::{Cluster, Fencing, Plan, Purpose};
+use super::plan::{Cluster, Plan, Purpose};
 use super::release::{self, Release, stack_path};
 use super::review::check_losses;
 use super::volumes::Survey;
@@ -199,7 +199,6 @@ async fn plan(
     };
     cluster.orphans = cluster.services.keys().filter(is_added).cloned().collect();
     let mut plan = Plan::new(client, stack, cluster, Purpose::Rollback).await?;
-    plan.fence(client, Fencing::Keep).await?;
     for (service, change) in plan.stack.services.iter().zip(&mut plan.changes.services) {
         let stored = SubmittedSpec::of(plan.cluster.spec_of(&service.name));
         change.warnings.extend(describe_risks(&stored, &service.fields(), change.starts_tasks));

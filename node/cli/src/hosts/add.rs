@@ -20,9 +20,7 @@ use super::restart::Restart;
 use super::settings::{self, Corrections, Merge};
 use super::setup::{HostSetup, INSTALL_PATH};
 use super::ssh::{Ssh, SshTarget};
-use super::{
-    checkup, fencing, first_host, is_current, mail, new_cluster, readdress, release, shell_quote,
-};
+use super::{checkup, first_host, is_current, mail, new_cluster, readdress, release, shell_quote};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::host::{self, Failover, Selection};
@@ -201,7 +199,6 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
         Some(name) => new_cluster::save_context(&client, name).await?,
         None => selection.refresh_roster(&client).await?,
     }
-    let fenced = fencing::run(&client).await;
     project_ports::offer(&client, &installer.admitted, flags.yes).await?;
     let mut problems = Vec::new();
     if failed > 0 {
@@ -216,7 +213,7 @@ pub(super) async fn run(selection: &Selection, flags: &AddFlags) -> Outcome {
             installer.unusable.join(", ")
         ));
     }
-    if problems.is_empty() { fenced } else { Err(Failure::failed(problems.join("\n"))) }
+    if problems.is_empty() { Ok(()) } else { Err(Failure::failed(problems.join("\n"))) }
 }
 
 /// A line of the report about a host, with the step that has changed the host, if any.

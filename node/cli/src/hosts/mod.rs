@@ -5,7 +5,6 @@ mod admission;
 mod advertise;
 mod checkup;
 mod config_file;
-mod fencing;
 mod first_host;
 mod health;
 mod mail;

@@ -250,24 +250,6 @@ async fn a_default_name_does_not_take_over_the_stack_of_another_directory() {
 }
 
 #[tokio::test]
-async fn a_deploy_fences_a_volume_that_is_unfenced_only_by_default() {
-    let server = Server::start().await;
-    // As in a small cluster, `db` is stored as `available` without a label: it inherits that from the first user of its volume.
-    let mut project = json!({"name": "shop", "volumes": {"data": {}}, "services": {"cron": with_volume("cron"), "db": with_volume("db")}});
-    project["services"]["cron"]["deploy"] = json!({"labels": {"shoal.partition": "available"}});
-    expect(&server, "deploy -yd", &project, 0, "2 to create").await;
-    expect(&server, "diff", &project, 0, "up to date").await;
-
-    project["services"]["cron"]["deploy"] = Value::Null;
-    let task = server.cluster().task("shop_db.1").id();
-    expect(&server, "diff", &project, 3, "becomes fenced").await;
-    expect(&server, "deploy -yd", &project, 0, "available -> fenced").await;
-    expect(&server, "deploy -yd", &project, 0, "(none) -> fenced").await;
-    expect(&server, "diff", &project, 0, "up to date").await;
-    assert_eq!(server.cluster().task("shop_db.1").id(), task);
-}
-
-#[tokio::test]
 async fn an_update_waits_for_its_migration() {
     let server = Server::start().await;
     let project = |image: &str| {

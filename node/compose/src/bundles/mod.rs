@@ -13,7 +13,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
-use shoal_model::spec::bundle;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::volume_policy::WITH;
 
@@ -52,8 +51,6 @@ pub struct Decision {
     pub services: Vec<String>,
     /// Whether the deploy joins volumes that no service mounts together.
     pub joins: bool,
-    /// Whether it adds a volume without a copy to volumes that are replicated already. The standby is out of sync until it has that one too.
-    pub adds_volume: bool,
     /// The data that has to move for that.
     pub moves: Vec<Move>,
     /// The services of the bundle that have declined backups of their volumes, although others have not.
@@ -98,17 +95,10 @@ impl Stack {
             (!unit.has_stored_key(key) || unit.has_changed())
                 && (judge.must_stay(unit) || judge.rule_out(unit).is_none())
         };
-        // A new service that finds data has usually been renamed, and takes the copies over too.
-        let lacks_copy =
-            |unit: &Unit<'_>| !unit.is_settled() && (unit.data_hosts.is_empty() || !unit.is_new());
         Decision {
             labels: judge.labels(&selection),
             services: keys_of(inside.iter().copied()),
             joins,
-            adds_volume: joins
-                && situation.hosts.as_ref().is_some_and(|hosts| hosts.len() > 1)
-                && inside.iter().any(|unit| unit.is_settled())
-                && inside.iter().copied().any(lacks_copy),
             moves: if joins { list_moves(&inside, situation) } else { Vec::new() },
             without_backups: if inside.iter().any(|unit| unit.wants_backups()) {
                 keys_of(inside.iter().copied().filter(|unit| !unit.wants_backups()))
@@ -127,11 +117,6 @@ impl Stack {
             }
         }
     }
-}
-
-/// Whether two services name the same bundle.
-pub fn share_bundle(one: &SubmittedSpec, other: &SubmittedSpec) -> bool {
-    bundle::label(one).is_some_and(|key| !key.is_empty() && bundle::label(other) == Some(key))
 }
 
 /// The stack's name, unless its bundle already has another key, or the file chooses one for every service.

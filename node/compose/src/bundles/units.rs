@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
 use shoal_model::spec::backup::BackupPolicy;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::volume_policy::VolumePolicy;
@@ -27,14 +26,6 @@ pub(super) struct Candidate {
     volumes: Vec<String>,
 }
 
-/// Leaves out what has no bearing on placement, and is valid only once the node has completed it.
-fn parse(spec: &Value) -> Option<ServiceSpec> {
-    let mut spec = spec.clone();
-    spec.as_object_mut()?.retain(|name, _| name != "UpdateConfig" && name != "RollbackConfig");
-    spec.get_mut("TaskTemplate")?.as_object_mut()?.retain(|name, _| name != "Networks");
-    ServiceSpec::parse(&spec).ok()
-}
-
 impl Candidate {
     /// Omits a service with an invalid spec, which the node refuses.
     pub(super) fn list(stack: &Stack, situation: &Situation) -> Vec<Self> {
@@ -43,8 +34,8 @@ impl Candidate {
         let kept = situation.stored.iter().filter(|(name, _)| !is_deployed(name));
         let mut all = Vec::new();
         for (name, spec) in deployed.chain(kept) {
-            let Some(spec) = parse(spec) else { continue };
-            let stored = situation.stored.get(name).and_then(parse);
+            let Some(spec) = crate::parse_unbound(spec) else { continue };
+            let stored = situation.stored.get(name).and_then(crate::parse_unbound);
             let label = |spec: &ServiceSpec| bundle::label(&spec.submitted).map(str::to_owned);
             let stored_label = stored.as_ref().and_then(label);
             let declared = match &stored {

@@ -476,16 +476,6 @@ fn a_service_that_the_backups_of_its_bundle_leave_out_is_named() {
 }
 
 #[test]
-fn a_new_volume_in_a_running_bundle_is_noticed() {
-    for (mut cluster, has_standby) in [(Cluster::of_three(), true), (Cluster::of(&["h1"]), false)] {
-        assert!(!cluster.deploy(&project(&["db", "web"], &[])).adds_volume);
-        let extended = project(&["db", "search", "web"], &[]);
-        assert_eq!(cluster.deploy(&extended).adds_volume, has_standby);
-        assert!(!cluster.deploy(&extended).adds_volume);
-    }
-}
-
-#[test]
 fn a_mistyped_entry_is_refused() {
     let refusals = translate(&project(&["db"], &[("x-shoal/bundle", json!("no"))]), &LAPTOP);
     assert_eq!(refusals.unwrap_err(), ["x-shoal.bundle: expected true or false"]);

@@ -2,6 +2,7 @@
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use membership::clock::Stamp;
 use membership::feature::Feature;
@@ -15,6 +16,7 @@ use shoal_model::spec::{PARTITION_LABEL, Partition, ServiceSpec, bundle};
 use crate::commands::bundles::{check_bundle, check_key, describe_lack_of_volumes};
 use crate::commands::member_groups::check_member_volumes;
 use crate::commands::require_feature;
+use crate::desired::groups::ReplicationGroup;
 use crate::desired::services::{Service, ServiceBody, Services};
 use crate::view::View;
 
@@ -108,7 +110,7 @@ pub(super) fn accept_volumes(
         ));
     }
     if accepted.partition.is_none() && parsed.submitted.label(PARTITION_LABEL).is_none() {
-        decide_partition(view, new, &volumes, &mut accepted);
+        accepted.partition = decide_partition(view, new).map(str::to_owned);
     }
     Ok(accepted)
 }
@@ -154,34 +156,18 @@ fn services_with(
     services.with_draft(id, body, parsed.replicas, view.registers())
 }
 
-/// Chooses how a service without the label behaves in a network partition. One that joins a group of replicated volumes
-/// inherits its policy, which then outlasts the other services. Otherwise the cluster's size decides.
-fn decide_partition(view: &View, new: &Service, volumes: &str, accepted: &mut Accepted) {
-    let Some(spec) = new.active() else { return };
-    let members = new.groups.values().flat_map(|group| &group.services);
-    let others = members.filter(|id| **id != new.id);
-    let mut others = others.filter_map(|id| view.services().get(*id));
-    let policy = if others.any(|other| other.groups.values().any(|group| group.copies > 0)) {
-        spec.partition
-    } else if spec.replication.as_ref().is_none_or(|follows| follows.copies == 0) {
-        return;
-    } else if view.members().count() >= 3 {
-        Partition::Fenced
-    } else {
-        // A single host cannot be partitioned.
-        if view.members().count() > 1 {
-            accepted.warnings.push(format!(
-                "with fewer than three hosts, both sides of a network partition keep writing volume {volumes}: both states are kept, and you choose. With a third host, `shoal node add` fences the service, which allows only one writer"
-            ));
-        }
-        Partition::Available
+/// Chooses the policy with which a service without the label begins. Once its volumes have a writer, [that host](crate::volumes)
+/// decides. A service that joins a fenced group is fenced too.
+fn decide_partition(view: &View, new: &Service) -> Option<&'static str> {
+    let replicated = Vec::from_iter(new.groups.values().filter(|group| group.copies > 0));
+    if replicated.is_empty() {
+        return None;
+    }
+    let is_fenced = |group: &&Arc<ReplicationGroup>| {
+        let is_new = group.has_default_partition && group.terms.is_empty();
+        group.partition == Partition::Fenced || is_new && view.members().count() >= 3
     };
-    let name = match policy {
-        Partition::Available => "available",
-        Partition::Majority => "majority",
-        Partition::Fenced => "fenced",
-    };
-    accepted.partition = Some(name.to_owned());
+    Some(if replicated.iter().any(is_fenced) { "fenced" } else { "available" })
 }
 
 /// A use of replicated volumes that needs [`Feature::VolumeGroups`] on all members.

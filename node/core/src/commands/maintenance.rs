@@ -84,7 +84,13 @@ fn pending_for_drain(env: &Env, tasks: &Tasks, peers: &Peers, host: NodeId) -> V
     let (alive, all) = remaining.counts();
     for service in view.services().iter() {
         let Some(spec) = service.active() else { continue };
-        if spec.partition == Partition::Fenced && spec.replicas > 0 && !remaining.has_majority() {
+        // Of two members, the one that is not drained breaks the tie. The tasks of a job are waited for anyway.
+        let continues = spec.has_tie_breaker && (spec.mode.is_job() || (alive, all) == (1, 2));
+        if spec.partition == Partition::Fenced
+            && spec.replicas > 0
+            && !remaining.has_majority()
+            && !continues
+        {
             pending.push(format!(
                 "{} is fenced and would stop: without {name}, only {alive} of {all} members are up",
                 service.name()

@@ -312,7 +312,6 @@ impl Executor<'_> {
                 self.drafter().confirm_ports(&stack, &ports, &hosts, now)
             }
             Command::DismissHint => self.drafter().dismiss_hint(now),
-            Command::FenceServices => self.drafter().fence_services(now),
             Command::SetIpv6Ingress { is_enabled } => {
                 self.drafter().set_ipv6_ingress(is_enabled, now)
             }
@@ -421,7 +420,6 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         | Command::Address(_)
         | Command::Notification(_)
         | Command::DismissHint
-        | Command::FenceServices
         | Command::BackupTarget(_)
         | Command::BackupResult { .. }
         | Command::ConflictCopy(_)

@@ -23,7 +23,6 @@ use shoal_model::io::command::done;
 use shoal_model::io::{CommandId, Effect};
 use shoal_model::reason::Stop;
 use shoal_model::slot::{Slot, SlotId};
-use shoal_model::spec::Partition;
 
 use crate::commands::maintenance::{task_name, volumes_at};
 use crate::commands::{CommandState, Executor};
@@ -337,7 +336,7 @@ fn can_move(env: &Env, slot_id: SlotId) -> bool {
         claims.any(|(id, _)| *id != env.me && members.state(*id) == Some(MemberState::Alive));
     matches!(slot_id.slot, Slot::Index(_))
         && is_desired(spec, slot_id.slot)
-        && (spec.partition == Partition::Available || members.has_majority())
+        && members.has_majority_for(spec)
         && (is_claimed || others_could_run(env, slot_id, spec))
 }
 

@@ -15,7 +15,7 @@ use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::volume_policy::VolumePolicy;
 use shoal_model::spec::volumes::{VolumeReplication, is_writable};
-use shoal_model::spec::{Mode, Partition, ServiceSpec, bundle};
+use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec, bundle};
 
 use crate::desired::bundles::{self, Anchor, Bundle};
 use crate::desired::services::Service;
@@ -39,8 +39,10 @@ pub(crate) struct ReplicationGroup {
     pub terms: Vec<WriterTerm>,
     /// The largest number of standby copies that a service asks for.
     pub copies: u32,
-    /// The strictest partition policy of the services.
+    /// The strictest partition policy of the services, or the one that the writer has recorded.
     pub partition: Partition,
+    /// The services have not chosen a partition policy, so the writer decides whether it is fenced.
+    pub has_default_partition: bool,
     pub policy: VolumePolicy,
     /// The largest size in bytes that a service asks for each volume.
     pub sizes: BTreeMap<String, u64>,
@@ -62,6 +64,34 @@ impl ReplicationGroup {
 
     pub(crate) fn is_written_by(&self, node: NodeId) -> bool {
         self.writer() == Some(node)
+    }
+
+    pub(crate) fn is_unfenced_by_default(&self) -> bool {
+        self.has_default_partition && self.partition != Partition::Fenced
+    }
+
+    /// Replaces the services' policy with what the writer has recorded. A standby takes over by itself only from a fenced writer,
+    /// or if a label allows both sides of a network partition to write.
+    fn apply_fencing(&mut self) {
+        let has_term = |is_fenced| self.terms.iter().any(|term| term.fenced == Some(is_fenced));
+        let (has_fenced_term, has_unfenced_term) = (has_term(true), has_term(false));
+        if self.has_default_partition {
+            self.partition = match self.partition {
+                _ if has_fenced_term => Partition::Fenced,
+                _ if has_unfenced_term => Partition::Available,
+                // Nothing binds new volumes to a host yet, so both sides of a partition would start with empty ones.
+                Partition::Available if self.terms.is_empty() && self.copies > 0 => {
+                    Partition::Majority
+                }
+                stored => stored,
+            };
+        }
+        self.policy.is_unfenced = self.copies > 0
+            && match self.partition {
+                Partition::Fenced => has_unfenced_term,
+                Partition::Available | Partition::Majority => self.has_default_partition,
+            };
+        self.policy.waits_for_host |= self.policy.is_unfenced;
     }
 
     /// The volume names, for messages.
@@ -113,6 +143,19 @@ impl<'a> VolumeUser<'a> {
     fn labelled(&self) -> impl Iterator<Item = String> + '_ {
         let sources = self.spec.replication.iter().flat_map(|follows| &follows.names);
         sources.flat_map(|source| self.expansions(source))
+    }
+
+    /// Whether the service has a policy of its own, which the writer of its volumes must not change.
+    fn has_chosen_partition(&self) -> bool {
+        self.spec.is_member_group || self.service.submitted.label(PARTITION_LABEL).is_some()
+    }
+
+    /// The policy that the service asks of its groups. The default of a job does not count, because it runs only on the writer's host.
+    fn partition(&self) -> Partition {
+        if self.has_chosen_partition() {
+            return self.spec.partition;
+        }
+        self.service.body.partition.as_deref().and_then(Partition::from_name).unwrap_or_default()
     }
 
     /// A service that has only volumes per slot stays out, even if only other services or the records make them replicated.
@@ -278,23 +321,36 @@ fn build_group(mounts: &[&Mounts], terms: &BTreeMap<String, WriterTerm>) -> Repl
         let asked = mounts.iter().filter_map(|(user, index, _)| user.follows.size_of(name, *index));
         Some(((*name).clone(), asked.max()?))
     });
-    ReplicationGroup {
+    // The policy of a predeploy job or of a one-off container is not the user's, and must not extend to its service.
+    let originals = || {
+        users().filter(|user| {
+            user.service.origin.is_none() && user.service.submitted.one_off_origin().is_none()
+        })
+    };
+    // Both sides may write only if every service agrees. A job has no say in that, because it follows the writer.
+    let services = || originals().filter(|user| !user.spec.mode.is_job());
+    let is_chosen = services().next().is_some() && services().all(VolumeUser::has_chosen_partition)
+        || originals().any(|user| {
+            user.spec.is_member_group
+                || user.has_chosen_partition() && user.spec.partition == Partition::Fenced
+        });
+    let mut group = ReplicationGroup {
         sizes: sizes.collect(),
         owner: candidates.min().map(|(_, slot_id)| slot_id),
         services: users().map(|user| user.service.id).collect(),
         is_shared: mounts.len() > 1,
         terms: volumes.iter().filter_map(|name| terms.get(*name)).cloned().collect(),
         copies: users().map(|user| user.follows.copies).max().unwrap_or_default(),
-        // A predeploy job needs a majority by default, which must not extend to its service.
-        partition: strictest(
-            users().filter(|user| user.service.origin.is_none()).map(|user| user.spec.partition),
-        ),
+        partition: strictest(originals().map(VolumeUser::partition)),
+        has_default_partition: !is_chosen,
         policy: users()
             .map(|user| user.follows.policy)
             .fold(VolumePolicy::default(), VolumePolicy::strictest),
         volumes: volumes.into_iter().cloned().collect(),
         bundle: None,
-    }
+    };
+    group.apply_fencing();
+    group
 }
 
 fn strictest(policies: impl Iterator<Item = Partition>) -> Partition {
@@ -319,8 +375,15 @@ fn membership(
     follows.copies = groups.values().map(|group| group.copies).fold(follows.copies, u32::max);
     let mut spec = user.spec.clone();
     spec.replication = Some(follows);
-    spec.partition =
-        strictest(groups.values().map(|group| group.partition).chain([spec.partition]));
+    let own = if user.has_chosen_partition() { spec.partition } else { Partition::Available };
+    // The first start of one replica needs a majority, which must not keep the others from restarting beside their data.
+    let has_data = groups.values().any(|group| !group.terms.is_empty());
+    let deciding = groups
+        .values()
+        .filter(|group| !(has_data && group.terms.is_empty() && group.is_unfenced_by_default()));
+    spec.partition = strictest(deciding.map(|group| group.partition).chain([own]));
+    spec.has_tie_breaker =
+        !user.has_chosen_partition() && groups.values().all(|group| group.is_unfenced_by_default());
     // With start-first the old and the new task of a slot would both have the volume open.
     (spec.update.start_first, spec.rollback.start_first) = (false, false);
     GroupMembership { spec, groups }

@@ -24,6 +24,13 @@ impl Service {
         waiting.filter_map(|(slot, group)| Some((slot, group.writer()?)))
     }
 
+    /// Whether an operator has moved the slot's unfenced volumes. A task on any other host than their writer then has outdated data.
+    pub(crate) fn has_operator_writer(&self, slot: Slot) -> bool {
+        self.group_of(slot).is_some_and(|group| {
+            group.policy.is_unfenced && group.term().is_some_and(|term| term.generation > 0)
+        })
+    }
+
     /// The recorded writer of each desired slot that owns a replicated volume.
     pub(crate) fn slot_writers(&self) -> impl Iterator<Item = (u32, NodeId)> {
         let owners =

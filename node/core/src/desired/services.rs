@@ -100,7 +100,9 @@ impl Service {
             // A service that has become a group keeps the stored policy, for the time after it has ceased to be one.
             let is_explicit = submitted.label(PARTITION_LABEL).is_some() || spec.is_member_group;
             let decided = if is_explicit { None } else { body.partition.as_deref() };
-            spec.partition = decided.and_then(Partition::from_name).unwrap_or(spec.partition);
+            if !spec.has_tie_breaker {
+                spec.partition = decided.and_then(Partition::from_name).unwrap_or(spec.partition);
+            }
             spec.replicas = replicas.unwrap_or(spec.replicas);
         }
         let previous = body.previous.as_ref().map(|text| SubmittedSpec::of(&text.parse()));

@@ -1,6 +1,7 @@
 //! Writer terms: the writer of a replicated volume and the members that hold copies of it.
 //!
-//! A term is one node's period as the writer. Its record is on two disks before a task writes to the volume. Every node
+//! A term is one node's period as the writer. Its record is on two disks before a task writes to the volume, and on a
+//! majority unless the volume is `available`. Every node
 //! therefore knows where the newest data is, even after a cluster-wide power loss, and no slot is claimed by a host
 //! whose data is missing or stale.
 //!
@@ -67,7 +68,7 @@ pub struct WriterTerm {
     /// A recent failover with which an earlier term began. Every start of a task begins a term, and must not hide that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub earlier_failover: Option<Failover>,
-    /// How often an operator has given up the data of a group's member. The term of the highest generation counts.
+    /// How often an operator has given up the data of a group's member, or of an unfenced writer. The term of the highest generation counts.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub generation: u32,
     /// The member was replaced, and its next task starts on the writer with empty volumes.
@@ -89,6 +90,13 @@ pub struct WriterTerm {
     /// The hosts that may be writing this unfenced volume on the other side of a network partition.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub absent: BTreeSet<NodeId>,
+    /// Whether the writer stops without a lease. `None` before protocol 23, where the policy of the services decides.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fenced: Option<bool>,
+    /// The volumes of the group that were empty when they joined it, until the standbys have their first copy. The earlier copies
+    /// of the other volumes, with these empty, are a state that the group has had.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub joined_empty: BTreeSet<String>,
 }
 
 fn is_zero(number: &u32) -> bool {
@@ -174,6 +182,11 @@ impl WriterTerm {
             has_member_writes: false,
             promoted_epoch: None,
             absent: BTreeSet::new(),
+            fenced: before.and_then(|term| term.fenced),
+            joined_empty: before
+                .filter(|term| term.writer == writer)
+                .map(|term| term.joined_empty.clone())
+                .unwrap_or_default(),
         };
         term.gaps.remove(&epoch);
         term.copies.remove(&writer);
@@ -235,18 +248,27 @@ impl WriterTerm {
             // The previous writer stays a standby, so that the data can reach a host that the service may run on.
             self.copies.extend(Some(writer).filter(|writer| *writer != self.writer));
             self.in_sync.clear();
+            self.joined_empty.clear();
         }
     }
 
-    /// No standby is in sync with a group that has grown.
+    /// No standby is in sync with a group that has grown, unless the new volumes were empty.
     pub(crate) fn set_group(&mut self, volumes: &[String]) {
         for added in
             volumes.iter().filter(|other| **other != self.volume && !self.group.contains(other))
         {
-            self.in_sync.clear();
+            if !self.joined_empty.contains(added) {
+                self.in_sync.clear();
+            }
             self.joined.insert(added.clone(), self.epoch);
         }
         self.joined.retain(|volume, _| volumes.contains(volume));
+        self.joined_empty.retain(|volume| volumes.contains(volume));
+        // The standbys' copies were those of the volumes that have left.
+        if self.joined_empty.len() == volumes.len() {
+            self.joined_empty.clear();
+            self.in_sync.clear();
+        }
         self.group = if volumes.len() > 1 { volumes.to_vec() } else { Vec::new() };
     }
 
@@ -270,6 +292,7 @@ impl WriterTerm {
             last_rounds,
             epochs: self.known_epochs.clone(),
             promoted_epoch: self.promoted_epoch,
+            joined_empty: self.joined_empty.contains(&self.volume),
         }
     }
 
@@ -496,6 +519,8 @@ mod tests {
             has_member_writes: false,
             promoted_epoch: None,
             absent: BTreeSet::new(),
+            fenced: None,
+            joined_empty: BTreeSet::new(),
         };
         let stored = term.stored();
         assert_eq!(serde_json::from_slice::<WriterTerm>(&stored).unwrap(), term);

@@ -113,16 +113,13 @@ impl Node {
     /// Replies to commands whose records are durable. The record of a volume's new writer can still get an error here.
     pub(super) fn acknowledge(&mut self, durable: Vec<Unconfirmed>) {
         for waiting in durable {
-            let result = match &waiting.reply {
-                Reply::WriterTerm { volumes, epoch, task } => self.volumes.on_term_confirmed(
-                    &mut self.env,
-                    &self.tasks,
-                    volumes,
-                    *epoch,
-                    *task,
-                ),
-                _ => Ok(()),
-            };
+            let result =
+                match &waiting.reply {
+                    Reply::WriterTerm { volumes, epoch, task, .. } => self
+                        .volumes
+                        .on_term_confirmed(&mut self.env, &self.tasks, volumes, *epoch, *task),
+                    _ => Ok(()),
+                };
             self.env
                 .out
                 .push(Effect::Reply { id: waiting.id, result: result.map(|()| waiting.reply) });

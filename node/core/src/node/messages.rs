@@ -23,7 +23,7 @@ impl Node {
             Message::Stored(names) => {
                 self.issuing.confirmed(from, &names);
                 self.env.agenda.mark_dirty(self.store.services_awaiting_second_disk(&self.env));
-                let durable = self.store.confirmed(&names);
+                let durable = self.store.confirmed(&self.env, from, &names);
                 self.acknowledge(durable);
             }
             Message::Load(readings) => self.scaling.on_readings(from, readings, now),

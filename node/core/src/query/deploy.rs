@@ -9,7 +9,7 @@ use shoal_model::io::command::CommandError;
 use shoal_model::reason::decode::is_about_closed_route;
 use shoal_model::slot::Slot;
 use shoal_model::spec::json::name_of;
-use shoal_model::spec::{PARTITION_LABEL, Partition, ServiceSpec, is_equivalent, with_replicas};
+use shoal_model::spec::{ServiceSpec, is_equivalent, with_replicas};
 
 use crate::commands::admission::{Admitted, Operation, check};
 use crate::commands::autoscaled::keep_range;
@@ -44,8 +44,6 @@ pub struct ServicePreview {
     /// The last update or rollback has paused, so submitting the same spec retries it.
     pub is_paused: bool,
     pub runs_predeploy: bool,
-    /// The service would be `fenced` if it were created now, and nobody has chosen otherwise.
-    pub needs_fencing: bool,
     pub warnings: Vec<String>,
 }
 
@@ -105,9 +103,6 @@ impl Node {
         let Admitted { parsed, partition, mut warnings, .. } =
             check(view, operation, &draft.admissible, wall)?;
         warnings.extend(old.and_then(Service::describe_hold));
-        let needs_fencing = partition.as_deref().and_then(Partition::from_name)
-            == Some(Partition::Available)
-            && may_fence(view, old, &parsed);
         let after = with_replicas(&draft.spec, parsed.replicas);
         let mut spec = ServiceSpec::parse(&after)?;
         if let Some(current) = old.and_then(Service::active) {
@@ -138,16 +133,7 @@ impl Node {
                 || old.rollout.as_ref().is_some_and(|rollout| rollout.state.is_paused())
         });
         let runs_predeploy = runs_predeploy(old, &spec);
-        Ok(ServicePreview {
-            id,
-            after,
-            spec,
-            outdated,
-            is_paused,
-            runs_predeploy,
-            needs_fencing,
-            warnings,
-        })
+        Ok(ServicePreview { id, after, spec, outdated, is_paused, runs_predeploy, warnings })
     }
 }
 
@@ -176,28 +162,4 @@ fn lone_host_warning(view: &View, id: ServiceId, spec: &ServiceSpec) -> Option<S
         host.name,
         go_arch(&host.arch)
     ))
-}
-
-/// Whether the service could get the partition policy `fenced`, under which it runs only with a majority's lease.
-fn may_fence(view: &View, old: Option<&Service>, new: &ServiceSpec) -> bool {
-    let chosen =
-        |service: &Service| service.submitted.label(PARTITION_LABEL).and_then(Partition::from_name);
-    // The partners are the other services that mount the same replicated volumes.
-    let groups = old.into_iter().flat_map(|old| old.groups.values());
-    let mut partners = groups
-        .flat_map(|group| &group.services)
-        .filter(|id| old.is_none_or(|old| old.id != **id))
-        .filter_map(|id| view.services().get(*id))
-        // The label of a predeploy job is not the user's.
-        .filter(|partner| partner.origin.is_none());
-    // Without a majority, a new label would stop the service.
-    let keeps_running =
-        view.members().has_majority() || old.and_then(chosen) == Some(Partition::Fenced);
-    new.submitted.label(PARTITION_LABEL).is_none()
-        && new.replication.is_some()
-        && !new.is_member_group
-        && !new.mode.is_job()
-        && view.members().count() >= 3
-        && keeps_running
-        && partners.all(|partner| chosen(partner).is_none_or(|policy| policy == Partition::Fenced))
 }

@@ -5,14 +5,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use membership::id::NodeId;
 use membership::member::MemberState;
 use membership::record::Record;
-use membership::time::{Now, Wall};
+use membership::time::Wall;
 use serde_json::{Value, json};
 use shoal_model::collections::{CollectMap, IndirectSort};
 use shoal_model::io::answers::{ServiceInfo, VolumeInfo};
 use shoal_model::spec::template;
 
-use crate::commands::growth::unfenced_services;
-pub use crate::commands::growth::{FencingObstacle, UnfencedService};
 use crate::desired::conflict_copies::{self, ConflictCopyRecord, Measurements};
 use crate::desired::volumes;
 use crate::hosts::data::describe_losses;
@@ -134,10 +132,6 @@ impl Node {
         let services = self.env.view.services();
         let owner = services.mounted_group(volume)?.owner?;
         Some(services.get(owner.service)?.name().to_owned())
-    }
-
-    pub fn unfenced_services(&self, wall: Wall) -> Vec<UnfencedService> {
-        unfenced_services(&self.env.view, Now { at: self.env.handled, wall })
     }
 
     /// The loss of each volume's latest failover within the last day.

@@ -1,6 +1,7 @@
 //! Writes record changes to disk and replicates them to peers. The write queue is in `queue`.
 
 mod catch_up;
+mod confirmation;
 mod future;
 pub(crate) mod pools;
 pub(crate) mod queue;
@@ -30,7 +31,7 @@ use crate::peers::state::Peers;
 use crate::records::catch_up::{CatchUp, RejectedCompletions};
 use crate::records::future::{FutureRecords, future_time};
 use crate::records::queue::{
-    Batch, Origin, RESEND_INTERVAL, RecordName, Unconfirmed, Write, WriteQueue, name_of,
+    Batch, Origin, RESEND_INTERVAL, Unconfirmed, Write, WriteQueue, name_of,
 };
 use crate::records::unstored::UnstoredRecords;
 use crate::view::members::{Admission, AdmissionBody, MemberEntry};
@@ -91,12 +92,6 @@ impl Records {
         at: Instant,
     ) -> Option<(PersistId, Write)> {
         self.writes.take(registers, at)
-    }
-
-    /// Records that a peer has stored these records. Returns the commands that are now durable.
-    pub(crate) fn confirmed(&mut self, names: &[RecordName]) -> Vec<Unconfirmed> {
-        self.solo.confirmed(names);
-        self.writes.confirmed(names)
     }
 
     /// Marks the store as failed.
@@ -280,45 +275,6 @@ impl Records {
         }
     }
 
-    /// Fails the commands that timed out waiting for a second disk. If no other member is alive, returns all waiting
-    /// commands as durable instead.
-    pub(crate) fn resolve_unconfirmed(&mut self, env: &mut Env, now: Now) -> Vec<Unconfirmed> {
-        if self.writes.unconfirmed.is_empty() {
-            return Vec::new();
-        }
-        if env.view.members().other_live(env.me).next().is_none() {
-            let durable = self.writes.take_where(|_| true);
-            self.solo.note(&durable);
-            return durable;
-        }
-        let expired = self.writes.take_where(|u| u.deadline <= now.at);
-        self.solo.note(&expired);
-        for late in expired {
-            let text = format!(
-                "saved on this node only: no second node confirmed it within {}. It is copied when another node can be reached; until then it is lost if this disk fails",
-                env.settings.store_deadline
-            );
-            let error = CommandError::new(CommandErrorKind::NotStored, text);
-            env.out.push(Effect::Reply { id: late.id, result: Err(error) });
-        }
-        Vec::new()
-    }
-
-    pub(crate) fn resend_unconfirmed(&mut self, env: &mut Env, peers: &Peers, now: Now) {
-        self.resend_single_disk_records(env, peers, now.at);
-        let mut offers = Vec::new();
-        for waiting in &mut self.writes.unconfirmed {
-            if waiting.resend_at <= now.at {
-                waiting.resend_at = now.at + RESEND_INTERVAL;
-                waiting.follow_successors(env.view.registers());
-                offers.push(waiting.records.clone());
-            }
-        }
-        for records in offers {
-            peers.push_records(env, &records, true, None);
-        }
-    }
-
     /// Drops, from memory and disk, the tombstones that every member is known to have (the rule is in `membership`).
     ///
     /// A live member is assumed to have the records it last reported. Nothing is known about a down or unstable member
@@ -448,6 +404,7 @@ impl Records {
                     id,
                     reply,
                     missing: batch.records.iter().map(name_of).collect(),
+                    stored_on: BTreeMap::new(),
                     records: batch.records,
                     deadline: now.at + env.settings.store_deadline,
                     resend_at: now.at + RESEND_INTERVAL,

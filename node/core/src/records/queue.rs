@@ -7,7 +7,7 @@
 //! A failed write makes the entire store suspect: the OS reports the failure once, and later reads may return data that
 //! never reached the disk. The store is therefore rewritten completely before any further write.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
 use membership::clock::{MAX_AHEAD, Stamp};
@@ -17,6 +17,8 @@ use membership::registers::Registers;
 use membership::time::{Instant, Millis};
 use shoal_model::io::command::Reply;
 use shoal_model::io::{CommandId, PersistId};
+
+use crate::view::members::Members;
 
 /// Maximum queue length for batches from peers. Further batches are dropped, and anti-entropy delivers them again.
 pub(crate) const MAX_QUEUED_BATCHES: usize = 1024;
@@ -65,11 +67,25 @@ pub(crate) struct Unconfirmed {
     pub records: Vec<Record>,
     /// The records that no peer has confirmed yet.
     pub missing: BTreeSet<RecordName>,
+    /// The records that each peer has confirmed.
+    pub stored_on: BTreeMap<NodeId, BTreeSet<RecordName>>,
     pub deadline: Instant,
     pub resend_at: Instant,
 }
 
 impl Unconfirmed {
+    /// Whether the command needs a majority of disks, and does not have it yet.
+    pub(crate) fn lacks_majority(&self, me: NodeId, members: &Members) -> bool {
+        if !matches!(self.reply, Reply::WriterTerm { on_majority: true, .. }) {
+            return false;
+        }
+        let has_all = |names: &BTreeSet<RecordName>| {
+            self.records.iter().all(|record| names.contains(&name_of(record)))
+        };
+        let holders = self.stored_on.iter().filter(|(_, names)| has_all(names));
+        !members.wins_tie() && !members.is_majority(holders.map(|(id, _)| *id).chain([me]))
+    }
+
     /// Waits for the successors of the records that have been overwritten meanwhile. A peer does not confirm a record
     /// whose successor is much newer, as happens with an old record that the command left unchanged. A writer term must
     /// be confirmed itself, because its task starts on the reply.
@@ -209,14 +225,14 @@ impl WriteQueue {
         }
     }
 
-    /// Records that a peer has stored these records. Returns the commands that are now durable.
-    pub(crate) fn confirmed(&mut self, names: &[RecordName]) -> Vec<Unconfirmed> {
+    /// Records that a peer has stored these records.
+    pub(crate) fn confirmed(&mut self, from: NodeId, names: &[RecordName]) {
         for waiting in &mut self.unconfirmed {
-            for name in names {
-                waiting.missing.remove(name);
+            for name in waiting.records.iter().map(name_of).filter(|name| names.contains(name)) {
+                waiting.missing.remove(&name);
+                waiting.stored_on.entry(from).or_default().insert(name);
             }
         }
-        self.take_where(|u| u.missing.is_empty())
     }
 
     pub(crate) fn take_where(&mut self, done: impl Fn(&Unconfirmed) -> bool) -> Vec<Unconfirmed> {

@@ -108,6 +108,15 @@ impl Reconciler<'_> {
         else {
             return;
         };
+        // The task must stop before it can record itself as the writer again.
+        if own_slot.is_taken()
+            && pass.service.has_operator_writer(slot_id.slot)
+            && group.terms.iter().all(|term| term.writer != self.env.me)
+            && !self.volumes.has_overwritten_term(&self.env.view, slot_id)
+        {
+            let reason = Stop::VolumeTakenOver;
+            return self.decide_own_slot(pass, slot_id, |_, own_slot| depart(own_slot, &reason));
+        }
         if self.peers.in_initial_sync() {
             return;
         }

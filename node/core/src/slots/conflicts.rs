@@ -17,6 +17,7 @@ use crate::slots::context::Condition::{
 };
 use crate::slots::context::{ServicePass, SlotContext};
 use crate::slots::step::Step;
+use crate::slots::takeover::must_release;
 use crate::tasks::Tasks;
 use crate::tasks::edit::SlotEdit;
 use crate::tasks::own_slot::{OwnSlot, Stage};
@@ -37,6 +38,8 @@ pub(super) struct Rival {
     pub ended_outdated: bool,
     /// If the member was recently down, has restarted or may be dead: the time until which its claims may be stale.
     pub stale_until: Option<Instant>,
+    /// It has just returned from the [smaller side](super::majority_side) of a network partition.
+    pub was_cut_off: bool,
 }
 
 pub(super) fn resolve_conflict(
@@ -65,6 +68,10 @@ pub(super) fn resolve_conflict(
         }
         return steps;
     };
+    // The record of a replicated volume decides which of its writers stays.
+    if rival.was_cut_off && own_slot.is_ready() && cx.spec.replication.is_none() {
+        return vec![Step::Claim { replaces: None }, Step::Requeue];
+    }
     // The rival's claim may predate this node's freeze or the rival's outage. Do not stop a ready task until the claim
     // has been refreshed.
     if own_slot.is_ready() && (cx.is(InInitialSync) || rival.stale_until.is_some()) {
@@ -119,11 +126,28 @@ impl Reconciler<'_> {
                 ended_outdated: claim.phase == Phase::Complete
                     && claim.task.template != pass.spec.template,
                 stale_until: self.claims_stale_until(node, pass),
+                was_cut_off: claim.phase == Phase::Ready && self.prevails_over(node, pass, slot_id),
             });
+            let returning_until =
+                rival.as_ref().and_then(|rival| self.peers.stale_until(rival.node, pass.now.at));
+            let epoch = |tasks: &Tasks| tasks.slots().get(&slot_id).map(|own_slot| own_slot.epoch);
+            let before = epoch(self.tasks);
             self.decide_own_slot(pass, slot_id, |cx, own_slot| {
                 resolve_conflict(cx, own_slot, rival)
             });
+            if let Some(until) = returning_until.filter(|_| epoch(self.tasks) > before) {
+                self.slots.side.note_outbid(slot_id, until);
+            }
         }
+    }
+
+    /// Whether `rival` has just returned, this node has kept the majority meanwhile, and may also keep its task.
+    fn prevails_over(&self, rival: NodeId, pass: ServicePass, slot_id: SlotId) -> bool {
+        let Some(own_slot) = self.tasks.slots().get(&slot_id) else { return false };
+        self.peers.stale_until(rival, pass.now.at).is_some()
+            && self.slots.side.prevails(own_slot.claimed_at, pass.now.at)
+            && !self.slots.side.has_outbid(slot_id)
+            && !must_release(&self.env.view, slot_id.service, self.env.me)
     }
 
     /// The reason that this node's task shows if it stops in favour of `rival`.

@@ -197,7 +197,8 @@ impl Reconciler<'_> {
             Condition::EngineUnavailable => !self.tasks.engine_ok(),
             Condition::InMinority => {
                 let has_majority = members.has_majority() && self.slots.had_majority;
-                spec.partition != Partition::Available && !has_majority
+                let wins_tie = spec.has_tie_breaker && members.wins_tie();
+                spec.partition != Partition::Available && !has_majority && !wins_tie
             }
             Condition::Forbidden => is_forbidden(&self.env.view, service, self.env.me),
             Condition::Ineligible => placement::eligible(

@@ -64,6 +64,7 @@ impl Reconciler<'_> {
     /// Starts the fencing timeout in a minority, and cancels it only when a majority responds. Otherwise a partition that
     /// keeps changing could restart the timeout indefinitely.
     pub(crate) fn track_minority(&mut self, at: Instant) {
+        self.slots.side.update(self.env.view.members().tally(), at);
         if !self.slots.had_majority && !self.env.view.is_joining() {
             self.slots.had_majority = has_confirmed_majority(self.env, self.peers, at);
         }
@@ -91,6 +92,9 @@ impl Reconciler<'_> {
     }
 
     pub(super) fn apply_fencing(&mut self, pass: ServicePass) {
+        if self.env.view.members().has_majority_for(pass.spec) {
+            return;
+        }
         let Some(minority) = self.minority() else { return };
         // The decision releases all slots of the service, so it is made for only one of them.
         let Some(slot_id) = self.tasks.slot_ids(pass.service.id).first().copied() else { return };

@@ -18,6 +18,7 @@ mod image_wait;
 mod job_limits;
 pub(crate) mod jobs;
 mod lingering;
+mod majority_side;
 mod member_groups;
 pub(crate) mod misplaced;
 mod once;
@@ -92,6 +93,7 @@ pub(crate) struct Slots {
     had_majority: bool,
     /// When this node lost the majority, until it has confirmed one again.
     minority_since: Option<Instant>,
+    side: majority_side::MajoritySide,
     /// When the scheduled jobs are checked next. `None` if there are none.
     schedules_due: Option<Instant>,
     /// Whether the latest pass left a slot open that needs a majority.

@@ -352,11 +352,15 @@ pub(super) fn may_take_over(
         let host = env.view.node_name(unheard_member);
         return Err(Wait::MemberReport { host }.into());
     }
-    if spec.partition != Partition::Available && !env.view.members().has_majority() {
+    if !env.view.members().has_majority_for(spec) {
         let (alive, all) = env.view.members().quorum();
         return Err(Obstacle::Minority { alive, all }.into());
     }
-    if spec.partition != Partition::Available && !has_confirmed_majority(env, peers, at) {
+    let wins_tie = spec.has_tie_breaker && env.view.members().wins_tie();
+    if spec.partition != Partition::Available
+        && !wins_tie
+        && !has_confirmed_majority(env, peers, at)
+    {
         return Err(Obstacle::UnconfirmedMajority.into());
     }
     Ok(())

@@ -75,7 +75,14 @@ fn replace_steps(order: &str, conditions: &[Condition], own: &OwnSlot) -> Vec<St
 
 fn serving_rival() -> Rival {
     let reason = Stop::SlotTaken { host: "b".into() };
-    Rival { node: OTHER, reason, serves: true, ended_outdated: false, stale_until: None }
+    Rival {
+        node: OTHER,
+        reason,
+        serves: true,
+        ended_outdated: false,
+        stale_until: None,
+        was_cut_off: false,
+    }
 }
 
 #[test]

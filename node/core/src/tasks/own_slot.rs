@@ -174,6 +174,8 @@ pub(crate) struct PodDeletion {
 pub(crate) struct OwnSlot {
     /// The number that orders the claims on this slot. A new claim gets a higher one than any that its node knows of.
     pub epoch: Epoch,
+    /// When this process claimed the slot, or found its container.
+    pub claimed_at: Instant,
     /// The current attempt; `None` during a restart delay or while its predecessor is stopping.
     pub run: Option<TaskRun>,
     /// The attempt that replaces `run` once it is ready (start-first) or once its image is on this host (stop-first).
@@ -222,7 +224,7 @@ pub(crate) struct OwnSlot {
 
 impl OwnSlot {
     pub(crate) fn new(epoch: Epoch, at: Instant) -> Self {
-        Self { epoch, not_before: at, ..Self::default() }
+        Self { epoch, claimed_at: at, not_before: at, ..Self::default() }
     }
 
     /// Delays the next request to an engine that has not answered the last one.

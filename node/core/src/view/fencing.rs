@@ -10,6 +10,7 @@ use membership::detector::Verdict;
 use membership::id::NodeId;
 use membership::time::Instant;
 use shoal_model::slot::{Epoch, Slot, SlotId};
+use shoal_model::spec::ServiceSpec;
 use shoal_model::timing::FenceTimeouts;
 
 use crate::view::View;
@@ -88,14 +89,29 @@ impl View {
     ///
     /// While this node was in a minority, the slot's owner may have had the majority. The wait therefore starts again
     /// when this node gains one.
-    pub(super) fn fenced_until(&self, slot_id: SlotId, open_since: Instant) -> Instant {
+    pub(super) fn fenced_until(
+        &self,
+        slot_id: SlotId,
+        spec: &ServiceSpec,
+        open_since: Instant,
+    ) -> Instant {
         let wait = self.longest_timeouts().fence_wait;
-        let gained_at = self.membership.majority().gained_at.unwrap_or(open_since);
+        // A job's slots open again with every run, which must not wait each time for a member that has long been unreachable.
+        let lost = self
+            .members()
+            .iter()
+            .filter(|(_, member)| member.is_member() && !member.state.holds_claims());
+        let last_loss = lost.map(|(_, member)| member.since).max();
+        let unknown_since = match last_loss {
+            Some(last_loss) if spec.mode.is_job() => last_loss.min(open_since),
+            _ => open_since,
+        };
+        let gained_at = self.membership.majority().gained_at.unwrap_or(unknown_since);
         let may_run = self.may_run_partitioned(slot_id);
         // A slot that has been claimed before may still run on its old node, so the full wait applies from when it
         // opened.
         if may_run && self.claims.highest(slot_id) > Epoch(0) {
-            return open_since.max(gained_at) + wait;
+            return open_since.max(unknown_since.max(gained_at) + wait);
         }
         // The other side may have claimed the slot while this node was cut off or not running. A node that has just
         // started sees that side as unstable until its own probes fail.

@@ -328,6 +328,10 @@ impl Members {
         }
     }
 
+    pub(super) fn owner(&self) -> Option<NodeId> {
+        self.owner
+    }
+
     pub(crate) fn get(&self, id: NodeId) -> Option<&MemberEntry> {
         self.entries.get(&id)
     }

@@ -77,6 +77,7 @@ impl DesiredSlots {
                 .filter(|(slot, _)| {
                     spec.partition == Partition::Fenced
                         || spec.is_member_group
+                        || service.has_operator_writer(Slot::Index(**slot))
                         || service.is_companion_slot(Slot::Index(**slot))
                 })
                 .map(|(slot, term)| (*slot, term.writer))

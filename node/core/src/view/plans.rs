@@ -188,11 +188,10 @@ impl View {
 
     /// Plans all services with open slots, taking the starting replicas of the other services into account.
     fn cache_joint_plans(&mut self, at: Instant) {
-        let has_majority = self.members().has_majority();
+        let members = self.membership.members();
         let plans = self.placement.plan_moving_services(|id| {
             let spec = self.services.get(id)?.active()?;
-            // Without a majority, only a service with the policy `available` may start replicas.
-            Some(has_majority || spec.partition == Partition::Available)
+            Some(members.has_majority_for(spec))
         });
         self.plans.replace_all(plans, &self.placement, at);
     }
@@ -286,7 +285,7 @@ impl View {
         // A `fenced` slot must never run twice, so it waits until an unreachable node has stopped it. A slot with a
         // replicated volume is protected by its lease instead, which takes less time.
         if spec.partition == Partition::Fenced && spec.replication.is_none() {
-            due = self.fenced_until(slot_id, open_slot.since);
+            due = self.fenced_until(slot_id, spec, open_slot.since);
         }
         // After a mass loss of members, the takeovers of slots that have run before are spread over time.
         if self.claims.highest(slot_id) > Epoch(0)

@@ -187,7 +187,15 @@ impl View {
                 let member = format!("{}.{slot}", service.name());
                 return Some((slot, Obstacle::MemberDataElsewhere { host, member }));
             }
-            let volume = service.group_of(Slot::Index(slot))?.volumes.first()?.clone();
+            let group = service.group_of(Slot::Index(slot))?;
+            let volume = group.volumes.first()?.clone();
+            if group.policy.is_unfenced {
+                let term = group.term()?;
+                let mut standbys = term.in_sync.iter().chain(&term.copies);
+                let standby = standbys.find(|id| self.members().holds_claims(**id));
+                let standby = standby.map_or("HOST".to_owned(), |id| self.node_name(*id));
+                return Some((slot, Obstacle::UnfencedWriter { volume, host, standby }));
+            }
             Some((slot, Obstacle::AbsentWriter { volume, host, label: FAILOVER.to_owned() }))
         })
     }

@@ -2,6 +2,7 @@
 //! failure.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use membership::id::NodeId;
 use membership::member::{MemberState, Profile};
@@ -12,6 +13,7 @@ use shoal_model::io::problem::{Problem, ProblemKind, Subject, decode};
 use shoal_model::spec::volumes::COPIES;
 use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec};
 
+use crate::desired::groups::ReplicationGroup;
 use crate::desired::networks::Network;
 use crate::desired::services::Service;
 use crate::view::View;
@@ -34,7 +36,6 @@ impl View {
         warnings.extend(Path.of_cluster(self.path_warnings()));
         warnings.extend(Majority.of_cluster(self.quorum_warning(self.members().tally())));
         warnings.extend(Majority.of_cluster(self.lost_majority_warning(at)));
-        warnings.extend(Majority.of_cluster(self.unfenced_warning()));
         warnings
             .extend(self.replicating_services().filter_map(|(_, spec)| plain_volume_warning(spec)));
         warnings.extend(self.services().volume_users().filter_map(|it| self.bundle_warning(it)));
@@ -97,13 +98,17 @@ impl View {
         if all < 2 || !quorum.has_majority() || quorum.without(Suffrage::Voter).has_majority() {
             return None;
         }
-        let fenced_services =
-            self.replicating_services().filter(|(_, spec)| spec.partition == Partition::Fenced);
+        let fenced_services = self.replicating_services().filter(|(service, spec)| {
+            // With two members, the writer ends the fencing that nobody has chosen.
+            let stays_fenced =
+                |group: &Arc<ReplicationGroup>| all > 2 || !group.has_default_partition;
+            spec.partition == Partition::Fenced && service.groups.values().any(stays_fenced)
+        });
         let services = names(fenced_services)?;
         let remedy = if alive < all {
             "Bring the members that are down back, or replace them".to_owned()
         } else {
-            format!("Add a third host, or set the label {PARTITION_LABEL}=available on each")
+            format!("Add a third host, or remove their label {PARTITION_LABEL}")
         };
         Some(format!(
             "the cluster tolerates no further failure: {alive} of {all} members are up, and the loss of any one stops the fenced services {services}. {remedy}"
@@ -117,7 +122,12 @@ impl View {
         }
         let active =
             self.services().iter().filter_map(|service| Some((service, service.active()?)));
-        let services = names(active.filter(|(_, spec)| spec.partition != Partition::Available))?;
+        // A job without a schedule has usually finished, and otherwise reports why it waits.
+        let is_stopped = |spec: &ServiceSpec| {
+            !self.members().has_majority_for(spec)
+                && (!spec.mode.is_job() || spec.schedule.is_some())
+        };
+        let services = names(active.filter(|(_, spec)| is_stopped(spec)))?;
         let down_members = self
             .members()
             .iter()
@@ -151,37 +161,6 @@ impl View {
         } else {
             id.to_string()
         }
-    }
-
-    /// The services with standby copies that became `available` in a small cluster, without anybody's choice.
-    pub(crate) fn services_unfenced_by_default(&self) -> impl Iterator<Item = &Service> {
-        // A derived service, such as a predeploy job, has a label that is not the user's.
-        let is_chosen = |service: &Service| {
-            service.origin.is_none() && service.submitted.label(PARTITION_LABEL).is_some()
-        };
-        // A label on any service that shares the volumes counts as a choice.
-        let has_default_policy = move |service: &Service| {
-            let members = service.groups.values().flat_map(|group| &group.services);
-            !members.filter_map(|id| self.services().get(*id)).any(is_chosen)
-        };
-        let unfenced = self.replicating_services().filter(move |(service, spec)| {
-            spec.partition == Partition::Available
-                && service.origin.is_none()
-                && has_default_policy(service)
-        });
-        unfenced.map(|(service, _)| service)
-    }
-
-    /// Warns of services that became `available` by default in a small cluster, which has grown since.
-    fn unfenced_warning(&self) -> Option<String> {
-        if self.members().count() < 3 {
-            return None;
-        }
-        let unfenced = self.services_unfenced_by_default();
-        let services = names(unfenced.filter_map(|service| Some((service, service.active()?))))?;
-        Some(format!(
-            "services {services} were created with fewer than three hosts, so both sides of a network partition would write their volumes. Set the label {PARTITION_LABEL}=fenced on each to allow one writer, or {PARTITION_LABEL}=available to keep this"
-        ))
     }
 
     /// Members that are down and whose name and address belong to a member that is up: usually a reinstalled host.

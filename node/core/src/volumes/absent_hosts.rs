@@ -1,4 +1,4 @@
-//! Finds the hosts that may be writing an unfenced volume on the other side of a network partition.
+//! Finds the hosts that may be writing a volume on the other side of a network partition, because a label allows that.
 //!
 //! Either side's data may be the one that continues afterwards. A volume that only one side had added would then refer to writes that
 //! have become a conflict copy. The writer therefore records these hosts, and no volume [joins](crate::desired::bundles) meanwhile.
@@ -18,8 +18,8 @@ const RETURN_DELAY: Millis = Millis(20_000);
 /// The hosts that have had a copy of the volume, and are down or have only just returned. Wakes the owner when a return is complete.
 pub(super) fn find(env: &mut Env, volume: &str, at: Instant) -> BTreeSet<NodeId> {
     let group = env.view.services().mounted_group(volume);
-    // A volume without the label may get it at any time.
-    let group = group.filter(|group| group.partition != Partition::Fenced);
+    let group =
+        group.filter(|group| group.partition != Partition::Fenced && !group.policy.is_unfenced);
     let Some((group, term)) = group.zip(env.view.writer_terms().get(volume)) else {
         return BTreeSet::new();
     };

@@ -54,6 +54,8 @@ impl Volumes {
             |slot_id: &SlotId| tasks.slots().contains_key(slot_id) || tasks.is_stopping(*slot_id);
         self.mounted.retain(|slot_id, _| is_local(slot_id));
         self.moves.retain(|slot_id, _| is_local(slot_id));
+        self.awaits_majority
+            .retain(|volume| self.mounted.values().flatten().any(|name| name == volume));
         self.cancel_outdated_takeovers(env, tasks);
         self.forget_ended_terms(env, tasks);
         let inputs = self.role_inputs(env, tasks);

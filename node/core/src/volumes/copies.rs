@@ -349,6 +349,8 @@ mod tests {
             loss: None,
             earlier_failover: None,
             generation: 0,
+            fenced: None,
+            joined_empty: BTreeSet::new(),
             starts_empty: false,
             awaits_primary: false,
             follows_replacement: false,

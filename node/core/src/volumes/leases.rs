@@ -9,8 +9,8 @@
 //! Containers keep writing through an orderly restart of shoal, because their leases are [extended](extension) first.
 //!
 //! A member that has granted a lease refuses older claims for a minute after it expires, because the holder may have
-//! begun a term that has not reached the member. The time is limited because that holder may be lost, which leaves a
-//! gap in fencing. A new voter only renews leases during its first lease term, in which earlier leases expire and the
+//! begun a term that has not reached the member. The time is limited because that holder may be lost. By then
+//! a majority has any term in which a task has started. A new voter only renews leases during its first lease term, in which earlier leases expire and the
 //! writer records reach it.
 //!
 //! A clone shares a member's key but not its address. A grant therefore counts only if it comes from the address in the
@@ -43,6 +43,7 @@ use crate::tasks::Tasks;
 use crate::tasks::own_slot::{OwnSlot, StoppingTask};
 use crate::view::View;
 use crate::view::members::MemberEntry;
+use crate::volumes::fencing::{FencingGoal, is_unfenced_by_default, needs_lease};
 use crate::volumes::leases::extension::LeaseExtension;
 use crate::volumes::leases::grants::Grants;
 use crate::volumes::leases::own::{NeededLeases, OwnLeases};
@@ -53,6 +54,8 @@ const WAITING_RATE_FACTOR: u64 = 4;
 /// A waiting node also requests a lease this long after its own grant to the previous holder has expired. The other members
 /// received that holder's last request at about the same time.
 const EXPIRY_SPREAD: Millis = Millis(10);
+/// How long after its first lease a volume is recorded as fenced. That is retried at this interval.
+const RECORDING_DELAY: Millis = Millis(200);
 /// The name of the lease under which a minority's fenced tasks are killed if they do not stop in time. No volume can have it.
 const STOP_DEADLINE: &str = "stop deadline";
 
@@ -61,6 +64,7 @@ type Mounts = BTreeMap<String, bool>;
 
 #[derive(Debug, Default)]
 pub(crate) struct LeaseState {
+    pub(super) goal: FencingGoal,
     grants: Grants,
     own: OwnLeases,
     /// As of the last request, a lease was missing although a majority had just responded.
@@ -114,6 +118,14 @@ impl Volumes {
         }
         // A formerly partitioned node that has missed a later writer term must not get the lease, even briefly.
         let writer_term = env.view.writer_terms().latest(request.volume);
+        // A node that asks for the lease of an unfenced writer has missed that record. The lease would not stop the writer.
+        if writer_term.is_some_and(|term| {
+            term.writer != to
+                && term.fenced == Some(false)
+                && is_unfenced_by_default(&env.view, &term.volume)
+        }) {
+            return false;
+        }
         // Another node than the recorded writer also has to wait while that writer may hold an extended lease.
         writer_term.is_none_or(|writer_term| {
             writer_term.writer == to
@@ -173,8 +185,7 @@ impl Volumes {
         spec: &ServiceSpec,
         at: Instant,
     ) -> bool {
-        spec.partition != Partition::Fenced
-            || self.lease_expiry(view, WriterTerm::key(volume).id) > at
+        !needs_lease(view, volume, spec) || self.lease_expiry(view, WriterTerm::key(volume).id) > at
     }
 
     /// Sets the time of the next request, and notes whether this node is waiting for a lease although it reaches a majority.
@@ -194,7 +205,7 @@ impl Volumes {
         self.stale |= std::mem::replace(&mut leases.waits_with_majority, waits) != waits;
     }
 
-    /// Gives the running writer of a volume that becomes fenced the time of one lease to obtain its first. It would otherwise be frozen
+    /// Gives the running writer of a volume that a label fences the time of one lease to obtain its first. It would otherwise be frozen
     /// at once, and thawed only after a check of all its files.
     fn note_new_fencing(&mut self, env: &Env, uses: &BTreeMap<String, VolumeUse>, at: Instant) {
         let LeaseState { last_reported, first_grant_deadlines, .. } = &mut self.leases;
@@ -203,7 +214,11 @@ impl Volumes {
             if used.is_fenced
                 && last_reported.get(volume).is_some_and(|lease| !lease.can_expire())
                 && !used.containers.is_empty()
-                && env.view.writer_terms().get(volume).is_some_and(|term| term.writer == env.me)
+                && env
+                    .view
+                    .writer_terms()
+                    .get(volume)
+                    .is_some_and(|term| term.writer == env.me && term.fenced != Some(true))
             {
                 let deadline = at + env.view.shortest_timeouts().lease_hold;
                 first_grant_deadlines.insert(volume.clone(), deadline);
@@ -233,7 +248,8 @@ impl Volumes {
             Lease { until, tasks: BTreeSet::new(), containers: BTreeSet::new(), stopping: true };
         for (task, stopping) in tasks.stopping() {
             let spec = view.services().active_spec(stopping.slot_id.service);
-            if spec.is_some_and(|spec| spec.partition == Partition::Fenced)
+            let wins_tie = |spec: &ServiceSpec| spec.has_tie_breaker && view.members().wins_tie();
+            if spec.is_some_and(|spec| spec.partition == Partition::Fenced && !wins_tie(spec))
                 && !self.has_replicated_volume(*task)
             {
                 lease.tasks.insert(*task);
@@ -363,6 +379,9 @@ impl VolumeReconciler<'_> {
 
     /// Requests and renews leases, and sends their expiry times to the driver.
     pub(crate) fn advance_leases(&mut self, now: Now) {
+        if !self.env.view.is_shared_in_simulation() {
+            self.volumes.update_fencing_goal(self.env, self.tasks);
+        }
         let is_due = self.volumes.leases.wake.is_some_and(|wake| wake <= now.at);
         let deadline = self.volumes.stop_deadline_lease(&self.env.view, self.tasks);
         self.volumes.stale |=
@@ -376,7 +395,9 @@ impl VolumeReconciler<'_> {
             return;
         }
         let uses = self.volumes.volume_uses(self.env, self.tasks);
-        let fenced = uses.iter().filter(|(_, used)| used.is_fenced);
+        let fenced = uses.iter().filter(|(volume, used)| {
+            used.is_fenced || used.is_claimed && self.volumes.is_about_to_fence(self.env, volume)
+        });
         let needed: NeededLeases =
             fenced.map(|(volume, used)| (WriterTerm::key(volume).id, used.epoch)).collect_map();
         let change = self.volumes.leases.own.set_needed(&needed, self.env.view.members(), now.at);
@@ -384,7 +405,23 @@ impl VolumeReconciler<'_> {
             self.request_leases(&needed, &change.released, now.at);
         }
         self.volumes.note_new_fencing(self.env, &uses, now.at);
+        self.record_new_fencing(uses.keys(), now.at);
         self.report_leases(uses, deadline);
+    }
+
+    /// Wakes the owners of the volumes that have got their first lease, so that they record it.
+    fn record_new_fencing<'v>(&mut self, volumes: impl Iterator<Item = &'v String>, at: Instant) {
+        let view = &self.env.view;
+        for volume in volumes {
+            let term = view.writer_terms().get(volume);
+            if term.is_some_and(|term| term.writer == self.env.me && term.fenced != Some(true))
+                && self.volumes.has_lease(view, volume, at) == Some(true)
+                && let Some(owner) =
+                    view.services().mounted_group(volume).and_then(|group| group.owner)
+            {
+                self.env.agenda.at(owner.service, at + RECORDING_DELAY);
+            }
+        }
     }
 
     /// Sends the leases to the driver if they have changed.
@@ -458,6 +495,9 @@ fn named_volumes(view: &View, slot_id: SlotId) -> Mounts {
     let Some(service) = view.services().get(slot_id.service) else {
         return BTreeMap::new();
     };
-    let is_fenced = service.active().is_some_and(|spec| spec.partition == Partition::Fenced);
-    service.volumes_of(slot_id.slot).into_iter().map(|volume| (volume, is_fenced)).collect_map()
+    let mount = |volume: String| {
+        let is_fenced = service.active().is_some_and(|spec| needs_lease(view, &volume, spec));
+        (volume, is_fenced)
+    };
+    service.volumes_of(slot_id.slot).into_iter().map(mount).collect_map()
 }

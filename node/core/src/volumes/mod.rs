@@ -11,7 +11,9 @@
 mod absent_hosts;
 mod assignments;
 mod copies;
+mod fencing;
 pub(crate) mod idle;
+mod joins;
 mod leases;
 pub(crate) mod lost_writes;
 mod moves;
@@ -75,6 +77,8 @@ pub(crate) struct Volumes {
     ready: BTreeSet<TaskId>,
     /// By volume.
     confirmed_terms: BTreeMap<String, ConfirmedTerm>,
+    /// The volumes whose term has been drafted here, and has not reached the majority that it needs.
+    awaits_majority: BTreeSet<String>,
     /// The records of each slot's term, once a task has started in it.
     written_terms: BTreeMap<SlotId, Vec<WriterTerm>>,
     /// By volume: the latest record that named this node as the writer.
@@ -496,7 +500,7 @@ impl VolumeReconciler<'_> {
             if !is_mine && let Some(replaced) = record {
                 note_replaced_term(&mut term, replaced, self.env.me);
             }
-            term.set_group(volumes);
+            joins::regroup(&self.env.view, &mut term, volumes);
             asserts |= !is_mine;
             // A term that only a partner's record has would be lost when that volume is removed.
             before.extend(self.env.view.writer_terms().get_stored(volume).cloned());
@@ -520,6 +524,7 @@ impl VolumeReconciler<'_> {
         for term in &mut group {
             (term.in_sync, term.copies) = (&first.in_sync & &copies, copies.clone());
             term.absent = absent_hosts::find(self.env, &term.volume, now.at);
+            term.fenced = self.volumes.fencing_to_record(self.env, &term.volume, false, now.at);
         }
         if group == before {
             return;

@@ -11,8 +11,9 @@ use shoal_model::io::volumes::{Loss, Origin, Takeover, VolumeReport};
 use shoal_model::io::{Effect, Notice};
 use shoal_model::reason::{Reason, Remark, Wait};
 
-use super::names;
+use super::{joins, names};
 use shoal_model::slot::short_reason;
+use shoal_model::spec::Partition;
 
 use crate::desired::conflict_copies::{ConflictCopyRecord, Measurements};
 use crate::desired::writer_terms::{FailoverLoss, WriterTerm};
@@ -77,6 +78,7 @@ impl Volumes {
     ) -> Result<(), CommandError> {
         self.check_uninterrupted(tasks, task)?;
         for volume in volumes {
+            self.awaits_majority.remove(volume);
             if task.is_some() {
                 self.confirmed_terms.insert(volume.clone(), ConfirmedTerm { epoch, task });
             }
@@ -121,17 +123,16 @@ impl VolumeReconciler<'_> {
                 }
             }
             VolumeReport::Copied { volume, epoch, to } => {
-                if !self.is_term_current(&volume, now) {
-                    let text =
-                        format!("another host may have become the writer of volume {volume}");
-                    return Err(conflict(text));
-                }
-                let group: Vec<WriterTerm> = recorded_group(&self.env.view, &volume)
-                    .into_iter()
-                    .filter(|term| term.writer == self.env.me && term.epoch == epoch)
-                    .map(|term| WriterTerm { in_sync: &to & &term.copies, ..term.clone() })
-                    .collect();
-                records = draft_terms(self.env, self.peers, self.store, &group, now)?;
+                let update =
+                    |term: &WriterTerm| WriterTerm { in_sync: &to & &term.copies, ..term.clone() };
+                records = self.update_term(&volume, epoch, update, now)?;
+            }
+            VolumeReport::CopiedNewVolumes { volume, epoch } => {
+                let update = |term: &WriterTerm| WriterTerm {
+                    joined_empty: BTreeSet::new(),
+                    ..term.clone()
+                };
+                records = self.update_term(&volume, epoch, update, now)?;
             }
             VolumeReport::Flushed { volume, to, .. } => {
                 self.volumes.flushed.insert(volume, to);
@@ -178,6 +179,25 @@ impl VolumeReconciler<'_> {
             }
         }
         Ok((records, done()))
+    }
+
+    /// Drafts a change of this node's term `epoch`, for all volumes of the group.
+    fn update_term(
+        &mut self,
+        volume: &str,
+        epoch: u64,
+        update: impl Fn(&WriterTerm) -> WriterTerm,
+        now: Now,
+    ) -> Result<Vec<Record>, CommandError> {
+        if !self.is_term_current(volume, now) {
+            return Err(conflict(format!(
+                "another host may have become the writer of volume {volume}"
+            )));
+        }
+        let mut group = recorded_group(&self.env.view, volume);
+        group.retain(|term| term.writer == self.env.me && term.epoch == epoch);
+        let group = Vec::from_iter(group.into_iter().map(update));
+        draft_terms(self.env, self.peers, self.store, &group, now)
     }
 
     /// Records and announces a conflict copy on this host, unless it has a record already. The reply tells whether an operator
@@ -249,9 +269,17 @@ impl VolumeReconciler<'_> {
             service.map_or_else(|| volumes.to_vec(), |(service, slot)| service.volumes_of(slot));
         let unused: Vec<String> =
             volumes.iter().filter(|volume| !used.contains(volume)).cloned().collect();
-        // An operator has chosen this data, so the member's former host must not displace it.
+        // An operator has chosen this data, and a former writer that restarts without a majority must not displace it.
+        let group = self.env.view.services().mounted_group(&first);
+        let leaves_unfenced_writer = group.is_some_and(|group| group.policy.is_unfenced)
+            && recorded.iter().any(|term| term.writer != self.env.me);
         let is_new_generation = operator_takeover.is_some()
-            && self.env.view.services().member_group_with(&first).is_some();
+            && (leaves_unfenced_writer
+                || self.env.view.services().member_group_with(&first).is_some());
+        // The record itself may make the group `available`, and a repeated promotion still needs the majority.
+        let on_majority = task.is_some()
+            && (group.is_some_and(|group| group.partition != Partition::Available)
+                || self.volumes.awaits_majority.contains(&first));
         let is_restore = matches!(operator_takeover, Some(Takeover::Restore { .. }));
         let term = |volume: &String| {
             let before = recorded.iter().copied().find(|term| term.volume == *volume);
@@ -263,18 +291,34 @@ impl VolumeReconciler<'_> {
             if origin.replaced {
                 term.earlier_failover = None;
             }
-            term.set_group(if used.contains(volume) { &used } else { &unused });
+            joins::regroup(
+                &self.env.view,
+                &mut term,
+                if used.contains(volume) { &used } else { &unused },
+            );
             // The record of a volume that was left behind still lists its former group.
             let separate = term.group.iter().filter(|volume| !volumes.contains(volume));
             term.joined.extend(separate.map(|volume| (volume.clone(), epoch)));
             term
         };
         let mut terms: Vec<WriterTerm> = volumes.iter().map(term).collect();
+        if let [new] = &mut terms[..]
+            && recorded.is_empty()
+        {
+            let partners = joins::admit(&self.env.view, new, &used, origin.is_empty);
+            terms.extend(partners);
+        }
         let previous_writer = recorded.first().map(|term| term.writer);
         for term in &mut terms {
             term.absent = super::absent_hosts::find(self.env, &term.volume, now.at);
+            let fenced =
+                self.volumes.fencing_to_record(self.env, &term.volume, on_majority, now.at);
+            term.fenced = fenced.or(term.fenced);
         }
         let mut records = draft_terms(self.env, self.peers, self.store, &terms, now)?;
+        if on_majority {
+            self.volumes.awaits_majority.insert(first.clone());
+        }
         if let Some(Takeover::Restore { from, .. }) = operator_takeover {
             record_replacement(self.env, &first, epoch, now);
             let key = ConflictCopyRecord::key(self.env.me, &from);
@@ -285,7 +329,7 @@ impl VolumeReconciler<'_> {
         }
         self.report_loss(first, &terms, epoch, origin, previous_writer);
         self.volumes.stale = true;
-        Ok((records, Reply::WriterTerm { volumes: volumes.to_vec(), epoch, task }))
+        Ok((records, Reply::WriterTerm { volumes: volumes.to_vec(), epoch, task, on_majority }))
     }
 
     /// Warns if the new `terms` of a group lack writes of the previous writer, or withdraws the warning if the data was

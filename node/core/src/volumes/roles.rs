@@ -96,7 +96,8 @@ impl RoleInputs {
     fn recorded_assignment(&self, group: &[&WriterTerm]) -> VolumeAssignment {
         let (first, in_sync) = (group[0], WriterTerm::in_sync_for_all(group.iter().copied()));
         let running = group.iter().any(|term| self.written.contains(&term.volume));
-        let copied = in_sync.iter().any(|member| *member != first.writer);
+        let copied =
+            first.joined_empty.is_empty() && in_sync.iter().any(|member| *member != first.writer);
         let role = if first.writer == self.me && self.is_clone && !running {
             // A handover would roll the standbys and the successor back to the time of cloning.
             VolumeRole::InUse

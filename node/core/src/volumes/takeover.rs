@@ -4,7 +4,6 @@ use membership::time::Now;
 use shoal_model::io::command::{Outcome, conflict, done, not_found};
 use shoal_model::io::volumes::{PromotionRequest, Takeover};
 use shoal_model::slot::Slot;
-use shoal_model::spec::Partition;
 use shoal_model::spec::volumes::{is_partial_copy, refuse_partial_copy};
 
 use super::names;
@@ -14,6 +13,7 @@ use crate::env::Env;
 use crate::tasks::Tasks;
 use crate::view::View;
 use crate::volumes::assignments::promotion_params;
+use crate::volumes::fencing::needs_lease;
 use crate::volumes::{VolumeReconciler, Volumes, recorded_group};
 
 /// A takeover whose data is not in place yet. It is lost with the process, and then has changed nothing in the records.
@@ -171,9 +171,8 @@ pub(super) fn slots_using<'a>(
 
 /// Whether a `fenced` service uses the volume while this node has no majority, so that another host may be writing it.
 pub(super) fn lacks_majority_for(view: &View, volume: &str) -> bool {
-    let is_fenced = |service: &Service| {
-        service.active().is_some_and(|spec| spec.partition == Partition::Fenced)
-    };
+    let is_fenced =
+        |service: &Service| service.active().is_some_and(|spec| needs_lease(view, volume, spec));
     !view.members().has_majority()
         && slots_using(view, volume).any(|(service, _)| is_fenced(service))
 }

@@ -289,6 +289,7 @@ impl Snapshot {
             is_restricted: false,
             // It becomes a voter only if there is a majority already.
             suffrage: Suffrage::Learner,
+            admitted_ms: u64::MAX,
             counted: true,
             syncing: false,
             host: Some(host),

@@ -11,7 +11,7 @@ use placement::{
 };
 use shoal_model::reason::{Obstacle, Reason};
 use shoal_model::slot::{Phase, Slot};
-use shoal_model::spec::{Mode, Partition};
+use shoal_model::spec::Mode;
 
 use crate::what_if::{
     ClaimSnapshot, DesiredService, GroupRole, ServiceSnapshot, Snapshot, WhatIfPlan,
@@ -499,8 +499,7 @@ impl ExplainContext<'_> {
     /// Explains a slot that no live node runs. `first` is its first candidate, if any host can take it.
     fn explain_orphan(&self, index: u32, first: Option<NodeId>) -> (SlotOutcome, String) {
         let reported = self.service.pending.get(Slot::Index(index));
-        let no_majority =
-            self.desired.partition != Partition::Available && !self.snapshot.has_majority();
+        let no_majority = !self.snapshot.has_majority_for(self.desired);
         let exceeds_quota = matches!(reported, Some(Reason::Blocked(Obstacle::Quota { .. })));
         let reported = reported.map(Reason::to_string);
         match first {

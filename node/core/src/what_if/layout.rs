@@ -6,7 +6,7 @@ use membership::id::ServiceId;
 use placement::{Cluster, Refusal, ReplicaClaims, ServiceLayout};
 use shoal_model::collections::CollectMap;
 use shoal_model::slot::{Phase, Slot};
-use shoal_model::spec::{Mode, Partition};
+use shoal_model::spec::Mode;
 
 use crate::view::affinity::{avoid_dedicated_hosts, is_anchor, is_dedicated};
 use crate::view::ranks::Ranks;
@@ -79,7 +79,6 @@ impl Snapshot {
     pub(super) fn placement_input(
         &self,
         cluster: &Cluster,
-        majority: bool,
         ranks: &Ranks,
     ) -> BTreeMap<ServiceId, ServiceLayout> {
         let has_dedicated_hosts = cluster.hosts().any(is_dedicated);
@@ -109,7 +108,7 @@ impl Snapshot {
             Some(ServiceLayout {
                 request,
                 seats,
-                may_start: majority || desired.partition == Partition::Available,
+                may_start: self.has_majority_for(desired),
                 may_pull: desired.may_rebalance(),
                 breaks_first: desired.stops_in_drain(),
             })

@@ -65,7 +65,7 @@ use crate::slots::pending::pending_reasons;
 use crate::subsystem::running_backups;
 use crate::view::View;
 use crate::view::claims::strength;
-use crate::view::quorum::{Quorum, Suffrage};
+use crate::view::quorum::{Quorum, Suffrage, tie_breaker};
 use crate::view::ranks::{Tenancy, quota_reason};
 use crate::view::to_placement::{host, weight_of};
 use crate::what_if::groups::snapshot_volume_roles;
@@ -111,6 +111,8 @@ pub struct MemberSnapshot {
     pub belongs: bool,
     pub is_restricted: bool,
     pub suffrage: Suffrage,
+    /// When it was admitted, which decides a tie between two members.
+    pub admitted_ms: u64,
     /// Whether the node counts as alive for the quorum.
     pub counted: bool,
     /// Whether it is still querying its peers after a start or a partition, and so takes no replicas yet.
@@ -147,6 +149,7 @@ pub struct DesiredService {
     pub replicas: u32,
     pub gaps: SlotGaps,
     pub partition: Partition,
+    pub has_tie_breaker: bool,
     /// Whether a rolling update is in progress.
     pub rolling: bool,
     pub rebalancing: Rebalancing,
@@ -205,6 +208,7 @@ pub(crate) fn snapshot(env: &Env, peers: &Peers, store: &Records) -> Snapshot {
                 belongs: known.belongs(),
                 is_restricted: known.pool.is_some(),
                 suffrage: known.suffrage(),
+                admitted_ms: known.admitted_ms(),
                 counted: known.counts_as_alive(id == env.me),
                 syncing: known.in_initial_sync(),
                 host: host(id, known),
@@ -273,6 +277,7 @@ fn snapshot_service(
         replicas: spec.replicas,
         gaps: spec.gaps.clone(),
         partition: spec.partition,
+        has_tie_breaker: spec.has_tie_breaker,
         rolling: service.rollout.as_ref().is_some_and(Rollout::is_running),
         rebalancing: spec.rebalancing(),
         stop_first: spec.moves_stop_first(),
@@ -389,6 +394,19 @@ impl Snapshot {
 
     fn has_majority(&self) -> bool {
         self.tally().has_majority()
+    }
+
+    /// Whether the members that are up may run the service.
+    fn has_majority_for(&self, desired: &DesiredService) -> bool {
+        let wins_tie = || {
+            let members =
+                self.members.iter().filter(|(_, member)| member.suffrage != Suffrage::None);
+            let ranked = members.map(|(id, member)| (*id, member.availability, member.admitted_ms));
+            tie_breaker(ranked).is_some_and(|id| self.members[&id].counted)
+        };
+        desired.partition == Partition::Available
+            || self.has_majority()
+            || desired.has_tie_breaker && wins_tie()
     }
 
     fn tally(&self) -> Quorum {

@@ -40,7 +40,7 @@ pub(super) fn compare(before: &Snapshot, after: Snapshot, changes: &[PlanChange]
     let majority = after.has_majority();
     let mut cluster = after.cluster();
     let (ranks, mut victims) = (after.ranks(), Victims::new());
-    let mut layouts = after.placement_input(&cluster, majority, &ranks);
+    let mut layouts = after.placement_input(&cluster, &ranks);
     let (all_changes, companions) =
         after.plan_groups(&mut cluster, &mut layouts, &ranks, &mut victims);
     let this = Comparison { before, after: &after, majority, companions };
@@ -123,8 +123,9 @@ fn count_by_node(nodes: impl IntoIterator<Item = NodeId>) -> BTreeMap<NodeId, u3
 
 impl Comparison<'_> {
     fn is_fenced_off(&self, service: &ServiceSnapshot) -> bool {
-        let fenced = |desired: &DesiredService| desired.partition == Partition::Fenced;
-        !self.majority && service.desired.as_ref().is_some_and(fenced)
+        service.desired.as_ref().is_some_and(|desired| {
+            desired.partition == Partition::Fenced && !self.after.has_majority_for(desired)
+        })
     }
 
     /// Removes the replicas of fenced services, which stop when there is no majority.

@@ -30,6 +30,7 @@ fn member(number: u32, zone: &str) -> MemberSnapshot {
         belongs: true,
         is_restricted: false,
         suffrage: Suffrage::Voter,
+        admitted_ms: 0,
         counted: true,
         syncing: false,
         host: Some(Host {
@@ -85,6 +86,7 @@ pub(super) fn wants(id: u128, replicas: u32) -> DesiredService {
         mode: Mode::Replicated,
         replicas,
         partition: Partition::Available,
+        has_tie_breaker: false,
         rolling: false,
         rebalancing: Rebalancing::UnlessOnlyReplica,
         stop_first: false,

@@ -187,7 +187,10 @@ fn completions_survive_a_change_of_the_winning_edit() {
 /// Regression test for seed 500172: a slot was restarted while its completion record was being persisted.
 #[test]
 fn slot_is_not_started_while_its_completion_is_being_persisted() {
-    let mut other = Host::with_index(1, &job(2, 2));
+    // The other host does not reach the first one.
+    let mut unfenced = job(2, 2);
+    unfenced["Labels"] = json!({ "shoal.partition": "available" });
+    let mut other = Host::with_index(1, &unfenced);
     other.exit_task(0, 0);
     let is_end = |record: &&Record| record.key.kind == Kind::Completions;
     let end = other.disk.values().find(is_end).cloned().expect("the completion is stored");

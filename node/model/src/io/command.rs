@@ -201,9 +201,6 @@ pub enum Command {
     },
     /// Hide the hint about missing standby copies, backups and notification targets on all nodes.
     DismissHint,
-    /// Fence the services that are `available` only because they were created with fewer than three hosts, as far as that is
-    /// safe now.
-    FenceServices,
     /// Open the HTTP ingress and the published TCP ports to IPv6 clients, or close them.
     SetIpv6Ingress {
         is_enabled: bool,
@@ -291,7 +288,6 @@ impl Command {
             | Self::Notification(_)
             | Self::Operation(_)
             | Self::DismissHint
-            | Self::FenceServices
             | Self::SetIpv6Ingress { .. }
             | Self::BackupTarget(_)
             | Self::BackupResult { .. }
@@ -382,6 +378,8 @@ pub enum Reply {
     },
     /// The record that makes this node the writer of these volumes is on two disks.
     WriterTerm {
+        /// It is also on a majority of the members, so that no majority can choose a writer without knowing this one.
+        on_majority: bool,
         volumes: Vec<String>,
         epoch: u64,
         task: Option<membership::id::TaskId>,

@@ -87,6 +87,8 @@ pub struct History {
     pub epochs: BTreeSet<u64>,
     /// Set if the current term began while its host was writing: the epoch of the last promotion, which may still be the volume's mark.
     pub promoted_epoch: Option<u64>,
+    /// It was empty when it joined its group, and a standby may still have copies of only the other volumes.
+    pub joined_empty: bool,
 }
 
 impl History {
@@ -216,6 +218,8 @@ pub struct Origin {
     pub source: Option<NodeId>,
     /// The operator supplied the data, so no standby copy has it.
     pub replaced: bool,
+    /// The volumes have no files.
+    pub is_empty: bool,
 }
 
 /// The span of writes that a failover leaves behind.
@@ -275,6 +279,8 @@ pub enum VolumeReport {
     Waiting { volume: String, epoch: u64, reason: String },
     /// These standby copies are in sync.
     Copied { volume: String, epoch: u64, to: BTreeSet<NodeId> },
+    /// Every standby that is in sync has a copy of the volumes that have joined the group empty.
+    CopiedNewVolumes { volume: String, epoch: u64 },
     /// No task is writing, and these standby copies have the final round. Replaces the previous report.
     Flushed { volume: String, epoch: u64, to: BTreeSet<NodeId> },
     /// All copies were inspected after the numbered request, and the latest `Flushed` report reflects the result.

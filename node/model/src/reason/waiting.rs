@@ -87,6 +87,8 @@ sentences! {
             "{subject} starts empty once another member is the primary. If the others need it for that, run `shoal service skip {member}`. Check first that one of them leads, or they may copy its empty data";
         AbsentWriter { volume: String, host: String, label: String } = "volume",
             "volume {volume} waits for {host}, because it has {label}=wait. To use a standby copy, which lacks the latest writes, run shoal volume force-promote {volume} on its host";
+        UnfencedWriter { volume: String, host: String, standby: String } = "volume",
+            "volume {volume} waits for {host}, which may still be writing it. If that host is off, start from the standby copy with `shoal volume force-promote {volume} --node {standby}`";
         DivergedCopies { hosts: usize, volume: String } = "volume",
             "{hosts} hosts have different data in volume {volume}. Run shoal volume force-promote {volume} on the host with the right data; the others become conflict copies";
         PossibleWriter { volume: String } = "volume", "until it is certain that no other task writes volume {volume}";

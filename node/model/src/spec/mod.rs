@@ -68,7 +68,7 @@ pub use crate::spec::identity::{
 };
 pub use crate::spec::json::with_replicas;
 use crate::spec::networks::{Attachment, IngressPort};
-pub use crate::spec::partition::{PARTITION_LABEL, Partition};
+pub use crate::spec::partition::{LONE_WORKER_LABEL, PARTITION_LABEL, Partition};
 use crate::spec::proxy_protocol::ProxyProtocol;
 use crate::spec::routes::Route;
 use crate::spec::routes::middleware::MiddlewareMap;
@@ -194,6 +194,9 @@ pub struct ServiceSpec {
     /// For a canary: its tasks serve the published ports and HTTP routes of another service.
     pub joins_routing_mesh: bool,
     pub partition: Partition,
+    /// Of two members, one counts as a majority by itself. Set where the policy is a default, which must not stop the service
+    /// whenever either host is down.
+    pub has_tie_breaker: bool,
     pub reservation: Resources,
     pub generic: Amounts,
     pub constraints: Vec<Constraint>,
@@ -303,6 +306,7 @@ impl ServiceSpec {
             is_member_group: false,
             joins_routing_mesh: false,
             partition: partition::parse(&spec)?,
+            has_tie_breaker: false,
             reservation: task.reservation()?,
             generic: generic::reserved(&task.resources.reservations.generic_resources)?,
             constraints,
@@ -337,6 +341,7 @@ impl ServiceSpec {
         parsed.constraints.extend(requested.unwrap_or_default().constraints());
         member_group::apply(&mut parsed);
         pool::check(&parsed)?;
+        partition::apply_default(&mut parsed);
         let in_pool = parsed.submitted.pool().and_then(|name| pool::constraint(Some(name)));
         parsed.constraints.extend(in_pool);
         Ok(parsed)

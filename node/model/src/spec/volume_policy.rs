@@ -36,6 +36,8 @@ const INTERVALS_PER_LAG: u64 = 3;
 pub struct VolumePolicy {
     /// A task waits for a lost writer instead of starting from a standby copy.
     pub waits_for_host: bool,
+    /// The reason for that is that nothing stops a writer that is cut off, and nobody has chosen to let both sides write.
+    pub is_unfenced: bool,
     /// The volumes belong to a member of a group. No task starts from a copy that may lack a write, even if the writer's host was
     /// removed or has lost its data.
     pub never_fails_over: bool,
@@ -115,6 +117,7 @@ impl VolumePolicy {
     pub fn strictest(self, other: Self) -> Self {
         Self {
             waits_for_host: self.waits_for_host || other.waits_for_host,
+            is_unfenced: self.is_unfenced || other.is_unfenced,
             never_fails_over: self.never_fails_over || other.never_fails_over,
             max_lag: self.max_lag.into_iter().chain(other.max_lag).min(),
             max_freeze: self.max_freeze.into_iter().chain(other.max_freeze).min(),

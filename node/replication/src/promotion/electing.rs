@@ -90,6 +90,8 @@ impl Group {
                 self.wait(promotion, Some(reason), FETCH_INTERVAL, context);
             }
             Choice::Start { origin, create } => {
+                let origin =
+                    Origin { is_empty: !inspection.any(|volume| volume.has_files), ..origin };
                 self.start_from_local_data(promotion, inspection, origin, create, context);
             }
         }
@@ -141,6 +143,12 @@ impl Group {
             let origin = Origin { base: inspection.position(), ..Origin::default() };
             return Choice::Start { origin, create: true };
         }
+        let earlier = self.before_empty_volumes_joined(params, inspection, context.me);
+        let inspection = earlier.as_ref().unwrap_or(inspection);
+        // No task has started on them, because the record that joins them to their group would have come first.
+        if inspection.volumes.is_empty() && (params.writer_left || !self.policy().waits_for_host) {
+            return Choice::Start { origin: Origin::default(), create: true };
+        }
         let copy = inspection.position().or(inspection.written());
         let age = |(last, copy)| self.standby.age(copy, Some(last), promotion.polled_at);
         let election = Election {
@@ -161,7 +169,32 @@ impl Group {
             waited: context.now.at.since(promotion.since),
             uptime: context.uptime(),
         };
-        election.choose()
+        match election.choose() {
+            Choice::Start { origin, .. } if earlier.is_some() => {
+                Choice::Start { origin, create: true }
+            }
+            choice => choice,
+        }
+    }
+
+    /// In a failover: the local copies without the volumes that have joined the group empty and have not arrived here. `None` if
+    /// there are no such volumes.
+    fn before_empty_volumes_joined(
+        &self,
+        params: &PromotionRequest,
+        inspection: &Inspection,
+        me: NodeId,
+    ) -> Option<Inspection> {
+        if params.writer_alive || params.last == Some(me) || params.takeover.is_some() {
+            return None;
+        }
+        let members = inspection.volumes.iter().zip(&self.assignment.as_ref()?.volumes);
+        let earlier = members.filter(|(state, member)| {
+            !member.history.joined_empty || state.has_files || state.position().is_some()
+        });
+        let volumes = Vec::from_iter(earlier.map(|(state, _)| *state));
+        (volumes.len() < inspection.volumes.len())
+            .then(|| Inspection { volumes, ..inspection.clone() })
     }
 
     /// Whether the recorded writer has another host's copy in place of its own last writes, so that its start is a failover. It has

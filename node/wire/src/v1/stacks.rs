@@ -108,8 +108,6 @@ responses! {
         pub stops: Vec<String>,
         /// The replicas that no host can take, by reason.
         pub pending: std::collections::BTreeMap<String, Vec<String>>,
-        /// Both sides of a partition would write its volumes, only because it was created with fewer than three hosts.
-        pub needs_fencing: bool,
         /// Whether storing the spec starts its predeploy job.
         pub runs_predeploy: bool,
         /// Whether it is created, or gets another task template.

@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use membership::fact::{FactKey, SignedFact};
-use membership::id::{Incarnation, NodeId, ServiceId};
+use membership::id::{Incarnation, NodeId, ServiceId, TaskId};
 use membership::member::{EngineState, MemberState};
 use membership::message::Message;
 use membership::record::{Kind, Record};
@@ -73,6 +73,8 @@ struct Mutant {
     /// The first network config that it computed.
     first_network_config: RefCell<Option<Arc<DesiredNetworkConfig>>>,
     ran: BTreeSet<SlotId>,
+    /// The epoch with which it first heard of each task.
+    first_epochs: RefCell<BTreeMap<TaskId, Epoch>>,
     /// Whether it has stopped a task for a shutdown.
     has_retained_task: bool,
     backends: routing::KnownBackends,
@@ -116,6 +118,7 @@ pub fn mutant(mutation: Mutation, mut settings: Settings) -> CoreFactory {
             last_facts: None,
             starts: BTreeMap::new(),
             ran: BTreeSet::new(),
+            first_epochs: RefCell::default(),
             has_retained_task: false,
             backends: routing::KnownBackends::default(),
             first_network_config: RefCell::new(None),
@@ -136,7 +139,10 @@ impl Mutant {
             }
             (Mutation::TrustsRestrictedHosts, input) => members::launder(&*self.core, input),
             (Mutation::MisjudgesVolumeSizes, input) => volumes::invert_size(input),
-            (Mutation::CountsLearners, input) => members::promote_learners(input),
+            // While the cluster is founded, altered admissions would conflict with the real ones and break the larger side too.
+            (Mutation::CountsLearners, input) if !self.core.services().is_empty() => {
+                members::promote_learners(input)
+            }
             (Mutation::IgnoresOwnRemoval, _) => {
                 return members::hide_own_removal(&*self.core, input);
             }
@@ -200,6 +206,12 @@ impl Mutant {
             (Mutation::IgnoresStandIns, FactKey::Edges) => {
                 members::drop_stand_in_edges(&*self.core, fact)
             }
+            (Mutation::IgnoresRaisedEpochs, FactKey::Claims { .. }) => rewrite(fact, |part| {
+                let mut first_epochs = self.first_epochs.borrow_mut();
+                for claim in part.claims.iter_mut().filter(|claim| claim.phase == Phase::Ready) {
+                    claim.epoch = *first_epochs.entry(claim.task.id).or_insert(claim.epoch);
+                }
+            }),
             (Mutation::TreatsClaimsAsReady, FactKey::Claims { .. }) => rewrite(fact, |part| {
                 part.claims.iter_mut().for_each(|claim| claim.phase = Phase::Ready)
             }),

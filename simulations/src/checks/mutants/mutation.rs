@@ -37,6 +37,8 @@ pub enum Mutation {
     IgnoresPartitionPolicy,
     /// After a restart, does not wait for the other side of a partition to stop a fenced replica.
     ForgetsFencing,
+    /// Does not notice that a peer has claimed its running task again, and so keeps the copy that it started while it was cut off.
+    IgnoresRaisedEpochs,
     /// Ignores that a service mounts another service's replicated volume.
     IgnoresSharedVolumes,
     /// Places and replicates the services of a bundle separately.

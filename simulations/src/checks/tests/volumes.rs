@@ -10,7 +10,15 @@ fn data(host: HostIx, change: VolumeChange) -> Observation {
 
 fn wrote(host: HostIx, entry: Entry, after: Entry) -> Observation {
     let task = task(u128::from(host.0) + 1);
-    data(host, VolumeChange::Wrote { task, entry, after, fenced: true })
+    data(
+        host,
+        VolumeChange::Wrote {
+            task,
+            entry,
+            after,
+            policy: crate::world::observation::WritePolicy::Fenced,
+        },
+    )
 }
 
 fn begins(host: HostIx, reaches: Vec<HostIx>) -> Observation {

@@ -108,6 +108,9 @@ pub struct Schedule {
     /// Whether a second cluster, which loses a standby, is run from the same seed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost_standby: bool,
+    /// Whether a second cluster, which grows from one or two hosts, is run from the same seed.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub growth: bool,
     /// Whether the volumes are small, so that a standby that is down is soon replaced.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub small_volumes: bool,
@@ -239,6 +242,7 @@ impl Schedule {
             Workload::Certificates => self.certificates = true,
             Workload::Observers => self.observers = true,
             Workload::Primary => self.primary = true,
+            Workload::Growth => self.growth = true,
             Workload::LostStandby => self.lost_standby = true,
             Workload::SmallVolumes => self.small_volumes = true,
             Workload::HashCaches => self.hash_caches = true,
@@ -437,6 +441,10 @@ impl Schedule {
                 verbose,
                 shared(),
             ));
+        }
+        if self.growth {
+            let initial_hosts = 1 + usize::from(self.seed % 2 == 1);
+            others.push(crate::run::run_with_growth(self.seed, initial_hosts, verbose, shared()));
         }
         if self.observers {
             let fault = crate::run::ObserverFault::of_seed(self.seed);

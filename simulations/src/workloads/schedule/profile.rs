@@ -97,6 +97,8 @@ pub enum Workload {
     ReusedData,
     /// Services with a volume each, which join and leave bundles.
     Bundles,
+    /// A second cluster that grows from one or two hosts during faults, with default partition policies.
+    Growth,
 }
 
 /// The number of runs in a thousand that have each workload.
@@ -147,6 +149,7 @@ const SHARES: &[(Workload, u32)] = &[
     (Workload::SmallVolumes, 500),
     (Workload::HashCaches, 600),
     (Workload::Bundles, 150),
+    (Workload::Growth, 120),
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,15 +13,14 @@ use super::{VolumeBug, World};
 use crate::kernel::time::Span;
 use crate::models::links::HostIx;
 use crate::models::volumes::{Entry, mounted};
-use crate::world::observation::{Observation, VolumeChange};
+use crate::world::observation::{Observation, VolumeChange, WritePolicy};
 
 /// The state of all volume writes in a run.
 #[derive(Debug, Default)]
 pub struct Writes {
     entries: Entry,
     fingerprints: u64,
-    /// Whether each service is fenced, so that two partitions must not write concurrently.
-    fenced: BTreeMap<ServiceId, bool>,
+    policies: BTreeMap<ServiceId, WritePolicy>,
     pub(super) keepers: BTreeMap<HostIx, Keeper>,
     /// Some container has a replicated volume.
     pub any: bool,
@@ -124,14 +123,14 @@ impl World {
         if !keeper.is_some_and(|keeper| keeper.prevents_writes(*task))
             || self.volume_bug == Some(VolumeBug::WritesAfterLeaseExpiry)
         {
-            let fenced = self.is_fenced(*service);
-            volumes.iter().for_each(|name| self.write_entry(ix, name, *task, fenced));
+            let policy = self.write_policy(*service);
+            volumes.iter().for_each(|name| self.write_entry(ix, name, *task, policy));
         } else {
             self.note_disturbance(ix, Span::ZERO);
         }
     }
 
-    fn write_entry(&mut self, ix: HostIx, name: &str, task: TaskId, fenced: bool) {
+    fn write_entry(&mut self, ix: HostIx, name: &str, task: TaskId, policy: WritePolicy) {
         let entry = self.writes.next_entry();
         let fingerprint = self.writes.next_fingerprint();
         let volume = self.hosts[ix.i()].volumes.local.entry(name.to_owned()).or_default();
@@ -139,30 +138,31 @@ impl World {
             volume.fingerprint = fingerprint;
         }
         let after = std::mem::replace(&mut volume.last, entry);
-        let change = VolumeChange::Wrote { task, entry, after, fenced };
+        let change = VolumeChange::Wrote { task, entry, after, policy };
         self.observations.push(Observation::Volume { host: ix, volume: name.to_owned(), change });
         self.observe_bundled_write(ix, name);
     }
 
-    /// Makes the checks judge later writes by the partition policies that are stored now.
-    pub fn reread_partition_policies(&mut self) {
-        self.writes.fenced.clear();
-    }
-
-    /// Whether the service is fenced, by its label or by the policy chosen at its creation.
-    fn is_fenced(&mut self, service: ServiceId) -> bool {
-        if let Some(known) = self.writes.fenced.get(&service) {
+    /// The policy of the service, by its label or as chosen at its creation.
+    fn write_policy(&mut self, service: ServiceId) -> WritePolicy {
+        if let Some(known) = self.writes.policies.get(&service) {
             return *known;
         }
-        let views = self.processes().flat_map(|process| process.core.services());
-        let Some(view) = views.into_iter().find(|view| view.id == service) else { return false };
+        let views = Vec::from_iter(self.processes().flat_map(|process| process.core.services()));
+        let Some(view) = views.iter().find(|view| view.id == service) else {
+            return WritePolicy::BothSides;
+        };
         let key = Key { kind: Kind::Service, id: service.0 };
         let mut disks = self.hosts.iter().map(|host| host.disk.content());
         let record = disks.find_map(|disk| disk.records.get(&key)?.body.clone());
         let body: Value = serde_json::from_slice(&record.unwrap_or_default()).unwrap_or_default();
         let label = view.spec["Labels"][PARTITION_LABEL].as_str();
-        let fenced = label.or(body["partition"].as_str()) == Some("fenced");
-        self.writes.fenced.insert(service, fenced);
-        fenced
+        let policy = match label.or(body["partition"].as_str()) {
+            Some("fenced") => WritePolicy::Fenced,
+            Some(_) if label.is_none() => WritePolicy::Default,
+            _ => WritePolicy::BothSides,
+        };
+        self.writes.policies.insert(service, policy);
+        policy
     }
 }

@@ -47,7 +47,6 @@ pub(crate) struct Calls {
     /// Each with the member that holds it.
     pub(crate) saved_logs: Vec<(NodeId, SavedLog)>,
     pub(crate) advertised_network: Option<String>,
-    pub(crate) lacks_freezer: bool,
 }
 
 pub(crate) struct TestNode {
@@ -131,10 +130,6 @@ impl Backend for TestNode {
 
     fn address(&self) -> SocketAddr {
         profile(ALPHA).addr
-    }
-
-    fn can_freeze(&self) -> bool {
-        !self.calls().lacks_freezer
     }
 
     fn process_status(&self) -> ProcessStatus {

@@ -3,6 +3,7 @@
 //! The member of a group restarts without a majority. A host that returns may therefore begin a term before it has heard that its
 //! member was replaced, and that record overwrites the replacement's. So each replacement begins a *generation*, whose terms are
 //! also stored under a key that the hosts of earlier generations never write. The term of the highest generation counts.
+//! The same holds for an unfenced writer whose volume an operator has moved with `force-promote`.
 
 use membership::clock::Stamp;
 use membership::record::{AUTOMATIC, Key, Record};
