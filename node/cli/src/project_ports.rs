@@ -62,12 +62,12 @@ pub(crate) async fn offer(client: &Client, hosts: &[String], is_confirmed: bool)
         return print_line("these ports are now open to other machines");
     }
     note(
-        "warning: these ports are open only on loopback there. To open them, check the firewall, and repeat this command with --yes",
+        "warning: these ports are open only on loopback there, until you repeat this command with --yes or deploy their stack. To keep a port closed, give it an address in the Compose file, such as 127.0.0.1:",
     );
     Ok(())
 }
 
-/// Follows a restore, which opens no port on a new host. The status says the same, so an error is ignored.
+/// Follows a command that opens no port on a new host. The status says the same, so an error is ignored.
 pub(crate) async fn warn_of_closed(client: &Client, stack: Option<&str>) {
     let closed: Vec<ClosedPorts> = client.get_as(LIST_PATH).await.unwrap_or_default();
     for entry in closed.iter().filter(|entry| stack.is_none_or(|stack| stack == entry.stack)) {

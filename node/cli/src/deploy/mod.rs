@@ -335,8 +335,11 @@ async fn deploy_if_new(
         return outcome;
     }
     images::keep_all(&mut project);
-    let plan = project.plan(client, flags.project.prune).await?;
+    let mut plan = project.plan(client, flags.project.prune).await?;
+    // Nobody reads this plan, so it confirms no port.
+    plan.changes.ports.clear();
     report::print(&plan, &Survey::take(client, &plan.stack).await?)?;
+    project_ports::warn_of_closed(client, Some(&plan.stack.name)).await;
     if plan.is_empty() {
         return apply::check(client, &plan, &flags.options()).await.map(|()| Attempt::Done);
     }

@@ -10,7 +10,7 @@ use crate::harness::{BETA, Cluster, GAMMA};
 use crate::run::{Server, output_of};
 
 fn shop(port: u16) -> Value {
-    let ports = json!([{"published": port.to_string(), "target": 5432}]);
+    let ports = json!([{"published": port.to_string(), "target": 5432, "mode": "host"}]);
     let brief = json!({"monitor": "10ms"});
     let deploy = json!({"replicas": 0, "update_config": brief, "rollback_config": brief});
     json!({"name": "shop", "services": {"db": {"image": "x:1", "ports": ports, "deploy": deploy}}})
@@ -42,8 +42,7 @@ async fn a_host_stays_closed_until_a_command_has_listed_the_ports_for_it() {
         .await;
     server.cluster().join(BETA);
     server.cluster().join(GAMMA);
-    expect(&server, "status --check", &Value::Null, 0, "").await;
-    expect(&server, "status", &Value::Null, 0, "only on loopback on beta, gamma").await;
+    expect(&server, "status --check", &Value::Null, 3, "only on loopback on beta, gamma").await;
 
     let output = add(&server, BETA, "").await;
     assert!(
