@@ -4,6 +4,7 @@
 //! directories.
 
 pub mod acl;
+pub mod digest;
 pub mod header;
 pub mod outline;
 pub mod reader;

@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use crate::Error;
 use crate::SELINUX_XATTR;
+use crate::digest::Verifier;
 use crate::header::{self, BLOCK, GID, Header, LINK, MODE, MTIME, SIZE, UID, XATTR, decimal};
 use crate::{acl, invalid, quoted};
 
@@ -13,6 +14,12 @@ use crate::{acl, invalid, quoted};
 const MAX_EXTENSIONS: u64 = 32 * 1024 * 1024;
 /// Bounds the memory for the map of one sparse file.
 const MAX_EXTENTS: usize = 4 * 1024 * 1024;
+const SALVAGE: &str = "To use the files that it has, unpack it with tar, and pack them again";
+/// By default, tar pads an archive with zeros to a multiple of this many bytes.
+pub const RECORD: u64 = 20 * BLOCK as u64;
+/// The other usual sizes of records are this one, and the powers of two up to [`MAX_RECORD`].
+const TAPE_RECORD: u64 = 126 * BLOCK as u64;
+const MAX_RECORD: u64 = 4 << 20;
 
 #[derive(Debug)]
 pub struct Entry {
@@ -107,6 +114,7 @@ pub struct Reader<'a> {
     /// Bytes read so far.
     pub offset: u64,
     reads_attributes: bool,
+    verifier: Verifier,
 }
 
 impl std::fmt::Debug for Reader<'_> {
@@ -117,7 +125,7 @@ impl std::fmt::Debug for Reader<'_> {
 
 impl<'a> Reader<'a> {
     pub fn new(from: Box<dyn Read + 'a>) -> Self {
-        Self { from, offset: 0, reads_attributes: true }
+        Self { from, offset: 0, reads_attributes: true, verifier: Verifier::default() }
     }
 
     /// Ignores extended attributes and ACLs, including malformed ones.
@@ -126,6 +134,12 @@ impl<'a> Reader<'a> {
     }
 
     pub fn read(&mut self, into: &mut [u8]) -> Result<(), Error> {
+        self.read_unhashed(into)?;
+        self.verifier.update(into);
+        Ok(())
+    }
+
+    fn read_unhashed(&mut self, into: &mut [u8]) -> Result<(), Error> {
         self.from.read_exact(into).map_err(|error| self.failed(error))?;
         self.offset += into.len() as u64;
         Ok(())
@@ -179,7 +193,12 @@ impl<'a> Reader<'a> {
                 return Err(self.damaged("an extended header is too large"));
             }
             let mut data = vec![0; size as usize];
-            self.read(&mut data)?;
+            if kind == b'g' {
+                self.read_unhashed(&mut data)?;
+                self.verifier.update_with_global(&data);
+            } else {
+                self.read(&mut data)?;
+            }
             match kind {
                 b'L' => records.0.insert(0, (b"path".into(), header::until_nul(&data).into())),
                 b'K' => records.0.insert(0, (b"linkpath".into(), header::until_nul(&data).into())),
@@ -196,15 +215,29 @@ impl<'a> Reader<'a> {
     /// Reads to the end of the input, which also verifies the checksum of compressed input.
     fn finish(&mut self) -> Result<(), Error> {
         let mut block = self.block()?;
+        let end = self.offset;
         while block.is_zeros() {
             match self.from.read(&mut block.0) {
-                Ok(0) => return Ok(()),
+                Ok(0) => return self.check_complete(self.offset - end),
                 Ok(read) => self.offset += read as u64,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(self.failed(error)),
             }
         }
         Err(self.damaged("data follows the end marker"))
+    }
+
+    /// Zeros that have replaced the end of an archive look like its end marker. Without a digest, only their number reveals them.
+    fn check_complete(&self, zeros_after_marker: u64) -> Result<(), Error> {
+        let has_digest = self.verifier.verify().map_err(|problem| {
+            invalid(format!("it is damaged or was edited: {problem}. {SALVAGE}"))
+        })?;
+        if has_digest || is_padding(zeros_after_marker, self.offset) {
+            return Ok(());
+        }
+        Err(invalid(format!(
+            "it looks damaged: it ends with {zeros_after_marker} more zeros than its entries need, which may have replaced files. {SALVAGE}"
+        )))
     }
 
     fn entry(&mut self, header: &Header, records: &Records) -> Result<Entry, Error> {
@@ -293,6 +326,13 @@ impl<'a> Reader<'a> {
         }
         Ok(None)
     }
+}
+
+/// Whether a tar would write that many zeros after the end marker, to fill the last record of an archive of this length.
+fn is_padding(zeros: u64, length: u64) -> bool {
+    let binary_record = (zeros + 1).next_power_of_two().min(MAX_RECORD);
+    let records = [RECORD, TAPE_RECORD, binary_record];
+    records.into_iter().any(|record| zeros < record && length.is_multiple_of(record))
 }
 
 /// None unless the extents lie within the file and add up to the `stored` bytes.

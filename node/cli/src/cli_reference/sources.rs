@@ -40,9 +40,14 @@ const METRIC_TABLES: [&[&str]; 5] = [
     ],
     &["peer_"],
 ];
-/// Constants that look like labels, but name files, a credential and a key in tar archives.
-const NOT_LABELS: [&str; 4] =
-    ["shoal.allocated", "shoal.btrfs", "shoal.btrfs-is-not-mounted", "shoal.unlock-key"];
+/// Constants that look like labels, but name files, a credential and keys in tar archives.
+const NOT_LABELS: [&str; 5] = [
+    "shoal.allocated",
+    "shoal.btrfs",
+    "shoal.btrfs-is-not-mounted",
+    "shoal.digest.follows",
+    "shoal.unlock-key",
+];
 /// Earlier names that still work, and that the pages do not teach.
 const ALIASES: [&str; 6] = [
     "shoal.kept",

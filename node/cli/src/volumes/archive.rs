@@ -13,6 +13,9 @@ use http_body_util::{BodyStream, Empty, StreamBody};
 use hyper::Method;
 use hyper::body::Frame;
 use hyper::header::HeaderValue;
+use shoal_archive::digest::preamble;
+use shoal_archive::header::BLOCK;
+use shoal_archive::reader::RECORD;
 use shoal_model::spec::volumes::is_partial_copy;
 use shoal_model::units::format_size;
 use tempfile::TempPath;
@@ -206,9 +209,14 @@ async fn send(
     let (chunks, mut queue) = mpsc::channel(QUEUE);
     let (failed, mut read_error) = mpsc::channel(1);
     let (counter, waiting) = (progress.clone(), format!("switching {volume} to the imported data"));
+    let (ended, mut tail) = mpsc::channel(1);
     // A dedicated thread, because a read of standard input cannot be cancelled.
     std::thread::spawn(move || match read_chunks(file, &chunks, &counter) {
-        Ok(()) => counter.phase(waiting, None),
+        Ok(tail) => {
+            // This precedes the end of the request. The command may already have ended.
+            let _ = ended.blocking_send(tail);
+            counter.phase(waiting, None);
+        }
         Err(error) => {
             let kind = error.kind();
             // The command may already have ended.
@@ -233,6 +241,12 @@ async fn send(
     let imported = result.map_err(|error| {
         read_error.map_or_else(|_| restore_failure(error), |cause| unreadable(name, volume, &cause))
     })?;
+    if let Some(zeros) = tail.try_recv().ok().and_then(|tail| tail.doubtful_zeros()) {
+        note(format!(
+            "warning: {name} has no digest, and its last file ends with about {} of zeros. Check that file, because damage can look the same",
+            format_size(zeros)
+        ));
+    }
     imported.notes.iter().for_each(note);
     print_line(format!("imported {volume} on {}: {}", imported.host, format_size(progress.bytes())))
 }
@@ -294,16 +308,41 @@ fn abort_at_signal(archive: impl RequestBody, is_aborted: Arc<AtomicBool>) -> im
     StreamBody::new(frames.chain(abort.filter_map(std::future::ready)))
 }
 
+/// The end of the bytes that were sent. The node refuses zeros in the place of entries, but cannot judge those inside the last file.
+#[derive(Default)]
+struct Tail {
+    has_digest: bool,
+    length: u64,
+    zeros: u64,
+}
+
+impl Tail {
+    fn extend(&mut self, chunk: &[u8]) {
+        self.has_digest |= self.length == 0 && chunk.starts_with(&preamble());
+        let zeros = chunk.iter().rev().take_while(|byte| **byte == 0).count();
+        self.zeros = zeros as u64 + if zeros == chunk.len() { self.zeros } else { 0 };
+        self.length += chunk.len() as u64;
+    }
+
+    /// Returns the number of final zeros, if they are more than the padding of the last file, the end marker and a record.
+    fn doubtful_zeros(&self) -> Option<u64> {
+        let record = if self.length.is_multiple_of(RECORD) { RECORD } else { 0 };
+        (!self.has_digest && self.zeros >= 3 * BLOCK as u64 + record).then_some(self.zeros)
+    }
+}
+
 fn read_chunks(
     mut file: impl Read,
     chunks: &mpsc::Sender<io::Result<Frame<Bytes>>>,
     progress: &Progress,
-) -> io::Result<()> {
+) -> io::Result<Tail> {
+    let mut tail = Tail::default();
     loop {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES);
         let length = file.by_ref().take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+        tail.extend(&chunk);
         if length == 0 || chunks.blocking_send(Ok(Frame::data(chunk.into()))).is_err() {
-            return Ok(());
+            return Ok(tail);
         }
         progress.add(length);
     }
@@ -322,5 +361,23 @@ pub(crate) fn restore_failure(error: ClientError) -> Failure {
             Failure::new(Code::Interrupted, "interrupted; the volume is unchanged")
         }
         error => error.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zeros_at_the_end_of_the_last_file_are_doubtful_without_a_digest() {
+        let doubt = |start: &[u8], zeros: usize| {
+            let mut tail = Tail::default();
+            [start, &vec![0; zeros]].concat().chunks(2_000).for_each(|chunk| tail.extend(chunk));
+            tail.doubtful_zeros()
+        };
+        assert_eq!(doubt(&[1; 513], 1_535), None);
+        assert_eq!(doubt(&[1; 512], 9_728), None);
+        assert_eq!(doubt(&[1; 512], 8_192), Some(8_192));
+        assert_eq!(doubt(&preamble(), 8_192), None);
     }
 }

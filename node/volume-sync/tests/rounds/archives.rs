@@ -10,6 +10,7 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use rustix::fs::{CWD, FallocateFlags, FileType, Mode, XattrFlags, fallocate, mknodat, setxattr};
+use shoal_archive::digest::DigestWriter;
 use shoal_volume_sync::{Error, export, import};
 use tempfile::TempDir;
 
@@ -31,6 +32,12 @@ fn exported(data: &Path) -> Vec<u8> {
     let total = export(data, &mut archive, &mut |bytes| reported = bytes).unwrap();
     assert_eq!([total, reported], [archive.len() as u64; 2]);
     archive
+}
+
+fn with_digest(archive: &[u8]) -> Vec<u8> {
+    let mut writer = DigestWriter::new(Vec::new());
+    archive.chunks(700).for_each(|chunk| writer.write_all(chunk).unwrap());
+    writer.finish().unwrap()
 }
 
 fn imported(mut archive: &[u8]) -> TempDir {
@@ -97,7 +104,7 @@ fn assert_equal(one: &Path, other: &Path, context: &str) {
 #[test]
 fn an_export_is_restored_exactly_by_import_and_by_gnu_tar() {
     let volume = volume_with_every_kind();
-    let archive = exported(volume.path());
+    let archive = with_digest(&exported(volume.path()));
     let restored = imported(&archive);
     assert_equal(volume.path(), restored.path(), "import");
     assert!(fs::metadata(restored.path().join("sparse")).unwrap().blocks() * 512 < 1 << 20);
@@ -194,6 +201,39 @@ fn a_truncated_or_damaged_archive_is_refused() {
     }
     let occupied = import(&mut &plain[..], volume.path(), &mut |_| {});
     assert!(matches!(occupied, Err(Error::File { .. })) && volume.path().join("two").exists());
+}
+
+#[test]
+fn the_digest_reveals_a_changed_bit_a_zeroed_tail_and_a_cut_anywhere() {
+    let volume = directory();
+    shell(volume.path(), "seq 200 >one; seq 100 >two");
+    let archive = with_digest(&exported(volume.path()));
+    assert_equal(volume.path(), imported(&archive).path(), "intact");
+    assert_equal(volume.path(), imported(&[&archive[..], &[0; 50_000]].concat()).path(), "padded");
+    let last = archive.iter().rposition(|byte| *byte != 0).unwrap();
+    for at in (0..archive.len()).step_by(32) {
+        let (mut flipped, mut zeroed) = (archive.clone(), archive.clone());
+        flipped[at] ^= 1;
+        zeroed[at.min(last)..].fill(0);
+        for damaged in [&flipped[..], &zeroed, &archive[..at]] {
+            import_error(damaged);
+        }
+    }
+}
+
+#[test]
+fn zeros_in_the_place_of_entries_are_refused_without_a_digest_too() {
+    let volume = directory();
+    shell(volume.path(), "for n in $(seq 10); do seq 2000 >$n; done");
+    let tar = |blocks: u32| shell(volume.path(), &format!("tar -c --format=pax -b {blocks} ."));
+    for mut archive in [exported(volume.path()), tar(1), tar(20)] {
+        let in_first_file = archive.windows(5).position(|bytes| bytes == b"\n100\n").unwrap();
+        archive[in_first_file..].fill(0);
+        assert!(import_error(&archive).contains("may have replaced files"));
+    }
+    for blocks in [1, 20, 64, 126, 2048] {
+        assert_equal(volume.path(), imported(&tar(blocks)).path(), "padded");
+    }
 }
 
 #[test]

@@ -12,6 +12,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use shoal_archive::digest::DigestWriter;
 use shoal_core::Node;
 use shoal_model::io::volumes::VolumeRole;
 use shoal_model::units::format_size;
@@ -255,6 +256,12 @@ impl Export {
         let mut archive = Archive::new(&self.events);
         match &self.files {
             Some(reader) => VolumeFiles::lend(&source.data, reader),
+            None if self.purpose == Purpose::Export => {
+                let mut digested = DigestWriter::new(&mut archive);
+                shoal_volume_sync::export(&source.data, &mut digested, &mut |_| {})?;
+                digested.finish().map_err(|error| error.to_string())?;
+            }
+            // The encryption of a backup reveals damage.
             None => drop(shoal_volume_sync::export(&source.data, &mut archive, &mut |_| {})?),
         }
 
