@@ -178,25 +178,23 @@ impl Problem {
 
     /// Returns `None` if its kind does not alert.
     pub fn alert(&self) -> Option<Alert> {
-        let key = AlertKey::new(self.kind.alert()?, self.subject.name());
+        let key =
+            AlertKey::new(self.kind.alert()?, self.subject.name()).with_instance(&self.instance);
         let text = match self.detail {
-            None | Some(Detail::Backup { .. }) => self.to_string(),
+            None => self.to_string(),
+            // The error can quote the output of a dump, which neither viewers nor a chat service may get.
+            Some(Detail::Backup { .. }) => {
+                let (backup, remedy) = (&key.instance, self.remedy_suffix());
+                format!("{backup} needs attention; {}{remedy}", self.summary)
+            }
             Some(Detail::CheckOutput(_)) => Self { detail: None, ..self.clone() }.to_string(),
         };
-        Some(Alert::new(key.with_instance(&self.instance), self.urgency, &text))
+        Some(Alert::new(key, self.urgency, &text))
     }
 
     /// The alert as the event history records it, which viewers may read. Returns `None` if its kind is not recorded.
     pub fn recorded_alert(&self) -> Option<Alert> {
-        let mut alert = self.alert().filter(|_| self.kind.is_recorded())?;
-        match self.detail {
-            None | Some(Detail::CheckOutput(_)) => {}
-            Some(Detail::Backup { .. }) => {
-                let (backup, remedy) = (&alert.key.instance, self.remedy_suffix());
-                alert.text = format!("{backup} needs attention; {}{remedy}", self.summary);
-            }
-        }
-        Some(alert)
+        if self.kind.is_recorded() { self.alert() } else { None }
     }
 
     /// The order of outages in the status: the most urgent kind first.
@@ -234,11 +232,11 @@ mod tests {
     }
 
     #[test]
-    fn the_error_of_a_backup_reaches_neither_viewers_nor_events() {
+    fn the_error_of_a_backup_reaches_no_viewer_event_or_notification() {
         let (problem, full) =
             (failed_backup(), "backup of volume/db to s3: failed on h1: dump: hunter2");
         assert_eq!(problem.to_string(), full);
-        assert_eq!(problem.alert().unwrap().text, full);
+        assert_eq!(problem.alert(), problem.recorded_alert());
         assert_eq!(
             problem.recorded_alert().unwrap().text,
             "backup of volume/db to s3 needs attention; failed on h1"
