@@ -100,7 +100,7 @@ pub(crate) enum VolumeCommand {
     },
     /// Delete conflict copies or, with --data, volumes, on whichever hosts they are
     ///
-    /// On a terminal, it asks first. A host that is down deletes its copies when it returns.
+    /// It asks first. A host that is down deletes its copies when it returns.
     #[command(alias = "remove")]
     Rm {
         /// Names or ids, as in `shoal volume ls --conflicts`

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::io::{self, IsTerminal};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -27,7 +26,7 @@ use crate::service::FormatFlag;
 use crate::{escape, prompt};
 
 pub(super) const TARGETS: &str = "/shoal/v1/backup-targets";
-const SERIES: &str = "/shoal/v1/backup-series";
+pub(super) const SERIES: &str = "/shoal/v1/backup-series";
 /// It is repeated after the other series, so the last of its backups is the one to wait for.
 pub(super) const CLUSTER_SERIES: &str = "cluster";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -37,7 +36,7 @@ const MAX_LOCK_CHECK_INTERVAL: Duration = Duration::from_secs(240);
 
 #[derive(Subcommand, Clone, Debug)]
 pub(crate) enum TargetCommand {
-    /// Test a target, and back up the cluster state and the replicated volumes to it from now on. Prints a new key
+    /// Test a target, and back up the cluster state and the services' data to it from now on. Prints a new key
     Add(Box<AddFlags>),
     /// Change a target's credentials or settings. Whatever you do not name stays as it is
     Update(Box<UpdateFlags>),
@@ -46,9 +45,15 @@ pub(crate) enum TargetCommand {
     Ls(FormatFlag),
     /// Print the key of a target's backups
     Key(TargetName),
-    /// Remove a target. Its backups remain, and need its key. On a terminal, it asks first
+    /// Remove a target. Its backups remain, and need its key
     #[command(alias = "remove")]
-    Rm(TargetName),
+    Rm {
+        #[command(flatten)]
+        target: TargetName,
+        /// Do not ask whether the key is saved
+        #[arg(long, short = 'y')]
+        yes: bool,
+    },
     /// Stop taking and deleting backups on a target
     Pause(TargetName),
     /// Continue after a pause or a restore
@@ -138,7 +143,7 @@ pub(super) async fn manage_targets(client: &Client, command: TargetCommand) -> O
             Some(target) => print_line(target.key.reveal()),
             None => Err(Failure::failed(format!("there is no backup target {name:?}"))),
         },
-        TargetCommand::Rm(TargetName { name }) => remove(client, &name).await,
+        TargetCommand::Rm { target: TargetName { name }, yes } => remove(client, &name, yes).await,
         TargetCommand::Pause(TargetName { name }) => {
             post_action(client, &name, "pause").await?;
             print_line(name)
@@ -215,16 +220,14 @@ async fn update(client: &Client, flags: UpdateFlags) -> Outcome {
     print_line(name)
 }
 
-/// Scripts are not asked, and the key is not printed because their output is often logged.
-async fn remove(client: &Client, name: &str) -> Outcome {
+/// The key is not printed, because the output of scripts is often logged.
+async fn remove(client: &Client, name: &str, yes: bool) -> Outcome {
     let is_named = |target: &BackupTarget| target.settings.name == name;
-    if io::stdin().is_terminal()
-        && client.get_as::<Vec<BackupTarget>>(TARGETS).await?.iter().any(is_named)
-    {
+    if !yes && client.get_as::<Vec<BackupTarget>>(TARGETS).await?.iter().any(is_named) {
         note(format!(
             "The cluster forgets the key of {name}, without which nobody can read its backups. `shoal backup target key {name}` prints it."
         ));
-        prompt::ask(client, "Have you saved the key?", "nothing was removed").await?;
+        prompt::confirm(client, "Have you saved the key?", "nothing was removed", "--yes").await?;
     }
     client.delete(&target_path(name)).await?;
     note("The cluster has forgotten the key. The backups remain, and need your copy of it.");

@@ -1,6 +1,5 @@
 //! `shoal volume ls --conflicts`, `promote`, `rm` and `prune`.
 
-use std::io::{self, IsTerminal};
 use std::time::Duration;
 
 use http_body_util::Empty;
@@ -130,16 +129,11 @@ pub(super) async fn promote(client: &Client, name_or_id: &str) -> Outcome {
 pub(super) async fn remove(client: &Client, names: &[String], force: bool) -> Outcome {
     let copies: Vec<ConflictCopy> = client.get_as(PATH).await?;
     let chosen: Vec<_> = names.iter().map(|name| find(&copies, name)).collect::<Result<_, _>>()?;
-    if !force && must_confirm_removal(&chosen, io::stdin().is_terminal()) {
+    if !force {
         chosen.iter().filter(|copy| copy.needed).for_each(|copy| note(explain_need(copy)));
         confirm(client, &chosen).await?;
     }
     delete(client, chosen).await
-}
-
-/// A script that names a copy has confirmed it, but cannot know that the volume has been lost since.
-fn must_confirm_removal(chosen: &[&ConflictCopy], is_terminal: bool) -> bool {
-    is_terminal || chosen.iter().any(|copy| copy.needed)
 }
 
 fn explain_need(copy: &ConflictCopy) -> String {
@@ -279,15 +273,6 @@ mod tests {
         ];
         let found = siblings(&copies[0], &copies, &volumes);
         assert_eq!(Vec::from_iter(found.iter().map(|copy| copy.id.as_str())), ["2"]);
-    }
-
-    #[test]
-    fn a_script_removes_a_named_copy_unless_its_volume_is_lost() {
-        let spare = copy("1", "db", "");
-        let needed = ConflictCopy { needed: true, ..spare.clone() };
-        assert!(!must_confirm_removal(&[&spare], false));
-        assert!(must_confirm_removal(&[&spare], true));
-        assert!(must_confirm_removal(&[&spare, &needed], false));
     }
 
     #[test]

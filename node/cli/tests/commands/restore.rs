@@ -99,7 +99,8 @@ fn a_drill_does_not_take_over_a_target_in_use_and_its_backups_are_not_mistaken()
     old.ok("backup run");
     drill.refuses("backup target resume nas", "is using this target");
     drill.refuses("backup prune nas", "is paused");
-    drill.ok("backup target rm nas");
+    drill.refuses("backup target rm nas", "add --yes");
+    drill.ok("backup target rm nas --yes");
     drill.refuses(&format!("backup target add nas {location}"), "is using this target");
     drill.ok(&format!("backup target add nas {location} --force"));
     drill.ok("backup run");
