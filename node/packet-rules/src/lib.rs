@@ -10,5 +10,6 @@ pub mod reload;
 pub mod repair;
 mod resets;
 pub mod rules;
+mod twins;
 pub mod wireguard;
 pub mod withheld;

@@ -17,7 +17,7 @@
 //! - A new connection that misses its translation during a [reload](super::reload) is dropped, so that the client
 //!   retransmits, instead of being refused.
 //!
-//! The isolation rules are in `isolation`, `confinement` and `policy`, those for IPv6 clients in `ipv6_ports`, those that
+//! The isolation rules are in `isolation`, `confinement`, `twins` and `policy`, those for IPv6 clients in `ipv6_ports`, those that
 //! close the engine's ports in `host_mode`, and those that end connections in `resets`.
 
 use std::collections::btree_map::Entry;
@@ -36,7 +36,7 @@ use shoal_model::spec::account::API_PORT;
 use crate::desired::{Host, Overlay, within};
 use crate::policy::PolicyScript;
 use crate::withheld::WithheldPorts;
-use crate::{confinement, host_mode, ipv6_ports, isolation, resets};
+use crate::{confinement, host_mode, ipv6_ports, isolation, resets, twins};
 
 /// The name of shoal's tables. There is one table for each of [`FAMILIES`].
 pub const TABLE: &str = "shoal";
@@ -120,6 +120,8 @@ pub(crate) fn script(
     let closed = host_mode::rules(config, &host.listening);
     script.chains.push_str(&closed);
     script.ipv6_ports.push_str(&closed);
+    script.ipv6_ports.push_str(&twins::ipv6(config, overlays));
+    script.chains.push_str(&twins::ipv4(config, overlays));
     let per_address = withheld.per_address.iter().filter(|(address, ..)| address.is_ipv4());
     let per_address = per_address.map(|(address, protocol, port)| {
         format!("{address} . {} . {port}", protocol_name(*protocol))
@@ -474,7 +476,7 @@ pub(super) fn protocol_name(protocol: Protocol) -> &'static str {
     }
 }
 
-fn cidr(range: Subnet) -> String {
+pub(super) fn cidr(range: Subnet) -> String {
     format!("{}/{}", range.first, range.prefix)
 }
 

@@ -13,6 +13,7 @@ use shoal_model::io::network::confinement::{ConfinedNamespace, Confinement};
 use shoal_model::io::problem::{Problem, ProblemKind};
 use shoal_model::slot::{Protocol, TaskState};
 use shoal_model::spec::routes::PORTS_LABEL;
+use shoal_model::spec::twin;
 
 use crate::env::Env;
 use crate::network::build::live_endpoints;
@@ -27,6 +28,12 @@ pub(super) fn build(
     networks: &BTreeMap<NetworkId, Network>,
 ) -> Confinement {
     let mut confinement = Confinement::default();
+    for id in networks.keys() {
+        if env.view.networks().get(*id).is_some_and(|known| twin::is_isolated(known.spec.fields()))
+        {
+            confinement.isolated_networks.insert(*id);
+        }
+    }
     for namespace in env.view.access().namespaces.confined() {
         let confined = confinement.namespaces.entry(namespace.name.clone()).or_default();
         confined.host_ports = namespace.host_ports();

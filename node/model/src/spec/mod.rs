@@ -45,6 +45,7 @@ pub mod sharing;
 pub mod start_order;
 pub mod template;
 pub mod timeout;
+pub mod twin;
 pub mod update;
 pub mod volume_policy;
 pub mod volume_size;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::models::NetworkCreateRequest;
-use membership::id::TaskId;
+use membership::id::{NetworkId, TaskId};
 use shoal_engine::CallError;
 use shoal_model::access::Access;
 use shoal_model::io::network::config::DesiredNetworkConfig;
@@ -88,6 +88,19 @@ impl NetworkWatch {
             }
         }
     }
+
+    /// Returns `None` if the node is stopping. Only the network of a twin waits for the driver.
+    async fn wait_for_isolation(&self, network: NetworkId) -> Option<()> {
+        let (mut desired, mut status) = (self.desired.clone(), self.status.clone());
+        let config = desired.wait_for(|config| config.networks.contains_key(&network));
+        let is_isolated = config.await.ok()?.confinement.isolated_networks.contains(&network);
+        if is_isolated {
+            let is_loaded =
+                |status: &DriverStatus| status.confinement.isolated_networks.contains(&network);
+            status.wait_for(is_loaded).await.ok()?;
+        }
+        Some(())
+    }
 }
 
 /// Waits until the kernel has the rules that confine or isolate the task, so that they apply to its first packet.
@@ -106,6 +119,14 @@ pub(super) async fn wait_for_rules(
         let loaded = async { shared.network_watch.get()?.wait_for_closed_ports(task.task).await };
         if !matches!(timeout(RULES_TIMEOUT, loaded).await, Ok(Some(()))) {
             let message = "this host has not loaded the packet rules that close its unconfirmed ports: an admin's `shoal status` names the cause";
+            return Err(StartError::new(StartFailure::DidNotStart, message.to_owned()));
+        }
+    }
+    for attached in task.networks.iter().filter(|attached| attached.network.internal) {
+        let Some(watch) = shared.network_watch.get() else { break };
+        let loaded = timeout(RULES_TIMEOUT, watch.wait_for_isolation(attached.network.id)).await;
+        if !matches!(loaded, Ok(Some(()))) {
+            let message = "this host has not loaded the packet rules that isolate the task's network: an admin's `shoal status` names the cause";
             return Err(StartError::new(StartFailure::DidNotStart, message.to_owned()));
         }
     }

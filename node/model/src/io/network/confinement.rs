@@ -17,7 +17,7 @@ use crate::io::network::devices::{NAMESPACE_BRIDGE, device_name};
 use crate::io::network::engine::{EngineLocalNetwork, TaskNetwork};
 use crate::slot::Protocol;
 
-/// The input of one host's packet rules. Empty if no namespace is confined.
+/// The input of one host's packet rules. Empty if no namespace is confined and there is no twin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Confinement {
     pub namespaces: BTreeMap<String, ConfinedNamespace>,
@@ -27,6 +27,8 @@ pub struct Confinement {
     pub own_ports: BTreeSet<(Protocol, u16)>,
     /// The names of the services whose tasks belong on the bridge of their namespace.
     pub bridged_services: BTreeSet<String>,
+    /// The networks of twins, whose containers may reach only each other and the name servers.
+    pub isolated_networks: BTreeSet<NetworkId>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
