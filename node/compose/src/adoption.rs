@@ -31,8 +31,10 @@ impl Service {
             return;
         }
         let Some(labels) = self.spec["Labels"].as_object_mut() else { return };
-        labels.retain(|name, _| {
-            !backup::LABELS.contains(&name.as_str())
+        labels.retain(|name, value| {
+            let leaves_data_out =
+                name == backup::EXCLUDE || name == backup::TARGETS && value == "none";
+            (leaves_data_out || !backup::LABELS.contains(&name.as_str()))
                 && !volume_policy::LABELS.contains(&name.as_str())
         });
         for volume in fields.task_template.volume_names() {

@@ -6,30 +6,13 @@ use std::path::Path;
 use shoal_model::spec::member_group;
 use shoal_model::spec::schema::{Mount, SubmittedSpec};
 use shoal_model::spec::volumes::{COPIES, PER_HOST};
+pub use shoal_model::spec::written_data::is_system_path;
 
 use crate::{DIRECTORY_LABEL, Directory, Stack};
-
-/// Paths that describe or control a host. A service that mounts one means that of whichever host it runs on.
-const SYSTEM_PATHS: [&str; 9] = [
-    "/dev",
-    "/proc",
-    "/sys",
-    "/run",
-    "/var/run",
-    "/lib/modules",
-    "/etc/localtime",
-    "/etc/timezone",
-    "/etc/machine-id",
-];
 
 pub(crate) fn is_below(path: &str, directory: &str) -> bool {
     path.strip_prefix(directory.trim_end_matches('/'))
         .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
-}
-
-pub fn is_system_path(path: &str) -> bool {
-    // Desktops mount disks below /run/media.
-    SYSTEM_PATHS.iter().any(|system| is_below(path, system)) && !is_below(path, "/run/media")
 }
 
 /// Whether the `device` of the local volume driver is an NFS or SMB share.
@@ -205,7 +188,7 @@ impl Stack {
             } else if !mounts.iter().any(|mount| mount.source == *source) {
                 losses.push(format!("{source} is no longer mounted"));
             } else if stays_on_host && is_replicated(old, source) && new_host.is_some() {
-                losses.push(format!("the pin ends the replication and the backups of {source}. The volume label {COPIES}: \"1\" keeps them"));
+                losses.push(format!("the pin ends the replication of {source}. The volume label {COPIES}: \"1\" keeps it"));
             } else if stays_on_host && changes_host {
                 losses.push(format!(
                     "the service moves to another host, but {source} is not replicated"

@@ -2,12 +2,14 @@
 //! over would find an empty one. Unless the file decides otherwise, the volume is therefore replicated.
 
 use serde_json::{Value, json};
-use shoal_model::spec::backup::{BackupPolicy, PATHS};
+use shoal_model::spec::backup::BackupPolicy;
 use shoal_model::spec::scale::SCALE_LABEL;
+use shoal_model::spec::schedule;
 use shoal_model::spec::volume_policy::VolumePolicy;
 use shoal_model::spec::volumes::{COPIES, is_writable};
+use shoal_model::spec::written_data::{self, PROJECT_DIRECTORIES, Storage};
 
-use crate::data::{copies, is_remote_device, pin_constraint, pinned_host};
+use crate::data::{copies, is_below, is_remote_device, pin_constraint, pinned_host};
 use crate::json::{entries, text};
 use crate::translator::Translator;
 use crate::{Service, VolumeScope};
@@ -38,6 +40,34 @@ impl Translator<'_> {
                         "volumes.{key}: {reason}. Pin the service with the constraint node.hostname==HOST, put the volume on shared storage with driver_opts, or accept a separate volume on each host with the volume label {COPIES}: \"0\""
                     ));
                 }
+            }
+        }
+        self.label_project_directories();
+    }
+
+    /// Tells the cluster which bind mounts of a pinned service belong to the project, so that it backs them up.
+    fn label_project_directories(&mut self) {
+        let root = self.environment.project_directory().trim_end_matches('/');
+        for service in &mut self.stack.services {
+            let fields = service.fields();
+            if root.is_empty() || pin_constraint(&fields).is_none() {
+                continue;
+            }
+            let mut written = written_data::list(&fields);
+            written.retain(|data| {
+                data.storage == Storage::HostPath
+                    && is_below(&data.source, root)
+                    && self.environment.is_directory(&data.source)
+            });
+            if written.is_empty() {
+                continue;
+            }
+            let targets = Vec::from_iter(written.into_iter().map(|data| data.target)).join(",");
+            if fields.mode.kind().is_job() && fields.label(schedule::LABEL).is_none() {
+                // A new label would run the stored job again.
+                service.add_field("Labels", PROJECT_DIRECTORIES, json!(targets), None);
+            } else {
+                service.spec["Labels"][PROJECT_DIRECTORIES] = json!(targets);
             }
         }
     }
@@ -96,18 +126,14 @@ pub(crate) fn mounts(service: &Service, volume: &str) -> bool {
 fn replicate(service: &mut Service, volume: &str) -> Result<(), String> {
     let fields = service.fields();
     let policy = BackupPolicy::parse(&fields).unwrap_or_default();
-    if pin_constraint(&fields).is_some() && policy.pinned_sources().any(|source| source == volume) {
-        // Without the label, a restore of the volume would cause a warning that it has no standby copy.
-        service.spec["Labels"][format!("{COPIES}.{volume}")] = "0".into();
-        service.notes.push(format!(
-            "volume {volume} is backed up, but not replicated, because the service is pinned"
-        ));
-        return Ok(());
-    }
     if pin_constraint(&fields).is_some() {
-        service.notes.push(format!(
-            "volume {volume} is neither replicated nor backed up, because the service is pinned. The label {PATHS} backs it up"
-        ));
+        if policy.pinned_sources().any(|source| source == volume) {
+            // An older node would otherwise warn after a restore that the volume has no standby copy.
+            service.spec["Labels"][format!("{COPIES}.{volume}")] = "0".into();
+        }
+        service
+            .notes
+            .push(format!("volume {volume} is not replicated, because the service is pinned"));
         return Ok(());
     }
     let has_several = fields.mode.count().is_some_and(|count| count > 1)

@@ -165,7 +165,7 @@ invariants! {
         "after healing the cluster state and every volume in use are backed up again";
     BackupHistory: "backup history", floor(3, 100),
         "a series keeps the promised number of backups, also after an unconfirmed lower retention";
-    PinnedBackups: "pinned backups", floor(10, 100), "the directory of a pinned service is backed up by its host, and by no other";
+    PinnedBackups: "pinned backups", floor(10, 100), "the data of a pinned service is backed up by its host, and by no other";
     AddressHolders: "holders", floor(1_000, 70), "each connected part of a LAN has one holder of a floating address";
     FloatingAddresses: "addresses", floor(15, 100),
         "after healing the provider and DNS point at ready hosts, and a returning host moves no address";

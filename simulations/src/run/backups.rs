@@ -14,8 +14,11 @@ use super::Run;
 use super::operators::service;
 use crate::checks::Invariant;
 use crate::kernel::time::{At, Span};
+use crate::models::links::HostIx;
 
 const TARGET: &str = "store";
+/// A volume of a pinned service that no label names.
+const UNLISTED_VOLUME: &str = "photos_index";
 const KEEP: u32 = 2;
 const FAILURES_PER_MILLE: u32 = 150;
 /// Covers the backoff that the faults of a run can cause. It is shorter than the delay after which another host steps in
@@ -68,8 +71,10 @@ impl Run {
         let pin = format!("node.id=={}", self.world.hosts[owner.i()].id);
         spec["Labels"] = json!({ PATHS: "/photos" });
         spec["TaskTemplate"]["Placement"] = json!({ "Constraints": [pin] });
-        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] =
-            json!([{ "Type": "bind", "Source": "/srv/photos", "Target": "/photos" }]);
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = json!([
+            { "Type": "bind", "Source": "/srv/photos", "Target": "/photos" },
+            { "Type": "volume", "Source": UNLISTED_VOLUME, "Target": "/index" },
+        ]);
         // Older members make the cluster refuse the label.
         let Some(id) = self.create_and_wait(first, spec) else { return };
         let hosts = |run: &Self| {
@@ -81,13 +86,25 @@ impl Run {
         self.run_until(TIMEOUT, |run| !hosts(run).is_empty());
         let hosts = hosts(self);
         let result = if hosts == BTreeSet::from([owner]) {
-            Ok(())
+            self.check_saved_or_reported(owner)
         } else {
             Err(format!("the directory of {owner} is backed up by {hosts:?}"))
         };
         self.verify(Invariant::PinnedBackups, result);
         let removal = self.operators.remove(&mut self.world, first, id);
         drop(self.wait_for_reply(removal));
+    }
+
+    /// An older host backs up only what the labels list, and the rest must then be an outage.
+    fn check_saved_or_reported(&self, owner: HostIx) -> Result<(), String> {
+        let is_saved = self.world.backups.stored.iter().any(|backup| {
+            matches!(&backup.job.source, BackupSource::Pinned(data) if data.sources.contains(UNLISTED_VOLUME))
+        });
+        let uncovered = self.core(owner).node().uncovered_volumes();
+        if is_saved || uncovered.iter().any(|volume| volume.name == UNLISTED_VOLUME) {
+            return Ok(());
+        }
+        Err(format!("the pinned volume {UNLISTED_VOLUME} is neither backed up nor reported"))
     }
 
     fn change_backup_target(&mut self, change: TargetChange) {

@@ -91,6 +91,7 @@ fn checker_detects_backups_that_are_never_taken() {
         &[
             (Mutation::DropsBackupJobs, "is not backed up"),
             (Mutation::SkipsPinnedData, "is backed up by {}"),
+            (Mutation::SkipsPinnedVolumes, "is neither backed up nor reported"),
         ],
     );
 }

@@ -87,7 +87,7 @@ pub(crate) fn run(arguments: Arguments, setup: &Setup) -> Result<()> {
     fs::write(format!("{dir}/password"), PASSWORD)?;
     docker(&bed, &format!("secret create password {dir}/password"))?;
     let flags = format!(
-        "--secret password --constraint node.hostname!=h2 --mount type=bind,source={dir}/clients,target=/log --label shoal.copies.db=1 --label shoal.copies.size={size}"
+        "--secret password --constraint node.hostname!=h2 --mount type=bind,source={dir}/clients,target=/log --label shoal.backup.exclude=/log --label shoal.copies.db=1 --label shoal.copies.size={size}"
     );
     create(&bed, "db", &flags, arguments.tables())?;
     let has = |phase| arguments.phases.contains(&phase);

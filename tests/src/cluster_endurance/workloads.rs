@@ -49,7 +49,7 @@ services:
 const SET_UP: &str = r#"
 $ sh import-nginx
 $ helm create sample; helm install demo ./sample --wait --set replicaCount=2,service.type=LoadBalancer,livenessProbe.timeoutSeconds=10,readinessProbe.timeoutSeconds=10
-$ mkdir ../job; touch ../job/runs; docker service create --detach --name job --mode replicated-job --label 'shoal.schedule=* * * * *' --mount type=bind,source=$(realpath ../job),target=/job shoal/busybox:1 sh -c 'date +%s >>/job/runs'
+$ mkdir ../job; touch ../job/runs; docker service create --detach --name job --mode replicated-job --label 'shoal.schedule=* * * * *' --label shoal.backup=none --mount type=bind,source=$(realpath ../job),target=/job shoal/busybox:1 sh -c 'date +%s >>/job/runs'
 $ mkdir ../backups; shoal backup target add nas $(realpath ../backups) --schedule '*/5 * * * *' --keep 2
 "#;
 

@@ -35,6 +35,7 @@ fn a_stack_is_deployed_and_its_database_is_drained_and_backed_up() -> Result<()>
             "db": {
                 "image": BUSYBOX, "command": ["sh", "-c", COUNTER.replace('$', "$$")],
                 "volumes": ["data:/data", format!("{dir}/out:/out")],
+                "deploy": { "labels": { "shoal.backup.exclude": "/out" } },
             },
         },
         "x-shoal": { "host_paths": [format!("{dir}/out")] },

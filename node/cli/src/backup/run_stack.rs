@@ -1,5 +1,6 @@
 //! The parts of `shoal backup run --stack` that tell whether the stack's backups are complete, and of one moment.
 
+use shoal_model::io::backups::MISSING_SERIES_PREFIX;
 use shoal_wire::v1::{BackupSeries, UncoveredVolume};
 
 use super::schedule::CLUSTER_SERIES;
@@ -9,7 +10,7 @@ use crate::output::note;
 
 const DUMP_SERIES_PREFIX: &str = "dump/";
 
-/// Refuses an unknown stack, and warns about its volumes without backups.
+/// Refuses an unknown stack, and lists its volumes without backups.
 pub(super) async fn check(client: &Client, stack: &str) -> Outcome {
     let services = client.services_of(stack).await?;
     if services.is_empty() {
@@ -23,7 +24,7 @@ pub(super) async fn check(client: &Client, stack: &str) -> Outcome {
     };
     for UncoveredVolume { name, services: users, reason } in volumes {
         if services.iter().any(|service| users.iter().any(|user| user == service.name())) {
-            note(format!("warning: {name} is not backed up: {reason}"));
+            note(format!("{name} is not backed up: {reason}"));
         }
     }
     Ok(())
@@ -44,7 +45,9 @@ pub(super) fn list_warnings(
             warnings.push(format!("warning: {target} gets no data of stack {stack}"));
         }
         // No restore loads a dump together with the volumes.
-        names.retain(|name| !name.starts_with(DUMP_SERIES_PREFIX));
+        names.retain(|name| {
+            !name.starts_with(DUMP_SERIES_PREFIX) && !name.starts_with(MISSING_SERIES_PREFIX)
+        });
         if names.len() > 1 {
             warnings.push(format!(
                 "warning: the backups of stack {stack} on {target} are from different moments, because its data is not in one bundle: {}",

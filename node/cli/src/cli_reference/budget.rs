@@ -13,7 +13,7 @@ const COMMANDS: usize = 133;
 const OPTIONS: usize = 540;
 const SETTINGS: usize = 53;
 /// The labels that users may set.
-const LABELS: usize = 80;
+const LABELS: usize = 81;
 
 #[test]
 fn the_surface_matches_its_budget() {

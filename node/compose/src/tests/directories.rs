@@ -1,6 +1,7 @@
 //! Writable directories that become volumes. The machine of these tests has directories wherever a path has `/state`.
 
 use serde_json::{Value, json};
+use shoal_model::spec::written_data::PROJECT_DIRECTORIES;
 
 use super::{LAPTOP, bind, project, stack};
 use crate::translate;
@@ -65,4 +66,20 @@ fn a_development_mount_is_refused_with_a_remedy() {
     let project = project(json!({"app": {"volumes": [bind("/src/shop", false)]}}));
     let refusals = translate(&project, &LAPTOP).unwrap_err().join("\n");
     assert!(refusals.contains("Put the code in the image"), "{refusals}");
+}
+
+#[test]
+fn a_pinned_service_is_labelled_with_its_projects_directories_without_a_restart() {
+    let mount =
+        |source: &str, target: &str| json!({"type": "bind", "source": source, "target": target});
+    let mut project =
+        project(json!({"app": {"volumes": [mount(STATE, "/own"), mount("/state", "/other")]}}));
+    project["x-shoal"] = json!({"pin": "a"});
+    let (stack, _) = crate::translate_partially(&project, &LAPTOP);
+    let mut service = stack.services[0].clone();
+    let mut stored = service.spec.clone();
+    stored["Labels"].as_object_mut().unwrap().remove(PROJECT_DIRECTORIES);
+    service.align_with(&stored, false);
+    assert_eq!(service.spec["Labels"][PROJECT_DIRECTORIES], "/own");
+    assert!(service.keeps_tasks_of(&stored));
 }

@@ -9,6 +9,7 @@
 //! services and secrets of the newest data.
 
 mod lineage;
+pub(crate) mod local_data;
 pub(crate) mod selection;
 pub(crate) mod series;
 pub(crate) mod stored;

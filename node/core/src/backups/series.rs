@@ -7,13 +7,16 @@ use membership::feature::Feature;
 use membership::id::{NodeId, ServiceId};
 use membership::member::MemberState;
 use membership::time::{Millis, Wall};
-use shoal_model::io::backups::{BackupSource, VOLUME_SERIES_PREFIX, VolumeSeries};
+use shoal_model::io::backups::{
+    BackupSource, MISSING_SERIES_PREFIX, VOLUME_SERIES_PREFIX, VolumeSeries,
+};
 use shoal_model::io::operations::Operation;
 use shoal_model::io::retention::Rule;
 use shoal_model::slot::{Slot, SlotId};
 use shoal_model::spec::backup::{BackupPolicy, DumpHook, MAX_DUMPED_REPLICAS, PinnedData};
 use shoal_model::spec::schedule::Schedule;
 
+use super::local_data::{Gap, LocalData, PinnedSet, list_written};
 use super::selection::select_in_group;
 use super::stored::{BackupTarget, Progress};
 use crate::desired::groups::ReplicationGroup;
@@ -62,23 +65,32 @@ impl<'a> Series<'a> {
     pub(crate) fn all(view: &View, target: &'a BackupTarget, wall: Wall) -> Vec<Self> {
         let mut all = Vec::new();
         let mut groups = BTreeMap::new();
-        for (service, policy) in selected_services(view, target) {
+        let selected = selected_services(view, target);
+        let local = LocalData::of(view, &selected);
+        // An import gives a local volume a writer, and thereby a group, which needs no series of its own.
+        let mut settled = BTreeSet::from_iter(local.sources().cloned());
+        settled.extend(
+            selected.iter().flat_map(|(service, policy)| list_excluded(view, service, policy)),
+        );
+        for (service, policy) in selected {
             all.extend(Self::of_dumps(view, target, service, &policy));
-            let of_data = |data| Self::of_pinned_data(view, target, service, &policy, data);
-            all.extend(policy.pinned.iter().map(of_data));
+            let sets = local.sets.iter().filter(|set| set.owner.id == service.id);
+            all.extend(sets.map(|set| Self::of_pinned_data(view, target, set, &local)));
+            all.extend(Self::of_gaps(view, target, service, &policy, &local.gaps));
             if policy.skips_volumes {
                 continue;
             }
-            // An import gives a local volume a writer, and thereby a group.
-            let is_pinned = |name: &String| policy.pinned_sources().any(|source| source == name);
+            let is_local = |group: &ReplicationGroup| {
+                group.copies == 0
+                    && !service.is_member_group()
+                    && group.volumes.iter().all(|name| settled.contains(name))
+            };
             // All members of a group have the same data, and a backup freezes the one that it reads.
             let is_backed_up = |group: &ReplicationGroup| {
                 !service.is_member_group() || is_of_first_member(service, group)
             };
-            for group in service
-                .groups
-                .values()
-                .filter(|group| is_backed_up(group) && !group.volumes.iter().all(is_pinned))
+            for group in
+                service.groups.values().filter(|group| is_backed_up(group) && !is_local(group))
             {
                 let (_, volumes, policies) =
                     groups.entry(&group.volumes).or_insert((group, BTreeSet::new(), Vec::new()));
@@ -190,26 +202,52 @@ impl<'a> Series<'a> {
     fn of_pinned_data(
         view: &View,
         target: &'a BackupTarget,
-        service: &Service,
-        policy: &BackupPolicy,
-        data: &PinnedData,
+        set: &PinnedSet<'_>,
+        local: &LocalData<'_>,
     ) -> Self {
-        let name = format!("{}/{}", if data.is_live { "live" } else { "pinned" }, service.name());
+        let PinnedSet { owner, users, data } = set;
+        let name = format!("{}/{}", if data.is_live { "live" } else { "pinned" }, owner.name());
+        let stacks = BTreeSet::from_iter(users.iter().flat_map(|(user, _)| stack_of(user)));
         // A restore on another host leaves the data of the other label empty until it is restored too.
-        let is_being_restored =
-            is_being_restored(view, policy.pinned_sources(), &stack_of(service));
+        let is_being_restored = is_being_restored(view, &local.sources_of(owner), &stacks);
         let candidates = if is_being_restored {
             Err("its restore has not been finished or dismissed".to_owned())
+        } else if users.iter().any(|(user, _)| user.body.hold.is_some()) {
+            Err("its service is held after a restore".to_owned())
         } else {
-            pinned_candidates(view, service, data)
+            pinned_candidates(view, owner, data)
         };
+        let policies = Vec::from_iter(users.iter().map(|(_, policy)| policy.clone()));
         Self {
+            subject: owner.name().to_owned(),
+            stacks,
+            is_being_restored,
+            created: Wall(owner.created.ms),
+            ..Self::new(view, target, name, &policies, candidates)
+        }
+    }
+
+    /// A series that is always due and that no host can take, so that whatever watches backups reports the service's missing data.
+    fn of_gaps(
+        view: &View,
+        target: &'a BackupTarget,
+        service: &Service,
+        policy: &BackupPolicy,
+        gaps: &[Gap<'_>],
+    ) -> Option<Self> {
+        let own = Vec::from_iter(gaps.iter().filter(|gap| gap.service.id == service.id));
+        // The volumes of a mount's slots have the same reason.
+        let sentences = own.chunk_by(|one, next| one.reason == next.reason).map(|gaps| {
+            let sources = Vec::from_iter(gaps.iter().map(|gap| gap.source.as_str()));
+            format!("no backup has {}, because {}", sources.join(", "), gaps[0].reason)
+        });
+        let reason = sentences.reduce(|all, next| format!("{all}. Also, {next}"))?;
+        let name = format!("{MISSING_SERIES_PREFIX}{}", service.name());
+        Some(Self {
             subject: service.name().to_owned(),
             stacks: stack_of(service),
-            is_being_restored,
-            created: Wall(service.created.ms),
-            ..Self::new(view, target, name, from_ref(policy), candidates)
-        }
+            ..Self::new(view, target, name, from_ref(policy), Err(reason))
+        })
     }
 
     /// The state is backed up again after the other series, so that it has the services and secrets of the newest data.
@@ -254,6 +292,14 @@ impl<'a> Series<'a> {
 fn is_of_first_member(service: &Service, group: &ReplicationGroup) -> bool {
     let first = service.active().and_then(|spec| spec.gaps.slots(1).next());
     first.is_some_and(|index| service.volumes_of(Slot::Index(index)) == group.volumes)
+}
+
+fn list_excluded(view: &View, service: &Service, policy: &BackupPolicy) -> Vec<String> {
+    if policy.excluded.is_empty() {
+        return Vec::new();
+    }
+    let written = list_written(view, service).into_iter();
+    written.filter(|data| policy.excluded.contains(&data.target)).map(|data| data.source).collect()
 }
 
 fn volume_series(volumes: &[String]) -> String {
@@ -356,9 +402,6 @@ fn volume_candidates(
 
 /// The service need not be running.
 fn pinned_candidates(view: &View, service: &Service, data: &PinnedData) -> Candidates {
-    if service.body.hold.is_some() {
-        return Err("its service is held after a restore".to_owned());
-    }
     let pin = service.spec.as_ref().ok().and_then(|spec| spec.pin());
     let pin = pin.ok_or("its service is not pinned to a host")?;
     let mut hosts = view.members().iter().filter(|(id, member)| {

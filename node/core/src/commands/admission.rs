@@ -147,7 +147,7 @@ pub(crate) fn check(
         shoal_model::spec::logs::check(&parsed.submitted)?;
         labels::refuse_ineffective(&parsed.submitted, old.map(|old| &*old.submitted))?;
         warnings.extend(check_sizes(view, old, &parsed, &volumes.replicated)?);
-        warnings.extend(check_backup_labels(view, old, &parsed, &volumes.replicated)?);
+        check_backup_labels(view, old, &parsed, &volumes.replicated)?;
         if runs_predeploy(old, &parsed) {
             check_predeploy_volumes(view, old, &parsed, &volumes.replicated)?;
             check_derived(view, Derived::Predeploy, &job_spec(view, &parsed, spec), &parsed, wall)?;

@@ -8,9 +8,10 @@ use membership::time::{Now, Wall};
 use rand::RngExt;
 use shoal_model::io::backups::{SettingsUpdate, TargetChange, TargetSettings};
 use shoal_model::io::command::{CommandError, Outcome, Reply, conflict, invalid, not_found};
-use shoal_model::spec::backup::{BackupPolicy, DUMP, MAX_DUMPED_REPLICAS, PATHS, TARGETS};
-use shoal_model::spec::{Mode, ServiceSpec};
+use shoal_model::spec::backup::{BackupPolicy, DUMP, EXCLUDE, MAX_DUMPED_REPLICAS, PATHS, TARGETS};
+use shoal_model::spec::{Mode, ServiceSpec, written_data};
 
+use crate::backups::local_data::LocalData;
 use crate::backups::series::{Series, selected_services};
 use crate::backups::stored::{BackupTarget, RunRequest};
 use crate::commands::drafter::Drafter;
@@ -39,11 +40,14 @@ impl Drafter<'_> {
                     since: wall,
                     is_paused: false,
                 };
-                let services = selected_services(view, &target).into_iter();
-                warnings.extend(services.filter_map(|(service, policy)| {
-                    let spec = service.active()?;
-                    omission_warning(spec, &policy, spec.plain_volumes())
-                }));
+                let gaps = LocalData::of(view, &selected_services(view, &target)).gaps;
+                let missing = BTreeSet::from_iter(gaps.iter().map(|gap| gap.source.as_str()));
+                if !missing.is_empty() {
+                    warnings.push(format!(
+                        "the backups fail until they include or exclude {}: see `shoal backup status`",
+                        Vec::from_iter(missing).join(", ")
+                    ));
+                }
                 writes.push((BackupTarget::key(&target.settings.name), json_body(&target)?));
             }
             TargetChange::Update { name, settings, credentials } => {
@@ -170,7 +174,14 @@ fn check_label_change(view: &View, old: &Service, new: &BackupPolicy) -> Result<
 
 /// Whether the service has anything to back up: a replicated volume, a dump, or data on the host that it is pinned to.
 fn has_data(service: &Service, policy: &BackupPolicy) -> bool {
-    !service.groups.is_empty() || policy.dump.is_some() || !policy.pinned.is_empty()
+    !service.groups.is_empty()
+        || policy.dump.is_some()
+        || !policy.pinned.is_empty()
+        || service.active().is_some_and(has_pinned_data)
+}
+
+fn has_pinned_data(spec: &ServiceSpec) -> bool {
+    spec.pin().is_some() && !written_data::list(&spec.submitted).is_empty()
 }
 
 fn deselection_warning(view: &View, old: &BackupTarget, new: &BackupTarget) -> Option<String> {
@@ -186,30 +197,13 @@ fn deselection_warning(view: &View, old: &BackupTarget, new: &BackupTarget) -> O
     })
 }
 
-/// Warns about those of the unreplicated `volumes` that the backup labels do not list either.
-fn omission_warning(
-    spec: &ServiceSpec,
-    policy: &BackupPolicy,
-    mut volumes: Vec<&str>,
-) -> Option<String> {
-    volumes.retain(|name| policy.pinned_sources().all(|source| source != name));
-    (!volumes.is_empty()).then(|| {
-        format!(
-            "volume {} of service {} is not backed up, because it is not replicated: give it the label shoal.copies=1, or pin the service and set {PATHS}",
-            volumes.join(", "),
-            spec.name
-        )
-    })
-}
-
-/// Checks the backup labels of a spec, and returns a warning if they leave volumes out. `replicated` has the sources of its
-/// replicated mounts.
+/// Checks the backup labels of a spec. `replicated` has the sources of its replicated mounts.
 pub(super) fn check_backup_labels(
     view: &View,
     old: Option<&Service>,
     spec: &ServiceSpec,
     replicated: &[String],
-) -> Result<Option<String>, CommandError> {
+) -> Result<(), CommandError> {
     let policy = BackupPolicy::parse(&spec.submitted);
     if policy.as_ref().is_ok_and(|policy| policy.dump.is_some())
         && (spec.mode != Mode::Replicated
@@ -225,31 +219,46 @@ pub(super) fn check_backup_labels(
     {
         check_pinned_data(view, spec, policy)?;
     }
+    if let Ok(policy) = &policy {
+        check_excluded(spec, policy)?;
+    }
     // A service can still be updated after its target was removed.
     if old.is_some_and(|old| BackupPolicy::parse(&old.submitted) == policy) {
-        return Ok(None);
+        return Ok(());
     }
     let policy = policy?;
     if let Some(old) = old {
         check_label_change(view, old, &policy)?;
     }
-    // Nothing is left to check if the service has no backup labels, or has opted out with an empty set of targets.
-    if policy == BackupPolicy::default() || policy.targets.as_ref().is_some_and(BTreeSet::is_empty)
-    {
-        return Ok(None);
+    if !policy.needs_target() {
+        return Ok(());
     }
     require_feature(view, Feature::Backups, &format!("a service with {TARGETS} labels"))?;
     if !policy.pinned.is_empty() {
         require_feature(view, Feature::PinnedBackups, &format!("the label {PATHS}"))?;
-    } else if policy.dump.is_none() && (policy.skips_volumes || replicated.is_empty()) {
+    } else if policy.dump.is_none()
+        && (policy.skips_volumes || replicated.is_empty() && !has_pinned_data(spec))
+    {
         return Err(invalid(format!(
-            "the {TARGETS} labels select nothing to back up: replicate a volume with shoal.copies=1, set {PATHS} or {DUMP}, or set {TARGETS}=none"
+            "the {TARGETS} labels select nothing to back up: replicate a volume with shoal.copies=1, pin the service, set {DUMP}, or set {TARGETS}=none"
         )));
     }
-    check_targets_exist(&policy, &BackupTarget::all(view.registers())).map_err(invalid)?;
-    let mut omitted = spec.plain_volumes();
-    omitted.retain(|name| policy.dump.is_none() && !replicated.iter().any(|other| other == name));
-    Ok(omission_warning(spec, &policy, omitted))
+    check_targets_exist(&policy, &BackupTarget::all(view.registers())).map_err(invalid)
+}
+
+fn check_excluded(spec: &ServiceSpec, policy: &BackupPolicy) -> Result<(), CommandError> {
+    let Some(replication) = &spec.replication else { return Ok(()) };
+    for mount in &spec.submitted.container().mounts {
+        if replication.names.contains(&mount.source)
+            && policy.excluded.contains(mount.target.trim_end_matches('/'))
+        {
+            return Err(invalid(format!(
+                "label {EXCLUDE}: volume {} is replicated, and is backed up together with the service's other replicated volumes. To leave all of them out, set {TARGETS}=none",
+                mount.source
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Checks a service that backs up unreplicated data. That data exists on one host, to which a constraint must pin it.
@@ -301,7 +310,7 @@ pub(crate) fn check_targets_exist(
             "label {TARGETS}: there is no backup target {name}. An admin adds it with `shoal backup target add`"
         ));
     }
-    let needs_default = policy.targets.is_none() && *policy != BackupPolicy::default();
+    let needs_default = policy.targets.is_none() && policy.needs_target();
     if needs_default && targets.iter().all(|target| target.settings.opt_in) {
         return Err(format!(
             "no backup target applies to the service: add one with `shoal backup target add`, or name one in the label {TARGETS}"

@@ -14,8 +14,12 @@ use shoal_model::io::command::{CommandError, Outcome, done, not_found};
 use shoal_model::io::restore::RestorePlan;
 use shoal_model::settings::Settings;
 use shoal_model::slot::short_text;
-use shoal_model::spec::backup::{BackupPolicy, PinnedData, is_directory};
+use shoal_model::spec::backup::{BackupPolicy, is_directory};
+use shoal_model::spec::schema::SubmittedSpec;
+use shoal_model::spec::twin::HOLD_LABEL;
+use shoal_model::spec::written_data::{self, Storage};
 
+use crate::backups::local_data::LocalData;
 use crate::backups::selection::select_volumes;
 use crate::commands::admission::{Operation, admit};
 use crate::commands::drafter::Drafter;
@@ -50,8 +54,9 @@ pub fn hold_for_restore(
 ) -> Result<(), CommandError> {
     let mut view = view_of(records, wall);
     // The old backups of a volume stay on the target after its services have opted out.
-    let covered: BTreeSet<String> =
+    let mut covered: BTreeSet<String> =
         view.services().iter().flat_map(|service| covered_volumes(&view, service)).collect();
+    covered.extend(LocalData::of_cluster(&view).sources().cloned());
     let saved = &covered & &plan.volumes;
     let lacks_data =
         view.services().iter().any(|service| !volumes_without_backup(service, &saved).is_empty());
@@ -98,31 +103,28 @@ fn local_data(service: &Service) -> Vec<String> {
     let Ok(spec) = &service.spec else { return Vec::new() };
     let plain = spec.plain_volumes();
     let policy = BackupPolicy::parse(&service.submitted).unwrap_or_default();
-    let volumes = spec.persistent_volumes().filter(|name| plain.contains(&name.as_str()));
-    volumes.chain(policy.pinned_sources().filter(|source| is_directory(source))).cloned().collect()
-}
-
-/// Returns `None` if the service has opted out of backups.
-fn active_policy(service: &Service) -> Option<BackupPolicy> {
-    let policy = BackupPolicy::parse(&service.submitted).ok()?;
-    policy.targets.as_ref().is_none_or(|targets| !targets.is_empty()).then_some(policy)
-}
-
-/// The sets of local volumes that are backed up together.
-pub(super) fn pinned_volumes(service: &Service) -> Vec<BTreeSet<String>> {
-    let volumes = |data: PinnedData| {
-        data.sources.into_iter().filter(|source| !is_directory(source)).collect()
-    };
-    active_policy(service).unwrap_or_default().pinned.into_iter().map(volumes).collect()
-}
-
-/// The volumes that the service's labels include in backups.
-pub(super) fn covered_volumes(view: &View, service: &Service) -> Vec<String> {
-    let mut names = Vec::from_iter(pinned_volumes(service).into_iter().flatten());
-    if active_policy(service).is_some_and(|policy| !policy.skips_volumes) {
-        names.extend(select_volumes(view, service));
+    let mut sources = Vec::new();
+    for name in spec.persistent_volumes().filter(|name| plain.contains(&name.as_str())) {
+        let volumes = written_data::expand_source(&service.submitted, name, spec.replicas.into());
+        sources.extend(if volumes.is_empty() { vec![name.clone()] } else { volumes });
     }
-    names
+    let mut directories = BTreeSet::from_iter(policy.pinned_sources().cloned());
+    directories.retain(|source| is_directory(source));
+    for data in written_data::list(&service.submitted) {
+        if data.storage == Storage::ProjectDirectory && !policy.excluded.contains(&data.target) {
+            directories.insert(data.source);
+        }
+    }
+    sources.extend(directories);
+    sources
+}
+
+/// The replicated volumes that the service's labels include in backups.
+pub(super) fn covered_volumes(view: &View, service: &Service) -> BTreeSet<String> {
+    match BackupPolicy::parse(&service.submitted) {
+        Ok(policy) if !policy.opts_out() && !policy.skips_volumes => select_volumes(view, service),
+        _ => BTreeSet::new(),
+    }
 }
 
 fn volumes_without_backup(service: &Service, saved: &BTreeSet<String>) -> Vec<String> {
@@ -160,6 +162,16 @@ fn hold_for_data(service: &Service) -> Option<Hold> {
         Some(Hold::UnfinishedJob)
     } else {
         None
+    }
+}
+
+/// The hold of a service that gets the spec `new`. See [`HOLD_LABEL`].
+pub(super) fn follow_hold_label(old: Option<&Service>, new: &SubmittedSpec) -> Option<Hold> {
+    let hold = old.and_then(|old| old.body.hold.clone());
+    match (old.and_then(|old| old.submitted.label(HOLD_LABEL)), new.label(HOLD_LABEL)) {
+        (before, after) if before == after => hold,
+        (_, Some(_)) => hold.or(Some(Hold::Requested)),
+        (_, None) => hold.filter(|hold| !matches!(hold, Hold::Requested)),
     }
 }
 

@@ -6,9 +6,10 @@ use membership::id::NodeId;
 use membership::record::{Kind, Record};
 use membership::time::Wall;
 use shoal_model::io::restore::RestoreProgress;
-use shoal_model::spec::backup::BackupPolicy;
+use shoal_model::spec::backup::{BackupPolicy, is_directory};
 
-use crate::commands::holds::{pinned_volumes, view_of};
+use crate::backups::local_data::LocalData;
+use crate::commands::holds::view_of;
 use crate::desired::service_records::Hold;
 use crate::view::members::{Admission, AdmissionBody};
 
@@ -26,13 +27,13 @@ pub fn read_restore_progress(records: &[Record], wall: Wall) -> RestoreProgress 
         ..RestoreProgress::default()
     };
     let view = view_of(records, wall);
-    let (mut writable, mut pinned_groups) = (BTreeSet::new(), Vec::new());
+    let (mut writable, pinned) = (BTreeSet::new(), LocalData::of_cluster(&view));
+    progress.pinned_sources.extend(pinned.sources().cloned());
     for service in view.services().iter().filter(|service| service.origin.is_none()) {
         let volumes = service.groups.values().flat_map(|group| group.volumes.iter().cloned());
-        let pinned = pinned_volumes(service);
-        let local = Vec::from_iter(pinned.iter().flatten().cloned());
+        let mut local = pinned.sources_of(service);
+        local.retain(|source| !is_directory(source));
         let volumes = volumes.chain(local.clone());
-        pinned_groups.extend(pinned);
         let policy = BackupPolicy::parse(&service.submitted).unwrap_or_default();
         progress.pinned_sources.extend(policy.pinned_sources().cloned());
         // This hold keeps a service stopped until its volumes are imported. Without a `next` one, it starts afterwards.
@@ -63,7 +64,9 @@ pub fn read_restore_progress(records: &[Record], wall: Wall) -> RestoreProgress 
         let group = term.group.iter().chain([&term.volume]).cloned().collect();
         progress.groups.insert(term.volume.clone(), group);
     }
-    for group in pinned_groups {
+    for set in &pinned.sets {
+        let mut group = set.data.sources.clone();
+        group.retain(|source| !is_directory(source));
         progress.groups.extend(group.iter().map(|volume| (volume.clone(), group.clone())));
     }
     progress

@@ -1,5 +1,7 @@
 //! Reads the definition of one stack from the records of a backup.
 
+use std::collections::BTreeSet;
+
 use membership::id::NodeId;
 use membership::record::Record;
 use membership::time::Wall;
@@ -7,6 +9,9 @@ use serde_json::Value;
 use shoal_model::io::restore::{SavedAsset, SavedService, SavedStack};
 use shoal_model::spec::backup::BackupPolicy;
 
+use crate::backups::BackupTarget;
+use crate::backups::local_data::LocalData;
+use crate::backups::series::Series;
 use crate::commands::holds::{covered_volumes, view_of};
 use crate::desired::services::Service;
 
@@ -20,8 +25,15 @@ pub fn read_saved_stack(records: &[Record], stack: &str, wall: Wall) -> SavedSta
             && service.body.document.is_none()
             && service.submitted.one_off_origin().is_none()
     };
+    let (pinned, mut names) = (LocalData::of_cluster(&view), BTreeSet::new());
+    for target in BackupTarget::all(view.registers()) {
+        let all = Series::all(&view, &target, wall).into_iter();
+        names.extend(all.filter(|series| series.stacks.contains(stack)).map(|series| series.name));
+    }
+    saved.series = Some(names);
     let mut hosts_with_ports: Option<Vec<NodeId>> = None;
     for service in view.services().iter().filter(is_member) {
+        saved.backed_up.extend(pinned.sources_of(service));
         let policy = BackupPolicy::parse(&service.submitted).unwrap_or_default();
         saved.backed_up.extend(covered_volumes(&view, service));
         saved.backed_up.extend(policy.pinned_sources().cloned());

@@ -21,6 +21,7 @@ use crate::commands::autoscaled::keep_range;
 use crate::commands::bundles::keep_bundle;
 use crate::commands::drafter::Drafter;
 use crate::commands::gates::{self, continued_rollout, require_original};
+use crate::commands::holds::follow_hold_label;
 use crate::commands::start_conditions::{
     first_execution, first_run_notice, is_forced, next_execution,
 };
@@ -59,6 +60,7 @@ impl Drafter<'_> {
             partition,
             document,
             gates: gates::gates(&self.env.view, None, &parsed, &spec, now.wall),
+            hold: follow_hold_label(None, &parsed.submitted),
             ..ServiceBody::new(created, (&spec).into())
         };
         let mut records = Vec::new();
@@ -96,7 +98,10 @@ impl Drafter<'_> {
         }
         let Admitted { parsed, chosen, partition, mut warnings } =
             admit(&mut self.env.view, Operation::Update(service), &spec, now.wall)?;
-        warnings.extend(service.describe_hold());
+        let hold = follow_hold_label(Some(service), &parsed.submitted);
+        if hold.is_some() {
+            warnings.extend(service.describe_hold());
+        }
         let mut records = Vec::new();
         records.extend(self.decide_ingress(&parsed, now)?);
         records.extend(self.clear_completions(service, &parsed, now)?);
@@ -136,6 +141,7 @@ impl Drafter<'_> {
                 chosen,
                 partition,
                 document,
+                hold,
                 ..current.clone()
             };
             if changed {

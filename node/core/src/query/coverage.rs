@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_model::spec::backup::{BackupPolicy, PATHS, TARGETS, VOLUMES};
-use shoal_model::spec::volumes::{COPIES, is_writable};
+use shoal_model::spec::backup::{BackupPolicy, EXCLUDE, TARGETS, VOLUMES};
 
+use crate::backups::local_data::{LocalData, list_written};
 use crate::backups::selection::select_volumes;
 use crate::backups::series::selected_services;
 use crate::desired::operations::hint_key;
@@ -24,14 +24,20 @@ impl Node {
     /// Sorted by name. A paused or failing target still covers its volumes, and is an outage instead.
     pub fn uncovered_volumes(&self) -> Vec<UncoveredVolume> {
         let (view, targets) = (&self.env.view, self.backup_targets());
-        let selected = targets.iter().flat_map(|target| selected_services(view, target));
-        let mut covered = BTreeSet::new();
-        for (service, policy) in selected {
-            covered.extend(policy.pinned_sources().cloned());
-            if !policy.skips_volumes {
+        let (mut covered, mut gaps) = (BTreeSet::new(), Vec::new());
+        for target in &targets {
+            let selected = selected_services(view, target);
+            let local = LocalData::of(view, &selected);
+            covered.extend(local.sources().cloned());
+            gaps.extend(local.gaps);
+            for (service, policy) in selected.iter().filter(|(_, policy)| !policy.skips_volumes) {
                 covered.extend(select_volumes(view, service));
+                let mut written = list_written(view, service);
+                written.retain(|data| !policy.excluded.contains(&data.target));
+                covered.extend(written.into_iter().map(|data| data.source));
             }
         }
+        covered.retain(|source| gaps.iter().all(|gap| gap.source != *source));
         let mut uncovered = BTreeMap::new();
         let mut add = |name: String, service: Option<&str>, reason| {
             if !covered.contains(&name) {
@@ -40,6 +46,9 @@ impl Node {
                 uncovered.entry(name).or_insert(volume).services.extend(service.map(str::to_owned));
             }
         };
+        for gap in gaps {
+            add(gap.source, Some(gap.service.name()), gap.reason);
+        }
         for service in view.services().iter().filter(|service| service.origin.is_none()) {
             for (name, reason) in reasons_if_uncovered(view, service, !targets.is_empty()) {
                 add(name, Some(service.name()), reason);
@@ -52,11 +61,15 @@ impl Node {
         uncovered.into_values().collect()
     }
 
-    /// Says what a cluster with replicated volumes lacks to protect them, unless an operator has dismissed the hint.
+    /// Says what a cluster with data lacks to protect them, unless an operator has dismissed the hint.
     pub fn protection_hint(&self) -> Option<String> {
         let view = &self.env.view;
         let is_dismissed = hint_key().exists(view.registers());
-        if is_dismissed || view.writer_terms().iter().next().is_none() {
+        let has_data = || {
+            view.writer_terms().iter().next().is_some()
+                || !LocalData::of_cluster(view).sets.is_empty()
+        };
+        if is_dismissed || !has_data() {
             return None;
         }
         let mut gaps = Vec::new();
@@ -64,7 +77,7 @@ impl Node {
             gaps.push("the volumes have no standby copies until there is a second host (`shoal node add`)");
         }
         if self.backup_targets().is_empty() {
-            gaps.push("the replicated volumes have no backups (`shoal backup target add`)");
+            gaps.push("the volumes have no backups (`shoal backup target add`)");
         }
         if self.notification_targets().is_empty() {
             gaps.push("nobody is notified of outages and lost writes (`shoal notify add`)");
@@ -77,7 +90,7 @@ impl Node {
     }
 }
 
-/// The named volumes and pinned directories in which a service keeps data, each with the reason that applies if no target covers it.
+/// The volumes and directories in which a service keeps data, each with the reason that applies if no target covers it.
 fn reasons_if_uncovered(
     view: &View,
     service: &Service,
@@ -91,31 +104,16 @@ fn reasons_if_uncovered(
     } else {
         format!("no target applies to its service; name one in the label {TARGETS}")
     };
-    let replicated = select_volumes(view, service);
-    let selectable = replicated.iter().chain(policy.pinned_sources());
-    let mut reasons = Vec::from_iter(selectable.map(|name| (name.clone(), unselected.clone())));
-    let Ok(spec) = &service.spec else { return reasons };
-    let (task, plain) = (&service.submitted.task_template, spec.plain_volumes());
-    for mount in task.container().mounts.iter().filter(|mount| !mount.read_only) {
-        let (source, target) = (mount.source.trim_end_matches('/'), &mount.target);
-        let is_local =
-            plain.contains(&source) && spec.persistent_volumes().any(|name| name == source);
-        let is_bound = mount.kind == "bind" && !source.contains(".sock");
-        // Only a service that is pinned to one host can have its local data backed up in place.
-        let remedy = if spec.pin().is_some() && (is_local || is_bound) {
-            format!("add {target} to the label {PATHS}")
-        } else if is_local {
-            format!("replicate it with the label {COPIES}=1")
+    let mut reasons = Vec::new();
+    for data in list_written(view, service) {
+        if policy.excluded.contains(&data.target) {
+            reasons.push((data.source, format!("it is in its service's label {EXCLUDE}")));
         } else {
-            continue;
-        };
-        reasons.push((source.to_owned(), format!("it is local to its host; {remedy}")));
-    }
-    for name in task.volume_names().filter(|name| is_writable(task, name)) {
-        if spec.local_volumes.iter().all(|local| local != name) {
-            let reason = "it is on a share, a plugin's storage or a tmpfs".to_owned();
-            reasons.push((name.to_owned(), reason));
+            reasons.push((data.source, unselected.clone()));
         }
     }
+    let selectable =
+        select_volumes(view, service).into_iter().chain(policy.pinned_sources().cloned());
+    reasons.extend(selectable.map(|name| (name, unselected.clone())));
     reasons
 }

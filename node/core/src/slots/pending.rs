@@ -6,7 +6,6 @@ use membership::id::NodeId;
 use placement::plan_orphans;
 use shoal_model::reason::{Obstacle, Reason};
 use shoal_model::slot::{Epoch, Slot, SlotId};
-use shoal_model::spec::backup::BackupPolicy;
 
 use crate::desired::services::Service;
 use crate::env::Env;
@@ -103,8 +102,8 @@ fn pinned_volume_of(service: &Service, index: u32) -> Option<&String> {
     if group.terms.iter().any(|term| !term.copies.is_empty()) {
         return None;
     }
-    let policy = BackupPolicy::parse(&service.submitted).ok()?;
-    group.volumes.iter().find(|volume| policy.pinned_sources().any(|source| source == *volume))
+    service.active()?.pin()?;
+    if group.copies == 0 { group.volumes.first() } else { None }
 }
 
 /// Plans the open slots as a takeover would, to find out why each has no host.

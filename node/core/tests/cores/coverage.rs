@@ -21,16 +21,14 @@ fn assert_uncovered(host: &Host, expected: &[&str]) {
     assert!(matches && found.len() == expected.len(), "{found:?}");
 }
 
-fn pinned_service() -> Value {
+fn unreplicated_service() -> Value {
     let mounts = json!([
         { "Type": "volume", "Source": "local", "Target": "/a" },
         { "Type": "volume", "Source": "read", "Target": "/b", "ReadOnly": true },
         { "Type": "volume", "Target": "/anonymous" },
     ]);
-    let placement = json!({ "Constraints": ["node.hostname==h0"] });
-    let task =
-        json!({ "ContainerSpec": { "Image": "x", "Mounts": mounts }, "Placement": placement });
-    json!({ "Name": "pinned", "TaskTemplate": task })
+    let task = json!({ "ContainerSpec": { "Image": "x", "Mounts": mounts } });
+    json!({ "Name": "unreplicated", "TaskTemplate": task })
 }
 
 #[test]
@@ -39,8 +37,8 @@ fn each_volume_that_no_target_covers_is_listed_with_the_reason() {
     assert_uncovered(&host, &["db_data: there is no backup target", "db_wal: there is no"]);
     host.command(add_target());
     assert_uncovered(&host, &[]);
-    host.command(Command::CreateService { spec: pinned_service(), auth: None });
-    assert_uncovered(&host, &["local: it is local"]);
+    host.command(Command::CreateService { spec: unreplicated_service(), auth: None });
+    assert_uncovered(&host, &["local: it is not replicated"]);
     host.update(|spec| spec["Labels"] = json!({ "shoal.backup": "none" }));
     assert_uncovered(&host, &["db_data: no target applies", "db_wal: no target", "local"]);
     host.command(Command::RemoveService { id: SERVICE });
@@ -49,7 +47,10 @@ fn each_volume_that_no_target_covers_is_listed_with_the_reason() {
 
 #[test]
 fn the_hint_names_the_missing_targets_until_they_exist_or_it_is_dismissed() {
-    assert_eq!(Host::new(&pinned_service()).node.protection_hint(), None);
+    let mut pinned = unreplicated_service();
+    assert_eq!(Host::new(&pinned).node.protection_hint(), None);
+    pinned["TaskTemplate"]["Placement"] = json!({ "Constraints": ["node.hostname==h0"] });
+    assert!(Host::new(&pinned).node.protection_hint().unwrap().contains("backup target add"));
     let mut host = Host::new(&database("db", &json!({})));
     host.advance(2_000);
     let names = |host: &Host| {

@@ -30,7 +30,7 @@ const MAX_REVISIONS: u64 = 10;
 /// Older revisions are dropped when their templates would fill the record.
 const MAX_HISTORY_BYTES: usize = 256 * 1024;
 /// The labels of shoal's that a workload may set, as annotations or as labels.
-const SETTINGS: [&str; 17] = [
+const SETTINGS: [&str; 18] = [
     "shoal.partition",
     "shoal.rebalance",
     PRIORITY_LABEL,
@@ -48,6 +48,7 @@ const SETTINGS: [&str; 17] = [
     backup::VOLUMES,
     backup::DUMP,
     backup::DUMP_TIMEOUT,
+    backup::EXCLUDE,
 ];
 
 /// A change of a Pod's labels does not restart it.

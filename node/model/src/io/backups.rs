@@ -13,6 +13,8 @@ use crate::spec::files::RedactedBytes;
 pub const MAX_DURATION: Millis = Millis::from_secs(24 * 3_600);
 /// Begins the name of each series of replicated volumes.
 pub const VOLUME_SERIES_PREFIX: &str = "volume/";
+/// Begins the name of the series that stands for the data of a service that no backup has. It is always blocked.
+pub const MISSING_SERIES_PREFIX: &str = "missing/";
 /// See [`catch_up_timeout`].
 const MIN_CATCH_UP_TIMEOUT: Millis = Millis::from_secs(60);
 

@@ -52,6 +52,9 @@ pub struct SavedStack {
     pub assets: BTreeMap<String, SavedAsset>,
     /// The volumes and directories that the services' labels included in backups.
     pub backed_up: BTreeSet<String>,
+    /// The names of the series that had the stack's data. `None` if the node is too old to tell.
+    #[serde(default)]
+    pub series: Option<BTreeSet<String>>,
     /// Whether the stack's namespace in the restoring cluster, if there is one, allows the labels `shoal.backup*`.
     pub allows_backup_labels: bool,
     /// For a Compose project: the ids of the hosts that had all its ports open.

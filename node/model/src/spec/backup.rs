@@ -7,7 +7,7 @@ use membership::time::{Millis, Wall};
 use super::lifecycle::parse_command;
 use super::schedule::Schedule;
 use super::schema::{Mount, SubmittedSpec};
-use super::{SpecError, invalid};
+use super::{SpecError, invalid, written_data};
 use crate::units::parse_duration;
 
 /// Service label: Comma-separated [backup targets](docs/operations/backup.md#settings-per-service), or `none`. The
@@ -17,19 +17,22 @@ pub const TARGETS: &str = "shoal.backup";
 pub const SCHEDULE: &str = "shoal.backup.schedule";
 /// Service label: Overrides the target's [retention](docs/operations/backup.md#retention): 1 to 1000.
 pub const KEEP: &str = "shoal.backup.keep";
-/// Service label: `false` backs up only the dump, and not the replicated volumes.
+/// Service label: `false` backs up only the dump and the listed paths, and no other volume.
 pub const VOLUMES: &str = "shoal.backup.volumes";
 /// Service label: A [command](docs/operations/backup.md#dumps) whose standard output is backed up.
 pub const DUMP: &str = "shoal.backup.dump";
 /// Service label: The time limit of the dump and its upload: `1s` to `12h`, by default `1h`.
 pub const DUMP_TIMEOUT: &str = "shoal.backup.dump.timeout";
-/// Service label: The comma-separated container paths of [pinned data](docs/operations/backup.md#pinned-data) that is
-/// backed up as of one moment.
+/// Service label: The comma-separated container paths of further [pinned data](docs/operations/backup.md#pinned-data),
+/// which is backed up as of one moment.
 pub const PATHS: &str = "shoal.backup.paths";
 /// Service label: Like `shoal.backup.paths`, for files that may change while they are read.
 pub const LIVE_PATHS: &str = "shoal.backup.paths.live";
-pub const LABELS: [&str; 8] =
-    [TARGETS, SCHEDULE, KEEP, VOLUMES, DUMP, DUMP_TIMEOUT, PATHS, LIVE_PATHS];
+/// Service label: The comma-separated container paths of unreplicated data that
+/// [needs no backup](docs/operations/backup.md#what-is-backed-up).
+pub const EXCLUDE: &str = "shoal.backup.exclude";
+pub const LABELS: [&str; 9] =
+    [TARGETS, SCHEDULE, KEEP, VOLUMES, DUMP, DUMP_TIMEOUT, PATHS, LIVE_PATHS, EXCLUDE];
 
 /// Each replica's dump has a record on every node.
 pub const MAX_DUMPED_REPLICAS: u32 = 64;
@@ -50,15 +53,19 @@ pub struct BackupPolicy {
     pub dump: Option<DumpHook>,
     /// One for each of the labels [`PATHS`] and [`LIVE_PATHS`] that is set.
     pub pinned: Vec<PinnedData>,
+    /// Paths in the container, without a final slash.
+    pub excluded: BTreeSet<String>,
 }
 
 /// Data on the host of a pinned service.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PinnedData {
     /// The names of local volumes, and the host's directories; see [`is_directory`].
     pub sources: BTreeSet<String>,
     /// Files are read while they may change, instead of as of one moment.
     pub is_live: bool,
+    /// Those volumes that only jobs mount. They do not exist before the first run, and then count as empty.
+    pub optional: BTreeSet<String>,
 }
 
 /// Whether the source of a mount is a directory of the host, rather than the name of a volume.
@@ -93,15 +100,23 @@ impl BackupPolicy {
             let sources = parse_label(spec, label, |text| {
                 text.split(',').map(|path| find_source(spec, path.trim())).collect()
             })?;
-            pinned.extend(sources.map(|sources| PinnedData { sources, is_live }));
+            pinned.extend(sources.map(|sources| PinnedData {
+                sources,
+                is_live,
+                ..PinnedData::default()
+            }));
         }
         if let [whole, live] = pinned.as_slice()
             && let Some(source) = whole.sources.intersection(&live.sources).next()
         {
             return Err(invalid(format!("only one of {PATHS} and {LIVE_PATHS} can name {source}")));
         }
+        let excluded = parse_label(spec, EXCLUDE, |text| {
+            text.split(',').map(|path| check_excluded(spec, path.trim(), &pinned)).collect()
+        })?;
         Ok(Self {
             pinned,
+            excluded: excluded.unwrap_or_default(),
             targets: parse_label(spec, TARGETS, parse_targets)?,
             schedule: parse_label(spec, SCHEDULE, |text| {
                 check_schedule(text, "UTC").map(|()| text.to_owned())
@@ -112,23 +127,49 @@ impl BackupPolicy {
         })
     }
 
+    pub fn opts_out(&self) -> bool {
+        self.targets.as_ref().is_some_and(BTreeSet::is_empty)
+    }
+
+    /// Whether the labels would have no effect without a target. Leaving data out needs none.
+    pub fn needs_target(&self) -> bool {
+        !self.opts_out() && Self { excluded: BTreeSet::new(), ..self.clone() } != Self::default()
+    }
+
     pub fn pinned_sources(&self) -> impl Iterator<Item = &String> {
         self.pinned.iter().flat_map(|data| &data.sources)
     }
 }
 
-/// Returns the volume or the host's directory that is mounted at a path of the container.
-fn find_source(spec: &SubmittedSpec, path: &str) -> Result<String, String> {
-    let mounts = &spec.container().mounts;
+fn find_mount(spec: &SubmittedSpec, path: &str) -> Result<Mount, String> {
+    let mounts = written_data::list_mounts(spec);
     let is_at_path =
         |mount: &&Mount| mount.target.trim_end_matches('/') == path.trim_end_matches('/');
-    let Some(mount) = mounts.iter().find(is_at_path) else {
+    mounts.iter().find(is_at_path).cloned().ok_or_else(|| {
         let targets = Vec::from_iter(mounts.iter().map(|mount| mount.target.as_str()));
-        return Err(format!(
+        format!(
             "nothing is mounted at {path:?}. Name the paths of mounts in the container: {}",
             if targets.is_empty() { "the service has none".to_owned() } else { targets.join(", ") }
-        ));
-    };
+        )
+    })
+}
+
+/// Returns the path without a final slash.
+fn check_excluded(
+    spec: &SubmittedSpec,
+    path: &str,
+    pinned: &[PinnedData],
+) -> Result<String, String> {
+    let mount = find_mount(spec, path)?;
+    if pinned.iter().any(|data| data.sources.contains(mount.source.trim_end_matches('/'))) {
+        return Err(format!("{path} is also in {PATHS} or {LIVE_PATHS}"));
+    }
+    Ok(path.trim_end_matches('/').to_owned())
+}
+
+/// Returns the volume or the host's directory that is mounted at a path of the container.
+fn find_source(spec: &SubmittedSpec, path: &str) -> Result<String, String> {
+    let mount = find_mount(spec, path)?;
     let (source, driver) =
         (mount.source.trim_end_matches('/'), &mount.volume_options.driver_config);
     let reason = if !matches!(mount.kind.as_str(), "bind" | "volume") {

@@ -50,6 +50,7 @@ pub mod update;
 pub mod volume_policy;
 pub mod volume_size;
 pub mod volumes;
+pub mod written_data;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

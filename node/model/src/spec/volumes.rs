@@ -207,9 +207,10 @@ impl ServiceSpec {
             || self.submitted.label(&format!("{COPIES}.{name}")).is_some()
     }
 
-    /// A warning about volumes that have a writer record, but no label that asks for standby copies or declines them.
+    /// A warning about volumes that have a writer record, but no label that asks for standby copies or declines them. The volumes of
+    /// a pinned service get such a record from a restore.
     pub fn ended_replication_warning(&self) -> Option<String> {
-        if self.is_member_group {
+        if self.is_member_group || self.pin().is_some() {
             return None;
         }
         let names = &self.replication.as_ref().filter(|replication| replication.copies == 0)?.names;

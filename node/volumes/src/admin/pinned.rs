@@ -93,7 +93,8 @@ impl VolumeAdmin {
         Box::pin(async move {
             let mut directories = Vec::new();
             for source in &data.sources {
-                directories.push((source.clone(), self.locate(source).await?));
+                let is_optional = data.optional.contains(source);
+                directories.push((source.clone(), self.locate(source, is_optional).await?));
             }
             let reader = PinnedReader {
                 admin: Arc::clone(self),
@@ -111,7 +112,7 @@ impl VolumeAdmin {
         })
     }
 
-    async fn locate(&self, source: &str) -> Result<PathBuf, String> {
+    async fn locate(&self, source: &str, is_optional: bool) -> Result<PathBuf, String> {
         if is_directory(source) {
             require_mounted(vec![source.into()]).await.map_err(|error| error.to_string())?;
             return Ok(source.into());
@@ -121,6 +122,14 @@ impl VolumeAdmin {
             Some(None) => Err(format!(
                 "the data of volume {source} is on a share, a device or a plugin's storage"
             )),
+            None if is_optional => {
+                let empty = self.scratch.join(format!("{:08x}-empty/_data", self.run));
+                blocking(move || match std::fs::create_dir_all(&empty) {
+                    Ok(()) => Ok(empty),
+                    Err(error) => Err(format!("cannot create {}: {error}", empty.display())),
+                })
+                .await
+            }
             None => Err(format!("this host has no volume {source}")),
         }
     }

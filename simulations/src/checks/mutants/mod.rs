@@ -273,6 +273,13 @@ impl Mutant {
                     Arc::make_mut(job).source = BackupSource::ClusterState;
                 }
             }
+            (Mutation::SkipsPinnedVolumes, Effect::Backup(jobs)) => {
+                for job in jobs.iter_mut() {
+                    if let BackupSource::Pinned(data) = &mut Arc::make_mut(job).source {
+                        data.sources.retain(|source| source.starts_with('/'));
+                    }
+                }
+            }
             (Mutation::SharesAllSecrets, effect) => members::add_secrets(&*self.core, effect),
             (Mutation::RevivesLostTasks, Effect::Network(config)) => {
                 self.backends.revive(&*self.core, Arc::make_mut(config))

@@ -117,6 +117,8 @@ pub enum Mutation {
     KeepsOneBackup,
     /// Backs up the cluster state in place of pinned data.
     SkipsPinnedData,
+    /// Backs up only the directories of a pinned service, and not its volumes.
+    SkipsPinnedVolumes,
     /// Takes and keeps a floating address that another machine uses.
     IgnoresArp,
     /// Never finds out that a floating address is free.

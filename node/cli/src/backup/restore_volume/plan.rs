@@ -10,12 +10,16 @@ use shoal_model::rfc3339::with_seconds;
 use shoal_model::spec::backup::{BackupPolicy, is_directory};
 use shoal_model::spec::bundle;
 use shoal_model::spec::schema::SubmittedSpec;
+use shoal_model::spec::written_data::{self, Storage, WrittenData};
 use shoal_model::units::format_size;
 use shoal_wire::v1::Volume;
 
 use crate::backup::source::{self, describe_backup};
 use crate::client::docker::Node;
 use crate::exit::{Failure, Outcome};
+
+/// A volume is compared with the names of at least this many slots.
+const MIN_SEARCHED_SLOTS: u64 = 64;
 
 /// A volume, and a backup that has its whole group.
 pub(super) struct Request<'a> {
@@ -208,24 +212,49 @@ pub(super) fn find_shared_writer<'a>(
     Some(&volumes.iter().filter(|listed| names.contains(&listed.name)).nth(1)?.host)
 }
 
-/// The service that backs a volume up as pinned data.
-fn find_owner<'a>(specs: &'a [SubmittedSpec], volume: &str) -> Option<&'a SubmittedSpec> {
-    specs.iter().find(|spec| {
-        BackupPolicy::parse(spec)
-            .is_ok_and(|policy| policy.pinned_sources().any(|source| source == volume))
-    })
+/// A service that backs a volume up as pinned data.
+fn find_owner<'a>(specs: &'a [SubmittedSpec], volume: &'a str) -> Option<&'a SubmittedSpec> {
+    let users = mounting(specs, volume);
+    let pinned = users.filter(|spec| pinned_host(spec).is_some() && !is_replicated(spec, volume));
+    // Another host may have a volume of the same name that is left out.
+    pinned.min_by_key(|spec| !pinned_volumes(spec).contains(volume))
 }
 
 pub(in crate::backup) fn pinned_volumes(spec: &SubmittedSpec) -> BTreeSet<String> {
     let policy = BackupPolicy::parse(spec).unwrap_or_default();
-    policy.pinned_sources().filter(|source| !is_directory(source)).cloned().collect()
+    let mut volumes = BTreeSet::from_iter(policy.pinned_sources().cloned());
+    volumes.retain(|source| !is_directory(source));
+    if policy.skips_volumes || policy.opts_out() {
+        return volumes;
+    }
+    for WrittenData { source, target, storage } in written_data::list(spec) {
+        if storage == Storage::Volume
+            && !policy.excluded.contains(&target)
+            && !is_replicated(spec, &source)
+        {
+            volumes.insert(source);
+        }
+    }
+    volumes
+}
+
+/// The sources of a service's mounts that name a volume, also in a slot that is scaled away.
+fn find_sources<'s>(spec: &'s SubmittedSpec, volume: &'s str) -> impl Iterator<Item = &'s str> {
+    let slots = spec.mode.count().unwrap_or(0).max(MIN_SEARCHED_SLOTS);
+    spec.task_template.volume_names().filter(move |source| {
+        written_data::expand_source(spec, source, slots).iter().any(|name| name == volume)
+    })
+}
+
+fn is_replicated(spec: &SubmittedSpec, volume: &str) -> bool {
+    find_sources(spec, volume).any(|source| shoal_compose::data::is_replicated(spec, source))
 }
 
 fn mounting<'a>(
     specs: &'a [SubmittedSpec],
     volume: &'a str,
 ) -> impl Iterator<Item = &'a SubmittedSpec> {
-    specs.iter().filter(move |spec| spec.task_template.volume_names().any(|name| name == volume))
+    specs.iter().filter(move |spec| find_sources(spec, volume).next().is_some())
 }
 
 /// After an import the cluster has one volume of that name, which would replace the local volumes of other hosts.
