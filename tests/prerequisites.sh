@@ -254,6 +254,7 @@ find_compose() {
         PATH="${found%/*}:$PATH"
     else
         lacks "Docker Compose" applications::
+        lacks "Docker Compose" backup_defaults::
         lacks "Docker Compose" builds::
         lacks "Docker Compose" ci::
         lacks "Docker Compose" compose_guard::

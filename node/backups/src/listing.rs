@@ -84,10 +84,16 @@ impl Listing {
         })
     }
 
-    /// Returns an unreadable backup that is the latest of its series, and that [`Self::latest`] would silently skip.
-    pub fn unreadable_latest(&self) -> Option<&(BackupId, Error)> {
-        self.unreadable.iter().find(|(id, _)| {
+    /// Returns the unreadable backups that are later than all readable ones of their series, and that [`Self::latest`] would
+    /// silently skip.
+    pub fn unreadable_latest(&self) -> impl Iterator<Item = &(BackupId, Error)> {
+        self.unreadable.iter().filter(|(id, _)| {
             !self.backups.iter().any(|backup| backup.id.series == id.series && backup.id > *id)
         })
+    }
+
+    /// Returns the latest readable backup in the series of another one.
+    pub fn latest_beside(&self, id: BackupId) -> Option<&Manifest> {
+        self.backups.iter().rfind(|backup| backup.id.series == id.series)
     }
 }

@@ -42,6 +42,11 @@ pub(crate) fn series_prefix(directory: &str, series: u64) -> String {
 }
 
 impl BackupId {
+    /// The name of its manifest tells this even if the content cannot be read.
+    pub fn is_of_series(self, series: &str) -> bool {
+        self.series == hash_series(series)
+    }
+
     pub(crate) fn position(self) -> Position {
         Position(self.sequence, self.attempt)
     }

@@ -88,7 +88,7 @@ pub(crate) struct RestoreFlags {
     /// Only check that the key opens FILE; this needs no node
     #[arg(long = "dry-run", alias = "check", conflicts_with = "from")]
     check: bool,
-    /// Start no service until `shoal service resume`, for example in a drill
+    /// Start no service until `shoal service resume`, for example in a drill or a twin
     #[arg(long)]
     hold: bool,
     #[command(flatten)]
@@ -152,8 +152,15 @@ pub(crate) async fn restore(client: &Client, flags: &RestoreFlags) -> Outcome {
     if let Some(stack) = &flags.single.stack {
         let key_file = Some(flags.key_file.clone()).filter(|path| path != Path::new("-"));
         let source = SourceFlags { from: flags.from.clone(), key_file, s3: flags.s3.clone() };
-        return Box::pin(restore_stack::run(client, stack, &flags.single, &source, &flags.time))
-            .await;
+        return Box::pin(restore_stack::run(
+            client,
+            stack,
+            &flags.single,
+            &source,
+            &flags.time,
+            flags.hold,
+        ))
+        .await;
     }
     match (&flags.file, &flags.from) {
         (Some(path), None) => file::restore(client, path, flags).await,

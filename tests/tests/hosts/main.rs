@@ -8,6 +8,7 @@ mod added;
 mod ansible;
 mod applications;
 mod backup;
+mod backup_defaults;
 mod backup_dumps;
 mod backup_pinned;
 mod backup_restic;

@@ -80,7 +80,10 @@ async fn the_latest_backup_is_chosen_by_sequence_and_a_damaged_one_is_reported()
     assert_eq!([None, Some(Wall(1_000)), Some(Wall(999))].map(chosen), [Some(3), Some(1), None]);
     for (index, is_latest) in [(0, false), (2, true)] {
         fs::write(root.path().join(listing.backups[index].id.name_in(MANIFESTS)), "").unwrap();
-        assert_eq!(repository.list().await.unwrap().unreadable_latest().is_some(), is_latest);
+        assert_eq!(
+            repository.list().await.unwrap().unreadable_latest().next().is_some(),
+            is_latest
+        );
     }
 }
 

@@ -368,7 +368,10 @@ async fn damage_that_restic_passes_over_is_reported() {
         fs::remove_file(snapshot).and_then(|()| fs::write(snapshot, [0; 100])).unwrap();
     }
     let listing = fixture.open().await.list().await.unwrap();
-    assert!(listing.backups.len() == 1 && listing.unreadable_latest().is_some(), "{listing:?}");
+    assert!(
+        listing.backups.len() == 1 && listing.unreadable_latest().next().is_some(),
+        "{listing:?}"
+    );
 }
 
 #[tokio::test]

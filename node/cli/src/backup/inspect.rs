@@ -1,25 +1,27 @@
 //! `shoal backup ls`, `verify` and `fetch`, which only read a repository.
 
-use std::io::{self, IsTerminal};
+use std::io::{self, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use futures_util::TryStreamExt;
 use serde_json::json;
+use shoal_archive::digest::DigestWriter;
 use shoal_backups::{Manifest, Repository, StreamKind};
 use shoal_model::collections::IndirectSort;
 use shoal_model::rfc3339;
 use shoal_model::spec::backup::is_directory;
 use shoal_model::units::format_size;
+use shoal_wire::v1::BackupSeries;
 use tokio::io::AsyncWriteExt;
 
 use super::source::{self, AtFlag, SourceFlags, describe_backup, describe_stream};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
-use crate::interrupt;
 use crate::output::{self, Format, note, print_line};
 use crate::volumes::archive::{Output, until_interrupted};
 use crate::volumes::progress::Progress;
+use crate::{escape, interrupt};
 
 #[derive(Args, Clone, Debug)]
 pub(super) struct VerifyFlags {
@@ -103,7 +105,7 @@ pub(super) async fn verify(client: &Client, flags: &VerifyFlags) -> Outcome {
     let (backups, mut failures): (Vec<&Manifest>, usize) = if flags.all {
         (listing.backups.iter().collect(), listing.unreadable.len())
     } else if flags.ids.is_empty() {
-        (listing.latest(None, |_| true), usize::from(listing.unreadable_latest().is_some()))
+        (listing.latest(None, |_| true), listing.unreadable_latest().count())
     } else {
         (flags.ids.iter().map(find).collect::<Result<_, _>>()?, 0)
     };
@@ -128,10 +130,22 @@ pub(super) async fn verify(client: &Client, flags: &VerifyFlags) -> Outcome {
     };
     match (total, failures) {
         (0, _) => Err(Failure::failed("the target has no backups")),
+        (_, 0) if flags.ids.is_empty() => check_complete(&flags.source.list_series(client).await?),
         (_, 0) => Ok(()),
         _ => {
             Err(Failure::failed(format!("{failures} of {total} backups cannot be read: {remedy}")))
         }
+    }
+}
+
+/// Fails for the data of which the target has no backup although one is due, because intact backups would suggest that all is well.
+fn check_complete(series: &[BackupSeries]) -> Outcome {
+    let lacking = series.iter().filter(|one| one.last.is_none()).filter_map(|one| {
+        Some(escape::line(&format!("{}: {}", one.series, one.problem.as_ref()?)))
+    });
+    match Vec::from_iter(lacking).join("\n- ") {
+        lines if lines.is_empty() => Ok(()),
+        lines => Err(Failure::failed(format!("the backups are incomplete:\n- {lines}"))),
     }
 }
 
@@ -165,10 +179,11 @@ pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
     }
     let repository = flags.source.open(client).await?;
     let history = flags.source.history(client, &flags.time).await?;
-    let listing = source::list_for_restore(&repository, flags.time.at, &history).await?;
+    let listing = source::list_for_restore(&repository, &history).await?;
     let kind = if flags.dump { StreamKind::Dump } else { StreamKind::Volume };
+    let stream = flags.name.trim_end_matches('/');
     let (backup, index) =
-        source::select(&listing, kind, flags.name.trim_end_matches('/'), flags.time.at)?;
+        source::select_checked(client, &listing, kind, stream, flags.time.at).await?;
     // A directory has no other way to be restored.
     if is_directory(&flags.name) && flags.time.at.is_none() {
         super::restore_volume::plan::check_not_shrunk(&listing, backup)?;
@@ -198,9 +213,20 @@ pub(super) async fn fetch(client: &Client, flags: &FetchFlags) -> Outcome {
     let progress = Progress::default();
     progress.phase(format!("fetching {subject}"), Some(bytes));
     let work = Box::pin(async {
-        while let Some(chunk) = chunks.try_next().await? {
-            output.file.write_all(&chunk).await.map_err(unwritable)?;
+        // Outside the target, only the digest reveals damage to an archive.
+        let is_archive = kind == StreamKind::Volume && flags.file.is_none();
+        let mut digested = is_archive.then(|| DigestWriter::new(Vec::new()));
+        while let Some(mut chunk) = chunks.try_next().await? {
             progress.add(chunk.len());
+            if let Some(digested) = &mut digested {
+                digested.write_all(&chunk).map_err(unwritable)?;
+                chunk = std::mem::take(digested.get_mut()).into();
+            }
+            output.file.write_all(&chunk).await.map_err(unwritable)?;
+        }
+        if let Some(digested) = digested {
+            let end = digested.finish().map_err(unwritable)?;
+            output.file.write_all(&end).await.map_err(unwritable)?;
         }
         output.finish().await.map_err(unwritable)
     });

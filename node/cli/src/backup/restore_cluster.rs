@@ -40,7 +40,8 @@ pub(super) async fn run(client: &Client, location: &str, flags: &RestoreFlags) -
     let (progress, planner) = fetch_progress(client).await?;
     let current = file::fetch_state(client).await?;
     let at = flags.time.at.or(progress.until);
-    let listing = source::list_for_restore(&repository, at, &flags.time.history()).await?;
+    let listing = source::list_for_restore(&repository, &flags.time.history()).await?;
+    source::check_readable(&listing, at, |_| true)?;
     let (until, backup) = plan::choose_state(&listing, &progress, flags.time.at)?;
     let chunks: Vec<Bytes> = repository.read(backup, 0).try_collect().await?;
     let state = ClusterState::decode(&chunks.concat()).map_err(|error| unusable(backup, &error))?;

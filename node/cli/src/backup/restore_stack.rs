@@ -23,17 +23,19 @@ use base64::engine::general_purpose::{STANDARD, URL_SAFE};
 use bytes::Bytes;
 use clap::Args;
 use futures_util::TryStreamExt;
+use membership::feature::Feature;
 use membership::time::Wall;
 use serde_json::json;
 use shoal_backups::state::ClusterState;
-use shoal_backups::{Listing, Manifest, Repository, StreamKind};
+use shoal_backups::{BackupId, CLUSTER_SERIES, Listing, Manifest, Repository, StreamKind};
 use shoal_model::io::restore::SavedStack;
-use shoal_model::rfc3339::with_seconds;
+use shoal_model::rfc3339::{self, with_seconds};
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 use shoal_model::spec::json::name_of;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_secrets::vault::Vault;
-use shoal_wire::v1::PortConfirmation;
+use shoal_system::clock::wall_now;
+use shoal_wire::v1::{Member, PortConfirmation};
 use zeroize::Zeroizing;
 
 use self::definition::{Definition, ServiceDefinition};
@@ -42,7 +44,7 @@ use self::twin::Twin;
 use super::source::{self, AtFlag, SourceFlags, describe_backup};
 use super::{file, inspect, restore_volume};
 use crate::client::docker::Service;
-use crate::client::{Client, url_encode};
+use crate::client::{Client, Rollback, url_encode};
 use crate::deploy::{history, release};
 use crate::exit::{Failure, Outcome};
 use crate::operation::{Ending, Operation, Tracker};
@@ -58,15 +60,15 @@ const RELEASE_TIMEOUT: Duration = Duration::from_mins(10);
 #[derive(Args, Clone, Debug)]
 pub(super) struct StackFlags {
     /// Restore only this stack, in a running cluster. --from then also takes a target's name [default: the only target]
-    #[arg(long, value_name = "STACK", value_parser = parse_name, conflicts_with_all = ["file", "hold", "check"])]
+    #[arg(long, value_name = "STACK", value_parser = parse_name, conflicts_with_all = ["file", "check"])]
     pub(super) stack: Option<String>,
-    /// Restore the stack under this name beside the original, without its domains, ports and jobs
+    /// Restore the stack under this name beside the original, cut off from everything else and without its jobs
     #[arg(long = "as", value_name = "NAME", value_parser = parse_name, requires = "stack")]
     twin: Option<String>,
     /// Put the stack's volumes on this host, unless their service is pinned [default: their last writer, or this node]
     #[arg(long, value_name = "HOST", requires = "stack")]
     node: Option<String>,
-    /// Do not ask before the stack's data is replaced
+    /// Do not ask before the stack's data is replaced, or a twin starts
     #[arg(long, short = 'y', requires = "stack")]
     yes: bool,
 }
@@ -100,21 +102,28 @@ pub(super) async fn run(
     flags: &StackFlags,
     source: &SourceFlags,
     time: &AtFlag,
+    holds: bool,
 ) -> Outcome {
+    if holds && flags.twin.is_none() {
+        return Err(Failure::usage("with --stack, --hold needs --as: only a twin can be held"));
+    }
     let name = flags.twin.as_deref().unwrap_or(stack);
     if flags.twin.is_some() && name.eq_ignore_ascii_case(stack) {
         return Err(Failure::usage("--as needs another name. Without it, the stack is replaced"));
     }
     let repository = source.open(client).await?;
     let history = source.history(client, time).await?;
-    let listing = source::list_for_restore(&repository, time.at, &history).await?;
+    let listing = source::list_for_restore(&repository, &history).await?;
+    source::check_readable(&listing, time.at, |id| id.is_of_series(CLUSTER_SERIES))?;
     let request = Request { stack, name, at: time.at, node: flags.node.as_deref() };
     let restore = Restore { client, repository: &repository, request };
     let snapshot = restore.find_snapshot(&listing).await?;
     let mut definition = Definition::of(&snapshot.saved);
+    let hold = holds.then(|| rfc3339::from_wall(wall_now()));
     if request.is_twin() {
         let opts_out = snapshot.saved.allows_backup_labels;
-        definition = Twin { stack, name, opts_out }.derive(definition)?;
+        check_members_isolate(client).await?;
+        definition = Twin { stack, name, opts_out, hold: hold.as_deref() }.derive(definition)?;
     }
     release::wait_until_free(client, name, Instant::now() + RELEASE_TIMEOUT).await?;
     let latest_release = history::latest_number(&history::read(client, name).await?);
@@ -128,11 +137,16 @@ pub(super) async fn run(
             describe_backup(snapshot.backup)
         ));
     }
-    if !request.is_twin() || cluster.is_running(&request) {
-        if !flags.yes {
-            let question = format!("Stop stack {name}, and replace its data?");
-            prompt::confirm(client, &question, "nothing was changed", "--yes").await?;
-        }
+    let replaces_data = !request.is_twin() || cluster.is_running(&request);
+    if !flags.yes && (replaces_data || !holds) {
+        let question = if replaces_data {
+            format!("Stop stack {name}, and replace its data?")
+        } else {
+            format!("Create and start the twin {name}?")
+        };
+        prompt::confirm(client, &question, "nothing was changed", "--yes").await?;
+    }
+    if replaces_data {
         // A damaged backup must not stop services, or leave their volumes at different times.
         for backup in plan.backups() {
             let checked = inspect::read_back(&repository, backup).await;
@@ -140,19 +154,55 @@ pub(super) async fn run(
                 .map_err(|failure| Failure::failed(format!("{failure}. Nothing was changed")))?;
         }
     }
-    let mut operation = describe_operation(&request, until, source, time);
+    let mut operation = describe_operation(&request, until, source, time, holds);
     let volumes = Vec::from_iter(plan.imports.iter().map(|import| import.volume.as_str()));
     operation.earlier_copies = way_back::list_ids(client, &volumes).await;
     operation.stopped = plan.stopped.clone();
     let remedy = operation.remedy.clone();
     let tracker = Tracker::begin(client, operation).await?;
-    if let Err(failure) = restore.wait_until_quiet(&plan, latest_release).await {
+    let prepared = async {
+        restore.wait_until_quiet(&plan, latest_release).await?;
+        restore.hold_existing(&cluster, hold.as_deref()).await
+    };
+    if let Err(failure) = prepared.await {
         tracker.end(Ending::Unchanged).await;
         return Err(failure);
     }
     Box::pin(restore.execute(&snapshot, &plan, &cluster, tracker, &remedy)).await?;
     project_ports::warn_of_closed(client, Some(name)).await;
+    if holds {
+        note("Its services are held. Start each with `shoal service resume`.");
+    }
     report(&request, &plan)
+}
+
+/// An older host would neither keep a twin from the hosts' ports nor hold it.
+async fn check_members_isolate(client: &Client) -> Outcome {
+    let mut members: Vec<Member> = client.get_as("/shoal/v1/members").await?;
+    members.retain(|member| {
+        let is_older = |version| version < Feature::SafeDefaults.since();
+        member.state != "left" && member.protocol_version.is_some_and(is_older)
+    });
+    if members.is_empty() {
+        return Ok(());
+    }
+    Err(Failure::failed(format!(
+        "an older shoal cannot isolate a twin: upgrade {}, or get the data with `shoal backup fetch`. Nothing was changed",
+        Vec::from_iter(members.into_iter().map(|member| member.name)).join(", ")
+    )))
+}
+
+/// Whether an unreadable backup may have data of a stack.
+fn may_belong_to(saved: &SavedStack, listing: &Listing, id: BackupId) -> bool {
+    let has_own_data = |other: &Manifest| {
+        other.streams.iter().any(|stream| saved.backed_up.contains(&stream.name))
+    };
+    let other = listing.latest_beside(id);
+    other.is_some_and(has_own_data)
+        || match &saved.series {
+            Some(names) => names.iter().any(|name| id.is_of_series(name)),
+            None => other.is_none(),
+        }
 }
 
 fn report(request: &Request<'_>, plan: &Plan<'_>) -> Outcome {
@@ -166,7 +216,7 @@ fn report(request: &Request<'_>, plan: &Plan<'_>) -> Outcome {
     }
     if request.is_twin() {
         note(format!(
-            "Reach it with `shoal exec`, `shoal cp` or `shoal port-forward`, and remove it with `shoal down -p {name} --volumes`. `shoal deploy -p {name}` gives it the domains, ports, jobs and external volumes of a Compose file."
+            "Reach it with `shoal exec`, `shoal cp` or `shoal port-forward`, and remove it with `shoal down -p {name} --volumes`. `shoal deploy -p {name}` ends its isolation, and gives it the domains, ports, jobs and external volumes of a Compose file."
         ));
         return print_line(format!("restored stack {stack} as {name}{omitted}"));
     }
@@ -178,10 +228,13 @@ fn describe_operation(
     until: Wall,
     source: &SourceFlags,
     time: &AtFlag,
+    holds: bool,
 ) -> Operation {
     let (Request { stack, name, .. }, until) = (request, with_seconds(until));
     let mut command = format!("shoal restore --stack {stack} --at {until}");
-    command += &if request.is_twin() { format!(" --as {name}") } else { " --yes".to_owned() };
+    command += " --yes";
+    command.extend(request.is_twin().then(|| format!(" --as {name}")));
+    command.extend(holds.then_some(" --hold"));
     command.extend(request.node.iter().map(|node| format!(" --node {node}")));
     command.extend(time.cluster.iter().map(|name| format!(" --cluster {name}")));
     // Viewers see the remedy, but must not see a location.
@@ -204,6 +257,7 @@ impl Restore<'_> {
         let latest = listing.matching_state(at);
         let latest = latest.ok_or_else(|| source::no_backup(StreamKind::State, "", at))?;
         let mut snapshot = self.read_snapshot(latest).await?;
+        source::check_readable(listing, at, |id| may_belong_to(&snapshot.saved, listing, id))?;
         // If the stack has been removed, only the names of its volumes tell when it last existed.
         let (saved, prefix) = (&snapshot.saved, format!("{stack}_"));
         let is_own = |name: &String| {
@@ -214,6 +268,9 @@ impl Restore<'_> {
         if let Some(matching) = matching.filter(|matching| matching.id != latest.id) {
             let earlier = self.read_snapshot(matching).await?;
             if !earlier.saved.services.is_empty() {
+                source::check_readable(listing, at, |id| {
+                    may_belong_to(&earlier.saved, listing, id)
+                })?;
                 snapshot = earlier;
             }
         }
@@ -313,6 +370,18 @@ impl Restore<'_> {
             )));
         }
         wait_for_jobs(self.client, &plan.jobs).await
+    }
+
+    /// A hold stops no task, but keeps the services of an earlier twin from starting again after the imports.
+    async fn hold_existing(&self, cluster: &Cluster, hold: Option<&str>) -> Outcome {
+        let Some(hold) = hold else { return Ok(()) };
+        for own in cluster.services.iter().filter(|spec| self.request.owns(&spec.labels)) {
+            let service = self.client.service(&own.name).await?;
+            let mut spec = service.spec.clone();
+            twin::hold(&mut spec, hold);
+            self.client.submit(&service.update_path(Some(Rollback::No)), &spec).await?;
+        }
+        Ok(())
     }
 
     async fn execute(

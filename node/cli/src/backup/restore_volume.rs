@@ -56,8 +56,9 @@ pub(crate) async fn run(client: &Client, flags: &VolumeRestoreFlags) -> Outcome 
     }
     let repository = flags.source.open(client).await?;
     let history = flags.source.history(client, &flags.time).await?;
-    let listing = source::list_for_restore(&repository, flags.time.at, &history).await?;
-    let (backup, _) = source::select(&listing, StreamKind::Volume, volume, flags.time.at)?;
+    let listing = source::list_for_restore(&repository, &history).await?;
+    let (backup, _) =
+        source::select_checked(client, &listing, StreamKind::Volume, volume, flags.time.at).await?;
     if !flags.allow_empty {
         check_not_empty(&listing, backup, volume)?;
         if flags.time.at.is_none() {

@@ -6,20 +6,23 @@ use std::path::PathBuf;
 use clap::Args;
 use membership::time::{Millis, Wall};
 use serde_json::Value;
-use shoal_backups::{Listing, Manifest, Repository, Stream, StreamKind, Target};
+use shoal_backups::{
+    BackupId, CLUSTER_SERIES, Listing, Manifest, Repository, Stream, StreamKind, Target,
+};
+use shoal_model::io::backups::VOLUME_SERIES_PREFIX;
 use shoal_model::io::retention::MIN_COMPARED_BYTES;
 use shoal_model::rfc3339;
 use shoal_model::spec::backup::is_directory;
 use shoal_model::units::parse_duration;
 use shoal_system::clock::wall_now;
-use shoal_wire::v1::BackupTarget;
+use shoal_wire::v1::{BackupSeries, BackupTarget};
 
 use super::history::History;
 use super::location::{S3Flags, read_key};
 use super::relay;
-use super::schedule::TARGETS;
+use super::schedule::{SERIES, TARGETS};
 use crate::client::{Client, decode};
-use crate::exit::Failure;
+use crate::exit::{Failure, Outcome};
 use crate::output::note;
 
 const MAX_COMPARED_AGE: Millis = Millis::from_secs(30 * 24 * 3_600);
@@ -109,6 +112,16 @@ impl SourceFlags {
         self.from.is_some()
     }
 
+    /// The series that the cluster now takes to the target. A location has none.
+    pub(super) async fn list_series(&self, client: &Client) -> Result<Vec<BackupSeries>, Failure> {
+        if self.from.as_ref().is_some_and(|from| is_location(from)) {
+            return Ok(Vec::new());
+        }
+        let mut all: Vec<BackupSeries> = client.get_as(SERIES).await?;
+        all.retain(|series| self.from.as_ref().is_none_or(|name| series.target == *name));
+        Ok(all)
+    }
+
     async fn find_target(&self, client: &Client) -> Result<Target, Failure> {
         if self.key_file.is_some() || self.s3 != S3Flags::default() {
             return Err(Failure::usage(
@@ -134,25 +147,80 @@ impl SourceFlags {
 
 pub(super) fn warn_of_unreadable(listing: &Listing) {
     for (id, error) in &listing.unreadable {
-        note(format!("warning: backup {id} cannot be read: {error}"));
+        note(format!("warning: {} cannot be read: {error}", describe_unreadable(listing, *id)));
     }
 }
 
-/// Lists the backups to restore from. An older backup takes the place of an unreadable one only if a time was given.
+fn describe_unreadable(listing: &Listing, id: BackupId) -> String {
+    let series = listing.latest_beside(id).map(|other| format!(" of {}", other.series));
+    format!("backup {id}{}", series.unwrap_or_default())
+}
+
+/// Lists the backups to restore from. The caller must [check](check_readable) that none of the unreadable ones matters.
 pub(super) async fn list_for_restore(
     repository: &Repository,
-    at: Option<Wall>,
     history: &History,
 ) -> Result<Listing, Failure> {
     let mut listing = repository.list().await?;
     history.narrow(&mut listing)?;
-    if let (None, Some((id, error))) = (at, listing.unreadable_latest()) {
-        return Err(Failure::failed(format!(
-            "cannot tell whether backup {id} has newer data, because {error}. To use the readable backups, give a time from `shoal backup ls` with --at"
-        )));
-    }
     warn_of_unreadable(&listing);
     Ok(listing)
+}
+
+/// An older backup takes the place of an unreadable one only if a time was given.
+pub(super) fn check_readable(
+    listing: &Listing,
+    at: Option<Wall>,
+    may_be_needed: impl Fn(BackupId) -> bool,
+) -> Outcome {
+    match (at, listing.unreadable_latest().find(|(id, _)| may_be_needed(*id))) {
+        (None, Some((id, error))) => Err(Failure::failed(format!(
+            "cannot tell whether {} has newer data, because {error}. To use the readable backups, give a time from `shoal backup ls` with --at",
+            describe_unreadable(listing, *id)
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// Like [`select`], but fails if an unreadable backup may have newer data of the stream.
+pub(super) async fn select_checked<'a>(
+    client: &Client,
+    listing: &'a Listing,
+    kind: StreamKind,
+    name: &str,
+    at: Option<Wall>,
+) -> Result<(&'a Manifest, usize), Failure> {
+    let selected = select(listing, kind, name, at);
+    let mut current = Vec::new();
+    if at.is_none() && !listing.unreadable.is_empty() {
+        // Without a cluster, every unknown series counts as one that may have the stream.
+        let all: Vec<BackupSeries> = client.get_as(SERIES).await.unwrap_or_default();
+        current.extend(all.into_iter().map(|one| one.series));
+    }
+    let chosen = selected.as_ref().ok().map(|(backup, _)| *backup);
+    check_readable(listing, at, |id| may_have_stream(listing, id, (kind, name), chosen, &current))?;
+    selected
+}
+
+/// Whether an unreadable backup may have a later version of a stream than the `chosen` one. `current` has the cluster's series.
+fn may_have_stream(
+    listing: &Listing,
+    id: BackupId,
+    (kind, name): (StreamKind, &str),
+    chosen: Option<&Manifest>,
+    current: &[String],
+) -> bool {
+    if let Some(other) = listing.latest_beside(id) {
+        return other.find(kind, name).is_some();
+    }
+    // A volume begins a new series when its bundle changes, and the earlier one then ends. A dump never does.
+    let has_ended =
+        |backup: &Manifest| kind != StreamKind::Dump && !current.contains(&backup.series);
+    let mut bundles = current.iter().filter(|series| id.is_of_series(series));
+    match bundles.find_map(|series| series.strip_prefix(VOLUME_SERIES_PREFIX)) {
+        Some(volumes) => volumes.split(',').any(|volume| volume == name),
+        None => !id.is_of_series(CLUSTER_SERIES) && chosen.is_none_or(has_ended),
+    }
 }
 
 pub(super) fn describe_stream(kind: StreamKind, name: &str) -> String {
@@ -233,4 +301,45 @@ pub(super) fn no_backup(kind: StreamKind, name: &str, at: Option<Wall>) -> Failu
     let time = at.map(|at| format!(" taken by {}", rfc3339::with_seconds(at))).unwrap_or_default();
     let stream = describe_stream(kind, name);
     Failure::failed(format!("the target has no backup of {stream}{time}: see `shoal backup ls`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn id(series: &str, sequence: u64) -> BackupId {
+        let hash = shoal_secrets::credentials::hash(series.as_bytes()).0;
+        let series = u64::from_str_radix(&hash[..16], 16).unwrap();
+        serde_json::from_value(json!({"series": series, "sequence": sequence, "attempt": 1}))
+            .unwrap()
+    }
+
+    fn backup(volume: &str) -> Manifest {
+        let series = format!("volume/{volume}");
+        let streams = json!([{"kind": "volume", "name": volume, "bytes": 1, "parts": [1]}]);
+        let manifest = json!({"id": id(&series, 1), "series": series, "tick": 1, "taken": 1, "streams": streams});
+        serde_json::from_value(manifest).unwrap()
+    }
+
+    #[test]
+    fn only_a_damaged_backup_that_may_have_a_volume_blocks_its_restore() {
+        let listing = Listing { backups: vec![backup("db"), backup("blog")], ..Listing::default() };
+        for (damaged, current, blocks) in [
+            ("volume/db", "volume/db", true),
+            ("volume/blog", "", false),
+            (CLUSTER_SERIES, "", false),
+            ("volume/wiki", "volume/db", false),
+            ("volume/wiki", "volume/wiki", false),
+            ("volume/db,wal", "volume/db,wal", true),
+            ("pinned/db", "pinned/db", true),
+            ("volume/wiki", "", true),
+        ] {
+            let (stream, chosen) = ((StreamKind::Volume, "db"), listing.backups.first());
+            let found =
+                may_have_stream(&listing, id(damaged, 2), stream, chosen, &[current.into()]);
+            assert_eq!(found, blocks, "{damaged} with the series {current:?}");
+        }
+    }
 }

@@ -8,6 +8,7 @@ use shoal_compose::{Directory, Network, Service, Stack, data};
 use shoal_model::io::progress::{ProgressState, ServiceProgress};
 use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::spec::schema::SubmittedSpec;
+use shoal_model::spec::twin;
 use shoal_secrets::credentials;
 use shoal_wire::v1::{AssetRequest, ServiceChange, StackPlan, StackPlanRequest, StackRoom};
 
@@ -158,6 +159,13 @@ impl Plan {
                 if data::is_replicated(&stored, volume.trim()) {
                     service.notes.retain(|note| note != known);
                 }
+            }
+            if let Some(original) = stored.label(twin::LABEL)
+                && purpose != Purpose::Rollback
+            {
+                service.notes.push(format!(
+                    "is no longer isolated, and runs with the data that was restored from {original}, including its queued work"
+                ));
             }
             let has_failed = plan.cluster.has_given_up(&service.name);
             service.align_with(plan.cluster.spec_of(&service.name), has_failed);

@@ -373,10 +373,10 @@ async fn a_removed_stack_returns_without_the_jobs_that_would_run_again() {
 async fn a_restore_warns_if_its_services_are_from_a_much_later_backup() {
     let shop = Fixture::start().await;
     let warning = "no cluster state was saved with the data";
-    let usual = Fixture::check(shop.restore("shop --as one").await, 0, "create service");
+    let usual = Fixture::check(shop.restore("shop --as one -y").await, 0, "create service");
     assert!(!usual.err.contains(warning), "{usual:#?}");
     shop.back_up(-120, &["shop_rows", "uploads"]).await;
-    Fixture::check(shop.restore("shop --as two --at 2099-12-31T22:30:00Z").await, 0, warning);
+    Fixture::check(shop.restore("shop --as two -y --at 2099-12-31T22:30:00Z").await, 0, warning);
 }
 
 #[tokio::test]
@@ -389,10 +389,12 @@ async fn a_twin_has_its_own_objects_and_leaves_the_original_alone() {
     };
     let before = versions();
     shop.imports.lock().unwrap().failing = "drill_rows";
-    Fixture::check(shop.restore("shop --as drill").await, 1, "--as drill`");
+    Fixture::check(shop.restore("shop --as drill").await, 1, "add --yes");
+    assert_eq!(shop.list("drill"), "");
+    Fixture::check(shop.restore("shop --as drill -y").await, 1, "--yes --as drill`");
     assert_eq!(shop.list("drill"), "drill_db=0 drill_web=0");
     shop.take_imports();
-    Fixture::check(shop.restore("shop --as drill").await, 0, "shoal deploy -p drill");
+    Fixture::check(shop.restore("shop --as drill -y").await, 0, "shoal deploy -p drill");
     assert_eq!(shop.take_imports().done, ["drill_rows=shop_rows@4", "drill_uploads=uploads@4"]);
     assert_eq!((shop.list("drill").as_str(), versions()), ("drill_db=1 drill_web=1", before));
     Fixture::check(shop.restore("shop --as drill").await, 1, "add --yes");
@@ -419,4 +421,46 @@ async fn a_twin_has_its_own_objects_and_leaves_the_original_alone() {
     shop.server.ok(&words("namespace add team")).await;
     Fixture::check(shop.restore("shop --as team-shop").await, 1, "would belong to namespace team");
     assert!(shop.take_imports().done.is_empty());
+}
+
+#[tokio::test]
+async fn a_held_twin_starts_no_task_until_it_is_resumed() {
+    let shop = Fixture::start().await;
+    let list_running = || {
+        let mut cluster = shop.server.cluster();
+        cluster.settle();
+        let (mut services, tasks) = (cluster.core().services(), cluster.core().tasks());
+        services.retain(|service| {
+            service.name.starts_with("old_")
+                && tasks.iter().any(|task| {
+                    task.service == service.id && task.node.is_some() && !task.state().is_terminal()
+                })
+        });
+        Vec::from_iter(services.into_iter().map(|service| service.name))
+    };
+    Fixture::check(shop.restore("shop --hold").await, 2, "needs --as");
+    Fixture::check(shop.restore("shop --as old --hold").await, 0, "shoal service resume");
+    assert_eq!((shop.list("old").as_str(), list_running()), ("old_db=1 old_web=1", Vec::new()));
+    shop.server.ok(&words("service resume old_web")).await;
+    assert_eq!(list_running(), ["old_web"]);
+    Fixture::check(shop.restore("shop --as old --hold --yes").await, 0, "shoal service resume");
+    assert_eq!(list_running(), Vec::<String>::new());
+}
+
+#[tokio::test]
+async fn only_a_damaged_backup_that_may_be_of_the_stack_blocks_its_restore() {
+    let shop = Fixture::start().await;
+    let damage = async |volume: &str| {
+        let list = || {
+            let files = fs::read_dir(shop.server.dir().join("target/manifests")).unwrap();
+            Vec::from_iter(files.map(|file| file.unwrap().path()))
+        };
+        let before = list();
+        shop.back_up(6, &[volume]).await;
+        fs::write(list().into_iter().find(|path| !before.contains(path)).unwrap(), "").unwrap();
+    };
+    damage("wiki_pages").await;
+    Fixture::check(shop.restore("shop --yes").await, 0, "cannot be read");
+    damage("uploads").await;
+    Fixture::check(shop.restore("shop --yes").await, 1, "of volume/uploads has newer data");
 }

@@ -12,7 +12,7 @@ use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::json::name_of;
 use shoal_model::spec::registry_auth::RegistryAuth;
 use shoal_model::spec::schema::SubmittedSpec;
-use shoal_model::spec::volumes::VolumeReplication;
+use shoal_model::spec::written_data;
 
 pub(super) const CONTAINER: &str = "/TaskTemplate/ContainerSpec";
 /// The second list is deprecated.
@@ -57,10 +57,7 @@ pub(super) fn retain_labels(object: &mut Value, is_kept: impl Fn(&str) -> bool) 
 
 /// The volumes that the source of a mount names, one for each slot unless the source has an unknown placeholder.
 pub(super) fn expand_source(spec: &SubmittedSpec, source: &str) -> Vec<String> {
-    let names = VolumeReplication::new(spec, Vec::new(), 0);
-    let slots = if source.contains("{{") { spec.mode.count().unwrap_or(1).max(1) } else { 1 };
-    let slots = 1..=u32::try_from(slots).unwrap_or(1);
-    slots.map_while(|slot| names.expand(source, slot).ok()).collect()
+    written_data::expand_source(spec, source, spec.mode.count().unwrap_or(1))
 }
 
 pub(super) fn list_volumes(spec: &SubmittedSpec) -> BTreeSet<String> {

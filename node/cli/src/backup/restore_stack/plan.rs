@@ -13,12 +13,11 @@ use shoal_model::spec::json::{name_of, with_replicas};
 use shoal_model::spec::objects::NetworkSpec;
 use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::{STACK_LABEL, StringMap, SubmittedSpec};
-use shoal_model::spec::{Mode, member_group, schedule, start_order};
+use shoal_model::spec::{Mode, member_group, schedule, start_order, twin};
 use shoal_wire::v1::Volume;
 
 use super::definition::{Definition, ServiceDefinition, list_volumes, retain_labels};
 use super::omissions::Omissions;
-use super::twin;
 use crate::backup::restore_volume::plan::{
     check_host_is_up, check_no_one_offs, check_not_shrunk, check_one_host,
 };
@@ -99,7 +98,7 @@ impl Request<'_> {
     }
 
     /// Whether an object with these labels belongs to the stack that is restored, and for a twin, to an earlier attempt.
-    fn owns(&self, labels: &StringMap) -> bool {
+    pub(super) fn owns(&self, labels: &StringMap) -> bool {
         let has = |label: &str, value: &str| labels.get(label).is_some_and(|own| own == value);
         has(STACK_LABEL, self.name) && (!self.is_twin() || has(twin::LABEL, self.stack))
     }
@@ -151,6 +150,7 @@ impl<'a> Plan<'a> {
         let notes = std::mem::take(&mut definition.notes);
         let mut plan = Self { definition, notes, ..Self::default() };
         plan.select_services(request, cluster)?;
+        check_isolated(request, cluster)?;
         plan.select_imports(request, listing, cluster)?;
         plan.select_stopped(request, cluster)?;
         plan.select_objects(request, cluster)?;
@@ -360,10 +360,13 @@ impl<'a> Plan<'a> {
         let new_services = self.early.len() + self.late.len() + self.withheld.len();
         if self.imports.len() + new_services + self.idle.len() == 0 {
             let dumps = self.omissions.describe_dumps().map(|text| format!(". The {text}"));
+            let directories = self.omissions.directories.iter().map(|name| {
+                format!(". To restore directory {name}, stop its service, and unpack the archive from `shoal backup fetch {name}` on its host")
+            });
             return refuse(format!(
                 "stack {} lacks no service, and none of its volumes was backed up: see `shoal backup status`{}",
                 request.name,
-                String::from_iter(dumps)
+                String::from_iter(dumps.chain(directories))
             ));
         }
         Ok(())
@@ -467,6 +470,22 @@ impl<'a> Plan<'a> {
         }
         lines
     }
+}
+
+/// The existing services of a twin keep their specs, and one from an older shoal is not isolated.
+fn check_isolated(request: &Request<'_>, cluster: &Cluster) -> Outcome {
+    let mut networks = cluster.networks.iter().filter(|network| request.owns(&network.labels));
+    let mut services = cluster.services.iter().filter(|spec| request.owns(&spec.labels));
+    if request.is_twin()
+        && (networks.any(|network| !twin::is_isolated(network))
+            || services.any(|spec| spec.all_networks().next().is_none()))
+    {
+        return refuse(format!(
+            "the twin {0} can reach systems outside it, and would repeat the restored work there. First remove it with `shoal down -p {0} --volumes`",
+            request.name
+        ));
+    }
+    Ok(())
 }
 
 /// A twin's volume must be new, or be mounted by a service that an earlier attempt has created.

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 use shoal_backups::Listing;
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::schema::{STACK_LABEL, SubmittedSpec};
+use shoal_model::spec::twin::is_isolated;
 
 use super::definition::{Definition, ServiceDefinition, list_dumped};
 use super::plan::{Cluster, Plan, Request};
@@ -44,7 +45,7 @@ fn define_all(specs: impl IntoIterator<Item = Value>, backed_up: &[&str]) -> Def
 }
 
 fn derive(definition: Definition) -> Result<Definition, Failure> {
-    Twin { stack: "shop", name: "old", opts_out: true }.derive(definition)
+    Twin { stack: "shop", name: "old", opts_out: true, hold: None }.derive(definition)
 }
 
 #[test]
@@ -116,9 +117,34 @@ fn a_twin_attracts_no_traffic_and_joins_no_bundle_or_backup_of_the_original() {
     assert_eq!(spec["EndpointSpec"], json!({}));
     assert_eq!(
         spec["TaskTemplate"]["Networks"],
-        json!([{"Target": "old_lan", "Aliases": ["shop_web"]}])
+        json!([{"Target": "old_lan-isolated", "Aliases": ["shop_web"]}])
     );
     assert_eq!(twin.networks["n1"]["Driver"], "overlay");
+}
+
+#[test]
+fn every_service_of_a_twin_has_only_isolated_networks_and_local_logs() {
+    for networks in [json!([]), json!([{"Target": "host"}]), json!([{"Target": "n1"}])] {
+        let mut spec = service(json!({}), &json!([]));
+        spec["TaskTemplate"]["Networks"] = networks;
+        spec["TaskTemplate"]["LogDriver"] = json!({"Name": "gelf"});
+        let twin = derive(define(spec, &[])).unwrap();
+        let [id] = &twin.services[0].network_ids()[..] else { panic!("not one network") };
+        assert!(is_isolated(&(&twin.networks[id]).into()));
+        assert_eq!(twin.services[0].fields().task_template.log_driver.name, "");
+    }
+}
+
+#[test]
+fn a_twin_that_is_not_isolated_gets_no_new_data() {
+    let spec = service(json!({}), &json!([volume("shop_data")]));
+    let labels = json!({STACK_LABEL: "old", "x-shoal.twin-of": "shop"});
+    for is_internal in [false, true] {
+        let network = json!({"Name": "old_default", "Labels": labels, "Internal": is_internal});
+        let cluster = Cluster { networks: vec![(&network).into()], ..Cluster::default() };
+        let refusal = find_refusal("old", &spec, &cluster, &[("volume/shop_data", 1)]);
+        assert_eq!(refusal.is_empty(), is_internal, "{refusal}");
+    }
 }
 
 #[test]

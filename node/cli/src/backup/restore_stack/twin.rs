@@ -3,6 +3,9 @@
 //! Every network, volume, secret and config that a service uses gets a copy with the twin's prefix, even an external one. A host's
 //! directory becomes a volume if it has a backup. Mounts and networks that cannot be copied are left out, as are jobs and
 //! everything that attracts traffic.
+//!
+//! The twin has the original's credentials and its queued work, so all its networks are [isolated](shoal_model::spec::twin::is_isolated),
+//! and no service is without one. They have other names than those of a deploy, because a network's settings cannot be changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +16,11 @@ use shoal_model::spec::network_policy::allow_from;
 use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::{STACK_LABEL, SubmittedSpec};
 use shoal_model::spec::sharing::PRIORITY_LABEL;
+use shoal_model::spec::twin::{HOLD_LABEL, LABEL};
 use shoal_model::spec::volume_policy::WITH;
 use shoal_model::spec::volume_size::SIZE;
 use shoal_model::spec::volumes::{COPIES, PER_HOST};
+use shoal_model::spec::written_data::PROJECT_DIRECTORIES;
 use shoal_model::spec::{backup, deployment, private_ports, proxy_protocol, start_order};
 use shoal_secrets::credentials;
 use shoal_wire::v1::VERSION_OF_LABEL;
@@ -26,9 +31,12 @@ use super::definition::{
 };
 use crate::exit::Failure;
 
-/// On the services, networks, secrets and configs of a twin: the original stack. A deploy removes it from the services.
-pub(super) const LABEL: &str = "x-shoal.twin-of";
 const MAX_ASSET_NAME_BYTES: usize = 64;
+const MAX_NETWORK_NAME_BYTES: usize = 63;
+/// The key in a definition of the network for the services that would otherwise be on the engine's default bridge.
+const FALLBACK_NETWORK: &str = "fallback";
+/// Other drivers send the logs to a server.
+const LOCAL_LOG_DRIVERS: [&str; 5] = ["", "json-file", "local", "journald", "none"];
 /// The labels from which shoal's ingress and other proxies take routes.
 const ROUTE_PREFIXES: [&str; 2] = ["traefik.", "caddy"];
 /// The endings of shoal's container labels that give access to the host.
@@ -39,6 +47,8 @@ pub(super) struct Twin<'a> {
     pub(super) name: &'a str,
     /// Whether it may have the label that excludes it from backups. Otherwise its volumes get their own series.
     pub(super) opts_out: bool,
+    /// The value of the label that holds its services, if they are to be held.
+    pub(super) hold: Option<&'a str>,
 }
 
 fn is_route(label: &str) -> bool {
@@ -60,6 +70,28 @@ fn edit_list(object: &mut Value, label: &str, edit: impl Fn(&str) -> String) {
     }
 }
 
+fn shorten(name: String, max_bytes: usize) -> String {
+    if name.len() <= max_bytes {
+        return name;
+    }
+    let hash = credentials::hash(name.as_bytes()).0;
+    format!("{name:.stem$}-{hash:.8}", stem = max_bytes - 9)
+}
+
+/// `value` must differ from that of an earlier hold.
+pub(super) fn hold(spec: &mut Value, value: &str) {
+    spec["Labels"][HOLD_LABEL] = json!(value);
+}
+
+fn derive_logging(spec: &mut Value) {
+    let driver = spec["TaskTemplate"]["LogDriver"]["Name"].as_str().unwrap_or_default();
+    if !LOCAL_LOG_DRIVERS.contains(&driver)
+        && let Some(task) = spec["TaskTemplate"].as_object_mut()
+    {
+        task.remove("LogDriver");
+    }
+}
+
 impl Twin<'_> {
     /// # Errors
     /// Two objects would get the same name, or one would get the name of an object of the original.
@@ -72,6 +104,10 @@ impl Twin<'_> {
         for (id, spec) in &original.networks {
             twin.networks.insert(id.clone(), self.derive_network(spec));
         }
+        let mut fallback = self.derive_network(&Value::Null);
+        fallback["Name"] =
+            json!(shorten(format!("{}_isolated", self.name), MAX_NETWORK_NAME_BYTES));
+        twin.networks.insert(FALLBACK_NETWORK.to_owned(), fallback);
         for (id, (kind, spec)) in &original.assets {
             twin.assets.insert(id.clone(), (*kind, self.derive_asset(spec)));
         }
@@ -82,6 +118,7 @@ impl Twin<'_> {
             spec["Name"] = json!(self.rename(service.name()));
             self.derive_labels(&mut spec, &original);
             self.derive_container(&mut spec, &original, &mut twin.notes);
+            derive_logging(&mut spec);
             self.derive_attachments(&mut spec, service.name(), &original, &mut twin.notes);
             let volumes = self.derive_mounts(&mut spec, service, &original, &mut twin.notes);
             for (old, new) in volumes {
@@ -104,7 +141,6 @@ impl Twin<'_> {
                 "its namespace may not opt out of backups, so its volumes get their own".into(),
             );
         }
-        twin.notes.push("warning: it has the original's variables and secrets, and can reach the same systems outside the stack, such as a mail server or the original's published ports. A tunnel client in it can receive the original's requests".into());
         Ok(twin)
     }
 
@@ -115,12 +151,7 @@ impl Twin<'_> {
     }
 
     fn rename_asset(&self, name: &str) -> String {
-        let name = self.rename(name);
-        if name.len() <= MAX_ASSET_NAME_BYTES {
-            return name;
-        }
-        let hash = credentials::hash(name.as_bytes()).0;
-        format!("{name:.stem$}-{hash:.8}", stem = MAX_ASSET_NAME_BYTES - 9)
+        shorten(self.rename(name), MAX_ASSET_NAME_BYTES)
     }
 
     fn mark(&self, object: &mut Value) {
@@ -130,10 +161,11 @@ impl Twin<'_> {
 
     /// It is always an overlay with its own subnet, because another driver could lead to the hosts' network.
     fn derive_network(&self, old: &Value) -> Value {
-        let name = self.rename(name_of(old).unwrap_or_default());
-        let mut spec = json!({"Name": name, "Driver": "overlay"});
-        for key in ["Internal", "Attachable"].into_iter().filter(|key| old[key] == true) {
-            spec[key] = json!(true);
+        let name = format!("{}-isolated", self.rename(name_of(old).unwrap_or_default()));
+        let name = shorten(name, MAX_NETWORK_NAME_BYTES);
+        let mut spec = json!({"Name": name, "Driver": "overlay", "Internal": true});
+        if old["Attachable"] == true {
+            spec["Attachable"] = json!(true);
         }
         if let Some(encrypted) = old["Options"].get("encrypted") {
             spec["Options"] = json!({"encrypted": encrypted});
@@ -163,6 +195,7 @@ impl Twin<'_> {
                 && !label.starts_with(deployment::CANARY_LABEL)
                 && !backup::LABELS.contains(&label)
                 && ![proxy_protocol::LABEL, PER_HOST, CONTAINER_NAME_LABEL].contains(&label)
+                && ![HOLD_LABEL, PROJECT_DIRECTORIES].contains(&label)
                 && (label != PRIORITY_LABEL || is_low)
         });
         if let Some(endpoint) = spec.get_mut("EndpointSpec").and_then(Value::as_object_mut) {
@@ -171,6 +204,9 @@ impl Twin<'_> {
         self.mark(spec);
         if self.opts_out {
             spec["Labels"][backup::TARGETS] = json!("none");
+        }
+        if let Some(value) = self.hold {
+            hold(spec, value);
         }
         edit_list(spec, WITH, |key| {
             if key == self.stack { self.name.to_owned() } else { self.rename(key) }
@@ -237,6 +273,9 @@ impl Twin<'_> {
                 aliases.push(json!(old_name));
                 attachment["Aliases"] = json!(aliases);
             }
+        }
+        if SubmittedSpec::of(spec).all_networks().next().is_none() {
+            spec["TaskTemplate"]["Networks"] = json!([{"Target": FALLBACK_NETWORK}]);
         }
     }
 
