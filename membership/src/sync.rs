@@ -79,6 +79,19 @@ pub fn start(registers: &Registers) -> SyncMessage {
     SyncMessage::Root(registers.root())
 }
 
+/// Like [`start`], but any peer that has records responds, so that [`shows_same_records`] can confirm that it has ours.
+pub fn start_check() -> SyncMessage {
+    SyncMessage::Root(Digest::default())
+}
+
+/// Whether a peer's `step` shows that it has the same records as this node.
+pub fn shows_same_records(registers: &Registers, step: &SyncMessage) -> bool {
+    match step {
+        SyncMessage::Buckets(theirs) => *theirs == digests(registers),
+        SyncMessage::Root(_) | SyncMessage::Keys(_) | SyncMessage::Want(_) => false,
+    }
+}
+
 /// Returns the responses to a peer's `step`. [`Message::Records`] are sent without `confirm`.
 pub fn answer(registers: &Registers, step: &SyncMessage) -> Vec<Message> {
     match step {

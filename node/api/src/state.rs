@@ -137,8 +137,10 @@ impl Api {
 
     /// Executes a command, if the caller may, after its audit entry is written.
     pub(crate) async fn command(&self, command: Command) -> Result<Reply, ApiError> {
-        let is_local =
-            matches!(command, Command::Leave | Command::PrepareShutdown | Command::PrepareRestart);
+        let is_local = matches!(
+            command,
+            Command::Leave { .. } | Command::PrepareShutdown | Command::PrepareRestart
+        );
         if !is_local && self.access().is_removed {
             let text = "this node was removed from the cluster: run the command on a member. Nothing was changed";
             return Err(ApiError::unavailable(text));

@@ -67,7 +67,7 @@ const EQUIVALENTS: [(&str, &str); 15] = [
 const HARMLESS: &str = "add address audit backup ca cluster completion config conflicts create dashboard demo diff doctor events exec explain \
     export help host inspect jobs kubeconfig list login logs ls namespace network node notify plan port-forward ps \
     queue releases secret service show simulate stack status target token top trust user verify version volume whoami";
-const DESTRUCTIVE_FLAGS: [&str; 3] = ["--force", "--revoke", "--rollback"];
+const DESTRUCTIVE_FLAGS: [&str; 2] = ["--force", "--rollback"];
 
 /// The width at which clap wraps the rest of the help.
 const MAX_WIDTH: usize = 100;

@@ -117,11 +117,11 @@ impl MemberCommand {
 
 #[derive(Args, Clone, Debug)]
 pub(crate) struct RemoveFlags {
-    /// Also remove a running node, without handing over its replicas and volumes; this implies --revoke
+    /// Also remove a running node, without handing over its replicas and volumes
     #[arg(short, long)]
     force: bool,
-    /// Also rotate the join token, so that nothing on the node's disk lets it join again
-    #[arg(long)]
+    /// Exit with 3 if a member has not confirmed the removal
+    #[arg(long, hide = true)]
     revoke: bool,
     /// Remove a node even if members behind NAT need it to reach the others
     #[arg(long)]
@@ -275,41 +275,34 @@ async fn remove(client: &Client, flags: &RemoveFlags) -> Outcome {
     if !is_confirmed {
         confirm_losses(client, nodes).await?;
     }
-    if revoke {
-        // An older node would ignore the parameter, and leave the token valid.
-        client.get("/shoal/v1/trust/local").await?;
-    }
-    let (has_removed, rotated) = (Cell::new(false), Cell::new(false));
+    let rotated = Cell::new(false);
     let outcome = try_each(nodes, async |node: &String| {
+        // Nodes before protocol 23 rotate the token only on request.
         let path = format!(
-            "/nodes/{}?force={force}&revoke={revoke}&allow_partition={allow_partition}",
+            "/nodes/{}?force={force}&revoke=true&allow_partition={allow_partition}",
             url_encode(node)
         );
         let receipt: Receipt = parse(&client.delete(&path).await?);
         for warning in &receipt.warnings {
             output::note(format!("warning: {warning}"));
         }
-        has_removed.set(true);
         rotated.set(receipt.revoked || rotated.get());
         print_line(node)
     })
     .await;
     // The advice also holds if only some of the nodes were removed.
-    if !has_removed.get() {
-        return outcome;
-    }
     if !rotated.get() {
-        output::note(
-            "The join token on the removed host's disk is still valid. `shoal token rotate` replaces it.",
-        );
         return outcome;
     }
     output::note(
         "The join token was rotated. The removed host could read every secret: replace them if you do not trust its disk.",
     );
-    // Scripts that only pass --force expect exit code 0 while other members are down.
-    let confirmed = if revoke { trust::confirm_revocation(client).await } else { Ok(()) };
-    match (outcome, confirmed) {
+    match (outcome, trust::confirm_revocation(client).await) {
+        // A removal succeeds while other members are down.
+        (outcome, Err(unconfirmed)) if !revoke => {
+            output::note(format!("warning: {}", unconfirmed.message));
+            outcome
+        }
         (Err(failure), Err(unconfirmed)) => Err(failure.with_state(unconfirmed.message)),
         (outcome, confirmed) => outcome.and(confirmed),
     }

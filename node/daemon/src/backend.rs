@@ -26,7 +26,7 @@ use shoal_metrics::{Gauges, HostLoad, ServiceHour};
 use shoal_model::access::Access;
 use shoal_model::io::Notice;
 use shoal_model::io::answers::Availability;
-use shoal_model::io::command::{Command, CommandError, CommandErrorKind};
+use shoal_model::io::command::{CommandError, CommandErrorKind};
 use shoal_model::io::network::encryption::OverlayTransport;
 use shoal_model::spec::floating::Address;
 use shoal_network::DriverStatus;
@@ -188,10 +188,6 @@ impl Backend for LocalNode {
     }
 
     async fn leave(&self) -> Result<(), CommandError> {
-        // With its configured token the node could not restart as a new cluster.
-        if self.joiner.is_bound() {
-            return self.core.command(Command::Leave).await.map(drop);
-        }
         send_command(&self.restarts, Restart::LeaveAndStay).await?;
         self.api_stop.cancelled().await;
         Ok(())

@@ -19,7 +19,7 @@ use shoal_metrics::{Gauges, QueueLengths};
 use shoal_model::access::Access;
 use shoal_model::io::backups::BackupJob;
 use shoal_model::io::certificates::Certificates;
-use shoal_model::io::command::{Command, CommandError, Reply};
+use shoal_model::io::command::{Command, CommandError, CommandErrorKind, Reply};
 use shoal_model::io::hosts::{CapacityReport, HostLists};
 use shoal_model::io::network::config::DesiredNetworkConfig;
 use shoal_model::io::volumes::{Leases, VolumeAssignments};
@@ -35,12 +35,13 @@ use tokio::sync::{broadcast, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info, warn};
 
+use super::departure::Departure;
 use super::join_secrets::JoinSecrets;
 use super::local_status::LocalStatus;
 use super::peer_paths::PathWatcher;
 use super::saved_logs::SavedLogs;
 use super::switch::{Destination, LoopExit};
-use super::{ExitReason, clock_state};
+use super::{ExitReason, clock_state, notice_log};
 
 /// Retry interval after a new incarnation could not be stored.
 const INCARNATION_RETRY_INTERVAL: Duration = Duration::from_secs(3);
@@ -116,6 +117,7 @@ pub(crate) struct CoreLoop {
     pub(super) history: EventHistory,
     pub(super) saved_logs: SavedLogs,
     pub(super) join_secrets: JoinSecrets,
+    pub(super) departure: Departure,
     /// The tokio runtime for container work, which must not run on this thread.
     pub(crate) work: Handle,
     pub(crate) stop: CancellationToken,
@@ -375,7 +377,7 @@ impl CoreLoop {
             Request::Read(read) => read(&self.node),
             Request::Runtime(event) => self.feed(Input::Runtime(event), state),
             Request::Command(command, author, reply) => {
-                if command == Command::Leave {
+                if matches!(command, Command::Leave { .. }) {
                     state.when_left = LoopExit::Exit(ExitReason::Left);
                 }
                 self.command(command, author, reply, state);
@@ -396,7 +398,7 @@ impl CoreLoop {
             }
             Restart::LeaveAndStay(reply) => {
                 state.when_left = LoopExit::Alone;
-                self.command(Command::Leave, None, reply, state);
+                self.command(Command::Leave { force: true }, None, reply, state);
             }
         }
     }
@@ -439,6 +441,10 @@ impl CoreLoop {
         // Before any reply, so that a client's next request sees its change.
         if !Arc::ptr_eq(&self.desired.access.borrow(), self.node.access()) {
             self.desired.access.send_replace(Arc::clone(self.node.access()));
+        }
+        // Also before the reply, because the operator may switch the host off after it.
+        if effects.iter().any(|effect| matches!(effect, Effect::Exit)) {
+            self.record_departure(state);
         }
         for effect in effects {
             match effect {
@@ -547,39 +553,27 @@ impl CoreLoop {
         }
     }
 
+    fn record_departure(&self, state: &mut LoopState) {
+        // A node that continues alone drops its records when it switches to the new cluster.
+        let erases = matches!(state.when_left, LoopExit::Exit(_)) && self.node.has_successor();
+        let Err(error) = self.departure.record(erases) else { return };
+        let text = format!(
+            "this node has left, but could not erase the cluster's token and records: {error}. Delete {}, and remove the node with `shoal node rm`",
+            self.store.dir().display()
+        );
+        error!("{text}");
+        for reply in std::mem::take(&mut state.replies).into_values() {
+            let _ = reply.send(Err(CommandError::new(CommandErrorKind::NotStored, &text)));
+        }
+    }
+
     fn notice(&self, notice: Notice) {
-        log(&notice);
+        notice_log::log(&notice);
         self.local_status
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
             .record(&notice, self.clocks.now().wall);
         // Having no subscribers is not an error.
         let _ = self.notices.send(notice);
-    }
-}
-
-/// Logs one line for each state change.
-fn log(notice: &Notice) {
-    match notice {
-        Notice::Member { id, name, from, to, reason } => {
-            info!(node = %id, %name, ?from, ?to, %reason, "member");
-        }
-        Notice::Node { id, name, change } => info!(node = %id, %name, ?change, "node"),
-        Notice::Service { id, name, change } => info!(service = %id, %name, ?change, "service"),
-        Notice::Asset { kind, id, name, change } => {
-            info!(%id, %name, ?change, "{}", kind.name())
-        }
-        Notice::Network { id, name, change } => info!(network = %id, %name, ?change, "network"),
-        Notice::Task { service_name, slot, task, state, text, .. } => {
-            info!(service = %service_name, %slot, %task, state = state.name(), %text, "task");
-        }
-        Notice::Host { name, change, reason } => info!(%name, ?change, %reason, "host"),
-        Notice::Conflict { text } | Notice::Warning { text } => warn!("{text}"),
-        Notice::WarningWithdrawn { text } => info!("no longer applies: {text}"),
-        Notice::Problems { about, texts } if texts.is_empty() => info!("{about}: resolved"),
-        Notice::Problems { texts, .. } => texts.iter().for_each(|text| warn!("{text}")),
-        Notice::FailoverSuspended { on, reason, at_most } => {
-            info!(on, %reason, %at_most, "failover suspension")
-        }
     }
 }

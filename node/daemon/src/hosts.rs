@@ -9,9 +9,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use gossip::RotationSecret;
 use shoal_handle::CoreHandle;
 use shoal_model::io::command::Command as CoreCommand;
 use shoal_model::io::hosts::{HostLists, ProvisionResult};
+use shoal_model::spec::files::RedactedBytes;
+use shoal_secrets::vault::{ENTRY, Vault};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
@@ -29,6 +32,7 @@ pub(crate) async fn run(
     api: PathBuf,
     mut desired: watch::Receiver<Option<Arc<HostLists>>>,
     core: CoreHandle,
+    vault: Arc<Vault>,
 ) {
     let mut backoff = INITIAL_BACKOFF;
     loop {
@@ -52,7 +56,10 @@ pub(crate) async fn run(
         let next = if failure.is_some() { backoff } else { RESYNC_INTERVAL };
         backoff =
             if failure.is_some() { (backoff * 2).min(RESYNC_INTERVAL) } else { INITIAL_BACKOFF };
-        let called = ProvisionResult { lists: (*lists).clone(), error: failure };
+        let next_token = generate_token(&vault)
+            .inspect_err(|error| warn!(%error, "cannot generate a join token, so deleted hosts stay members until the next call"))
+            .ok();
+        let called = ProvisionResult { lists: (*lists).clone(), error: failure, next_token };
         if let Err(error) = core.command(CoreCommand::ProvisionerResult(called)).await {
             warn!(%error, "could not store the provisioning result on two nodes");
         }
@@ -62,6 +69,10 @@ pub(crate) async fn run(
             Err(_) => {}
         }
     }
+}
+
+fn generate_token(vault: &Vault) -> Result<RedactedBytes, Box<dyn std::error::Error>> {
+    Ok(vault.encrypt(ENTRY, RotationSecret::generate()?.bytes())?)
 }
 
 /// Runs the hook once. The error describes the failure.

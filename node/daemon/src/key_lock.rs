@@ -112,7 +112,7 @@ fn cache(dir: &Path, key: &NodeKey) -> Option<()> {
 }
 
 /// Removes a file, and overwrites its blocks if the file system writes in place.
-fn erase(path: &Path) -> io::Result<()> {
+pub(super) fn erase(path: &Path) -> io::Result<()> {
     let mut file = match File::options().write(true).open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         file => file?,
@@ -126,6 +126,14 @@ fn erase(path: &Path) -> io::Result<()> {
         file.sync_all()?;
     }
     Ok(())
+}
+
+/// Removes the node's key in all its forms.
+pub(super) fn erase_key(dir: &Path) -> io::Result<()> {
+    // Some of these places belong to other users.
+    cache_paths(dir).for_each(|path| drop(fs::remove_file(path)));
+    erase(&dir.join(LOCKED_FILE))?;
+    erase(&dir.join(KEY_FILE))
 }
 
 /// Keeps the files of the data directory in line with the unlock keys.

@@ -19,6 +19,7 @@ mod blob_calls;
 mod clock_state;
 mod core_loop;
 mod core_thread;
+mod departure;
 mod doctor;
 mod engine_directories;
 mod engine_disk;
@@ -34,6 +35,7 @@ mod join_secrets;
 mod key_lock;
 mod local_status;
 mod networking;
+mod notice_log;
 mod path_checks;
 mod peer_paths;
 mod peer_rpc;
@@ -70,6 +72,7 @@ pub use doctor::check_host;
 pub use enrol::EnrolError;
 pub use shoal_network::names::{KEEPER as NAME_KEEPER, keeper_main as name_keeper_main};
 
+use departure::Departure;
 use key_lock::{LOCKED_FILE, LockedKey};
 use startup::RunningNode;
 use switch::LoopExit;
@@ -116,6 +119,12 @@ pub enum RunError {
         "cannot read this node's locked key {path}: {reason}. Restore the file, or join again with an empty data directory"
     )]
     LockedKey { path: PathBuf, reason: String },
+    #[error("cannot read {path}, which tells whether this host has left its cluster: {source}")]
+    Departure { path: PathBuf, source: std::io::Error },
+    #[error(
+        "this node has left its cluster, and its old records could bring deleted objects back. Nothing was started. To use the host again, move the data directory {dir} aside: the settings `join` and `token` then apply as on a new host"
+    )]
+    HasLeft { dir: PathBuf },
     #[error(transparent)]
     Http(#[from] http::StartError),
     #[error(
@@ -140,6 +149,7 @@ impl RunError {
             self,
             Self::Enrol(Token(_) | NoMember | NoToken | OtherCluster { .. })
                 | Self::Runtime(HostError::Unsupported(_))
+                | Self::HasLeft { .. }
         )
     }
 }
@@ -177,6 +187,7 @@ struct Daemon {
     key: NodeKey,
     store: Arc<Store>,
     docker: DockerClient,
+    departure: Departure,
     stop: CancellationToken,
 }
 
@@ -260,11 +271,16 @@ async fn run_until_exit(
     let Some(key) = stop.run_until_cancelled(load_key(&settings, &mut socket)).await else {
         return Ok(ExitReason::Stopped);
     };
+    let departure = Departure::new(&settings);
+    if departure.has_spent_settings()? {
+        settings.token = None;
+    }
     let (key, store) = open_data_directory(&mut settings, directory, key?).await?;
+    departure.check_start(&mut settings, &store, key.id()).await?;
     address::keep_ip_version(&mut settings, &store).await?;
     let store = Arc::new(store);
     let (first_address, docker) = (settings.advertise.ip(), DockerClient::new(&settings.docker));
-    let mut daemon = Daemon { settings, first_address, key, store, docker, stop };
+    let mut daemon = Daemon { settings, first_address, key, store, docker, departure, stop };
     let mut listeners = socket.map(Listeners::new);
     let mut ready = Some(ready);
     loop {
@@ -284,6 +300,7 @@ async fn run_until_exit(
                 *first_address = settings.advertise.ip();
             }
             LoopExit::Alone => {
+                settings.token = None;
                 let destination = switch::new_cluster(&settings.data_dir, key.id())?;
                 switch::apply(destination, settings, store).await?;
             }

@@ -395,6 +395,7 @@ impl Startup<'_> {
             history: local.history.clone(),
             saved_logs: local.saved_logs.clone(),
             join_secrets: identity.join_secrets,
+            departure: daemon.departure.clone(),
             work: Handle::current(),
             stop: stop.clone(),
         }

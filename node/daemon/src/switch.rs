@@ -87,13 +87,6 @@ pub(crate) struct ClusterJoiner {
 }
 
 impl ClusterJoiner {
-    /// Whether the settings pin this node to a cluster, so that it could not start in another one.
-    pub(super) fn is_bound(&self) -> bool {
-        // A single-use token was consumed at the node's first start.
-        let token = self.settings.token.as_ref().map(|token| token.reveal());
-        token.is_some_and(|token| !Ticket::has_ticket_prefix(token))
-    }
-
     fn check_has_no_token(&self) -> Result<(), CommandError> {
         let text = "this node was started with a token (--token, SHOAL_TOKEN or token_file) and could not restart with it in another cluster: start it without the token, then try again";
         self.settings

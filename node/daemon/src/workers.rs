@@ -142,7 +142,8 @@ pub(super) fn spawn(
     }
     if let Some(provisioning) = &settings.hosts {
         let (hook, api) = (provisioning.hook.clone(), settings.api.clone());
-        tasks.spawn("host provisioning", hosts::run(hook, api, desired.hosts.subscribe(), core));
+        let (lists, vault) = (desired.hosts.subscribe(), Arc::clone(&local.vault));
+        tasks.spawn("host provisioning", hosts::run(hook, api, lists, core, vault));
     }
     tasks
 }

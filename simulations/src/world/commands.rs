@@ -57,7 +57,7 @@ pub(super) fn subject_of(command: &Command) -> u128 {
         | Command::RestartSlot { .. }
         | Command::ReplaceMember { .. }
         | Command::SkipMember { .. }
-        | Command::Leave
+        | Command::Leave { .. }
         | Command::PrepareShutdown
         | Command::PrepareRestart
         | Command::ResetCluster

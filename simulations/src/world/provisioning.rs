@@ -7,6 +7,7 @@ use std::sync::Arc;
 use shoal_model::io::command::Command;
 use shoal_model::io::hosts::{CapacityQuery, HostLists, LABEL, ProvisionResult};
 use shoal_model::io::{CommandId, Input};
+use shoal_model::spec::files::RedactedBytes;
 
 use super::{Event, World};
 use crate::kernel::time::Span;
@@ -29,6 +30,8 @@ const PLAN_TIME: Span = Span::ms(20);
 pub(super) struct Cloud {
     names: BTreeMap<String, HostIx>,
     deleted: BTreeSet<String>,
+    /// The number of hook calls, which makes each new join token unique.
+    calls: u64,
 }
 
 impl World {
@@ -58,7 +61,9 @@ impl World {
                 self.delete(machine);
             }
         }
-        let called = ProvisionResult { lists: (*lists).clone(), error: None };
+        self.cloud.calls += 1;
+        let next_token = Some(RedactedBytes::new(self.cloud.calls.to_be_bytes()));
+        let called = ProvisionResult { lists: (*lists).clone(), error: None, next_token };
         self.feed(
             ix,
             Input::Command { id: HOOK_RESULT, command: Command::ProvisionerResult(called) },
@@ -92,6 +97,9 @@ impl World {
     pub(super) fn host_booted(&mut self, ix: HostIx) {
         let deleted = |name: &String| self.cloud.deleted.contains(name);
         if !deleted(&self.hosts[ix.i()].spec.name) {
+            // It exchanges its single-use token for the current join token.
+            let token = self.active_hosts().next().map(|member| member.token().to_vec());
+            self.hosts[ix.i()].joined_with = token.unwrap_or_default();
             self.join(ix);
         }
     }

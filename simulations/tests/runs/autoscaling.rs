@@ -88,6 +88,15 @@ fn checker_detects_premature_deprovisioning() {
     let id = run.operators.services()[0];
     run.operators.scale(&mut run.world, h(1), id, 10);
     run.pass(Span::secs(2_400));
+    let token = run.world.hosts[0].token();
+    for deleted in run.world.hosts.iter().filter(|host| host.left) {
+        let mut records = deleted.disk.content().records.values();
+        let has_token = records.any(|record| {
+            let policy = shoal_core::join_policy_of(std::iter::once(record));
+            policy.is_some_and(|policy| policy.secrets == token)
+        });
+        assert!(!token.is_empty() && !has_token, "the disk of {} has the join token", deleted.ix);
+    }
     let powered = run.world.hosts.iter().filter(|host| host.powered).count();
     assert_eq!(
         (powered, run.finish().violations),

@@ -59,7 +59,7 @@ impl IdleDatabase {
 
     fn leave(&mut self, host: HostIx) -> Result<Reply, CommandError> {
         let run = &mut self.script.run;
-        let number = run.operators.command(&mut run.world, host, Command::Leave);
+        let number = run.operators.command(&mut run.world, host, Command::Leave { force: false });
         self.script.wait("the reply", 130, |script| script.run.replies.contains_key(&number));
         self.script.run.replies.remove(&number).expect("it has arrived")
     }

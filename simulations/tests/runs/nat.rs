@@ -85,7 +85,7 @@ fn the_last_public_host_is_removed_only_if_a_partition_is_allowed() {
     script.pass(10);
     let refusal = script.command(h(2), removal(&script, 0, false)).unwrap_err().message;
     assert!(refusal.contains("would cut host-3 off"), "{refusal}");
-    let refusal = script.command(h(0), Command::Leave).unwrap_err().message;
+    let refusal = script.command(h(0), Command::Leave { force: false }).unwrap_err().message;
     assert!(refusal.contains("--allow-partition host-0"), "{refusal}");
     script.command(h(2), removal(&script, 0, true)).expect("the partition is allowed");
 }

@@ -1,6 +1,7 @@
 //! Member removal: of a running member, and of one that rejoins through a member that is unaware of the removal.
 
 use membership::member::MemberState;
+use membership::record::Kind;
 use shoal_model::io::command::Command;
 use shoal_model::spec::files::RedactedBytes;
 use simulations::run::RunSpec;
@@ -63,7 +64,9 @@ fn a_late_member_cannot_undo_a_removal() {
 #[test]
 fn a_removal_warns_if_no_further_failure_can_be_tolerated() {
     let mut script = Script::of(83, 4);
-    script.create(h(0), ServiceParams { copies: 1, ..ServiceParams::web(1) }.spec("db"));
+    // Without the label, fencing ends when only two members remain.
+    let partition = Some("fenced".to_owned());
+    script.create(h(0), ServiceParams { copies: 1, partition, ..ServiceParams::web(1) }.spec("db"));
     script.wait_converged(60);
     let warned = [3, 2].map(|host| {
         let command =
@@ -120,4 +123,33 @@ fn a_revocation_by_a_node_whose_clock_is_a_day_ahead_takes_effect_at_once() {
     script.heal_partition(partition);
     script.wait("the revocation", 60, |script| script.state_of(h(1), h(2)).is_none());
     assert!(script.run.world.hosts[2].token().is_empty());
+}
+
+#[test]
+fn a_member_leaves_only_once_another_has_its_records() {
+    let mut script = Script::of(84, 2);
+    script.crash(h(1));
+    script.pass(60);
+    let unreplicated =
+        script.create(h(0), simulations::run::operators::service("early", "sim/web", 0));
+    let refusal = script.command(h(0), Command::Leave { force: false }).unwrap_err().message;
+    assert!(refusal.contains("remains a member"), "{refusal}");
+
+    script.boot(h(1));
+    script.wait("its return", 60, |script| script.state_of(h(0), h(1)) == Some(MemberState::Alive));
+    // It is alive, but cannot store the next record.
+    script.set_disk_full(h(1), true);
+    let spec = simulations::run::operators::service("late", "sim/web", 0);
+    script.try_create(h(0), spec).unwrap_err();
+    let leave = Command::Leave { force: false };
+    let number = script.run.operators.command(&mut script.run.world, h(0), leave);
+    script.pass(30);
+    assert!(!script.run.replies.contains_key(&number));
+
+    script.set_disk_full(h(1), false);
+    script.wait("the departure", 90, |script| script.run.replies.contains_key(&number));
+    assert!(script.run.replies[&number].is_ok());
+    let records = &script.run.world.hosts[1].disk.content().records;
+    let services = Vec::from_iter(records.keys().filter(|key| key.kind == Kind::Service));
+    assert!(services.len() == 2 && services.iter().any(|key| key.id == unreplicated.0));
 }

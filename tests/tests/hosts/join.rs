@@ -188,11 +188,13 @@ fn leaving_node_hands_over_replicas(bed: &mut Testbed) -> Result<()> {
     for host in [0, 2, 3] {
         bed.wait_state(host, 1, "left", TIMEOUT)?;
     }
-    // The host can rejoin as the same node.
+    // Its settings still name the cluster, but it returns only on request, as a new node.
     let (id, _) = id_of(bed, 0, "h1")?;
     bed.host_mut(1).start_shoal()?;
+    ensure!(id_of(bed, 1, "h1")?.0 != id && id_of(bed, 1, "h0").is_err(), "the host has rejoined");
+    let token = bed.host(0).shoal(["token"])?;
+    bed.host(1).shoal(["join", "--token", token.trim(), &address(bed, 0)])?;
     bed.wait_members(&[0, 1, 2, 3], TIMEOUT)?;
-    ensure!(id_of(bed, 0, "h1")?.0 == id, "the host rejoined with a different id");
     Ok(())
 }
 
@@ -227,7 +229,7 @@ fn rotation_invalidates_the_old_token(bed: &mut Testbed, old: &str) -> Result<()
 
 fn revoked_host_cannot_use_its_token(bed: &mut Testbed) -> Result<()> {
     let old = bed.host(3).shoal(["token"])?;
-    bed.host(0).shoal(["node", "rm", "--force", "--revoke", "h3"])?;
+    bed.host(0).shoal(["node", "rm", "--force", "h3"])?;
     let new = bed.host(0).shoal(["token"])?;
     for host in [1, 2] {
         bed.wait_output(host, &["token"], &new, TIMEOUT)?;

@@ -92,7 +92,8 @@ fn check(json: &mut Value) -> Result<NodeSpec, ApiError> {
     Ok(spec)
 }
 
-/// With `force`, a running node other than this one is removed too. That rotates the join token, as does `revoke`.
+/// Removes a node, and rotates the join token that is on its disk. With `force`, a running node other than this one is
+/// removed too.
 pub(crate) async fn remove(
     api: Api,
     Path(reference): Path<String>,
@@ -107,7 +108,8 @@ pub(crate) async fn remove(
             view.name
         )));
     }
-    let (id, revokes) = (view.id, params.flag("revoke") || view.state.holds_claims());
+    // A restricted host has never had the join token.
+    let (id, revokes) = (view.id, view.pool.is_none() || view.state.holds_claims());
     let allow_partition = params.strict_flag("allow_partition")?;
     let command = if revokes {
         Command::RevokeNode { id, force, allow_partition, secret: swarm::new_token(&api)? }

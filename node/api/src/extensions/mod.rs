@@ -367,6 +367,20 @@ pub(crate) async fn dismiss_conflict(
 
 /// Tells this node to hand over its tasks and leave. The response is sent once its departure is recorded.
 pub(crate) async fn leave(api: Api) -> Result<StatusCode, ApiError> {
-    api.command(Command::Leave).await?;
+    // The task continues if the client disconnects.
+    let left = shoal_system::task::spawn_task(rotate_and_leave(api)).await;
+    left.map_err(|error| ApiError::unavailable(error.to_string()))??;
     Ok(StatusCode::ACCEPTED)
+}
+
+/// The host's settings may keep the join token, so that is replaced first. The node erases the new one with its records.
+async fn rotate_and_leave(api: Api) -> Result<(), ApiError> {
+    let members = api.backend.members().await;
+    let has_successor = members
+        .iter()
+        .any(|member| !member.is_me && member.pool.is_none() && member.state.holds_claims());
+    if has_successor && api.node.pool().is_none() && !api.access().is_removed {
+        crate::docker_api::swarm::rotate_token(&api).await?;
+    }
+    api.command(Command::Leave { force: false }).await.map(drop)
 }

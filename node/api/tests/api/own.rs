@@ -45,7 +45,8 @@ async fn conflicts_are_listed_shown_and_dismissed() {
 async fn leaving_is_a_command() {
     let server = Server::start().await;
     assert_eq!(server.post("/shoal/v1/leave", &json!({})).await.status, 202);
-    assert_eq!(server.cluster().commands, [Command::Leave]);
+    let commands = server.cluster().commands.clone();
+    assert!(matches!(commands[..], [Command::ChangeToken { .. }, Command::Leave { force: false }]));
 }
 
 #[tokio::test]

@@ -110,7 +110,8 @@ async fn leaving_waits_until_the_node_is_gone() {
     let leaving = server.run(&["leave"]);
     let (left, ()) = tokio::join!(leaving, async {
         // Stop the node once it has accepted the command.
-        while server.cluster().commands.is_empty() {
+        // The first one rotates the token.
+        while server.cluster().commands.len() < 2 {
             tokio::task::yield_now().await;
         }
         server.shut_down().await;

@@ -12,6 +12,7 @@ mod bundles;
 mod cluster;
 mod cluster_names;
 mod demo;
+mod departures;
 mod deploy;
 mod events;
 mod failover;

@@ -126,6 +126,12 @@ impl RealNode {
         }
     }
 
+    /// Runs `shoal leave`, and waits for the process to exit.
+    pub(crate) fn leave(&mut self) {
+        self.ok("leave");
+        assert!(self.process.take().unwrap().wait().unwrap().success());
+    }
+
     /// Stops the node gracefully. Its peers notice that at once, whereas after a kill their connections have to time out.
     pub(crate) fn stop(&mut self) {
         if let Some(mut process) = self.process.take() {

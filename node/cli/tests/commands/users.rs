@@ -95,7 +95,7 @@ fn a_removed_node_accepts_no_credential_and_no_change() {
     let token = alpha.add_user("ann", "admin");
     let (status, mut events) = beta.open(&token, "GET /events", "");
     assert_eq!(status, 200);
-    alpha.ok("node rm --revoke --force beta");
+    alpha.ok("node rm --force beta");
     wait_for("the refusal", || beta.run("status").out.contains("was removed from the cluster"));
     let error = events.read_to_end(&mut Vec::new()).err().map(|error| error.kind());
     assert_ne!(error, Some(ErrorKind::WouldBlock), "the stream is still open");

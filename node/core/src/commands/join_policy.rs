@@ -14,9 +14,8 @@ use shoal_model::spec::files::RedactedBytes;
 
 use crate::commands::drafter::Drafter;
 use crate::commands::{CommandState, require_feature};
-use crate::desired::trust::{LATEST_ROTATION, Trust, TrustRecord};
+use crate::desired::trust::Trust;
 use crate::env::Env;
-use crate::records::json_body;
 use crate::view::members::{Admission, AdmissionBody};
 
 /// Derives the join policy from the records. Returns `None` if the token has never been rotated.
@@ -61,30 +60,10 @@ impl Drafter<'_> {
         revokes: Option<NodeId>,
         now: Now,
     ) -> Outcome {
-        let view = &self.env.view;
-        require_feature(view, Feature::TokenRotation, "token rotation")?;
-        let staying = || {
-            view.members().iter().filter(|(id, member)| member.belongs() && Some(*id) != revokes)
-        };
-        let older = staying().filter(|(_, member)| {
-            let profile = if member.pool.is_none() { member.profile.as_ref() } else { None };
-            profile.is_some_and(|profile| !profile.supports(Feature::AccessControl))
-        });
-        let older: Vec<String> = older.map(|(_, member)| member.name()).collect();
-        let members = staying().map(|(id, _)| id).chain([self.env.me]);
-        // A rotation lists the admitted members only if all of them can record approvals, which older ones cannot.
-        let members = older.is_empty().then(|| members.collect());
-        let rotation =
-            view.trust().next_rotation(secret, now.wall.0, members, revokes.into_iter().collect());
-        let latest = self.draft(Kind::Entry, LATEST_ROTATION.id, json_body(&rotation)?, now)?;
-        let record = self.draft_immutable(&TrustRecord::Rotation(rotation))?;
-        let warning = (!older.is_empty()).then(|| {
-            format!(
-                "{} run an older shoal, so a member that misses this rotation can still admit hosts with the old token. Upgrade them, then run `shoal token rotate`",
-                older.join(", ")
-            )
-        });
-        let records = [record].into_iter().chain(latest).collect();
+        require_feature(&self.env.view, Feature::TokenRotation, "token rotation")?;
+        let revokes = revokes.into_iter().collect();
+        let (records, warning) =
+            self.store.draft_rotation(self.env, self.peers, secret, revokes, now)?;
         Ok((records, Reply::Done { warnings: Vec::from_iter(warning) }))
     }
 

@@ -1,13 +1,16 @@
 //! Graceful leave: the node hands over its replicas, then announces its departure.
 //!
 //! A leaving node publishes its state. The other nodes treat it as draining and replace its replicas start-first, slot
-//! by slot. Once it has no tasks and other hosts have its replicated volumes, it records that it has left and exits.
-//! Otherwise the command fails and the node stays.
+//! by slot. Once it has no tasks, other hosts have its replicated volumes, and another member has all its records, it
+//! records that it has left and exits. Otherwise the command fails and the node stays. The driver then erases the node's
+//! copy of the records, unless that is the last one.
 
 use std::collections::BTreeSet;
 
+use membership::id::NodeId;
 use membership::message::Message;
 use membership::record::{Key, Kind};
+use membership::sync::{self, SyncMessage};
 use membership::time::{Instant, Millis, Now};
 use shoal_model::access::AUTOLOCK;
 use shoal_model::io::command::{
@@ -17,9 +20,9 @@ use shoal_model::io::{CommandId, Effect};
 use shoal_model::record_keys::IPV6_INGRESS;
 
 use crate::backups::Lineage;
-use crate::commands::Executor;
 use crate::commands::cluster::require_no_partition;
 use crate::commands::drafter::Drafter;
+use crate::commands::{CommandState, Executor};
 use crate::desired::confirmed_ports::ConfirmedPorts;
 use crate::desired::conflict_copies;
 use crate::desired::networks::INGRESS;
@@ -32,6 +35,10 @@ use crate::view::members::Admission;
 
 /// How often a leaving node checks whether it is drained.
 const POLL_INTERVAL: Millis = Millis(200);
+/// How many members a drained node asks whether they have its records.
+const ASKED_MEMBERS: usize = 3;
+
+const RECORDS_NOT_COPIED: &str = "no other member has confirmed that it has all of this node's changes to the cluster, which leaving would erase, so this node remains a member. Try again when `shoal status` shows the others alive, or remove those that are lost with `shoal node rm`";
 
 fn last_node_error(replicas: usize) -> String {
     format!(
@@ -44,21 +51,72 @@ pub(crate) struct PendingLeave {
     command: CommandId,
     deadline: Instant,
     pub(crate) poll_at: Instant,
-    /// Deadline for exiting. Set once the departure record has been queued.
-    exit_by: Option<Instant>,
+    force: bool,
+    stage: Stage,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Draining,
+    /// The node is drained, and asks other members whether they have its records.
+    Comparing,
+    /// A member that was not leaving at the same time has had all records.
+    Confirmed,
+    /// The departure record is queued.
+    Departing {
+        exit_by: Instant,
+    },
+}
+
+impl CommandState {
+    /// Notes a step of anti-entropy during a leave. Returns whether to answer it.
+    ///
+    /// Two nodes that leave at once must not each rely on the other's copy of the records. A drained node therefore answers
+    /// only those with a lower id, and none once it has its own confirmation.
+    pub(crate) fn on_sync_step(&mut self, env: &Env, from: NodeId, step: &SyncMessage) -> bool {
+        let Some(leave) = &mut self.leave else { return true };
+        if leave.stage == Stage::Comparing
+            && env.view.members().other_live(env.me).any(|member| member == from)
+            && sync::shows_same_records(env.view.registers(), step)
+        {
+            leave.stage = Stage::Confirmed;
+        }
+        match (leave.stage, step) {
+            (Stage::Comparing, SyncMessage::Root(_)) => from < env.me,
+            (Stage::Confirmed | Stage::Departing { .. }, SyncMessage::Root(_)) => false,
+            _ => true,
+        }
+    }
+}
+
+/// Whether the cluster's records live on without this node. The last member has the only copy, and a removed one may have
+/// changes that no member accepts from it.
+pub(crate) fn has_successor(env: &Env) -> bool {
+    let mut others = env.view.members().iter().filter(|(id, _)| *id != env.me);
+    !env.view.is_removed_member(env.me) && others.any(|(_, member)| member.is_member())
+}
+
+/// Whether this node may have changes that the remaining members lack. A restricted host makes none.
+fn must_hand_over_records(env: &Env) -> bool {
+    has_successor(env) && env.view.own_pool().is_none()
 }
 
 impl Executor<'_> {
-    pub(crate) fn begin_leave(&mut self, id: CommandId, now: Now) {
+    pub(crate) fn begin_leave(&mut self, id: CommandId, force: bool, now: Now) {
         if self.peers.is_leaving() {
             let error = conflict("this node is already leaving");
             self.env.out.push(Effect::Reply { id, result: Err(error) });
             return;
         }
         let replicas = self.tasks.occupied(&self.env.view).count();
-        if replicas > 0 && self.env.view.members().other_live(self.env.me).next().is_none() {
+        let is_alone = self.env.view.members().other_live(self.env.me).next().is_none();
+        if replicas > 0 && is_alone {
             let error = invalid(last_node_error(replicas));
             self.env.out.push(Effect::Reply { id, result: Err(error) });
+            return;
+        }
+        if is_alone && !force && must_hand_over_records(self.env) {
+            self.env.out.push(Effect::Reply { id, result: Err(conflict(RECORDS_NOT_COPIED)) });
             return;
         }
         if let Err(error) = require_no_partition(&self.env.view, self.env.me, self.env.handled) {
@@ -70,7 +128,8 @@ impl Executor<'_> {
             command: id,
             deadline: now.at + self.env.settings.leave_timeout,
             poll_at: now.at,
-            exit_by: None,
+            force,
+            stage: Stage::Draining,
         });
         self.peers.publish_health(self.env, self.tasks, now);
         self.tasks.mark_all_dirty(self.env);
@@ -82,21 +141,40 @@ impl Executor<'_> {
             return;
         }
         leave.poll_at = now.at + POLL_INTERVAL;
-        let (command, deadline, exit_by) = (leave.command, leave.deadline, leave.exit_by);
-        match exit_by {
-            // The departure is queued. The node exits once its writes are done, or at the deadline.
-            Some(at) if now.at >= at || !self.store.busy() => {
-                finish_leave(self.env, self.peers, command)
+        let PendingLeave { command, deadline, force, stage, .. } = *leave;
+        if let Stage::Departing { exit_by } = stage {
+            // The node exits once its writes are done, or at the deadline.
+            if now.at >= exit_by || !self.store.busy() {
+                finish_leave(self.env, self.peers, command);
             }
-            Some(_) => {}
-            None if self.tasks.slots().is_empty()
-                && self.tasks.stopping().is_empty()
-                && self.needed_volume().is_none() =>
-            {
-                self.record_departure(now);
+            return;
+        }
+        let is_drained = self.tasks.slots().is_empty()
+            && self.tasks.stopping().is_empty()
+            && self.needed_volume().is_none();
+        let is_late = now.at >= deadline;
+        let asked =
+            Vec::from_iter(self.env.view.members().other_live(self.env.me).take(ASKED_MEMBERS));
+        let may_depart = stage == Stage::Confirmed
+            || !must_hand_over_records(self.env)
+            || force && (is_late || asked.is_empty());
+        if is_drained && may_depart {
+            self.record_departure(now);
+        } else if is_late {
+            self.abort_leave(command, now);
+        } else if is_drained {
+            self.set_leave_stage(Stage::Comparing);
+            for member in asked {
+                self.env.send(member, Message::Sync(sync::start_check()));
             }
-            None if now.at >= deadline => self.abort_leave(command, now),
-            None => {}
+        } else {
+            self.set_leave_stage(Stage::Draining);
+        }
+    }
+
+    fn set_leave_stage(&mut self, stage: Stage) {
+        if let Some(leave) = &mut self.commands.leave {
+            leave.stage = stage;
         }
     }
 
@@ -116,9 +194,7 @@ impl Executor<'_> {
         {
             self.store.push_own(vec![record]);
         }
-        if let Some(leave) = &mut self.commands.leave {
-            leave.exit_by = Some(now.at + POLL_INTERVAL * 10);
-        }
+        self.set_leave_stage(Stage::Departing { exit_by: now.at + POLL_INTERVAL * 10 });
     }
 
     /// Whether this node is only a standby of a volume that a group's member wrote elsewhere, so that its copy may lack
@@ -148,6 +224,9 @@ impl Executor<'_> {
                     "no other host has the latest data of volume {volume} yet, so this node remains a member. Try again when `shoal volume ls` shows a standby copy in sync"
                 ),
             },
+            None if remaining == 0 && self.tasks.stopping().is_empty() => {
+                RECORDS_NOT_COPIED.to_owned()
+            }
             None => format!(
                 "{remaining} replicas could not be handed over within {}: this node remains a member and keeps running them; `shoal service ps` shows why no other node takes them",
                 self.env.settings.leave_timeout

@@ -159,7 +159,7 @@ impl Executor<'_> {
         // others.
         let is_local = matches!(
             command,
-            Command::Leave
+            Command::Leave { .. }
                 | Command::PrepareShutdown
                 | Command::PrepareRestart
                 | Command::AttachStandalone { .. }
@@ -170,7 +170,7 @@ impl Executor<'_> {
         }
         match command {
             // These two reply later, when their work has progressed.
-            Command::Leave => return self.begin_leave(id, now),
+            Command::Leave { force } => return self.begin_leave(id, force, now),
             Command::PrepareShutdown => return self.prepare_shutdown(id, now),
             _ => {}
         }
@@ -332,7 +332,7 @@ impl Executor<'_> {
                 self.volumes.prepare_restart(self.env, self.peers, now.at);
                 Ok((Vec::new(), done()))
             }
-            Command::Leave | Command::PrepareShutdown => {
+            Command::Leave { .. } | Command::PrepareShutdown => {
                 Err(invalid("the command cannot be executed as a record change"))
             }
         }
@@ -428,7 +428,7 @@ fn affected_keys(command: &Command) -> Vec<Key> {
         | Command::ApproveNode { .. }
         | Command::AdmitRestricted { .. }
         | Command::CreateAsset { .. }
-        | Command::Leave
+        | Command::Leave { .. }
         | Command::PrepareShutdown
         | Command::PrepareRestart
         | Command::ResetCluster => (0, &[]),

@@ -12,6 +12,7 @@ pub(crate) mod data;
 mod inventory;
 mod policy;
 pub(crate) mod report;
+mod revocation;
 mod stored;
 
 use std::collections::BTreeMap;
@@ -30,6 +31,7 @@ use shoal_model::io::hosts::{CapacityQuery, CapacityReport, HostLists, LABEL, Pr
 use shoal_model::io::{Effect, HostChange, MeasureRequest, Measured, Notice};
 use shoal_model::reason::ProvisionReason;
 use shoal_model::settings::HostPool;
+use shoal_model::spec::files::RedactedBytes;
 
 use crate::desired::edits;
 use crate::env::Env;
@@ -37,7 +39,7 @@ use crate::peers::state::Peers;
 use crate::records::Records;
 use crate::tasks::Tasks;
 use crate::view::View;
-use crate::view::members::{Admission, MemberEntry};
+use crate::view::members::MemberEntry;
 use policy::{PoolStatus, ProvisionDecision, ProvisionPolicy};
 use report::problems;
 use stored::{HostStage, HostsRecord, KEY};
@@ -74,6 +76,8 @@ pub(crate) struct ProvisionerState {
     last_emitted: Option<Arc<HostLists>>,
     /// The lists of the last successful hook call.
     last_call: HostLists,
+    /// The unused join token that came with that call.
+    next_token: Option<RedactedBytes>,
     /// The record as of the last emitted notices.
     last_notified: HostsRecord,
     /// The last message logged in dry-run mode.
@@ -195,7 +199,7 @@ impl ProvisionerState {
         body: &mut HostsRecord,
         now: Now,
     ) -> Vec<Record> {
-        let mut records = Vec::new();
+        let (mut records, mut deleted_hosts) = (Vec::new(), Vec::new());
         for (name, entry) in body.hosts.clone() {
             // A host that was renamed is still the same machine.
             let renamed = || Some((entry.node?, env.view.members().get(entry.node?)?));
@@ -274,24 +278,8 @@ impl ProvisionerState {
                 (HostStage::Gone, state) => {
                     let deleted = self.last_call.gone.contains(&name);
                     match state {
-                        // Remove the deleted host, or it would count towards the quorum size forever.
-                        Some((id, true, true, ..)) if deleted => {
-                            records.extend(store.write_admission(
-                                env,
-                                peers,
-                                id,
-                                Admission::Removed,
-                                now,
-                            ));
-                        }
-                        None | Some((_, false, ..)) if deleted => {
-                            body.hosts.remove(&name);
-                            if let Some((key, _)) =
-                                entry.node.map(|id| inventory::key_of(id).delete())
-                            {
-                                let deletion = store.draft(env, peers, key.kind, key.id, None, now);
-                                records.extend(deletion.ok().flatten());
-                            }
+                        None | Some((_, false, ..) | (_, true, true, ..)) if deleted => {
+                            deleted_hosts.push((name, found.map(|(id, _)| id)));
                         }
                         // The host joined after it was abandoned. Drain it so that nothing depends on it.
                         Some((id, true, false, _, Availability::Active)) => {
@@ -304,6 +292,7 @@ impl ProvisionerState {
             };
             body.set(&name, HostStage::Gone, deletion_reason, now.wall);
         }
+        records.extend(self.revoke_deleted(env, peers, store, body, &deleted_hosts, now));
         records
     }
 
@@ -446,6 +435,7 @@ impl ProvisionerState {
         let mut body = HostsRecord::read(env.view.registers());
         if result.error.is_none() {
             self.last_call = result.lists;
+            self.next_token = result.next_token;
         }
         if body.error == result.error {
             return Ok((Vec::new(), done()));

@@ -17,6 +17,7 @@ impl Node {
                 self.pool_records.answer(&mut self.env, from, &step, now.wall);
                 return false;
             }
+            Message::Sync(step) if !self.commands.on_sync_step(&self.env, from, &step) => {}
             Message::Records { records, confirm } => {
                 self.store.on_records(&mut self.env, &self.peers, from, records, confirm, now)
             }

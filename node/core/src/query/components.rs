@@ -71,6 +71,11 @@ impl Node {
         check_can_switch_cluster(&self.env, &self.tasks, &self.peers, &self.store)
     }
 
+    /// Whether other members keep the cluster's records, so that this node may erase its own once it has left.
+    pub fn has_successor(&self) -> bool {
+        crate::commands::leave::has_successor(&self.env)
+    }
+
     /// Whether this node is unused: it has always been the only member and has no user-created records. Docker clients
     /// see such a node as not being part of a swarm.
     pub fn is_untouched(&self) -> bool {

@@ -5,6 +5,7 @@ mod confirmation;
 mod future;
 pub(crate) mod pools;
 pub(crate) mod queue;
+mod rotation;
 mod solo;
 mod unstored;
 pub(crate) mod voters;

@@ -62,7 +62,7 @@ pub struct AdmissionBody {
 #[serde(rename_all = "lowercase")]
 pub enum Admission {
     Admitted,
-    /// The node left voluntarily and may rejoin.
+    /// The node left voluntarily, or its host was reinstalled. Its key is not refused.
     Left,
     /// An operator removed it; its connections are refused.
     Removed,

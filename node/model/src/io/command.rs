@@ -98,7 +98,10 @@ pub enum Command {
         id: NodeId,
     },
     /// Hand over all replicas and leave the cluster.
-    Leave,
+    Leave {
+        /// Leave even if no other member has all of this node's records.
+        force: bool,
+    },
     /// This host is about to go down: hand its replicated volumes over, and take no tasks until the next start.
     PrepareShutdown,
     /// This process is about to be replaced: extend the leases of fenced containers to cover the restart.
@@ -276,7 +279,7 @@ impl Command {
             | Self::RevokeNode { .. }
             | Self::AdmitRestricted { .. }
             | Self::ApproveNode { .. }
-            | Self::Leave
+            | Self::Leave { .. }
             | Self::PrepareShutdown
             | Self::PrepareRestart
             | Self::ResetCluster

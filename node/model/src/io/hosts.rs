@@ -5,6 +5,8 @@ use std::collections::BTreeSet;
 use membership::id::NodeId;
 use membership::time::Wall;
 
+use crate::spec::files::RedactedBytes;
+
 /// Host label: The allowed range of host counts, if the host can provision others.
 pub const LABEL: &str = "shoal.hosts";
 
@@ -23,6 +25,8 @@ pub struct ProvisionResult {
     pub lists: HostLists,
     /// The error, if the call failed.
     pub error: Option<String>,
+    /// A new, encrypted join token, to replace the one on the disks of the hosts that the call has deleted.
+    pub next_token: Option<RedactedBytes>,
 }
 
 /// A query about adding or removing hosts. It is computed outside the core loop.

@@ -31,7 +31,7 @@ impl Group {
 
     fn leave(&mut self, host: HostIx) -> Result<(), String> {
         let run = &mut self.script.run;
-        let number = run.operators.command(&mut run.world, host, Command::Leave);
+        let number = run.operators.command(&mut run.world, host, Command::Leave { force: false });
         self.script.wait("the reply", 130, |script| script.run.replies.contains_key(&number));
         let reply = self.script.run.replies.remove(&number).unwrap();
         reply.map(drop).map_err(|error| error.message)

@@ -157,7 +157,7 @@ impl Backend for TestNode {
     }
 
     async fn leave(&self) -> Result<(), CommandError> {
-        self.core.command(Command::Leave).await?;
+        self.core.command(Command::Leave { force: true }).await?;
         self.cluster().boot(&[ALPHA]);
         Ok(())
     }
