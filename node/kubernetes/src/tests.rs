@@ -110,7 +110,8 @@ fn the_code_names_each_field_that_is_honoured() {
     let code = sources!(
         "rbac/admission" "rbac/rule" "../../core/src/tasks/files"
         "admit/mod" "admit/defaults" "admit/rules" "selector" "stored" "view/pods" "view/replicas" "view/workloads" "view/documents"
-        "translate/autoscaler" "translate/budget" "translate/ingress" "translate/ingress_paths" "translate/policy" "translate/service"
+        "translate/autoscaler" "translate/budget" "translate/ingress" "translate/ingress_annotations"
+        "translate/ingress_paths" "translate/policy" "translate/service"
     );
     let mut unread = BTreeSet::new();
     walk_all(|resource, path| {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use tests::kubernetes::{Workstation, helms, steps};
 use tests::load::Load;
+use tests::registry::Registry;
 use tests::{Options, Testbed, postgres, require, secs};
 
 const TIMEOUT: Duration = secs(120);
@@ -41,6 +42,18 @@ fn a_network_policy_admits_only_the_selected_clients() -> Result<()> {
     let mut bed = Testbed::with(Options::hosts(2))?;
     let workstation = Workstation::set_up(&mut bed)?;
     workstation.play(&bed, include_str!("../../kubernetes/policies.txt"))?;
+    bed.done()
+}
+
+#[test]
+fn a_wrong_pull_secret_does_not_replace_a_working_login() -> Result<()> {
+    let mut bed = Testbed::with(Options::hosts(1))?;
+    let workstation = Workstation::set_up(&mut bed)?;
+    let registry = Registry::start(&bed, 0, &["team/app"], "ci", "right")?;
+    registry.add_version(1);
+    registry.add_version(2);
+    let script = include_str!("../../kubernetes/pull-secrets.txt");
+    workstation.play(&bed, &script.replace("REGISTRY", &registry.address()))?;
     bed.done()
 }
 

@@ -14,6 +14,7 @@ use shoal_kubernetes::resources::Target;
 use shoal_kubernetes::translate::{self, Context, Translation};
 use shoal_kubernetes::view::Workload;
 use shoal_model::access::fields;
+use shoal_model::io::answers::ServiceInfo;
 use shoal_model::io::command::{Command, DocumentChange};
 use shoal_model::spec::registry_auth::{AuthChange, RegistryAuth};
 
@@ -24,6 +25,7 @@ use crate::state::Api;
 
 /// After this time a tag stays unresolved, and each host pulls it.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
+const LOGIN_REFUSED: &str = "the registry refuses the new login";
 
 pub(super) async fn put(
     call: &Call,
@@ -33,7 +35,26 @@ pub(super) async fn put(
 ) -> Result<DocumentChange, Failure> {
     let Call { api, target, .. } = call;
     let current = current.map(|workload| &workload.service);
-    let auth = credentials(api, admitted, current.and_then(|service| service.auth.clone())).await?;
+    let stored_auth = current.and_then(|service| service.auth.clone());
+    let mut auth = credentials(api, admitted, stored_auth.clone()).await?;
+    if let Some(service) = current
+        && is_login_refused(api, &service.info, admitted, auth.as_ref()).await
+    {
+        admitted
+            .warnings
+            .push(format!("imagePullSecrets: {LOGIN_REFUSED}, so the stored one is kept"));
+        auth = stored_auth;
+    } else if let Some((service, (image, secrets))) = current.zip(translate::pull_secrets(admitted))
+        && auth.is_none()
+        && stored_auth.is_some()
+        && !secrets.is_empty()
+        && repository_of(&image) == repository_of(&service.info.spec.fields().container().image)
+    {
+        let text =
+            format!("imagePullSecrets: none has a login for {image}, so the stored one is kept");
+        admitted.warnings.push(text);
+        auth = stored_auth;
+    }
     let header =
         auth.iter().filter_map(|auth| HeaderValue::from_str(&URL_SAFE.encode(auth.reveal())).ok());
     let headers = HeaderMap::from_iter(
@@ -93,6 +114,31 @@ async fn credentials(
     Ok(fallback)
 }
 
+/// Whether `auth` would replace the service's login for its main image, although the registry refuses it.
+async fn is_login_refused(
+    api: &Api,
+    service: &ServiceInfo,
+    admitted: &Admitted,
+    auth: Option<&RegistryAuth>,
+) -> bool {
+    let stored_image = &service.spec.fields().container().image;
+    match (api.node.images(), translate::pull_secrets(admitted), auth) {
+        // The login for another repository must not be sent to the registry of the stored image.
+        (Some(images), Some((image, _)), Some(auth))
+            if repository_of(&image) == repository_of(stored_image) =>
+        {
+            images.is_renewal_refused(service.id, stored_image, auth).await
+        }
+        _ => false,
+    }
+}
+
+/// An image's name without its tag and its digest.
+fn repository_of(image: &str) -> &str {
+    let tagged = image.split_once('@').map_or(image, |(tagged, _)| tagged);
+    tagged.rsplit_once(':').filter(|(_, tag)| !tag.contains('/')).map_or(tagged, |(name, _)| name)
+}
+
 /// Gives the login in a stored Secret to the workloads of its namespace that pull with it. Returns a warning for each failure.
 pub(super) async fn renew_credentials(api: &Api, secret: &Value) -> Vec<String> {
     if ![".dockerconfigjson", ".dockercfg"].iter().any(|key| secret["data"][key].is_string()) {
@@ -138,6 +184,9 @@ async fn renew(api: &Api, target: &Target, secret: &str) -> Result<(), Failure> 
     if auth.is_some() && auth != service.auth {
         let info = &service.info;
         api.caller.require_deployer(&info.name)?;
+        if is_login_refused(api, info, &admitted, auth.as_ref()).await {
+            return Err(Failure::bad_request(LOGIN_REFUSED));
+        }
         let (spec, auth) = (Value::clone(&info.spec), AuthChange::Set(auth));
         let command = Command::RevertService { id: info.id, version: info.version, spec, auth };
         store::execute(api, target, command).await?;

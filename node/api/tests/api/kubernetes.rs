@@ -232,6 +232,12 @@ async fn a_written_pull_secret_renews_the_login_and_restarts_no_pod() {
         assert_eq!(stored_password(&server).as_deref(), Some(password), "{query}");
     }
     assert_eq!(server.cluster().task("shop_web.1").id(), task);
+
+    let mistyped = json!({"stringData": {".dockerconfigjson": r#"{"auths": {"dokcer.io": {}}}"#}});
+    patch(&server, &format!("{SECRETS}/pull"), "merge-patch+json", mistyped).await.expect(200);
+    let restart = json!({"spec": {"template": {"metadata": {"annotations": {"a": "b"}}}}});
+    patch(&server, &format!("{DEPLOYMENTS}/web"), "merge-patch+json", restart).await.expect(200);
+    assert_eq!(stored_password(&server).as_deref(), Some("two"));
 }
 
 #[tokio::test]

@@ -18,7 +18,11 @@ pub(super) fn check(object: &Value, findings: &mut Findings) {
     let spec = &object["spec"];
     match object["kind"].text() {
         "Service" => check_service(object, findings),
-        "PersistentVolumeClaim" | "Secret" | "ConfigMap" | "Namespace" => {
+        "PersistentVolumeClaim" => {
+            check_finalizers("metadata", &object["metadata"], findings);
+            check_access_modes("spec", spec, findings);
+        }
+        "Secret" | "ConfigMap" | "Namespace" => {
             check_finalizers("metadata", &object["metadata"], findings)
         }
         "StatefulSet" => {
@@ -26,6 +30,7 @@ pub(super) fn check(object: &Value, findings: &mut Findings) {
                 each("spec", "volumeClaimTemplates", spec["volumeClaimTemplates"].items())
             {
                 check_finalizers(&format!("{path}.metadata"), &claim["metadata"], findings);
+                check_access_modes(&format!("{path}.spec"), &claim["spec"], findings);
             }
         }
         "HorizontalPodAutoscaler" => {
@@ -53,6 +58,13 @@ pub(super) fn check(object: &Value, findings: &mut Findings) {
                 "the Service chooses the pods. Set its trafficDistribution, or use a hostPort";
             findings.refuse(&format!("metadata.annotations[{PREFER_LABEL}]"), reason);
         }
+    }
+}
+
+fn check_access_modes(path: &str, claim: &Value, findings: &mut Findings) {
+    if claim["accessModes"].items().iter().any(|mode| mode == "ReadWriteOncePod") {
+        let reason = "ReadWriteOncePod is not enforced: all pods that mount the claim could write to it. Use ReadWriteOnce, with one replica and the strategy Recreate or a StatefulSet";
+        findings.refuse(&format!("{path}.accessModes"), reason);
     }
 }
 

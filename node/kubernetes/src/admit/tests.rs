@@ -224,3 +224,38 @@ fn service_ports_that_would_lead_nowhere_are_refused() {
         assert_eq!(result.is_ok(), is_accepted, "{spec}");
     }
 }
+
+#[test]
+fn an_ingress_of_another_class_is_refused_even_if_it_is_stored() {
+    let backend = json!({ "service": { "name": "web", "port": { "number": 80 } } });
+    let ingress = json!({ "apiVersion": "networking.k8s.io/v1", "kind": "Ingress", "spec": { "defaultBackend": backend } });
+    for (class, is_public) in [("nginx", true), ("nginx-internal", false), ("tailscale", false)] {
+        for patch in [
+            json!({ "spec": { "ingressClassName": class } }),
+            json!({ "metadata": { "annotations": { "kubernetes.io/ingress.class": class } } }),
+        ] {
+            let (mut current, _) = create(ingress.clone()).unwrap();
+            assert_eq!(edit(&current, patch.clone()).is_ok(), is_public, "{patch}");
+            json_patch::merge(&mut current.stored.object, &patch);
+            assert_eq!(edit(&current, json!({})).is_ok(), is_public, "{patch}");
+        }
+    }
+}
+
+#[test]
+fn a_stored_stateful_set_with_claims_for_a_single_pod_still_gets_claims() {
+    let spec = json!({ "accessModes": ["ReadWriteOncePod"], "resources": { "requests": { "storage": "1Gi" } } });
+    let templates = json!([{ "metadata": { "name": "data" }, "spec": spec }]);
+    let set = json!({ "metadata": { "name": "db", "namespace": "shop" }, "spec": { "volumeClaimTemplates": templates } });
+    assert_eq!(crate::claims::find_missing(&set, 2, &[]).unwrap().len(), 2);
+}
+
+#[test]
+fn a_claim_for_a_single_pod_is_refused() {
+    for (mode, is_accepted) in [("ReadWriteOnce", true), ("ReadWriteOncePod", false)] {
+        let spec =
+            json!({ "accessModes": [mode], "resources": { "requests": { "storage": "1Gi" } } });
+        let claim = json!({ "apiVersion": "v1", "kind": "PersistentVolumeClaim", "spec": spec });
+        assert_eq!(create(claim).is_ok(), is_accepted, "{mode}");
+    }
+}

@@ -168,7 +168,42 @@ impl<'a> Builder<'a> {
                 self.secured.iter().any(|name| *name == host || Some(*name) == wildcard.as_deref());
             let chain = self.annotations.chain(namespace, host, matcher, has_tls);
             self.add_routers(host, matcher, &chain, Some(&target));
+            if host.is_empty() && self.annotations.https_redirect(false).is_none() {
+                self.redirect_secured_hosts(matcher, &chain, &target);
+            }
         }
+    }
+
+    /// A route without a host also serves the hosts under `spec.tls`. Their redirects rank just above it, and so below the
+    /// routes that name a host.
+    fn redirect_secured_hosts(
+        &mut self,
+        matcher: &PathMatcher<'_>,
+        chain: &[Step],
+        target: &RouteTarget,
+    ) {
+        let Some(step) = self.annotations.https_redirect(true) else { return };
+        let ingress = self.label_prefix();
+        // A request that a trusted proxy has received over HTTPS is not redirected, and needs the rest of the chain.
+        let steps = [&step].into_iter().chain(chain);
+        let middlewares = Vec::from_iter(steps.map(|step| self.define(&ingress, step))).join(",");
+        let priority = matcher.on_host("").1 + 1;
+        for host in BTreeSet::from_iter(self.secured.clone()) {
+            let router = format!("{ingress}-{}", self.router_count);
+            self.router_count += 1;
+            self.set(&format!("routers.{router}.rule"), &matcher.on_host(host).0);
+            self.set(&format!("routers.{router}.priority"), &priority.to_string());
+            self.set(&format!("routers.{router}.entrypoints"), "web");
+            self.set(&format!("routers.{router}.middlewares"), &middlewares);
+            for (option, value) in self.annotations.balancer_options(matcher.path) {
+                self.set(&format!("services.{router}.loadbalancer.{option}"), &value);
+            }
+            self.routes.targets.insert(router, target.clone());
+        }
+    }
+
+    fn label_prefix(&self) -> String {
+        format!("{}_{}", self.object.namespace(), self.object.name().replace('.', "-"))
     }
 
     /// Adds the redirects that apply to a host, whatever paths the Ingress has.
@@ -211,8 +246,7 @@ impl<'a> Builder<'a> {
             (false, _, true) => vec![ordered],
             (false, _, false) => vec![("entrypoints", "websecure")],
         };
-        let ingress =
-            format!("{}_{}", self.object.namespace(), self.object.name().replace('.', "-"));
+        let ingress = self.label_prefix();
         let (rule, priority) = matcher.on_host(host);
         let priority = if self.annotations.is_canary {
             CANARY_PRIORITY.to_owned()

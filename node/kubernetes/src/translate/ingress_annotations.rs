@@ -13,6 +13,10 @@ use super::ingress_paths::PathMatcher;
 use crate::failure::Findings;
 use crate::json::Json;
 
+/// The classes that usually stand for a public controller whose annotations shoal knows.
+const PUBLIC_CLASSES: [&str; 3] = ["shoal", "nginx", "traefik"];
+const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
+const DEFAULT_CLASS_ANNOTATION: &str = "ingressclass.kubernetes.io/is-default-class";
 /// A controller's annotations have one of these words in their prefix.
 const CONTROLLERS: [&str; 7] =
     ["ingress", "nginx", "traefik", "haproxy", "konghq", "projectcontour", "citrix"];
@@ -66,7 +70,8 @@ pub(super) struct Annotations<'a> {
 
 impl<'a> Annotations<'a> {
     pub(super) fn read(object: &'a Value, findings: &mut Findings) -> Self {
-        let mut found = Self { http: true, https: true, ..Self::default() };
+        let mut found =
+            Self { http: true, https: true, redirects_tls_hosts: true, ..Self::default() };
         for (key, value) in object["metadata"]["annotations"].entries() {
             let path = format!("metadata.annotations[{key}]");
             let (domain, name) = key.split_once('/').unwrap_or_default();
@@ -171,6 +176,14 @@ impl<'a> Annotations<'a> {
         self.uses_regex || self.middlewares.rewrite_target(path).is_some()
     }
 
+    /// The redirect to HTTPS. By default the hosts under `tls` have it, if they are served over both schemes.
+    pub(super) fn https_redirect(&self, has_tls: bool) -> Option<Step> {
+        let is_default = self.redirects_tls_hosts && has_tls && self.http && self.https;
+        let step = Step::new("ssl-redirect", "redirectscheme");
+        (self.redirects_all_hosts || is_default)
+            .then(|| step.with("scheme", "https").with("permanent", "true"))
+    }
+
     /// Returns the middlewares for one path, in order.
     pub(super) fn chain(
         &self,
@@ -180,10 +193,7 @@ impl<'a> Annotations<'a> {
         has_tls: bool,
     ) -> Vec<Step> {
         let mut chain = Vec::new();
-        if self.redirects_all_hosts || self.redirects_tls_hosts && has_tls {
-            let step = Step::new("ssl-redirect", "redirectscheme");
-            chain.push(step.with("scheme", "https").with("permanent", "true"));
-        }
+        chain.extend(self.https_redirect(has_tls));
         if let Some(ranges) = self.allowed_sources {
             chain.push(
                 Step::new("allowlist-source-range", "ipallowlist").with("sourcerange", ranges),
@@ -231,10 +241,29 @@ pub(super) fn field_of(name: &str) -> String {
 
 /// Reports the annotations that are refused or ignored.
 pub(crate) fn check(object: &Value, findings: &mut Findings) {
+    let annotations = &object["metadata"]["annotations"];
     match object["kind"].text() {
-        "Ingress" => _ = Annotations::read(object, findings),
+        "Ingress" => {
+            Annotations::read(object, findings);
+            check_class("spec.ingressClassName", &object["spec"]["ingressClassName"], findings);
+            let path = format!("metadata.annotations[{CLASS_ANNOTATION}]");
+            check_class(&path, &annotations[CLASS_ANNOTATION], findings);
+        }
+        // It would be the class of every Ingress that names none.
+        "IngressClass" if annotations[DEFAULT_CLASS_ANNOTATION] == "true" => {
+            check_class("metadata.name", &object["metadata"]["name"], findings);
+        }
         "Service" => check_service(object, findings),
         _ => {}
+    }
+}
+
+/// Unlike a refused field, an invalid one is not tolerated in a stored object, which would then stay public.
+fn check_class(path: &str, class: &Value, findings: &mut Findings) {
+    let class = class.text();
+    if !class.is_empty() && !PUBLIC_CLASSES.contains(&class) {
+        let reason = "shoal has only one ingress, which is public. To publish there, use the class shoal, nginx or traefik. To admit only some clients, also set nginx.ingress.kubernetes.io/allowlist-source-range";
+        findings.invalid(path, class, reason);
     }
 }
 

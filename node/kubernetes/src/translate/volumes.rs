@@ -90,6 +90,11 @@ pub fn template_claims(workload: &Value, replicas: u64) -> impl Iterator<Item = 
                 format!("{}-{}-{index}", template.name(), workload.name()).into();
             claim["metadata"].take_field("namespace");
             claim["metadata"].take_field("finalizers");
+            // A stored StatefulSet may have this mode, which a new claim may not, and its templates are immutable.
+            let modes = claim.pointer_mut("/spec/accessModes").and_then(Value::as_array_mut);
+            for mode in modes.into_iter().flatten().filter(|mode| **mode == "ReadWriteOncePod") {
+                *mode = "ReadWriteOnce".into();
+            }
             if let Some(annotations) = claim["metadata"].get_mut("annotations") {
                 annotations.take_field(FAILOVER);
             }

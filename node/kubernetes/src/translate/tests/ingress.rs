@@ -88,6 +88,24 @@ fn annotations_that_would_misdirect_requests_are_refused() {
 }
 
 #[test]
+fn the_hosts_under_tls_redirect_to_https_by_default() {
+    for (host, annotations, redirects) in [
+        ("shop.test", "", true),
+        ("shop.example", "", false),
+        ("shop.test", "nginx/ssl-redirect=false", false),
+        ("shop.test", "traefik/router.entrypoints=web", false),
+    ] {
+        let (_, chain) = translate_rule(host, "/", annotations).unwrap().remove(0);
+        let has_redirect = matches!(chain[..], [Middleware::RedirectScheme { .. }]);
+        assert_eq!(has_redirect, redirects, "{host} {annotations}");
+    }
+    let mut without_host = translate_rule("", "/", "").unwrap();
+    without_host.sort_by_key(|(route, _)| route.priority);
+    let [(_, plain), (_, secured)] = &without_host[..] else { panic!("{without_host:?}") };
+    assert!(plain.is_empty() && matches!(secured[..], [Middleware::RedirectScheme { .. }]));
+}
+
+#[test]
 fn annotations_become_route_options() {
     for secure in ["traefik/router.entrypoints=websecure", "traefik/router.tls=true"] {
         let (route, _) = translate(secure).unwrap();
