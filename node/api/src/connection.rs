@@ -70,7 +70,7 @@ impl Connection {
             .header_read_timeout(HEADER_TIMEOUT)
             .max_headers(MAX_HEADERS);
         if let Some(bytes) = max_buffer_bytes {
-            builder.max_buf_size(bytes);
+            builder.max_buf_size(bytes).max_header_size(bytes);
         }
         let mut connection =
             builder.serve_connection(TokioIo::new(stream), service).with_upgrades();

@@ -87,7 +87,7 @@ fn start_replica() -> Forwarder {
             thread::spawn(move || respond(&stream?));
         }
     });
-    forwarder_to(port)
+    forwarder_to(port, shoal_model::spec::routes::Scheme::Http)
 }
 
 #[tokio::test]

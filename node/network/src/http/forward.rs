@@ -26,6 +26,7 @@ use tokio::time::timeout_at;
 use super::access_log::{LogEntry, log_response};
 use super::attempts::{Attempts, ReplicaWatch, same_route};
 use super::body::{ResponseBody, error_response, text};
+use super::head::{MAX_HEAD_BYTES, is_too_large};
 use super::head::{join_cookies, prepare, validate};
 use super::issued::AcmeCertificates;
 use super::maintenance_page;
@@ -127,6 +128,10 @@ impl Forwarder {
     ) -> Response<ResponseBody> {
         let started = Instant::now();
         let (mut head, body) = request.into_parts();
+        if is_too_large(&head) {
+            let text = format!("the request head is larger than {MAX_HEAD_BYTES} bytes");
+            return error_response(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text);
+        }
         if let Some(key_authorization) = self.acme.challenge_response(head.uri.path()) {
             return text(StatusCode::OK, key_authorization);
         }
@@ -207,7 +212,7 @@ impl Forwarder {
         if head.headers.contains_key(header::UPGRADE) {
             edits.tunnel_permit = permits.request.as_mut().map(RequestPermit::share);
         }
-        let body = Upload::new(body, &head.headers, permits.request.as_mut());
+        let body = Upload::new(body, &head.headers, target.route.scheme, permits.request.as_mut());
         let mut response = match self.run_middlewares(routed, &subrequests, head, &mut edits).await
         {
             Err(refused) => refused,
@@ -509,11 +514,12 @@ pub(super) mod tests {
 
     use super::*;
     use crate::http::routing::tests::routed;
+    use shoal_model::spec::routes::Scheme;
 
     /// Returns a forwarder that routes the host `a` to a local port.
-    pub(in crate::http) fn forwarder_to(port: u16) -> Forwarder {
+    pub(in crate::http) fn forwarder_to(port: u16, scheme: Scheme) -> Forwarder {
         let mut route = routed("web", "Host(`a`)", 1, 1);
-        route.route.port = port;
+        (route.route.port, route.route.scheme) = (port, scheme);
         route.backends[0].address = Ipv4Addr::LOCALHOST;
         let config =
             DesiredNetworkConfig { is_synced: true, routes: vec![route], ..Default::default() };

@@ -13,6 +13,17 @@ use hyper::{Method, StatusCode, Version};
 
 use super::origin::Origin;
 
+/// Maximum size of a request head, in bytes.
+pub(super) const MAX_HEAD_BYTES: usize = 64 * 1024;
+
+/// hyper limits only its HTTP/1 buffer, which one read can fill to twice that size.
+pub(super) fn is_too_large(head: &Parts) -> bool {
+    let lines =
+        head.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + ": \r\n".len());
+    let target = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
+    target + lines.sum::<usize>() > MAX_HEAD_BYTES
+}
+
 pub(super) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 const FORWARDED_PORT: HeaderName = HeaderName::from_static("x-forwarded-port");

@@ -74,6 +74,7 @@ use body::empty_body;
 pub use certificates::CertificateError;
 use certificates::CertificateStore;
 use forward::{Forwarder, Permits};
+use head::MAX_HEAD_BYTES;
 use ipv6::Ipv6Listener;
 pub use issued::AcmeCertificates;
 use open_requests::MAX_STREAM_BUFFER_BYTES;
@@ -89,8 +90,6 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 /// Idle time before TCP keepalive probes are sent to a client.
 const KEEPALIVE_TIME: Duration = Duration::from_secs(60);
-/// Maximum size of a request head, in bytes.
-const MAX_HEAD_BYTES: usize = 64 * 1024;
 /// Bounds on the concurrent streams of an HTTP/2 connection. Clients assume the lower one until they are told (RFC 9113, section 6.5.2).
 const MIN_STREAMS: u64 = 100;
 const MAX_STREAMS: u64 = 200;

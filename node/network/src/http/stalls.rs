@@ -18,6 +18,7 @@ use bytes::{Buf, Bytes};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::header::{self, HeaderMap};
 use hyper::rt::Executor;
+use shoal_model::spec::routes::Scheme;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 use super::body::{BodyError, ResponseBody};
@@ -66,9 +67,12 @@ impl Upload {
     pub(super) fn new(
         body: Incoming,
         headers: &HeaderMap,
+        scheme: Scheme,
         permit: Option<&mut RequestPermit>,
     ) -> Self {
-        let is_streaming_call = body.size_hint().exact().is_none()
+        // The client chooses its headers, so they count only on a route whose replicas can take such calls.
+        let is_streaming_call = scheme == Scheme::H2c
+            && body.size_hint().exact().is_none()
             && headers.get(header::CONTENT_TYPE).is_some_and(|kind| {
                 STREAMING_CALLS.iter().any(|prefix| kind.as_bytes().starts_with(prefix))
             });

@@ -32,8 +32,12 @@ struct Proxy {
 
 impl Proxy {
     async fn start() -> Self {
+        Self::with_scheme(Scheme::Http).await
+    }
+
+    async fn with_scheme(scheme: Scheme) -> Self {
         let replicas = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let forwarder = Arc::new(forwarder_to(replicas.local_addr().unwrap().port()));
+        let forwarder = Arc::new(forwarder_to(replicas.local_addr().unwrap().port(), scheme));
         Self { forwarder, replicas }
     }
 
@@ -147,13 +151,9 @@ async fn a_reader_may_be_slow_but_is_dropped_when_it_stalls() {
 
 #[tokio::test]
 async fn clients_that_wait_for_the_server_stay() {
-    let call = "POST / HTTP/1.1\r\nhost: a\r\ncontent-type: application/grpc\r\ntransfer-encoding: chunked\r\n\r\n";
-    for (request, early, late) in [
-        (GET, "", CHUNKED),
-        (GET, CHUNKED, "1\r\nx\r\n"),
-        (GET, SWITCHING, "x"),
-        (call, "", CHUNKED),
-    ] {
+    for (request, early, late) in
+        [(GET, "", CHUNKED), (GET, CHUNKED, "1\r\nx\r\n"), (GET, SWITCHING, "x")]
+    {
         let proxy = Proxy::start().await;
         let (mut client, mut replica) = proxy.open(request, early).await;
         if !early.is_empty() {
@@ -165,6 +165,42 @@ async fn clients_that_wait_for_the_server_stay() {
         let mut received = vec![0; late.len().min("HTTP/1.1 200".len())];
         client.read_exact(&mut received).await.unwrap();
         assert!(late.as_bytes().starts_with(&received), "{request}{early}{received:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_silent_grpc_call_stays_only_on_an_h2c_route() {
+    let call = "POST / HTTP/1.1\r\nhost: a\r\ncontent-type: application/grpc\r\ntransfer-encoding: chunked\r\n\r\n";
+    let proxy = Proxy::start().await;
+    let _sockets = proxy.open(call, "").await;
+    pass(2 * STALL_TIMEOUT).await;
+    assert_eq!(proxy.open_requests(), 0);
+
+    let proxy = Proxy::with_scheme(Scheme::H2c).await;
+    let mut client = proxy.connect().await;
+    client.write_all(call.as_bytes()).await.unwrap();
+    let (replica, _) = proxy.replicas.accept().await.unwrap();
+    let (sender, mut calls) = tokio::sync::mpsc::unbounded_channel();
+    let hold = hyper::service::service_fn(move |request| {
+        sender.send(request).unwrap();
+        std::future::pending::<Result<Response<Empty<Bytes>>, Stalled>>()
+    });
+    let server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
+    tokio::spawn(server.serve_connection(TokioIo::new(replica), hold));
+    let _call = calls.recv().await.unwrap();
+    pass(2 * STALL_TIMEOUT).await;
+    assert_eq!(proxy.open_requests(), 1);
+}
+
+#[tokio::test]
+async fn a_head_just_above_the_limit_gets_431() {
+    for (bytes, status) in [(60_000, "404"), (66_000, "431"), (100_000, "431")] {
+        let mut client = Proxy::start().await.connect().await;
+        let request = format!("GET / HTTP/1.1\r\nhost: b\r\nx: {}\r\n\r\n", "x".repeat(bytes));
+        // The proxy may close the connection before it has read everything.
+        let _ = client.write_all(request.as_bytes()).await;
+        let head = read_head(&mut client).await;
+        assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{bytes}: {head}");
     }
 }
 
