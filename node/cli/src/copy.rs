@@ -5,7 +5,7 @@
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, Seek};
-use std::path::Path;
+use std::path::{Component, Path, PathBuf};
 
 use bytes::Bytes;
 use clap::Args;
@@ -47,7 +47,36 @@ fn split_replica(argument: &str) -> Option<(&str, &str)> {
 
 /// The name of the source within a destination directory. `None` if it stands for its content.
 fn name_of(source: &str) -> Option<&OsStr> {
-    if source.ends_with("/.") { None } else { Path::new(source).file_name() }
+    let is_content = source.trim_end_matches('/').ends_with("/.");
+    if is_content { None } else { Path::new(source).file_name() }
+}
+
+fn ends_in_parent(source: &str) -> bool {
+    source.trim_end_matches('/').rsplit('/').next() == Some("..")
+}
+
+/// Gives a local source that ends in `..` the name of the directory that it stands for.
+fn resolve_local(source: &str) -> io::Result<String> {
+    if !ends_in_parent(source) {
+        return Ok(source.to_owned());
+    }
+    let resolved = fs::canonicalize(source)?.into_os_string().into_string();
+    resolved.map_err(|_| io::Error::other("its full path is not valid UTF-8"))
+}
+
+/// Like [`resolve_local`] for a path in a replica, from which the engine removes `..` without following links.
+fn resolve_remote(source: &str) -> String {
+    if !ends_in_parent(source) {
+        return source.to_owned();
+    }
+    let mut resolved = PathBuf::from("/");
+    for component in Path::new(source).components() {
+        match component {
+            Component::ParentDir => _ = resolved.pop(),
+            other => resolved.push(other),
+        }
+    }
+    resolved.to_string_lossy().into_owned()
 }
 
 pub(crate) async fn run(target: &Target, flags: &CopyFlags) -> Outcome {
@@ -74,6 +103,7 @@ async fn upload(client: &Client, url: &str, source: &str, destination: &str) -> 
     let unreadable = |error: io::Error| {
         Failure::failed(format!("cannot read {source}: {error}. Nothing was copied"))
     };
+    let source = &resolve_local(source).map_err(unreadable)?;
     let is_directory = fs::metadata(source).map_err(unreadable)?.is_dir();
     // The suffix makes the engine follow a link, and refuse a file.
     let probe = format!("{url}{}", url_encode(&format!("{destination}/.")));
@@ -139,6 +169,7 @@ async fn download(client: &Client, url: &str, source: &str, destination: &str) -
     let is_into_directory = path.is_dir();
     let directory = if is_into_directory { &path } else { path.parent().unwrap_or(&path) };
     let mut archive = tokio::fs::File::from(tempfile::tempfile_in(directory).map_err(unwritable)?);
+    let source = &resolve_remote(source);
     let url = format!("{url}{}", url_encode(source));
     let mut body = client.transfer(Method::GET, &url, Empty::<Bytes>::new()).await?.into_body();
     let broken =
@@ -212,6 +243,20 @@ mod tests {
             .map(|name| fs::read_to_string(path(name)).unwrap());
         assert_eq!(texts, ["new", "new", "old", "mine"]);
         assert_eq!(fs::read_dir(root.path()).unwrap().count(), 3);
+    }
+
+    #[test]
+    fn a_source_that_ends_in_two_dots_has_the_name_of_that_directory() {
+        let root = tempfile::tempdir().unwrap();
+        fs::create_dir_all(root.path().join("site/css")).unwrap();
+        for (end, name) in
+            [("css/..", Some("site")), ("css/../", Some("site")), ("css/../.", None), ("./", None)]
+        {
+            let local = resolve_local(&format!("{}/site/{end}", root.path().display())).unwrap();
+            let remote = resolve_remote(&format!("srv/site/{end}"));
+            assert_eq!([name_of(&local), name_of(&remote)], [name.map(OsStr::new); 2], "{end}");
+        }
+        assert_eq!(resolve_remote("/srv/../.."), "/");
     }
 
     #[test]

@@ -64,6 +64,9 @@ fn a_published_file_deploys_as_it_is_and_its_files_can_be_copied_from_any_host()
             cat out/in/link out/copy/sub/a out/sub/a out/sub/sub/a out/b out/c out/in/b | grep -c text";
         run(host, copies, 0, "7")?;
         run(host, "shoal exec queue stat -c owner=%u /data", 0, "owner=1000")?;
+        let parents = "mkdir up; shoal cp queue:/data/in/sub/.. up/down && shoal cp in/sub/.. queue:/data/sub &&
+            shoal cp queue:/data/sub/in/sub/.. up && cat up/down/sub/a up/in/sub/a | grep -c text; rm -r up";
+        run(host, parents, 0, "2")?;
         run(host, "shoal cp queue:/data/b -", 2, "neither a file nor")?;
         run(host, "shoal cp queue:/data/none out", 1, "none")?;
         run(host, "shoal cp app.conf queue:/data/none/", 1, "no directory")?;
