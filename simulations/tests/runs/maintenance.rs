@@ -202,6 +202,26 @@ fn a_drain_is_pending_until_the_host_is_safe_to_reboot() {
 }
 
 #[test]
+fn a_drain_does_not_cite_an_earlier_failure() {
+    let mut run = cluster(3, real(), database());
+    let host = writer(&run);
+    let containers = run.world.hosts[host.i()].engine.containers();
+    for id in containers.map(|container| container.id.clone()).collect::<Vec<_>>() {
+        run.world.with_engine(host, |engine, chance, out| engine.kill(&id, chance, out));
+    }
+    run.pass(Span::secs(60));
+    let (host, began) = (writer(&run), run.world.now);
+    let id = run.world.hosts[host.i()].id;
+    let pending = |run: &Run| run.core(host).pending(Maintenance::Drain(id)).join("\n");
+    run.operators.availability(&mut run.world, host, id, "drain");
+    while !pending(&run).is_empty() {
+        let is_late = run.world.now.since(began) > Span::secs(120);
+        assert!(!is_late && !pending(&run).contains("failed"), "{}", pending(&run));
+        run.pass(Span::ms(1));
+    }
+}
+
+#[test]
 fn reinstalled_host_replaces_its_old_entry_unless_it_was_a_last_writer() {
     let members = |run: &Run| run.core(h(0)).members().len();
     for (replicas, expected) in [(1, 3), (0, 4)] {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use membership::id::NodeId;
 use membership::member::MemberState;
+use membership::time::Wall;
 use shoal_model::io::answers::Availability;
 use shoal_model::io::command::Maintenance;
 use shoal_model::reason::{Reason, Remark};
@@ -139,17 +140,27 @@ fn describe_missing_successors(
         })
     };
     let describe = |slot_id| {
-        let cause = describe_last_failure(view, tasks, slot_id).unwrap_or_default();
+        let cause = describe_last_failure(view, tasks, slot_id, host).unwrap_or_default();
         format!("{} is not running on another host yet{cause}", task_name(view, slot_id))
     };
     let slot_ids = slots.into_iter().map(|slot| SlotId { service: service.id, slot });
     slot_ids.filter(is_missing).map(describe).collect()
 }
 
-/// A clause with the error of the slot's latest ended task, if it has one.
-fn describe_last_failure(view: &View, tasks: &Tasks, slot_id: SlotId) -> Option<String> {
+/// A clause with the error of the slot's latest ended task, if it has one and has ended during the drain of `host`. An
+/// earlier failure does not explain why the slot has not moved.
+fn describe_last_failure(
+    view: &View,
+    tasks: &Tasks,
+    slot_id: SlotId,
+    host: NodeId,
+) -> Option<String> {
+    let drained_at = Wall(view.members().get(host)?.settings.stamp.ms);
     let ended = tasks.ended(view, slot_id.service).filter(|(_, task)| task.slot == slot_id.slot);
     let (_, task) = ended.max_by_key(|(_, task)| task.since)?;
+    if task.since < drained_at {
+        return None;
+    }
     Some(format!("; its last attempt failed: {}", task.error.as_ref()?))
 }
 
@@ -185,7 +196,7 @@ fn describe_pending_task(
     Some(match spec.and_then(|spec| why_unmovable(view, slot_id, spec, host)) {
         Some(reason) => format!("{task} cannot move: {reason}"),
         None => {
-            let cause = describe_last_failure(view, tasks, slot_id).unwrap_or_default();
+            let cause = describe_last_failure(view, tasks, slot_id, host).unwrap_or_default();
             format!("{task} is still on {}{cause}", view.node_name(host))
         }
     })
