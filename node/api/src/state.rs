@@ -14,6 +14,7 @@ use membership::record::Digest;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use shoal_core::query::documents::DocumentInfo;
+use shoal_kubernetes::body::{MAX_VALUES, count_values};
 use shoal_kubernetes::rbac::Policy;
 use shoal_model::access::role::Role;
 use shoal_model::access::{Access, AccessChange};
@@ -203,9 +204,19 @@ impl Api {
     }
 }
 
-/// Reads a request body within the size and time limits.
+/// Reads a request body within the limits of size, time and the number of JSON values.
 pub(crate) async fn read_body(body: Body) -> Result<Bytes, ApiError> {
-    read_up_to(body, MAX_BODY_BYTES).await
+    let bytes = read_up_to(body, MAX_BODY_BYTES).await?;
+    check_value_count(&bytes)?;
+    Ok(bytes)
+}
+
+pub(crate) fn check_value_count(json: &[u8]) -> Result<(), ApiError> {
+    if count_values(json) > MAX_VALUES {
+        let text = format!("the request body has more than {MAX_VALUES} JSON values");
+        return Err(ApiError::new(axum::http::StatusCode::PAYLOAD_TOO_LARGE, text));
+    }
+    Ok(())
 }
 
 pub(crate) async fn read_up_to(body: Body, limit: usize) -> Result<Bytes, ApiError> {

@@ -3,10 +3,14 @@
 use std::collections::BTreeSet;
 
 use serde_json::{Value, json};
+use shoal_model::spec::process_limits;
 use shoal_model::spec::schema::STACK_LABEL;
 
 use crate::json::{entries, items, remove_nulls, scalar, text};
 use crate::{Environment, Stack, defaults, directories, keys, workers};
+
+/// The specs of a stack are planned in one request, which has this limit.
+const MAX_STACK_BYTES: usize = 4 * 1024 * 1024;
 
 pub(crate) struct Translator<'a> {
     pub(crate) project: &'a Value,
@@ -53,7 +57,29 @@ pub fn translate_partially(project: &Value, environment: &dyn Environment) -> (S
         defaults::apply(&project["services"][&service.key], service);
     }
     workers::mark(project, &mut stack);
+    refusals.extend(check_sizes(&stack));
     (stack, refusals)
+}
+
+/// Returns a refusal for each service that is too large, or else for a stack that is.
+fn check_sizes(stack: &Stack) -> Vec<String> {
+    let (mut refusals, mut sizes) = (Vec::new(), Vec::new());
+    for service in &stack.services {
+        if let Err(reason) = process_limits::check(service.fields().container()) {
+            refusals.push(format!("services.{}: {reason}", service.key));
+        }
+        sizes.push((service.spec.to_string().len(), &service.key));
+    }
+    let total: usize = sizes.iter().map(|(bytes, _)| bytes).sum();
+    if let Some((bytes, key)) = sizes.iter().max()
+        && refusals.is_empty()
+        && total > MAX_STACK_BYTES
+    {
+        refusals.push(format!(
+            "services: with their variables they have {total} bytes, and a stack may have {MAX_STACK_BYTES}. The largest is {key}, with {bytes}. Move large values into secrets or configs"
+        ));
+    }
+    refusals
 }
 
 impl Translator<'_> {

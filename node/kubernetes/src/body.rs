@@ -12,7 +12,7 @@ use crate::schema::{self, Field, Form, Scalar, Shape, Type};
 /// Kubernetes' own limit.
 pub const MAX_BYTES: usize = 3 * 1024 * 1024;
 /// Bounds the memory for a body of many small values.
-const MAX_VALUES: usize = 200_000;
+pub const MAX_VALUES: usize = 200_000;
 const MAGIC: &[u8] = b"k8s\0";
 
 /// An empty body is null.
@@ -49,7 +49,8 @@ pub fn decode(content_type: &str, bytes: &[u8]) -> Result<Value, Failure> {
     })
 }
 
-fn count_values(json: &[u8]) -> usize {
+/// Counts the values of a JSON text without parsing it, which takes hundreds of bytes for each.
+pub fn count_values(json: &[u8]) -> usize {
     let mut count = 0;
     let mut is_quoted = false;
     let mut bytes = json.iter();

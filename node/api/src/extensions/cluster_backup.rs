@@ -17,7 +17,7 @@ use shoal_system::clock::wall_now;
 use crate::error::ApiError;
 use crate::extensions::backup_targets::older_members;
 use crate::extensions::what_if::run_blocking;
-use crate::state::Api;
+use crate::state::{Api, check_value_count};
 
 pub(crate) async fn create(api: Api) -> Result<Vec<u8>, ApiError> {
     let state = own_state(&api).await?;
@@ -58,8 +58,9 @@ pub(crate) async fn add_holds(body: Body) -> Result<Vec<u8>, ApiError> {
 
 fn encode_with_holds(request: &[u8]) -> Result<Vec<u8>, ApiError> {
     let mut parts = request.splitn(2, |byte| *byte == b'\n');
-    let plan: RestorePlan =
-        serde_json::from_slice(parts.next().unwrap_or_default()).map_err(unreadable)?;
+    let line = parts.next().unwrap_or_default();
+    check_value_count(line)?;
+    let plan: RestorePlan = serde_json::from_slice(line).map_err(unreadable)?;
     let mut state = ClusterState::decode(parts.next().unwrap_or_default()).map_err(unreadable)?;
     hold_for_restore(&mut state.records, &plan, wall_now())?;
     state.encode().map_err(|error| ApiError::bad_request(error.to_string()))

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use shoal_engine::http::send_over;
 use shoal_model::io::answers::MemberInfo;
 
-use crate::state::{Api, read_body};
+use crate::state::{Api, MAX_BODY_BYTES, read_up_to};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 /// For a request that a member answers by asking its engine, which may be slow. It is shorter than a client's own timeout.
@@ -35,7 +35,7 @@ pub(super) async fn get_within<T: DeserializeOwned>(
         let request = Request::get(path).header("Host", "shoal").body(Body::empty()).ok()?;
         let response = send_over(session, request).await.ok()?;
         let body = response.status().is_success().then(|| Body::new(response.into_body()))?;
-        serde_json::from_slice(&read_body(body).await.ok()?).ok()
+        serde_json::from_slice(&read_up_to(body, MAX_BODY_BYTES).await.ok()?).ok()
     };
     tokio::time::timeout(limit, exchange).await.ok()?
 }

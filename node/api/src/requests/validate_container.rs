@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use shoal_model::spec::process_limits;
 use shoal_model::spec::schema::{ContainerSpec, HealthCheck, Mount};
 use shoal_runtime::spec::{Hardware, PROPAGATIONS};
 
@@ -13,6 +14,8 @@ const MIN_HEALTH_NANOS: i64 = 1_000_000;
 pub(crate) fn validate(container: &ContainerSpec) -> Result<(), ApiError> {
     image(&container.image)?;
     mounts(&container.mounts)?;
+    process_limits::check(container)
+        .map_err(|reason| ApiError::bad_request(format!("ContainerSpec: {reason}")))?;
     let privileges = &container.privileges;
     one_of("seccomp mode", &privileges.seccomp.mode, &["default", "unconfined", "custom"])?;
     one_of("AppArmor mode", &privileges.app_armor.mode, &["default", "disabled"])?;

@@ -87,6 +87,28 @@ async fn oversized_content_length_is_rejected_early() {
     still_serves(&server).await;
 }
 
+#[tokio::test]
+async fn a_body_of_very_many_values_is_rejected_on_every_route() {
+    let server = Server::start().await;
+    let body = serde_json::json!({"Name": "x", "x": vec![[0]; 110_000]});
+    for path in [
+        "/services/create",
+        "/secrets/create",
+        "/networks/create",
+        "/volumes/create",
+        "/containers/create",
+        "/swarm/init",
+        "/shoal/v1/users",
+        "/shoal/v1/restore/holds",
+    ] {
+        let response = server.post(path, &body).await;
+        assert_eq!(response.status, 413, "{path}: {response:?}");
+    }
+    // Commas in strings are not values.
+    let labels = serde_json::json!({"Name": "x", "Labels": {"a": ",".repeat(300_000)}});
+    assert_ne!(server.post("/secrets/create", &labels).await.status, 413);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_concurrent_requests_succeed() {
     let server = Server::start().await;

@@ -14,7 +14,7 @@ use super::builder::Builder;
 use super::buildx::{self, parse_version};
 use super::git::Checkout;
 use super::nested_settings::find_nested_settings;
-use super::{ProjectFlags, Target};
+use super::{ProjectFlags, Target, compose_limits, project_size};
 use crate::exit::{Failure, Outcome};
 use crate::output::note;
 
@@ -104,6 +104,8 @@ impl<'a> Compose<'a> {
 
     /// Unset variables are no error here, so that the translation can report them with all other obstacles.
     pub(super) fn load(&self) -> Result<Value, Failure> {
+        self.check_size()
+            .map_err(|reason| Failure::failed(format!("the project is too large: {reason}")))?;
         let (mut model, unset) = resolve_model(|| self.command())?;
         self.unset_variables.get_or_init(|| unset);
         // Only the YAML output has nested extensions.
@@ -117,6 +119,24 @@ impl<'a> Compose<'a> {
             }
         }
         Ok(model)
+    }
+
+    fn check_size(&self) -> Result<(), String> {
+        let resolve = |file: &PathBuf| self.working_directory.join(file);
+        let mut env_files = Vec::from_iter(self.flags.env_file.iter().map(resolve));
+        if env_files.is_empty() {
+            env_files.push(self.directory.join(".env"));
+        }
+        env_files.iter().try_for_each(|file| project_size::check_env_file(file))?;
+        let mut files = Vec::from_iter(self.flags.file.iter().map(resolve));
+        if files.is_empty() && std::env::var_os("COMPOSE_FILE").is_none() {
+            let mut candidates = DEFAULT_FILES.iter().map(|name| self.directory.join(name));
+            if let Some(main) = candidates.find(|file| file.exists()) {
+                files.extend(["override.yaml", "override.yml"].map(|end| main.with_extension(end)));
+                files.push(main);
+            }
+        }
+        project_size::check_compose_files(&files, &self.directory)
     }
 
     /// The variables that the loaded project uses although they are not set.
@@ -370,12 +390,15 @@ fn cannot_run(error: &io::Error) -> Failure {
 
 /// Returns the standard output and the standard error.
 fn run(command: &mut Command) -> Result<(String, String), Failure> {
-    let output = command.output().map_err(|error| cannot_run(&error))?;
+    let started = std::time::Instant::now();
+    let output = compose_limits::run_limited(command).map_err(|error| cannot_run(&error))?;
     crate::interrupt::check()?;
     let [out, errors] =
         [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned());
     if !output.status.success() {
-        return Err(Failure::failed(format!("Compose cannot load the project: {}", errors.trim())));
+        let reason =
+            compose_limits::describe_exceeded(&output, started.elapsed()).unwrap_or(errors);
+        return Err(Failure::failed(format!("Compose cannot load the project: {}", reason.trim())));
     }
     Ok((out, errors))
 }
@@ -383,6 +406,12 @@ fn run(command: &mut Command) -> Result<(String, String), Failure> {
 fn parse(output: &str) -> Result<Value, Failure> {
     // The output is a Compose file again, so every dollar sign in it is doubled.
     serde_json::from_str(&output.replace("$$", "$")).map_err(|error| {
+        // This error has no kind of its own.
+        if error.to_string().starts_with("recursion limit") {
+            return Failure::failed(
+                "the project is nested too deeply: with its anchors expanded, it may have 127 levels",
+            );
+        }
         Failure::failed(format!("cannot read Compose's output as JSON: {error}. Upgrade Compose"))
     })
 }
@@ -405,6 +434,13 @@ mod tests {
             command
         };
         assert_eq!(resolve_model(compose).ok().unwrap().1, ["USED"]);
+    }
+
+    #[test]
+    fn deep_nesting_is_not_blamed_on_compose() {
+        let nested = |levels| parse(&("[".repeat(levels) + &"]".repeat(levels)));
+        assert!(nested(127).is_ok());
+        assert!(nested(128).unwrap_err().message.contains("nested too deeply"));
     }
 
     #[test]

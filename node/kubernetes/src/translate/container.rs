@@ -1,9 +1,9 @@
 //! One container of a pod: its process, its limits, its privileges and its variables.
 
 use serde_json::{Value, json};
-use shoal_model::spec::composition;
 use shoal_model::spec::lifecycle::{Reference, Source, TaskField, Variable};
 use shoal_model::spec::pod::{PodContainer, Role};
+use shoal_model::spec::{composition, process_limits};
 
 use super::each;
 use super::pod::Pod;
@@ -206,6 +206,10 @@ impl<'a> Container<'a> {
                 findings.invalid(&format!("{path}.name"), name, reason);
             } else if variable.value_from.is_some() && !variable.value.is_empty() {
                 findings.refuse(&source_path, "may not be specified when `value` is not empty");
+            }
+            let bytes = name.len() + "=".len() + variable.value.len();
+            if let Err(reason) = process_limits::check_length("the variable", bytes) {
+                findings.refuse(&format!("{path}.value"), &reason);
             }
             let source = match &variable.value_from {
                 Some(from) => source(pod, &source_path, from, &self.spec.resources, findings),

@@ -11,13 +11,12 @@ use serde_json::Value;
 
 use super::lifecycle::{Reference, Source, TaskField, Variable};
 use super::{SpecError, invalid};
+use crate::spec::process_limits::MAX_STRING_BYTES;
 
 /// The name of the field in a `TaskTemplate`.
 pub const FIELD: &str = "Composition";
 /// The directory in a container for the volumes that it must have, but that its processes do not use under that path.
 pub const HIDDEN: &str = "/.shoal";
-/// Linux refuses a longer argument or variable.
-const MAX_VALUE_BYTES: usize = 128 * 1024;
 /// Linux's usual limit on all arguments and variables together.
 const MAX_ENVIRONMENT_BYTES: usize = 2 * 1024 * 1024;
 
@@ -227,7 +226,9 @@ impl Environment {
 
     fn set(&mut self, name: String, value: Vec<u8>) -> Result<(), String> {
         self.bytes += name.len() + value.len();
-        if value.len() > MAX_VALUE_BYTES || self.bytes > MAX_ENVIRONMENT_BYTES {
+        if name.len() + "=".len() + value.len() > MAX_STRING_BYTES
+            || self.bytes > MAX_ENVIRONMENT_BYTES
+        {
             return Err(format!(
                 "variable {} exceeds the kernel's size limit",
                 name.escape_debug()
@@ -258,7 +259,7 @@ impl Environment {
     pub fn expand(&self, text: &str) -> Result<String, String> {
         let mut out = String::new();
         let mut rest = text;
-        while out.len() + rest.len() <= MAX_VALUE_BYTES {
+        while out.len() + rest.len() <= MAX_STRING_BYTES {
             let Some((before, after)) = rest.split_once('$') else { return Ok(out + rest) };
             out.push_str(before);
             let reference = after.strip_prefix('(').and_then(|inner| inner.split_once(')'));
@@ -276,7 +277,7 @@ impl Environment {
                 }
             };
         }
-        Err(format!("a variable or an argument is longer than {MAX_VALUE_BYTES} bytes"))
+        Err(format!("a variable or an argument is longer than {MAX_STRING_BYTES} bytes"))
     }
 }
 

@@ -32,6 +32,7 @@ mod partition;
 pub mod pod;
 pub mod pool;
 pub mod private_ports;
+pub mod process_limits;
 pub mod proxy_protocol;
 pub mod public_ports;
 pub mod reader;
