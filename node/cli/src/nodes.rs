@@ -1,7 +1,6 @@
 //! `shoal node`: lists members and changes their settings.
 
 use std::cell::Cell;
-use std::io::{self, IsTerminal};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -126,7 +125,7 @@ pub(crate) struct RemoveFlags {
     /// Remove a node even if members behind NAT need it to reach the others
     #[arg(long)]
     allow_partition: bool,
-    /// Do not ask if the nodes have the only or the newest data of a volume. Without a terminal, --force implies this
+    /// Do not ask if the nodes have the only or the newest data of a volume
     #[arg(short, long)]
     yes: bool,
     /// Names, ids or id prefixes
@@ -270,9 +269,7 @@ async fn confirm_losses(client: &Client, nodes: &[String]) -> Outcome {
 
 async fn remove(client: &Client, flags: &RemoveFlags) -> Outcome {
     let RemoveFlags { force, revoke, allow_partition, yes, ref nodes } = *flags;
-    // A script that revokes a compromised host must not be stopped by a question.
-    let is_confirmed = yes || force && !io::stdin().is_terminal();
-    if !is_confirmed {
+    if !yes {
         confirm_losses(client, nodes).await?;
     }
     let rotated = Cell::new(false);

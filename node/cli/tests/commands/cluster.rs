@@ -50,6 +50,7 @@ async fn removing_the_host_of_a_local_volume_needs_a_confirmation() {
     for part in ["volume rows is not replicated", "nothing was removed: add --yes"] {
         assert!(refused.err.contains(part), "{refused:?}");
     }
+    assert_eq!(server.run(&words("node rm --force gamma")).await.code, 1);
     assert!(server.ok(&words("node ls")).await.contains("gamma"));
     let removed = server.run(&words("node rm --yes gamma")).await;
     assert!(removed.code == 0 && removed.err.contains("given that data up"), "{removed:?}");

@@ -157,7 +157,7 @@ async fn a_drain_that_times_out_in_the_queue_names_the_way_out() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_partly_failed_removal_still_says_that_the_token_was_rotated() {
     let server = Server::start().await;
-    let removed = server.run(&words("node rm --force beta typo")).await;
+    let removed = server.run(&words("node rm --force --yes beta typo")).await;
     assert!(removed.code == 1 && removed.err.contains("token was rotated"), "{removed:?}");
 }
 
