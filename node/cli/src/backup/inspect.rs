@@ -9,6 +9,7 @@ use serde_json::json;
 use shoal_archive::digest::DigestWriter;
 use shoal_backups::{Manifest, Repository, StreamKind};
 use shoal_model::collections::IndirectSort;
+use shoal_model::io::backups::SeriesState;
 use shoal_model::rfc3339;
 use shoal_model::spec::backup::is_directory;
 use shoal_model::units::format_size;
@@ -140,9 +141,14 @@ pub(super) async fn verify(client: &Client, flags: &VerifyFlags) -> Outcome {
 
 /// Fails for the data of which the target has no backup although one is due, because intact backups would suggest that all is well.
 fn check_complete(series: &[BackupSeries]) -> Outcome {
-    let lacking = series.iter().filter(|one| one.last.is_none()).filter_map(|one| {
-        Some(escape::line(&format!("{}: {}", one.series, one.problem.as_ref()?)))
-    });
+    // Pinned data gains sources under the same name, so the earlier backups of a failing series may lack some.
+    let has_failed = |one: &BackupSeries| {
+        one.series.starts_with("pinned/") && one.state == SeriesState::Failed.name()
+    };
+    let lacking =
+        series.iter().filter(|one| one.last.is_none() || has_failed(one)).filter_map(|one| {
+            Some(escape::line(&format!("{}: {}", one.series, one.problem.as_ref()?)))
+        });
     match Vec::from_iter(lacking).join("\n- ") {
         lines if lines.is_empty() => Ok(()),
         lines => Err(Failure::failed(format!("the backups are incomplete:\n- {lines}"))),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use shoal_model::io::backups::MISSING_SERIES_PREFIX;
 use shoal_wire::v1::{AddressInfo, Member, StandbyCopy, Status, Volume};
 
 /// Identifies a problem while its description changes.
@@ -85,6 +86,8 @@ pub(super) fn problems(status: &Status, volumes: &[Volume]) -> Problems {
             "service-down" | "service-degraded" | "frozen" => Subject::Workload { name, kind },
             // See the members above.
             "host" => continue,
+            // An older node does not report the data that backups lack, and no restart causes that.
+            "backup" if outage.text.contains(MISSING_SERIES_PREFIX) => continue,
             _ => Subject::Outage { name, kind },
         };
         problems.insert(subject, outage.text.clone());

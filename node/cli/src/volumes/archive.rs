@@ -13,11 +13,13 @@ use http_body_util::{BodyStream, Empty, StreamBody};
 use hyper::Method;
 use hyper::body::Frame;
 use hyper::header::HeaderValue;
+use membership::feature::Feature;
 use shoal_archive::digest::preamble;
 use shoal_archive::header::BLOCK;
 use shoal_archive::reader::RECORD;
 use shoal_model::spec::volumes::is_partial_copy;
 use shoal_model::units::format_size;
+use shoal_wire::v1::Member;
 use tempfile::TempPath;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::mpsc;
@@ -241,7 +243,13 @@ async fn send(
     let imported = result.map_err(|error| {
         read_error.map_or_else(|_| restore_failure(error), |cause| unreadable(name, volume, &cause))
     })?;
-    if let Some(zeros) = tail.try_recv().ok().and_then(|tail| tail.doubtful_zeros()) {
+    let tail: Tail = tail.try_recv().unwrap_or_default();
+    if tail.has_digest && ignores_digests(client, &imported.host).await {
+        note(format!(
+            "warning: {} runs an older shoal, which has not checked the archive's digest. Upgrade it, and import the archive again",
+            imported.host
+        ));
+    } else if let Some(zeros) = tail.doubtful_zeros() {
         note(format!(
             "warning: {name} has no digest, and its last file ends with about {} of zeros. Check that file, because damage can look the same",
             format_size(zeros)
@@ -249,6 +257,14 @@ async fn send(
     }
     imported.notes.iter().for_each(note);
     print_line(format!("imported {volume} on {}: {}", imported.host, format_size(progress.bytes())))
+}
+
+/// The import has succeeded even if the members cannot be listed.
+async fn ignores_digests(client: &Client, host: &str) -> bool {
+    let members: Vec<Member> = client.get_as("/shoal/v1/members").await.unwrap_or_default();
+    let own = members.iter().filter(|member| member.name == host);
+    let version = own.filter_map(|member| member.protocol_version).max();
+    version.is_some_and(|version| version < Feature::SafeDefaults.since())
 }
 
 fn describe_import(volume: &str) -> Operation {

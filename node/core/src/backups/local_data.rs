@@ -15,7 +15,7 @@ use shoal_model::spec::written_data::{self, Storage, WrittenData};
 
 use crate::desired::services::Service;
 use crate::desired::volumes;
-use crate::view::{View, to_placement};
+use crate::view::View;
 
 /// Data on one host that is backed up together.
 #[derive(Debug)]
@@ -67,6 +67,26 @@ impl<'v> PinnedSet<'v> {
         })
     }
 
+    /// The volumes that may not have been created yet: those of jobs, and those of a service without replicas, which must not fail
+    /// the backup of a running one. If all are stopped, a missing volume more likely means that their pin has changed.
+    fn find_optional(&self, written: &[(&Service, WrittenData)]) -> BTreeSet<String> {
+        let is_running = |service: &Service| {
+            service.job.is_none() && service.active().is_some_and(|spec| spec.replicas > 0)
+        };
+        let any_runs = self.users.iter().any(|(user, _)| is_running(user));
+        let mut optional = self.data.sources.clone();
+        optional.retain(|source| !is_directory(source));
+        for (user, policy) in self.users.iter().filter(|(user, _)| user.job.is_none()) {
+            optional.retain(|source| policy.pinned_sources().all(|listed| listed != source));
+            if is_running(user) || !any_runs {
+                for (_, data) in written.iter().filter(|(writer, _)| writer.id == user.id) {
+                    optional.remove(&data.source);
+                }
+            }
+        }
+        optional
+    }
+
     /// Whether a label asks for it. Its series then keeps its name.
     fn is_labelled(&self) -> bool {
         let mut labelled = self.users.iter().flat_map(|(_, policy)| policy.pinned_sources());
@@ -87,21 +107,16 @@ impl<'v> LocalData<'v> {
             let labelled = policy.pinned.iter().cloned();
             local.sets.extend(labelled.map(|data| PinnedSet::new(service, policy, data)));
         }
-        let (mut written, mut of_services) = (Vec::new(), BTreeSet::new());
+        let mut written = Vec::new();
         for (service, policy) in by_age {
             let own = list_unreplicated(view, service, policy);
-            if service.job.is_none() {
-                of_services.extend(own.iter().map(|data| data.source.clone()));
-                of_services.extend(policy.pinned_sources().cloned());
-            }
             if find_obstacle(view, service).is_none() {
                 local.add_defaults(service, policy, &own);
             }
             written.extend(own.into_iter().map(|data| (*service, data)));
         }
         for set in &mut local.sets {
-            let of_jobs = set.data.sources.difference(&of_services);
-            set.data.optional = of_jobs.filter(|source| !is_directory(source)).cloned().collect();
+            set.data.optional = set.find_optional(&written);
         }
         for (service, data) in written {
             // A volume that has a writer is backed up with its group.
@@ -185,8 +200,8 @@ impl<'v> LocalData<'v> {
             (Storage::Unsupported, ..) => {
                 "shoal cannot read its storage. Use your own tools".into()
             }
-            (_, Some(Obstacle::OlderHost), _) => {
-                "its host runs an older shoal. Upgrade that".into()
+            (_, Some(Obstacle::OlderMember), _) => {
+                "a member runs an older shoal. Finish the upgrade".into()
             }
             (_, Some(Obstacle::Restricted), _) => {
                 "restricted hosts take no backups. Use your own tools".into()
@@ -205,7 +220,7 @@ impl<'v> LocalData<'v> {
             }
             (_, None, None) => {
                 format!(
-                    "it is a path of the host. If it is a directory, add {target} to the label {PATHS}"
+                    "it is a path of the host. If it is a directory, add {target} to the label {PATHS}, and if it is a file, mount its directory instead"
                 )
             }
         };
@@ -217,21 +232,22 @@ impl<'v> LocalData<'v> {
 enum Obstacle {
     Unpinned,
     Restricted,
-    /// It would back up only what the labels list.
-    OlderHost,
+    /// It would back up only what the labels list, and delete the progress records of other series.
+    OlderMember,
 }
 
 fn find_obstacle(view: &View, service: &Service) -> Option<Obstacle> {
     if service.submitted.pool().is_some() {
         return Some(Obstacle::Restricted);
     }
-    let Some(pin) = pin_of(service) else { return Some(Obstacle::Unpinned) };
+    if pin_of(service).is_none() {
+        return Some(Obstacle::Unpinned);
+    }
     let is_older = view.members().iter().any(|(id, member)| {
         member.profile.as_ref().is_some_and(|profile| !profile.supports(Feature::SafeDefaults))
             && view.members().holds_claims(id)
-            && to_placement::host(id, member).is_some_and(|host| pin.holds(&host))
     });
-    is_older.then_some(Obstacle::OlderHost)
+    is_older.then_some(Obstacle::OlderMember)
 }
 
 /// The data of a service's current slots. A stopped service has that of the slots that its spec asks for.

@@ -68,10 +68,7 @@ impl<'a> Series<'a> {
         let selected = selected_services(view, target);
         let local = LocalData::of(view, &selected);
         // An import gives a local volume a writer, and thereby a group, which needs no series of its own.
-        let mut settled = BTreeSet::from_iter(local.sources().cloned());
-        settled.extend(
-            selected.iter().flat_map(|(service, policy)| list_excluded(view, service, policy)),
-        );
+        let pinned = BTreeSet::from_iter(local.sources());
         for (service, policy) in selected {
             all.extend(Self::of_dumps(view, target, service, &policy));
             let sets = local.sets.iter().filter(|set| set.owner.id == service.id);
@@ -80,10 +77,14 @@ impl<'a> Series<'a> {
             if policy.skips_volumes {
                 continue;
             }
+            let excluded = list_excluded(view, service, &policy);
             let is_local = |group: &ReplicationGroup| {
                 group.copies == 0
                     && !service.is_member_group()
-                    && group.volumes.iter().all(|name| settled.contains(name))
+                    && group
+                        .volumes
+                        .iter()
+                        .all(|name| pinned.contains(name) || excluded.contains(name))
             };
             // All members of a group have the same data, and a backup freezes the one that it reads.
             let is_backed_up = |group: &ReplicationGroup| {

@@ -166,7 +166,7 @@ fn hold_for_data(service: &Service) -> Option<Hold> {
 }
 
 /// The hold of a service that gets the spec `new`. See [`HOLD_LABEL`].
-pub(super) fn follow_hold_label(old: Option<&Service>, new: &SubmittedSpec) -> Option<Hold> {
+pub(crate) fn follow_hold_label(old: Option<&Service>, new: &SubmittedSpec) -> Option<Hold> {
     let hold = old.and_then(|old| old.body.hold.clone());
     match (old.and_then(|old| old.submitted.label(HOLD_LABEL)), new.label(HOLD_LABEL)) {
         (before, after) if before == after => hold,

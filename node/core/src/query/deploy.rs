@@ -15,6 +15,7 @@ use crate::commands::admission::{Admitted, Operation, check};
 use crate::commands::autoscaled::keep_range;
 use crate::commands::bundles::keep_bundle;
 use crate::commands::gates::{has_failed_predeploy, require_original};
+use crate::commands::holds::follow_hold_label;
 use crate::commands::predeploy::runs_predeploy;
 use crate::desired::services::{Service, ServiceBody};
 use crate::images::architecture::go_arch;
@@ -102,7 +103,9 @@ impl Node {
         let operation = old.map_or(Operation::Create(id), Operation::Update);
         let Admitted { parsed, partition, mut warnings, .. } =
             check(view, operation, &draft.admissible, wall)?;
-        warnings.extend(old.and_then(Service::describe_hold));
+        if follow_hold_label(old, &parsed.submitted).is_some() {
+            warnings.extend(old.and_then(Service::describe_hold));
+        }
         let after = with_replicas(&draft.spec, parsed.replicas);
         let mut spec = ServiceSpec::parse(&after)?;
         if let Some(current) = old.and_then(Service::active) {

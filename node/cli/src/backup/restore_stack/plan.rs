@@ -19,7 +19,7 @@ use shoal_wire::v1::Volume;
 use super::definition::{Definition, ServiceDefinition, list_volumes, retain_labels};
 use super::omissions::Omissions;
 use crate::backup::restore_volume::plan::{
-    check_host_is_up, check_no_one_offs, check_not_shrunk, check_one_host,
+    check_host_is_up, check_no_one_offs, check_not_shrunk, check_one_host, find_owner,
 };
 use crate::backup::source::{self, describe_backup};
 use crate::client::docker::{Asset, Node};
@@ -262,9 +262,12 @@ impl<'a> Plan<'a> {
         self.omissions.directories.extend(self.definition.directories().cloned());
         let restored = self.imports.iter().map(|import| &import.backup.streams[import.index].name);
         self.omissions.find_dumps(&self.definition, &restored.collect(), listing, request.at);
-        let mut sources = self.definition.sources.values();
-        match sources.find(|name| !name.starts_with('/')) {
-            Some(name) if self.imports.is_empty() => {
+        // The backups of an older shoal may lack pinned volumes, and still have the services and their dumps.
+        let mut sources = self.definition.sources.iter();
+        match sources
+            .find(|(volume, name)| !name.starts_with('/') && find_owner(&saved, volume).is_none())
+        {
+            Some((_, name)) if self.imports.is_empty() => {
                 Err(source::no_backup(StreamKind::Volume, name, request.at))
             }
             _ => Ok(()),

@@ -224,6 +224,13 @@ fn a_restore_that_could_lose_or_mix_data_is_refused() {
 }
 
 #[test]
+fn a_pinned_service_is_recreated_from_backups_that_lack_its_volume() {
+    let mut spec = service(json!({}), &json!([volume("shop_data")]));
+    spec["TaskTemplate"]["Placement"] = json!({"Constraints": ["node.hostname==h1"]});
+    assert_eq!(find_refusal("shop", &spec, &Cluster::default(), &[]), "");
+}
+
+#[test]
 fn a_restore_is_refused_unless_the_host_of_each_import_is_up() {
     let mut spec = service(json!({}), &json!([volume("shop_data")]));
     spec["TaskTemplate"]["Placement"] = json!({"Constraints": ["node.hostname==h1"]});

@@ -65,7 +65,12 @@ impl<'a> Request<'a> {
     ) -> Result<Self, Failure> {
         let names = backup.streams.iter().map(|stream| stream.name.clone());
         let saved = BTreeSet::from_iter(names.filter(|name| !is_directory(name)));
-        let bundle = progress.groups.get(volume).unwrap_or(&saved);
+        // Pinned data is no bundle, so a backup from before a volume was added to it is still usable.
+        let is_pinned = find_owner(specs, volume).is_some();
+        let bundle = match progress.groups.get(volume) {
+            Some(group) if is_pinned => &(group & &saved),
+            group => group.unwrap_or(&saved),
+        };
         let group = select_tied(volume, bundle, specs, &progress.pending);
         let rest = bundle - &group;
         if let Some(other) = group.difference(&saved).next() {
@@ -179,15 +184,17 @@ impl<'a> Plan<'a> {
         let owner = find_owner(&cluster.specs, volume);
         for name in owner.map(pinned_volumes).unwrap_or_default().difference(&request.saved) {
             // The first import would give such a volume an empty directory, which would become its latest backup.
-            if request.pending.contains(name) {
+            if request.pending.contains(name)
+                && let Ok(stream) = source::select(listing, StreamKind::Volume, name, at)
+            {
                 notes.push(format!(
                     "volume {name} of the same service has lost its host, and is restored too"
                 ));
-                streams.push(source::select(listing, StreamKind::Volume, name, at)?);
+                streams.push(stream);
                 services.extend(cluster.services_of(name));
             } else {
                 notes.push(format!(
-                    "volume {name} of the same service has its own backups, and is not restored"
+                    "volume {name} of the same service is not in this backup, and is not restored"
                 ));
             }
         }
@@ -213,7 +220,10 @@ pub(super) fn find_shared_writer<'a>(
 }
 
 /// A service that backs a volume up as pinned data.
-fn find_owner<'a>(specs: &'a [SubmittedSpec], volume: &'a str) -> Option<&'a SubmittedSpec> {
+pub(in crate::backup) fn find_owner<'a>(
+    specs: &'a [SubmittedSpec],
+    volume: &'a str,
+) -> Option<&'a SubmittedSpec> {
     let users = mounting(specs, volume);
     let pinned = users.filter(|spec| pinned_host(spec).is_some() && !is_replicated(spec, volume));
     // Another host may have a volume of the same name that is left out.
@@ -414,6 +424,15 @@ mod tests {
         let cluster = Cluster { volumes, ..Cluster::default() };
         let plan = restore(&["data", "wal", "media", "/etc/db"], &["data"], &cluster);
         assert_eq!(plan.unwrap(), r#"["data", "wal"] {"db"}"#);
+    }
+
+    #[test]
+    fn a_pinned_volume_is_restored_from_before_its_service_had_another() {
+        let mounts = ["data", "cache"].map(|name| json!({"Type": "volume", "Source": name}));
+        let task = json!({"ContainerSpec": {"Mounts": mounts}, "Placement": {"Constraints": ["node.hostname==h1"]}});
+        let specs = vec![SubmittedSpec::of(&json!({"Name": "db", "TaskTemplate": task}))];
+        let plan = restore(&["data"], &["cache", "data"], &Cluster { specs, ..Cluster::default() });
+        assert_eq!(plan.unwrap(), r#"["data"] {"db"}"#);
     }
 
     #[test]
