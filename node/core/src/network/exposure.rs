@@ -7,8 +7,10 @@ use std::net::IpAddr;
 
 use membership::feature::Feature;
 use membership::id::NodeId;
+use membership::member::MemberState;
 use shoal_model::io::network::encryption::is_private;
 
+use crate::view::View;
 use crate::view::members::{MemberEntry, Members};
 
 pub(super) struct Exposure<'a> {
@@ -21,20 +23,42 @@ impl<'a> Exposure<'a> {
         Self { members, encrypts_ipv6: OnceCell::new() }
     }
 
-    /// Whether the two hosts must not exchange plain packets.
+    /// Whether the two hosts must not exchange plain packets. All calls must concern the same pool.
     pub(super) fn separates(&self, one: NodeId, other: NodeId) -> bool {
         let hosts = || [one, other].into_iter().filter_map(|id| self.members.get(id));
         if hosts().filter_map(address_of).any(|address| address.is_ipv6()) {
-            return *self.encrypts_ipv6.get_or_init(|| self.must_encrypt_ipv6());
+            return *self.encrypts_ipv6.get_or_init(|| self.must_encrypt_ipv6(one));
         }
         hosts().any(is_public) && hosts().all(follows_rule)
     }
 
     /// A host that advertises IPv6 can have only one tunnel for a network, so it encrypts for all its peers or for none.
-    fn must_encrypt_ipv6(&self) -> bool {
-        let hosts = || self.members.iter().map(|(_, host)| host).filter(|host| host.belongs());
-        hosts().any(is_public) && hosts().all(follows_rule)
+    /// The version of a host that is down does not count, because a node that has restarted does not know it.
+    fn must_encrypt_ipv6(&self, host: NodeId) -> bool {
+        let pool = self.members.get(host).and_then(|host| host.pool.as_deref());
+        let all = || self.members.iter().map(|(_, host)| host);
+        let hosts = || all().filter(|host| host.belongs() && host.pool.as_deref() == pool);
+        hosts().any(is_public)
+            && hosts().all(|host| host.state == MemberState::Down || follows_rule(host))
     }
+}
+
+/// Names the older hosts that keep traffic plain which could cross the internet.
+pub(crate) fn warning(view: &View) -> Option<String> {
+    let hosts = || view.members().iter().map(|(_, host)| host).filter(|host| host.belongs());
+    let older = Vec::from_iter(hosts().filter(|host| !follows_rule(host)).map(MemberEntry::name));
+    let has_plain_traffic = || {
+        view.networks().iter().any(|network| {
+            let is_shared = view.blocks().get(&network.id).is_some_and(|hosts| hosts.len() > 1);
+            is_shared && !network.encrypted && !network.encryption_disabled
+        })
+    };
+    (!older.is_empty() && hosts().any(is_public) && has_plain_traffic()).then(|| {
+        format!(
+            "the traffic of unencrypted networks may cross the internet in clear text until you upgrade {}",
+            older.join(", ")
+        )
+    })
 }
 
 fn address_of(host: &MemberEntry) -> Option<IpAddr> {
@@ -60,7 +84,6 @@ mod tests {
     use super::*;
     use crate::Settings;
     use crate::desired::test_record;
-    use crate::view::View;
 
     /// Whether the pairs 0 and 1, 0 and 2, and 1 and 2 encrypt.
     fn encrypted_pairs(addresses: [&str; 3]) -> [bool; 3] {

@@ -27,7 +27,7 @@ mod canary_routes;
 pub(crate) mod confinement;
 mod documents;
 mod engine_requests;
-mod exposure;
+pub(crate) mod exposure;
 mod host_mode;
 pub(crate) mod networking;
 mod plain;

@@ -4,6 +4,7 @@ use membership::id::NodeId;
 use membership::time::Wall;
 use shoal_model::io::problem::{Problem, ProblemKind};
 
+use crate::network::exposure;
 use crate::node::Node;
 use crate::subsystem::{Subsystem, work_in_progress_on};
 
@@ -27,8 +28,12 @@ impl Subsystem {
             Self::Releases => node.release_warnings(wall),
             Self::Routes => ProblemKind::Route.of_cluster(node.closed_routes()).collect(),
             Self::Networks => {
-                let remarks = ProblemKind::Network.of_cluster(node.network_remarks());
-                remarks.chain(node.closed_port_warnings()).collect()
+                let mut remarks = node.network_remarks();
+                remarks.extend(exposure::warning(&node.env.view));
+                ProblemKind::Network
+                    .of_cluster(remarks)
+                    .chain(node.closed_port_warnings())
+                    .collect()
             }
             Self::Volumes => node.active_warnings(),
             Self::Notifications => node.notification_warnings(),
