@@ -25,7 +25,8 @@ pub(super) async fn show_difference(
     let undecided = DirectoryFlags::default();
     let directories = Directories::plan(&target.client, project, &volumes, None, &undecided).await;
     let moved = directories.as_ref().map(Directories::moved).unwrap_or_default();
-    let losses = plan.data_left_behind(&volumes, &moved);
+    let mut losses = plan.data_left_behind(&volumes, &moved);
+    losses.extend(volumes.data_behind_pins(&plan.stack));
     if flags.format == Format::Json {
         let mut document = json!(plan.changes);
         document["cluster"] = json!(plan.cluster.name);
@@ -98,6 +99,7 @@ pub(super) async fn review(
     };
     directories.print()?;
     let mut losses = plan.data_left_behind(&volumes, &directories.moved());
+    losses.extend(volumes.data_behind_pins(&plan.stack));
     losses.extend(unreplaced.iter().flat_map(|old| old.data_left_behind(&plan.stack)));
     refuse_all([
         filling,

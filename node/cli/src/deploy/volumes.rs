@@ -147,7 +147,7 @@ impl Survey {
         names.into_iter().map(describe).collect()
     }
 
-    /// Describes the second writers that exist already, and the data that a pin keeps from a service.
+    /// Describes the second writers that exist already.
     pub(super) fn warnings(&self, stack: &Stack) -> Vec<String> {
         let specs = Vec::from_iter(stack.services.iter().map(Service::fields));
         let mut warnings = Vec::new();
@@ -165,6 +165,13 @@ impl Survey {
                 writers.filter(|writer| specs.iter().any(|spec| writes(spec, &writer.source)));
             warnings.extend(own.map(|writer| format!("on {host}: {}", writer.warning)));
         }
+        warnings
+    }
+
+    /// Describes the existing data that a new service would not find, because it is pinned to another host.
+    pub(super) fn data_behind_pins(&self, stack: &Stack) -> Vec<String> {
+        let specs = Vec::from_iter(stack.services.iter().map(Service::fields));
+        let mut losses = Vec::new();
         for AddedVolume { name, data_on, .. } in self.added_volumes(stack) {
             let users =
                 specs.iter().filter(|spec| writes(spec, &name) && !is_replicated(spec, &name));
@@ -175,10 +182,10 @@ impl Survey {
                 && !data_on.contains(&pin)
                 && !self.writers.contains_key(&name)
             {
-                warnings.push(format!("volume {name} starts empty on {pin}, to which its service is pinned. The data on {} is not used", data_on.join(", ")));
+                losses.push(format!("volume {name} would start empty on {pin}, to which its service is pinned, although {} has its data", data_on.join(", ")));
             }
         }
-        warnings
+        losses
     }
 
     /// Refuses a deploy that makes the stack the second writer of some data. `directory` is the project's.

@@ -9,10 +9,8 @@ use super::plan::{Place, Return};
 use crate::client::url_encode;
 use crate::deploy::down::plan::Plan;
 use crate::deploy::images::{encode, familiar_image};
-use crate::escape;
 use crate::exit::{Failure, Outcome};
 use crate::json::text;
-use crate::output::print_wrapped;
 
 /// The label of a service with its image as the file has named it.
 const IMAGE_LABEL: &str = "com.docker.stack.image";
@@ -38,7 +36,7 @@ impl Destination<'_> {
         }
     }
 
-    /// Warns of the tags that name other images than the stack's.
+    /// Refuses the tags that name other images than the stack's, because an older version can damage the data.
     pub(super) async fn compare_images(&self, plan: &Plan) -> Result<Vec<MissingTag>, Failure> {
         let mut missing = Vec::new();
         for (key, service) in self.list_images() {
@@ -61,12 +59,11 @@ impl Destination<'_> {
             };
             match (own, self.find_id(&tag).await?) {
                 (Some(id), None) => missing.push(MissingTag { id, tag }),
-                (own, Some(tagged)) if own.as_ref() != Some(&tagged) => print_wrapped(
-                    "warning: ",
-                    &escape::line(&format!(
-                        "on this host, {tag} is not the image that {key} runs, and may be too old for its data. Before you start Compose, pull it, or run `docker tag {pinned} {tag}`"
-                    )),
-                )?,
+                (own, Some(tagged)) if own.as_ref() != Some(&tagged) => {
+                    return Err(Failure::failed(format!(
+                        "on this host, {tag} is not the image that {key} runs, and may be too old for its data. Pull or remove that tag, or run `docker tag {pinned} {tag}`, and try again. Nothing was changed"
+                    )));
+                }
                 _ => {}
             }
         }
