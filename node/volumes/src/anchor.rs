@@ -32,6 +32,7 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::anchor_image::{self, EXECUTABLE, REPOSITORY, TAG};
+use super::compose_guard::YieldedNames;
 use super::engine::{Container, Engine};
 
 /// The anchor's label, whose value is the node ID. The anchor lacks [`label::NODE`], so the runtime does not take it
@@ -128,7 +129,7 @@ impl Anchor {
 
     /// Removes the placeholders, the anchor and their image, when the node leaves the cluster.
     pub async fn remove(&self) {
-        if let Err(error) = self.guard(&[]).await {
+        if let Err(error) = self.guard(&[], &mut YieldedNames::default()).await {
             warn!(%error, "cannot remove the placeholder containers: remove them with docker rm -f");
         }
         if let Err(error) = self.protect(&BTreeSet::new()).await {

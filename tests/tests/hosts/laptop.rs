@@ -236,7 +236,9 @@ fn a_cluster_is_built_used_and_cleared_from_a_laptop() -> Result<()> {
 
     back_up_and_restore(&laptop)?;
     // The lease of the console that was killed has expired meanwhile.
-    laptop.wait_until_gone("-run-")?;
+    for service in ["web", "db", "cache"] {
+        laptop.wait_until_gone(&format!("shop_{service}-run-"))?;
+    }
     deploy_and_remove_a_preview(&laptop)?;
     remove_the_stack(&laptop)?;
     lose_the_first_server(&mut laptop)?;

@@ -14,7 +14,7 @@ use shoal_model::collections::IndirectSort;
 use shoal_model::io::runtime::label;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_volumes::admin::check_name;
-use shoal_wire::containers::{ANCHOR_LABEL, PLACEHOLDER_LABEL};
+use shoal_wire::containers::{ANCHOR_LABEL, PLACEHOLDER_LABEL, RETURNING_SUFFIX};
 
 use super::peers;
 use crate::docker_api::{containers, passthrough};
@@ -79,15 +79,20 @@ async fn read(api: &Api, stack: &str, names: &str) -> Result<Leftovers, EngineEr
         api.engine.get_json(&placeholders)
     )?;
     let (mut volumes, mut creators) = (BTreeSet::new(), BTreeMap::new());
+    let mut placeholders = placeholders.as_array().map_or(0, Vec::len);
     for volume in listed["Volumes"].as_array().into_iter().flatten() {
         let name = volume["Name"].as_str().unwrap_or_default();
         let creator = volume["Labels"][STACK_LABEL].as_str().filter(|label| !label.is_empty());
+        // They stay until the data has been moved, which must not wait for them.
+        if name.strip_suffix(RETURNING_SUFFIX) == Some(stack) {
+            placeholders = 0;
+        }
         if names.contains(name) || creator == Some(stack) {
             volumes.insert(name.to_owned());
             creators.extend(creator.map(|creator| (name.to_owned(), creator.to_owned())));
         }
     }
-    let containers = [running, placeholders].iter().filter_map(Value::as_array).map(Vec::len).sum();
+    let containers = running.as_array().map_or(0, Vec::len) + placeholders;
     Ok(Leftovers { volumes, creators, containers })
 }
 

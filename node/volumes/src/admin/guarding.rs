@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 
 use super::VolumeAdmin;
 use super::housekeeping::{REPAIR_INTERVAL, RETRY_DELAY};
-use crate::compose_guard::{GuardError, GuardedService, guarded_services};
+use crate::compose_guard::{GuardError, GuardedService, YieldedNames, guarded_services};
 
 /// Minimum interval for reading the services from the core. `shoal down` waits for the pass that follows a removal.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,6 +45,7 @@ impl VolumeAdmin {
     pub(super) async fn run_compose_guard(&self) {
         let (mut changes, mut next_pass) = (self.core.changes(), Instant::now());
         let mut applied: Option<Vec<GuardedService>> = None;
+        let (mut yielded, mut has_failed) = (YieldedNames::default(), false);
         loop {
             let is_woken = tokio::select! {
                 () = self.wake_guard.notified() => true,
@@ -61,10 +62,10 @@ impl VolumeAdmin {
                 next_pass = if is_due { Instant::now() + REPAIR_INTERVAL } else { next_pass };
                 continue;
             }
-            let result = self.anchor.guard(&services).await;
+            let result = self.anchor.guard(&services, &mut yielded).await;
             // A single failure is usually a race with Compose or with a prune.
             let warning = match &result {
-                Err(error @ GuardError::Change(_)) if applied.is_none() => Some(error.to_string()),
+                Err(error @ GuardError::Change(_)) if has_failed => Some(error.to_string()),
                 _ => None,
             };
             let previous = std::mem::replace(&mut *locked(&self.guard_warning), warning.clone());
@@ -74,8 +75,9 @@ impl VolumeAdmin {
             if let Err(error) = &result {
                 debug!(%error, "cannot update the guard against Compose");
             }
-            let is_repeated_failure = result.is_err() && applied.is_none();
-            applied = result.is_ok().then_some(services);
+            let is_repeated_failure = result.is_err() && has_failed;
+            has_failed = result.is_err();
+            applied = matches!(result, Ok(true)).then_some(services);
             next_pass = Instant::now() + if applied.is_some() { REPAIR_INTERVAL } else { PAUSE };
             sleep(if is_repeated_failure { RETRY_DELAY } else { PAUSE }).await;
         }

@@ -25,7 +25,7 @@ use shoal_wire::containers::{ListedContainer, PLACEHOLDER_LABEL};
 use tracing::warn;
 
 use self::plan::{BLOCKING_NETWORK, Placeholder, Purpose, Step};
-pub(crate) use self::plan::{GuardedService, guarded_services};
+pub(crate) use self::plan::{GuardedService, YieldedNames, guarded_services};
 use crate::{ANCHOR_LABEL, Anchor};
 
 #[derive(Debug, thiserror::Error)]
@@ -37,19 +37,29 @@ pub(crate) enum GuardError {
 }
 
 impl Anchor {
-    /// Protects exactly these services from Compose. A step that fails does not hold up the others.
-    pub(crate) async fn guard(&self, services: &[GuardedService]) -> Result<(), GuardError> {
+    /// Protects exactly these services from Compose. A step that fails does not hold up the others. Returns whether
+    /// nothing has been deferred.
+    pub(crate) async fn guard(
+        &self,
+        services: &[GuardedService],
+        yielded: &mut YieldedNames,
+    ) -> Result<bool, GuardError> {
         let listed = tokio::try_join!(self.list_containers(json!({})), self.engine.local_volumes());
         let (containers, volumes) = listed.map_err(GuardError::Listing)?;
         let volumes = BTreeSet::from_iter(volumes.into_iter().map(|volume| volume.name));
-        let mut result = Ok(());
-        for step in plan::reconcile(self.owner, services, &containers, &volumes) {
+        yielded.update(services, &containers);
+        let steps = plan::reconcile(self.owner, services, &containers, &volumes, yielded);
+        let (mut result, mut is_released) = (Ok(()), true);
+        for step in &steps {
             // The removal of a notice confirms that Compose can run again.
-            if result.is_ok() || !matches!(step, Step::RemoveNotice { .. }) {
-                result = result.and(self.execute(&step).await);
+            if is_released || !matches!(step, Step::RemoveNotice { .. }) {
+                let executed = self.execute(step).await;
+                let releases = matches!(step, Step::Remove { .. } | Step::Unblock { .. });
+                is_released &= executed.is_ok() || !releases;
+                result = result.and(executed);
             }
         }
-        result.map_err(GuardError::Change)
+        result.map(|()| !steps.contains(&Step::Defer)).map_err(GuardError::Change)
     }
 
     /// Stops a container that has just been created or started, if it is a second writer of one of the `services`.
@@ -78,6 +88,7 @@ impl Anchor {
             Step::Remove { id } | Step::RemoveNotice { id } => {
                 return self.remove_container(id).await;
             }
+            Step::Defer => return Ok(()),
             Step::Start { id } => (format!("/containers/{id}/start"), None),
             Step::Rename { id, name } => (format!("/containers/{id}/rename?name={name}"), None),
             // A database that shuts down in order would write its stale state over the task's files.

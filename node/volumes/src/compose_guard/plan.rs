@@ -2,16 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use shoal_compose::data::{is_remote_device, is_replicated, pinned_host, written_mounts};
+use shoal_compose::data::{
+    is_remote_device, is_replicated, is_system_path, pinned_host, written_mounts,
+};
 use shoal_compose::{CONTAINER_NAME_LABEL, service_name};
 use shoal_core::Node;
 use shoal_core::query::volumes::ServiceMount;
 use shoal_engine::owner::Owner;
 use shoal_model::io::runtime::label;
 use shoal_model::spec::scale::SCALE_LABEL;
-use shoal_model::spec::schema::{Mount, SubmittedSpec};
+use shoal_model::spec::schema::{Mount, STACK_LABEL, SubmittedSpec};
 use shoal_model::spec::volumes::check_name;
-use shoal_wire::containers::{ListedContainer, PLACEHOLDER_LABEL, RENAMED_SUFFIX};
+use shoal_wire::containers::{
+    ListedContainer, PLACEHOLDER_LABEL, RENAMED_SUFFIX, RETURNING_SUFFIX,
+};
 
 use crate::{ANCHOR_LABEL, WriterKind, writer_kind};
 
@@ -146,13 +150,32 @@ pub(super) struct Placeholder {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     Create(Placeholder),
-    Start { id: String },
-    Remove { id: String },
-    RemoveNotice { id: String },
-    Kill { id: String, name: String, service: String },
-    Block { id: String },
-    Unblock { id: String },
-    Rename { id: String, name: String },
+    /// A placeholder stays for now, and a later pass has to remove it.
+    Defer,
+    Start {
+        id: String,
+    },
+    Remove {
+        id: String,
+    },
+    RemoveNotice {
+        id: String,
+    },
+    Kill {
+        id: String,
+        name: String,
+        service: String,
+    },
+    Block {
+        id: String,
+    },
+    Unblock {
+        id: String,
+    },
+    Rename {
+        id: String,
+        name: String,
+    },
 }
 
 fn is_blocked(container: &ListedContainer) -> bool {
@@ -175,11 +198,53 @@ pub(super) fn intercept(services: &[GuardedService], container: &ListedContainer
     steps
 }
 
+/// The `container_name`s, each after its stack, that this host has seen in use by something else. A name such as `postgres` stays
+/// with its other user, even while that recreates its container.
+#[derive(Debug, Default)]
+pub(crate) struct YieldedNames(BTreeSet<(String, String)>);
+
+impl YieldedNames {
+    pub(super) fn update(&mut self, services: &[GuardedService], containers: &[ListedContainer]) {
+        self.0.retain(|(stack, _)| services.iter().any(|service| service.stack == *stack));
+        for GuardedService { stack, container_names, .. } in services {
+            for name in container_names.iter().filter(|name| !name.starts_with(stack)) {
+                let holder = containers.iter().find(|container| container.name() == name);
+                if holder.is_some_and(|holder| project_of(holder) != Some(stack)) {
+                    self.0.insert((stack.clone(), name.clone()));
+                }
+            }
+        }
+    }
+}
+
+/// The stack of a placeholder, or the project of a container of Compose.
+fn project_of(container: &ListedContainer) -> Option<&str> {
+    let project = container.labels.compose_service().map(|compose| compose.project);
+    container.labels.get(PLACEHOLDER_LABEL).or(project)
+}
+
+/// The stacks whose data is still busy although their services may be gone: a task is stopping, or the data is being moved.
+fn list_busy_stacks<'a>(
+    services: &[GuardedService],
+    containers: &'a [ListedContainer],
+    volumes: &'a BTreeSet<String>,
+) -> BTreeSet<&'a str> {
+    let stopping = containers.iter().filter(|task| {
+        task.labels.service().is_some()
+            && task.is_running()
+            && task.written().any(|source| !is_system_path(source))
+            && !services.iter().any(|service| service.has_task(task))
+    });
+    let returning = volumes.iter().filter_map(|volume| volume.strip_suffix(RETURNING_SUFFIX));
+    stopping.filter_map(|task| task.labels.get(STACK_LABEL)).chain(returning).collect()
+}
+
 /// The placeholders that the host needs, by name.
 fn list_placeholders(
     services: &[GuardedService],
     containers: &[ListedContainer],
     volumes: &BTreeSet<String>,
+    yielded: &YieldedNames,
 ) -> BTreeMap<String, Placeholder> {
     let mut placeholders = BTreeMap::new();
     for service in services {
@@ -195,6 +260,10 @@ fn list_placeholders(
             placeholders.entry(name).or_insert(placeholder);
         };
         for (index, name) in service.container_names.iter().enumerate() {
+            let is_yielded = yielded.0.contains(&(service.stack.clone(), name.clone()));
+            if is_yielded || !has_data && !name.starts_with(&service.stack) {
+                continue;
+            }
             let runs = has_data && index == 0;
             add(name.clone(), if runs { Purpose::RunningName } else { Purpose::StoppedName });
         }
@@ -212,8 +281,11 @@ pub(super) fn reconcile(
     services: &[GuardedService],
     containers: &[ListedContainer],
     volumes: &BTreeSet<String>,
+    yielded: &YieldedNames,
 ) -> Vec<Step> {
-    let wanted = list_placeholders(services, containers, volumes);
+    let wanted = list_placeholders(services, containers, volumes, yielded);
+    let busy = list_busy_stacks(services, containers, volumes);
+    let is_busy = |container| project_of(container).is_some_and(|stack| busy.contains(stack));
     let mut taken = BTreeSet::from_iter(containers.iter().map(ListedContainer::name));
     let (mut steps, mut last_steps, mut freed) = (Vec::new(), Vec::new(), BTreeSet::new());
     for container in containers.iter().filter(|container| is_own_placeholder(owner, container)) {
@@ -224,6 +296,7 @@ pub(super) fn reconcile(
                 steps.push(Step::Start { id });
             }
             Some(_) => {}
+            None if is_busy(container) => steps.push(Step::Defer),
             None if name.ends_with(NOTICE_SUFFIX) => last_steps.push(Step::RemoveNotice { id }),
             None => {
                 taken.remove(name);
@@ -240,7 +313,9 @@ pub(super) fn reconcile(
         let is_beside_task = service.is_some_and(|service| {
             containers.iter().any(|task| service.has_task(task) && task.is_running())
         });
-        if container.is_running() && service.is_some() && !(must_stop && is_beside_task) {
+        if service.is_none() && is_busy(container)
+            || service.is_some() && container.is_running() && !(must_stop && is_beside_task)
+        {
             continue;
         }
         steps.extend(intercept(services, container));

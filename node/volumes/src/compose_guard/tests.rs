@@ -42,7 +42,8 @@ fn placeholder(name: &str, state: &str) -> ListedContainer {
 
 /// Describes the steps, except for the creation of the notice.
 fn steps(services: &[GuardedService], containers: &[ListedContainer], volume: &str) -> String {
-    let steps = plan::reconcile(OWNER, services, containers, &[volume.to_owned()].into());
+    let volumes = [volume.to_owned()].into();
+    let steps = plan::reconcile(OWNER, services, containers, &volumes, &YieldedNames::default());
     let described = steps.into_iter().filter_map(|step| {
         Some(match step {
             Step::Create(Placeholder { name, purpose, .. }) => match purpose {
@@ -50,6 +51,7 @@ fn steps(services: &[GuardedService], containers: &[ListedContainer], volume: &s
                 Purpose::StoppedName => format!("create {name}"),
                 Purpose::Notice => return None,
             },
+            Step::Defer => "defer".to_owned(),
             Step::Start { id } => format!("start {id}"),
             Step::Remove { id } => format!("remove {id}"),
             Step::RemoveNotice { .. } => "remove the notice".to_owned(),
@@ -119,6 +121,10 @@ fn a_kept_container_is_blocked_until_its_service_is_removed() {
         placeholder("shop_db_1", "created"),
     ];
     assert_eq!(steps(&service(1, |_| {}), &guarded, "rows"), "");
+    let task = json!({label::NODE: "1", label::SWARM_SERVICE_NAME: "shop_db", "com.docker.stack.namespace": "shop"});
+    let stopping = [&guarded[..], &[container("task", "running", &task, "n")]].concat();
+    assert_eq!(steps(&[], &stopping, "rows"), "defer, defer, defer");
+    assert_eq!(steps(&[], &guarded, "shop.returning-to-compose"), "defer, defer, defer");
     assert_eq!(steps(&service(0, |_| {}), &guarded, "rows"), "unblock shop-db-1-before-shoal");
     assert_eq!(
         steps(&[], &guarded, "rows"),
@@ -143,4 +149,14 @@ fn only_a_copy_of_the_service_is_killed_and_not_if_it_was_there_first_and_runs_a
         assert_eq!(beside_task(&labels), "create shop_db_1", "{labels}");
         assert_eq!(plan::intercept(&services, &running(&labels)), []);
     }
+}
+
+#[test]
+fn a_container_name_that_another_project_uses_is_not_taken_when_it_becomes_free() {
+    let services = service(1, |spec| spec["Labels"]["x-shoal.container-name"] = json!("postgres"));
+    let mut yielded = YieldedNames::default();
+    yielded.update(&services, &[container("postgres", "running", &json!({}), "wiki")]);
+    yielded.update(&services, &[]);
+    let steps = plan::reconcile(OWNER, &services, &[], &["rows".to_owned()].into(), &yielded);
+    assert!(matches!(&steps[..], [Step::Create(only)] if only.name == NOTICE), "{steps:?}");
 }

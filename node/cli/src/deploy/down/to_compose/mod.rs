@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use shoal_compose::data::written_mounts;
 use shoal_compose::service_name;
 use shoal_model::spec::files::AssetKind;
-use shoal_wire::containers::ListedContainer;
+use shoal_wire::containers::{ListedContainer, RETURNING_SUFFIX};
 use shoal_wire::v1::Member;
 
 use self::holding::Holding;
@@ -84,6 +84,9 @@ pub(super) async fn run(target: &Target, stack: &str, flags: &RemovalFlags) -> O
         // For as long as no data has moved, the stack may be deployed again.
         let withdrawn = returning::update(client, stack, |own| own.has_moved.then_some(own));
         let _ = interrupt::shield(withdrawn).await;
+        if interrupt::shield(returning::refuse_during_return(client, stack)).await.is_ok() {
+            let _ = interrupt::shield(destination.release_placeholders()).await;
+        }
     }
     tracker.end(if outcome.is_ok() { Ending::Finished } else { Ending::Unfinished }).await;
     outcome.map_err(|failure| match failure.code {
@@ -146,8 +149,22 @@ impl Destination<'_> {
         })
     }
 
+    /// While this empty volume exists, the node keeps Compose from starting on data that is being moved.
+    fn returning_volume(&self) -> String {
+        format!("{}{RETURNING_SUFFIX}", self.stack)
+    }
+
+    async fn release_placeholders(&self) -> Outcome {
+        let path = format!("/volumes/{}", url_encode(&self.returning_volume()));
+        match self.client.delete(&path).await {
+            Err(error) if !error.is_not_found() => Err(error.into()),
+            _ => Ok(()),
+        }
+    }
+
     async fn take_over(&self, plan: &Plan, after: u64, flags: &RemovalFlags) -> Outcome {
         let (client, stack) = (self.client, self.stack);
+        create_volume(client, &self.returning_volume(), &json!({})).await?;
         super::remove_services(client, stack, plan, after).await?;
         super::stop(client, stack, plan, Instant::now() + flags.timeout).await?;
         // A volume may have failed over since the first plan.
@@ -163,7 +180,15 @@ impl Destination<'_> {
         let sourced = returns.iter().filter(|next| next.source.is_some());
         let names = sourced.map(|next| next.volume.clone()).collect();
         FoundVolumes::read(client, "", &names).await?.remove_moved(client).await?;
-        for holding in &holdings {
+        // Compose has to create the containers that get anonymous volumes.
+        let (anonymous, others): (Vec<_>, Vec<_>) =
+            holdings.iter().partition(|holding| matches!(holding.of.place, Place::Anonymous(..)));
+        for holding in others {
+            Box::pin(self.put_in_place(holding, Instant::now() + flags.timeout)).await?;
+        }
+        self.release_placeholders().await?;
+        super::wait_until_stopped(client, stack, Instant::now() + flags.timeout).await?;
+        for holding in anonymous {
             Box::pin(self.put_in_place(holding, Instant::now() + flags.timeout)).await?;
         }
         // This also ends an interrupted adoption.
