@@ -106,6 +106,8 @@ pub struct Service {
     pub copied_files: Vec<String>,
     /// The paths that it mounts with `:ro`, and gets as copies.
     pub read_only_copies: Vec<String>,
+    /// The targets of private files that stay readable by everyone, because its tasks are not replaced.
+    pub exposed_files: Vec<String>,
     /// The names in its `x-shoal.domain`.
     pub domains: Vec<String>,
     /// Explains where the service behaves differently than under Compose.

@@ -1,5 +1,7 @@
 //! Completes a translated spec with the state of the cluster: ids, image digests, and the values that a deploy must not reset.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 use shoal_model::spec::files::AssetKind;
 use shoal_model::spec::scale::{KEEP_LABEL, SCALE_LABEL};
@@ -111,10 +113,22 @@ impl Service {
         let mut earlier = self.without_new_additions(stored);
         earlier.align_fields(stored, must_rerun);
         if earlier.keeps_tasks_of(stored) {
+            earlier.exposed_files =
+                Vec::from_iter(&self.private_files() - &earlier.private_files());
             *self = earlier;
         } else {
             self.align_fields(stored, must_rerun);
         }
+    }
+
+    /// The targets of the secrets and configs that not everyone can read.
+    fn private_files(&self) -> BTreeSet<String> {
+        let container = &self.spec["TaskTemplate"]["ContainerSpec"];
+        let references = items(&container["Secrets"]).chain(items(&container["Configs"]));
+        let files = references.map(|reference| &reference["File"]);
+        let private =
+            files.filter(|file| file["Mode"].as_u64().is_some_and(|mode| mode & 0o004 == 0));
+        private.map(|file| text(&file["Name"]).to_owned()).collect()
     }
 
     fn align_fields(&mut self, stored: &Value, must_rerun: bool) {

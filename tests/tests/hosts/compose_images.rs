@@ -49,9 +49,12 @@ fn the_hosts_image_comes_before_the_registrys_unless_a_pull_is_asked_for() -> Re
     build("first")?;
     deploy("", "", "first")?;
     deploy("", "--pull", "1")?;
-    deploy("POLICY=never", "--pull", "first")?;
+    // The pull has moved the host's tag.
+    run("shoal down -y", 0, "")?;
+    deploy("", "", "1")?;
     build("second")?;
     deploy("POLICY=never", "", "second")?;
+    deploy("POLICY=never", "--pull", "second")?;
     run("POLICY=never shoal diff", 0, "")?;
     deploy("POLICY=always", "", "1")?;
     run("POLICY=never TAG=2 shoal deploy -y --with-registry-auth", 1, "forbids a pull")?;

@@ -269,7 +269,11 @@ pub(super) fn id_of(image: &Image) -> Option<ImageDigest> {
     image.id.parse().ok()
 }
 
-async fn add_tag(client: &Client, id: ImageDigest, name: &str) -> Result<(), ClientError> {
+pub(super) async fn add_tag(
+    client: &Client,
+    id: ImageDigest,
+    name: &str,
+) -> Result<(), ClientError> {
     let (repository, tag) = name.rsplit_once(':').unwrap_or((name, "latest"));
     let path = format!("/images/{id}/tag?repo={}&tag={}", url_encode(repository), url_encode(tag));
     client.post(&path, &json!({})).await.map(drop)

@@ -8,15 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use hyper::Method;
 use serde_json::{Value, json};
-use shoal_compose::{PullPolicy, Service, set_image};
+use shoal_compose::{PullPolicy, Service, Stack, set_image};
 use shoal_model::images::tags::local_tag;
 use shoal_model::images::{ImageDigest, registry_of};
 use shoal_model::spec::schema::SubmittedSpec;
 use tokio::sync::Semaphore;
 
 use super::builder::Builder;
-use super::builds::{Build, Builds, id_of};
+use super::builds::{Build, Builds, add_tag, id_of};
 use super::local_engine::LocalEngine;
+use super::plan::Cluster;
 use super::{Project, ProjectFlags, refuse, registry, upload};
 use crate::client::docker::{Distribution, Image, parse};
 use crate::client::{Client, ClientError, Refusal, url_encode};
@@ -221,9 +222,10 @@ async fn build_and_pin(
         };
         if tag.contains('@') {
             service.keep_image(stored);
-        } else if is_resolved_again || !service.keep_image(stored) {
+        } else if is_resolved_again || !keep_running_image(service, &project.cluster) {
             let policy = match service.pull_policy {
-                PullPolicy::IfMissing if flags.pull => PullPolicy::Always,
+                // `--no-build` is for images that are built elsewhere, so the host's may be long outdated.
+                PullPolicy::IfMissing if flags.pull || service.is_built => PullPolicy::Always,
                 policy => policy,
             };
             unresolved.push(Unresolved { service, tag, policy });
@@ -244,6 +246,50 @@ async fn build_and_pin(
         }
     }
     Ok(())
+}
+
+/// A new service gets the version of its tag that the stack already runs. Returns whether there is one.
+fn keep_running_image(service: &mut Service, cluster: &Cluster) -> bool {
+    let own = cluster.spec_of(&service.name);
+    let mut others = cluster.services.values().map(|other| &other.spec);
+    service.keep_image(own)
+        || service.pull_policy == PullPolicy::IfMissing
+            && service.fields().task_template.placement.platforms.is_empty()
+            && others.any(|other| service.keep_image(other))
+}
+
+/// Moves the host's tag to an image that was pulled, as Compose does. Otherwise a service that is created later would get the
+/// old image, perhaps with newer data.
+pub(super) async fn move_local_tag(client: &Client, reference: &str) {
+    let Some((tag, _)) = reference.split_once('@') else { return };
+    if !matches!(find_local(client, tag).await, Ok(Some(local)) if !is_pinned_to(reference, &local))
+    {
+        return;
+    }
+    let pulled = match inspect(client, reference).await {
+        Ok(pulled) => Some(pulled),
+        Err(_) => inspect_pinned(client, reference).await,
+    };
+    let is_moved = match pulled.as_ref().and_then(id_of) {
+        Some(id) => add_tag(client, id, tag).await.is_ok(),
+        None => false,
+    };
+    if !is_moved {
+        note(format!(
+            "warning: the node's host keeps an older {tag}, which a deploy after `shoal down` would use: run `docker pull {tag}` there"
+        ));
+    }
+}
+
+/// Calls [`move_local_tag`] for the images that a deploy has asked their registries for.
+pub(super) async fn move_local_tags(client: &Client, stack: &Stack, flags: &ProjectFlags) {
+    let pulled = stack.services.iter().filter(|service| {
+        let is_asked = flags.pull && service.pull_policy == PullPolicy::IfMissing;
+        !service.is_built && (is_asked || service.pull_policy == PullPolicy::Always)
+    });
+    for reference in BTreeSet::from_iter(pulled.map(image_of)) {
+        move_local_tag(client, &reference).await;
+    }
 }
 
 /// The images of the node's host, by tag.

@@ -382,7 +382,10 @@ async fn plan_and_apply(
     let warnings =
         unshared_paths.iter().map(|text| crate::escape::line(&format!("warning: {text}")));
     match attempt {
-        Ok(Attempt::Done) => warnings.for_each(note),
+        Ok(Attempt::Done) => {
+            Box::pin(images::move_local_tags(client, &project.stack, &flags.project)).await;
+            warnings.for_each(note);
+        }
         Err(failure) => return Err(warnings.fold(failure, Failure::with_state)),
         Ok(Attempt::Outdated(_)) => {}
     }

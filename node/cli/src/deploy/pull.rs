@@ -7,7 +7,7 @@ use shoal_release::{Action, Change, Step, Verdict};
 
 use super::attempts::LastAttempt;
 use super::driver::{self, Driver, Finished};
-use super::images::PinnedImage;
+use super::images::{PinnedImage, move_local_tag};
 use super::{apply, logins, release};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
@@ -84,6 +84,9 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
         Finished { verdict: Verdict::Failed(failure), code } => {
             Err(Failure::new(code, release::describe_failure(&failure)))
         }
-        _ => Ok(()),
+        _ => {
+            Box::pin(move_local_tag(client, image)).await;
+            Ok(())
+        }
     }
 }

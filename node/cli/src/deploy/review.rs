@@ -122,6 +122,13 @@ async fn check_data(
     may_leave_data: bool,
 ) -> Outcome {
     anonymous::warn_of_unchanged(client, plan).await;
+    for service in plan.stack.services.iter().filter(|service| !service.exposed_files.is_empty()) {
+        note(crate::escape::line(&format!(
+            "warning: {} is not restarted, so every user in its containers can still read {}. The next change of its tasks, such as a new variable, applies the owners and modes of the project's files",
+            service.name,
+            service.exposed_files.join(", ")
+        )));
+    }
     refuse_all([
         check_deletions(plan),
         check_host_paths(plan),

@@ -48,6 +48,7 @@ fn only_a_service_of_an_earlier_release_keeps_its_modes_until_its_tasks_change()
         }
         let mut service = new.clone();
         service.align_with(&stored, false);
+        assert_eq!(service.exposed_files.is_empty(), permissions(&service, "key") == "70:71 640");
         ["/mnt", "key"].map(|target| permissions(&service, target))
     };
     assert_eq!(aligned_with(0o444, "web"), ["0:0 444"; 2]);
