@@ -32,7 +32,6 @@ use tokio::time::timeout;
 use tracing::{debug, warn};
 
 use super::anchor_image::{self, EXECUTABLE, REPOSITORY, TAG};
-use super::compose_guard::YieldedNames;
 use super::engine::{Container, Engine};
 
 /// The anchor's label, whose value is the node ID. The anchor lacks [`label::NODE`], so the runtime does not take it
@@ -127,11 +126,9 @@ impl Anchor {
         Ok(action.await)
     }
 
-    /// Removes the placeholders, the anchor and their image, when the node leaves the cluster.
+    /// Removes the anchor when the node leaves the cluster. The placeholders stay, because the host keeps outdated copies of
+    /// the stacks' data, on which Compose would start.
     pub async fn remove(&self) {
-        if let Err(error) = self.guard(&[], &mut YieldedNames::default()).await {
-            warn!(%error, "cannot remove the placeholder containers: remove them with docker rm -f");
-        }
         if let Err(error) = self.protect(&BTreeSet::new()).await {
             warn!(%error, "cannot remove the anchor container: remove it with docker rm -f");
         }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use tests::{Testbed, require, secs, wait_for};
 
 use crate::deploy::run_in_project;
@@ -139,6 +139,22 @@ fn compose_starts_no_second_writer_on_any_host_until_it_gets_the_project_back() 
 }
 
 #[test]
+fn a_host_that_has_left_keeps_compose_from_starting_on_its_outdated_copy() -> Result<()> {
+    let mut bed = Testbed::cluster(2)?;
+    create_project(&bed)?;
+    run(&bed, 0, "shoal deploy -y", 0, "")?;
+    bed.wait_copied("shop_data", 1, TIMEOUT)?;
+    wait_guarded(&bed, 1)?;
+    let process = bed.host(1).shoal_process().context("shoal is not running")?;
+    bed.host(1).shoal(["leave"])?;
+    wait_for("its process to exit", TIMEOUT, || require(!process.is_alive(), "alive"))?;
+    on_engine(&bed, 1, "compose up -d", 1, NOTICE)?;
+    bed.host_mut(1).start_shoal()?;
+    on_engine(&bed, 1, "compose up -d", 1, NOTICE)?;
+    bed.done()
+}
+
+#[test]
 fn a_host_that_is_down_during_the_way_back_keeps_the_writes_that_only_it_has() -> Result<()> {
     let mut bed = Testbed::cluster(3)?;
     create_project(&bed)?;
@@ -155,7 +171,7 @@ fn a_host_that_is_down_during_the_way_back_keeps_the_writes_that_only_it_has() -
     wait_for("the failover", secs(300), || {
         run(&bed, survivor, "shoal exec shop_db true && shoal exec shop_queue true", 0, "")
     })?;
-    run(&bed, survivor, "shoal down -y --to-compose", 0, "the data is in place")?;
+    run(&bed, survivor, "shoal down -y -p shop --to-compose", 0, "the data is in place")?;
     bed.restart(writer)?;
     wait_for("the conflict copy", TIMEOUT, || {
         let name = bed.host(writer).docker(["volume", "ls", "-qf", "name=shop_data.kept-"])?;

@@ -14,6 +14,7 @@ use serde_json::json;
 use shoal_engine::http::filters;
 use shoal_model::io::answers::MemberInfo;
 use shoal_model::io::runtime::label;
+use shoal_wire::containers::PLACEHOLDER_LABEL;
 use tokio::time::sleep;
 use tracing::{debug, info};
 
@@ -26,6 +27,8 @@ enum Kind {
     Task,
     Network,
     Anchor,
+    /// Part of the [guard against Compose](crate::compose_guard).
+    Placeholder,
 }
 
 /// An engine object that another node of this cluster created.
@@ -78,8 +81,13 @@ impl VolumeAdmin {
         while !objects.is_empty() {
             let members = self.core.read(|node| (!node.is_syncing()).then(|| node.members()));
             let members = members.await.flatten().unwrap_or_default();
+            // A node that the cluster has not admitted knows no stack, and could not replace the placeholders.
+            let knows_stacks =
+                members.iter().any(|member| !member.is_me && member.profile.is_some())
+                    || self.core.read(|node| !node.services().is_empty()).await == Some(true);
             // A network can be removed only after its tasks.
-            for kind in [Kind::Task, Kind::Network, Kind::Anchor] {
+            let kinds = [Kind::Task, Kind::Network, Kind::Anchor];
+            for kind in kinds.into_iter().chain(knows_stacks.then_some(Kind::Placeholder)) {
                 let orphans = objects.extract_if(.., |object| {
                     object.kind == kind && is_gone(object.owner, &members)
                 });
@@ -106,6 +114,8 @@ impl VolumeAdmin {
             objects.extend(listed.into_iter().flatten().filter_map(|object| {
                 let owner: NodeId = object.labels.get(owner_label)?.parse().ok()?;
                 let is_foreign = owner != me.node && (kind != Kind::Task || object.is_task());
+                let is_placeholder = object.labels.contains_key(PLACEHOLDER_LABEL);
+                let kind = if is_placeholder { Kind::Placeholder } else { kind };
                 is_foreign.then_some(ForeignObject { kind, id: object.id, owner })
             }));
         }
@@ -136,6 +146,7 @@ impl VolumeAdmin {
                 self.protect_volumes(&catalog.ok_or("the node is stopping")?).await?;
                 format!("/containers/{id}?force=1")
             }
+            Kind::Placeholder => format!("/containers/{id}?force=1"),
         };
         self.engine.call(Method::DELETE, &path, None).await.map(drop)
     }

@@ -288,10 +288,21 @@ pub(super) fn reconcile(
     let is_busy = |container| project_of(container).is_some_and(|stack| busy.contains(stack));
     let mut taken = BTreeSet::from_iter(containers.iter().map(ListedContainer::name));
     let (mut steps, mut last_steps, mut freed) = (Vec::new(), Vec::new(), BTreeSet::new());
-    for container in containers.iter().filter(|container| is_own_placeholder(owner, container)) {
+    // The stacks that an earlier node on this host has guarded, and that may still run elsewhere.
+    let mut inherited = BTreeSet::new();
+    for container in containers {
         let (id, name) = (container.id.clone(), container.name());
-        let stack = container.labels.get(PLACEHOLDER_LABEL);
-        match wanted.get(name).filter(|wanted| stack == Some(&wanted.stack)) {
+        let Some(stack) = container.labels.get(PLACEHOLDER_LABEL) else { continue };
+        let is_own_cluster =
+            container.labels.get(label::CLUSTER) == Some(&owner.cluster.to_string());
+        let is_own =
+            is_own_cluster && container.labels.get(ANCHOR_LABEL) == Some(&owner.node.to_string());
+        // Another member may share the engine, so only the placeholders of another cluster are replaced here.
+        if !is_own && (is_own_cluster || services.iter().all(|service| service.stack != stack)) {
+            inherited.insert(stack);
+            continue;
+        }
+        match wanted.get(name).filter(|wanted| is_own && stack == wanted.stack) {
             Some(Placeholder { purpose: Purpose::RunningName, .. }) if !container.is_running() => {
                 steps.push(Step::Start { id });
             }
@@ -313,7 +324,8 @@ pub(super) fn reconcile(
         let is_beside_task = service.is_some_and(|service| {
             containers.iter().any(|task| service.has_task(task) && task.is_running())
         });
-        if service.is_none() && is_busy(container)
+        let is_inherited = project_of(container).is_some_and(|stack| inherited.contains(stack));
+        if service.is_none() && (is_busy(container) || is_inherited)
             || service.is_some() && container.is_running() && !(must_stop && is_beside_task)
         {
             continue;
@@ -343,11 +355,4 @@ pub(super) fn reconcile(
     steps.extend(missing.map(Step::Create));
     steps.extend(last_steps);
     steps
-}
-
-fn is_own_placeholder(owner: Owner, container: &ListedContainer) -> bool {
-    let labels = &container.labels;
-    labels.get(PLACEHOLDER_LABEL).is_some()
-        && labels.get(ANCHOR_LABEL) == Some(&owner.node.to_string())
-        && labels.get(label::CLUSTER) == Some(&owner.cluster.to_string())
 }

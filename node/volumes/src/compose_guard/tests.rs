@@ -133,6 +133,26 @@ fn a_kept_container_is_blocked_until_its_service_is_removed() {
 }
 
 #[test]
+fn the_guard_of_an_earlier_node_stays_until_this_one_guards_the_stack() {
+    let left_by = |cluster: u128| {
+        let (node, cluster) = (NodeId(2).to_string(), ClusterId(cluster).to_string());
+        let labels =
+            json!({ANCHOR_LABEL: node, label::CLUSTER: cluster, PLACEHOLDER_LABEL: "shop"});
+        [
+            container("shop-db-1", "running", &labels, "none"),
+            container("shop-db-1-before-shoal", "exited", &of_compose("db"), BLOCKING_NETWORK),
+        ]
+    };
+    assert_eq!(steps(&[], &left_by(1), "rows"), "");
+    assert_eq!(steps(&[], &left_by(2), "rows"), "");
+    assert_eq!(steps(&service(1, |_| {}), &left_by(1), "rows"), "create shop_db_1");
+    assert_eq!(
+        steps(&service(1, |_| {}), &left_by(2), "rows"),
+        "remove shop-db-1, run shop-db-1, create shop_db_1"
+    );
+}
+
+#[test]
 fn only_a_copy_of_the_service_is_killed_and_not_if_it_was_there_first_and_runs_alone() {
     let services = service(1, |_| {});
     let running = |labels: &Value| container("shop-db-1", "running", labels, "default");
