@@ -83,7 +83,7 @@ impl Absences {
         let listings = Vec::from_iter(listings(env, networks));
         self.reused.retain(|_, until| at < *until);
         self.note_reboots(env, &listings, at);
-        self.read_listings(&listings, networks);
+        self.read_listings(&listings, networks, at);
         self.absent.retain(|address, _| networks.values().any(|one| one.subnet.contains(*address)));
         let replaced = replaced_slots(env, self.absent.values());
         for absent in self.absent.values_mut().filter(|absent| absent.lost_at.is_none()) {
@@ -136,7 +136,12 @@ impl Absences {
     }
 
     /// Adds the addresses of absent hosts, and removes those that are in use again.
-    fn read_listings(&mut self, listings: &[Listing], networks: &BTreeMap<NetworkId, Network>) {
+    fn read_listings(
+        &mut self,
+        listings: &[Listing],
+        networks: &BTreeMap<NetworkId, Network>,
+        at: Instant,
+    ) {
         self.absent.values_mut().for_each(|absent| absent.is_listed = false);
         // A fact of a host's earlier process may list the same address for a task that has ended.
         let mut latest: BTreeMap<Ipv4Addr, &Listing> = BTreeMap::new();
@@ -149,7 +154,9 @@ impl Absences {
         for &Listing { address, holder, .. } in latest.into_values() {
             let known = self.absent.entry(address).or_insert(AbsentAddress::new(holder));
             if known.holder != holder {
-                *known = AbsentAddress::new(holder);
+                // The task has ended out of this node's reach, and this node has had no connection to its successor.
+                let lost_at = known.holder.task.map(|_| at);
+                *known = AbsentAddress { lost_at, ..AbsentAddress::new(holder) };
             }
             known.is_listed = true;
         }
@@ -268,19 +275,30 @@ mod tests {
 
     use super::*;
 
+    const ADDRESS: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 2);
+
+    fn listing(process: u64) -> Listing {
+        let slot_id = SlotId { service: ServiceId(process.into()), slot: Slot::Index(1) };
+        let holder = Holder { node: NodeId(1), task: Some((slot_id, TaskId(process.into()))) };
+        let reporter = Incarnation(process);
+        Listing { address: ADDRESS, holder, is_present: false, is_starting: false, reporter }
+    }
+
     #[test]
     fn an_address_that_two_processes_of_a_host_list_belongs_to_the_later_one() {
-        let address = Ipv4Addr::new(10, 0, 0, 2);
-        let listing = |process: u64| {
-            let slot_id = SlotId { service: ServiceId(process.into()), slot: Slot::Index(1) };
-            let holder = Holder { node: NodeId(1), task: Some((slot_id, TaskId(process.into()))) };
-            let reporter = Incarnation(process);
-            Listing { address, holder, is_present: false, is_starting: false, reporter }
-        };
         for processes in [[1, 2], [2, 1]] {
             let mut absences = Absences::default();
-            absences.read_listings(&processes.map(listing), &BTreeMap::new());
-            assert_eq!(absences.absent[&address].holder, listing(2).holder);
+            absences.read_listings(&processes.map(listing), &BTreeMap::new(), Instant(0));
+            assert_eq!(absences.absent[&ADDRESS].holder, listing(2).holder);
         }
+    }
+
+    #[test]
+    fn an_address_is_lost_when_its_absent_host_gives_it_to_another_task() {
+        let mut absences = Absences::default();
+        absences.read_listings(&[listing(1)], &BTreeMap::new(), Instant(1));
+        assert_eq!(absences.absent[&ADDRESS].lost_at, None);
+        absences.read_listings(&[listing(2)], &BTreeMap::new(), Instant(2));
+        assert_eq!(absences.absent[&ADDRESS].lost_at, Some(Instant(2)));
     }
 }
