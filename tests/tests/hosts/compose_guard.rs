@@ -10,6 +10,7 @@ use tests::{Testbed, require, secs, wait_for};
 use crate::deploy::run_in_project;
 
 const TIMEOUT: Duration = secs(120);
+const RENAMED: &str = "sed 's/^  db:/  postgres:/' compose.yaml >renamed.yaml; compose -f renamed.yaml up -d postgres";
 const NOTICE: &str = "shop-is-run-by-shoal";
 const BLOCKED: &str = "shoal-runs-this-service";
 /// Each start of a container leaves a line in its volume. The adoption keeps the container of `db`, which has a file of its own.
@@ -102,7 +103,7 @@ fn compose_starts_no_second_writer_on_any_host_until_it_gets_the_project_back() 
     bed.wait_running("shop_db", 1, TIMEOUT)?;
 
     println!("a placeholder is removed, and a one-off container needs no name");
-    for script in ["docker rm -f shop-db-1; compose up -d db", "compose run -d db"] {
+    for script in ["docker rm -f shop-db-1; compose up -d db", "compose run -d db", RENAMED] {
         on_engine(&bed, 0, &format!("{script}; true"), 0, "")?;
         wait_for("the container to end", TIMEOUT, || {
             let running = running_in_compose(&bed, 0)?;

@@ -148,12 +148,10 @@ impl Node {
         describe_losses(&self.env.view, hosts)
     }
 
-    /// The services of stacks that have a writable mount: all of them, or only the one with this name.
-    pub fn writing_stack_services(&self, name: Option<&str>) -> Vec<ServiceInfo> {
+    /// The services of stacks that have a writable mount.
+    pub fn writing_stack_services(&self) -> Vec<ServiceInfo> {
         let writers = self.env.view.services().iter().filter(|service| {
-            name.is_none_or(|name| service.name() == name)
-                && service.submitted.stack().is_some()
-                && service.task_template.has_writable_mounts()
+            service.submitted.stack().is_some() && service.task_template.has_writable_mounts()
         });
         writers.map(|service| self.service_view(service)).collect()
     }

@@ -6,7 +6,6 @@ use futures_util::TryStreamExt;
 use http_body_util::BodyExt;
 use serde::Deserialize;
 use serde_json::json;
-use shoal_compose::service_name;
 use shoal_engine::http;
 use shoal_system::lock::locked;
 use shoal_wire::containers::{Labels, PLACEHOLDER_LABEL};
@@ -54,7 +53,7 @@ impl VolumeAdmin {
             };
             // Before the initial sync, services may be missing. The existing obstacles stay meanwhile.
             let services =
-                self.core.read(|node| (!node.is_syncing()).then(|| guarded_services(node, None)));
+                self.core.read(|node| (!node.is_syncing()).then(|| guarded_services(node)));
             let Some(services) = services.await else { return };
             let Some(services) = services else { continue };
             let is_due = is_woken || Instant::now() >= next_pass;
@@ -107,9 +106,8 @@ impl VolumeAdmin {
     async fn on_container_event(&self, Event { action, actor }: Event) {
         let (labels, is_new) = (&actor.attributes, matches!(action.as_str(), "create" | "start"));
         let compose = labels.compose_service();
-        if let (Some(compose), true) = (compose, is_new) {
-            let name = service_name(compose.project, compose.key);
-            let services = self.core.read(move |node| guarded_services(node, Some(&name)));
+        if compose.is_some() && is_new {
+            let services = self.core.read(guarded_services);
             let services = async { services.await.unwrap_or_default() };
             // The container may have started or ended meanwhile, which is a further event.
             if let Err(error) = self.anchor.intercept(&actor.id, services).await {

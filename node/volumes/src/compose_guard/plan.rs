@@ -41,10 +41,9 @@ pub(crate) struct GuardedService {
     may_run: bool,
 }
 
-/// All guarded services, or only the one with this name.
-pub(crate) fn guarded_services(node: &Node, name: Option<&str>) -> Vec<GuardedService> {
+pub(crate) fn guarded_services(node: &Node) -> Vec<GuardedService> {
     let host = node.own_volume_host();
-    let (id, services) = (host.id.to_string(), node.writing_stack_services(name));
+    let (id, services) = (host.id.to_string(), node.writing_stack_services());
     let guarded = services.iter().filter_map(|service| {
         GuardedService::new(service.spec.fields(), [&id, &host.name], service.desired)
     });
@@ -98,14 +97,19 @@ impl GuardedService {
         self.sources.iter().any(|own| own.names(source))
     }
 
-    /// Whether Compose has created the container from the same service of the same project, and with the same data.
+    /// Whether the container is Compose's, and a second writer of this service's data. In the same project it may have any name,
+    /// because services get renamed. Another project may share a directory on purpose, so its container counts only if it
+    /// has this service's name and all of its data, as one from a second checkout has.
     fn has_rival(&self, container: &ListedContainer) -> bool {
-        let is_same_service = container.labels.compose_service().is_some_and(|compose| {
-            compose.project == self.stack && service_name(compose.project, compose.key) == self.name
-        });
-        is_same_service
-            && writer_kind(|key| container.labels.get(key)) == WriterKind::Undeclared
-            && container.written().any(|source| self.writes(source))
+        let Some(compose) = container.labels.compose_service() else { return false };
+        let is_written = |own: &ServiceMount| container.written().any(|source| own.names(source));
+        let is_second_writer = if compose.project == self.stack {
+            self.sources.iter().any(is_written)
+        } else {
+            service_name(&self.stack, compose.key) == self.name
+                && self.sources.iter().all(is_written)
+        };
+        is_second_writer && writer_kind(|key| container.labels.get(key)) == WriterKind::Undeclared
     }
 
     fn has_task(&self, container: &ListedContainer) -> bool {
@@ -318,7 +322,8 @@ pub(super) fn reconcile(
     }
     for container in containers.iter().filter(|other| other.labels.compose_service().is_some()) {
         let (id, name) = (container.id.clone(), container.name());
-        let service = services.iter().find(|service| service.has_rival(container));
+        let rivalled = services.iter().filter(|service| service.has_rival(container));
+        let service = rivalled.max_by_key(|service| service.may_run);
         let must_stop = service.is_some_and(|service| service.may_run);
         // A container that was there first and runs alone may be the real application, so the task waits for it instead.
         let is_beside_task = service.is_some_and(|service| {

@@ -165,7 +165,21 @@ fn only_a_copy_of_the_service_is_killed_and_not_if_it_was_there_first_and_runs_a
     assert_eq!(plan::intercept(&services, &running(&of_compose("db"))).len(), 2);
     let mut declared = of_compose("db");
     declared["shoal.shares-volumes"] = json!("true");
-    for labels in [declared, of_compose("backup"), json!({})] {
+    let of_checkout = |key: &str| {
+        let mut labels = of_compose(key);
+        labels["com.docker.compose.project"] = json!("shop-new");
+        labels
+    };
+    for labels in [of_compose("renamed"), of_checkout("db")] {
+        assert!(beside_task(&labels).starts_with("kill shop-db-1, block shop-db-1"), "{labels}");
+        assert_eq!(plan::intercept(&services, &running(&labels)).len(), 2);
+    }
+    let with_own_data = service(1, |spec| {
+        let mounts = spec["TaskTemplate"]["ContainerSpec"]["Mounts"].as_array_mut().unwrap();
+        mounts.push(json!({"Type": "volume", "Source": "settings", "Target": "/settings"}));
+    });
+    assert_eq!(plan::intercept(&with_own_data, &running(&of_checkout("db"))), []);
+    for labels in [declared, of_checkout("backup"), json!({})] {
         assert_eq!(beside_task(&labels), "create shop_db_1", "{labels}");
         assert_eq!(plan::intercept(&services, &running(&labels)), []);
     }
