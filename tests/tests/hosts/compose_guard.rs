@@ -180,7 +180,7 @@ fn a_host_that_is_down_during_the_way_back_keeps_the_writes_that_only_it_has() -
         require(last.trim() == "only", last)
     })?;
     wait_for("its record", TIMEOUT, || {
-        run(&bed, survivor, "shoal volume ls", 0, "shop_data.kept-")
+        run(&bed, survivor, "shoal conflicts ls", 0, "shop_data.kept-")
     })?;
     bed.done()
 }
