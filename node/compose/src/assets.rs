@@ -20,7 +20,7 @@ pub(crate) fn parse_mode(mode: &Value) -> Option<u64> {
     mode.as_u64().or_else(|| u64::from_str_radix(text(mode), 8).ok())
 }
 
-/// What Swarm gives a secret or config by default.
+/// Swarm's default owner and mode for a secret or config.
 const SWARM_PERMISSIONS: Permissions = Permissions { uid: 0, gid: 0, mode: 0o444 };
 
 impl Permissions {

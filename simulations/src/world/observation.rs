@@ -65,7 +65,7 @@ pub struct ScalingSample {
     pub ready: u64,
 }
 
-/// What a service's partition policy promises about the writers of its volumes.
+/// The guarantee that a service's partition policy gives about the writers of its volumes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WritePolicy {
     /// Two partitions must not write concurrently.

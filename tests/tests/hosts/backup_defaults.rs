@@ -1,4 +1,4 @@
-//! What the backups of a Compose project have without labels, and what its twin can reach.
+//! The default content of a Compose project's backups, and the network isolation of its twin.
 
 use std::fs;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Limits the memory and the processor time with which Compose reads a project.
+//! Limits the memory and CPU time with which Compose reads a project.
 //!
 //! Compose expands anchors without a bound, so a few hundred bytes can take all of a machine's memory. The largest project that
 //! can be deployed needs a fraction of these limits. Neither counts the time on a busy machine, or for a remote file.

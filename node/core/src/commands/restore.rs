@@ -58,7 +58,7 @@ pub fn restored_records(
     let mut registers = Registers::load(CellId(0), records);
     let mut changes =
         vec![(LATEST_ROTATION, json_body(&rotation)?), (Lineage::KEY, json_body(&lineage)?)];
-    // Without their releases, the projects of an earlier version would open their ports on every new host.
+    // A restore has no releases, so a project without this record would open its ports on every new host.
     for stack in projects.iter().filter(|stack| ConfirmedPorts::read(&registers, stack).is_none()) {
         changes.push(ConfirmedPorts::none(stack).write()?);
     }

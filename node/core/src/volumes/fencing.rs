@@ -22,7 +22,7 @@ use crate::volumes::Volumes;
 /// The number of members from which one of them can fail without ending the majority.
 const MIN_FENCING_MEMBERS: usize = 3;
 
-/// What the cluster allows the writers on this host.
+/// Whether the writers on this host should start, keep or end fencing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum FencingGoal {
     /// Fenced volumes stay fenced, and the others unfenced.
