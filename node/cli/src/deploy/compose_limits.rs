@@ -67,7 +67,7 @@ pub(super) fn describe_exceeded(output: &Output, took: Duration) -> Option<Strin
     let problem = if is_out_of_memory {
         format!("it needs more than {MAX_MEMORY_MIB} MiB of memory")
     } else if is_killed {
-        format!("it was killed, as it is after {MAX_CPU_SECONDS} s of processor time")
+        format!("it was killed, as it is after {MAX_CPU_SECONDS} s of CPU time")
     } else {
         return None;
     };

@@ -135,7 +135,9 @@ impl Reconciler<'_> {
             self.decide_own_slot(pass, slot_id, |cx, own_slot| {
                 resolve_conflict(cx, own_slot, rival)
             });
-            if let Some(until) = returning_until.filter(|_| epoch(self.tasks) > before) {
+            if let Some(until) = returning_until
+                && epoch(self.tasks) > before
+            {
                 self.slots.side.note_outbid(slot_id, until);
             }
         }
