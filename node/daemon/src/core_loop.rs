@@ -509,12 +509,15 @@ impl CoreLoop {
                 Effect::Measure(query) => {
                     let (gauges, to_loop) = (self.gauges.clone(), state.to_loop.clone());
                     let admin = self.reporter.volume_admin.clone();
-                    let admin = if query.lists_volumes { admin } else { None };
+                    let lists_volumes = query.lists_volumes;
                     self.work.spawn(async move {
                         let Some(mut measured) = gauges.read(query).await else { return };
-                        if let Some(admin) = admin {
-                            measured.volumes = admin.volumes_with_files().await;
-                        }
+                        measured.volumes = match admin {
+                            _ if !lists_volumes => None,
+                            Some(admin) => admin.volumes_with_files().await,
+                            // The process runtime has no volumes.
+                            None => Some(Vec::new()),
+                        };
                         let _ = to_loop.send(Completion::Measured(measured)).await;
                     });
                 }

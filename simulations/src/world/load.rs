@@ -11,6 +11,7 @@ use shoal_model::spec::ServiceSpec;
 
 use super::{Event, World};
 use crate::kernel::time::{At, Span};
+use crate::models::engine::EngineState;
 use crate::models::links::HostIx;
 use crate::world::observation::ScalingSample;
 
@@ -107,7 +108,7 @@ impl World {
             self.loads.used.insert(*task, (self.now, used));
             measured.used.insert(*task, used);
         }
-        if request.lists_volumes {
+        if request.lists_volumes && self.hosts[ix.i()].engine.state() == EngineState::Responsive {
             let known = self.loads.volumes.entry(ix).or_default();
             let running = self.hosts[ix.i()].engine.running();
             known.extend(running.flat_map(|container| container.named_volumes.iter().cloned()));

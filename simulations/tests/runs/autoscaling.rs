@@ -203,3 +203,15 @@ fn a_host_with_the_volume_of_a_removed_service_is_not_deprovisioned() {
     let powered = script.run.world.hosts.iter().filter(|host| host.powered);
     assert_eq!(Vec::from_iter(powered.map(|host| host.ix)), [0, 1, 2, 4].map(h));
 }
+
+#[test]
+fn a_host_that_could_not_list_its_volumes_is_not_deleted() {
+    let mut script = Script { run: with_provisioning(real()) };
+    script.engine(h(3), |engine, _, out| engine.hang(out));
+    script.pass(20);
+    script.crash(h(3));
+    script.pass(1_000);
+    let hosts = script.run.core(h(0)).node().provisioned_hosts().hosts;
+    let is_kept = |reason: &str| reason.contains("not deleted") && reason.contains("has listed");
+    assert!(hosts.iter().any(|host| is_kept(&host.reason)), "{hosts:?}");
+}

@@ -18,11 +18,11 @@ use crate::view::View;
 use crate::volumes::idle::last_copies_on;
 use crate::volumes::may_expand_to;
 
-/// Whether the host has the last copy of a replicated volume, a conflict copy, or a local volume with data.
+/// Whether the host has the last copy of a replicated volume or a conflict copy, or may have a local volume with data.
 pub(super) fn has_only_copy(view: &View, host: NodeId) -> bool {
     last_copies_on(view, host).next().is_some()
         || ConflictCopyRecord::all(view.registers()).any(|(_, copy)| copy.host == host)
-        || !inventory::read(view, host).local.is_empty()
+        || inventory::of_provisioned(view, host).may_have_local_data()
         || view
             .services()
             .volume_users()
@@ -80,9 +80,12 @@ pub(crate) fn describe_losses(view: &View, hosts: &BTreeSet<NodeId>) -> Vec<Stri
             let mut sources = users.flat_map(|service| local_volumes(view, service, *host));
             sources.any(|source| may_expand_to(&source, volume))
         };
-        for volume in inventory::read(view, *host).local.iter().filter(|name| !is_mounted(name)) {
-            let host = view.node_name(*host);
+        let (inventory, host) = (inventory::read(view, *host), view.node_name(*host));
+        for volume in inventory.local.iter().filter(|name| !is_mounted(name)) {
             losses.push(format!("volume {volume} is not replicated, and has files on {host}"));
+        }
+        if inventory.is_outdated {
+            losses.push(format!("{host} could not list its volumes, which may have files"));
         }
     }
     for (_, copy) in ConflictCopyRecord::all(view.registers()) {

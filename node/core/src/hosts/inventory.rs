@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 
+use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::time::Now;
 use serde::{Deserialize, Serialize};
@@ -27,6 +28,14 @@ pub(super) struct Inventory {
     pub local: BTreeSet<String>,
     /// The replicated volumes whose writer it is. Their own records remember only the latest failover.
     pub written: BTreeSet<String>,
+    /// The last attempt to list the host's volumes has failed, so `local` may be incomplete.
+    pub is_outdated: bool,
+}
+
+impl Inventory {
+    pub(super) fn may_have_local_data(&self) -> bool {
+        self.is_outdated || !self.local.is_empty()
+    }
 }
 
 pub(super) fn key_of(host: NodeId) -> TypedKey<Inventory> {
@@ -37,12 +46,21 @@ pub(super) fn read(view: &View, host: NodeId) -> Inventory {
     key_of(host).read(view.registers()).unwrap_or_default()
 }
 
+/// Like [`read`], for a host that was provisioned. One that is too old to list its volumes may have any.
+pub(super) fn of_provisioned(view: &View, host: NodeId) -> Inventory {
+    let profile = view.members().get(host).and_then(|member| member.profile.as_ref());
+    let mut inventory = read(view, host);
+    inventory.is_outdated |= profile.is_some_and(|known| !known.supports(Feature::SafeDefaults));
+    inventory
+}
+
 /// When the host last changed its record, or 0.
 pub(super) fn changed_ms(view: &View, host: NodeId) -> u64 {
     view.registers().get(&key_of(host).untyped()).map_or(0, |record| record.stamp.ms)
 }
 
-/// Updates this host's record. If the engine has not listed the volumes that have files, the previous list stays.
+/// Updates this host's record. If the engine has not listed the volumes that have files, the previous list stays, and is
+/// marked as outdated.
 pub(super) fn update(
     env: &mut Env,
     peers: &Peers,
@@ -65,6 +83,7 @@ pub(super) fn update(
     });
     let written = terms().filter(|term| term.writer == env.me).map(|term| term.volume.clone());
     let current = Inventory {
+        is_outdated: local.is_none(),
         local: local.unwrap_or_else(|| stored.local.clone()),
         written: written.take(MAX_NAMES).collect(),
     };

@@ -44,9 +44,13 @@ pub(crate) fn provisioned_hosts(view: &View) -> HostsInfo {
 
 /// The reason for a host's stage, with the volumes that keep it from being deleted.
 fn describe(view: &View, entry: &stored::HostEntry) -> String {
-    let volumes = entry.node.map(|id| inventory::read(view, id).local).unwrap_or_default();
-    if volumes.is_empty() || entry.stage == HostStage::Gone {
+    let inventory = entry.node.map(|id| inventory::of_provisioned(view, id)).unwrap_or_default();
+    if !inventory.may_have_local_data() || entry.stage == HostStage::Gone {
         return entry.reason.to_string();
     }
-    format!("{}; it stays for the volumes {}", entry.reason, Vec::from_iter(volumes).join(", "))
+    if inventory.local.is_empty() {
+        return format!("{}; it stays until it has listed its volumes", entry.reason);
+    }
+    let volumes = Vec::from_iter(inventory.local).join(", ");
+    format!("{}; it stays for the volumes {volumes}", entry.reason)
 }

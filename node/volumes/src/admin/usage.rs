@@ -19,7 +19,7 @@ use shoal_wire::containers::ListedContainer;
 use shoal_wire::v1::{LocalVolume, SecondWriter, VolumeUsage};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
-use tracing::debug;
+use tracing::{debug, warn};
 
 use super::{VolumeAdmin, blocking};
 use crate::WriterKind;
@@ -79,8 +79,9 @@ impl VolumeAdmin {
             .await
         };
         Box::pin(async {
-            let listed = timeout(LIST_TIMEOUT, list).await.ok()?;
-            listed.inspect_err(|error| debug!(%error, "cannot list the volumes")).ok()
+            let timed_out = |_| Err(format!("it took longer than {LIST_TIMEOUT:?}"));
+            let listed = timeout(LIST_TIMEOUT, list).await.unwrap_or_else(timed_out);
+            listed.inspect_err(|error| warn!(%error, "cannot list the volumes")).ok()
         })
     }
 
