@@ -452,6 +452,27 @@ fn a_later_host_opens_the_port_of_a_project_only_once_it_is_confirmed() {
     assert_eq!(with_a_later_host(mutated(Mutation::ExposesPrivatePorts))[0], [true; 3]);
 }
 
+#[test]
+fn a_project_listens_on_the_network_of_a_later_host_only_once_that_is_confirmed() {
+    let mut script =
+        Script { run: Run::new(&RunSpec { spare: 1, ..RunSpec::plain(4_603, 3) }, real()) };
+    script.pass(30);
+    let mut spec = service("shop_dns", "sim/web", 1);
+    spec["Mode"] = json!({ "Global": {} });
+    spec["Labels"] = json!({ STACK_LABEL: "shop", WATCH_LABEL: "true" });
+    spec["TaskTemplate"]["Networks"] = json!([{ "Target": "host" }]);
+    let ports = SubmittedSpec::of(&spec).public_ports();
+    let dns = script.create(h(0), spec);
+    script.run.world.join(h(2));
+    script.pass(60);
+    assert_eq!(script.counts(dns), [1, 1, 0]);
+    assert_eq!(script.run.core(h(0)).node().closed_ports()[0].ports, ports);
+
+    let hosts = [script.id(h(2))].into();
+    script.command(h(1), Command::ConfirmPorts { stack: "shop".into(), ports, hosts }).unwrap();
+    script.wait("a task on each host", 60, |script| script.counts(dns) == [1, 1, 1]);
+}
+
 /// Creates networks on h0 while the routes of a restarted host and of a crashed one cover 10.0.0.0 to 10.223.255.255, and
 /// then adds a route that overlaps one. Returns whether the ranges avoided the first routes, and the failed checks.
 fn with_host_subnets(maker: CoreFactory) -> (bool, Vec<&'static str>) {

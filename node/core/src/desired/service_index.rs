@@ -19,6 +19,7 @@ pub(crate) struct ServiceIndex {
     /// Published ports, in ingress and in host mode.
     ports: BTreeSet<(Protocol, u16, ServiceId)>,
     pub autoscaled: BTreeSet<ServiceId>,
+    pub on_host_network: BTreeSet<ServiceId>,
     pub scheduled: BTreeSet<ServiceId>,
     pub with_affinity: BTreeSet<ServiceId>,
     pub with_allow_from: BTreeSet<ServiceId>,
@@ -47,6 +48,7 @@ impl ServiceIndex {
         self.volumes.set(service, present);
         let limits_clients = service.submitted.label(allow_from::LABEL).is_some();
         include(&mut self.with_allow_from, id, present && limits_clients);
+        include(&mut self.on_host_network, id, present && service.submitted.is_on_host_network());
         include(&mut self.with_pool, id, present && service.pool().is_some());
         let Ok(spec) = &service.spec else { return };
         include(&mut self.autoscaled, id, present && spec.scale.is_some());

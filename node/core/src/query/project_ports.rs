@@ -30,7 +30,10 @@ impl Node {
         for service in view.services().iter().filter(|service| service.origin.is_none()) {
             let Some(stack) = service.submitted.stack() else { continue };
             let ports = service.submitted.public_ports();
+            let runs_anywhere = service.submitted.is_on_host_network()
+                && view.hosts_closed_to(service.id).is_empty();
             if !ports.is_empty()
+                && !runs_anywhere
                 && let Some(confirmed) = view.confirmations_for(&service.submitted)
             {
                 for host in view.hosts_serving(service.pool()) {
@@ -63,11 +66,14 @@ impl Node {
     pub(super) fn closed_port_warnings(&self) -> impl Iterator<Item = Problem> {
         self.closed_ports().into_iter().map(|ClosedPorts { stack, ports, hosts }| {
             let names = Vec::from_iter(hosts.into_values());
-            let summary = format!(
+            let mut summary = format!(
                 "these ports of stack {stack} are open only on loopback on {}, because nobody has confirmed them there: {}",
                 names.join(", "),
                 public_ports::list(&ports)
             );
+            if ports.iter().any(PublicPort::is_all) {
+                summary.push_str(". A service on the host's network cannot run there");
+            }
             let remedy = format!(
                 "Check the firewall there, and then run `shoal deploy` for the stack, or `shoal node add {}`",
                 names.join(" ")

@@ -220,9 +220,13 @@ fn follows(
 }
 
 impl View {
-    /// The placement request of a service, with its relations to other services and to dedicated hosts.
+    /// The placement request of a service, with its relations to other services, to dedicated hosts and to unconfirmed ones.
     pub(crate) fn request(&self, id: ServiceId, spec: &ServiceSpec) -> Request {
-        self.affinities.request(id, spec)
+        let mut request = self.affinities.request(id, spec);
+        let closed = self.hosts_closed_to(id).into_iter();
+        let exclusions = closed.flat_map(|host| Constraint::parse(&format!("node.id!={host}")));
+        request.constraints.extend(exclusions);
+        request
     }
 
     /// The request by which hosts are chosen for a service's data. A copy beside a service that it avoids would be of no use,

@@ -325,6 +325,9 @@ impl View {
         // These decide which ports of Compose projects are open.
         let affects_ports = matches!(key.kind, Kind::Cluster | Kind::Admission)
             || project != self.registers.get(&key).and_then(project_of);
+        if merge.changed && affects_ports {
+            self.invalidate_services_on_host_network();
+        }
         if merge.changed && (affects_ports || record_keys::is_maintenance_page(key)) {
             self.network_changes.request_full_config();
         }

@@ -372,6 +372,7 @@ impl View {
         if stale_ids.is_empty() {
             return;
         }
+        self.invalidate_services_on_host_network();
         // A job is released from the host of its local volumes when that host is lost or drained.
         let jobs = self.services.volume_users().filter(|service| service.job.is_some());
         self.changes.invalidate_services(jobs.map(|service| service.id));

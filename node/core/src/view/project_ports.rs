@@ -3,10 +3,12 @@
 //! Compose opens a port on one host, whose firewall may protect it. Any other host therefore serves it only on loopback, until
 //! someone has [confirmed](crate::desired::confirmed_ports) it for that host. A host that joined before protocol 23 opens all
 //! ports, and so does every host for the services of the Swarm API.
+//!
+//! The ports of a service on the host's network are unknown and cannot be closed, so it is not placed on such a host.
 
 use std::collections::BTreeSet;
 
-use membership::id::NodeId;
+use membership::id::{NodeId, ServiceId};
 use membership::record::{Kind, Record};
 use shoal_model::io::releases::Release;
 use shoal_model::record_keys::RELEASE_IDS;
@@ -73,6 +75,28 @@ impl View {
         self.confirmations_for(spec).is_some_and(|confirmed| {
             !confirmed.open_on(membership).any(|open| open.describes(&spec.name, port))
         })
+    }
+
+    /// The hosts that must not run a service, because it would listen on their network. If no member is confirmed for it, as after
+    /// a restore on new hosts, all may run it.
+    pub(crate) fn hosts_closed_to(&self, id: ServiceId) -> Vec<NodeId> {
+        if !self.services().index().on_host_network.contains(&id) {
+            return Vec::new();
+        }
+        let Some(service) = self.services().get(id) else { return Vec::new() };
+        let origin = service.origin.and_then(|(origin, _)| self.services().get(origin));
+        let spec: &SubmittedSpec = &origin.unwrap_or(service).submitted;
+        let Some(confirmed) = self.confirmations_for(spec) else { return Vec::new() };
+        let ports = BTreeSet::from([PublicPort::all_of(&spec.name)]);
+        let (open, closed): (Vec<NodeId>, Vec<NodeId>) = self
+            .hosts_serving(service.pool())
+            .partition(|host| self.closed_among(&ports, &confirmed, *host).is_empty());
+        if open.is_empty() { Vec::new() } else { closed }
+    }
+
+    /// Call after the members or the confirmations have changed.
+    pub(super) fn invalidate_services_on_host_network(&mut self) {
+        self.changes.invalidate_and_report(self.services.index().on_host_network.iter().copied());
     }
 
     /// The hosts that serve the ports of a service in this pool.

@@ -130,6 +130,14 @@ fn is_predefined(target: &str) -> bool {
         .any(|name| target == *name || target == format!("{name:0<25}"))
 }
 
+impl SubmittedSpec {
+    /// Whether its tasks use the network namespace of their host.
+    pub fn is_on_host_network(&self) -> bool {
+        let mut targets = self.task_template.networks.iter().map(|network| network.target.as_str());
+        targets.any(|target| is_predefined(target) && target.starts_with("host"))
+    }
+}
+
 /// Parses the cluster networks that a spec attaches to.
 ///
 /// # Errors
