@@ -248,6 +248,7 @@ fn own_routes() -> Vec<Route> {
         post("/shoal/v1/stacks/{name}/image-volumes", DEPLOYER, extensions::stacks::image_volumes).audit(Audit::Never, ""),
         post("/shoal/v1/stacks/{name}/image-copies", DEPLOYER, extensions::image_copies::ensure).audit(Audit::Never, ""),
         post("/shoal/v1/stacks/{name}/image-builder", DEPLOYER, extensions::builder::choose).audit(Audit::Never, ""),
+        post("/shoal/v1/members/{id}/base-images", ADMIN, extensions::builder::copy_base).audit(Audit::Never, "").on_members(),
         post("/shoal/v1/members/{id}/builder", ADMIN, extensions::builder::connect).audit(Audit::Polled, "build").on_members(),
         post("/shoal/v1/stacks/{name}/image-uploads", DEPLOYER, extensions::image_uploads::offer).named("image upload"),
         post("/shoal/v1/stacks/{name}/image-layers/{digest}", DEPLOYER, extensions::image_uploads::add_layer).named("layer upload").streaming(),

@@ -15,6 +15,7 @@
 mod advance_pull;
 mod archive;
 mod backup;
+mod base_images;
 mod cache;
 mod client_uploads;
 mod engine;

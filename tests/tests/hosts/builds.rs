@@ -182,3 +182,34 @@ fn a_build_leaves_the_writer_of_a_volume_and_then_stays_with_its_cache() -> Resu
     ensure!(left.is_empty(), "temporary tags were left on {left:?}");
     bed.done()
 }
+
+const WITH_ONE_IMAGE: &str = r#"
+x-app: &app { build: ., command: sleep 1d, stop_signal: SIGKILL }
+services:
+  web: *app
+  worker: { <<: *app, image: app }
+  beat: { <<: *app, image: app }
+"#;
+
+#[test]
+fn one_image_is_built_once_on_the_base_that_another_host_has() -> Result<()> {
+    let bed = Testbed::cluster_with(Options::current(2))?;
+    let project = bed.directory().join("shop");
+    fs::create_dir(&project)?;
+    fs::write(project.join("compose.yaml"), WITH_ONE_IMAGE)?;
+    let dockerfile = "ARG BASE=localhost:1/base\nFROM $BASE\nVOLUME /state\n";
+    fs::write(project.join("Dockerfile"), dockerfile)?;
+    let buildkit = enable_buildkit(&bed)?;
+    for word in ["first", "second"] {
+        let base = format!("FROM shoal/busybox:1\\nENV WORD={word}\\n");
+        let script = format!(
+            "{buildkit}; printf '{base}' | docker build -t localhost:1/base - &&
+            shoal deploy -y --build-on h1 >log 2>&1 && shoal exec beat env | grep WORD={word} &&
+            [ \"$(grep -c 'naming to.* done' log)\" = 1 ] || {{ cat log; false; }}"
+        );
+        run_in_project(&bed, &script)?;
+    }
+    let on_builder = bed.host(1).docker(["images", "--quiet", "localhost:1/base"])?;
+    ensure!(on_builder.trim().is_empty(), "the base's name would hide its later versions on h1");
+    bed.done()
+}

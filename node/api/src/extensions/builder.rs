@@ -16,17 +16,19 @@ use membership::id::NodeId;
 use membership::member::{EngineState, MemberState};
 use shoal_core::images::builder::{BuildCandidate, choose_builder};
 use shoal_core::query::volumes::VolumeCatalog;
+use shoal_model::images::tags::local_tag;
 use shoal_model::io::answers::{Availability, MemberInfo};
 use shoal_model::rfc3339;
 use tokio::time::timeout;
 
+use super::image_copies::fetch_on;
 use super::image_uploads::check_name;
 use crate::docker_api::local_images::is_reference;
 use crate::docker_api::passthrough;
 use crate::error::ApiError;
 use crate::requests::lookup;
 use crate::state::{Api, read_typed};
-use crate::v1::{BuildHost, BuilderChoice, BuilderRequest};
+use crate::v1::{BaseImageRequest, BuildHost, BuilderChoice, BuilderRequest};
 
 /// A host that takes longer counts as having no cache. This exceeds the wait for slow hosts after the first has responded.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(15);
@@ -173,6 +175,27 @@ async fn find_tag(api: &Api, members: &[MemberInfo], name: &str) -> Vec<(NodeId,
         }
     }
     found
+}
+
+/// `POST /shoal/v1/members/{id}/base-images`: makes the member fetch a base image that only other hosts have. Responds with its
+/// tag there, or with null if the member needs no copy. The name itself does not move, so it never hides a newer image.
+pub(crate) async fn copy_base(
+    api: Api,
+    Path(member): Path<String>,
+    body: Bytes,
+) -> Result<Json<Option<String>>, ApiError> {
+    let BaseImageRequest { name, prefers_builder } = read_typed(&body)?;
+    let host = api.member(&member).await?;
+    let Some(images) = api.node.images() else { return Ok(Json(None)) };
+    // A digest is only found in a registry.
+    if !is_reference(&name) || name.contains('@') {
+        return Ok(Json(None));
+    }
+    let found = Box::pin(images.find_base(&name, &host.name, prefers_builder)).await;
+    let Some(digest) = found.map_err(ApiError::unavailable)? else { return Ok(Json(None)) };
+    let fetched = Box::pin(fetch_on(&api, &host, &format!("{name}@{digest}"))).await;
+    fetched.map_err(ApiError::unavailable)?;
+    Ok(Json(Some(local_tag(&name, digest))))
 }
 
 /// `POST /shoal/v1/members/{id}/builder`: turns the request's connection into one to another member's API.

@@ -81,7 +81,7 @@ fn can_fetch(host: &MemberInfo) -> bool {
         && host.profile.as_ref().is_some_and(|profile| profile.runtime == "docker")
 }
 
-async fn fetch_on(api: &Api, host: &MemberInfo, image: &str) -> Result<(), String> {
+pub(super) async fn fetch_on(api: &Api, host: &MemberInfo, image: &str) -> Result<(), String> {
     if host.is_me {
         return fetch(api, image).await;
     }

@@ -1,14 +1,17 @@
 //! Decides which engine builds a project's images: a host's, or the one on this machine.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 
-use shoal_wire::v1::{BuildHost, BuilderChoice, BuilderRequest};
+use serde_json::json;
+use shoal_wire::v1::{BaseImageRequest, BuildHost, BuilderChoice, BuilderRequest};
 
+use super::images::look_up_each;
 use super::local_engine::LocalEngine;
 use super::member_engine::MemberEngine;
 use super::release::stack_path;
 use super::{Project, ProjectFlags, Target};
-use crate::client::{Client, ClientError, Refusal};
+use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::Failure;
 use crate::json::{non_empty, text};
 use crate::output::note;
@@ -30,14 +33,24 @@ pub(super) enum Builder {
     },
 }
 
+#[derive(Default)]
+pub(super) struct ChosenBuilder {
+    pub(super) builder: Builder,
+    /// The other hosts that have one of the tags that the build produces.
+    pub(super) tagged: Vec<BuildHost>,
+    /// The tags of the base images that the builder has fetched from other hosts, by their names.
+    pub(super) copied_bases: BTreeMap<String, String>,
+}
+
 impl Builder {
-    /// `images` are the tags that the build produces. Also returns the other hosts that have one of them.
+    /// `images` are the tags that the build produces, and `bases` the images that it needs.
     pub(super) async fn choose(
         client: &Client,
         project: &Project<'_>,
         flags: &ProjectFlags,
         images: Vec<String>,
-    ) -> Result<(Self, Vec<BuildHost>), Failure> {
+        bases: BTreeSet<String>,
+    ) -> Result<ChosenBuilder, Failure> {
         let in_file = text(&project.model["x-shoal"]["build_on"]);
         let wanted = non_empty(flags.build_on.as_deref().unwrap_or(in_file));
         let request = BuilderRequest {
@@ -48,22 +61,30 @@ impl Builder {
         let path = format!("{}{ROUTE}", stack_path(&project.stack.name));
         let choice: BuilderChoice = match client.post_as(&path, &request).await {
             Ok(choice) => choice,
-            Err(error) => return Ok((Self::without_choice(error, wanted.is_some())?, Vec::new())),
+            Err(error) => {
+                let builder = Self::without_choice(error, wanted.is_some())?;
+                return Ok(ChosenBuilder { builder, ..ChosenBuilder::default() });
+            }
         };
+        let tagged = choice.tagged;
         let Some(host) = choice.host else {
             let engine = LocalEngine::find(client).await?;
             note(format!("building on this machine for {}", engine.platform));
-            return Ok((Self::Local { engine, may_tag: choice.may_tag }, choice.tagged));
+            let builder = Self::Local { engine, may_tag: choice.may_tag };
+            return Ok(ChosenBuilder { builder, tagged, copied_bases: BTreeMap::new() });
         };
-        if host.is_me {
-            return Ok((Self::Node, choice.tagged));
+        if !host.is_me {
+            note(format!("building on {}", host.name));
         }
-        note(format!("building on {}", host.name));
+        let copied_bases = copy_bases(client, &host, bases, wanted.is_some()).await?;
+        if host.is_me {
+            return Ok(ChosenBuilder { builder: Self::Node, tagged, copied_bases });
+        }
         let engine = MemberEngine::connect(client, &host).await.map_err(|failure| {
             failure
                 .with_state("Nothing was changed. Try again, or name another host with --build-on")
         })?;
-        Ok((Self::Member(engine), choice.tagged))
+        Ok(ChosenBuilder { builder: Self::Member(engine), tagged, copied_bases })
     }
 
     /// An older node lacks the route, and builds for admins on its own engine.
@@ -100,6 +121,36 @@ impl Builder {
             Self::Local { engine, .. } => engine.configure(command),
         }
     }
+}
+
+/// Brings the `bases` that only other hosts have to `host`, and returns their tags there.
+async fn copy_bases(
+    client: &Client,
+    host: &BuildHost,
+    bases: BTreeSet<String>,
+    prefers_builder: bool,
+) -> Result<BTreeMap<String, String>, Failure> {
+    let path = format!("/shoal/v1/members/{}/base-images", url_encode(&host.id));
+    let copy = async |name: &str| {
+        let request = BaseImageRequest { name: name.to_owned(), prefers_builder };
+        client.post_and_wait(&path, &json!(request)).await
+    };
+    let mut copied = BTreeMap::new();
+    for (name, response) in look_up_each(bases, copy).await {
+        match response {
+            Ok(tag) => copied.extend(tag.as_str().map(|tag| (name, tag.to_owned()))),
+            // A node before protocol 23.
+            Err(error) if error.is_not_found() => {}
+            Err(error) => {
+                crate::interrupt::check()?;
+                return Err(Failure::failed(format!(
+                    "cannot bring the base image {name} to {}: {error}. Nothing was changed. --build-on chooses another host",
+                    host.name
+                )));
+            }
+        }
+    }
+    Ok(copied)
 }
 
 #[cfg(test)]

@@ -4,9 +4,8 @@
 //! This command deletes no image. It gives each one a [`local_tag`], which the node removes once no service needs the image.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::io;
 use std::time::{SystemTime, UNIX_EPOCH};
-use std::{fs, io};
 
 use serde_json::{Value, json};
 use shoal_model::images::ImageDigest;
@@ -14,6 +13,7 @@ use shoal_model::images::tags::{BUILD_REPOSITORY, local_tag};
 use shoal_wire::v1::BuildHost;
 
 use super::builder::Builder;
+use super::dockerfiles::{list_bases, redirect_bases};
 use super::images::{encode, familiar_image, inspect};
 use super::member_engine::MemberEngine;
 use super::{Project, ProjectFlags, upload};
@@ -32,9 +32,12 @@ pub(super) struct Builds {
     pub(super) images: BTreeMap<String, Build>,
     /// The hosts that have one of the file's tags, apart from the one that gets the builds.
     tagged: Vec<BuildHost>,
+    /// The tags of the base images that were copied to the builder, by their names in the Dockerfiles.
+    copied_bases: BTreeMap<String, String>,
 }
 
 pub(super) struct Build {
+    /// Images with the same definition share it, and are built once.
     pub(super) temporary_tag: String,
     /// The name of the first service that builds the image.
     service: String,
@@ -57,23 +60,36 @@ impl Builds {
         if flags.no_build || images.is_empty() {
             return Ok(Self::default());
         }
-        let mut builds = Self { builder: Builder::Node, images, tagged: Vec::new() };
-        let tags = builds.tags();
-        (builds.builder, builds.tagged) =
-            Box::pin(Builder::choose(client, project, flags, tags)).await?;
+        let mut builds = Self { images, ..Self::default() };
+        let (tags, bases) = (builds.tags(), builds.list_outside_bases(project));
+        let choice = Box::pin(Builder::choose(client, project, flags, tags, bases)).await?;
+        (builds.builder, builds.tagged) = (choice.builder, choice.tagged);
+        builds.copied_bases = choice.copied_bases;
         Ok(builds)
+    }
+
+    /// The base images that the project does not build itself. A build for a named platform needs those of a registry.
+    fn list_outside_bases(&self, project: &Project<'_>) -> BTreeSet<String> {
+        let built = project.stack.services.iter().filter(|service| service.is_built);
+        let definitions = built.map(|service| definition_of(project, &service.key));
+        let native = definitions
+            .filter(|one| one["platform"].is_null() && one["build"]["platforms"].is_null());
+        let bases = native.flat_map(|one| list_bases(&one["build"]));
+        bases.filter(|image| self.temporary_tag_of(image).is_none()).collect()
     }
 
     fn list(project: &Project<'_>) -> BTreeMap<String, Build> {
         let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();
-        let mut builds = BTreeMap::new();
+        let (mut builds, mut indexes) = (BTreeMap::new(), BTreeMap::new());
         let built = project.stack.services.iter().filter(|service| service.is_built);
         for (index, service) in built.enumerate() {
             let name = service.fields().container().image.clone();
+            let definition = definition_of(project, &service.key).to_string();
             let build = builds.entry(name).or_insert_with(|| Build {
                 temporary_tag: format!(
-                    "{BUILD_REPOSITORY}:{time:x}-{}-{index}",
-                    std::process::id()
+                    "{BUILD_REPOSITORY}:{time:x}-{}-{}",
+                    std::process::id(),
+                    indexes.entry(definition).or_insert(index)
                 ),
                 service: service.name.clone(),
                 extra_tags: BTreeSet::new(),
@@ -106,29 +122,33 @@ impl Builds {
         }
         // Each service's key and tag, and the tags that its build uses.
         let mut waiting = Vec::new();
-        for service in project.stack.services.iter().filter(|service| service.is_built) {
+        let mut seen = BTreeSet::new();
+        let built = project.stack.services.iter().filter(|service| service.is_built);
+        for (index, service) in built.enumerate() {
             let name = service.fields().container().image.clone();
             let Some(own) = self.images.get(&name) else { continue };
-            let mut source =
-                project.model["services"][&service.key].as_object().cloned().unwrap_or_default();
-            source.retain(|key, _| key == "build" || key == "platform");
             let entry = &mut model["services"][&service.key];
-            *entry = Value::Object(source);
+            *entry = definition_of(project, &service.key);
             entry["image"] = json!(own.temporary_tag);
-            entry["build"]["tags"] = json!([]);
+            let is_first = seen.insert(entry.to_string());
             if let Builder::Local { engine, .. } = &self.builder {
                 engine.set_platform(entry);
             }
             let mut bases = BTreeSet::new();
             let redirect = |image: &str| {
+                if let Some(tag) = self.copied_bases.get(image) {
+                    return Some(tag.clone());
+                }
                 let tag = self.temporary_tag_of(image).filter(|tag| *tag != own.temporary_tag)?;
                 bases.insert(tag.to_owned());
                 Some(tag.to_owned())
             };
             // The number keeps `Web` and `web` apart on a file system that ignores case.
-            let copy = directory.path().join(format!("{}-{}", waiting.len(), service.key));
+            let copy = directory.path().join(format!("{index}-{}", service.key));
             redirect_bases(&mut entry["build"], &copy, redirect).map_err(cannot_write)?;
-            waiting.push((service.key.as_str(), own.temporary_tag.as_str(), bases));
+            if is_first {
+                waiting.push((service.key.as_str(), own.temporary_tag.as_str(), bases));
+            }
         }
         while !waiting.is_empty() {
             let unbuilt = BTreeSet::from_iter(waiting.iter().map(|(_, tag, _)| *tag));
@@ -248,6 +268,15 @@ impl Builds {
     }
 }
 
+/// The keys of a service that decide on the content of its image.
+fn definition_of(project: &Project<'_>, key: &str) -> Value {
+    let mut source = project.model["services"][key].as_object().cloned().unwrap_or_default();
+    source.retain(|key, _| key == "build" || key == "platform");
+    let mut definition = Value::Object(source);
+    definition["build"]["tags"] = json!([]);
+    definition
+}
+
 /// Removing an image's last tag would delete it, although an identical build may be running.
 async fn replace_tag(client: &Client, name: &str, tag: &str) -> Result<(), ClientError> {
     let found = inspect(client, tag).await?;
@@ -279,79 +308,6 @@ pub(super) async fn add_tag(
     client.post(&path, &json!({})).await.map(drop)
 }
 
-/// Makes a `build` section use the images that `redirect` returns. A changed Dockerfile is written to `copy`.
-fn redirect_bases(
-    build: &mut Value,
-    copy: &Path,
-    mut redirect: impl FnMut(&str) -> Option<String>,
-) -> io::Result<()> {
-    // Such a build takes its bases from their registries.
-    if build["pull"] == true {
-        return Ok(());
-    }
-    let mut context_names = BTreeSet::new();
-    let contexts = build.get_mut("additional_contexts").and_then(Value::as_object_mut);
-    for (name, source) in contexts.into_iter().flatten() {
-        context_names.insert(name.to_lowercase());
-        if let Some(tag) = text(source).strip_prefix("docker-image://").and_then(&mut redirect) {
-            *source = json!(format!("docker-image://{tag}"));
-        }
-    }
-    if let Some(inline) = build["dockerfile_inline"].as_str() {
-        if let Some(changed) = rewrite_dockerfile(inline, context_names, redirect) {
-            build["dockerfile_inline"] = json!(changed);
-        }
-        return Ok(());
-    }
-    let file = build["dockerfile"].as_str().unwrap_or("Dockerfile");
-    let path = Path::new(text(&build["context"])).join(file);
-    // The context may be a URL. Otherwise Compose reports the error.
-    let Ok(original) = fs::read_to_string(&path) else { return Ok(()) };
-    let Some(changed) = rewrite_dockerfile(&original, context_names, redirect) else {
-        return Ok(());
-    };
-    fs::write(copy, changed)?;
-    let ignore_file = |dockerfile: &Path| format!("{}.dockerignore", dockerfile.display());
-    if Path::new(&ignore_file(&path)).exists() {
-        fs::copy(ignore_file(&path), ignore_file(copy))?;
-    }
-    build["dockerfile"] = json!(copy.to_string_lossy());
-    Ok(())
-}
-
-/// Replaces the images of `FROM` and `COPY --from`, except for names of stages and contexts. Returns `None` if nothing changes.
-fn rewrite_dockerfile(
-    original: &str,
-    mut local_names: BTreeSet<String>,
-    mut redirect: impl FnMut(&str) -> Option<String>,
-) -> Option<String> {
-    let mut rewritten = String::new();
-    for line in original.split_inclusive('\n') {
-        let mut words = line.split_whitespace();
-        let instruction = words.next().unwrap_or_default().to_uppercase();
-        let (prefix, image, stage) = match instruction.as_str() {
-            "FROM" => ("", words.find(|word| !word.starts_with("--")), words.nth(1)),
-            "COPY" => ("--from=", words.find_map(|word| word.strip_prefix("--from=")), None),
-            _ => ("", None, None),
-        };
-        let image = image.filter(|image| !local_names.contains(&image.to_lowercase()));
-        match image.and_then(|image| Some((image, redirect(image)?))) {
-            Some((image, tag)) => {
-                let (old, new) = (format!("{prefix}{image}"), format!("{prefix}{tag}"));
-                let mut words = Vec::from_iter(line.split_whitespace().map(str::to_owned));
-                if let Some(word) = words.iter_mut().find(|word| **word == old) {
-                    *word = new;
-                }
-                rewritten.push_str(&words.join(" "));
-                rewritten.push('\n');
-            }
-            None => rewritten.push_str(line),
-        }
-        local_names.extend(stage.map(str::to_lowercase));
-    }
-    (rewritten != original).then_some(rewritten)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -365,22 +321,5 @@ mod tests {
         assert!(is_protected("r:5000/app@sha256:ab"));
         assert!(!is_protected("r:5000/app@sha256:1d"));
         assert!(!is_protected("127.0.0.1:7947/images@sha256:ab"));
-    }
-
-    #[test]
-    fn a_dockerfile_gets_the_new_build_of_its_base_unless_a_stage_has_that_name() {
-        let rewrite = |original: &str| {
-            let redirect = |image: &str| (image == "base").then(|| "new:1".to_owned());
-            rewrite_dockerfile(original, BTreeSet::new(), redirect)
-        };
-        assert_eq!(rewrite("FROM other\nRUN echo base\n"), None);
-        assert_eq!(
-            rewrite("FROM other\nCOPY --from=base base /\n").unwrap(),
-            "FROM other\nCOPY --from=new:1 base /\n"
-        );
-        assert_eq!(
-            rewrite("from --platform=linux base AS base\nFROM base\n").unwrap(),
-            "from --platform=linux new:1 AS base\nFROM base\n"
-        );
     }
 }

@@ -9,7 +9,7 @@ use super::builds::Builds;
 use super::old_project::OldProject;
 use super::{Project, ProjectFlags, images, refuse};
 use crate::client::Client;
-use crate::exit::Failure;
+use crate::exit::{Failure, Outcome};
 
 /// Mounts the volumes that earlier deploys have added, unless the file now decides on their paths. Returns whether there are any.
 pub(super) fn keep_stored(project: &mut Project<'_>) -> bool {
@@ -28,20 +28,38 @@ pub(super) fn keep_stored(project: &mut Project<'_>) -> bool {
     has_any
 }
 
-/// Pins the images, which shows their `VOLUME`s, and mounts a volume at each one of a new service.
+/// Builds and pins the images, which shows their `VOLUME`s, and mounts a volume at each one of a new service.
 pub(super) async fn pin_and_mount(
     client: &Client,
     project: &mut Project<'_>,
     old: Option<&OldProject>,
     flags: &ProjectFlags,
 ) -> Result<Builds, Failure> {
-    let pin = async |project: &mut Project<'_>| {
+    let mut builds = Builds::plan(client, project, flags).await?;
+    match Box::pin(build_and_mount(client, project, old, flags, &mut builds)).await {
+        Ok(()) => Ok(builds),
+        Err(failure) => {
+            crate::interrupt::shield(builds.discard(client)).await;
+            Err(failure)
+        }
+    }
+}
+
+async fn build_and_mount(
+    client: &Client,
+    project: &mut Project<'_>,
+    old: Option<&OldProject>,
+    flags: &ProjectFlags,
+    builds: &mut Builds,
+) -> Outcome {
+    builds.run(project)?;
+    let mut pin = async |project: &mut Project<'_>| {
         if let Some(old) = old {
             old.align(client, &mut project.stack, flags.pull).await?;
         }
-        images::pin_all(client, project, flags).await
+        Box::pin(images::pin_all(client, project, flags, builds)).await
     };
-    let builds = pin(project).await?;
+    pin(project).await?;
     let is_new = |service: &&Service| {
         !project.cluster.services.contains_key(&service.name)
             && !service.fields().mode.kind().is_global()
@@ -51,9 +69,8 @@ pub(super) async fn pin_and_mount(
     let (undecided, _) =
         anonymous::find_undecided(client, &project.stack.name, new, flags.with_registry_auth).await;
     if undecided.is_empty() {
-        return Ok(builds);
+        return Ok(());
     }
-    crate::interrupt::shield(builds.discard(client)).await;
     for (key, path) in &undecided {
         mount_image_volume(&mut project.model, key, path);
     }

@@ -171,23 +171,8 @@ pub(super) async fn inspect(client: &Client, image: &str) -> Result<Image, Clien
     client.read(&format!("/images/{}/json", encode(image))).await
 }
 
-/// Builds the project's images, and pins the image of every service. The file's tags do not move.
+/// Pins the image of every service, once the `builds` have run. The file's tags do not move.
 pub(super) async fn pin_all(
-    client: &Client,
-    project: &mut Project<'_>,
-    flags: &ProjectFlags,
-) -> Result<Builds, Failure> {
-    let mut builds = Builds::plan(client, project, flags).await?;
-    match Box::pin(build_and_pin(client, project, flags, &mut builds)).await {
-        Ok(()) => Ok(builds),
-        Err(failure) => {
-            builds.discard(client).await;
-            Err(failure)
-        }
-    }
-}
-
-async fn build_and_pin(
     client: &Client,
     project: &mut Project<'_>,
     flags: &ProjectFlags,
@@ -196,7 +181,6 @@ async fn build_and_pin(
     let tags = Vec::from_iter(project.stack.services.iter().map(image_of));
     let built = project.stack.services.iter().filter(|service| service.is_built);
     let built = BTreeSet::from_iter(built.map(image_of));
-    builds.run(project)?;
     let is_inspected = |tag: &&String| flags.no_build || !built.contains(*tag);
     let inspected = tags.iter().filter(is_inspected).cloned();
     let local = look_up_each(inspected, async |tag: &str| find_local(client, tag).await).await;

@@ -19,6 +19,7 @@ mod bundles;
 mod compose;
 mod compose_limits;
 mod directories;
+mod dockerfiles;
 mod domains;
 pub(crate) mod down;
 mod driver;

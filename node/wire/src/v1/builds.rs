@@ -15,6 +15,15 @@ pub struct BuilderRequest {
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+pub struct BaseImageRequest {
+    /// The image's name in a Dockerfile.
+    pub name: String,
+    /// Whether an image of that name on the build host comes before the node's.
+    pub prefers_builder: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct ImageOffer {
     /// The image's name in the Compose file.
     pub name: String,
