@@ -11,6 +11,8 @@ use crate::{
     CONTAINER_NAME_LABEL, PullPolicy, Service, container, domains, keys, member_groups, ports,
 };
 
+const RESTART_POLICY: &str = "TaskTemplate.RestartPolicy";
+
 impl Service {
     pub fn fields(&self) -> SubmittedSpec {
         SubmittedSpec::of(&self.spec)
@@ -151,26 +153,38 @@ fn set_mode(source: &Value, must_complete: bool, service: &mut Service) -> Resul
     Ok(())
 }
 
-/// A service without a policy gets its default later. A job that `depends_on` implies gets one attempt, as in Compose.
+/// `restart` completes the fields that were copied from `deploy.restart_policy`. A service with neither gets its default later.
+/// A job that `depends_on` implies gets one attempt, as in Compose.
 fn set_restart_policy(source: &Value, service: &mut Service) -> Result<(), String> {
-    if !source["deploy"]["restart_policy"].is_null() {
-        return Ok(());
-    }
     let is_implied_job =
         service.fields().mode.kind().is_job() && !text(&source["deploy"]["mode"]).ends_with("-job");
+    let has_policy = !source["deploy"]["restart_policy"].is_null();
     let restart = text(&source["restart"]);
     let (name, attempts) = restart.split_once(':').unwrap_or((restart, "0"));
-    service.spec["TaskTemplate"]["RestartPolicy"] = match (name, attempts.parse::<u32>()) {
-        ("", _) if !is_implied_job => return Ok(()),
-        ("" | "no", _) => json!({"Condition": "none"}),
-        ("always" | "unless-stopped", _) => json!({"Condition": "any"}),
-        ("on-failure", Ok(attempts)) => json!({"Condition": "on-failure", "MaxAttempts": attempts}),
+    let (condition, attempts) = match (name, attempts.parse::<u32>()) {
+        ("", _) if has_policy || !is_implied_job => return Ok(()),
+        ("" | "no", _) => ("none", None),
+        ("always" | "unless-stopped", _) => ("any", None),
+        ("on-failure", Ok(attempts)) => ("on-failure", Some(attempts)),
         _ => {
             return Err(format!(
                 "restart: expected no, always, unless-stopped or on-failure[:COUNT], not {restart}"
             ));
         }
     };
+    let mut implied = vec![("Condition", json!(condition))];
+    implied.extend(attempts.map(|attempts| ("MaxAttempts", json!(attempts))));
+    let named = text(&source["deploy"]["restart_policy"]["condition"]);
+    for (name, value) in implied {
+        if !has_policy {
+            field(&mut service.spec, RESTART_POLICY)[name] = value;
+        } else if ["", condition].contains(&named)
+            && service.spec["TaskTemplate"]["RestartPolicy"][name].is_null()
+        {
+            // Earlier releases ignored `restart` beside a policy, and a running service is not restarted for it.
+            service.add_field(RESTART_POLICY, name, value, None);
+        }
+    }
     Ok(())
 }
 
