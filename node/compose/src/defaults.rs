@@ -1,8 +1,10 @@
 //! Chooses how a service is updated and restarted if the file does not say.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 use shoal_model::lifecycle::slow_start;
-use shoal_model::spec::lifecycle::{PRIMARY, STARTUP};
+use shoal_model::spec::lifecycle::{Lifecycle, OTHER_PORTS, PRIMARY, STARTUP};
 use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::update::WATCH_LABEL;
@@ -19,6 +21,10 @@ const ORDER: &str = "Order";
 const START_FIRST: &str = "start-first";
 const KEPT_ORDER: &str = "still stops each old task before it starts the new one. For updates without downtime, set \
     deploy.update_config.order to start-first, or else to stop-first to end this note";
+/// The service label with the awaited ports on which the adopted container did not listen.
+const UNUSED_PORTS_LABEL: &str = "x-shoal.unused-ports";
+const UNUSED_PORTS: &str = "is ready as soon as it runs, because it did not listen on its ports under Compose. \
+    To make updates wait for it, add a healthcheck";
 
 /// Must follow the decisions about the service's volumes.
 pub(crate) fn apply(source: &Value, service: &mut Service) {
@@ -37,8 +43,8 @@ pub(crate) fn apply(source: &Value, service: &mut Service) {
     }
     service.add_field("Labels", WATCH_LABEL, json!("true"), None);
     hostnames::apply(service);
-    let port = served_port(source, &fields);
-    if let Some(port) = port
+    let ports = served_ports(source, &fields);
+    if let [first, others @ ..] = &ports[..]
         && !service.is_member_group()
     {
         if can_overlap(&fields) {
@@ -46,14 +52,14 @@ pub(crate) fn apply(source: &Value, service: &mut Service) {
         }
         let starts_first = can_overlap(&fields) && service.spec[UPDATE][ORDER] == START_FIRST;
         if !has_check(&fields) && (starts_first || routed_port(&fields).is_some()) {
-            wait_for_port(service, port);
+            wait_for_port(service, *first, others);
         }
     }
     if has_health_check(&fields) {
         service.notes.push("gets traffic only when healthy, and fails when unhealthy".to_owned());
     }
     if service.spec["TaskTemplate"]["RestartPolicy"].is_null() {
-        let is_server = port.is_some()
+        let is_server = !ports.is_empty()
             || ["ports", "expose"].iter().any(|key| items(&source[*key]).next().is_some())
             || has_check(&fields)
             || service.is_member_group()
@@ -67,13 +73,17 @@ fn routed_port(fields: &SubmittedSpec) -> Option<u64> {
     route.map(|route| u64::from(route.port))
 }
 
-/// The port of the first route, or else the first TCP port in the file.
-fn served_port(source: &Value, fields: &SubmittedSpec) -> Option<u64> {
-    routed_port(fields).or_else(|| {
-        items(&source["ports"]).find(|port| matches!(text(&port["protocol"]), "" | "tcp"))?
-            ["target"]
-            .as_u64()
-    })
+/// The port of the first route, or else the TCP ports in the file, in their order and each once.
+fn served_ports(source: &Value, fields: &SubmittedSpec) -> Vec<u64> {
+    if let Some(port) = routed_port(fields) {
+        return vec![port];
+    }
+    let is_tcp = |port: &&Value| matches!(text(&port["protocol"]), "" | "tcp");
+    let published = items(&source["ports"]).filter(is_tcp);
+    let mut ports = Vec::from_iter(published.filter_map(|port| port["target"].as_u64()));
+    let mut seen = BTreeSet::new();
+    ports.retain(|port| seen.insert(*port));
+    ports
 }
 
 /// Whether an old and a new task can run side by side on one host.
@@ -129,18 +139,58 @@ pub(crate) fn keep_order(service: &mut Service, stored: &Value) {
     service.remove_added(ROLLBACK, |name| name == ORDER);
     service.remove_added("", |name| name == ROLLBACK);
     if routed_port(&service.fields()).is_none() {
-        service.remove_added(CONTAINER_LABELS, |name| name.starts_with(STARTUP));
+        service.remove_port_wait();
     }
     service.advice = Some(KEPT_ORDER);
 }
 
 /// A young task is probed much more often than the period says. The period and the largest permitted number of failures give it
 /// more than a day to start.
-fn wait_for_port(service: &mut Service, port: u64) {
-    let note = format!("is ready when port {port} accepts connections");
-    service.add_field(CONTAINER_LABELS, STARTUP, json!(format!("tcp://:{port}")), Some(note));
+fn wait_for_port(service: &mut Service, first: u64, others: &[u64]) {
+    let mut subject = format!("port {first}");
+    // A file often publishes a port that the program does not use, such as one for HTTPS.
+    if !others.is_empty() {
+        service.add_field(CONTAINER_LABELS, OTHER_PORTS, json!(json!(others).to_string()), None);
+        subject.push_str(" or another of its ports");
+    }
+    let note = format!("is ready when {subject} accepts connections");
+    service.add_field(CONTAINER_LABELS, STARTUP, json!(format!("tcp://:{first}")), Some(note));
     for (setting, value) in [("period", "1s"), ("failures", "100000")] {
         service.add_field(CONTAINER_LABELS, &format!("{STARTUP}.{setting}"), json!(value), None);
+    }
+}
+
+impl Service {
+    /// The ports of which one must accept connections, because the file has no check.
+    pub fn awaited_ports(&self) -> Vec<u16> {
+        if !self.has_added(CONTAINER_LABELS, STARTUP) {
+            return Vec::new();
+        }
+        let lifecycle = Lifecycle::parse(&self.fields().container().labels).ok().flatten();
+        let probe = lifecycle.and_then(|lifecycle| lifecycle.startup);
+        probe.map(|probe| probe.awaited_ports()).unwrap_or_default()
+    }
+
+    /// Makes the service ready as soon as it runs, because the adopted container listens on none of the awaited ports.
+    pub fn adopt_unused_ports(&mut self) {
+        self.set_label(UNUSED_PORTS_LABEL, &json!(self.awaited_ports()).to_string());
+        self.remove_port_wait();
+        self.notes.push(UNUSED_PORTS.to_owned());
+    }
+
+    /// The adoption's finding holds until the file's ports change.
+    pub(crate) fn keep_unused_ports(&mut self, stored: &Value) {
+        let unused = serde_json::from_str(text(&stored["Labels"][UNUSED_PORTS_LABEL]));
+        if unused.is_ok_and(|unused: Vec<u16>| unused == self.awaited_ports()) {
+            self.adopt_unused_ports();
+        }
+    }
+
+    /// Without [`Self::adopt_unused_ports`], the wait returns with the next change of the tasks.
+    pub fn remove_port_wait(&mut self) {
+        self.remove_added(CONTAINER_LABELS, |name| {
+            name.starts_with(STARTUP) || name == OTHER_PORTS
+        });
     }
 }
 

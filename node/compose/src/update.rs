@@ -108,6 +108,7 @@ impl Service {
     /// Takes over the parts of the stored spec that the file does not decide, so that they cause no restart and no drift. The
     /// additions that it lacks are left out unless its tasks are replaced anyway.
     pub fn align_with(&mut self, stored: &Value, must_rerun: bool) {
+        self.keep_unused_ports(stored);
         defaults::keep_order(self, stored);
         self.keep_adopted_hostname(stored);
         let mut earlier = self.without_new_additions(stored);

@@ -139,7 +139,8 @@ fn describe_check(spec: &SubmittedSpec) -> Option<String> {
     let (container, probes) = (spec.container(), spec.task_template.lifecycle.as_deref());
     let test = container.healthcheck.as_ref().and_then(|check| check.test.first());
     if let Some(port) = awaited_port(spec) {
-        Some(format!("port {port} to accept connections"))
+        let ports = probes.and_then(|probes| probes.startup.as_ref()?.describe_awaited_ports());
+        ports.or_else(|| Some(format!("port {port} to accept connections")))
     } else if probes.is_some_and(|probes| probes.startup.is_some() || probes.readiness.is_some()) {
         Some("its probe".to_owned())
     } else {

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use shoal_model::lifecycle::slow_start;
 use shoal_model::spec::is_equivalent;
-use shoal_model::spec::lifecycle::{Action, Lifecycle};
+use shoal_model::spec::lifecycle::{Action, Lifecycle, OTHER_PORTS};
 
 use super::{bind, stack, volume};
 use crate::Service;
@@ -199,5 +199,51 @@ fn a_running_service_keeps_its_order_until_the_file_names_one() {
         let mut web = file("web:5", monitor());
         web.align_with(&stored, false);
         assert!(starts_first(&web) && web.advice.is_none(), "{}", web.spec);
+    }
+}
+
+#[test]
+fn restart_completes_a_restart_policy() {
+    for (restart, policy, expected) in [
+        ("on-failure:3", json!({"window": "1s"}), json!(["on-failure", 3])),
+        ("on-failure:3", json!({"condition": "on-failure"}), json!(["on-failure", 3])),
+        ("on-failure:3", json!({"max_attempts": 5}), json!(["on-failure", 5])),
+        ("on-failure:3", json!({"condition": "any"}), json!(["any", null])),
+        ("no", json!({"delay": "1s"}), json!(["none", null])),
+    ] {
+        let web = service(json!({"restart": restart, "deploy": {"restart_policy": policy}}));
+        let found = &web.spec["TaskTemplate"]["RestartPolicy"];
+        assert_eq!(json!([found["Condition"], found["MaxAttempts"]]), expected);
+
+        let earlier = store(service(json!({"deploy": {"restart_policy": policy}})).spec);
+        assert!(is_equivalent(&deploy(web, &earlier), &earlier), "{policy}");
+    }
+}
+
+fn publishing(image: &str, targets: &[u16]) -> Service {
+    let ports = Vec::from_iter(targets.iter().map(|target| json!({"target": target})));
+    service(json!({"image": image, "ports": ports}))
+}
+
+#[test]
+fn any_published_port_makes_a_service_ready_and_a_running_one_is_not_restarted_for_that() {
+    let web = || publishing("web:1", &[8443, 8080, 8443]);
+    assert_eq!(web().awaited_ports(), [8443, 8080]);
+    let mut earlier = store(web().spec);
+    let labels = earlier["TaskTemplate"]["ContainerSpec"]["Labels"].as_object_mut().unwrap();
+    labels.remove(OTHER_PORTS).unwrap();
+    assert!(is_equivalent(&deploy(web(), &earlier), &earlier));
+}
+
+#[test]
+fn ports_that_an_adopted_container_did_not_use_are_not_awaited_until_they_change() {
+    let mut adopted = publishing("web:1", &[9229]);
+    adopted.adopt_unused_ports();
+    let stored = store(adopted.spec);
+    assert!(is_equivalent(&deploy(publishing("web:1", &[9229]), &stored), &stored));
+    for (targets, awaited) in [(&[9229][..], &[][..]), (&[9229, 80], &[9229, 80])] {
+        let mut updated = publishing("web:2", targets);
+        updated.align_with(&stored, false);
+        assert_eq!(updated.awaited_ports(), awaited);
     }
 }

@@ -18,7 +18,7 @@ pub(super) fn label(
     let template = &task_spec.task_template;
     let labels = template.lifecycle.iter().flat_map(|_| &template.container().labels);
     let mut labels: StringMap = labels
-        .filter(|(name, _)| lifecycle::is_label(name))
+        .filter(|(name, _)| lifecycle::is_label(name) || *name == lifecycle::OTHER_PORTS)
         .map(|(name, value)| (name.clone(), value.clone()))
         .collect();
     // The request that woke a service must not be forwarded before the task listens.

@@ -114,7 +114,10 @@ impl Prober {
             Progress::Hook if post_start.is_none() => return self.enter(Progress::Startup, at),
             Progress::Hook => (Some(Wait::PostStartHook), Millis::ZERO),
             Progress::Startup if startup.is_none() => return self.enter(Progress::NeverReady, at),
-            Progress::Startup => (Some(Wait::StartupProbe), delay(startup)),
+            Progress::Startup => {
+                let ports = startup.as_ref().and_then(wait_for_ports);
+                (ports.or(Some(Wait::StartupProbe)), delay(startup))
+            }
             Progress::NeverReady if readiness.is_none() => return self.enter(Progress::Ready, at),
             Progress::NeverReady => (Some(Wait::ReadinessProbe), delay(readiness)),
             Progress::Unready => (Some(Wait::ReadinessProbe), Millis::ZERO),
@@ -199,7 +202,8 @@ impl Prober {
                     Some(Problem::failed(Fault::StartupProbe { limit: limit.to_string(), result }));
             }
             (Check::Startup, Some(result)) => {
-                self.problem = Some(Problem::unready(Wait::FailingStartupProbe { result }));
+                let wait = wait_for_ports(probe).unwrap_or(Wait::FailingStartupProbe { result });
+                self.problem = Some(Problem::unready(wait));
             }
             (Check::Readiness, None) if has_passed => {
                 (self.progress, self.problem) = (Progress::Ready, None)
@@ -222,7 +226,9 @@ impl Prober {
 impl Lifecycle {
     /// The probe that shows whether a task that has started still works. Of the startup probes, only an open port is meant to stay so.
     pub fn readiness_check(&self) -> Option<&Probe> {
-        let port = self.startup.as_ref().filter(|probe| matches!(probe.action, Action::Tcp { .. }));
+        let is_port =
+            |probe: &&Probe| matches!(probe.action, Action::Tcp { .. } | Action::AnyPort { .. });
+        let port = self.startup.as_ref().filter(is_port);
         self.readiness.as_ref().or(port)
     }
 }
@@ -244,6 +250,11 @@ impl Check {
             _ => self.probe(lifecycle).map(|probe| (&probe.action, probe.timeout)),
         }
     }
+}
+
+/// The user has written no such probe, so the reason does not mention one.
+fn wait_for_ports(probe: &Probe) -> Option<Wait> {
+    probe.describe_awaited_ports().map(|subject| Wait::Other { subject })
 }
 
 fn eager_interval(probe: &Probe, age: Millis) -> Millis {
@@ -300,6 +311,16 @@ mod tests {
         assert_eq!(checks, [PostStart, Startup, Readiness, Readiness, Liveness]);
         let resumed = self::prober(&ALL, prober.progress());
         assert_eq!((resumed.problem(), resumed.next()), (None, Some((Instant(0), Readiness))));
+    }
+
+    #[test]
+    fn a_wait_for_a_port_is_not_called_a_probe() {
+        let labels = [("probe.start", "tcp://:80"), ("probe.start.failures", "100000")];
+        let mut prober = prober(&labels, Progress::Hook);
+        let waiting = Problem::Unready("waiting for port 80 to accept connections".into());
+        assert_eq!(prober.problem(), Some(&waiting));
+        run(&mut prober, 10_000, failing(Check::Startup));
+        assert_eq!(prober.problem(), Some(&waiting));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
+use futures_util::future::select_ok;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
@@ -89,6 +90,13 @@ async fn exchange(
         Action::Exec(_) | Action::Sleep(_) => Err(io::Error::other("this is not a request")),
         Action::Tcp { port } => connect(port).await.map(|_| None),
         // Rare forms are boxed, because every task keeps this future.
+        Action::AnyPort { first, others } => {
+            let mut attempts = vec![Box::pin(connect(first))];
+            for port in others {
+                attempts.push(Box::pin(connect(port)));
+            }
+            select_ok(attempts).await.map(|_| None)
+        }
         Action::Grpc { port, service } => {
             Box::pin(check_grpc(connect(port).await?, service)).await.map(|()| None)
         }
@@ -286,6 +294,23 @@ mod tests {
             send(LOOPBACK, &Action::Tcp { port }, Options::default()).await,
             Outcome::Passed
         );
+    }
+
+    #[tokio::test]
+    async fn any_open_port_is_enough() {
+        let (_listener, open) = listen().await;
+        // A socket that is bound and does not listen refuses connections.
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.bind((LOOPBACK, 0).into()).unwrap();
+        let closed = socket.local_addr().unwrap().port();
+        for (first, other, expected) in [
+            (closed, open, Outcome::Passed),
+            (open, closed, Outcome::Passed),
+            (closed, closed, failed("connection refused")),
+        ] {
+            let action = Action::AnyPort { first, others: vec![other] };
+            assert_eq!(send(LOOPBACK, &action, Options::default()).await, expected);
+        }
     }
 
     #[tokio::test]

@@ -24,6 +24,9 @@ pub const LABELS: [&str; 8] =
     [STARTUP, READINESS, LIVENESS, PRIMARY, POST_START, PRE_STOP, GROUP, ENV_FROM];
 /// Container label: The action of the startup [probe](docs/guides/updates.md#probes).
 pub const STARTUP: &str = "shoal.probe.start";
+/// The container label in which `shoal deploy` lists the ports that may pass the startup probe instead of its own, as JSON.
+/// It is not part of the probe's labels, so older members ignore it and wait for the first port.
+pub const OTHER_PORTS: &str = "x-shoal.other-ports";
 /// Container label: The action of the readiness probe.
 const READINESS: &str = "shoal.probe.ready";
 /// Container label: The action of the liveness probe.
@@ -118,8 +121,12 @@ impl Lifecycle {
         if unread.0.is_empty() {
             return Ok(None);
         }
+        let mut startup = Probe::take(&mut unread, STARTUP)?;
+        if let (Some(probe), Some(ports)) = (&mut startup, labels.get(OTHER_PORTS)) {
+            probe.accept_other_ports(ports);
+        }
         let parsed = Self {
-            startup: Probe::take(&mut unread, STARTUP)?,
+            startup,
             readiness: Probe::take(&mut unread, READINESS)?,
             liveness: Probe::take(&mut unread, LIVENESS)?,
             primary: Probe::take(&mut unread, PRIMARY)?,

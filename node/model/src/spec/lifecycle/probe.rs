@@ -3,7 +3,8 @@
 use membership::time::Millis;
 
 use super::{
-    Labels, PRIMARY, STARTUP, StringMap, label_error, parse_command, parse_number, quoted,
+    Labels, OTHER_PORTS, PRIMARY, STARTUP, StringMap, label_error, parse_command, parse_number,
+    quoted,
 };
 use crate::spec::SpecError;
 use crate::units::parse_duration;
@@ -41,6 +42,11 @@ pub enum Action {
     Tcp {
         port: u16,
     },
+    /// A TCP connection to any of several ports. Only a startup probe has it, through [`OTHER_PORTS`].
+    AnyPort {
+        first: u16,
+        others: Vec<u16>,
+    },
     /// The standard gRPC health check, without TLS. An empty service means the whole server.
     Grpc {
         port: u16,
@@ -69,6 +75,32 @@ impl Probe {
     pub fn allowance(&self) -> Option<Millis> {
         let attempts = (self.period + self.timeout) * u64::from(self.failures);
         (self.failures < MAX_THRESHOLD).then_some(self.delay + attempts)
+    }
+
+    /// The ports that it waits for without a limit, as a service without a check of its own does. Empty for any other probe.
+    pub fn awaited_ports(&self) -> Vec<u16> {
+        match &self.action {
+            _ if self.allowance().is_some() => Vec::new(),
+            Action::Tcp { port } => vec![*port],
+            Action::AnyPort { first, others } => [&[*first], &others[..]].concat(),
+            _ => Vec::new(),
+        }
+    }
+
+    /// What a task waits for while it has [`Self::awaited_ports`], as a noun phrase.
+    pub fn describe_awaited_ports(&self) -> Option<String> {
+        match self.awaited_ports()[..] {
+            [] => None,
+            [port] => Some(format!("port {port} to accept connections")),
+            _ => Some("one of its ports to accept connections".to_owned()),
+        }
+    }
+
+    /// Applies the value of [`OTHER_PORTS`]. An invalid one is ignored, because older members accept and store any.
+    pub(super) fn accept_other_ports(&mut self, value: &str) {
+        if let ([first], Ok(others)) = (&self.awaited_ports()[..], serde_json::from_str(value)) {
+            self.action = Action::AnyPort { first: *first, others };
+        }
     }
 
     pub(super) fn to_labels(&self, name: &str) -> StringMap {
@@ -134,6 +166,10 @@ impl Action {
                 format!("{}://:{port}{path}", if *is_tls { "https" } else { "http" })
             }
             Self::Tcp { port } => format!("tcp://:{port}"),
+            Self::AnyPort { first, others } => {
+                labels.insert(OTHER_PORTS.to_owned(), serde_json::json!(others).to_string());
+                format!("tcp://:{first}")
+            }
             Self::Grpc { port, service } => format!("grpc://:{port}/{service}"),
             Self::Exec(argv) => format!("exec:{}", serde_json::json!(argv)),
             Self::Sleep(duration) => format!("sleep:{}", format_interval(*duration)),
