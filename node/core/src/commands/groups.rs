@@ -1,7 +1,7 @@
 //! Checks a new or updated service against the [replication groups](crate::desired::groups) that it would be part of.
 
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use membership::clock::Stamp;
@@ -103,11 +103,13 @@ pub(super) fn accept_volumes(
     // Only a newly shared volume draws a warning, so the services that shared one before are compared.
     let known = old.map(|old| partners(view.services(), old)).unwrap_or_default();
     let partners = partners(&after, new);
-    if !partners.is_subset(&known) {
-        accepted.warnings.push(format!(
-            "replicated volume {volumes} is shared with {}: these services run on one host and move together",
-            Vec::from_iter(partners).join(", ")
-        ));
+    for (volume, names) in &partners {
+        if !names.iter().all(|name| known.values().any(|others| others.contains(name))) {
+            accepted.warnings.push(format!(
+                "replicated volume {volume} is shared with {}: these services run on one host and move together",
+                Vec::from_iter(names.iter().copied()).join(", ")
+            ));
+        }
     }
     if accepted.partition.is_none() && parsed.submitted.label(PARTITION_LABEL).is_none() {
         accepted.partition = decide_partition(view, new).map(str::to_owned);
@@ -187,15 +189,21 @@ fn group_feature(service: &Service) -> Option<&'static str> {
     }
 }
 
-/// The names of the other services in the groups of a service, except those that it has asked for by the label.
-fn partners<'s>(services: &'s Services, service: &Service) -> BTreeSet<&'s str> {
-    let ids = service.groups.values().flat_map(|group| &group.services);
-    let others = ids.filter(|id| **id != service.id).filter_map(|id| services.get(*id));
+/// The names of the other services that mount each replicated volume of a service, except those that it has asked for by the label.
+fn partners<'s>(services: &'s Services, service: &Service) -> BTreeMap<String, BTreeSet<&'s str>> {
     let key = bundle::parse(&service.submitted).ok().flatten();
     let is_chosen = |other: &Service| {
         key.is_some() && (other.origin.is_some() || bundle::label(&other.submitted) == key)
     };
-    others.filter(|other| !is_chosen(other)).map(Service::name).collect()
+    let mut partners = BTreeMap::new();
+    for (volume, group) in service.groups.iter() {
+        let ids = group.services.iter().filter(|id| **id != service.id);
+        let sharing = ids
+            .filter_map(|id| services.get(*id))
+            .filter(|other| other.groups.contains_key(volume) && !is_chosen(other));
+        partners.insert(volume.clone(), sharing.map(Service::name).collect());
+    }
+    partners
 }
 
 /// Refuses a change after which a global service mounts a replicated volume that it did not mount as such before.

@@ -60,6 +60,10 @@ fn start_first_and_sharing_are_accepted_with_a_warning() {
     assert!(warnings.contains("start-first is applied as stop-first"), "{warnings}");
     let warnings = create(&mut node, service("cron", &[volume("b", None)])).unwrap();
     assert!(warnings.starts_with("replicated volume b is shared with app:"), "{warnings}");
+    let mounts = [volume("a", None), volume("own", Some("1"))];
+    let warnings = create(&mut node, service("worker", &mounts)).unwrap();
+    assert!(warnings.starts_with("replicated volume a is shared with app:"), "{warnings}");
+    assert!(!warnings.contains("cron") && !warnings.contains("own"), "{warnings}");
 }
 
 #[test]
