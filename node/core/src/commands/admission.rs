@@ -9,7 +9,7 @@ use membership::time::Wall;
 use serde_json::Value;
 use shoal_model::io::command::{CommandError, CommandErrorKind, conflict, invalid, refused};
 use shoal_model::spec::hardware::Hardware;
-use shoal_model::spec::networks::{EndpointAllocation, Locality, PREFER_LABEL};
+use shoal_model::spec::networks::{self, EndpointAllocation, Locality, PREFER_LABEL};
 use shoal_model::spec::routes::protection;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::{Partition, ServiceSpec, labels, private_ports, rebalance, scale, timeout};
@@ -232,6 +232,9 @@ fn check_references(view: &View, spec: &ServiceSpec, wall: Wall) -> Result<(), C
             Feature::DeviceRequests,
             "a GPU, a CDI device, a runtime or pid: host",
         )?;
+    }
+    if networks::provider(&spec.name, &spec.submitted.task_template)?.is_some() {
+        require_feature(view, Feature::SafeDefaults, "network_mode: service:NAME")?;
     }
     if spec.locality == Locality::Zone {
         require_feature(view, Feature::ZonePreference, &format!("{PREFER_LABEL}=zone"))?;

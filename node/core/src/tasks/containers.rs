@@ -157,6 +157,7 @@ impl Tasks {
             StartFailure::EngineUnavailable => Some(Wait::Engine),
             StartFailure::NotMounted => Some(Wait::Mount),
             StartFailure::SecondWriter => Some(Wait::Data),
+            StartFailure::NoNetworkProvider => Some(Wait::AnotherService),
             StartFailure::NoSuchImage | StartFailure::BadSpec | StartFailure::DidNotStart => None,
         };
         if let Some(awaited) = awaited {

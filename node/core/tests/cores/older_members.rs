@@ -189,6 +189,26 @@ fn devices_other_than_paths_wait_for_the_last_upgrade() {
 }
 
 #[test]
+fn the_network_of_another_service_waits_for_the_last_upgrade_and_is_the_only_one() {
+    let create = |provider: &str, network: &str| {
+        let container = json!({ "Image": "x", "Labels": { "x-shoal.network-of": provider } });
+        let task = json!({ "ContainerSpec": container, "Networks": [{ "Target": network }] });
+        let spec = json!({ "Name": "media_torrent", "TaskTemplate": task });
+        Command::CreateService { spec, auth: None }
+    };
+    assert_eq!(refusal(23, create("media_vpn", "none")), None);
+    for (protocol, provider, network, expected) in [
+        (22, "media_vpn", "none", "upgrade host-1"),
+        (23, "media_vpn", "bridge", "its only network must be none"),
+        (23, "media-eu_vpn", "none", "not another service of its stack"),
+        (23, "media_torrent", "none", "not another service of its stack"),
+    ] {
+        let reason = refusal(protocol, create(provider, network)).unwrap_or_default();
+        assert!(reason.contains(expected), "{provider} on {network}: {reason}");
+    }
+}
+
+#[test]
 fn a_time_limit_waits_for_the_last_upgrade() {
     let create = || {
         let spec = json!({

@@ -231,6 +231,8 @@ pub enum StartFailure {
     NotMounted,
     /// A container outside the cluster writes one of the task's replicated volumes. Nothing was created, and the task waits.
     SecondWriter,
+    /// The service whose network namespace the task joins has no healthy task on this host. Nothing was started, and the task waits.
+    NoNetworkProvider,
 }
 
 /// The result of a health check, a probe or a hook.

@@ -7,10 +7,15 @@ use membership::id::NetworkId;
 use serde::{Deserialize, Serialize};
 
 use crate::slot::{PortStatus, Protocol};
+use crate::spec::schema::TaskTemplate;
 use crate::spec::{SpecError, SubmittedSpec, invalid, private_ports};
 
 /// The container label with a name of the service that leads to the task itself, for its health check. `shoal deploy` sets it.
 pub const OWN_NAME_LABEL: &str = "x-shoal.own-name";
+
+/// The container label with the name of the service whose network namespace the task joins. `shoal deploy` sets it for
+/// `network_mode: service:NAME`, together with the network `none`, so that a member which ignores it gives the task no network.
+pub const PROVIDER_LABEL: &str = "x-shoal.network-of";
 
 /// Maximum number of networks per service. A task's addresses must fit into one fact.
 const MAX_NETWORKS: usize = 256;
@@ -169,6 +174,29 @@ pub(crate) fn attachments(spec: &SubmittedSpec) -> Result<Vec<Attachment>, SpecE
             attachments.len()
         ))),
         _ => Ok(attachments),
+    }
+}
+
+/// Returns the service whose network namespace the tasks of `service` join.
+///
+/// # Errors
+/// It belongs to another stack, and so perhaps to another team, or the task would have a network of its own.
+pub fn provider<'t>(service: &str, task: &'t TaskTemplate) -> Result<Option<&'t str>, SpecError> {
+    let Some(provider) = task.container().labels.get(PROVIDER_LABEL) else { return Ok(None) };
+    let is_in_stack = provider.split_once('_').is_some_and(|(stack, _)| {
+        service.split_once('_').is_some_and(|(own, _)| own == stack) && service != provider
+    });
+    let is_none = |target: &str| is_predefined(target) && target.starts_with("none");
+    if !is_in_stack {
+        Err(invalid(format!(
+            "label {PROVIDER_LABEL}: {provider:?} is not another service of its stack"
+        )))
+    } else if !matches!(&task.networks[..], [only] if is_none(&only.target)) {
+        Err(invalid(format!(
+            "the service uses the network of {provider}, so its only network must be none"
+        )))
+    } else {
+        Ok(Some(provider))
     }
 }
 
