@@ -1,13 +1,11 @@
 //! Names the volume that Compose would create for a `VOLUME` of an image, so that it outlasts a task and fails over.
 
 use serde_json::{Value, json};
+use shoal_model::spec::bundle::IMAGE_VOLUME_LABEL;
 
 use crate::directories::name_part;
 use crate::json::{push, text};
 use crate::service_name;
-
-/// The label of such a volume, with its path in the container.
-pub const IMAGE_VOLUME_LABEL: &str = "x-shoal.image-volume";
 
 /// Adds a volume at `path` to the service `key` of a project. Each replica gets its own, as under Compose.
 pub fn mount_image_volume(project: &mut Value, key: &str, path: &str) {

@@ -41,8 +41,9 @@ use shoal_model::spec::files::{AssetKind, RedactedBytes};
 
 pub use additions::Addition;
 pub use directories::{DIRECTORY_LABEL, Directory};
-pub use image_volumes::{IMAGE_VOLUME_LABEL, mount_image_volume};
+pub use image_volumes::mount_image_volume;
 pub use keys::{accepted_keys, honoured_keys, refused_keys};
+pub use shoal_model::spec::bundle::IMAGE_VOLUME_LABEL;
 pub use translator::{translate, translate_partially};
 pub use update::set_image;
 

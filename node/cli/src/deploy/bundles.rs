@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use membership::feature::Feature;
 use shoal_compose::bundles::{Amounts, Decision, Host, Move, Separation, Situation};
 use shoal_model::units::format_size;
-use shoal_wire::v1::{HostRoom, ServiceChange, StackRoom};
+use shoal_wire::v1::{HostRoom, Member, ServiceChange, StackRoom};
 
 use super::plan::{Plan, Purpose};
 use super::volumes::Survey;
@@ -37,6 +38,12 @@ pub(super) async fn decide_and_check(client: &Client, plan: &mut Plan) -> Outcom
         let survey = Survey::take(client, &unlabelled).await?;
         situation.data_hosts = survey.data_hosts();
         situation.others = survey.others;
+        let members: Vec<Member> = client.get_as("/shoal/v1/members").await?;
+        let is_older = |version| version < Feature::SafeDefaults.since();
+        let older = members.into_iter().filter(|member| {
+            member.state != "left" && member.protocol_version.is_some_and(is_older)
+        });
+        situation.members_without_image_volumes = older.map(|member| member.name).collect();
     }
     if let Some(StackRoom { hosts, older_members }) = plan.room.take() {
         situation.hosts = Some(hosts.into_iter().map(convert).collect());

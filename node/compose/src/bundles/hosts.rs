@@ -49,7 +49,7 @@ impl Host {
 }
 
 /// A service that is scaled to zero still needs its place.
-fn peak_replicas(spec: &ServiceSpec) -> u64 {
+pub(super) fn peak_replicas(spec: &ServiceSpec) -> u64 {
     spec.scale.map_or(spec.replicas, |range| range.max).max(1).into()
 }
 

@@ -36,6 +36,8 @@ pub struct Situation {
     pub hosts: Option<Vec<Host>>,
     /// The members that do not support bundles.
     pub older_members: Vec<String>,
+    /// The members that keep a service out of its bundle if it has only the volumes of its image.
+    pub members_without_image_volumes: Vec<String>,
     /// The node has refused an earlier decision. It checks each service against the present specs of the others.
     pub was_refused: bool,
     /// A rollback begins no bundle that its release lacks.
@@ -240,15 +242,27 @@ impl Judge<'_> {
     }
 
     fn fit(&self, unit: &Unit<'_>, inside: &[&Unit<'_>]) -> Option<Obstacle> {
-        let Situation { hosts, older_members, was_refused, .. } = self.situation;
+        let Situation { hosts, was_refused, .. } = self.situation;
+        let older_members = self.older_members(&unit.services);
         let Some(hosts) = hosts else { return Some(Obstacle::OlderNode) };
         let obstacle = hosts::find_obstacle(hosts, unit, inside);
         if unit.has_stored_key(self.key) {
             obstacle.filter(|obstacle| *obstacle != Obstacle::Unavailable)
         } else if !older_members.is_empty() {
-            Some(Obstacle::OlderMembers(older_members.clone()))
+            Some(Obstacle::OlderMembers(older_members.to_vec()))
         } else {
             obstacle.or(was_refused.then_some(Obstacle::Refused))
+        }
+    }
+
+    /// The members that would keep one of these services out of the bundle.
+    fn older_members(&self, services: &[&Candidate]) -> &[String] {
+        let Situation { older_members, members_without_image_volumes, .. } = self.situation;
+        let has_any = services.iter().any(|service| service.spec.has_only_image_volumes());
+        if has_any && older_members.is_empty() {
+            members_without_image_volumes
+        } else {
+            older_members
         }
     }
 
@@ -283,8 +297,9 @@ impl Judge<'_> {
             == Some(&Obstacle::OwnKey)
             && service.stored_key() != Some(self.key);
         let is_excluded = service.exclusion().is_some();
-        let Situation { hosts, older_members, was_refused, .. } = self.situation;
-        let is_supported = hosts.is_some() && older_members.is_empty() && !was_refused;
+        let Situation { hosts, was_refused, .. } = self.situation;
+        let is_supported =
+            hosts.is_some() && self.older_members(&[service]).is_empty() && !was_refused;
         if !(is_inside || has_own_key) || is_excluded && service.has_changed() {
             // A spec without the label would keep the stored one.
             service.stored_label.as_ref().map(|_key| String::new())

@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 
 use shoal_model::spec::backup::BackupPolicy;
+use shoal_model::spec::bundle::Exclusion;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::volume_policy::VolumePolicy;
 use shoal_model::spec::volumes::is_writable;
 use shoal_model::spec::{Mode, PARTITION_LABEL, Partition, ServiceSpec, bundle, sharing};
 
+use super::hosts::peak_replicas;
 use super::{Obstacle, Situation};
 use crate::Stack;
 use crate::data::{pinned_host, written_mounts};
@@ -100,6 +102,8 @@ impl Candidate {
         });
         if let Some(exclusion) = spec.bundle_exclusion() {
             Some(Obstacle::Excluded(exclusion))
+        } else if let Some(source) = find_volume_per_replica(spec) {
+            Some(Obstacle::Excluded(Exclusion::VolumePerSlot(source.clone())))
         } else if let Some(mount) = external {
             Some(Obstacle::ExternalVolume(mount.source.clone()))
         } else if let Some(affinity) = spec.affinities.first() {
@@ -108,6 +112,13 @@ impl Candidate {
             bundle::is_shadowed(fields).then_some(Obstacle::ShadowedLabel)
         }
     }
+}
+
+/// A bundle would put all replicas on one host, although they share no volume.
+fn find_volume_per_replica(spec: &ServiceSpec) -> Option<&String> {
+    let sources = &spec.replication.as_ref()?.names;
+    let is_spread = peak_replicas(spec) > 1 && spec.has_only_image_volumes();
+    if is_spread { sources.first() } else { None }
 }
 
 /// The settings that would change for a volume if it joined others that have different ones. Waiting for a lost host is not among

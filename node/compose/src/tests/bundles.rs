@@ -169,15 +169,39 @@ fn the_writers_of_a_new_stack_are_one_bundle() {
     }
 }
 
-#[test]
-fn a_volume_of_the_image_keeps_a_service_out_only_if_it_has_no_other() {
+fn with_image_volumes() -> Value {
     let mut project = project(&["db", "web"], &[("services/redis", json!({"image": "redis"}))]);
     mount_image_volume(&mut project, "db", "/data/configdb");
     mount_image_volume(&mut project, "redis", "/data");
-    let mut cluster = Cluster::of_three();
+    project
+}
+
+#[test]
+fn a_volume_of_the_image_is_in_the_bundle_until_its_service_has_several_replicas() {
+    let (mut project, mut cluster) = (with_image_volumes(), Cluster::of_three());
+    assert_eq!(cluster.deploy(&project).separation, None);
+    assert_eq!(cluster.labels(), "db=shop redis=shop web=shop");
+    project["services"]["redis"]["scale"] = json!(2);
     let obstacle = obstacle_of(&cluster.deploy(&project), "redis");
-    assert_eq!(cluster.labels(), "db=shop web=shop");
+    assert_eq!(cluster.labels(), "db=shop redis= web=shop");
     assert!(matches!(obstacle, Some(Obstacle::Excluded(Exclusion::VolumePerSlot(_)))));
+}
+
+#[test]
+fn a_volume_of_the_image_stays_out_beside_older_members_and_then_joins_on_request() {
+    let (mut project, mut cluster) = (with_image_volumes(), Cluster::of_three());
+    cluster.situation.members_without_image_volumes = vec!["h3".to_owned()];
+    let obstacle = obstacle_of(&cluster.deploy(&project), "redis");
+    assert_eq!(obstacle, Some(Obstacle::OlderMembers(vec!["h3".to_owned()])));
+    let template = cluster.situation.stored["shop_redis"]["TaskTemplate"].clone();
+
+    cluster.situation.members_without_image_volumes.clear();
+    assert_eq!(offer_of(&cluster.deploy(&project)), "db redis web");
+    assert_eq!(cluster.labels(), "db=shop web=shop");
+    project["x-shoal"]["bundle"] = json!(true);
+    cluster.deploy(&project);
+    assert_eq!(cluster.labels(), "db=shop redis=shop web=shop");
+    assert_eq!(cluster.situation.stored["shop_redis"]["TaskTemplate"], template);
 }
 
 /// Each keeps `web` apart from `db` and `files`.

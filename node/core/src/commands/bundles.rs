@@ -78,6 +78,12 @@ pub(super) fn check_bundle(
     if new.groups.values().all(|group| group.bundle.is_none()) {
         return Ok(has_new_key.then(describe_lack_of_volumes));
     }
+    if spec.has_only_image_volumes()
+        && (has_new_key
+            || !old.and_then(Service::active).is_some_and(ServiceSpec::has_only_image_volumes))
+    {
+        require_feature(view, Feature::SafeDefaults, "a bundle with the VOLUME of an image")?;
+    }
     let is_known = |service: &&Service| before.iter().any(|known| known.id == service.id);
     let is_joining = members.len() > 1 && !members.iter().all(is_known);
     if let Some(conflict) = find_conflict(&members)

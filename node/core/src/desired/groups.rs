@@ -160,7 +160,8 @@ impl<'a> VolumeUser<'a> {
 
     /// A service that has only volumes per slot stays out, even if only other services or the records make them replicated.
     fn bundle_name(&self) -> Option<String> {
-        if bundle::are_per_slot(&self.follows.names) { None } else { self.service.bundle_name() }
+        let is_per_slot = bundle::are_per_slot(&self.spec.submitted, &self.follows.names);
+        if is_per_slot { None } else { self.service.bundle_name() }
     }
 
     /// The rank of a slot as an owner, lower is better; `None` if it cannot be one. An older service comes first, so that adding

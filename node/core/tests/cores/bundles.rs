@@ -3,6 +3,7 @@
 use serde_json::{Value, json};
 use shoal_core::Node;
 use shoal_model::io::command::Command;
+use shoal_model::spec::bundle::IMAGE_VOLUME_LABEL;
 use shoal_model::spec::volume_policy::WITH;
 
 use crate::harness::SERVICE;
@@ -49,6 +50,23 @@ fn the_label_needs_a_valid_key_and_upgraded_members() {
     let mut mixed = node(Some(21));
     let text = refusal(&mut mixed, member("db", "shop"));
     assert!(text.contains(WITH) && text.contains("older shoal"), "{text}");
+}
+
+#[test]
+fn the_volumes_of_an_image_join_with_all_replicas_once_all_members_are_upgraded() {
+    let mut mount = volume("cache.{{.Task.Slot}}", Some("1"));
+    mount["VolumeOptions"]["Labels"][IMAGE_VOLUME_LABEL] = json!("/data");
+    let mut cache = service("cache", &[mount]);
+    cache["Labels"] = json!({ WITH: "shop" });
+    cache["Mode"] = json!({ "Replicated": { "Replicas": 2 } });
+    let text = refusal(&mut node(Some(22)), cache.clone());
+    assert!(text.contains("VOLUME") && text.contains("older shoal"), "{text}");
+
+    let mut node = node(None);
+    create(&mut node, member("db", "shop")).unwrap();
+    create(&mut node, cache).unwrap();
+    let owners = ["cache.1", "cache.2"].map(|volume| node.volume_owner(volume).unwrap());
+    assert_eq!(owners, ["db", "db"]);
 }
 
 #[test]

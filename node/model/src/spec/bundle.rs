@@ -9,6 +9,8 @@ use super::schema::SubmittedSpec;
 use super::volume_policy::WITH;
 use super::{Mode, ServiceSpec, SpecError, invalid};
 
+/// The label of the volume that `shoal deploy` mounts at a `VOLUME` of an image, with its path in the container.
+pub const IMAGE_VOLUME_LABEL: &str = "x-shoal.image-volume";
 const MAX_KEY_BYTES: usize = 255;
 
 /// Returns the value of the label, which is empty if the service opts out.
@@ -38,8 +40,16 @@ pub fn parse(spec: &SubmittedSpec) -> Result<Option<&str>, SpecError> {
 
 /// Whether all these mount sources name another volume for each replica. A single common volume puts all replicas into one bundle, with
 /// their own volumes too. A database therefore does not stay out because its image declares a further `VOLUME`.
-pub fn are_per_slot(sources: &[String]) -> bool {
-    sources.iter().all(|source| source.contains(".Task."))
+pub fn are_per_slot(spec: &SubmittedSpec, sources: &[String]) -> bool {
+    sources.iter().all(|source| source.contains(".Task.")) && !are_of_image(spec, sources)
+}
+
+/// Whether all these mount sources stand for a `VOLUME` of the image. Their names have the slot even if the service is never scaled, so
+/// they say nothing about where its replicas belong.
+fn are_of_image(spec: &SubmittedSpec, sources: &[String]) -> bool {
+    let mut mounts =
+        spec.task_template.volume_mounts().filter(|mount| sources.contains(&mount.source));
+    mounts.all(|mount| mount.volume_options.labels.contains_key(IMAGE_VOLUME_LABEL))
 }
 
 /// The reason why a service cannot join a bundle by the label, whatever the other services and the hosts are.
@@ -70,6 +80,12 @@ impl fmt::Display for Exclusion {
 }
 
 impl ServiceSpec {
+    /// Whether it has replicated volumes, and each stands for a `VOLUME` of its image. Members of 0.7 keep it out of every bundle.
+    pub fn has_only_image_volumes(&self) -> bool {
+        let replication = self.replication.as_ref();
+        replication.is_some_and(|replication| are_of_image(&self.submitted, &replication.names))
+    }
+
     /// Returns why the service cannot join a bundle by the label, if it cannot.
     pub fn bundle_exclusion(&self) -> Option<Exclusion> {
         let replicated =
@@ -83,7 +99,7 @@ impl ServiceSpec {
         } else if let Some(pin) = self.pin() {
             Some(Exclusion::Pinned(pin.to_string()))
         } else if let Some(source) = replicated.first()
-            && are_per_slot(replicated)
+            && are_per_slot(&self.submitted, replicated)
         {
             Some(Exclusion::VolumePerSlot(source.clone()))
         } else {
