@@ -66,6 +66,7 @@ mod refresh;
 mod resolver;
 mod second_writers;
 mod secret_driver;
+mod shared_network;
 mod slow_start;
 mod standalone;
 mod start;
@@ -96,6 +97,7 @@ struct RuntimeState {
     cache: ContainerCache,
     lifecycles: lifecycle::Lifecycles,
     pods: pod::Pods,
+    joined: shared_network::JoinedNamespaces,
     stop_signals: interruption::StopSignals,
     current_run: interruption::CurrentRun,
     /// Tasks that are being started. The start action reports their state, so the engine's `start` event needs no
@@ -153,6 +155,7 @@ impl DockerRuntime {
             this: Weak::clone(this),
             lifecycles: lifecycle::Lifecycles::default(),
             pods: pod::Pods::default(),
+            joined: shared_network::JoinedNamespaces::default(),
             owner,
             allow_privileged,
             engine: Engine::new(client),
@@ -179,7 +182,12 @@ impl DockerRuntime {
         });
         let watched = shared.clone();
         let watch = spawn_task(async move {
-            tokio::join!(heartbeat::run(&watched), watch::run(&watched), standalone::run(&watched));
+            tokio::join!(
+                heartbeat::run(&watched),
+                watch::run(&watched),
+                standalone::run(&watched),
+                shared_network::run(&watched)
+            );
         });
         (Self { shared, watch }, receiver)
     }

@@ -216,6 +216,7 @@ pub(super) async fn inspect(
         && pod::register(shared, labels).is_none()
     {
         shared.lifecycles.note(found.task, &inspected);
+        shared.joined.note(&inspected);
     }
     Ok(found)
 }

@@ -28,7 +28,7 @@ use super::started::CreateParams;
 use super::subpaths::Staged;
 use super::{
     RuntimeState, create, eager_health, engine_local, host_paths, launch, observe, one_off, pod,
-    resolver, second_writers, secret_driver, stop,
+    resolver, second_writers, secret_driver, shared_network, stop,
 };
 use crate::{FilesError, ownership};
 
@@ -88,7 +88,10 @@ pub(super) async fn start(
     permit: Option<OwnedSemaphorePermit>,
 ) {
     shared.starting().insert(task.task, false);
-    let started = Box::pin(run(shared, task, permit)).await;
+    let mut started = Box::pin(run(shared, task, permit)).await;
+    if let Err(error) = &mut started {
+        Box::pin(shared_network::excuse(shared, task, error)).await;
+    }
     let result = match &started {
         Ok(started) => {
             let _order = shared.order.lock(&started.container, task.task).await;
@@ -105,6 +108,7 @@ pub(super) async fn start(
                 StartFailure::EngineUnavailable
                     | StartFailure::NotMounted
                     | StartFailure::SecondWriter
+                    | StartFailure::NoNetworkProvider
             ) {
                 shared.remove_files(task.task).await;
             }
@@ -128,7 +132,8 @@ async fn report(shared: &RuntimeState, id: ActionId, task: TaskId, result: Actio
         }
         // The engine was not asked to start it, so an earlier attempt may still be open.
         ActionResult::StartFailed {
-            reason: StartFailure::NotMounted | StartFailure::SecondWriter,
+            reason:
+                StartFailure::NotMounted | StartFailure::SecondWriter | StartFailure::NoNetworkProvider,
             ..
         } => {}
         _ => _ = locked(&shared.unanswered).remove(&task),
@@ -235,6 +240,7 @@ async fn run(
         layout.as_ref().and_then(|layout| layout.containers[layout.main()].cpu_request);
     launch::adapt_to_host(shared, task, cpu_request, &mut body)?;
     resolver::bypass_engine(shared, task, &mut body).await?;
+    let has_provider = Box::pin(shared_network::join(shared, task, &mut body)).await?;
     let lifecycle = ownership::lifecycle(task.task, |name| task.labels.get(name));
     if let Some(lifecycle) = &lifecycle {
         apply_lifecycle(shared, task, lifecycle, &mut body)?;
@@ -259,10 +265,8 @@ async fn run(
     if let Err(error) = Box::pin(launch::launch(shared, task, &container, &body, group)).await {
         return Err(discard(shared, task, &container, error).await);
     }
-    Ok(StartedContainer {
-        container,
-        params: lifecycle.is_none().then(|| CreateParams::of(&body, task)),
-    })
+    let is_plain = lifecycle.is_none() && !has_provider;
+    Ok(StartedContainer { container, params: is_plain.then(|| CreateParams::of(&body, task)) })
 }
 
 /// Creates the task's container unless an earlier attempt has done so. If the image must be fetched, `permit` is released

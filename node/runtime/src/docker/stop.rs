@@ -11,7 +11,7 @@ use membership::time::Millis;
 use shoal_engine::{CallError, READ_TIMEOUT, WRITE_TIMEOUT};
 use shoal_model::io::runtime::{ActionResult, ContainerState, ObservedContainer, STOPPING_SUFFIX};
 
-use super::{RuntimeState, lifecycle, logs, observe, stop_failed};
+use super::{RuntimeState, lifecycle, logs, observe, shared_network, stop_failed};
 use crate::archive::{KILL_DELAY, REMOVAL_DELAY};
 
 /// How long to wait for a concurrent removal of the same container.
@@ -72,6 +72,10 @@ async fn stop_container(
     if is_running(&found) {
         shared.eager_checks.forget(&found.container);
         grace = lifecycle::prepare_stop(shared, &found, grace).await;
+        if let Err(error) = shared_network::disconnect_provider(shared, &found.container).await {
+            tracing::warn!(container, %error, "cannot detach a network provider; killing it");
+            grace = Duration::ZERO;
+        }
         match signal_and_wait(shared, container, grace).await {
             Ok(()) => {}
             Err(error) if error.is_missing() => retain = false,

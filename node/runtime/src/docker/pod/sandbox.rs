@@ -21,7 +21,7 @@ use shoal_volumes::Anchor;
 use tokio::sync::Mutex;
 
 use crate::docker::start::{self, StartError};
-use crate::docker::{RuntimeState, subpaths};
+use crate::docker::{RuntimeState, shared_network, subpaths};
 
 /// Each further import would leave an image without a tag.
 static IMPORTING: Mutex<()> = Mutex::const_new(());
@@ -124,11 +124,8 @@ pub(super) fn join(body: &mut ContainerCreateBody, sandbox: &str, shares_process
     if shares_processes {
         host.pid_mode.clone_from(&mode);
     }
-    (host.network_mode, host.ipc_mode) = (mode.clone(), mode);
-    // The engine refuses these settings for a container that joins another's network.
-    (host.dns, host.dns_search, host.dns_options, host.extra_hosts) = Default::default();
-    (host.sysctls, host.port_bindings, body.exposed_ports) = Default::default();
-    (body.hostname, body.domainname, body.networking_config) = Default::default();
+    (host.ipc_mode, host.sysctls) = (mode, None);
+    shared_network::use_network_of(body, sandbox);
 }
 
 /// Creates the sandbox unless its name is taken, and imports its image if that is missing.
