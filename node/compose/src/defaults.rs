@@ -46,6 +46,7 @@ pub(crate) fn apply(source: &Value, service: &mut Service) {
     let ports = served_ports(source, &fields);
     if let [first, others @ ..] = &ports[..]
         && !service.is_member_group()
+        && !service.provides_network
     {
         if can_overlap(&fields) {
             start_first(service);

@@ -27,7 +27,8 @@ pub(crate) fn apply(service: &mut Service) {
         service.add_field(CONTAINER_LABELS, OWN_NAME_LABEL, json!(name), None);
     }
     let is_on_host = fields.task_template.networks.iter().any(|network| network.target == "host");
-    if is_on_host || !fields.container().hostname.is_empty() {
+    if is_on_host || service.network_provider().is_some() || !fields.container().hostname.is_empty()
+    {
         return;
     }
     // An engine resolves host names itself, also between stacks, so this must not be a name by which the service is called.

@@ -25,9 +25,11 @@ mod order;
 mod ports;
 mod selection;
 mod service;
+mod shared_network;
 mod storage;
 #[cfg(test)]
 mod tests;
+mod together;
 mod translator;
 mod update;
 mod workers;
@@ -109,6 +111,8 @@ pub struct Service {
     pub read_only_copies: Vec<String>,
     /// The targets of private files that stay readable by everyone, because its tasks are not replaced.
     pub exposed_files: Vec<String>,
+    /// Other services use its network namespace, and may be the ones that listen on its ports.
+    pub provides_network: bool,
     /// The names in its `x-shoal.domain`.
     pub domains: Vec<String>,
     /// Explains where the service behaves differently than under Compose.

@@ -26,11 +26,8 @@ impl Translator<'_> {
                         .to_owned(),
                 );
             }
-            other => {
-                return Err(format!(
-                    "network_mode: {other} is not supported. Use `networks`, or make this container a sidecar with the labels shoal.sidecar.NAME.*"
-                ));
-            }
+            shared if shared.contains(':') => return self.join_network(source, service),
+            other => return Err(format!("network_mode: {other} is not supported. Use `networks`")),
         }
         for (key, settings) in entries(&source["networks"]) {
             let name = self.add_network(key);
@@ -96,5 +93,5 @@ impl Translator<'_> {
 }
 
 pub(crate) fn is_predefined(network: &str) -> bool {
-    matches!(network, "host" | "bridge")
+    matches!(network, "host" | "bridge" | "none")
 }

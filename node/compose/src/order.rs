@@ -6,6 +6,7 @@ use shoal_model::spec::start_order;
 use crate::Service;
 use crate::json::{entries, text};
 use crate::service::replicas;
+use crate::shared_network::find_provider;
 use crate::translator::Translator;
 
 impl Translator<'_> {
@@ -38,6 +39,14 @@ impl Translator<'_> {
                 service.spec["Labels"][start_order::LABEL] =
                     json!(names.join(",").replace('.', "-"));
             }
+        }
+        // Compose implies this one, but does not always print it.
+        if let Some(provider) = find_provider(self.project, source)
+            && replicas(&services[provider]) > 0
+            && !names.contains(&provider.as_str())
+        {
+            names.push(provider);
+            service.spec["Labels"][start_order::LABEL] = json!(names.join(",").replace('.', "-"));
         }
         names.retain(|name| services.get(*name).is_some());
         service.dependencies = names.into_iter().map(str::to_owned).collect();

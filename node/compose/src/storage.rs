@@ -5,17 +5,20 @@ use serde_json::{Value, json};
 use shoal_model::spec::backup::BackupPolicy;
 use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schedule;
+use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::volume_policy::VolumePolicy;
 use shoal_model::spec::volumes::{COPIES, is_writable};
 use shoal_model::spec::written_data::{self, PROJECT_DIRECTORIES, Storage};
 
 use crate::data::{copies, is_below, is_remote_device, pin_constraint, pinned_host};
 use crate::json::{entries, text};
+use crate::together::Tie;
 use crate::translator::Translator;
 use crate::{Service, VolumeScope};
 
 impl Translator<'_> {
-    pub(crate) fn protect_volumes(&mut self) {
+    /// Returns what services share on their host without replication.
+    pub(crate) fn protect_volumes(&mut self) -> Vec<Tie> {
         let mut undecided = Vec::new();
         for (key, definition) in entries(&self.project["volumes"]) {
             let name = self.name_of(key, definition);
@@ -31,8 +34,10 @@ impl Translator<'_> {
                 undecided.push((key, name));
             }
         }
-        // A pin spreads through shared volumes, until no further service gets one.
-        while undecided.iter().any(|(_, name)| self.share_pin(name)) {}
+        let ties = self.find_ties(&undecided.iter().map(|(_, name)| name.as_str()).collect());
+        let by_volumes = Vec::from_iter(undecided.iter().map(|(_, name)| self.tie_by_volume(name)));
+        // A pin spreads through everything that is shared, until no further service gets one.
+        while by_volumes.iter().chain(&ties).any(|tie| self.share_pin(tie)) {}
         for (key, name) in undecided {
             for service in self.stack.services.iter_mut().filter(|service| mounts(service, &name)) {
                 if let Err(reason) = replicate(service, &name) {
@@ -43,6 +48,7 @@ impl Translator<'_> {
             }
         }
         self.label_project_directories();
+        ties
     }
 
     /// Tells the cluster which bind mounts of a pinned service belong to the project, so that it backs them up.
@@ -95,31 +101,15 @@ impl Translator<'_> {
         }
         entries(&definition["driver_opts"]).next().is_none()
     }
-
-    /// Gives the pin of one user of a volume to the others. Returns whether it changed any.
-    fn share_pin(&mut self, volume: &str) -> bool {
-        let mut users = Vec::from_iter(
-            self.stack.services.iter_mut().filter(|service| mounts(service, volume)),
-        );
-        let pinned = users
-            .iter()
-            .find_map(|user| Some((user.key.clone(), pin_constraint(&user.fields())?.to_owned())));
-        let Some((owner, constraint)) = pinned else { return false };
-        users.retain(|user| {
-            pin_constraint(&user.fields()).is_none() && !user.fields().mode.kind().is_global()
-        });
-        for user in &mut users {
-            user.add_constraint(&constraint);
-            user.notes.push(format!(
-                "runs only on the host of {owner}, because both mount volume {volume}"
-            ));
-        }
-        !users.is_empty()
-    }
 }
 
 pub(crate) fn mounts(service: &Service, volume: &str) -> bool {
     service.fields().task_template.volume_names().any(|name| name == volume)
+}
+
+pub(crate) fn has_several_replicas(spec: &SubmittedSpec) -> bool {
+    spec.mode.count().is_some_and(|count| count > 1)
+        || spec.label(SCALE_LABEL).is_some_and(|range| !range.ends_with("..1"))
 }
 
 /// Uses the service's label instead of the volume's, which would change the task template.
@@ -136,8 +126,7 @@ fn replicate(service: &mut Service, volume: &str) -> Result<(), String> {
             .push(format!("volume {volume} is not replicated, because the service is pinned"));
         return Ok(());
     }
-    let has_several = fields.mode.count().is_some_and(|count| count > 1)
-        || fields.label(SCALE_LABEL).is_some_and(|range| !range.ends_with("..1"));
+    let has_several = has_several_replicas(&fields);
     if fields.mode.kind().is_global()
         || has_several && !volume.contains(".Task.") && is_writable(&fields.task_template, volume)
     {

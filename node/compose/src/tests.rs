@@ -8,6 +8,7 @@ mod hardware;
 mod member_groups;
 mod permissions;
 mod published_files;
+mod together;
 mod workers;
 
 use serde_json::{Value, json};
@@ -177,7 +178,7 @@ fn each_refusal_names_the_key_and_a_remedy() {
             json!({"ports": [{"target": 80, "published": "80"}, {"target": 81, "published": "80"}]}),
             "already publishes",
         ),
-        (json!({"network_mode": "service:vpn"}), "sidecar"),
+        (json!({"network_mode": "container:vpn"}), "does not lead to a service"),
         (json!({"security_opt": ["seccomp:profile.json"]}), "The options are"),
         (json!({"tmpfs": ["/run:uid=1000"]}), "uid=1000"),
         (json!({"volumes": [volume("")]}), "would delete the anonymous volume"),

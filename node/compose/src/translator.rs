@@ -43,8 +43,10 @@ pub fn translate_partially(project: &Value, environment: &dyn Environment) -> (S
     translator.report_missing_paths();
     translator.check_ports();
     translator.check_domains();
-    translator.protect_volumes();
+    translator.check_shared_networks();
+    let ties = translator.protect_volumes();
     translator.sort_services();
+    translator.keep_together(ties);
     let Translator { mut stack, mut refusals, .. } = translator;
     if entries(&project["services"]).next().is_none() {
         refusals.push(

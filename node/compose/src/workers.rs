@@ -68,6 +68,7 @@ fn accepts_clients(project: &Value, service: &Service) -> bool {
     let has_routes = !routes::of_spec(&service.fields()).0.is_empty();
     items(&source["ports"]).chain(items(&source["expose"])).next().is_some()
         || source["network_mode"] == "host"
+        || service.network_provider().is_some()
         || entries(&source["networks"]).any(is_shared)
         || !service.domains.is_empty()
         || has_routes

@@ -93,6 +93,7 @@ mod same_as_compose;
 mod scaling;
 mod second_writers;
 mod sentinel;
+mod shared_network;
 mod shared_volumes;
 mod sharing;
 mod sites;

@@ -123,6 +123,24 @@ fn a_twin_attracts_no_traffic_and_joins_no_bundle_or_backup_of_the_original() {
 }
 
 #[test]
+fn a_twin_follows_its_own_vpn_and_gets_no_other_network() {
+    let mut vpn = service(json!({}), &json!([]));
+    vpn["Name"] = json!("shop_vpn");
+    let mut web = service(json!({}), &json!([]));
+    web["TaskTemplate"] = json!({
+        "ContainerSpec": {"Labels": {"x-shoal.network-of": "shop_vpn"}},
+        "Networks": [{"Target": "none"}],
+        "Placement": {"Constraints": ["service.name==shop_vpn", "service.name==proxy"]},
+    });
+    let twin = derive(define_all([web, vpn], &[])).unwrap();
+    let task = &twin.services[0].spec["TaskTemplate"];
+    assert_eq!(task["ContainerSpec"]["Labels"]["x-shoal.network-of"], "old_vpn");
+    assert_eq!(task["Networks"], json!([{"Target": "none"}]));
+    let constraints = json!(["service.name==old_vpn", "service.name==proxy"]);
+    assert_eq!(task["Placement"]["Constraints"], constraints);
+}
+
+#[test]
 fn every_service_of_a_twin_has_only_isolated_networks_and_local_logs() {
     for networks in [json!([]), json!([{"Target": "host"}]), json!([{"Target": "n1"}])] {
         let mut spec = service(json!({}), &json!([]));

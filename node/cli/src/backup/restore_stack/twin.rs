@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use shoal_compose::{CONTAINER_NAME_LABEL, DIRECTORY_LABEL};
 use shoal_model::spec::json::{name_of, with_replicas};
 use shoal_model::spec::network_policy::allow_from;
+use shoal_model::spec::networks::PROVIDER_LABEL;
 use shoal_model::spec::scale::SCALE_LABEL;
 use shoal_model::spec::schema::{STACK_LABEL, SubmittedSpec};
 use shoal_model::spec::sharing::PRIORITY_LABEL;
@@ -119,6 +120,7 @@ impl Twin<'_> {
             self.derive_labels(&mut spec, &original);
             self.derive_container(&mut spec, &original, &mut twin.notes);
             derive_logging(&mut spec);
+            self.derive_neighbors(&mut spec, &original);
             self.derive_attachments(&mut spec, service.name(), &original, &mut twin.notes);
             let volumes = self.derive_mounts(&mut spec, service, &original, &mut twin.notes);
             for (old, new) in volumes {
@@ -251,6 +253,24 @@ impl Twin<'_> {
         container["Labels"][STACK_LABEL] = json!(self.name);
     }
 
+    /// Makes a service follow the twin's services, and use their networks, instead of the original's.
+    fn derive_neighbors(&self, spec: &mut Value, original: &Definition) {
+        for constraint in items_mut(spec, "/TaskTemplate/Placement/Constraints") {
+            let text = constraint.as_str().unwrap_or_default();
+            if let Some((key, name)) = text.split_once("==")
+                && key.trim() == "service.name"
+                && original.services.iter().any(|service| service.name() == name.trim())
+            {
+                *constraint = json!(format!("service.name=={}", self.rename(name.trim())));
+            }
+        }
+        if let Some(Value::String(provider)) =
+            spec.pointer_mut(&format!("{CONTAINER}/Labels/{PROVIDER_LABEL}"))
+        {
+            *provider = self.rename(provider);
+        }
+    }
+
     /// All its networks are its own, so the aliases stay. The old name becomes one too, because variables may have it.
     fn derive_attachments(
         &self,
@@ -259,6 +279,10 @@ impl Twin<'_> {
         original: &Definition,
         notes: &mut Vec<String>,
     ) {
+        // It keeps the network `none`, and is as isolated as the service whose network it uses.
+        if SubmittedSpec::of(spec).container().labels.contains_key(PROVIDER_LABEL) {
+            return;
+        }
         let is_copied = |attachment: &Value| {
             attachment["Target"].as_str().is_some_and(|id| original.networks.contains_key(id))
         };
