@@ -44,6 +44,7 @@ mod services;
 mod sharing;
 mod shutdown;
 mod start_conditions;
+mod takeover;
 mod users;
 mod volumes;
 

@@ -5,10 +5,11 @@ use shoal_model::io::command::{CommandError, Outcome, conflict, done, invalid, n
 use shoal_model::io::operations::{Ending, Operation, OperationChange, OperationRecord};
 
 use crate::commands::drafter::Drafter;
+use crate::commands::takeover;
 use crate::desired::operations::{DismissedHint, hint_key, operation_key, read_operations};
 use crate::desired::releases::read_all_releases;
 use crate::view::View;
-use crate::view::operations::{RestoreScope, concerns};
+use crate::view::operations::RestoreScope;
 
 const MAX_OPERATIONS: usize = 256;
 const MAX_RUN_BYTES: usize = 64;
@@ -18,9 +19,12 @@ impl Drafter<'_> {
         let (view, wall) = (&self.env.view, self.peers.schedule_time(self.env, now));
         let key = operation_key(change.name());
         let stored = key.read(view.registers());
+        let mut writes = Vec::new();
         let next = match change {
             OperationChange::Begin { run, operation } => {
-                Some(begin(view, stored, run, operation, wall)?)
+                let record = begin(view, stored, run, operation, wall)?;
+                writes = takeover::by_operation(view, &record.operation)?;
+                Some(record)
             }
             OperationChange::Renew { run, .. } => {
                 Some(OperationRecord { last_seen: wall, ..held_by(stored, &run)? })
@@ -45,11 +49,11 @@ impl Drafter<'_> {
                 None
             }
         };
-        let write = match next {
+        writes.push(match next {
             Some(record) => key.write(&record)?,
             None => key.delete(),
-        };
-        Ok((self.draft_all(vec![write], now)?, done()))
+        });
+        Ok((self.draft_all(writes, now)?, done()))
     }
 
     pub(super) fn dismiss_hint(&mut self, now: Now) -> Outcome {
@@ -103,13 +107,9 @@ fn check_no_overlap(
     wall: Wall,
 ) -> Result<(), CommandError> {
     use RestoreScope::{Stack, Volume};
-    let overlaps = || {
-        let mut services = view.services().iter();
-        services.any(|service| concerns(operation, service) && concerns(&other.operation, service))
-    };
     match (RestoreScope::of(operation), RestoreScope::of(&other.operation)) {
         (None, None) => Ok(()),
-        _ if !overlaps() => Ok(()),
+        _ if !takeover::overlap(view, operation, &other.operation) => Ok(()),
         (Some(Stack(_)), Some(Volume(_))) | (Some(Volume(_)), Some(Stack(_))) => {
             check_not_running(other, wall)?;
             Err(refuse_unfinished(&other.operation))
@@ -148,8 +148,8 @@ fn check_not_running(record: &OperationRecord, wall: Wall) -> Result<(), Command
     Ok(())
 }
 
-/// Returns the record if this run of the client's command still owns it. A run keeps an expired lease unless another
-/// run has begun, or the operation was dismissed.
+/// Returns the record if this run of the client's command still owns it. A run keeps an expired lease unless other
+/// work has [taken over](takeover), or the operation was dismissed.
 fn held_by(stored: Option<OperationRecord>, run: &str) -> Result<OperationRecord, CommandError> {
     let held = stored.filter(|record| record.run.as_deref() == Some(run));
     held.ok_or_else(|| conflict("the operation was dismissed, or taken over by another command"))

@@ -17,6 +17,7 @@ use shoal_model::spec::{Mode, ServiceSpec, spec_id, version_id, with_replicas};
 
 use crate::commands::drafter::Drafter;
 use crate::commands::operations::refuse_unfinished;
+use crate::commands::takeover;
 use crate::desired::confirmed_ports;
 use crate::desired::notifications::read_targets;
 use crate::desired::releases::{
@@ -41,6 +42,8 @@ impl Drafter<'_> {
             ReleaseStep::Begin { after, kind, author, origin } => {
                 check_free(&self.env.view, &stack, &stored, after, wall)?;
                 check_no_restore(&self.env.view, &stack, &origin, wall)?;
+                let revoked = takeover::by_release(&self.env.view, &stack)?;
+                records.extend(self.draft_all(revoked, now)?);
                 let origin = short_text(&origin.replace(char::is_control, " "));
                 let (started, last_seen) = (wall, wall);
                 let base = Release { v: 1, stack, started, last_seen, ..Release::default() };
@@ -275,7 +278,7 @@ fn check_no_restore(
     Ok(())
 }
 
-/// Extends the lease with which a release locks its stack. A release keeps an expired lease unless another has begun.
+/// Extends the lease with which a release locks its stack. A release keeps an expired lease unless another, or a restore, has begun.
 fn renew(releases: &mut [Release], id: u32, wall: Wall) -> Result<&mut Release, CommandError> {
     let index = find_holder(releases, id, wall)?;
     releases[index].last_seen = wall;

@@ -193,3 +193,38 @@ fn a_volume_is_not_imported_while_the_restore_of_its_stack_runs() {
     host.advance(LEASE.0);
     assert_eq!(begin(&mut host, &import), "done");
 }
+
+#[test]
+fn an_expired_lease_is_lost_once_work_has_begun_that_it_would_have_excluded() {
+    let renew = |host: &mut Host, operation: &Operation| {
+        let (name, run) = (operation.name.clone(), "run".into());
+        send(host, Command::Operation(OperationChange::Renew { name, run }))
+    };
+    let way_back = operation(Operation::return_name("shop"), "shop", &[]);
+    let import = operation("import:rows".into(), "rows", &[]);
+    for (first, second, is_kept) in [
+        (&way_back, restore_of_stack(&[]), false),
+        (&way_back, restore_of_volume("rows"), false),
+        (&import, restore_of_volume("rows"), false),
+        (&import, restore_of_volume("posts"), true),
+    ] {
+        let mut host = shop();
+        begin(&mut host, first);
+        host.advance(LEASE.0);
+        assert_eq!(begin(&mut host, &second), "done");
+        end(&mut host, &second, Ending::Finished);
+        assert_eq!(renew(&mut host, first) == "done", is_kept, "{first:?} {second:?}");
+    }
+
+    let (mut host, restore) = (shop(), restore_of_stack(&[]));
+    begin_release(&mut host, "shop", "/shop");
+    host.advance(LEASE.0);
+    assert_eq!(begin(&mut host, &restore), "done");
+    assert_ne!(change_release(&mut host, "shop", ReleaseStep::Renew), "done");
+
+    let mut host = shop();
+    begin(&mut host, &restore);
+    host.advance(LEASE.0);
+    assert_eq!(begin_release(&mut host, "shop", REMOVAL_PREFIX), "done");
+    assert_ne!(renew(&mut host, &restore), "done");
+}
