@@ -14,7 +14,7 @@ use shoal_model::collections::IndirectSort;
 use shoal_model::io::runtime::label;
 use shoal_model::spec::schema::STACK_LABEL;
 use shoal_volumes::admin::check_name;
-use shoal_wire::containers::{ANCHOR_LABEL, PLACEHOLDER_LABEL, RETURNING_SUFFIX};
+use shoal_wire::containers::{ANCHOR_LABEL, ListedContainer, PLACEHOLDER_LABEL, RETURNING_SUFFIX};
 
 use super::peers;
 use crate::docker_api::{containers, passthrough};
@@ -22,7 +22,7 @@ use crate::engine::EngineError;
 use crate::error::ApiError;
 use crate::requests::filters::Params;
 use crate::state::Api;
-use crate::v1::{HostLeftovers, Leftovers};
+use crate::v1::{ComposeContainer, HostLeftovers, Leftovers};
 
 pub(crate) const LOCAL_PATH: &str = "/shoal/v1/leftovers/local";
 
@@ -73,10 +73,13 @@ async fn read(api: &Api, stack: &str, names: &str) -> Result<Leftovers, EngineEr
     let owner = format!("{ANCHOR_LABEL}={}", me.map(|me| me.id.to_string()).unwrap_or_default());
     let reserved = filters(&json!({ "label": [format!("{PLACEHOLDER_LABEL}={stack}"), owner] }));
     let placeholders = format!("/containers/json?all=1&{reserved}");
-    let (listed, running, placeholders): (Value, Value, Value) = tokio::try_join!(
+    let of_project = filters(&json!({ "label": [format!("com.docker.compose.project={stack}")] }));
+    let project = format!("/containers/json?all=1&{of_project}");
+    let (listed, running, placeholders, project): (Value, Value, Value, Value) = tokio::try_join!(
         api.engine.get_json("/volumes"),
         api.engine.get_json(&containers),
-        api.engine.get_json(&placeholders)
+        api.engine.get_json(&placeholders),
+        api.engine.get_json(&project)
     )?;
     let (mut volumes, mut creators) = (BTreeSet::new(), BTreeMap::new());
     let mut placeholders = placeholders.as_array().map_or(0, Vec::len);
@@ -93,7 +96,20 @@ async fn read(api: &Api, stack: &str, names: &str) -> Result<Leftovers, EngineEr
         }
     }
     let containers = running.as_array().map_or(0, Vec::len) + placeholders;
-    Ok(Leftovers { volumes, creators, containers })
+    let project = project.as_array().into_iter().flatten();
+    let compose_containers = project.filter_map(describe_compose_container).collect();
+    Ok(Leftovers { volumes, creators, containers, compose_containers })
+}
+
+/// Nothing starts a finished one-off container again.
+fn describe_compose_container(listed: &Value) -> Option<ComposeContainer> {
+    let container: ListedContainer = serde_json::from_value(listed.clone()).ok()?;
+    let (service, is_running) = (container.labels.compose_service()?, container.is_running());
+    (is_running || !service.is_one_off).then(|| ComposeContainer {
+        name: container.name().to_owned(),
+        service: service.key.to_owned(),
+        is_running,
+    })
 }
 
 /// `DELETE /shoal/v1/members/{id}/volumes/{name}`.

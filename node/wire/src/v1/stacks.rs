@@ -138,6 +138,15 @@ responses! {
         pub creators: std::collections::BTreeMap<String, String>,
         /// The number of running containers.
         pub containers: usize,
+        /// The containers of the Compose project with the stack's name. A host before protocol 23 reports none.
+        pub compose_containers: Vec<ComposeContainer>,
+    }
+
+    pub struct ComposeContainer {
+        pub name: String,
+        /// The key of its service in the Compose file.
+        pub service: String,
+        pub is_running: bool,
     }
 
     pub struct HostLeftovers {
