@@ -8,6 +8,7 @@ mod decision;
 pub(super) mod marker;
 pub(super) mod moves;
 pub(super) mod record;
+pub(super) mod space;
 pub(super) mod unpinning;
 
 use std::path::{Path, PathBuf};

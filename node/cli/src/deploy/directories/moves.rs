@@ -12,6 +12,7 @@ use serde_json::json;
 use shoal_compose::{DIRECTORY_LABEL, Directory};
 
 use super::marker::{self, aside, is_marker, is_set_aside, remove_if_present, rename};
+use super::space::{self, PlannedCopy};
 use crate::client::Client;
 use crate::deploy::Project;
 use crate::deploy::environment::{create_volume, find_mountpoint};
@@ -160,14 +161,34 @@ impl Moves {
                     next.mountpoint.display()
                 ))
             })?;
-            if next.needs_copy {
-                note(format!(
-                    "{name} is on another file system than the volumes, so the application is down until it has been copied"
-                ));
-            }
             moves.push(next);
         }
-        Ok(Self(moves))
+        let moves = Self(moves);
+        moves.check_copies()?;
+        Ok(moves)
+    }
+
+    fn check_copies(&self) -> Outcome {
+        let copied = self.0.iter().filter(|next| next.needs_copy);
+        let copies = Vec::from_iter(copied.map(|next| PlannedCopy {
+            name: &next.directory.name,
+            from: next.path(),
+            to: &next.mountpoint,
+        }));
+        // After an interruption the application is down already, and only a failed copy would bring it back.
+        if !self.has_begun() {
+            space::check(&copies).map_err(|reason| {
+                Failure::failed(format!(
+                    "{reason}. Make room there, or keep the data in its place with `x-shoal: {{pin: HOST}}`. The containers and their data are unchanged"
+                ))
+            })?;
+        }
+        for PlannedCopy { name, .. } in copies {
+            note(format!(
+                "{name} is on another file system than the volumes, so the application is down until it has been copied"
+            ));
+        }
+        Ok(())
     }
 
     /// Whether an earlier command has moved one of the directories.
