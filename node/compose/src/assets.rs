@@ -66,8 +66,9 @@ impl Translator<'_> {
 
     /// Compose mounts the file of a secret or config itself, with its owner and mode.
     fn permissions_of(&self, definition: &Value) -> Permissions {
-        let files =
-            definition["file"].as_str().and_then(|path| self.environment.read_files(path).ok());
+        let files = definition["file"]
+            .as_str()
+            .and_then(|path| self.environment.read_files(path, &[]).ok());
         files.iter().flatten().next().map_or(SWARM_PERMISSIONS, |file| file.permissions.of_copy())
     }
 
@@ -80,7 +81,7 @@ impl Translator<'_> {
             return Ok(None);
         }
         let content = if let Some(path) = definition["file"].as_str() {
-            match self.environment.read_files(path)?.pop() {
+            match self.environment.read_files(path, &[])?.pop() {
                 Some(file) if file.path.is_empty() => file.content,
                 _ => return Err(format!("{path} is a directory. Name one file")),
             }

@@ -1,7 +1,8 @@
 //! Replaces the writable directories of a project with named volumes, which can fail over.
 //!
 //! The project is rewritten before it is translated, so these volumes follow the rules of all others. The outermost written
-//! directory is the volume, and a mount of something inside it becomes a subpath. Filling the volume is left to the caller.
+//! directory is the volume, and a mount of something inside it becomes a subpath. A read-only mount of a directory around it
+//! gets the volume in its place. Filling the volume is left to the caller.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -116,10 +117,20 @@ pub(crate) fn find(project: &Value, environment: &dyn Environment) -> Vec<Direct
         listed("volumes_from_paths").any(|directory| is_below(path, directory))
             || is_in_project(path) && project["x-shoal"]["pin"].is_null()
     };
+    let is_copied = |bind: &Bind<'_>| {
+        !bind.is_written
+            && !bind.stays
+            && is_in_project(bind.path)
+            && project["x-shoal"]["pin"].is_null()
+            && !holds_sources(project, root, bind.path)
+    };
     // The host's directory would become stale for a service that keeps a mount of it, or of a directory around it.
     let is_needed_on_host = |path: &str| {
         let is_around = |bind: &Bind<'_>| {
-            bind.path != path && is_below(path, bind.path) && is_wanted(bind.path)
+            bind.path != path
+                && is_below(path, bind.path)
+                && is_wanted(bind.path)
+                && !is_copied(bind)
         };
         listed("host_paths").chain(listed("per_host")).any(|other| overlap(path, other))
             || binds.iter().any(|bind| is_around(bind) || bind.stays && is_below(bind.path, path))
@@ -136,24 +147,60 @@ pub(crate) fn find(project: &Value, environment: &dyn Environment) -> Vec<Direct
 }
 
 /// Returns the project with a volume in place of each directory. Its key is the directory's name, which no other volume can have.
-pub(crate) fn replace(project: &Value, directories: &[Directory]) -> Value {
+pub(crate) fn replace(project: &Value, root: &str, directories: &[Directory]) -> Value {
     let mut project = project.clone();
     for Directory { name, volume, .. } in directories {
         project["volumes"][name] = json!({"name": volume, "labels": {DIRECTORY_LABEL: name}});
     }
     let services = project.get_mut("services").and_then(Value::as_object_mut).into_iter().flatten();
-    let mounts = services.filter_map(|(_, service)| service.get_mut("volumes")?.as_array_mut());
-    for mount in mounts.flatten().filter(|mount| mount["type"] == "bind") {
-        let path = source_of(mount);
-        let Some(directory) = directories.iter().find(|one| one.contains(path)) else { continue };
-        *mount = json!({
-            "type": "volume",
-            "source": directory.name,
-            "target": mount["target"],
-            "read_only": mount["read_only"],
-            // A bind mount hides the image's files.
-            "volume": {"nocopy": true, "subpath": path[directory.path.len()..].strip_prefix('/')},
-        });
+    for mounts in services.filter_map(|(_, service)| service.get_mut("volumes")?.as_array_mut()) {
+        let inner = list_inner_mounts(mounts, root, directories);
+        for mount in mounts.iter_mut().filter(|mount| mount["type"] == "bind") {
+            let path = source_of(mount);
+            let Some(directory) = directories.iter().find(|one| one.contains(path)) else {
+                continue;
+            };
+            let subpath = path[directory.path.len()..].strip_prefix('/');
+            *mount = volume_mount(directory, subpath, text(&mount["target"]), &mount["read_only"]);
+        }
+        mounts.extend(inner);
     }
     project
+}
+
+fn volume_mount(
+    directory: &Directory,
+    subpath: Option<&str>,
+    target: &str,
+    read_only: &Value,
+) -> Value {
+    json!({
+        "type": "volume",
+        "source": directory.name,
+        "target": target,
+        "read_only": read_only,
+        // A bind mount hides the image's files.
+        "volume": {"nocopy": true, "subpath": subpath},
+    })
+}
+
+/// The mounts that show the volumes within a service's copies of the project's directories, unless another mount covers that place.
+fn list_inner_mounts(mounts: &[Value], root: &str, directories: &[Directory]) -> Vec<Value> {
+    let mut inner = Vec::new();
+    for outer in mounts.iter().filter(|mount| mount["type"] == "bind") {
+        let (path, base) = (source_of(outer), text(&outer["target"]).trim_end_matches('/'));
+        if root == "/" || !is_below(path, root) {
+            continue;
+        }
+        for directory in
+            directories.iter().filter(|one| one.path != path && is_below(&one.path, path))
+        {
+            let target = format!("{base}{}", &directory.path[path.len()..]);
+            let mut others = mounts.iter().map(|mount| text(&mount["target"]));
+            if !others.any(|other| is_below(&target, other) && !is_below(base, other)) {
+                inner.push(volume_mount(directory, None, &target, &outer["read_only"]));
+            }
+        }
+    }
+    inner
 }

@@ -183,12 +183,16 @@ pub trait Environment {
     fn project_directory(&self) -> &str;
     /// The host of the cluster that has the project directory, if any.
     fn project_host(&self) -> Option<&str>;
-    /// Reads a file, or all files below a small directory.
-    fn read_files(&self, path: &str) -> Result<Vec<ProjectFile>, String>;
+    /// Reads a file, or all files below a small directory that are not in one of the directories `except`.
+    fn read_files(&self, path: &str, except: &[Directory]) -> Result<Vec<ProjectFile>, String>;
     /// Whether it is certain that nothing exists at a path in the project directory.
     fn is_missing(&self, path: &str) -> bool;
     /// Whether a path is a directory, or stands for one: it is missing, or has been moved into a volume.
     fn is_directory(&self, path: &str) -> bool;
+    /// Whether a Compose file gives the mount at this path the option `rw`.
+    fn is_marked_writable(&self, _target: &str) -> bool {
+        false
+    }
     /// The variables that the project uses although they are not set.
     fn unset_variables(&self) -> &[String];
     fn read_variable(&self, name: &str) -> Result<String, String>;

@@ -159,7 +159,7 @@ impl Translator<'_> {
         if !is_read_only && self.is_configuration(path) {
             service.copied_files.push(path.to_owned());
             service.notes.push(format!(
-                "{path} is taken for configuration, and mounted read-only. If the service writes it, put its directory in a named volume"
+                "{path} is taken for configuration, and mounted read-only. If the service writes it, add :rw"
             ));
             return self.read_project_files(path, true).map(Some);
         }
@@ -170,6 +170,7 @@ impl Translator<'_> {
         if is_in_project
             && (is_on_project_host || host.is_none() && self.environment.project_host().is_some())
             && self.environment.is_missing(path)
+            && !(is_copied && self.has_volumes_below(path))
         {
             self.missing_paths.insert(path.to_owned());
             if is_copied {
@@ -209,11 +210,17 @@ impl Translator<'_> {
             }
         } else if holds_sources(self.project, self.environment.project_directory(), path) {
             "It holds the project's sources, so it cannot become a volume. Put the code in the image and move this mount to a file for development, or mount only the directories with data".to_owned()
-        } else if !is_read_only && self.read_project_files(path, is_in_project).is_ok() {
-            "Use a named volume to have the data replicated, add :ro if the service only reads these files"
-                .to_owned()
         } else {
-            "Use a named volume to have the data replicated".to_owned()
+            match self.read_project_files(path, is_in_project) {
+                Ok(files) if !is_read_only && files.iter().any(|file| file.path.is_empty()) => {
+                    "To have the file replicated, move it into a directory that a service mounts without :ro, such as ./data, and mount it from there. Add :ro if the service only reads it"
+                }
+                Ok(_) if !is_read_only => {
+                    "Use a named volume to have the data replicated, add :ro if the service only reads these files"
+                }
+                _ => "Use a named volume to have the data replicated",
+            }
+            .to_owned()
         };
         self.require_pin(service, path, &alternative)?;
         if is_in_project && !is_on_project_host {
@@ -245,6 +252,10 @@ impl Translator<'_> {
         }
     }
 
+    fn has_volumes_below(&self, path: &str) -> bool {
+        self.stack.directories.iter().any(|inner| is_below(&inner.path, path))
+    }
+
     fn read_project_files(
         &self,
         path: &str,
@@ -253,12 +264,16 @@ impl Translator<'_> {
         if !is_in_project {
             return Err("it is outside the project directory".to_owned());
         }
-        let mut files = self.environment.read_files(path)?;
+        let has_volumes = self.has_volumes_below(path);
+        if has_volumes && self.environment.is_missing(path) {
+            return Ok(Vec::new());
+        }
+        let mut files = self.environment.read_files(path, &self.stack.directories)?;
         files.retain(|file| !file.path.ends_with("/.gitkeep"));
         let limit = AssetKind::Secret.limit();
         match files.iter().find(|file| file.content.bytes().len() >= limit) {
             Some(file) => Err(format!("{path}{} has more than {} bytes", file.path, limit - 1)),
-            None if files.is_empty() => Err(format!("{path} has no files")),
+            None if files.is_empty() && !has_volumes => Err(format!("{path} has no files")),
             None => Ok(files),
         }
     }
@@ -272,7 +287,7 @@ impl Translator<'_> {
     ) {
         let targets = items(&source["volumes"]).map(|other| text(&other["target"]));
         let nested = Vec::from_iter(targets.filter(|other| !is_below(target, other)));
-        if files.iter().any(|file| !file.path.is_empty()) {
+        if files.iter().all(|file| !file.path.is_empty()) {
             service.add_empty_directory(target);
         }
         service.notes.push(format!("{target} is a copy, and changes only with a deploy"));
@@ -318,9 +333,11 @@ impl Translator<'_> {
     }
 
     /// Whether a path is a text file of the project that is merely mounted without `:ro`, as in many published files. An empty or binary
-    /// file is meant to be written. So is one that a service sees through a pin, or within a writable directory.
+    /// file is meant to be written. So is one that has `:rw`, or that a service sees through a pin or within a writable directory.
     fn is_configuration(&self, path: &str) -> bool {
         let directory = self.environment.project_directory();
+        let is_marked =
+            |volume: &Value| self.environment.is_marked_writable(text(&volume["target"]));
         let is_written = entries(&self.project["services"]).any(|(_, service)| {
             let stays = stays_on_host(service);
             items(&service["volumes"]).any(|volume| {
@@ -328,7 +345,7 @@ impl Translator<'_> {
                 volume["type"] == "bind"
                     && volume["read_only"] != true
                     && is_below(path, other)
-                    && (stays || other != path)
+                    && (stays || other != path || is_marked(volume))
             })
         });
         let is_text = |file: &ProjectFile| {

@@ -36,7 +36,7 @@ impl Environment for Machine {
         self.host
     }
 
-    fn read_files(&self, path: &str) -> Result<Vec<ProjectFile>, String> {
+    fn read_files(&self, path: &str, _: &[crate::Directory]) -> Result<Vec<ProjectFile>, String> {
         let file = |path: &str| ProjectFile {
             path: path.to_owned(),
             content: RedactedBytes::new(if path.ends_with(".py") { "" } else { "text" }.as_bytes()),
@@ -49,6 +49,7 @@ impl Environment for Machine {
         };
         match path {
             "/src/shop/init" => Ok(vec![file("/a.sh"), file("/b.sql")]),
+            "/src/shop/state" => Ok(Vec::new()),
             "/src/shop/module" => Ok(vec![file("/__init__.py")]),
             "/src/shop/app.conf" | "/src/shop/acme.json" => Ok(vec![file("")]),
             "/src/shop/tls.key" => {
@@ -63,11 +64,15 @@ impl Environment for Machine {
     }
 
     fn is_missing(&self, path: &str) -> bool {
-        self.read_files(path).is_err()
+        self.read_files(path, &[]).is_err()
     }
 
     fn is_directory(&self, path: &str) -> bool {
         path.contains("/state")
+    }
+
+    fn is_marked_writable(&self, target: &str) -> bool {
+        target == "/written"
     }
 
     fn unset_variables(&self) -> &[String] {

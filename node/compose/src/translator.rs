@@ -31,7 +31,7 @@ pub fn translate(project: &Value, environment: &dyn Environment) -> Result<Stack
 /// Returns the refusals together with what could be translated. If there are any, the stack serves only to find further obstacles.
 pub fn translate_partially(project: &Value, environment: &dyn Environment) -> (Stack, Vec<String>) {
     let (refusals, directories) = (keys::check(project), directories::find(project, environment));
-    let project = &directories::replace(project, &directories);
+    let project = &directories::replace(project, environment.project_directory(), &directories);
     let stack = Stack { name: text(&project["name"]).to_owned(), directories, ..Stack::default() };
     let mut translator =
         Translator { project, environment, stack, refusals, missing_paths: BTreeSet::new() };

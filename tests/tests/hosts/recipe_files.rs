@@ -26,7 +26,11 @@ impl Environment for Laptop {
         None
     }
 
-    fn read_files(&self, path: &str) -> Result<Vec<ProjectFile>, String> {
+    fn read_files(
+        &self,
+        path: &str,
+        _: &[shoal_compose::Directory],
+    ) -> Result<Vec<ProjectFile>, String> {
         Err(format!("{path} is not part of a recipe"))
     }
 

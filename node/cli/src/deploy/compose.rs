@@ -128,7 +128,13 @@ impl<'a> Compose<'a> {
             env_files.push(self.directory.join(".env"));
         }
         env_files.iter().try_for_each(|file| project_size::check_env_file(file))?;
-        let mut files = Vec::from_iter(self.flags.file.iter().map(resolve));
+        project_size::check_compose_files(&self.list_files(), &self.directory)
+    }
+
+    /// The project's own Compose files, as far as they are known without Compose. Some of them may not exist.
+    pub(super) fn list_files(&self) -> Vec<PathBuf> {
+        let named = self.flags.file.iter();
+        let mut files = Vec::from_iter(named.map(|file| self.working_directory.join(file)));
         if files.is_empty() && std::env::var_os("COMPOSE_FILE").is_none() {
             let mut candidates = DEFAULT_FILES.iter().map(|name| self.directory.join(name));
             if let Some(main) = candidates.find(|file| file.exists()) {
@@ -136,7 +142,7 @@ impl<'a> Compose<'a> {
                 files.push(main);
             }
         }
-        project_size::check_compose_files(&files, &self.directory)
+        files
     }
 
     /// The variables that the loaded project uses although they are not set.

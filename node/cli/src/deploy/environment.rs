@@ -7,20 +7,24 @@ use std::{fs, io};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use shoal_compose::{Environment, Permissions, ProjectFile, Stack, VolumeScope, data};
+use shoal_compose::{Directory, Environment, Permissions, ProjectFile, Stack, VolumeScope, data};
 use shoal_model::spec::files::{AssetKind, RedactedBytes};
 use shoal_model::units::format_size;
 use shoal_wire::containers::ListedContainer;
 use shoal_wire::v1;
 
 use super::compose::Compose;
-use super::{ProjectFlags, images};
+use super::directories::marker;
+use super::paths::RealPath;
+use super::{ProjectFlags, images, written_files};
 use crate::client::docker::{self, VolumeList};
 use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::Failure;
 
 /// Each file becomes a record on every host, and a mount in the container.
 const MAX_FILES: usize = 64;
+/// The top-level settings that list directories.
+const PATH_SETTINGS: [&str; 3] = ["volumes_from_paths", "host_paths", "per_host"];
 
 struct LocalEnvironment<'a> {
     compose: &'a Compose<'a>,
@@ -106,7 +110,11 @@ pub(super) async fn translate(
 ) -> Result<(Stack, Vec<String>), Failure> {
     let is_on_host = client.is_local() && flags.git.is_none();
     let environment = LocalEnvironment::new(client, compose, is_on_host).await?;
-    let (mut stack, refusals) = shoal_compose::translate_partially(model, &environment);
+    let mut model = model.clone();
+    if let Some(home) = std::env::home_dir() {
+        expand_home(&mut model, &home);
+    }
+    let (mut stack, refusals) = shoal_compose::translate_partially(&model, &environment);
     for service in &mut stack.services {
         let image = images::familiar_image(&service.fields().container().image);
         shoal_compose::set_image(&mut service.spec, &image, &Value::Null);
@@ -115,6 +123,18 @@ pub(super) async fn translate(
         stack.select(&flags.services, !flags.no_deps).map_err(Failure::usage)?;
     }
     Ok((stack, refusals))
+}
+
+/// Replaces `~` in the settings, as Compose has done in the mounts that they refer to.
+fn expand_home(model: &mut Value, home: &Path) {
+    for setting in PATH_SETTINGS {
+        let paths = model.pointer_mut(&format!("/x-shoal/{setting}")).and_then(Value::as_array_mut);
+        for path in paths.into_iter().flatten() {
+            if let Ok(rest) = Path::new(path.as_str().unwrap_or_default()).strip_prefix("~") {
+                *path = json!(home.join(rest).to_string_lossy());
+            }
+        }
+    }
 }
 
 impl<'a> LocalEnvironment<'a> {
@@ -150,14 +170,14 @@ impl Environment for LocalEnvironment<'_> {
         self.host.as_deref()
     }
 
-    fn read_files(&self, path: &str) -> Result<Vec<ProjectFile>, String> {
+    fn read_files(&self, path: &str, except: &[Directory]) -> Result<Vec<ProjectFile>, String> {
         if let (Some(root), Ok(real)) = (self.compose.checkout_root(), fs::canonicalize(path))
             && !real.starts_with(root)
         {
             return Err(format!("{path} leads out of the repository"));
         }
         let mut files = Vec::new();
-        collect(Path::new(path), Path::new(path), "", &mut files)
+        collect(Path::new(path), Path::new(path), "", except, &mut files)
             .map_err(|error| format!("{path}: {error}"))?;
         // Git stores only the executable bit. The others come from the umask of whoever deploys.
         if self.compose.checkout_root().is_some() {
@@ -178,7 +198,13 @@ impl Environment for LocalEnvironment<'_> {
         // A link in the project may lead to a share, or out of a repository.
         let mut parents = path.ancestors().skip(1).take_while(|parent| parent != root);
         let is_behind_link = path.starts_with(root) && parents.any(Path::is_symlink);
-        !is_behind_link && super::directories::is_directory(path)
+        let holds_project = RealPath::of(path).contains(root);
+        !is_behind_link && !holds_project && super::directories::is_directory(path)
+    }
+
+    fn is_marked_writable(&self, target: &str) -> bool {
+        let mut texts = self.compose.list_files().into_iter().flat_map(fs::read_to_string);
+        texts.any(|text| written_files::is_marked_writable(&text, target))
     }
 
     fn unset_variables(&self) -> &[String] {
@@ -220,8 +246,12 @@ fn collect(
     root: &Path,
     path: &Path,
     relative: &str,
+    except: &[Directory],
     files: &mut Vec<ProjectFile>,
 ) -> io::Result<()> {
+    if except.iter().any(|directory| marker::stands_for(path, directory)) {
+        return Ok(());
+    }
     let is_link = !relative.is_empty() && path.is_symlink();
     if is_link && !is_internal_link(root, path)? {
         return Err(io::Error::other(format!(
@@ -242,7 +272,7 @@ fn collect(
             if name == ".git" {
                 return Ok(());
             }
-            collect(root, &entry.path(), &format!("{relative}/{name}"), files)
+            collect(root, &entry.path(), &format!("{relative}/{name}"), except, files)
         })?;
         for file in &mut files[first..] {
             file.permissions = behind(permissions_of(&metadata), file.permissions);
@@ -286,9 +316,30 @@ mod tests {
         for (directory, expected) in [(0o755, 0o644), (0o750, 0o640), (0o700, 0o600)] {
             fs::set_permissions(&root, fs::Permissions::from_mode(directory)).unwrap();
             let mut files = Vec::new();
-            collect(root.path(), root.path(), "", &mut files).unwrap();
+            collect(root.path(), root.path(), "", &[], &mut files).unwrap();
             assert_eq!(files[0].permissions.mode & 0o777, expected, "{directory:o}");
         }
+    }
+
+    #[test]
+    fn a_copy_leaves_out_the_directories_that_are_volumes() {
+        let root = tempfile::tempdir().unwrap();
+        for name in ["a", "a.before-shoal-1", "a.shoal-move", "ab"] {
+            fs::create_dir(root.path().join(name)).unwrap();
+            fs::write(root.path().join(name).join("rows"), "text").unwrap();
+        }
+        let volume = Directory::new("shop", "/", root.path().join("a").to_str().unwrap());
+        let mut files = Vec::new();
+        collect(root.path(), root.path(), "", &[volume], &mut files).unwrap();
+        assert_eq!(Vec::from_iter(files.iter().map(|file| &file.path)), ["/ab/rows"]);
+    }
+
+    #[test]
+    fn a_setting_may_start_at_the_home_directory() {
+        let mut model = json!({"x-shoal": {"volumes_from_paths": ["~/data", "~other", "/srv/~"]}});
+        expand_home(&mut model, Path::new("/users/ann"));
+        let expected = json!({"volumes_from_paths": ["/users/ann/data", "~other", "/srv/~"]});
+        assert_eq!(model["x-shoal"], expected);
     }
 
     #[test]
@@ -302,7 +353,8 @@ mod tests {
             [("shop", true), ("../key", false), (".", false), ("gone", false)]
         {
             std::os::unix::fs::symlink(target, root.join("link")).unwrap();
-            assert_eq!(collect(&root, &root, "", &mut Vec::new()).is_ok(), is_copied, "{target}");
+            let collected = collect(&root, &root, "", &[], &mut Vec::new());
+            assert_eq!(collected.is_ok(), is_copied, "{target}");
             fs::remove_file(root.join("link")).unwrap();
         }
     }

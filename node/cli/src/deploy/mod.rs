@@ -38,6 +38,7 @@ mod nested_settings;
 mod old_project;
 mod origin;
 mod original_states;
+mod paths;
 mod plan;
 mod progress;
 mod project_size;
@@ -57,6 +58,7 @@ mod target;
 mod unconfirmed;
 mod upload;
 mod volumes;
+mod written_files;
 
 use std::cell::Cell;
 use std::hash::{BuildHasher, RandomState};

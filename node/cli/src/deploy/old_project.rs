@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Deserialize;
 use shoal_compose::data::{is_system_path, pinned_host, written_mounts};
@@ -15,7 +14,9 @@ use shoal_wire::v1::Member;
 use super::environment::{find_mountpoint, find_node, list_containers};
 use super::images::{PinnedImage, familiar_image};
 use super::original_states::OriginalStates;
+use super::paths::RealPath;
 use super::plan::Cluster;
+use super::written_files::may_have_been_written;
 use crate::client::{Client, ClientError};
 use crate::escape;
 use crate::exit::{Failure, Outcome};
@@ -241,24 +242,25 @@ impl OldProject {
             pinned_host(&new).filter(|host| *host != self.host.name && *host != self.host.id);
         for mount in &container.mounts {
             let (Some(source), target) = (mount.written_source(), &mount.target) else { continue };
+            let real = RealPath::of(source);
             // The container may have started before `:ro` was added.
             if is_system_path(source)
-                || service.read_only_copies.iter().any(|path| path == source)
+                || service.read_only_copies.iter().any(|path| real.is(path))
                 || mount.is_anonymous() && service.discards_anonymous_volumes
                 || elsewhere.is_none() && find_successor(container, mount, stack).is_some()
             {
                 continue;
             }
-            if service.copied_files.iter().any(|path| path == source) {
-                if !is_unchanged_since_start(source, container) {
-                    losses.push(format!("{key}: {source} has changed since the container started, but the service gets a read-only copy. If the service only reads it, add :ro. Otherwise pin the service"));
+            if service.copied_files.iter().any(|path| real.is(path)) {
+                if may_have_been_written(source, container) {
+                    losses.push(format!("{key}: {source} has been changed, perhaps by the service, which would get a read-only copy. If the service only reads it, add :ro. Otherwise pin the service, or move the file into a directory that it mounts"));
                 }
                 continue;
             }
             let mut mounts = new.container().mounts.iter();
             if !mounts.any(|kept| {
-                original_source(kept, stack) == Path::new(source)
-                    && Path::new(&kept.target) == Path::new(target)
+                Path::new(&kept.target) == Path::new(target)
+                    && real.is(original_source(kept, stack))
             }) {
                 let remedy = if mount.is_volume() {
                     "Mount a volume there that has `external: true` and this `name`"
@@ -302,12 +304,6 @@ fn original_source(mount: &Mount, stack: &Stack) -> PathBuf {
         Some(directory) => directory.source_of(mount),
         None => PathBuf::from(&mount.source),
     }
-}
-
-fn is_unchanged_since_start(path: &str, container: &InspectedContainer) -> bool {
-    let modified = std::fs::metadata(path).and_then(|metadata| metadata.modified());
-    let started = container.started().map(|wall| UNIX_EPOCH + Duration::from_millis(wall.0));
-    modified.ok().zip(started).is_some_and(|(modified, started)| modified <= started)
 }
 
 fn refuse(reason: &str) -> Failure {

@@ -34,6 +34,21 @@ fn the_outermost_written_directory_is_a_replicated_volume_that_the_stack_does_no
 }
 
 #[test]
+fn a_reader_of_the_directory_around_volumes_gets_them_in_their_places() {
+    let mount = |name: &str, target: &str| json!({"type": "bind", "source": format!("{STATE}/{name}"), "target": target});
+    let stack = stack(json!({
+        "app": {"volumes": [mount("a", "/a"), mount("b", "/b")]},
+        "reader": {"volumes": [bind(STATE, true), {"type": "tmpfs", "target": "/mnt/b"}]},
+    }));
+    let reader = stack.services.iter().find(|service| service.key == "reader").unwrap().fields();
+    let mounts = reader.container().mounts.iter();
+    assert_eq!(
+        Vec::from_iter(mounts.map(|one| (one.source.as_str(), one.target.as_str(), one.read_only))),
+        [("", "/mnt", true), ("", "/mnt/b", false), ("shop_dir-state-a", "/mnt/a", true)]
+    );
+}
+
+#[test]
 fn different_directories_get_different_volumes_whose_names_never_change() {
     let paths = ["/src/shop/state-db", "/src/shop/state/db/", "/state/db"];
     let services = json!({"app": {"volumes": paths.map(|path| bind(path, false))}});

@@ -89,11 +89,13 @@ fn only_a_text_file_that_nothing_else_can_write_is_taken_for_configuration() {
     }
     let pinned =
         json!({"volumes": [file], "deploy": {"placement": {"constraints": ["node.hostname==a"]}}});
+    let marked = json!({"type": "bind", "source": "/src/shop/app.conf", "target": "/written"});
     for services in [
         json!({"web": {"volumes": [bind("/src/shop/acme.json", false)]}}),
         json!({"web": {"volumes": [bind("/src/shop/empty", false)]}}),
         json!({"web": {"volumes": [bind("/src/shop/init", false)]}}),
         json!({"web": {"volumes": [file]}, "editor": pinned}),
+        json!({"web": {"volumes": [marked]}}),
     ] {
         let refusals = translate(&project(services.clone()), &LAPTOP).unwrap_err();
         assert!(refusals.iter().any(|refusal| refusal.starts_with("services.web")), "{services}");

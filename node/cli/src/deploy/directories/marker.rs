@@ -11,10 +11,13 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 use shoal_compose::Directory;
 use tempfile::NamedTempFile;
 
+use crate::deploy::paths::RealPath;
 use crate::output::note;
 
 /// The first line of a marker. Later releases must recognise it.
 pub(super) const MARKER: &str = "shoal has moved this directory into a volume.\n";
+/// Follows a directory's path, and precedes a number, in the name of an original that is kept.
+const KEPT: &str = ".before-shoal-";
 
 pub(in crate::deploy) fn is_marker(path: &Path) -> bool {
     let mut start = [0; MARKER.len()];
@@ -32,6 +35,13 @@ pub(in crate::deploy) fn aside(path: &Path) -> PathBuf {
 
 pub(in crate::deploy) fn is_set_aside(path: &Path) -> bool {
     aside(path).is_dir()
+}
+
+/// Whether a path is the directory's own, or one at which a move leaves its files.
+pub(in crate::deploy) fn stands_for(path: &Path, directory: &Directory) -> bool {
+    let own = Path::new(&directory.path);
+    let is_kept = path.to_string_lossy().starts_with(&format!("{}{KEPT}", directory.path));
+    path == own || path == aside(own) || is_kept
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
@@ -92,17 +102,11 @@ pub(in crate::deploy) fn put_back(path: &Path) -> io::Result<()> {
 
 /// Gives the directory that was set aside a name of its own, because other data takes its place.
 pub(in crate::deploy) fn keep_original(path: &Path) -> io::Result<()> {
-    let mut names = (1..u32::MAX).map(|number| format!("{}.before-shoal-{number}", path.display()));
+    let mut names = (1..u32::MAX).map(|number| format!("{}{KEPT}{number}", path.display()));
     let kept = names.find(|name| !Path::new(name).exists()).unwrap_or_default();
     rename(&aside(path), Path::new(&kept))?;
     note(format!("the earlier files are kept in {kept}: delete it once the application works"));
     Ok(())
-}
-
-/// A rename would fail on such a directory, or take a share or a disk along.
-fn has_mount_point(mountinfo: &str, directory: &Directory) -> bool {
-    let mut points = mountinfo.lines().filter_map(|line| line.split(' ').nth(4));
-    points.any(|point| directory.contains(&point.replace("\\040", " ")))
 }
 
 fn create_probe(beside: &Path) -> io::Result<NamedTempFile> {
@@ -111,7 +115,9 @@ fn create_probe(beside: &Path) -> io::Result<NamedTempFile> {
 
 /// Fails unless the directory could be exchanged with a marker.
 pub(in crate::deploy) fn check(directory: &Directory) -> io::Result<()> {
-    if has_mount_point(&fs::read_to_string("/proc/self/mountinfo")?, directory) {
+    // A rename would fail on such a directory, or take a share or a disk along.
+    let mountinfo = fs::read("/proc/self/mountinfo")?;
+    if RealPath::of(&directory.path).has_mount_point(&String::from_utf8_lossy(&mountinfo)) {
         return Err(io::Error::other("a file system is mounted at or below it"));
     }
     let path = Path::new(&directory.path);
@@ -127,22 +133,5 @@ pub(in crate::deploy) fn can_rename(one: &Path, other: &Path) -> io::Result<bool
     match renamed {
         Err(error) if error.kind() == io::ErrorKind::CrossesDevices => Ok(false),
         renamed => renamed.map(|()| true),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_share_inside_a_directory_is_found() {
-        let path = "/my app/data".to_owned();
-        let directory = Directory { path, name: String::new(), volume: String::new() };
-        for (point, is_found) in
-            [("/data/media", true), ("/data", true), ("/database", false), ("", false)]
-        {
-            let line = format!("36 35 98:0 / /my\\040app{point} rw - nfs server:/media rw");
-            assert_eq!(has_mount_point(&line, &directory), is_found, "{point}");
-        }
     }
 }

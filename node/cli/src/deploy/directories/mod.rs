@@ -5,6 +5,7 @@
 
 mod content;
 mod decision;
+mod links;
 pub(super) mod marker;
 pub(super) mod moves;
 pub(super) mod record;
@@ -23,6 +24,7 @@ use self::decision::{Action, Choice, Facts};
 use self::record::{Decided, Entry, Record};
 use super::environment::{find_node, list_containers};
 use super::old_project::OldProject;
+use super::paths::RealPath;
 use super::volumes::Survey;
 use super::{Project, refuse};
 use crate::client::Client;
@@ -56,7 +58,8 @@ impl DirectoryFlags {
 
 /// A relative path starts at the project's directory, as in the file.
 fn is_name_of(path: &Path, directory: &Directory) -> bool {
-    path == Path::new(&directory.path) || Path::new(".").join(path) == Path::new(&directory.name)
+    RealPath::of(&directory.path).is(path)
+        || Path::new(".").join(path) == Path::new(&directory.name)
 }
 
 struct Step {
@@ -180,6 +183,10 @@ impl Directories {
                 has_mounted_file: binds.iter().any(|bind| bind.starts_with(path) && bind.is_file()),
                 is_source_code: moves && content::is_source_code(path, &project.model),
             };
+            // Files that a volume has replaced say nothing about it.
+            if !facts.has_volume || content == Content::Moved {
+                reasons.extend(links::find_misleading(directory, &binds));
+            }
             match facts.decide() {
                 Ok(action) => steps.push(Step { directory: directory.clone(), content, action }),
                 Err(obstacle) => reasons.push(obstacle.describe(directory)),
@@ -209,12 +216,13 @@ impl Directories {
         let taken =
             self.steps.iter().filter(|step| matches!(step.action, Action::Fill | Action::Move));
         for Step { directory, action, .. } in taken {
+            let real = RealPath::of(&directory.path);
             // A move stops the stack's own tasks.
             let writers = containers.iter().filter(|container| {
                 let service = container.labels.service();
                 let is_own =
                     service.is_some_and(|name| project.cluster.services.contains_key(name));
-                container.written().any(|path| directory.contains(path))
+                container.written().any(|path| real.contains(path))
                     && !(is_own && *action == Action::Move)
             });
             reasons.extend(writers.map(|writer| {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use shoal_compose::Directory;
 use shoal_model::spec::schema::SubmittedSpec;
 use shoal_model::spec::with_replicas;
-use shoal_wire::containers::{ListedContainer, Storage};
+use shoal_wire::containers::ListedContainer;
 
 use super::moves::Moves;
 use crate::client::Client;
@@ -16,6 +16,7 @@ use crate::client::docker::Service;
 use crate::deploy::Project;
 use crate::deploy::apply::submit;
 use crate::deploy::environment::list_containers;
+use crate::deploy::paths::RealPath;
 use crate::exit::{Failure, Outcome};
 use crate::interrupt;
 use crate::output::note;
@@ -24,8 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Whether a stored service mounts the host's directory, or a part of it.
 pub(super) fn binds(spec: &SubmittedSpec, directory: &Directory) -> bool {
-    let mut mounts = spec.container().mounts.iter();
-    mounts.any(|mount| mount.kind == "bind" && directory.contains(&mount.source))
+    let (real, mut mounts) = (RealPath::of(&directory.path), spec.container().mounts.iter());
+    mounts.any(|mount| mount.kind == "bind" && real.contains(&mount.source))
 }
 
 /// Stops the stored services that mount the directories, and moves these. After a failure, it starts the services as they were.
@@ -75,12 +76,11 @@ async fn wait_until_unused(
     directories: &[Directory],
     deadline: Instant,
 ) -> Outcome {
+    let moved = Vec::from_iter(directories.iter().map(|one| RealPath::of(&one.path)));
     let is_user = |container: &&ListedContainer| {
         container.labels.is_managed()
             && !container.has_exited()
-            && container.mounts.iter().any(|mount| {
-                matches!(&mount.storage, Storage::Bind { source } if mount.is_writable && directories.iter().any(|one| one.contains(source)))
-            })
+            && container.written().any(|source| moved.iter().any(|one| one.contains(source)))
     };
     loop {
         // The pause also lets a container appear that the node was creating.
