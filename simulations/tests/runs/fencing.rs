@@ -13,7 +13,7 @@ use simulations::models::node_factory;
 use simulations::models::volumes::mount;
 use simulations::run::operators::service;
 use simulations::run::{Run, RunSpec};
-use simulations::workloads::script::h;
+use simulations::workloads::script::{Script, h};
 use simulations::world::host::Host;
 use simulations::world::volumes::{CgroupFault, VolumeBug};
 
@@ -391,4 +391,17 @@ fn volume_has_exactly_one_lease_while_the_profile_changes_host_by_host() {
         assert!(run.run_until(Span::secs(180), has_moved).is_some(), "{changed} changed");
         assert_eq!(holders(&run).len(), 1, "{changed} changed");
     }
+}
+
+#[test]
+fn a_large_cluster_does_not_delay_the_start_of_a_fenced_task() {
+    let time_to_start = |hosts: usize| {
+        let mut script = Script::of(4_811, hosts);
+        let mut db = service("db", "sim/web", 1);
+        mount(&mut db, 1);
+        let id = script.create(h(0), db);
+        script.wait("the task", 60, |script| script.ready(id) == 1)
+    };
+    let (small, large) = (time_to_start(5), time_to_start(50));
+    assert!(large < small + Span::secs(2), "{small:?} with 5 hosts, and {large:?} with 50");
 }

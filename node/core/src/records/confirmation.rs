@@ -1,6 +1,7 @@
 //! Waits until the records of a command are on a second disk, or on a majority of them.
 
 use membership::id::NodeId;
+use membership::message::Message;
 use membership::time::Now;
 use shoal_model::io::Effect;
 use shoal_model::io::command::{CommandError, CommandErrorKind};
@@ -52,16 +53,28 @@ impl Records {
 
     pub(crate) fn resend_unconfirmed(&mut self, env: &mut Env, peers: &Peers, now: Now) {
         self.resend_single_disk_records(env, peers, now.at);
-        let mut offers = Vec::new();
         for waiting in &mut self.writes.unconfirmed {
             if waiting.resend_at <= now.at {
                 waiting.resend_at = now.at + RESEND_INTERVAL;
                 waiting.follow_successors(env.view.registers());
-                offers.push(waiting.records.clone());
+                waiting.offer(env, peers);
             }
         }
-        for records in offers {
-            peers.push_records(env, &records, true, None);
+    }
+}
+
+impl Unconfirmed {
+    /// Asks peers to store the records. In a large cluster a push reaches only a few, which would take too long to add up to a
+    /// majority.
+    pub(super) fn offer(&self, env: &mut Env, peers: &Peers) {
+        let mut targets = peers.push_targets(env, None);
+        let members = env.view.members();
+        if self.lacks_majority(env.me, members) {
+            let lacking = members.other_live(env.me).filter(|id| !self.is_stored_on(*id));
+            targets.extend(Vec::from_iter(lacking.filter(|id| !targets.contains(id))));
+        }
+        for peer in targets {
+            env.send(peer, Message::Records { records: self.records.clone(), confirm: true });
         }
     }
 }

@@ -400,7 +400,6 @@ impl Records {
                 }
             }
             Origin::Command { id, reply } => {
-                peers.push_records(env, &batch.records, true, None);
                 let waiting = Unconfirmed {
                     id,
                     reply,
@@ -410,6 +409,7 @@ impl Records {
                     deadline: now.at + env.settings.store_deadline,
                     resend_at: now.at + RESEND_INTERVAL,
                 };
+                waiting.offer(env, peers);
                 // Reply only after the member states are updated for this batch of inputs: a member that was down may
                 // be alive again and must then store the records.
                 self.writes.unconfirmed.push(waiting);

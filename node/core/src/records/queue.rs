@@ -79,11 +79,14 @@ impl Unconfirmed {
         if !matches!(self.reply, Reply::WriterTerm { on_majority: true, .. }) {
             return false;
         }
-        let has_all = |names: &BTreeSet<RecordName>| {
-            self.records.iter().all(|record| names.contains(&name_of(record)))
-        };
-        let holders = self.stored_on.iter().filter(|(_, names)| has_all(names));
-        !members.wins_tie() && !members.is_majority(holders.map(|(id, _)| *id).chain([me]))
+        let holders = self.stored_on.keys().copied().filter(|id| self.is_stored_on(*id));
+        !members.wins_tie() && !members.is_majority(holders.chain([me]))
+    }
+
+    pub(crate) fn is_stored_on(&self, peer: NodeId) -> bool {
+        let names = self.stored_on.get(&peer);
+        names
+            .is_some_and(|names| self.records.iter().all(|record| names.contains(&name_of(record))))
     }
 
     /// Waits for the successors of the records that have been overwritten meanwhile. A peer does not confirm a record
