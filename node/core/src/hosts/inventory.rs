@@ -4,7 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use membership::feature::Feature;
 use membership::id::NodeId;
 use membership::time::Now;
 use serde::{Deserialize, Serialize};
@@ -46,12 +45,10 @@ pub(super) fn read(view: &View, host: NodeId) -> Inventory {
     key_of(host).read(view.registers()).unwrap_or_default()
 }
 
-/// Like [`read`], for a host that was provisioned. One that is too old to list its volumes may have any.
+/// Like [`read`], for a host that was provisioned. One that has never listed its volumes may have any.
 pub(super) fn of_provisioned(view: &View, host: NodeId) -> Inventory {
-    let profile = view.members().get(host).and_then(|member| member.profile.as_ref());
-    let mut inventory = read(view, host);
-    inventory.is_outdated |= profile.is_some_and(|known| !known.supports(Feature::SafeDefaults));
-    inventory
+    let stored = key_of(host).read(view.registers());
+    stored.unwrap_or(Inventory { is_outdated: true, ..Inventory::default() })
 }
 
 /// When the host last changed its record, or 0.
@@ -71,7 +68,7 @@ pub(super) fn update(
     if store.busy() || peers.in_initial_sync() {
         return;
     }
-    let (view, stored) = (&env.view, read(&env.view, env.me));
+    let (view, stored) = (&env.view, of_provisioned(&env.view, env.me));
     let terms = || view.writer_terms().iter();
     let replicated = BTreeSet::from_iter(terms().map(|term| &term.volume));
     let local = with_files.map(|names| {
