@@ -11,6 +11,7 @@ use simulations::checks::mutants::Mutation;
 use simulations::kernel::time::Span;
 use simulations::models::links::HostIx;
 use simulations::models::node_core::CoreFactory;
+use simulations::models::volumes::mount;
 use simulations::run::operators::{OperatorAction, ServiceParams, service};
 use simulations::run::{Run, RunSpec};
 use simulations::workloads::schedule::{Profile, Schedule, Workload};
@@ -462,11 +463,16 @@ fn a_project_listens_on_the_network_of_a_later_host_only_once_that_is_confirmed(
     spec["Labels"] = json!({ STACK_LABEL: "shop", WATCH_LABEL: "true" });
     spec["TaskTemplate"]["Networks"] = json!([{ "Target": "host" }]);
     let ports = SubmittedSpec::of(&spec).public_ports();
-    let dns = script.create(h(0), spec);
+    let dns = script.create(h(0), spec.clone());
+    (spec["Name"], spec["Mode"]) = (json!("shop_db"), json!({ "Replicated": { "Replicas": 1 } }));
+    mount(&mut spec, 2);
+    script.create(h(0), spec);
+    script.pass(10);
     script.run.world.join(h(2));
-    script.pass(60);
+    script.pass(120);
+    assert!(!script.run.world.hosts[2].volumes.local.is_empty(), "a copy needs no confirmation");
     assert_eq!(script.counts(dns), [1, 1, 0]);
-    assert_eq!(script.run.core(h(0)).node().closed_ports()[0].ports, ports);
+    assert!(script.run.core(h(0)).node().closed_ports()[0].ports.is_superset(&ports));
 
     let hosts = [script.id(h(2))].into();
     script.command(h(1), Command::ConfirmPorts { stack: "shop".into(), ports, hosts }).unwrap();

@@ -30,13 +30,15 @@ impl Node {
         for service in view.services().iter().filter(|service| service.origin.is_none()) {
             let Some(stack) = service.submitted.stack() else { continue };
             let ports = service.submitted.public_ports();
-            let runs_anywhere = service.submitted.is_on_host_network()
-                && view.hosts_closed_to(service.id).is_empty();
             if !ports.is_empty()
-                && !runs_anywhere
                 && let Some(confirmed) = view.confirmations_for(&service.submitted)
             {
-                for host in view.hosts_serving(service.pool()) {
+                let hosts = if service.submitted.is_on_host_network() {
+                    view.hosts_closed_to(service.id)
+                } else {
+                    view.hosts_serving(service.pool()).collect()
+                };
+                for host in hosts {
                     let closed = view.closed_among(&ports, &confirmed, host);
                     by_stack.entry(stack).or_default().entry(host).or_default().extend(closed);
                 }

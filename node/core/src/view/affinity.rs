@@ -222,17 +222,13 @@ fn follows(
 impl View {
     /// The placement request of a service, with its relations to other services, to dedicated hosts and to unconfirmed ones.
     pub(crate) fn request(&self, id: ServiceId, spec: &ServiceSpec) -> Request {
-        let mut request = self.affinities.request(id, spec);
-        let closed = self.hosts_closed_to(id).into_iter();
-        let exclusions = closed.flat_map(|host| Constraint::parse(&format!("node.id!={host}")));
-        request.constraints.extend(exclusions);
-        request
+        self.without_closed_hosts(self.affinities.request(id, spec))
     }
 
     /// The request by which hosts are chosen for a service's data. A copy beside a service that it avoids would be of no use,
-    /// whichever of the two yields.
+    /// whichever of the two yields. An unconfirmed host may keep one, because a copy listens on no port.
     pub(crate) fn request_for_data(&self, id: ServiceId, spec: &ServiceSpec) -> Request {
-        let mut request = self.request(id, spec);
+        let mut request = self.affinities.request(id, spec);
         for constraint in &mut request.constraints {
             if let Some(Neighbors::Avoids(ids)) = constraint.neighbors() {
                 *constraint = constraint.clone().with_neighbors(Neighbors::YieldsTo(ids.clone()));

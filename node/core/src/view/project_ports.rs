@@ -10,8 +10,9 @@ use std::collections::BTreeSet;
 
 use membership::id::{NodeId, ServiceId};
 use membership::record::{Kind, Record};
+use placement::{Constraint, Request};
 use shoal_model::io::releases::Release;
-use shoal_model::record_keys::RELEASE_IDS;
+use shoal_model::record_keys::{LINEAGE, RELEASE_IDS};
 use shoal_model::slot::PortStatus;
 use shoal_model::spec::public_ports::PublicPort;
 use shoal_model::spec::schema::SubmittedSpec;
@@ -77,21 +78,33 @@ impl View {
         })
     }
 
-    /// The hosts that must not run a service, because it would listen on their network. If no member is confirmed for it, as after
-    /// a restore on new hosts, all may run it.
+    /// The hosts that must not run a service, because it would listen on their network. A restore has to start it without a
+    /// confirmation, so the hosts that are older than the service may run it, and so may the one that has restored the cluster.
     pub(crate) fn hosts_closed_to(&self, id: ServiceId) -> Vec<NodeId> {
         if !self.services().index().on_host_network.contains(&id) {
             return Vec::new();
         }
         let Some(service) = self.services().get(id) else { return Vec::new() };
         let origin = service.origin.and_then(|(origin, _)| self.services().get(origin));
-        let spec: &SubmittedSpec = &origin.unwrap_or(service).submitted;
-        let Some(confirmed) = self.confirmations_for(spec) else { return Vec::new() };
-        let ports = BTreeSet::from([PublicPort::all_of(&spec.name)]);
-        let (open, closed): (Vec<NodeId>, Vec<NodeId>) = self
-            .hosts_serving(service.pool())
-            .partition(|host| self.closed_among(&ports, &confirmed, *host).is_empty());
-        if open.is_empty() { Vec::new() } else { closed }
+        let service = origin.unwrap_or(service);
+        let Some(confirmed) = self.confirmations_for(&service.submitted) else { return Vec::new() };
+        let ports = BTreeSet::from([PublicPort::all_of(service.name())]);
+        let restorer = self.registers().get(&LINEAGE).map(|record| record.writer);
+        let is_later = |host: NodeId| {
+            let member = self.members().get(host);
+            Some(host) != restorer
+                && member.is_none_or(|one| one.admitted_ms() > service.created.ms)
+        };
+        let later = self.hosts_serving(service.pool()).filter(|host| is_later(*host));
+        later.filter(|host| !self.closed_among(&ports, &confirmed, *host).is_empty()).collect()
+    }
+
+    /// Keeps a request off the [hosts that are closed](Self::hosts_closed_to) to its service.
+    pub(crate) fn without_closed_hosts(&self, mut request: Request) -> Request {
+        for host in self.hosts_closed_to(request.service) {
+            request.constraints.extend(Constraint::parse(&format!("node.id!={host}")));
+        }
+        request
     }
 
     /// Call after the members or the confirmations have changed.

@@ -137,9 +137,10 @@ impl Volumes {
         let lacks_room = |id: NodeId| {
             group.is_some_and(|group| group.has_partners() && !env.view.has_room_for(group, id))
         };
+        let closed = env.view.hosts_closed_to(service.id);
         let unsuited = |id: NodeId| {
             let count = companions.iter().filter(|request| !suits(cluster, request, id)).count();
-            count + usize::from(lacks_room(id))
+            count + usize::from(lacks_room(id)) + usize::from(closed.contains(&id))
         };
         let anchor = group.and_then(|group| group.anchor());
         let anchor_writer = anchor.and_then(|anchor| anchor.writer).filter(|id| open.contains(id));

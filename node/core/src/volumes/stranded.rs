@@ -77,7 +77,8 @@ fn is_stranded(
     term: &WriterTerm,
     is_missing: bool,
 ) -> bool {
-    let (members, request) = (view.members(), view.request_for_data(service.id, spec));
+    let (members, request) =
+        (view.members(), view.without_closed_hosts(view.request_for_data(service.id, spec)));
     let is_excluded = |id: &NodeId| match members.state(*id) {
         Some(MemberState::Alive | MemberState::Draining) => {
             misplaced(view.cluster(), &request, *id).is_some()
@@ -103,7 +104,7 @@ fn is_rescuer(
     if members.holds_claims(term.writer) || live().next() != Some(me) || !members.has_majority() {
         return false;
     }
-    let request = view.request_for_data(service.id, spec);
+    let request = view.without_closed_hosts(view.request_for_data(service.id, spec));
     let may_run = |id| misplaced(view.cluster(), &request, id).is_none();
     !live().any(may_run) && members.other_live(me).any(may_run)
 }
