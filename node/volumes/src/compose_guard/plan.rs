@@ -98,8 +98,8 @@ impl GuardedService {
     }
 
     /// Whether the container is Compose's, and a second writer of this service's data. In the same project it may have any name,
-    /// because services get renamed. Another project may share a directory on purpose, so its container counts only if it
-    /// has this service's name and all of its data, as one from a second checkout has.
+    /// because services get renamed. Another project may share data on purpose, so its container counts only if it has this
+    /// service's name and all of its data, as one from a second checkout has. Host paths alone, such as one for logs, do not suffice.
     fn has_rival(&self, container: &ListedContainer) -> bool {
         let Some(compose) = container.labels.compose_service() else { return false };
         let is_written = |own: &ServiceMount| container.written().any(|source| own.names(source));
@@ -108,6 +108,7 @@ impl GuardedService {
         } else {
             service_name(&self.stack, compose.key) == self.name
                 && self.sources.iter().all(is_written)
+                && self.sources.iter().any(|own| !own.source.starts_with('/'))
         };
         is_second_writer && writer_kind(|key| container.labels.get(key)) == WriterKind::Undeclared
     }

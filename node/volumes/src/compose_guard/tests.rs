@@ -186,6 +186,23 @@ fn only_a_copy_of_the_service_is_killed_and_not_if_it_was_there_first_and_runs_a
 }
 
 #[test]
+fn another_project_may_share_a_host_path_under_the_same_service_name() {
+    let services = service(1, |spec| {
+        let logs = json!([{"Type": "bind", "Source": "/var/log/db", "Target": "/log"}]);
+        spec["TaskTemplate"]["ContainerSpec"]["Mounts"] = logs;
+    });
+    for (project, steps) in [("shop", 2), ("blog", 0)] {
+        let mut labels = of_compose("db");
+        labels["com.docker.compose.project"] = json!(project);
+        let mounts =
+            json!([{"Type": "bind", "Source": "/var/log/db", "Destination": "/log", "RW": true}]);
+        let listed = json!({"Id": "1", "Names": ["db"], "State": "running", "Labels": labels, "Mounts": mounts});
+        let container = serde_json::from_value(listed).unwrap();
+        assert_eq!(plan::intercept(&services, &container).len(), steps, "{project}");
+    }
+}
+
+#[test]
 fn a_container_name_that_another_project_uses_is_not_taken_when_it_becomes_free() {
     let services = service(1, |spec| spec["Labels"]["x-shoal.container-name"] = json!("postgres"));
     let mut yielded = YieldedNames::default();
