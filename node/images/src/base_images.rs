@@ -9,7 +9,8 @@ use super::engine::{has_unknown_origin, inspect, was_pulled};
 impl Images {
     /// Returns the image that the host `builder` must fetch to build on `name`, or `None` if it has that image or can pull it.
     ///
-    /// This host's image comes first, because Compose would use it. With `prefers_builder`, that of the builder does.
+    /// This host's image comes first, because Compose would use it. With `prefers_builder`, that of the builder does. With
+    /// `has_login`, the builder can reach a private registry, which comes before the other hosts.
     ///
     /// # Errors
     /// The engine fails, or only other hosts have the name, and disagree on its content.
@@ -18,6 +19,7 @@ impl Images {
         name: &str,
         builder: &str,
         prefers_builder: bool,
+        has_login: bool,
     ) -> Result<Option<ImageDigest>, String> {
         let own = inspect(&self.engine.client, name).await?;
         if let Some(image) = &own
@@ -30,14 +32,17 @@ impl Images {
         let on_builder = others.iter().find(|one| one.host == builder).map(|one| one.content);
         let Some(image) = own else {
             let is_needless = others.is_empty()
+                || has_login
                 || on_builder.is_some()
                 || self.was_pulled_by_a_member(name).await
                 || self.is_public(name).await;
             return if is_needless { Ok(None) } else { resolve_digest(name, &others) };
         };
-        let id = image["Id"].as_str().and_then(|id| id.parse().ok());
+        let digest = image["Id"].as_str().unwrap_or_default();
+        let id = digest.parse().ok();
+        // A registry may have the name with a stranger's content.
         let is_needless = on_builder.is_some() && (prefers_builder || on_builder == id)
-            || has_unknown_origin(&image) && self.is_public(name).await;
+            || has_unknown_origin(&image) && self.is_public(&format!("{name}@{digest}")).await;
         Ok(if is_needless { None } else { id })
     }
 }

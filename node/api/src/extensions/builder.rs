@@ -184,14 +184,14 @@ pub(crate) async fn copy_base(
     Path(member): Path<String>,
     body: Bytes,
 ) -> Result<Json<Option<String>>, ApiError> {
-    let BaseImageRequest { name, prefers_builder } = read_typed(&body)?;
+    let BaseImageRequest { name, prefers_builder, has_login } = read_typed(&body)?;
     let host = api.member(&member).await?;
     let Some(images) = api.node.images() else { return Ok(Json(None)) };
     // A digest is only found in a registry.
     if !is_reference(&name) || name.contains('@') {
         return Ok(Json(None));
     }
-    let found = Box::pin(images.find_base(&name, &host.name, prefers_builder)).await;
+    let found = Box::pin(images.find_base(&name, &host.name, prefers_builder, has_login)).await;
     let Some(digest) = found.map_err(ApiError::unavailable)? else { return Ok(Json(None)) };
     let fetched = Box::pin(fetch_on(&api, &host, &format!("{name}@{digest}"))).await;
     fetched.map_err(ApiError::unavailable)?;

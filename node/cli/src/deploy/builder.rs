@@ -10,7 +10,7 @@ use super::images::look_up_each;
 use super::local_engine::LocalEngine;
 use super::member_engine::MemberEngine;
 use super::release::stack_path;
-use super::{Project, ProjectFlags, Target};
+use super::{Project, ProjectFlags, Target, registry};
 use crate::client::{Client, ClientError, Refusal, url_encode};
 use crate::exit::Failure;
 use crate::json::{non_empty, text};
@@ -132,7 +132,9 @@ async fn copy_bases(
 ) -> Result<BTreeMap<String, String>, Failure> {
     let path = format!("/shoal/v1/members/{}/base-images", url_encode(&host.id));
     let copy = async |name: &str| {
-        let request = BaseImageRequest { name: name.to_owned(), prefers_builder };
+        // No private repository has a name without a slash. Compose reports a login that cannot be read.
+        let has_login = name.contains('/') && matches!(registry::credentials(name), Ok(Some(_)));
+        let request = BaseImageRequest { name: name.to_owned(), prefers_builder, has_login };
         client.post_and_wait(&path, &json!(request)).await
     };
     let mut copied = BTreeMap::new();

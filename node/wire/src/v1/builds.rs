@@ -20,6 +20,8 @@ pub struct BaseImageRequest {
     pub name: String,
     /// Whether an image of that name on the build host comes before the node's.
     pub prefers_builder: bool,
+    /// Whether the build has a login for the image's repository.
+    pub has_login: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
