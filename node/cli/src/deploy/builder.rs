@@ -58,7 +58,7 @@ impl Builder {
             is_local: wanted == Some(LOCAL),
             images,
         };
-        let path = format!("{}{ROUTE}", stack_path(&project.stack.name));
+        let path = choice_path(&project.stack.name);
         let choice: BuilderChoice = match client.post_as(&path, &request).await {
             Ok(choice) => choice,
             Err(error) => {
@@ -121,6 +121,10 @@ impl Builder {
             Self::Local { engine, .. } => engine.configure(command),
         }
     }
+}
+
+pub(super) fn choice_path(stack: &str) -> String {
+    format!("{}{ROUTE}", stack_path(stack))
 }
 
 /// Brings the `bases` that only other hosts have to `host`, and returns their tags there.

@@ -8,14 +8,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures_util::future::join_all;
 use hyper::Method;
 use serde_json::{Value, json};
-use shoal_compose::{PullPolicy, Service, Stack, set_image};
+use shoal_compose::{PullPolicy, Service, set_image};
 use shoal_model::images::tags::local_tag;
 use shoal_model::images::{ImageDigest, registry_of};
 use shoal_model::spec::schema::SubmittedSpec;
 use tokio::sync::Semaphore;
 
 use super::builder::Builder;
-use super::builds::{Build, Builds, add_tag, id_of};
+use super::builds::{Build, Builds, id_of};
 use super::local_engine::LocalEngine;
 use super::plan::Cluster;
 use super::{Project, ProjectFlags, refuse, registry, upload};
@@ -163,7 +163,7 @@ pub(super) async fn look_up_each<T>(
     join_all(lookups).await.into_iter().collect()
 }
 
-fn image_of(service: &Service) -> String {
+pub(super) fn image_of(service: &Service) -> String {
     service.fields().container().image.clone()
 }
 
@@ -242,45 +242,11 @@ fn keep_running_image(service: &mut Service, cluster: &Cluster) -> bool {
             && others.any(|other| service.keep_image(other))
 }
 
-/// Moves the host's tag to an image that was pulled, as Compose does. Otherwise a service that is created later would get the
-/// old image, perhaps with newer data.
-pub(super) async fn move_local_tag(client: &Client, reference: &str) {
-    let Some((tag, _)) = reference.split_once('@') else { return };
-    if !matches!(find_local(client, tag).await, Ok(Some(local)) if !is_pinned_to(reference, &local))
-    {
-        return;
-    }
-    let pulled = match inspect(client, reference).await {
-        Ok(pulled) => Some(pulled),
-        Err(_) => inspect_pinned(client, reference).await,
-    };
-    let is_moved = match pulled.as_ref().and_then(id_of) {
-        Some(id) => add_tag(client, id, tag).await.is_ok(),
-        None => false,
-    };
-    if !is_moved {
-        note(format!(
-            "warning: the node's host keeps an older {tag}, which a deploy after `shoal down` would use: run `docker pull {tag}` there"
-        ));
-    }
-}
-
-/// Calls [`move_local_tag`] for the images that a deploy has asked their registries for.
-pub(super) async fn move_local_tags(client: &Client, stack: &Stack, flags: &ProjectFlags) {
-    let pulled = stack.services.iter().filter(|service| {
-        let is_asked = flags.pull && service.pull_policy == PullPolicy::IfMissing;
-        !service.is_built && (is_asked || service.pull_policy == PullPolicy::Always)
-    });
-    for reference in BTreeSet::from_iter(pulled.map(image_of)) {
-        move_local_tag(client, &reference).await;
-    }
-}
-
 /// The images of the node's host, by tag.
 type LocalImages = BTreeMap<String, Result<Option<Image>, String>>;
 
 /// A deployer may not inspect images, and a node that runs plain processes has none.
-async fn find_local(client: &Client, tag: &str) -> Result<Option<Image>, String> {
+pub(super) async fn find_local(client: &Client, tag: &str) -> Result<Option<Image>, String> {
     match inspect(client, tag).await {
         Ok(found) => Ok(Some(found)),
         Err(ClientError::Refused {
@@ -412,7 +378,7 @@ async fn pin_build(
 }
 
 /// Inspects a pinned image, which has another id if it came from a host with another image store.
-async fn inspect_pinned(client: &Client, reference: &str) -> Option<Image> {
+pub(super) async fn inspect_pinned(client: &Client, reference: &str) -> Option<Image> {
     let digest = ImageDigest::pinned(reference)?;
     match inspect(client, &digest.to_string()).await {
         Ok(found) => Some(found),
@@ -431,7 +397,7 @@ fn content_of(image: &Image) -> (&Value, Value) {
     (&image.root_fs, config)
 }
 
-fn is_pinned_to(reference: &str, image: &Image) -> bool {
+pub(super) fn is_pinned_to(reference: &str, image: &Image) -> bool {
     reference.split_once('@').is_some_and(|(_, digest)| {
         image.repo_digests.iter().chain([&image.id]).any(|known| known.ends_with(digest))
     })

@@ -43,6 +43,7 @@ mod plan;
 mod progress;
 mod project_size;
 pub(crate) mod pull;
+mod pulled_tags;
 mod registry;
 pub(crate) mod release;
 mod report;
@@ -386,7 +387,7 @@ async fn plan_and_apply(
         unshared_paths.iter().map(|text| crate::escape::line(&format!("warning: {text}")));
     match attempt {
         Ok(Attempt::Done) => {
-            Box::pin(images::move_local_tags(client, &project.stack, &flags.project)).await;
+            Box::pin(pulled_tags::move_all(client, &project.stack, &flags.project)).await;
             warnings.for_each(note);
         }
         Err(failure) => return Err(warnings.fold(failure, Failure::with_state)),

@@ -7,8 +7,8 @@ use shoal_release::{Action, Change, Step, Verdict};
 
 use super::attempts::LastAttempt;
 use super::driver::{self, Driver, Finished};
-use super::images::{PinnedImage, move_local_tag};
-use super::{apply, logins, release};
+use super::images::PinnedImage;
+use super::{apply, logins, pulled_tags, release};
 use crate::client::Client;
 use crate::exit::{Failure, Outcome};
 use crate::output::print_line;
@@ -85,7 +85,7 @@ async fn pull(client: &Client, reference: &str, flags: &PullFlags) -> Outcome {
             Err(Failure::new(code, release::describe_failure(&failure)))
         }
         _ => {
-            Box::pin(move_local_tag(client, image)).await;
+            Box::pin(pulled_tags::move_tag(client, fields.stack().unwrap_or(name), image)).await;
             Ok(())
         }
     }
