@@ -46,6 +46,7 @@ impl LoadedDatabase {
         let Self { service, prefix, .. } = self;
         let mut line =
             format!("service create --detach --name {service} --mount {}", self.log_mount());
+        line += " --label shoal.backup.exclude=/log";
         for (volume, target) in self.dbms.volumes {
             line += &format!(
                 " --mount source={prefix}{volume},target={target},volume-label=shoal.copies=1"

@@ -44,7 +44,7 @@ impl Group {
                     "command": ["sh", "-c", WRITE.replace('$', "$$")],
                     "environment": { "MEMBER": "{{.Task.Slot}}" },
                     "volumes": ["data:/data", format!("{out}:/out")],
-                    "deploy": { "replicas": MEMBERS },
+                    "deploy": { "replicas": MEMBERS, "labels": { "shoal.backup.exclude": "/out" } },
                     "x-shoal": { "group": true },
                 },
             },

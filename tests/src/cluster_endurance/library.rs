@@ -110,6 +110,7 @@ fn write_project(bed: &Testbed, loaded: &LoadedDatabase) -> Result<()> {
                 "command": ["sh", "-c", REPLACE_PHOTOS.replace('$', "$$")],
                 "environment": { "PHOTOS": PHOTOS.to_string(), "DIRECTORIES": DIRECTORIES.to_string() },
                 "volumes": ["./photos:/photos", format!("{log}:/log")],
+                "deploy": { "labels": { "shoal.backup.exclude": "/log" } },
             },
         },
         "volumes": { "rows": {} },

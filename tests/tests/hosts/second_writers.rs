@@ -60,7 +60,11 @@ fn remove_awaited_container(bed: &Testbed, host: usize, service: &str) -> Result
 fn a_task_waits_for_compose_on_any_host_and_keeps_its_writes() -> Result<()> {
     let mut bed = Testbed::cluster(2)?;
     fs::create_dir(bed.directory().join("shop"))?;
-    fs::write(bed.directory().join("shop/compose.yaml"), COMPOSE)?;
+    let fails_over = "\n    deploy: {labels: {shoal.partition: available}}\nvolumes:";
+    fs::write(
+        bed.directory().join("shop/compose.yaml"),
+        COMPOSE.replace("\nvolumes:", fails_over),
+    )?;
     expect(&bed, 0, "shoal deploy -y", "")?;
     bed.wait_copied("shop_data", 1, TIMEOUT)?;
     let rows = "shoal exec shop_db cat /d/rows | xargs";

@@ -175,7 +175,7 @@ fn one_command_converts_a_group_with_one_move() -> Result<()> {
 #[test]
 fn a_sized_and_a_plain_volume_fail_over_together() -> Result<()> {
     let mut bed = Testbed::cluster_with(Options::hosts(2))?;
-    let create = "service create --detach --name db --label shoal.copies.size=db=1g --mount source=db,target=/d,volume-label=shoal.copies=1 --mount source=log,target=/l,volume-label=shoal.copies=1 {} sh -c {}";
+    let create = "service create --detach --name db --label shoal.partition=available --label shoal.copies.size=db=1g --mount source=db,target=/d,volume-label=shoal.copies=1 --mount source=log,target=/l,volume-label=shoal.copies=1 {} sh -c {}";
     let script = "cd /d; echo >>/l/starts; echo >>link; chown 7 .; sleep 1d";
     bed.host(0).docker_by_shoal_with(&words(create, &[BUSYBOX, script]))?;
     let standby = bed.wait_copied("db", 1, TIMEOUT)?[0];
